@@ -214,6 +214,12 @@ STATE_DIR: Setting[Path] = Setting(
     metavar="DIR",
     is_live=False,
 )
+TAKE_OVER = Setting(
+    "take-over",
+    False,
+    "replace the running node that uses the same state directory, without resetting connections",
+    is_live=False,
+)
 API: Setting[Path] = Setting(
     "api",
     default_api_path,

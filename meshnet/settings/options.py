@@ -30,6 +30,8 @@ EXIT_FAILURE = 1
 """Exit status after a runtime failure, where a restart may succeed."""
 EXIT_USAGE = 2
 """Exit status after invalid options or settings, where a restart cannot succeed."""
+EXIT_REPLACED = 3
+"""Exit status after a successor has taken over (``--take-over``), which a restart would undo."""
 DEFAULT_BRIDGE = "meshbr0"
 """Name of the bridge if the node needs one and none is configured."""
 
