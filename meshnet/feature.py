@@ -80,6 +80,14 @@ class Node(Protocol):
         """True once the features' ``ready`` hooks have returned or timed out."""
         ...
 
+    @property
+    def is_replaced(self) -> bool:
+        """True while the node stops for a successor (``--take-over``).
+
+        Features then leave their devices, routes and rules in place.
+        """
+        ...
+
     def shared(self, make: Callable[[Node], AbstractAsyncContextManager[T_co]]) -> Shared[T_co]:
         """Return the node's single instance of the resource that ``make`` creates.
 

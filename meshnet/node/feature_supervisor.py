@@ -70,6 +70,7 @@ class FeatureSupervisor:
         self.routes: dict[tuple[str, str], Any] = {}
         """The local API routes of the features that are currently running."""
         self.is_ready = False
+        self.is_replaced = False
         self._at_end = at_end
         self._take_addresses = take_addresses
         self._get_networks = get_networks
