@@ -46,6 +46,8 @@ class LinkOptions(Value):
     routes: tuple[StaticRoute, ...] = ()
     has_egress: bool = True
     """False denies the container the default route via its host, and with it egress NAT."""
+    has_ipv6: bool = True
+    """False denies the interface its paired and its link-local IPv6 address."""
 
 
 DEFAULT_LINK_OPTIONS = LinkOptions()

@@ -157,6 +157,7 @@ class VethPair:
                     links.set_link(get_link(self._interface).index, mac=mac)
             body = {k: v for k, v in params.items() if k not in self._unknown_fields}
             body |= self._inspect() | ({} if options.has_egress else {"needs_gateway": False})
+            body |= {} if options.has_ipv6 else {"has_ipv6": False}
             config: InterfaceConfig = client.call("POST", "/v1/attach", body)
             config["warnings"] += (
                 f"{key} is ignored, as the node is older: restart the node"
@@ -212,6 +213,8 @@ class VethPair:
             inner = get_link(self._interface)
             # Otherwise any container in the mesh could become its router (CVE-2020-11091).
             links.disable_accept_ra(self._interface)
+            if not options.has_ipv6:
+                links.disable_link_local(inner.index)
             links.set_link(inner.index, mtu=config["mtu"], up=True)
             links.set_link(get_link("lo").index, up=True)
             if any(address.version == 6 for address in addresses):

@@ -20,7 +20,7 @@ def _commands() -> Sequence[click.Command]:
 
 def _around_reset() -> AbstractContextManager[object]:
     from meshnet.features.attach.plugin_launcher import remove_if_uninstalled
-    from meshnet.features.cni.commands import BIN_DIR, CONF_DIR, PROGRAM, find_conflists
+    from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR, PROGRAM, find_conflists
 
     return remove_if_uninstalled(BIN_DIR / PROGRAM, *find_conflists(CONF_DIR))
 

@@ -16,15 +16,18 @@ from meshnet.client import Client
 from meshnet.errors import ConfigError
 from meshnet.features.attach import plugin_launcher as launcher
 from meshnet.features.attach.address_spec import parse_subnet
-from meshnet.features.cni.protocol import MULTICAST_ROUTE, PUBLISH_PORTS, is_network_name
+from meshnet.features.cni.conflist import (
+    BIN_DIR,
+    CONF_DIR,
+    DEFAULT_NETWORK,
+    PROGRAM,
+    build_conflist,
+    find_conflists,
+    get_conflist_name,
+    list_configurations,
+)
+from meshnet.features.cni.protocol import MULTICAST_ROUTE, is_network_name
 
-BIN_DIR, CONF_DIR = Path("/opt/cni/bin"), Path("/etc/cni/net.d")
-PROGRAM = "meshnet-cni"
-_DEFAULT_NAME = "mesh"
-
-# podman 4 rejects `cniVersion` 1.1.0. Runtimes that support `cniVersions` use the latest of those.
-_VERSION, _VERSIONS = "1.0.0", ["0.4.0", "1.0.0", "1.1.0"]
-_CONFIG_SUFFIXES = (".conf", ".conflist", ".json")
 _QUERY_TIMEOUT_S = 10.0
 
 
@@ -45,7 +48,9 @@ def cni() -> None:
 
 
 @cni.command()
-@click.option("--name", default=_DEFAULT_NAME, metavar="NAME", help="Network name (default: mesh).")
+@click.option(
+    "--name", default=DEFAULT_NETWORK, metavar="NAME", help="Network name (default: mesh)."
+)
 @click.option(
     "--subnet", default="", metavar="CIDR", help="Subnet of the range for its containers."
 )
@@ -71,12 +76,12 @@ def install(
     options: dict[str, object] = {**launcher.build_api_option(client)}
     options |= {} if multicast_route else {MULTICAST_ROUTE: False}
     options |= {"subnet": str(parse_subnet(subnet))} if subnet else {}
-    network = _build_conflist(name, options, _query_versions(bin_dir / "portmap"))
+    network = build_conflist(name, options, _query_versions(bin_dir / "portmap"))
     script = launcher.build_launcher("meshnet.features.cni.plugin", client)
     launcher.write_file(bin_dir / PROGRAM, script, 0o755)
-    conflist = conf_dir / _get_conflist_name(name)
+    conflist = conf_dir / get_conflist_name(name)
     launcher.write_file(conflist, json.dumps(network, indent=2) + "\n", 0o644)
-    first = min(path for path in conf_dir.iterdir() if path.suffix in _CONFIG_SUFFIXES)
+    first = list_configurations(conf_dir)[0]
     written = [str(bin_dir / PROGRAM), str(conflist)]
     if as_json:
         click.echo(json.dumps({"network": name, "written": written, "first": str(first)}))
@@ -95,32 +100,6 @@ def uninstall(bin_dir: Path, conf_dir: Path, as_json: bool) -> None:
     """Remove the files written by `meshnet cni install`. Remove its containers first."""
     removed = launcher.remove_files(*find_conflists(conf_dir), bin_dir / PROGRAM)
     launcher.print_removed(removed, as_json)
-
-
-def _get_conflist_name(network: str) -> str:
-    """Return a CNI network's conflist file name. The default network sorts first."""
-    return "10-meshnet.conflist" if network == _DEFAULT_NAME else f"11-meshnet-{network}.conflist"
-
-
-def find_conflists(conf_dir: Path) -> list[Path]:
-    """Return the CNI network configuration files that `meshnet cni install` has written."""
-    patterns = map(_get_conflist_name, (_DEFAULT_NAME, "*"))
-    return [path for pattern in patterns for path in sorted(conf_dir.glob(pattern))]
-
-
-def _build_conflist(
-    name: str, options: dict[str, object], portmap_versions: list[str]
-) -> dict[str, object]:
-    """Build a CNI conflist that publishes ports with portmap if available, or else the node."""
-    capabilities = dict.fromkeys(("ips", "mac", "dns", "aliases", "portMappings"), True)
-    plugins = [{"type": PROGRAM, **options, "capabilities": capabilities}]
-    versions = _VERSIONS
-    if _VERSION in portmap_versions:
-        # portmap does not check for listeners on the host, so meshnet still needs the mappings.
-        plugins[0][PUBLISH_PORTS] = False
-        plugins.append({"type": "portmap", "capabilities": {"portMappings": True}})
-        versions = [version for version in _VERSIONS if version in portmap_versions]
-    return {"cniVersion": _VERSION, "cniVersions": versions, "name": name, "plugins": plugins}
 
 
 def _query_versions(plugin: Path) -> list[str]:

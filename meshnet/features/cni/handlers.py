@@ -21,6 +21,7 @@ from meshnet.features.attach.plugin_common import (
 from meshnet.features.attach.veth import get_link, open_veth, translate_errors
 from meshnet.features.cni import protocol as cni
 from meshnet.features.cni.options import NetworkOptions
+from meshnet.features.cni.outage import clear_outage, record_outage
 from meshnet.features.cni.protocol import CniError, Invocation
 from meshnet.linux.attachments import find_attachments
 from meshnet.linux.links import list_links
@@ -28,6 +29,8 @@ from meshnet.linux.links import list_links
 _PROGRAM = "meshnet-cni"
 # containerd calls STATUS every 5 s, without a timeout of its own.
 _STATUS_TIMEOUT_S = 0.7
+# A failed STATUS makes a Kubernetes node NotReady, which a restart of meshnet's pod must not do.
+_POD_NETWORK_GRACE_S = 60.0
 _CODES = {
     "address_in_use": cni.IN_USE,
     "bad_request": cni.INVALID_CONFIG,
@@ -69,7 +72,7 @@ def _add(call: Invocation, key: InterfaceKey, client: Client) -> object:
         "hostname": cni.get_hostname(call),
         "local_addresses": cni.get_other_addresses(call),
         "published": [] if cni.is_disabled(call, cni.PUBLISH_PORTS) else mappings,
-        "dns": not cni.get_dns_override(call),
+        "dns": not (cni.is_pod_network(call) or cni.get_dns_override(call)),
     }
     if cni.is_disabled(call, cni.MULTICAST_ROUTE):
         params["multicast_route"] = False
@@ -113,15 +116,27 @@ def _check(call: Invocation, key: InterfaceKey, client: Client) -> None:
             raise CniError(cni.CHECK_FAILED, f"{call.interface} is down: see meshnet status")
 
 
-def _status(_call: Invocation, _key: InterfaceKey, client: Client) -> None:
+def _status(call: Invocation, _key: InterfaceKey, client: Client) -> None:
     """Handle CNI STATUS. An error marks the host not ready, so a busy node counts as healthy."""
     try:
-        wait_for_node(client, _STATUS_TIMEOUT_S)
+        node = wait_for_node(client, _STATUS_TIMEOUT_S)
     except ApiError as error:
-        if error.code != "no_answer":
+        if error.code == "no_answer":
+            return
+        if not cni.is_pod_network(call):
             raise CniError(cni.LIMITED_CONNECTIVITY, str(error)) from None
+        if record_outage(client.path) >= _POD_NETWORK_GRACE_S:
+            raise CniError(cni.LIMITED_CONNECTIVITY, _explain_missing_pod(client)) from None
+        return
     except ConfigError as error:
         raise CniError(cni.NOT_AVAILABLE, str(error)) from None
+    clear_outage(client.path)
+    if reason := node.get("unready"):
+        raise CniError(cni.LIMITED_CONNECTIVITY, reason)
+
+
+def _explain_missing_pod(client: Client) -> str:
+    return f"no meshnet node at {client.path}: check the log of the meshnet pod on this node"
 
 
 def _collect_garbage(call: Invocation, key: InterfaceKey, client: Client) -> None:

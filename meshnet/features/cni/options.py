@@ -30,6 +30,7 @@ _PLUGIN_KEYS = (
     "dns",
     cni.MULTICAST_ROUTE,
     cni.PUBLISH_PORTS,
+    cni.KUBERNETES,
 )
 # Section 1 of the specification, and the keys that a runtime adds (section 3).
 _PROTOCOL_KEYS = (
@@ -57,7 +58,11 @@ class NetworkOptions:
             self.warnings.append(f"ipam.type {shown!r} is ignored: the mesh allocates addresses")
         self.addresses = self._read_addresses(call, ipam)
         self.pools = self._read_pools(call, ipam)
-        self.link = LinkOptions(self._read(call.config, "mtu", int), tuple(self._read_routes(ipam)))
+        self.link = LinkOptions(
+            self._read(call.config, "mtu", int),
+            tuple(self._read_routes(ipam)),
+            has_ipv6=not self._read(call.config, cni.KUBERNETES, bool),
+        )
         self.has_masquerade = self._read_masquerade(call)
 
     def _check_keys(self, call: Invocation) -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Callable
 
 from meshnet.errors import shorten
 from meshnet.features.cni.protocol import (
     MAX_CONFIG_BYTES,
     VERSIONS,
     CniError,
+    Invocation,
     parse_call,
     parse_config,
 )
@@ -20,6 +22,18 @@ _USAGE = "meshnet-cni is run by container runtimes: see `meshnet cni install`"
 
 def main() -> None:
     """Run one CNI command, and write its result or error as JSON to standard output."""
+    serve(_dispatch)
+
+
+def _dispatch(call: Invocation) -> object:
+    # podman calls VERSION for each of its commands, so that path must start quickly.
+    from meshnet.features.cni.handlers import dispatch
+
+    return dispatch(call)
+
+
+def serve(dispatch: Callable[[Invocation], object]) -> None:
+    """Answer VERSION, or pass the CNI invocation to ``dispatch``, and print the result."""
     command, version = os.environ.get("CNI_COMMAND"), VERSIONS[-1]
     if not command and sys.stdin.isatty():
         raise SystemExit(_USAGE)
@@ -31,11 +45,7 @@ def main() -> None:
         if command == "VERSION":
             result: object = {"cniVersion": version, "supportedVersions": VERSIONS}
         else:
-            call = parse_call(os.environ, config)
-            # podman calls VERSION for each of its commands, so that path must start quickly.
-            from meshnet.features.cni.handlers import dispatch
-
-            result = dispatch(call)
+            result = dispatch(parse_call(os.environ, config))
     except CniError as error:
         message = shorten(str(error))
         json.dump({"cniVersion": version, "code": error.code, "msg": message}, sys.stdout)

@@ -25,6 +25,8 @@ MAX_CONFIG_BYTES = 4 * 1024 * 1024
 _MAX_PATH_CHARACTERS = 4095
 # Keys of the plugin's configuration, which are true by default.
 MULTICAST_ROUTE, PUBLISH_PORTS = "multicastRoute", "publishPorts"
+KUBERNETES = "kubernetes"
+"""The key that marks the pod network of the Kubernetes add-on. It is false by default."""
 
 # Section 2: each command, the version that introduced it, and its required variables.
 _COMMANDS = {
@@ -155,6 +157,11 @@ def is_disabled(call: Invocation, key: str) -> bool:
     """Return True if the configuration sets a key to false. Raises CniError unless boolean."""
     values = [value for name, value in call.config.items() if name.lower() == key.lower()]
     return not get_field(call.config, key, bool) and False in values
+
+
+def is_pod_network(call: Invocation) -> bool:
+    """Return True if the network belongs to the Kubernetes add-on."""
+    return call.config.get(KUBERNETES) is True
 
 
 def get_mac(call: Invocation) -> str:
