@@ -25,6 +25,7 @@ BUILT_IN = (
     "docker",
     "cni",
     "netavark",
+    "kubernetes",
     "status",
     "metrics",
     "view",

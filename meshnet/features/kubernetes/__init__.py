@@ -1,0 +1,103 @@
+"""The Kubernetes add-on (docs/guides/kubernetes.md).
+
+A helper process (`api`) watches the API server, and keeps the node's `cluster` object current. The
+tasks that `lifecycle` starts reconcile the mesh and the cluster with each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from meshnet.errors import ConfigError
+from meshnet.feature import Feature, Node, Parts
+from meshnet.settings.setting import Setting, Settings
+
+if TYPE_CHECKING:
+    from meshnet.features.kubernetes.cluster import Cluster
+
+SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_EXTRA_MODULES = ("httpx2", "msgspec")
+
+
+def _parse_node_name(text: str) -> str:
+    from meshnet.features.kubernetes.api.config import parse_node_name
+
+    return parse_node_name(text)
+
+
+def _parse_server_url(text: str) -> str:
+    from meshnet.features.kubernetes.api.config import parse_server_url
+
+    return parse_server_url(text)
+
+
+NODE_NAME = Setting(
+    "kubernetes-node",
+    "",
+    "run as the pod network of the Kubernetes Node with this name",
+    parse=_parse_node_name,
+    metavar="NAME",
+    default_text="off",
+    is_live=False,
+)
+API_SERVER = Setting(
+    "api-server",
+    "",
+    "URL of the Kubernetes API server",
+    parse=_parse_server_url,
+    metavar="URL",
+    default_text="the in-cluster address",
+    is_live=False,
+)
+CREDENTIALS = Setting(
+    "kubernetes-credentials",
+    SERVICE_ACCOUNT_DIR,
+    "directory with the files token, ca.crt and namespace for the Kubernetes API",
+    metavar="DIR",
+    default_text="the service account's",
+    is_live=False,
+)
+
+
+@asynccontextmanager
+async def provide_cluster(node: Node) -> AsyncIterator[Cluster]:
+    """Start the API helper process, and share the node's view of the cluster between features."""
+    from meshnet.features.kubernetes.cluster import open_cluster
+
+    settings = node.settings
+    async with open_cluster(
+        settings[NODE_NAME], settings[API_SERVER], settings[CREDENTIALS]
+    ) as cluster:
+        yield cluster
+
+
+def _check_settings(settings: Settings) -> None:
+    if not settings[NODE_NAME]:
+        if settings[API_SERVER] or settings[CREDENTIALS] != SERVICE_ACCOUNT_DIR:
+            option = API_SERVER.option if settings[API_SERVER] else CREDENTIALS.option
+            raise ConfigError(f"{option} requires {NODE_NAME.option}: set both or neither")
+    elif not all(map(find_spec, _EXTRA_MODULES)):
+        raise ConfigError(
+            f"{NODE_NAME.option} requires the API client: "
+            "run pip install 'meshnet-ethernet[kubernetes]'"
+        )
+
+
+def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
+    if not node.settings[NODE_NAME]:
+        return nullcontext(Parts())
+    from meshnet.features.kubernetes.lifecycle import run_feature
+
+    return run_feature(node)
+
+
+FEATURE = Feature(
+    "kubernetes",
+    _run,
+    settings=(NODE_NAME, API_SERVER, CREDENTIALS),
+    check=_check_settings,
+)

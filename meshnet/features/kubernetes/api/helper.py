@@ -1,0 +1,143 @@
+"""The API helper process, which mirrors the cluster and executes the node's API requests.
+
+Usage: python -m meshnet.features.kubernetes.api.helper FD NODE_NAME SERVER CREDENTIALS
+
+TLS and the decoding of every pod in the cluster would delay frames in the node's process. The node
+receives only the Nodes and its own pods, and only when one of their relevant fields changes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Generic, NoReturn, TypeVar
+
+from meshnet.errors import MeshError
+from meshnet.features.kubernetes.api import messages, records
+from meshnet.features.kubernetes.api.client import KubernetesApi
+from meshnet.features.kubernetes.api.errors import ApiStatusError
+from meshnet.features.kubernetes.api.messages import Request, Response, WatchStatus
+from meshnet.features.kubernetes.api.reflector import Reflector, Resource
+
+R = TypeVar("R", bound=tuple[Any, ...])
+
+NODES = Resource(messages.NODES, records.NodeObject, records.parse_node)
+PODS = Resource(messages.PODS, records.PodObject, records.parse_pod)
+NAMESPACES = Resource(messages.NAMESPACES, records.NamespaceObject, records.parse_namespace)
+
+# Each of the node's tasks has at most one request in flight.
+_MAX_CONCURRENT_REQUESTS = 8
+# A watch's counters change with every pod in the cluster, so the node receives them in batches.
+_COUNTER_INTERVAL_S = 1.0
+
+
+class _NodeConnection:
+    """The helper's end of the socket pair, to which several threads write."""
+
+    def __init__(self, fd: int) -> None:
+        self._socket = socket.socket(fileno=fd)
+        self._lock = threading.Lock()
+        self.lines = self._socket.makefile("rb")
+
+    def send(self, message: messages.Message) -> None:
+        with self._lock:
+            self._socket.sendall(messages.pack_message(message))
+
+
+class _Forwarder(Generic[R]):
+    """The observer of a reflector, which sends the node the records that ``select`` accepts."""
+
+    def __init__(self, node: _NodeConnection, resource: str, select: Callable[[R], bool]) -> None:
+        self._node = node
+        self._resource = resource
+        self._select = select
+        self._keys: set[str] = set()
+        self._lock = threading.Lock()
+        self._status = self._sent_status = WatchStatus(resource)
+
+    def handle_change(self, key: str, record: R | None) -> None:
+        if record is not None and self._select(record):
+            self._keys.add(key)
+            self._node.send(messages.Updated(self._resource, key, record))
+        elif key in self._keys:
+            self._keys.remove(key)
+            self._node.send(messages.Updated(self._resource, key, None))
+
+    def handle_list(self) -> None:
+        self._node.send(messages.Listed(self._resource, tuple(self._keys)))
+
+    def handle_status(self, status: WatchStatus) -> None:
+        previous, self._status = self._status, status
+        if (status.is_synced, status.error) != (previous.is_synced, previous.error):
+            self.flush_status()
+
+    def flush_status(self) -> None:
+        with self._lock:
+            if self._status != self._sent_status:
+                self._sent_status = self._status
+                self._node.send(self._sent_status)
+
+
+def _reflect(reflector: Reflector[Any]) -> NoReturn:
+    while True:
+        time.sleep(reflector.run_once())
+
+
+def _flush_counters(forwarders: list[_Forwarder[Any]]) -> NoReturn:
+    while True:
+        time.sleep(_COUNTER_INTERVAL_S)
+        for forwarder in forwarders:
+            forwarder.flush_status()
+
+
+def _execute(api: KubernetesApi, request: Request, node: _NodeConnection) -> None:
+    if time.monotonic() >= request.deadline:
+        return
+    try:
+        body = api.request(request.method, request.path, json.loads(request.body))
+    except ApiStatusError as error:
+        node.send(Response(request.id, "", str(error), error.status, error.retry_after_s))
+    except MeshError as error:
+        node.send(Response(request.id, "", str(error)))
+    else:
+        node.send(Response(request.id, json.dumps(body)))
+
+
+def _exit_after_crash(crash: threading.ExceptHookArgs) -> NoReturn:
+    """Exit after a bug in any thread, so that the node restarts the helper and reports it."""
+    threading.__excepthook__(crash)
+    os._exit(1)
+
+
+def main(fd: str, node_name: str, server: str, credentials: str) -> None:
+    """Serve the node at the socket ``fd`` until the node closes it."""
+    threading.excepthook = _exit_after_crash
+    node, api = _NodeConnection(int(fd)), KubernetesApi(server, Path(credentials))
+    node.send(messages.Started())
+    selections: list[tuple[Resource[Any], Callable[[Any], bool]]] = [
+        (NODES, lambda _: True),
+        (PODS, lambda pod: pod.node == node_name and not pod.has_host_network),
+        (NAMESPACES, lambda _: False),
+    ]
+    forwarders = []
+    for resource, select in selections:
+        forwarders.append(forwarder := _Forwarder(node, resource.name, select))
+        reflector = Reflector(api, resource, forwarder)
+        threading.Thread(target=_reflect, args=[reflector], daemon=True).start()
+    threading.Thread(target=_flush_counters, args=[forwarders], daemon=True).start()
+    with ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS) as pool:
+        for line in node.lines:
+            if isinstance(request := messages.parse_message(line), Request):
+                # The callback logs an unexpected exception, which the future would hide.
+                pool.submit(_execute, api, request, node).add_done_callback(Future.result)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,207 @@
+"""Compact records of Nodes, Pods and Namespaces, and their extraction from API objects.
+
+Each ``…Object`` type lists the fields that are read. The helper's decoder skips all others, such as
+``managedFields``, without allocating memory for them.
+"""
+
+import contextlib
+import re
+import sys
+from collections.abc import Mapping
+from ipaddress import ip_address
+from typing import NamedTuple, TypedDict
+
+Labels = tuple[tuple[str, str], ...]
+
+# The CronJob controller appends the scheduled time, in minutes since 1970, to the name of a Job.
+# The pattern covers the years 2021 to 2065, and so excludes a date such as 20260131.
+_SCHEDULED_JOB = re.compile(r"(.+)-(2[7-9]|[34][0-9])[0-9]{6}")
+
+
+class KubernetesNode(NamedTuple):
+    """A Node. ``addresses`` are its InternalIPs, or its ExternalIPs if it has no InternalIP."""
+
+    name: str
+    uid: str
+    addresses: tuple[str, ...] = ()
+    pod_cidrs: tuple[str, ...] = ()
+    is_network_unavailable: bool = False
+
+
+class KubernetesPod(NamedTuple):
+    """A Pod. ``workload`` is its top-level controller as ``KIND/NAME``, or "" if it has none.
+
+    ``uid`` is the UID that the kubelet passes to CNI. For a static pod, the API has another.
+    """
+
+    namespace: str
+    name: str
+    uid: str
+    node: str = ""
+    addresses: tuple[str, ...] = ()
+    labels: Labels = ()
+    image: str = ""
+    workload: str = ""
+    has_host_network: bool = False
+
+
+class KubernetesNamespace(NamedTuple):
+    """A Namespace."""
+
+    name: str
+    labels: Labels = ()
+
+
+class _Owner(TypedDict, total=False):
+    kind: str
+    name: str
+    controller: bool | None
+
+
+_Annotations = TypedDict(
+    "_Annotations",
+    {"kubernetes.io/config.mirror": str, "kubectl.kubernetes.io/default-container": str},
+    total=False,
+)
+
+
+class _Metadata(TypedDict, total=False):
+    name: str
+    namespace: str
+    uid: str
+    labels: dict[str, str] | None
+    annotations: _Annotations | None
+    ownerReferences: list[_Owner] | None
+
+
+class _NodeAddress(TypedDict):
+    type: str
+    address: str
+
+
+class _Condition(TypedDict):
+    type: str
+    status: str
+
+
+class _NodeSpec(TypedDict, total=False):
+    podCIDRs: list[str] | None
+
+
+class _NodeStatus(TypedDict, total=False):
+    addresses: list[_NodeAddress] | None
+    conditions: list[_Condition] | None
+
+
+class NodeObject(TypedDict, total=False):
+    """The relevant fields of a v1 Node."""
+
+    metadata: _Metadata
+    spec: _NodeSpec
+    status: _NodeStatus
+
+
+class _Container(TypedDict, total=False):
+    name: str
+    image: str
+
+
+class _PodSpec(TypedDict, total=False):
+    nodeName: str
+    hostNetwork: bool
+    containers: list[_Container] | None
+
+
+class _PodAddress(TypedDict):
+    ip: str
+
+
+class _PodStatus(TypedDict, total=False):
+    podIPs: list[_PodAddress] | None
+
+
+class PodObject(TypedDict, total=False):
+    """The relevant fields of a v1 Pod."""
+
+    metadata: _Metadata
+    spec: _PodSpec
+    status: _PodStatus
+
+
+class NamespaceObject(TypedDict, total=False):
+    """The relevant fields of a v1 Namespace."""
+
+    metadata: _Metadata
+
+
+def parse_node(node: NodeObject) -> KubernetesNode:
+    """Extract the record of a Node. Raises KeyError if it has no name or UID."""
+    metadata, status = node["metadata"], node.get("status", {})
+    return KubernetesNode(
+        metadata["name"],
+        metadata["uid"],
+        _select_addresses(status, "InternalIP") or _select_addresses(status, "ExternalIP"),
+        tuple(node.get("spec", {}).get("podCIDRs") or ()),
+        any(
+            each["type"] == "NetworkUnavailable" and each["status"] != "False"
+            for each in status.get("conditions") or ()
+        ),
+    )
+
+
+def parse_pod(pod: PodObject) -> KubernetesPod:
+    """Extract the record of a Pod. Raises KeyError if it has no name, namespace or UID."""
+    metadata, spec = pod["metadata"], pod.get("spec", {})
+    annotations, node = metadata.get("annotations") or {}, spec.get("nodeName", "")
+    containers = spec.get("containers") or [{}]
+    default = annotations.get("kubectl.kubernetes.io/default-container")
+    main = next((each for each in containers if each.get("name") == default), containers[0])
+    # The pods of a workload share most of their strings, so those are interned.
+    return KubernetesPod(
+        sys.intern(metadata["namespace"]),
+        metadata["name"],
+        annotations.get("kubernetes.io/config.mirror") or metadata["uid"],
+        sys.intern(node),
+        tuple(each["ip"] for each in pod.get("status", {}).get("podIPs") or ()),
+        _intern_labels(metadata.get("labels") or {}),
+        sys.intern(main.get("image", "")),
+        sys.intern(_find_workload(metadata)),
+        spec.get("hostNetwork", False),
+    )
+
+
+def parse_namespace(namespace: NamespaceObject) -> KubernetesNamespace:
+    """Extract the record of a Namespace. Raises KeyError if it has no name."""
+    metadata = namespace["metadata"]
+    return KubernetesNamespace(metadata["name"], _intern_labels(metadata.get("labels") or {}))
+
+
+def _select_addresses(status: _NodeStatus, kind: str) -> tuple[str, ...]:
+    """Return a Node's valid IP addresses of one type. The API server does not validate them."""
+    found = []
+    for each in status.get("addresses") or ():
+        if each["type"] == kind:
+            with contextlib.suppress(ValueError):
+                found.append(str(ip_address(each["address"])))
+    return tuple(dict.fromkeys(found))
+
+
+def _intern_labels(labels: Mapping[str, str]) -> Labels:
+    return tuple((sys.intern(key), sys.intern(value)) for key, value in sorted(labels.items()))
+
+
+def _find_workload(pod: _Metadata) -> str:
+    """Infer a pod's top-level controller from naming conventions, which needs no further RBAC."""
+    owner = next(
+        (each for each in pod.get("ownerReferences") or () if each.get("controller")), None
+    )
+    if owner is None:
+        return ""
+    kind, name, labels = owner["kind"], owner["name"], pod.get("labels") or {}
+    if kind == "Node":  # The kubelet names a static pod MANIFEST-NODE.
+        return f"StaticPod/{pod['name'].removesuffix(f'-{name}')}"
+    if kind == "ReplicaSet" and name.endswith(suffix := f"-{labels.get('pod-template-hash')}"):
+        return f"Deployment/{name.removesuffix(suffix)}"
+    if kind == "Job" and (scheduled := _SCHEDULED_JOB.fullmatch(name)):
+        return f"CronJob/{scheduled[1]}"
+    return f"{kind}/{name}"
