@@ -23,9 +23,12 @@ SERVICE_LABELS = (
 )
 """Labels that name a container's service."""
 POD_NAME, POD_NAMESPACE = "io.kubernetes.pod.name", "io.kubernetes.pod.namespace"
+POD_UID = "io.kubernetes.pod.uid"
 """The label keys that kubelet uses."""
+POD_WORKLOAD = "meshnet.workload"
+"""The label that names a pod's top-level controller, such as ``Deployment/web``."""
 
-_PRIORITY_LABELS = frozenset((*SERVICE_LABELS, POD_NAME, POD_NAMESPACE))
+_PRIORITY_LABELS = frozenset((*SERVICE_LABELS, POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD))
 # Every host stores the labels, and some images have labels with long descriptions.
 _MAX_LABEL_BYTES = 255
 _MAX_LABELS_BYTES = 1024
