@@ -62,14 +62,15 @@ class Bridge:
             self.is_ours = found is None or is_node_device(found)
             if found is not None:
                 links = list_links()
-                _check_usable(found, links)
+                _check_usable(found, (link for link in links if link.index != tap.index))
                 if self.is_ours or given_to(name):
                     self.existing_users = list_foreign_ports(found, links)
             bridge = self._configure(peer, overlay_mtu) if self.is_ours else found
             assert bridge is not None, "the bridge was found or created"
             self._index = bridge.index
             remove_our_addresses(name, keep=self.addresses)  # Left by an earlier run.
-            self.join(tap)
+            if tap.master != bridge.index:  # A TAP device from a takeover is attached already.
+                self.join(tap)
         except OSError as error:
             self.close()
             reason = {
@@ -109,7 +110,8 @@ class Bridge:
         self._index = bridge.index  # From now on `close` removes it.
         set_link(bridge.index, alias=self._alias)
         # Attached containers have cached the current MAC address, even if it is another peer's.
-        mac = None if self.existing_users else mac_of(peer)
+        # Setting the address, even to the same value, flushes the bridge's neighbour entries.
+        mac = None if self.existing_users or bridge.mac == mac_of(peer) else mac_of(peer)
         set_link(bridge.index, mac=mac, mtu=overlay_mtu, up=True)
         return bridge
 

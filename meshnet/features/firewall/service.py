@@ -35,6 +35,7 @@ class FirewallService:
     """The single path by which a node's features change the host's firewall."""
 
     def __init__(self, node: Node, get_policy: Callable[[], Policy]) -> None:
+        self._node = node
         self._mesh = node.mesh
         self._configured = node.settings[ADDRESS]
         self._get_policy = get_policy
@@ -106,6 +107,8 @@ class FirewallService:
 
     def close(self) -> None:
         """Remove the node's firewall state, unless its bridge outlives it."""
+        if self._node.is_replaced:
+            return
         with contextlib.suppress(MeshError, OSError):  # `meshnet reset` removes any remains.
             links, name = list_links(), self._mesh.interface
             if not any(list_foreign_ports(link, links) for link in links if link.name == name):

@@ -80,6 +80,17 @@ class TableWriter:
                     self.errors[id_] = reason_of(error)
         return changed.keys() - self.errors.keys()
 
+    def rewrite_rules(self, table: Table) -> None:
+        """Atomically replace the rules of an existing table, whose sets keep their elements.
+
+        Raises MeshError if the table is missing or its sets differ, and OSError.
+        """
+        name = " ".join(table.id)
+        nftables.load(f"flush table {name}\ntable {name} {{\n{table.chains}\n}}\n")
+        self._generation += 1
+        self._written[table.id] = table
+        self._rules[table.id] = nftables.read_rules(table.id)
+
     def _change_elements(self, changed: Mapping[TableId, Table]) -> bool:
         """Update the tables through netlink if only their elements differ; return True if so."""
         changes: list[nftables.ElementChange] = []
