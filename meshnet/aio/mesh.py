@@ -129,7 +129,8 @@ class Mesh:
         self._channels: dict[ChannelId, Channel[Any]] = {}
         self._router: MessageRouter | None = None
         self._events: EventStreams | None = None
-        self._psks = PskCache()
+        self.psk_cache = PskCache()
+        """The keys derived from passwords. Replace it with a filled cache for a faster start."""
 
     async def start(self) -> Self:
         """Start the peer without an ``async with`` block, as in a notebook. Call `stop` later.
@@ -154,7 +155,7 @@ class Mesh:
         udp.use_offloads(Offload if config.offloads is None else config.offloads)
         self._udp = udp
         try:
-            psks = await self._psks.derive(config)
+            psks = await self.psk_cache.derive(config)
             self._listen = listener.getsockname()[:2]
             settings = build_engine_config(config, self._state, psks, self._listen)
             journal, records = await read_journal(self._state)
@@ -241,7 +242,7 @@ class Mesh:
         """
         old = self.config
         config, needs_restart = merge_reload(old, check_config(config))
-        psks = await self._psks.derive(config)
+        psks = await self.psk_cache.derive(config)
         engine = self._running_engine
         engine.set_psks(psks, clock.now())
         if config.trusted_subnets != old.trusted_subnets:

@@ -49,7 +49,7 @@ def main() -> None:
     # the default loop, and costs 2 MiB of memory.
     runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
     try:
-        runner.run(run(config, _reread_config))
+        status = runner.run(run(config, _reread_config))
     except MeshError as error:
         _arm_exit_timer(EXIT_FAILURE)
         record_error(config.api, str(error))
@@ -58,7 +58,9 @@ def main() -> None:
         record_error(config.api, f"{reason_of(error)}; see the node's log for the traceback")
         raise
     else:
-        _arm_exit_timer(0)
+        _arm_exit_timer(status)
+        if status:
+            raise SystemExit(status)
     finally:
         runner.close()
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnet.aio.mesh import Mesh
 from meshnet.features import load
-from meshnet.ids import Interface
+from meshnet.ids import Interface, PeerName
 from meshnet.linux.monitor import LinkCache
 from meshnet.linux.routing.rules import MARK
 from meshnet.node.api.server import ApiServer
@@ -30,8 +30,10 @@ from meshnet.node.readiness import announce_readiness
 from meshnet.node.reload import Reloader, get_security_warnings
 from meshnet.node.sd_notify import STOPPING, has_service_manager, notify
 from meshnet.node.state_damage import find_damage_troubles
-from meshnet.settings.core import FEATURE
-from meshnet.settings.options import NodeConfig
+from meshnet.node.takeover.predecessor import Predecessor
+from meshnet.node.takeover.successor import Successor
+from meshnet.settings.core import FEATURE, TAKE_OVER
+from meshnet.settings.options import EXIT_REPLACED, NodeConfig
 from meshnet.store.state import FileState
 from meshnet.troubles import Trouble
 from meshnet.wire.identity import Identity
@@ -42,17 +44,46 @@ if TYPE_CHECKING:
 _log = logging.getLogger("meshnet")
 
 
-async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> None:
-    """Run a node until SIGTERM or SIGINT, reloading with ``read`` on SIGHUP. Raises MeshError."""
+async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
+    """Run a node until SIGTERM, SIGINT or a takeover, reloading with ``read`` on SIGHUP.
+
+    Returns the exit status: 0, or `EXIT_REPLACED` after a takeover. Raises MeshError.
+    """
     limit_malloc_arenas()
-    stop, reload, left = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    stop, reload = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
     loop.add_signal_handler(signal.SIGHUP, reload.set)
+    with (
+        contextlib.closing(Successor(config)) as successor,
+        contextlib.closing(Predecessor()) as predecessor,
+    ):
+        if config.settings[TAKE_OVER]:
+            await _wait_for_first(successor.take_over(), stop.wait())
+            if stop.is_set():
+                return 0
+        peer = await _serve(config, read, stop, reload, successor, predecessor)
+        if not predecessor.is_replaced:
+            return 0
+        await _wait_for_first(predecessor.hand_over(config.state_dir, peer), stop.wait())
+        return EXIT_REPLACED
+
+
+async def _serve(
+    config: NodeConfig,
+    read: Callable[[], NodeConfig],
+    stop: asyncio.Event,
+    reload: asyncio.Event,
+    successor: Successor,
+    predecessor: Predecessor,
+) -> PeerName:
+    """Acquire the node's resources, run it until it stops, and release them. Return its name."""
+    left = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
-        state = FileState(config.state_dir, repair=True)
+        state = FileState(config.state_dir, repair=True, lock=successor.lock)
         stack.callback(state.close)
+        predecessor.listen(state)
         targets = ConfiguredTargets(config.state_dir)
         config = targets.exclude_forgotten(config)
         peer = Identity.of_seed(state.identity_seed).name
@@ -60,15 +91,17 @@ async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> None:
             remove_tunnels(peer)
         host_network = HostNetwork(config.tap or "", config.addresses)
         # Registered first, so that it is closed after the device is removed.
-        stack.callback(host_network.close)
-        host_devices = open_host_devices(config, peer, stack)
+        stack.callback(lambda: None if predecessor.is_replaced else host_network.close())
+        host_devices = open_host_devices(
+            config, peer, stack, successor.tap, lambda: predecessor.is_replaced
+        )
         port = host_devices.port if host_devices is not None else None
         with contextlib.suppress(OSError):
             clean_up_at_start(peer, port.name if port is not None else None, config)
         with contextlib.suppress(OSError):  # The underlay monitor retries, and logs the error.
             host_network.refresh()
         mesh = Mesh(config.mesh, port, state)
-        mesh.socket_mark = MARK
+        mesh.socket_mark, mesh.psk_cache = MARK, successor.psk_cache
         reloader = Reloader(mesh, config, lambda: targets.exclude_forgotten(read()))
 
         def leave() -> ResetReport:
@@ -114,6 +147,8 @@ async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> None:
         stack.enter_context(at_end)
         await stack.enter_async_context(mesh)
         targets.restore(mesh)
+        if successor.has_predecessor:
+            mesh.path_changed()  # The peers are running, so dial them without a tie-break delay.
         stack.push_async_callback(targets.save, mesh)
         mesh.troubles.follow("node.host", partial(find_host_troubles, mesh, links), in_thread=True)
         damage = partial(find_damage_troubles, config.state_dir)
@@ -121,17 +156,19 @@ async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> None:
         if host_devices is not None:
             host_devices.announce(mesh)  # Features may depend on the announced device.
             mesh.troubles.follow("node.local", host_devices.troubles, in_thread=True)
+        stack.push_async_callback(predecessor.release_data_path, mesh)
         stack.push_async_callback(features.stop)
         await _wait_for_first(features.start(), stop.wait())
         reloader.on_reloaded = features.apply_config
         reloader.is_ready = lambda: features.is_ready
         await api.start()
         clear_error(config.api)
+        await successor.confirm()
         if has_service_manager():
             crashes = stack.enter_context(track_crashes(config.api))
             mesh.troubles.follow("node.crashes", partial(find_crash_troubles, crashes))
         stack.push_async_callback(api.stop)
-        stack.enter_context(tune_gc(loop))
+        stack.enter_context(tune_gc(asyncio.get_running_loop()))
         _log.info(
             "node started",
             extra={"peer": mesh.name.short, "addr": mesh.address, "network": config.mesh.network},
@@ -152,10 +189,12 @@ async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> None:
             reloader.reload_on_request(reload),
             targets.save_periodically(mesh),
             announce_readiness(mesh, features),
+            predecessor.wait_for_successor(mesh, lambda: reloader.config.settings),
         ]
         if host_devices is not None:
             waits.append(host_devices.watch_addresses(mesh))
         await _wait_for_first(*waits)
+        features.is_replaced = predecessor.is_replaced
         notify(STOPPING)
         _log.info("node stopping", extra={"peer": mesh.name.short})
     if left.is_set():
@@ -163,6 +202,7 @@ async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> None:
 
         removed = clean_up_peer(config.state_dir)
         _log.info("peer reset", extra={"text": ", ".join(removed)})
+    return peer
 
 
 async def _wait_until_left(mesh: Mesh, left: asyncio.Event) -> None:

@@ -29,6 +29,8 @@ from meshnet.store.target_notes import TARGET_NOTES_FILE, parse_target_notes
 
 T = TypeVar("T")
 
+LOCK_FILE = "lock"
+
 _YEAR_2020_S = 1_577_836_800
 _MAX_GENERATION = 2**24 - 1
 
@@ -36,7 +38,7 @@ _MAX_GENERATION = 2**24 - 1
 def lock_directory(directory: Path) -> int:
     """Lock a state directory until the returned descriptor is closed. Raises StateError."""
     try:
-        lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        lock = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     except OSError as error:
         raise _build_directory_error(directory, error) from error
     # Any user who can read the file can lock it, and a restored backup may have another mode.
@@ -63,10 +65,13 @@ class FileState:
     Close it after use, or use it as a context manager.
     """
 
-    def __init__(self, directory: Path | str, *, repair: bool = False) -> None:
+    def __init__(
+        self, directory: Path | str, *, repair: bool = False, lock: int | None = None
+    ) -> None:
         """Open or create the state directory. Raises StateError.
 
         With ``repair``, a damaged file is kept as ``NAME.damaged``, and its intact part is used.
+        ``lock`` is a descriptor that holds the directory's lock already, and that `close` closes.
         """
         self._repair = repair
         self.directory = directory = Path(directory)
@@ -77,7 +82,7 @@ class FileState:
                 sync_directory(created.parent)
         except OSError as error:
             raise _build_directory_error(directory, error) from error
-        self._lock = lock_directory(directory)
+        self._lock = lock_directory(directory) if lock is None else lock
         self._closed = False
         # Opening a journal is slow and runs in threads, which must not open the same one twice.
         self._open_lock = threading.Lock()
@@ -103,6 +108,11 @@ class FileState:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    @property
+    def lock_descriptor(self) -> int:
+        """The descriptor of the lock file. The lock is held until all its duplicates are closed."""
+        return self._lock
 
     @property
     def journal(self) -> FileJournal:

@@ -11,8 +11,9 @@ import errno
 import fcntl
 import os
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Self
 
 import pytun
 
@@ -160,19 +161,25 @@ class Tap(TapQueue):
         """Create the TAP device, multi-queue if ``queues`` is set. Raises TapError."""
         if not 0 < len(name.encode()) <= _MAX_NAME_BYTES:
             raise TapError(f"invalid TAP name {name!r}: use 1 to {_MAX_NAME_BYTES} bytes (--tap)")
-        self._device = _open(name, pytun.IFF_MULTI_QUEUE if queues else 0)
-        try:
-            self._device.hwaddr = mac_of(peer)
-            self._device.mtu = overlay_mtu
-            self._device.up()
-        except pytun.Error as error:
-            self._device.close()
-            raise TapError(f"cannot set up TAP {name}: {_describe_error(error)}") from error
-        super().__init__(self._device.fileno(), name, overlay_mtu)
+        with contextlib.closing(_open(name, pytun.IFF_MULTI_QUEUE if queues else 0)) as device:
+            try:
+                device.hwaddr = mac_of(peer)
+                device.mtu = overlay_mtu
+                device.up()
+                super().__init__(os.dup(device.fileno()), name, overlay_mtu)
+            except (pytun.Error, OSError) as error:
+                raise TapError(f"cannot set up TAP {name}: {_describe_error(error)}") from error
         os.set_blocking(self._fd, False)
-        self._closed = False
         self.offloads = dict.fromkeys(_FLAGS, NOT_ASKED_FOR)
         self._enable_offloads(offloads)
+
+    @classmethod
+    def inherit(cls, fd: int, name: str, overlay_mtu: int, offloads: Mapping[Offload, str]) -> Self:
+        """Wrap the descriptor of another process's `Tap`, whose ``offloads`` remain in effect."""
+        tap = cls.__new__(cls)
+        TapQueue.__init__(tap, fd, name, overlay_mtu, offloads=())
+        tap.offloads |= offloads
+        return tap
 
     def open_queue(self) -> int:
         """Open another TAP queue and return its descriptor, which the caller owns.
@@ -213,11 +220,6 @@ class Tap(TapQueue):
     def _set_offload_flags(self, flags: _Flag) -> None:
         fcntl.ioctl(self._fd, _TUNSETOFFLOAD, int(flags))
 
-    def close(self) -> None:
-        if not self._closed:
-            self._closed = True
-            self._device.close()
-
 
 # A kernel upgrade may delete the modules of the running kernel.
 _LOAD_MODULE = (
@@ -244,5 +246,5 @@ def _open(name: str, extra_flags: int) -> pytun.TunTapDevice:
         raise TapError(f"cannot open TAP {name}: {advice}") from error
 
 
-def _describe_error(error: pytun.Error) -> str:
+def _describe_error(error: Exception) -> str:
     return str(error.args[-1])

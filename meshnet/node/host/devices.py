@@ -6,9 +6,9 @@ import contextlib
 import ipaddress
 import logging
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.net.sockets import compute_gso_max_bytes
@@ -50,6 +50,13 @@ ETHERNET_MTU = 1500
 _REATTACH_INTERVAL_S = 60.0
 
 _log = logging.getLogger("meshnet")
+
+
+class InheritedTap(NamedTuple):
+    """The descriptor of a predecessor's TAP device, and why each unused offload is disabled."""
+
+    descriptor: int
+    offloads: Mapping[Offload, str]
 
 
 class Ipv6Restorer:
@@ -254,20 +261,25 @@ class HostDevices:
 
 
 def open_host_devices(
-    config: NodeConfig, peer: PeerName, stack: contextlib.ExitStack | contextlib.AsyncExitStack
+    config: NodeConfig,
+    peer: PeerName,
+    stack: contextlib.AsyncExitStack,
+    inherited: InheritedTap | None,
+    is_replaced: Callable[[], bool],
 ) -> HostDevices | None:
-    """Set up the TAP device and bridge, if configured, until ``stack`` closes. Raises TapError."""
+    """Set up the TAP device and bridge, if configured, until ``stack`` closes. Raises TapError.
+
+    The bridge remains if ``is_replaced`` returns True at that time.
+    """
     if config.tap is None:
         return None
     from meshnet.tap.device import Tap
 
-    port = Tap(
-        config.tap,
-        peer,
-        config.mesh.mtu,
-        Offload if config.mesh.offloads is None else config.mesh.offloads,
-        queues=config.settings[WORKERS] > 1,
-    )
+    if inherited is not None:
+        port = Tap.inherit(inherited.descriptor, config.tap, config.mesh.mtu, inherited.offloads)
+    else:
+        offloads = Offload if config.mesh.offloads is None else config.mesh.offloads
+        port = Tap(config.tap, peer, config.mesh.mtu, offloads, queues=config.settings[WORKERS] > 1)
     stack.callback(port.close)
     tap = find_link(port.name)
     if tap is None:
@@ -278,13 +290,13 @@ def open_host_devices(
     else:
         found = find_link(name)
         # Containers may use the previous address, so keep it until IPAM allocates one.
-        previous = given_to(name) if config.has_address_of_mesh else ()
+        previous = given_to(name) if config.has_address_of_mesh or inherited else ()
         addresses = (*config.addresses, *previous)
         bridge = Bridge(name, tap=tap, peer=peer, overlay_mtu=config.mesh.mtu, addresses=addresses)
         if bridge.existing_users:
             fields = _build_log_fields(name, bridge.existing_users)
             _log.info("existing bridge adopted", extra=fields)
-        stack.callback(_close_bridge, bridge, name)
+        stack.callback(_close_bridge, bridge, name, is_replaced)
         interface = name
         _raise_tap_mtu(tap, None if bridge.is_ours or found is None else found.mtu)
     # Otherwise any overlay host or container could become the default router (CVE-2020-11091).
@@ -303,8 +315,8 @@ def _build_deleted_error(kind: str, device: str) -> TapError:
     return TapError(f"{kind} {device} was deleted by another process; restart the node")
 
 
-def _close_bridge(bridge: Bridge, name: str) -> None:
-    if users := bridge.close():
+def _close_bridge(bridge: Bridge, name: str, is_replaced: Callable[[], bool]) -> None:
+    if not is_replaced() and (users := bridge.close()):
         _log.info("bridge kept, as it is still in use", extra=_build_log_fields(name, users))
 
 

@@ -1,0 +1,185 @@
+"""The running node's side of a takeover: accepts a successor, and hands its resources over."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from meshnet.aio.mesh import Mesh
+from meshnet.aio.tasks import Tasks
+from meshnet.errors import StateError, reason_of
+from meshnet.features.fastpath import FASTPATH_PORT
+from meshnet.features.workers import WORKERS
+from meshnet.ids import PeerName, split_host_port
+from meshnet.node.host.cleanup import remove_tunnels
+from meshnet.node.sd_notify import has_service_manager
+from meshnet.node.takeover.protocol import SOCKET_PREFIX, Connection, describe_data_path
+from meshnet.ports import OffloadPort
+from meshnet.settings.setting import Settings
+from meshnet.store.state import FileState, lock_directory
+
+# A successor that takes longer to start keeps the lock, and so remains responsible for the host.
+CONFIRM_TIMEOUT_S = 60.0
+# The kernel closes a killed successor's descriptors one by one, so its lock may outlast its socket.
+_LOCK_RELEASE_S = 1.0
+_POLL_S = 0.02
+_ACCEPT_RETRY_S = 1.0
+
+_log = logging.getLogger("meshnet")
+
+
+class Predecessor:
+    """A node in its role as the one that a successor may replace.
+
+    Call `listen` and await `wait_for_successor`. If that returns, call `release_data_path` while
+    the mesh still runs, and `hand_over` once the node has released its sockets and files.
+    """
+
+    def __init__(self) -> None:
+        self._stack = contextlib.ExitStack()
+        self._listener: socket.socket | None = None
+        self._lock = -1
+        self._successor: Connection | None = None
+        self._shares_data_path = False
+        self._handover: dict[str, Any] = {}
+        self._descriptors: list[int] = []
+
+    @property
+    def is_replaced(self) -> bool:
+        """True once the node has accepted a successor's request."""
+        return self._successor is not None
+
+    def listen(self, state: FileState) -> None:
+        """Open the takeover socket, on which successors queue until the node has started."""
+        self._lock = state.lock_descriptor
+        name = SOCKET_PREFIX + os.urandom(16).hex().encode()
+        try:
+            listener = self._stack.enter_context(socket.socket(socket.AF_UNIX))
+            listener.setblocking(False)
+            listener.bind(b"\0" + name)
+            listener.listen()
+            os.pwrite(self._lock, name + b"\n", 0)
+        except OSError as error:  # For example, a full disk. The node itself can run.
+            _log.warning("takeover is not available", extra={"reason": reason_of(error)})
+        else:
+            self._listener = listener
+
+    async def wait_for_successor(self, mesh: Mesh, get_settings: Callable[[], Settings]) -> None:
+        """Wait until a successor requests a takeover. Of several, the first request wins."""
+        requested, tasks = asyncio.Event(), Tasks("takeover")
+
+        async def negotiate(connection: Connection) -> None:
+            try:
+                with contextlib.suppress(OSError):  # The successor has failed its own checks.
+                    await self._negotiate(connection, mesh, get_settings)
+            finally:
+                if connection is self._successor:
+                    requested.set()
+                else:
+                    connection.close()
+
+        async def accept(listener: socket.socket) -> None:
+            while True:
+                try:
+                    connected, _ = await asyncio.get_running_loop().sock_accept(listener)
+                except OSError:  # The process has run out of descriptors.
+                    await asyncio.sleep(_ACCEPT_RETRY_S)
+                else:
+                    tasks.spawn(negotiate(Connection(connected)))
+
+        if self._listener is not None:
+            tasks.spawn(accept(self._listener))
+        try:
+            await requested.wait()
+        finally:
+            await tasks.cancel_all()
+            if self._listener is not None:
+                self._listener.close()
+
+    async def _negotiate(
+        self, connection: Connection, mesh: Mesh, get_settings: Callable[[], Settings]
+    ) -> None:
+        if refusal := _find_refusal(connection.peer_uid):
+            await connection.send({"refusal": refusal})
+            return
+        await connection.send(_build_greeting(mesh, get_settings()))
+        request = await connection.receive()
+        if self._successor is None:
+            self._successor = connection
+            self._stack.callback(connection.close)
+            self._shares_data_path = request.get("settings") == describe_data_path(get_settings())
+            self._descriptors.append(os.dup(self._lock))
+            _log.info("successor takes over")
+
+    async def release_data_path(self, mesh: Mesh) -> None:
+        """Keep the TAP device and the fast path for a successor that has the same settings."""
+        if self._shares_data_path and isinstance(mesh.port, OffloadPort):
+            self._descriptors.append(os.dup(mesh.port.fileno()))
+            offloads = {offload.value: reason for offload, reason in mesh.port.offloads.items()}
+            self._handover["tap_offloads"] = offloads
+
+    async def hand_over(self, state_dir: Path, peer: PeerName) -> None:
+        """Pass the lock and the data path to the successor, and wait until it has started.
+
+        Raises StateError, after removing the fast path, if no node holds the lock in the end.
+        """
+        assert self._successor is not None, "a successor has requested the takeover"
+        with contextlib.suppress(OSError):  # This includes TimeoutError.
+            async with asyncio.timeout(CONFIRM_TIMEOUT_S):
+                try:
+                    await self._successor.send(self._handover, self._descriptors)
+                finally:
+                    self._close_descriptors()
+                await self._successor.receive()
+                return
+        if (lock := await _reacquire_lock(state_dir)) is None:
+            return
+        try:
+            with contextlib.suppress(OSError):  # The next start removes any remains.
+                remove_tunnels(peer)
+        finally:
+            os.close(lock)
+        raise StateError("the successor exited during the takeover; see its log, and start a node")
+
+    def _close_descriptors(self) -> None:
+        while self._descriptors:
+            os.close(self._descriptors.pop())
+
+    def close(self) -> None:
+        self._close_descriptors()
+        self._stack.close()
+
+
+def _build_greeting(mesh: Mesh, settings: Settings) -> dict[str, Any]:
+    """Describe what a successor should import, and the names that this node will release."""
+    port = split_host_port(mesh.address, None)[1]
+    return {
+        "modules": [name for name in list(sys.modules) if name.startswith("meshnet.")],
+        "ports": [*range(port, port + settings[WORKERS] + 1), settings[FASTPATH_PORT]],
+        "tap": mesh.port.name if mesh.port is not None else None,
+    }
+
+
+def _find_refusal(uid: int) -> str:
+    """Return why a process of the user ``uid`` may not replace this node, or "" if it may."""
+    if uid not in (0, os.geteuid()):
+        return "only root and the node's own user may replace it"
+    if has_service_manager() or os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
+        return "systemd manages it and would restart it; use systemctl to restart or stop it"
+    return ""
+
+
+async def _reacquire_lock(state_dir: Path) -> int | None:
+    """Lock the state directory and return the descriptor, or None if another node holds it."""
+    for _ in range(round(_LOCK_RELEASE_S / _POLL_S)):
+        with contextlib.suppress(StateError):
+            return lock_directory(state_dir)
+        await asyncio.sleep(_POLL_S)
+    return None

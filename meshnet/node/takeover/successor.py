@@ -1,0 +1,161 @@
+"""The starting node's side of a takeover: prepares, then obtains the running node's resources."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Iterable, Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from meshnet.aio import clock
+from meshnet.aio.engine_config import PskCache
+from meshnet.aio.net.sockets import listen
+from meshnet.errors import StateError, TapError
+from meshnet.linux.links import find_link
+from meshnet.node.host.bridge_name import select_bridge
+from meshnet.node.host.devices import InheritedTap
+from meshnet.node.takeover.protocol import SOCKET_PREFIX, Connection, describe_data_path
+from meshnet.ports import Offload
+from meshnet.settings.options import NodeConfig
+from meshnet.store.files import read_file
+from meshnet.store.state import LOCK_FILE, lock_directory
+
+# A node opens its takeover socket right after it has taken the lock, and closes it when it stops.
+LISTEN_TIMEOUT_S = 10.0
+# A starting node responds once its features have started, which may take 20 s.
+GREETING_TIMEOUT_S = 30.0
+# A stopping node waits 10 s for each feature that hangs.
+HANDOVER_TIMEOUT_S = 60.0
+_POLL_S = 0.02
+
+_log = logging.getLogger("meshnet")
+
+
+class Successor:
+    """A starting node in its role as the one that replaces the state directory's current node."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._predecessor: Connection | None = None
+        self.lock: int | None = None
+        """The locked descriptor of the state directory, or None if the directory does not exist."""
+        self.tap: InheritedTap | None = None
+        self.psk_cache = PskCache()
+
+    @property
+    def has_predecessor(self) -> bool:
+        return self._predecessor is not None
+
+    async def take_over(self) -> None:
+        """Obtain the lock, from a running node if one holds it. Raises MeshError.
+
+        The caller must close ``lock`` and the descriptor of ``tap``.
+        """
+        await self.psk_cache.derive(self._config.mesh)
+        directory = self._config.state_dir
+        deadline = clock.now() + LISTEN_TIMEOUT_S
+        while (directory / LOCK_FILE).exists():
+            try:
+                self.lock = lock_directory(directory)
+                return
+            except StateError as error:
+                if not isinstance(error.__cause__, BlockingIOError):
+                    raise
+            if (connection := _connect(directory)) is not None:
+                if await self._try_takeover(connection):
+                    return
+                # The node has exited, or has accepted another successor, which is next to replace.
+                deadline = clock.now() + HANDOVER_TIMEOUT_S
+            elif clock.now() > deadline:
+                reason = "it runs an older release, or in another network namespace; stop it first"
+                raise self._build_error(reason)
+            await asyncio.sleep(_POLL_S)
+
+    async def _try_takeover(self, connection: Connection) -> bool:
+        """Return True once the node has handed over, or False if it closes the connection."""
+        try:
+            async with asyncio.timeout(GREETING_TIMEOUT_S):
+                greeting = await connection.receive()
+            if refusal := greeting.get("refusal"):
+                raise self._build_error(refusal)
+            _import_modules(greeting["modules"])
+            _check_host(self._config, greeting)
+            _log.info("taking over from the running node")
+            async with asyncio.timeout(HANDOVER_TIMEOUT_S):
+                await connection.send({"settings": describe_data_path(self._config.settings)})
+                handover = await connection.receive()
+            self._accept(handover, connection.take_descriptors())
+            self._predecessor = connection
+        except TimeoutError:
+            raise self._build_error("it does not respond; kill it, and start again") from None
+        except OSError:
+            return False
+        finally:
+            if self._predecessor is None:
+                connection.close()
+        return True
+
+    def _accept(self, handover: Mapping[str, Any], descriptors: list[int]) -> None:
+        self.lock = descriptors.pop(0)
+        if (reasons := handover.get("tap_offloads")) is not None:
+            offloads = {each: reasons[each.value] for each in Offload if each.value in reasons}
+            self.tap = InheritedTap(descriptors.pop(0), offloads)
+        for descriptor in descriptors:
+            os.close(descriptor)
+
+    async def confirm(self) -> None:
+        """Tell the predecessor that this node has started, so that the predecessor exits."""
+        if self._predecessor is not None:
+            with contextlib.suppress(OSError):  # The predecessor was stopped meanwhile.
+                await self._predecessor.send({})
+        self.close()
+
+    def close(self) -> None:
+        if self._predecessor is not None:
+            self._predecessor.close()
+            self._predecessor = None
+
+    def _build_error(self, reason: str) -> StateError:
+        return StateError(f"cannot take over from the node of {self._config.state_dir}: {reason}")
+
+
+def _connect(state_dir: Path) -> Connection | None:
+    """Connect to the takeover socket that the lock file names; return None if none listens."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as on_failure:
+        name = (read_file(state_dir / LOCK_FILE) or b"").partition(b"\n")[0]
+        if name.startswith(SOCKET_PREFIX):
+            client = on_failure.enter_context(socket.socket(socket.AF_UNIX))
+            connection = Connection(client)
+            client.connect(b"\0" + name)
+            # Any user can bind the name that an earlier node has left in the file.
+            if connection.peer_uid in (0, os.geteuid(), (state_dir / LOCK_FILE).stat().st_uid):
+                on_failure.pop_all()
+                return connection
+    return None
+
+
+def _import_modules(names: Iterable[str]) -> None:
+    """Import the modules that the predecessor has loaded, most of which a node imports lazily."""
+    for name in names:
+        try:
+            import_module(name)
+        except ModuleNotFoundError as error:
+            if not (error.name or "").startswith("meshnet."):  # Otherwise this release lacks it.
+                raise
+
+
+def _check_host(config: NodeConfig, greeting: Mapping[str, Any]) -> None:
+    """Raise MeshError if a changed address or device name is unusable on this host."""
+    host, port = config.mesh.listen_address()
+    for each in listen(host, 0 if port in greeting["ports"] else port):
+        each.close()
+    if config.tap is not None and config.tap != greeting["tap"] and find_link(config.tap):
+        raise TapError(f"cannot open TAP {config.tap}: the interface exists; choose another --tap")
+    name = select_bridge(config)
+    if name is not None and (link := find_link(name)) is not None and link.kind != "bridge":
+        raise TapError(f"{name} is not a bridge: choose another name with --bridge")
