@@ -6,7 +6,7 @@ tasks that `lifecycle` starts reconcile the mesh and the cluster with each other
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,6 +17,8 @@ from meshnet.feature import Feature, Node, Parts
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
+    import click
+
     from meshnet.features.kubernetes.cluster import Cluster
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -95,9 +97,16 @@ def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
     return run_feature(node)
 
 
+def _commands() -> Sequence[click.Command]:
+    from meshnet.features.kubernetes.commands import kubernetes
+
+    return [kubernetes]
+
+
 FEATURE = Feature(
     "kubernetes",
     _run,
     settings=(NODE_NAME, API_SERVER, CREDENTIALS),
     check=_check_settings,
+    commands=_commands,
 )

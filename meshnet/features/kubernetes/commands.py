@@ -1,0 +1,81 @@
+"""``meshnet kubernetes``: prints the manifests of the Kubernetes add-on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from meshnet.errors import ConfigError
+from meshnet.features.kubernetes import manifest as manifests
+from meshnet.features.kubernetes.manifest_options import convert_node_options, list_node_settings
+from meshnet.features.kubernetes.pod_layout import CNI_BIN_DIR, CNI_CONF_DIR
+
+
+class _ManifestCommand(click.Command):
+    """A command whose help also lists the node options that it accepts."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        super().format_options(ctx, formatter)
+        with formatter.section("Node options"):
+            formatter.write_dl(list_node_settings())
+
+
+def _deployment_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    for name, metavar, default, text in reversed(
+        (
+            ("--image", "IMAGE", manifests.DEFAULT_IMAGE, "Container image."),
+            ("--image-pull-secret", "NAME", None, "Secret with the registry's credentials."),
+            ("--cni-bin-dir", "DIR", str(CNI_BIN_DIR), "The hosts' directory of CNI plugins."),
+            ("--cni-conf-dir", "DIR", str(CNI_CONF_DIR), "The hosts' CNI configuration directory."),
+        )
+    ):
+        option = click.option(name, metavar=metavar, default=default, show_default=True, help=text)
+        command = option(command)
+    return command
+
+
+@click.group()
+def kubernetes() -> None:
+    """Deploy meshnet as the pod network of a Kubernetes cluster."""
+
+
+@kubernetes.command(
+    cls=_ManifestCommand,
+    context_settings={"ignore_unknown_options": True},
+    options_metavar="[OPTIONS] [NODE OPTIONS]",
+)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[PEER]...")
+@_deployment_options
+@click.option(
+    "--namespace",
+    metavar="NAME",
+    help="Namespace, which the manifest creates unless it is a built-in one.  "
+    f"[default: {manifests.NAMESPACE}, or {manifests.CLEANUP_NAMESPACE} with --cleanup]",
+)
+@click.option("--cleanup", is_flag=True, help="Print the manifest that cleans up all hosts.")
+def manifest(
+    arguments: tuple[str, ...], namespace: str | None, cleanup: bool, **options: Any
+) -> None:
+    """Print the add-on's manifest, for `kubectl apply -f -`.
+
+    Node options become variables of the container. The cluster's nodes find each other; a PEER is a
+    host outside the cluster.
+
+    To uninstall, delete the add-on, then apply the output of --cleanup with the same image and CNI
+    directories.
+    """
+    if cleanup and arguments:
+        raise click.UsageError("--cleanup takes no node options")
+    if namespace is None:
+        namespace = manifests.CLEANUP_NAMESPACE if cleanup else manifests.NAMESPACE
+    try:
+        deployment = manifests.Deployment(namespace=namespace, **options)
+        if cleanup:
+            text = manifests.render_cleanup(deployment)
+        else:
+            text = manifests.render_add_on(deployment, convert_node_options(arguments))
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
+    click.echo(text, nl=False)

@@ -1,0 +1,21 @@
+"""The paths, ports and time limits on which the manifests and the pods' programs agree."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+STATE_DIR = Path("/var/lib/meshnet")
+RUN_DIR = Path("/run/meshnet")
+CNI_BIN_DIR = Path("/opt/cni/bin")
+CNI_CONF_DIR = Path("/etc/cni/net.d")
+POD_DIR = Path("/run/meshnet-pod")
+"""An emptyDir, which is private to the pod and outlives a restart of its container."""
+READY_FILE = Path("/run/meshnet-ready")
+"""The file that the probes test. It is on no volume, so a restarted container starts unready."""
+
+# Weave Net's TCP ports for its metrics and its local API, which clusters already set aside.
+METRICS_PORT = 6782
+STATUS_PORT = 6784
+
+GRACE_PERIOD_S = 30
+"""The time from SIGTERM until the kubelet kills a container."""

@@ -1,0 +1,62 @@
+"""``python -m meshnet.node.pod``: the entry point of the add-on's container.
+
+Arguments other than its own options are passed to the node.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from functools import partial
+
+from meshnet.errors import ConfigError, MeshError
+from meshnet.features.cni import standalone
+from meshnet.node.logs import start_logging
+from meshnet.node.pod.environment import build_environment
+from meshnet.node.pod.launcher import Launcher, LaunchPlan
+from meshnet.node.pod.paths import build_path_parser
+from meshnet.settings.options import EXIT_FAILURE, EXIT_USAGE, fail
+
+_PROGRAM = "meshnet.node.pod"
+
+_log = logging.getLogger("meshnet")
+
+
+def main() -> None:
+    paths, arguments = build_path_parser(_PROGRAM).parse_known_args()
+    try:
+        variables = {
+            **os.environ,
+            "MESHNET_POD_DIR": str(paths.pod_dir),
+            "MESHNET_CNI_CONF_DIR": str(paths.cni_conf_dir),
+        }
+        environment = build_environment(arguments, variables)
+        config = environment.config
+        start_logging(config.log_level, config.log_format)
+        for variable, advice in environment.obsolete.items():
+            _log.warning("variable has no effect", extra={"text": f"{variable}: {advice}"})
+        plan = LaunchPlan(
+            bootstrap=(sys.executable, "-m", "meshnet.features.kubernetes.bootstrap", *arguments),
+            node=(sys.executable, "-m", "meshnet.node", "--take-over", *arguments),
+            variables=environment.variables,
+            state_dir=config.state_dir,
+            api=config.api,
+            pod_dir=paths.pod_dir,
+            ready_file=paths.ready_file,
+            needs_address=config.has_address_of_mesh,
+        )
+        install_plugin = partial(
+            standalone.install, paths.cni_bin_dir, paths.cni_conf_dir, api=config.api
+        )
+        status = Launcher(plan, install_plugin).run()
+    except MeshError as error:
+        is_usage = isinstance(error, ConfigError)
+        fail(str(error), EXIT_USAGE if is_usage else EXIT_FAILURE, program=_PROGRAM)
+    except OSError as error:
+        fail(f"{error}; check the pod's volumes and privileges", program=_PROGRAM)
+    raise SystemExit(status)
+
+
+if __name__ == "__main__":
+    main()

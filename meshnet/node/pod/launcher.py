@@ -1,0 +1,247 @@
+"""Supervises the node in the add-on's pod, and hands it over between overlapping pods.
+
+The DaemonSet starts a new pod before it deletes the old one. The new pod's node takes over from
+the old one's, whose launcher then stands by, and resumes if the new pod fails. A pod that stands by
+reports ready, because the DaemonSet controller deletes an unready old pod immediately.
+
+The kubelet's restart takes seconds, so the launcher restarts a crashed node itself. It exits only
+if that cannot help, so that the failure shows in the pod's status and stalls a rollout.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import signal
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from meshnet.client import Client
+from meshnet.errors import ApiError, MeshError, StateError
+from meshnet.features.ipam.reserved_ids import HOST
+from meshnet.features.kubernetes.pod_layout import GRACE_PERIOD_S
+from meshnet.node.pod.init import Child, Init
+from meshnet.node.pod.paths import get_marker_path
+from meshnet.node.pod.roster import Roster, is_state_locked
+from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE
+from meshnet.values import Value
+
+# The container exits once the node has crashed this often within the window.
+MAX_CRASHES = 5
+_CRASH_WINDOW_S = 300.0
+# The node is killed after this many consecutive health checks without a response.
+_MAX_MISSED_CHECKS = 6
+_CHECK_TIMEOUT_S = 2.0
+# Locks cannot be watched, so they are polled. This adds to the outage when an older pod resumes.
+_POLL_INTERVAL_S = 0.1
+# The part of the grace period that is reserved for the node's own shutdown.
+_STOP_TIMEOUT_S = 5.0
+
+_log = logging.getLogger("meshnet")
+
+
+class LaunchPlan(Value, secret=("bootstrap", "node", "variables")):
+    """The commands that a launcher runs, their environment, and the paths that it uses.
+
+    ``bootstrap`` prints a JSON object of further variables for ``node``. With ``needs_address``,
+    the pod is not ready until the node has allocated an address for the host.
+
+    ``successor_timeout_s`` is how long a deleted pod keeps forwarding while no successor has
+    started. The DaemonSet controller creates one immediately, so it covers the start of a sandbox
+    and a container. It is also the delay of an uninstallation.
+    """
+
+    bootstrap: tuple[str, ...]
+    node: tuple[str, ...]
+    variables: Mapping[str, str]
+    state_dir: Path
+    api: Path
+    pod_dir: Path
+    ready_file: Path
+    needs_address: bool
+    successor_timeout_s: float = 10.0
+    check_interval_s: float = 5.0
+
+
+class Launcher:
+    """The main process of the add-on's container."""
+
+    def __init__(self, plan: LaunchPlan, install_plugin: Callable[[], object]) -> None:
+        """Register the pod on its host. Raises OSError."""
+        self._plan = plan
+        self._install_plugin = install_plugin
+        self._init = Init(plan.pod_dir / "notify")
+        self._roster = Roster(plan.api, plan.pod_dir)
+        self._client = Client(plan.api)
+        self._crash_times: deque[float] = deque(maxlen=MAX_CRASHES)
+
+    def run(self) -> int:
+        """Run until the container is to exit; return its status. Raises MeshError or OSError."""
+        self._check_for_foreign_node()
+        self._plan.state_dir.mkdir(parents=True, exist_ok=True)
+        self._plan.state_dir.chmod(0o700)  # The kubelet creates a host path with mode 0755.
+        get_marker_path(self._plan.state_dir).touch()
+        status, variables = self._run_bootstrap()
+        if status:
+            return status
+        while self._stand_by():
+            self._check_for_foreign_node()
+            self._roster.claim()
+            status = self._run_until_replaced(variables)
+            if status != EXIT_REPLACED:
+                return status
+            self._roster.release()
+        return 0
+
+    def _check_for_foreign_node(self) -> None:
+        """Raise StateError if a node that no pod has started uses the state directory."""
+        # A dead launcher loses its claim a moment before the kernel has killed its node.
+        deadline = time.monotonic() + 1.0
+        while not self._roster.has_other_claim and is_state_locked(self._plan.state_dir):
+            if time.monotonic() > deadline:
+                raise StateError(
+                    f"a meshnet node outside Kubernetes is using {self._plan.state_dir} on this "
+                    "host; remove it with `meshnet uninstall`, or keep the DaemonSet off this host"
+                )
+            self._init.wait(_POLL_INTERVAL_S)
+
+    def _run_bootstrap(self) -> tuple[int, Mapping[str, str]]:
+        """Run the bootstrap, and return the container's exit status and the node's variables."""
+        with os.fdopen(os.memfd_create("bootstrap"), "rb") as output:
+            child = self._init.spawn(
+                self._plan.bootstrap, self._plan.variables, stdout=output.fileno()
+            )
+            while child.status is None and not self._init.is_stopping:
+                self._init.wait(None)
+            if child.status is None:
+                self._init.stop(child, _STOP_TIMEOUT_S)
+                return 0, {}
+            if child.status:
+                return _convert_status(child.status), {}
+            output.seek(0)
+            return 0, {**self._plan.variables, **json.load(output)}
+
+    def _stand_by(self) -> bool:
+        """Wait while a newer pod claims the node. Return False if the container is to stop."""
+        is_standing_by = False
+        while self._roster.is_superseded and not self._init.is_stopping:
+            if not is_standing_by:
+                _log.info("pod standing by", extra={"reason": "a newer pod runs the node"})
+                self._set_ready(True)
+                is_standing_by = True
+            self._init.wait(_POLL_INTERVAL_S)
+        if is_standing_by and not self._init.is_stopping:
+            _log.warning("pod resuming", extra={"reason": "the newer pod's node is down"})
+        return not self._init.is_stopping
+
+    def _run_until_replaced(self, variables: Mapping[str, str]) -> int:
+        """Run the node, restarting it after crashes. Return EXIT_REPLACED or an exit status."""
+        while True:
+            node = self._init.spawn(self._plan.node, variables)
+            try:
+                self._monitor(node)
+                self._linger(node)
+            finally:
+                self._init.stop(node, _STOP_TIMEOUT_S)
+            assert node.status is not None, "`stop` has reaped the node"
+            if self._init.is_stopping:
+                return 0
+            if node.status == EXIT_REPLACED or self._roster.is_superseded:
+                return EXIT_REPLACED
+            self._set_ready(False)
+            text = _describe_status(node.status)
+            if reason := self._find_reason_to_exit(node):
+                _log.error("node not restarted", extra={"text": text, "reason": reason})
+                return _convert_status(node.status)
+            _log.warning("node restarting", extra={"text": text})
+
+    def _find_reason_to_exit(self, node: Child) -> str:
+        """Record the node's exit, and return why the launcher must not restart it, or else ""."""
+        now = time.monotonic()
+        self._crash_times.append(now)
+        if node.status in (0, EXIT_USAGE):
+            # After `meshnet reset`, for example, the bootstrap has to run again.
+            return "it was stopped" if node.status == 0 else "its settings are invalid"
+        if self._roster.has_predecessor:
+            return "the previous pod can resume"
+        if len(self._crash_times) == MAX_CRASHES and now - self._crash_times[0] < _CRASH_WINDOW_S:
+            return f"it has exited {MAX_CRASHES} times in {_CRASH_WINDOW_S / 60:g} minutes"
+        return ""
+
+    def _monitor(self, node: Child) -> None:
+        """Track the node's readiness and health, until it exits or the container is to stop."""
+        is_ready, install_at, missed_checks = False, 0.0, 0
+        check_at = time.monotonic() + self._plan.check_interval_s
+        while node.status is None and not self._init.is_stopping:
+            # Before the notification, the node behind the shared socket may be the old pod's.
+            is_pending = node.has_notified and not is_ready
+            if is_pending and time.monotonic() >= install_at and self._can_allocate():
+                is_ready = self._enable_pod_network()
+                install_at = time.monotonic() + self._plan.check_interval_s
+            if time.monotonic() >= check_at:
+                missed_checks = 0 if self._is_responsive() else missed_checks + 1
+                check_at = time.monotonic() + self._plan.check_interval_s
+                if missed_checks == _MAX_MISSED_CHECKS:
+                    _log.error("node unresponsive", extra={"text": "killing it"})
+                    node.send_signal(signal.SIGKILL)
+            self._init.wait(_POLL_INTERVAL_S if is_pending else max(check_at - time.monotonic(), 0))
+
+    def _enable_pod_network(self) -> bool:
+        """Install the CNI plugin, which makes the Node ready, and return True on success."""
+        try:
+            self._install_plugin()
+        except MeshError as error:  # The node keeps forwarding for the pods that already run.
+            _log.error("plugin not installed", extra={"reason": str(error)})
+            return False
+        self._set_ready(True)
+        _log.info("pod ready")
+        return True
+
+    def _linger(self, node: Child) -> None:
+        """Keep the node of a deleted pod running until a successor takes over, or none comes."""
+        while node.status is None and node.has_notified and not self._init.is_interrupted:
+            assert self._init.terminated_at is not None, "only SIGTERM leaves the node running"
+            if self._roster.has_successor:
+                timeout_s = GRACE_PERIOD_S - _STOP_TIMEOUT_S
+            else:
+                # After a rollback, the older pod resumes as soon as this one has exited.
+                timeout_s = 0 if self._roster.has_predecessor else self._plan.successor_timeout_s
+            if time.monotonic() - self._init.terminated_at >= timeout_s:
+                return
+            self._init.wait(_POLL_INTERVAL_S)
+
+    def _can_allocate(self) -> bool:
+        """Return True if the node has joined the mesh's IPAM, so that pods can get addresses."""
+        with contextlib.suppress(ApiError):
+            return not self._plan.needs_address or bool(self._look_up_host_addresses())
+        return False
+
+    def _is_responsive(self) -> bool:
+        try:
+            self._look_up_host_addresses()
+        except ApiError as error:
+            return error.code not in ("no_node", "no_answer")
+        return True
+
+    def _look_up_host_addresses(self) -> object:
+        path = "/v1/ipam/lookup"
+        return self._client.call("GET", path, {"id": HOST}, timeout_s=_CHECK_TIMEOUT_S)["addresses"]
+
+    def _set_ready(self, is_ready: bool) -> None:
+        if is_ready:
+            self._plan.ready_file.touch()
+        else:
+            self._plan.ready_file.unlink(missing_ok=True)
+
+
+def _describe_status(status: int) -> str:
+    return f"killed by signal {-status}" if status < 0 else f"exit status {status}"
+
+
+def _convert_status(status: int) -> int:
+    """Return the container's exit status for a child's."""
+    return EXIT_FAILURE if status < 0 else status
