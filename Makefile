@@ -4,7 +4,7 @@ MAKEFLAGS += --no-print-directory
 SHELL := /bin/bash
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-system deep fuzz check-fresh bench lint format docs clean
+.PHONY: help demo image test test-system deep fuzz check-fresh bench lint format docs clean
 
 help: ## List the targets
 	@sed -nE 's/^([a-z-]+):.* ## (.*)/\1\t\2/p' $(MAKEFILE_LIST) | awk -F '\t' '{ printf "make %-12s %s\n", $$1, $$2 }'
@@ -14,17 +14,26 @@ demo: ## Start a three-host overlay network in network namespaces, and check it 
 	@tools/bootstrap.sh demo
 	@.venv/bin/meshnet lab run --hosts 3 --check
 
+VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' meshnet/version.py)
+BUILDER ?= $(shell command -v podman || command -v docker)
+IMAGE ?= localhost/meshnet:$(VERSION)
+
+# podman's default format would omit the health check.
+image: ## Build the container image: make image [IMAGE=localhost/meshnet:VERSION] [BASE=python:3.13-slim-trixie] [BUILDER=docker] [BUILD_OPTIONS=...]
+	@[ -n '$(BUILDER)' ] || { echo 'make image needs podman or docker: please install one of them' >&2; exit 1; }
+	BUILDAH_FORMAT=docker $(BUILDER) build $(BUILD_OPTIONS) $(if $(BASE),--build-arg 'BASE=$(BASE)') -t '$(IMAGE)' -f deploy/Containerfile .
+
 test: ## Run the linters, and the tests that need no container runtime, second kernel or browser
 	@tools/bootstrap.sh test
 	@tools/engines.sh test
 	@tools/run-tests.sh test
 
-test-system: ## Run the tests that use real kernels, container runtimes and a browser (root)
+test-system: ## Run the tests that use real kernels, container runtimes, Kubernetes and a browser (root)
 	@tools/bootstrap.sh system
 	@tools/engines.sh system
 	@tools/run-tests.sh system
 
-deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPAM simulations, 20 GB across rekeys, every path MTU, every host firewall (root). Or simulate seeds: make deep SEEDS=1..3000 [PEERS=50]
+deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPAM simulations, 20 GB across rekeys, every path MTU, every host firewall, 100 pods (root). Or simulate seeds: make deep SEEDS=1..3000 [PEERS=50]
 	@tools/bootstrap.sh test
 	@if [ -n "$(SEEDS)" ]; then \
 	  cd tests && PYTHONPATH=../benchmarks ../.venv/bin/python -m support.deep $(SEEDS) \
@@ -34,7 +43,8 @@ deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPA
 	  tools/engines.sh system && \
 	  DEEP=1 .venv/bin/pytest tests/netns/test_netns_bulk.py tests/netns/test_netns_path_mtu.py \
 	    tests/netns/test_netns_fastpath.py tests/netns/test_netns_firewall_matrix.py \
-	    tests/netns/test_netns_compose.py; \
+	    tests/netns/test_netns_compose.py && \
+	  DEEP=1 .venv/bin/pytest tests/kubernetes; \
 	fi
 
 fuzz: ## Fuzz one parser, or each in turn: make fuzz [PARSER=link] [MINUTES=5]

@@ -116,7 +116,7 @@ def instructions() -> list[tuple[str, str]]:
 def test_containerfile_has_valid_instructions_and_sources() -> None:
     rows = instructions()
     assert all(INSTRUCTION.fullmatch(name) for name, _ in rows)
-    assert rows[0][0] == "FROM"
+    assert next(name for name, _ in rows if name != "ARG") == "FROM"
     stages = {words[2] for name, text in rows if name == "FROM" and len(words := text.split()) == 3}
     for text in (text for name, text in rows if name == "COPY"):
         *sources, destination = [word for word in text.split() if not word.startswith("--")]
