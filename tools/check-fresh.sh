@@ -76,6 +76,7 @@ SECONDS=0
 [ -f "$base" ] || make_base
 tar -C "$root" -xzf "$base"
 lend_network "$root"
+lend_kubernetes "$root"
 { lend_apt "$root" "$suite"; lend_pip "$root"; } | sort -u >"$work/folders"
 git clone -q --no-local "$repo" "$root/root/meshnet"
 chmod o+x "$root/root" # Some tests run as an unprivileged user.

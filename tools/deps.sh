@@ -2,7 +2,7 @@
 # Installs the Debian packages that a purpose lacks: tools/deps.sh demo|test|system
 #   demo    the tools that `make demo` needs
 #   test    also the small tools that tests use; tools/engines.sh unpacks the large ones
-#   system  also a browser
+#   system  also a browser, and mmdebstrap for tools/kubernetes.sh
 # It removes nothing and starts no daemon. Without root or apt-get, it names the packages to install.
 
 # shellcheck source=tools/lib.sh
@@ -45,7 +45,7 @@ lacking() {
 case ${1:-} in
   demo) wanted=$demo_tools ;;
   test) wanted="$demo_tools $test_tools" ;;
-  system) wanted="$demo_tools $test_tools $browser" ;;
+  system) wanted="$demo_tools $test_tools $browser mmdebstrap" ;;
   *) die 'usage: tools/deps.sh demo|test|system' ;;
 esac
 

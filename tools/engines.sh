@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Unpacks the large programs that a test suite needs into .venv/engines: tools/engines.sh test|system
 #   test    Open vSwitch, promtool, systemd-analyze
-#   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld
+#   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
+#           and the Kubernetes test cluster (tools/kubernetes.sh)
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
 
@@ -108,3 +109,10 @@ fi
     for program in ip{,6}tables{,-restore,-save}; do ln -sf xtables-nft-multi "$engines/usr/sbin/$program"; done
   fi
 )
+# The parts are prepared concurrently, because each spends much of its time downloading.
+if is_root; then
+  for part in programs host-root image-base; do
+    tools/kubernetes.sh "$part" || say "could not prepare $part for Kubernetes; the tier kubernetes is skipped" >&2 &
+  done
+  wait
+fi

@@ -8,6 +8,8 @@ PIP_CLIENT_CERT PIP_PROXY PIP_DEFAULT_TIMEOUT PIP_RETRIES PIP_CONFIG_FILE
 SSL_CERT_FILE SSL_CERT_DIR REQUESTS_CA_BUNDLE CURL_CA_BUNDLE
 http_proxy https_proxy no_proxy HTTP_PROXY HTTPS_PROXY NO_PROXY ALL_PROXY'
 
+kubernetes_programs=(kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet kubectl coredns)
+
 # lend_file ROOT FILE...: copies each existing file to the same path in ROOT, following symlinks.
 lend_file() {
   local root=$1 file
@@ -79,6 +81,11 @@ lend_network() {
   cp -rL /etc/ssl/certs/. "$1/etc/ssl/certs/" 2>/dev/null || true
 }
 
+# apt_acquire_settings: prints how this host's apt downloads, including its proxies.
+apt_acquire_settings() {
+  apt-config dump | grep -E '^Acquire::' | grep -vE '^Acquire::(IndexTargets|Changelogs|cdrom)'
+}
+
 # lend_apt ROOT CODENAME: copies sources, keys, credentials and the Acquire settings. Hooks are omitted, because they
 # call programs that a bare root lacks. Prints the directories to mount.
 lend_apt() {
@@ -91,8 +98,7 @@ lend_apt() {
   lend_file "$1" /etc/apt/auth.conf /etc/apt/auth.conf.d/* /etc/apt/trusted.gpg /etc/apt/trusted.gpg.d/*
   # The temporary root trusts every key for every source.
   find /etc/apt/keyrings -type f -exec cp -t "$1/etc/apt/trusted.gpg.d" {} + 2>/dev/null || true
-  apt-config dump | grep -E '^Acquire::' | grep -vE '^Acquire::(IndexTargets|Changelogs|cdrom)' \
-    >"$1/etc/apt/apt.conf.d/90lent"
+  apt_acquire_settings >"$1/etc/apt/apt.conf.d/90lent"
 }
 
 # lend_pip ROOT: the configuration files, and what they and the environment name. Prints the folders to mount.
@@ -109,4 +115,16 @@ lend_pip() {
     read -r -d '' -a words < <(printf '%s ' "${words[@]}" "${!name:-}") || true
   done
   lend_path "$1" "${words[@]}"
+}
+
+# lend_kubernetes ROOT: copies the programs from which tools/kubernetes.sh takes Kubernetes, and micromamba's settings.
+lend_kubernetes() {
+  local program file
+  for program in micromamba "${kubernetes_programs[@]}"; do
+    if file=$(command -v "$program"); then install -D "$file" "$1/usr/local/bin/$program"; fi
+  done
+  for file in .condarc .mambarc; do
+    if [ -f "$HOME/$file" ]; then install -D -m 600 "$HOME/$file" "$1/root/$file"; fi
+  done
+  lend_file "$1" /etc/conda/.condarc /etc/conda/condarc /etc/conda/.mambarc
 }

@@ -110,6 +110,7 @@ if [ "$suite" = system ]; then
   tier browser
   wait
   tier netns -n 3 --dist loadscope --no-loadscope-reorder
+  tier kubernetes
 fi
 
 echo

@@ -1,0 +1,1 @@
+"""The `kubernetes` tier, and the real cluster that it runs on (cluster.py)."""

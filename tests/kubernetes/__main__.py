@@ -1,0 +1,81 @@
+"""Control a test cluster manually. Run as root in tests/: ../.venv/bin/python -m kubernetes up"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from pathlib import Path
+
+from kubernetes.cluster import NODE_NAMES, POD_RANGE, PROXY_MODES, Cluster, find_skip_reason
+from kubernetes.images import MESHNET_IMAGE, build_meshnet_image
+from support.engines import add_unpacked_to_environment
+
+
+def create_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m kubernetes", description=__doc__)
+    parser.add_argument(
+        "--directory",
+        type=Path,
+        default=os.environ.get("CLUSTER_DIR", Path(sys.prefix, "cluster")),
+        help="the cluster's state, one for each cluster (default: CLUSTER_DIR or %(default)s)",
+    )
+    add = parser.add_subparsers(dest="command", required=True).add_parser
+    up = add("up", help="start a cluster that has no pod network")
+    up.add_argument("--nodes", type=int, choices=range(1, len(NODE_NAMES) + 1), default=3)
+    up.add_argument("--proxy-mode", choices=PROXY_MODES, default=PROXY_MODES[0])
+    up.add_argument("--pod-range", default=POD_RANGE, help="kube-proxy's cluster CIDR, or ''")
+    add("down", help="remove the cluster")
+    load = add("load", help=f"build {MESHNET_IMAGE} from the work tree, and import it on all nodes")
+    load.add_argument("--full", action="store_true", help="do not patch an earlier build")
+    # These two have no options, so that their arguments may start with a hyphen.
+    add("kubectl", help="run kubectl", prefix_chars="\0").add_argument("words", nargs="...")
+    on = add("on", help="run a command on a host", prefix_chars="\0")
+    on.add_argument("host", choices=("hub", "out", *NODE_NAMES))
+    on.add_argument("words", nargs="...")
+    add("add-node", help="boot a new or powered-off node").add_argument("name", choices=NODE_NAMES)
+    add("power-off", help="stop a node without warning").add_argument("name", choices=NODE_NAMES)
+    add("api-server", help="stop or start it").add_argument("action", choices=("stop", "start"))
+    add("proxy-mode", help="restart kube-proxy").add_argument("mode", choices=PROXY_MODES)
+    return parser
+
+
+def main() -> None:
+    options = create_parser().parse_args()
+    add_unpacked_to_environment()
+    cluster = Cluster(options.directory.resolve())
+    if options.command == "up":
+        if reason := find_skip_reason():
+            sys.exit(reason)
+        if any(cluster.directory.glob("*")):
+            sys.exit(f"{cluster.directory} is not empty: run `down`, or choose another directory")
+    elif options.command == "down":
+        names = {path.name for path in cluster.directory.glob("*")} - {"scratch"}
+        if names and "settings.json" not in names:
+            sys.exit(f"{cluster.directory} does not contain a cluster, so it was not removed")
+    elif not cluster.hub.is_running:
+        sys.exit(f"no cluster runs in {cluster.directory}: run `up` first")
+    match options.command:
+        case "up":
+            cluster.up(options.nodes, options.proxy_mode, options.pod_range)
+        case "down":
+            cluster.down()
+        case "load":
+            image = build_meshnet_image(cluster.scratch, quick=not options.full)
+            cluster.load_image(MESHNET_IMAGE, image)
+        case "kubectl":
+            os.execvp("env", cluster.wrap_kubectl(*options.words))
+        case "on":
+            os.execvp("env", cluster.host(options.host).wrap(*options.words))
+        case "add-node":
+            cluster.add_node(options.name)
+        case "power-off":
+            cluster.power_off(options.name)
+        case "api-server":
+            (cluster.start_api_server if options.action == "start" else cluster.stop_api_server)()
+        case "proxy-mode":
+            cluster.set_proxy_mode(options.mode)
+
+
+if __name__ == "__main__":
+    main()

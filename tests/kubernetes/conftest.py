@@ -1,0 +1,107 @@
+"""The cluster that the tier's tests share.
+
+A test may leave nodes added, deleted or powered off, the API server stopped, and the DaemonSet
+changed or deleted: the fixture `add_on` restores these before the next test. A test must undo its
+other changes, or have the marker `last`.
+
+If CLUSTER_DIR names a cluster that was started manually, the tests use it and leave it running.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from kubernetes.addon import DAEMON_SET, AddOn
+from kubernetes.cluster import Cluster, find_skip_reason
+from kubernetes.images import MESHNET_IMAGE, Image, build_meshnet_image
+from kubernetes.machine import read_machine_settings
+from kubernetes.workloads import Pod, ensure_standard_pods
+
+_HERE = Path(__file__).parent
+_MANUAL_CLUSTER = os.environ.get("CLUSTER_DIR")
+# The first test also builds the image and starts the cluster.
+_TEST_TIMEOUT_S = 900
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "last: may leave the Kubernetes test cluster unusable")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    reason = find_skip_reason()
+    for item in items:
+        if item.path.is_relative_to(_HERE):
+            item.add_marker(pytest.mark.timeout(_TEST_TIMEOUT_S))
+            if reason:
+                item.add_marker(pytest.mark.skip(reason=reason))
+    items.sort(key=lambda item: item.get_closest_marker("last") is not None)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, object]:
+    """Add the cluster's state and the add-on's logs to the report of a failure."""
+    report = yield
+    cluster = getattr(item, "funcargs", {}).get("cluster")
+    if report.failed and cluster is not None and cluster.hub.is_running:
+        report.sections.append(("cluster", AddOn(cluster).describe()))
+    return report
+
+
+@pytest.fixture(scope="session")
+def _cluster_and_image() -> Iterator[tuple[Cluster, Image]]:
+    settings = read_machine_settings()
+    with contextlib.ExitStack() as stack:
+        if _MANUAL_CLUSTER:
+            cluster = Cluster(Path(_MANUAL_CLUSTER).resolve())
+            image = build_meshnet_image(cluster.scratch, quick=True)
+        else:
+            cluster = stack.enter_context(Cluster.create_temporary())
+            with ThreadPoolExecutor(1) as pool:
+                build = pool.submit(build_meshnet_image, cluster.scratch)
+                cluster.up()
+            image = build.result()
+            # The add-on must also work on a host that has none of the reference plugins.
+            cluster.host("n3").shell("rm /opt/cni/bin/*")
+        is_new = cluster.load_image(MESHNET_IMAGE, image)
+        if is_new and cluster.kubectl("get", *DAEMON_SET, "--ignore-not-found"):
+            AddOn(cluster).restart()
+        yield cluster, image
+    after = read_machine_settings()
+    # The kernel adds sysctls when it loads a module on demand.
+    assert {path: after.get(path) for path in settings} == settings, "the machine was changed"
+
+
+@pytest.fixture(scope="session")
+def cluster(_cluster_and_image: tuple[Cluster, Image]) -> Cluster:
+    """The shared cluster, as the previous test left it."""
+    return _cluster_and_image[0]
+
+
+@pytest.fixture(scope="session")
+def image(_cluster_and_image: tuple[Cluster, Image]) -> Image:
+    """The image that deploy/Containerfile produces."""
+    return _cluster_and_image[1]
+
+
+@pytest.fixture(scope="session")
+def _shared_add_on(cluster: Cluster) -> AddOn:
+    return AddOn(cluster)
+
+
+@pytest.fixture
+def add_on(_shared_add_on: AddOn) -> AddOn:
+    """The shipped manifest on the nodes n1 to n3, which are Ready and connected."""
+    _shared_add_on.restore()
+    return _shared_add_on
+
+
+@pytest.fixture
+def pods(add_on: AddOn) -> dict[str, Pod]:
+    """The ready pods a and b on n1, c on n2 and d on n3, and a web server on the host `out`."""
+    return ensure_standard_pods(add_on.cluster)

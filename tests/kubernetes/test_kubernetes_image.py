@@ -1,0 +1,37 @@
+"""The image that deploy/Containerfile produces, run by containerd."""
+
+from __future__ import annotations
+
+import re
+
+from kubernetes.images import MESHNET_IMAGE
+
+# Prints the modules of the node and of the API client that the interpreter has to compile.
+LIST_UNCOMPILED = """
+import os, sys
+import meshnet.features.kubernetes.api.client, meshnet.node.__main__
+for name, module in list(sys.modules.items()):
+    cached = module.__spec__ and module.__spec__.cached
+    if cached and not os.path.exists(cached):
+        print(name)
+"""
+
+
+def run_in_image(cluster, *command):
+    container = ("--rm", "--net-host", "--cgroup=", MESHNET_IMAGE, "image-test")
+    return cluster.host("n1").run("ctr", "-n", "k8s.io", "run", *container, *command)
+
+
+def test_image_has_the_programs_that_the_add_on_runs(cluster):
+    programs = "meshnet iptables-nft iptables-legacy modprobe"
+    script = f"for each in {programs}; do command -v $each; done; nft --version"
+    version = re.search(r"nftables v([\d.]+)", run_in_image(cluster, "sh", "-ec", script))[1]
+    assert tuple(map(int, version.split("."))) >= (1, 1, 3)
+
+
+def test_image_has_the_api_client_and_all_bytecode(cluster):
+    assert run_in_image(cluster, "python", "-B", "-c", LIST_UNCOMPILED) == ""
+
+
+def test_make_image_keeps_the_health_check(image):
+    assert image.config["config"]["Healthcheck"]["Test"] == ["CMD", "meshnet", "status"]

@@ -1,0 +1,125 @@
+"""Test pods, each with a web server that reports its own name and its client's address."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from kubernetes.addon import is_ready
+from kubernetes.cluster import Cluster
+from kubernetes.hosts import Host, run, wait_until
+from kubernetes.images import BUSYBOX_IMAGE
+
+PLACEMENT = {"a": "n1", "b": "n1", "c": "n2", "d": "n3"}
+"""The standard pods and their nodes.
+
+Pod number N, counted from 1, has the Service 10.96.1.N, the node port 3008N and the host port 808N.
+"""
+SERVE = r"""mkdir -p /tmp/web/cgi-bin && cd /tmp/web
+printf '#!/bin/sh\necho; echo `hostname` $REMOTE_ADDR\n' >cgi-bin/who && chmod +x cgi-bin/who
+exec httpd -f -p 0.0.0.0:80"""
+
+
+class Response(NamedTuple):
+    backend: str
+    source: str
+
+
+class Pod(NamedTuple):
+    """A running pod. ``pid`` is the machine's PID of its main process."""
+
+    name: str
+    node: Host
+    address: str
+    pid: int
+
+    def run(self, *command: object, check: bool = True) -> str:
+        """Run a command in the pod. Unlike `kubectl exec`, this needs no API server."""
+        enter = ("env", "-i", "PATH=/usr/sbin:/usr/bin:/bin", "nsenter", f"-t{self.pid}")
+        return run(*enter, "--mount", "--uts", "--net", "--pid", *command, check=check)
+
+
+def fetch(client: Pod | Host, target: str) -> Response:
+    """Send one request to ``HOST[:PORT]``. Raises CommandError if there is no response."""
+    url = f"http://{target}/cgi-bin/who"
+    return Response(*client.run("timeout", 3, "wget", "-qO-", url).split())
+
+
+def wait_for_response(client: Pod | Host, target: str) -> Response:
+    """Retry a request, because kube-proxy and the mesh converge asynchronously."""
+    return wait_until(lambda: fetch(client, target), f"{target} to respond to {client.name}", 60)
+
+
+def build_pod(name: str, node: str, **container: object) -> dict[str, Any]:
+    """Return the manifest of a web server pod, with more fields for its container."""
+    web = {"name": "web", "image": BUSYBOX_IMAGE, "command": ["sh", "-c", SERVE]}
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": name, "labels": {"pod": name}},
+        "spec": {
+            "nodeName": node,
+            # With 0, the Pod would disappear from the API before its network is removed.
+            "terminationGracePeriodSeconds": 1,
+            "automountServiceAccountToken": False,
+            "containers": [web | container],
+        },
+    }
+
+
+def build_service(name: str, pod: str, node_port: int, **spec: object) -> dict[str, Any]:
+    ports = [{"port": 80, "nodePort": node_port}]
+    return {
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"name": name},
+        "spec": {"type": "NodePort", "selector": {"pod": pod}, "ports": ports, **spec},
+    }
+
+
+def wait_for_pods(cluster: Cluster, *names: str) -> dict[str, Pod]:
+    """Wait until these pods of the default namespace are ready, and return them by name."""
+
+    def find() -> dict[str, Pod]:
+        resources = {each["metadata"]["name"]: each for each in cluster.get("pods")}
+        assert all(name in resources and is_ready(resources[name]) for name in names)
+        return {name: _locate(cluster, resources[name]) for name in names}
+
+    return wait_until(find, f"the pods {', '.join(names)}")
+
+
+def start_pod(cluster: Cluster, name: str, node: str) -> Pod:
+    cluster.apply(build_pod(name, node))
+    return wait_for_pods(cluster, name)[name]
+
+
+def ensure_standard_pods(cluster: Cluster) -> dict[str, Pod]:
+    """Create those standard pods and Services that are missing, and return the pods by name."""
+    if not set(PLACEMENT) <= {each["metadata"]["name"] for each in cluster.get("pods")}:
+        manifests = []
+        for number, (name, node) in enumerate(PLACEMENT.items(), 1):
+            ports = [{"containerPort": 80, "hostPort": 8080 + number}]
+            probe = {"tcpSocket": {"port": 80}, "periodSeconds": 2, "timeoutSeconds": 5}
+            manifests += [
+                build_pod(name, node, ports=ports, readinessProbe=probe),
+                build_service(name, name, 30080 + number, clusterIP=f"10.96.1.{number}"),
+            ]
+        cluster.apply(*manifests)
+    if not cluster.outside.is_started("sh"):
+        cluster.outside.start("sh", "-c", SERVE)
+    return wait_for_pods(cluster, *PLACEMENT)
+
+
+def _locate(cluster: Cluster, resource: dict[str, Any]) -> Pod:
+    node = cluster.host(resource["spec"]["nodeName"])
+    container = resource["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
+    pids = [pid for pid in node.find_pids(f"**/{container}") if _is_init(pid)]
+    assert pids, "the container does not run"
+    return Pod(resource["metadata"]["name"], node, resource["status"]["podIP"], pids[0])
+
+
+def _is_init(pid: int) -> bool:
+    """Return True if the process has PID 1 in its own namespace."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return re.search(r"^NSpid:.*\t1$", status, re.M) is not None

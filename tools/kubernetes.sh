@@ -1,0 +1,95 @@
+#!/usr/bin/env bash
+# Prepares one part of the test cluster in .venv/engines/kubernetes: tools/kubernetes.sh programs|host-root|image-base
+#   programs    Kubernetes and CoreDNS, from the PATH or else from conda-forge through micromamba
+#   host-root   the root file system of the cluster's hosts, which has no Python
+#   image-base  the root file system that replaces python:3.13-slim-trixie as the base of deploy/Containerfile
+# tools/engines.sh calls it. A part appears only when it is complete, and a part that exists is kept.
+
+# shellcheck source=tools/lib.sh
+. "$(dirname "$0")/lib.sh"
+# shellcheck source=tools/lend.sh
+. "$repo/tools/lend.sh"
+
+[[ ${1:-} =~ ^(programs|host-root|image-base)$ ]] || die 'usage: tools/kubernetes.sh programs|host-root|image-base'
+part=$repo/.venv/engines/kubernetes/$1
+[ ! -e "$part" ] || exit 0
+
+# Kubelets reject cgroup v1 by default from 1.35 on.
+version=1.34
+
+umask 022
+mkdir -p "${part%/*}"
+work=$(mktemp -d "$part.XXXXXX")
+trap 'rm -rf --one-file-system "$work"' EXIT
+root=$work/root
+
+are_programs_on_path() {
+  local program
+  for program in "${kubernetes_programs[@]}"; do command -v "$program" >/dev/null || return; done
+}
+
+fetch_programs() {
+  local program
+  if ! are_programs_on_path; then
+    command -v micromamba >/dev/null || die "needs micromamba, or all of these on the PATH: ${kubernetes_programs[*]}"
+    say "fetching Kubernetes $version and CoreDNS from conda-forge into .venv/engines"
+    quietly "$work/log" env MAMBA_REGISTER_ENVS=false micromamba create -y -r "$work/mamba" -p "$work/conda" \
+      --override-channels -c conda-forge "kubernetes-server=$version" "kubernetes-client=$version" coredns
+    PATH=$work/conda/bin:$PATH
+  fi
+  for program in "${kubernetes_programs[@]}"; do install -Dt "$root/usr/bin" "$(command -v "$program")"; done
+}
+
+# bootstrap SUITE OPTION...: runs mmdebstrap with this host's mirror and proxy settings. The namespaces keep its mounts
+# and processes from outliving this script.
+bootstrap() {
+  local suite=$1 mirror
+  shift
+  command -v mmdebstrap >/dev/null || die 'needs mmdebstrap: please install it'
+  mirror=$(apt_mirror "$suite")
+  [ -n "$mirror" ] || die "this host has no apt sources of a distribution to take $suite from"
+  say "building ${part##*/} from Debian $suite in .venv/engines"
+  apt_acquire_settings >"$work/apt.conf"
+  quietly "$work/log" unshare --mount --pid --fork --kill-child --mount-proc \
+    mmdebstrap --mode=root --aptopt="$work/apt.conf" --aptopt='APT::Sandbox::User "root"' "$@" \
+    "$suite" "$root" "deb $mirror $suite main"
+  rm -rf "$root"/usr/share/{doc,info,locale,man}/*
+}
+
+# Debian 13 has containerd 1.7, which never calls CNI STATUS. The hosts' nft is also newer than the image's, as it may be
+# in a real cluster.
+build_host_root() {
+  local program
+  bootstrap forky --variant=extract --include=base-files,busybox-static,dash,mount,etcd-server \
+    --include=containerd,runc,containernetworking-plugins,conntrack,iproute2,iptables,nftables \
+    --include=systemd-standalone-sysusers,systemd-standalone-tmpfiles
+  # The packages are only unpacked, so their installation scripts have not run.
+  for program in ip{,6}tables{,-save,-restore}; do ln -s xtables-nft-multi "$root/usr/sbin/$program"; done
+  chroot "$root" /usr/bin/busybox --install -s /usr/bin
+  echo 'root:x:0:0::/root:/bin/sh' >"$root/etc/passwd"
+  echo '127.0.0.1 localhost' >"$root/etc/hosts"
+  mkdir -p "$root"/{mnt,opt/cni/bin,etc/cni/net.d,usr/lib/modules}
+  cp "$root"/usr/lib/cni/{loopback,portmap} "$root/opt/cni/bin"
+}
+
+# Like the official image, this base has Python's headers but no compiler.
+build_image_base() {
+  local name
+  bootstrap trixie --variant=apt --include=ca-certificates,libpython3-dev,python-is-python3,python3-venv \
+    --dpkgopt='path-exclude=/usr/share/'{doc,locale}'/*' --dpkgopt='path-exclude=*/libpython*.a' \
+    --dpkgopt=force-unsafe-io
+  lend_network "$root"
+  mkdir "$root/lent"
+  { lend_apt "$root" trixie; lend_pip "$root"; } | sort -u >"$root/lent/directories"
+  # podman passes the proxy variables itself, without storing them in the image.
+  for name in $lent_variables; do
+    if [[ -n ${!name:-} && $name =~ ^(PIP|SSL)_|_CA_ ]]; then echo "$name=${!name}"; fi
+  done >"$root/lent/environment"
+}
+
+case $1 in
+  programs) fetch_programs ;;
+  host-root) build_host_root ;;
+  image-base) build_image_base ;;
+esac
+mv -T "$root" "$part"
