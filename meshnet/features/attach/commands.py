@@ -14,12 +14,17 @@ from meshnet.cli.options import node_options, reading_options, watch_option
 from meshnet.cli.output import show
 from meshnet.cli.render import Listing, add_row
 from meshnet.client import Client
+from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD
 from meshnet.features.ipam.commands import print_addresses
 
 if TYPE_CHECKING:
     from meshnet.features.endpoints.listing import EndpointReport
 
 _MAX_LISTED_NAMES = 10
+_POD_FIELDS = {"pod": POD_NAME, "namespace": POD_NAMESPACE, "workload": POD_WORKLOAD}
+_STANDARD_COLUMNS = ("HOST", "NAME", "KIND", "STATE", "MAC", "ADDRESSES")
+# These columns appear only if a row has a value for them.
+_EXTRA_COLUMNS = ("SCOPE", "NAMESPACE", "WORKLOAD", "IMAGE", "LABELS")
 
 
 @click.command()
@@ -78,26 +83,61 @@ def detach(target: str, addresses: Sequence[str], client: Client, as_json: bool)
 @watch_option
 @reading_options
 def ps(client: Client, as_json: bool, watch_s: float | None) -> None:
-    """List the mesh's hosts and containers with their addresses."""
+    """List the mesh's hosts, containers and pods with their addresses."""
 
     def fetch() -> object:
         rows = client.call("GET", "/v1/endpoints")
-        return rows if as_json else Group(_build_listing(rows), *_list_detached(client))
+        if as_json:
+            return [row | _describe_pod(row) for row in rows]
+        return Group(_build_listing(rows), *_list_detached(client))
 
     show(fetch, as_json, watch_s)
 
 
+def _describe_pod(row: EndpointReport) -> dict[str, str]:
+    """Return the name, namespace and workload of a Kubernetes pod, or nothing for another row."""
+    labels = row["labels"]
+    fields = {field: labels.get(label, "") for field, label in _POD_FIELDS.items()}
+    return fields if POD_NAMESPACE in labels else {}
+
+
 def _build_listing(rows: Sequence[EndpointReport]) -> Listing:
-    # An older node reports neither scope nor health.
-    scopes = [".".join(filter(None, (row.get("project"), row.get("network")))) for row in rows]
-    headers = ("HOST", "NAME", "KIND", "STATE", "MAC", "ADDRESSES")
-    listing = Listing(*headers, *(["SCOPE"] if any(scopes) else []), optional=("MAC", "KIND"))
-    for row, scope in zip(rows, scopes, strict=True):
-        host, name = row["host"] or row["peer"], _format_names(row["names"]) or row["id"]
-        state = (row.get("health") or "ok") if row["state"] == "ok" else row["state"]
-        cells = host, name, row["kind"], state, row["mac"] or "-", " ".join(row["addresses"]) or "-"
-        add_row(listing, *cells, *([scope or "-"] if any(scopes) else []))
+    table = list(map(_format_cells, rows))
+    extra = (column for column in _EXTRA_COLUMNS if any(cells.get(column) for cells in table))
+    columns = (*_STANDARD_COLUMNS, *extra)
+    optional = ["MAC", "KIND"]
+    if "NAMESPACE" in columns:
+        optional += (each for each in ("SCOPE", "LABELS", "IMAGE", "WORKLOAD") if each in columns)
+    listing = Listing(*columns, optional=optional)
+    for cells in table:
+        add_row(listing, *(cells.get(column) or "-" for column in columns))
     return listing
+
+
+def _format_cells(row: EndpointReport) -> dict[str, str]:
+    # An older node reports neither scope nor health.
+    cells = {
+        "HOST": row["host"] or row["peer"],
+        "NAME": _format_names(row["names"]) or row["id"],
+        "KIND": row["kind"],
+        "STATE": (row.get("health") or "ok") if row["state"] == "ok" else row["state"],
+        "MAC": row["mac"],
+        "ADDRESSES": " ".join(row["addresses"]),
+        "SCOPE": ".".join(filter(None, (row.get("project"), row.get("network")))),
+    }
+    if pod := _describe_pod(row):
+        reserved = (*_POD_FIELDS.values(), POD_UID)
+        labels = (f"{key}={value}" for key, value in row["labels"].items() if key not in reserved)
+        # A pod in the namespace `default` has its name both with and without that suffix.
+        names = [name for name in row["names"] if name != pod["pod"]]
+        cells |= {
+            "NAME": _format_names(names) or pod["pod"] or row["id"],
+            "NAMESPACE": pod["namespace"],
+            "WORKLOAD": pod["workload"],
+            "IMAGE": row["image"],
+            "LABELS": ",".join(labels),
+        }
+    return cells
 
 
 def _format_names(names: Sequence[str]) -> str:

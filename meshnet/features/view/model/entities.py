@@ -10,7 +10,13 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple, TypeVar
 
-from meshnet.features.attach.labels import POD_NAME, SERVICE_LABELS
+from meshnet.features.attach.labels import (
+    POD_NAME,
+    POD_NAMESPACE,
+    POD_UID,
+    POD_WORKLOAD,
+    SERVICE_LABELS,
+)
 from meshnet.features.view.codec import RecordReplica
 from meshnet.features.view.facts import (
     HOST,
@@ -57,10 +63,18 @@ def get_endpoint_name(endpoint: EndpointFact) -> str:
 
 
 def get_service_name(endpoint: EndpointFact) -> str:
-    """Return a container's service: its orchestrator label, or its name without the suffix."""
+    """Return a container's service. That of a pod outside ``default`` ends with its namespace."""
+    name, namespace = _infer_service(endpoint), endpoint.labels.get(POD_NAMESPACE, "default")
+    return f"{name}.{namespace}" if POD_UID in endpoint.labels and namespace != "default" else name
+
+
+def _infer_service(endpoint: EndpointFact) -> str:
+    """Return a container's orchestrator label, its workload, or its name without the suffix."""
     for label in SERVICE_LABELS:
         if endpoint.labels.get(label):
             return endpoint.labels[label]
+    if workload := endpoint.labels.get(POD_WORKLOAD, "").partition("/")[2]:
+        return workload
     name = get_endpoint_name(endpoint)
     if pod := endpoint.labels.get(POD_NAME):
         name = _POD_SUFFIX.sub("", pod)
@@ -274,6 +288,7 @@ def _build_endpoint_item(endpoint: EndpointFact) -> Item:
         "service": get_service_name(endpoint),
         "image": endpoint.image,
         "addresses": list(endpoint.addresses),
-        "labels": endpoint.labels,
+        # A UID would match many short search terms.
+        "labels": {key: value for key, value in endpoint.labels.items() if key != POD_UID},
         "since": endpoint.since,
     }

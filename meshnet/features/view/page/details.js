@@ -5,6 +5,7 @@ import { groupMesh } from "./groups.js";
 import { NO_HOST, getGrouping, groupId, parseTrafficId, parseTroubleId } from "./ids.js";
 import { button, html } from "./markup.js";
 import { byRateDescending, isContainer } from "./mesh.js";
+import { splitPodLabels } from "./pods.js";
 import { formatLabels } from "./search.js";
 import { bySeverity, icon } from "./severity.js";
 import { formatCipher, formatKind, formatPort, onePerLine, propertyList, renderLoss, renderPath } from "./widgets.js";
@@ -83,6 +84,7 @@ export class DetailsRenderer {
       const id = groupId(by, endpoint[by]);
       return endpoint.isOmitted ? endpoint[by] : this.#linkTo(id);
     };
+    const pod = splitPodLabels(endpoint);
     const outbound = mesh.traffic.filter((flow) => flow.from === endpoint.id);
     const inbound = mesh.traffic.filter((flow) => flow.to === endpoint.id);
     const body = [
@@ -91,16 +93,18 @@ export class DetailsRenderer {
       propertyList([
         ["Address", onePerLine(endpoint.addresses)],
         ["Host", mesh.hosts.has(endpoint.host) && this.#linkTo(endpoint.host)],
+        ["Namespace", pod.namespace],
+        ["Workload", pod.workload],
         ["Service", group("service")],
         ["Image", group("image")],
-        ["Labels", formatLabels(endpoint).join(", ")],
+        ["Labels", formatLabels(pod).join(", ")],
         ["Uptime", isContainer(endpoint) && endpoint.since > 0 && formatDuration(mesh.at - endpoint.since)],
       ]),
       mesh.omitted.hosts > 0 && html`<p class="muted">${endpoint.isOmitted ? HOST_OMITTED : PEERS_OMITTED}</p>`,
       this.#renderPeers("Outbound", outbound, "to"),
       this.#renderPeers("Inbound", inbound, "from"),
     ];
-    return { kind: formatKind(endpoint), name: endpoint.name, body };
+    return { kind: pod.namespace ? "Pod" : formatKind(endpoint), name: endpoint.name, body };
   }
 
   #renderPeers(title, flows, end) {

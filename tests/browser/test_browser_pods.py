@@ -1,0 +1,29 @@
+"""The live view describes Kubernetes pods."""
+
+from __future__ import annotations
+
+from playwright.sync_api import expect
+
+from meshnet.features.attach.labels import POD_NAMESPACE, POD_UID, POD_WORKLOAD
+from support.browser import expect_details, rows
+from support.emulated_mesh import EmulatedMesh, Service
+
+
+def test_pod_is_found_by_namespace_and_shows_its_workload(start_view, show):
+    labels = {POD_NAMESPACE: "shop", POD_UID: "u", POD_WORKLOAD: "Deployment/web", "tier": "front"}
+    services = {"web": Service("web:2", ["n1"], labels=labels), "db": Service("db:1", ["n1"])}
+    page = show(start_view(EmulatedMesh("pods", "n1", [("n1", "192.0.2.1", "")], services)))
+    page.keyboard.press("v")
+    page.locator("#find").fill("namespace=shop")
+    expect(rows(page)).to_have_count(1)
+    rows(page).first.locator("th button").click()
+    expect_details(page, "Pod")
+    expected = {
+        "Namespace": "shop",
+        "Workload": "Deployment/web",
+        "Service": "web.shop",
+        "Image": "web:2",
+        "Labels": "tier=front",
+    }
+    for name, value in expected.items():
+        expect(page.locator(f"#panel dl div:has(dt:text-is('{name}')) dd")).to_have_text(value)
