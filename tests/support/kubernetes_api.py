@@ -75,6 +75,8 @@ class MockApiServer:
         self.max_page_objects = 10**9
         self.is_gone_an_event = True
         """Whether a compacted watch fails with an ERROR event, or with HTTP status 410."""
+        self.ends_idle_watches = False
+        """Whether a watch ends as soon as it has sent all events."""
         self.changed = threading.Condition()
         self._address = (host, 0)
         self._listener: _Listener | None = None
@@ -296,6 +298,8 @@ class MockApiServer:
                 while epoch == self._watch_epoch and (
                     version >= self._version or stalled_epoch != self._stalled_epoch
                 ):
+                    if self.ends_idle_watches:
+                        return
                     self.changed.wait()
                 if epoch != self._watch_epoch:
                     return

@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from meshnet.errors import ConfigError
-from meshnet.feature import Feature, Node, Parts
+from meshnet.feature import Feature, Metric, Node, Parts
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from meshnet.features.kubernetes.cluster import Cluster
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-_EXTRA_MODULES = ("httpx2", "msgspec")
+_EXTRA_MODULES = ("httpx2", "msgspec", "yaml")
 
 
 def _parse_node_name(text: str) -> str:
@@ -103,10 +103,56 @@ def _commands() -> Sequence[click.Command]:
     return [kubernetes]
 
 
+def _build_watch_metric(
+    name: str, kind: Literal["counter", "gauge"], key: str, text: str
+) -> Metric:
+    return Metric(
+        name,
+        kind,
+        text,
+        lambda part: [((resource,), watch[key]) for resource, watch in part["watches"].items()],
+        labels=("resource",),
+    )
+
+
+_METRICS = (
+    _build_watch_metric(
+        "meshnet_kubernetes_watch_synced",
+        "gauge",
+        "synced",
+        "1 while the node has listed the Kubernetes resource and watches it.",
+    ),
+    _build_watch_metric(
+        "meshnet_kubernetes_objects",
+        "gauge",
+        "objects",
+        "Known objects of the Kubernetes resource.",
+    ),
+    _build_watch_metric(
+        "meshnet_kubernetes_lists",
+        "counter",
+        "lists",
+        "Completed lists of the Kubernetes resource.",
+    ),
+    _build_watch_metric(
+        "meshnet_kubernetes_watch_failures",
+        "counter",
+        "failures",
+        "Failed lists and watches of the Kubernetes resource.",
+    ),
+    _build_watch_metric(
+        "meshnet_kubernetes_malformed_objects",
+        "counter",
+        "malformed",
+        "Objects of the Kubernetes resource that could not be decoded.",
+    ),
+)
+
 FEATURE = Feature(
     "kubernetes",
     _run,
     settings=(NODE_NAME, API_SERVER, CREDENTIALS),
+    metrics=_METRICS,
     check=_check_settings,
     commands=_commands,
 )

@@ -70,7 +70,7 @@ class Cluster:
     @property
     def is_synced(self) -> bool:
         """True while `nodes` is complete and watched. Only then does a missing Node not exist."""
-        return self.watches[NODES].is_synced
+        return self.watches[NODES].is_synced and bool(self.helper.report()["pid"])
 
     async def changes(
         self, resource: str = NODES, *, interval_s: float | None = None

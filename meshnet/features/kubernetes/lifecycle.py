@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 from meshnet.feature import Node, Parts
 from meshnet.features.kubernetes import provide_cluster
 from meshnet.features.kubernetes.cluster import Cluster
+from meshnet.features.kubernetes.health import build_report, iter_troubles
+from meshnet.features.kubernetes.node_status import run_events, run_network_condition
+from meshnet.features.kubernetes.pods import run_pod_metadata
 
 _TASKS: tuple[Callable[[Node, Cluster], Coroutine[Any, Any, object]], ...] = (
-    # One task per line.
+    run_events,
+    run_network_condition,
+    run_pod_metadata,
 )
 
 
@@ -20,10 +26,11 @@ _TASKS: tuple[Callable[[Node, Cluster], Coroutine[Any, Any, object]], ...] = (
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Start the API helper and the add-on's tasks. The node's readiness waits for none of them."""
     cluster = await node.shared(provide_cluster).start()
+    node.mesh.troubles.follow("kubernetes", partial(iter_troubles, cluster))
 
     async def work() -> None:
         async with asyncio.TaskGroup() as tasks:
             for run in _TASKS:
                 tasks.create_task(run(node, cluster))
 
-    yield Parts(work=work())
+    yield Parts(report=partial(build_report, cluster), work=work())

@@ -25,7 +25,8 @@ class KubernetesNode(NamedTuple):
     uid: str
     addresses: tuple[str, ...] = ()
     pod_cidrs: tuple[str, ...] = ()
-    is_network_unavailable: bool = False
+    is_network_available: bool = False
+    """True if the condition NetworkUnavailable is present and false."""
 
 
 class KubernetesPod(NamedTuple):
@@ -143,7 +144,7 @@ def parse_node(node: NodeObject) -> KubernetesNode:
         _select_addresses(status, "InternalIP") or _select_addresses(status, "ExternalIP"),
         tuple(node.get("spec", {}).get("podCIDRs") or ()),
         any(
-            each["type"] == "NetworkUnavailable" and each["status"] != "False"
+            each["type"] == "NetworkUnavailable" and each["status"] == "False"
             for each in status.get("conditions") or ()
         ),
     )
@@ -200,8 +201,9 @@ def _find_workload(pod: _Metadata) -> str:
     kind, name, labels = owner["kind"], owner["name"], pod.get("labels") or {}
     if kind == "Node":  # The kubelet names a static pod MANIFEST-NODE.
         return f"StaticPod/{pod['name'].removesuffix(f'-{name}')}"
-    if kind == "ReplicaSet" and name.endswith(suffix := f"-{labels.get('pod-template-hash')}"):
-        return f"Deployment/{name.removesuffix(suffix)}"
+    deployment, _, template_hash = name.rpartition("-")
+    if kind == "ReplicaSet" and deployment and labels.get("pod-template-hash") == template_hash:
+        return f"Deployment/{deployment}"
     if kind == "Job" and (scheduled := _SCHEDULED_JOB.fullmatch(name)):
         return f"CronJob/{scheduled[1]}"
     return f"{kind}/{name}"

@@ -125,7 +125,7 @@ class Reflector(Generic[R]):
             if not self._version:
                 self._list()
             self._watch()
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, UnicodeError) as error:
             self._version = ""  # The undecodable event may have been a deletion.
             self._record_failure(self._api.build_unreachable_error(f"invalid response: {error}"))
         except ApiStatusError as error:

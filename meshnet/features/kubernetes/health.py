@@ -1,0 +1,74 @@
+"""The troubles and the report section of the node's connection to the API server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from http import HTTPStatus
+
+from meshnet.features.kubernetes.cluster import Cluster
+from meshnet.troubles import Trouble
+
+# An API server restarts within this time.
+_OUTAGE_GRACE_S = 15.0
+# Status 410 is routine, and the relist that it causes takes a while in a large cluster.
+_RELIST_GRACE_S = 300.0
+# A starting API server denies requests until it has loaded the RBAC rules.
+_DENIAL_GRACE_S = 5.0
+
+
+def iter_troubles(cluster: Cluster) -> Iterator[Trouble]:
+    """Yield the troubles of the API helper, of its watches, and of the service account."""
+    yield from cluster.helper.troubles()
+    failed = [watch for watch in cluster.watches.values() if watch.error]
+    denied = [watch.resource for watch in failed if watch.status == HTTPStatus.FORBIDDEN]
+    if denied:
+        yield build_forbidden_trouble(f"list and watch {', '.join(denied)}", "watches")
+    others = [watch for watch in failed if watch.resource not in denied]
+    if any(watch.status == HTTPStatus.UNAUTHORIZED for watch in others):
+        yield Trouble(
+            "kubernetes-unauthorized",
+            f"the API server at {cluster.server} rejects the service account's token",
+            advice="Delete this node's meshnet pod, so that its replacement gets a new token.",
+            lasts_s=_OUTAGE_GRACE_S,
+        )
+    elif others:
+        worst = min(others, key=lambda watch: watch.status == HTTPStatus.GONE)
+        yield Trouble(
+            "kubernetes-api-unavailable",
+            f"cannot watch {worst.resource}: {worst.error}",
+            advice="Pods keep their network, but changes of Nodes go unnoticed. "
+            "Check the API server and kube-proxy, or set --api-server.",
+            lasts_s=_RELIST_GRACE_S if worst.status == HTTPStatus.GONE else _OUTAGE_GRACE_S,
+        )
+
+
+def build_forbidden_trouble(permission: str, about: str) -> Trouble:
+    """Build the trouble for a missing RBAC permission, such as ``patch nodes/status``."""
+    return Trouble(
+        "kubernetes-forbidden",
+        f"meshnet's service account lacks the permission to {permission}",
+        about,
+        advice="Apply meshnet's manifest again, which restores its RBAC rules.",
+        lasts_s=_DENIAL_GRACE_S,
+    )
+
+
+def build_report(cluster: Cluster) -> dict[str, object]:
+    """Build the feature's section of the node's report."""
+    return {
+        "node": cluster.node_name,
+        "server": cluster.server,
+        "local_pods": len(cluster.pods),
+        "helper": cluster.helper.report(),
+        "watches": {
+            resource: {
+                "synced": watch.is_synced,
+                "error": watch.error,
+                "objects": watch.objects,
+                "lists": watch.lists,
+                "failures": watch.failures,
+                "malformed": watch.malformed,
+            }
+            for resource, watch in cluster.watches.items()
+        },
+    }

@@ -1,0 +1,235 @@
+"""A node with its API helper process against the mock API server: pods, Events and health."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+from collections.abc import AsyncIterator, Callable
+from ipaddress import ip_address
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from click.testing import CliRunner
+
+from meshnet import Mesh, MeshConfig
+from meshnet.cli.render import create_console, render_status
+from meshnet.features import endpoints, ipam, kubernetes
+from meshnet.features.attach.commands import ps
+from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.kubernetes import event_queue, health, lifecycle, node_status
+from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
+from meshnet.features.kubernetes.cluster import Cluster
+from meshnet.features.kubernetes.pods import run_pod_metadata
+from meshnet.features.metrics.exposition import MeshCollector
+from meshnet.node.api.server import ApiServer
+from meshnet.node.feature_supervisor import FeatureSupervisor
+from meshnet.settings.core import STATE_DIR
+from meshnet.settings.setting import Settings
+from meshnet.troubles import Trouble
+from support.kubernetes_api import MockApiServer
+from support.kubernetes_objects import make_namespace, make_node, make_pod
+from support.served import leave_stub, reload_stub
+
+FEATURES = [ipam.FEATURE, endpoints.FEATURE, kubernetes.FEATURE]
+
+
+class Running(NamedTuple):
+    node: FeatureSupervisor
+    cluster: Cluster
+
+    def find_troubles(self, id_: str) -> list[str]:
+        return [each.text for each in self.node.mesh.troubles.current() if each.id == id_]
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    tasks = (node_status.run_events, node_status.run_network_condition, run_pod_metadata)
+    monkeypatch.setattr(lifecycle, "_TASKS", tasks)
+    monkeypatch.setattr(event_queue, "HOLD_DOWN_S", 0.0)
+    for name in ("_OUTAGE_GRACE_S", "_DENIAL_GRACE_S"):
+        monkeypatch.setattr(health, name, 0.0)
+    for name in ("_MIN_BACKOFF_S", "_MAX_BACKOFF_S", "_MIN_PATCH_INTERVAL_S"):
+        monkeypatch.setattr(node_status, name, 0.05)
+    with MockApiServer(tmp_path) as running:
+        running.put(make_node("n1", "192.0.2.1"))
+        running.put(make_node("n2", "192.0.2.2"))
+        running.put(make_namespace("shop"))
+        yield running
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+@contextlib.asynccontextmanager
+async def run_node(server: MockApiServer, directory: Path) -> AsyncIterator[Running]:
+    settings = {
+        STATE_DIR.name: directory / "state",
+        kubernetes.NODE_NAME.name: "n1",
+        kubernetes.API_SERVER.name: server.url,
+        kubernetes.CREDENTIALS.name: server.credentials,
+    }
+    async with contextlib.AsyncExitStack() as stack:
+        mesh = await stack.enter_async_context(Mesh(MeshConfig(listen="127.0.0.1:0")))
+        at_end = stack.enter_context(contextlib.ExitStack())
+        node = FeatureSupervisor(FEATURES, mesh, Settings(settings), at_end)
+        stack.push_async_callback(node.stop)
+        await node.start()
+        assert await node.wait_ready() == ""
+        routes = node.routes | {("GET", "/v1/attach"): list_no_detached}
+        api = ApiServer(mesh, directory / "api.sock", reload_stub, leave_stub, routes=routes)
+        api.bind()
+        await api.start()
+        stack.push_async_callback(api.stop)
+        yield Running(node, await node.shared(kubernetes.provide_cluster).started())
+
+
+async def list_no_detached(_request):
+    return {"gone": {}}
+
+
+async def run_ps(directory: Path, *options: str) -> str:
+    arguments = ["--api", str(directory / "api.sock"), *options]
+    result = await asyncio.to_thread(CliRunner().invoke, ps, arguments, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+def list_events(server: MockApiServer, text: str) -> dict[str, int]:
+    """Return the counts of the Events whose message contains ``text``, by type."""
+    found = server.list_objects("events")
+    return {each["type"]: each["count"] for each in found if text in each["message"]}
+
+
+def get_conditions(server: MockApiServer) -> dict[str, str]:
+    conditions = server.get("nodes", "n1")["status"]["conditions"]
+    return {each["type"]: each["status"] for each in conditions}
+
+
+def test_pod_is_listed_with_its_metadata_and_label_changes_follow(server, tmp_path):
+    labels = {"app": "web", "pod-template-hash": "5d9c7b"}
+    owner, image = "ReplicaSet/web-5d9c7b", "registry.example/web:2"
+    pod = make_pod("web-x", "n1", namespace="shop", image=image, owner=owner, labels=labels)
+    uid = server.put(pod)["metadata"]["uid"]
+    server.put(make_pod("elsewhere", "n2"))
+    identity = (POD_NAME, "web-x"), (POD_NAMESPACE, "shop"), (POD_UID, uid)
+    entry = Entry("port/cni/1", "container", b"", (ip_address("192.0.2.9"),), (), identity)
+
+    async def test():
+        async with run_node(server, tmp_path) as (node, cluster):
+            await until(lambda: cluster.watches["pods"].is_synced)
+            assert list(cluster.pods) == ["shop/web-x"]
+            registry = await node.shared(endpoints.endpoints_of).start()
+            await registry.put(entry)
+            await until(lambda: registry.get(entry.id).image)
+            (line,) = (each for each in (await run_ps(tmp_path)).splitlines() if "web-x" in each)
+            listed = ["shop", "Deployment/web", image, "app=web,pod-template-hash=5d9c7b"]
+            assert line.split()[-4:] == listed
+
+            server.patch("pods", "web-x", {"metadata": {"labels": {"app": None, "x": "y"}}}, "shop")
+            await until(lambda: ("x", "y") in registry.get(entry.id).labels)
+            (row,) = (
+                each for each in json.loads(await run_ps(tmp_path, "--json")) if "pod" in each
+            )
+            assert (row["pod"], row["namespace"], row["workload"]) == ("web-x", *listed[:2])
+            assert "app" not in row["labels"]
+
+    asyncio.run(test())
+
+
+def test_records_outlast_an_outage_and_a_restart_of_the_helper(server, tmp_path):
+    async def test():
+        async with run_node(server, tmp_path) as running:
+            node, cluster = running
+            await until(lambda: cluster.is_synced)
+            server.interrupt()
+            server.delete("nodes", "n2")
+            await until(lambda: running.find_troubles("kubernetes-api-unavailable"))
+            os.kill(cluster.helper.report()["pid"], signal.SIGKILL)
+            await until(lambda: cluster.helper.report()["starts"] == 2)
+            with pytest.raises(ApiUnreachableError):
+                await cluster.request("GET", "/api/v1/nodes/n1")
+            assert (sorted(cluster.nodes), cluster.is_synced) == (["n1", "n2"], False)
+
+            server.start()
+            async for _ in cluster.changes():
+                if cluster.is_synced:
+                    break
+            assert list(cluster.nodes) == ["n1"]
+            with pytest.raises(ApiStatusError) as raised:
+                await cluster.request("GET", "/api/v1/nodes/n2")
+            assert raised.value.status == 404
+            await until(lambda: not running.find_troubles("kubernetes-api-unavailable"))
+            await until(lambda: len(list_events(server, "kubernetes-api-unavailable")) == 2)
+
+            await until(lambda: all(each.is_synced for each in cluster.watches.values()))
+            families = MeshCollector(node.report, node.features).collect()
+            (objects,) = (each for each in families if each.name == "meshnet_kubernetes_objects")
+            counts = {each.labels["resource"]: each.value for each in objects.samples}
+            assert counts == {"nodes": 1, "pods": 0, "namespaces": 1}
+            with (console := create_console()).capture() as status:
+                console.print(render_status(node.report()))
+            assert server.url in status.get()
+
+    asyncio.run(asyncio.wait_for(test(), 100))
+
+
+def test_trouble_is_an_event_on_the_node_and_the_network_condition_stays_false(server, tmp_path):
+    server.fail(429, "create", "events", times=1)
+    unavailable = {"status": {"conditions": [{"type": "NetworkUnavailable", "status": "True"}]}}
+    expected = {"Ready": "True", "NetworkUnavailable": "False"}
+
+    async def test():
+        async with run_node(server, tmp_path) as (node, _):
+            trouble = Trouble("disk", "the disk is full")
+            node.mesh.troubles.tell("test", [trouble])
+            await until(lambda: list_events(server, trouble.text) == {"Warning": 1})
+            node.mesh.troubles.tell("test", [])
+            await until(lambda: list_events(server, trouble.text) == {"Warning": 1, "Normal": 1})
+            node.mesh.troubles.tell("test", [trouble])
+            await until(lambda: list_events(server, trouble.text) == {"Warning": 2, "Normal": 1})
+            for event in server.list_objects("events"):
+                assert event["involvedObject"].items() >= {("kind", "Node"), ("name", "n1")}
+
+            await until(lambda: get_conditions(server) == expected)
+            server.patch("nodes", "n1", unavailable)
+            await until(lambda: get_conditions(server) == expected)
+
+    asyncio.run(test())
+
+
+def test_missing_permissions_and_a_rejected_token_are_named(server, tmp_path):
+    for verb, resource in [("list", "pods"), ("patch", "nodes/status"), ("create", "events")]:
+        server.fail(403, verb, resource)
+
+    async def test():
+        async with run_node(server, tmp_path) as running:
+            await until(lambda: len(running.find_troubles("kubernetes-forbidden")) == 3)
+            texts = " ".join(running.find_troubles("kubernetes-forbidden"))
+            assert all(resource in texts for resource in ("pods", "nodes/status", "events"))
+            server.faults.clear()
+            await until(lambda: not running.find_troubles("kubernetes-forbidden"))
+            server.token = "another"
+            server.interrupt()
+            server.start()
+            await until(lambda: running.find_troubles("kubernetes-unauthorized"))
+
+    asyncio.run(test())
+
+
+def test_node_is_ready_without_the_api_server(server, tmp_path):
+    server.interrupt()
+
+    async def test():
+        async with run_node(server, tmp_path) as (node, cluster):
+            assert node.is_ready
+            assert not cluster.is_synced
+
+    asyncio.run(test())
