@@ -80,6 +80,8 @@ class Addresses:
         """Set before entering if all ownership records may have been lost; see `Allocator`."""
         self.may_have_lost_uses = False
         """Set before entering if allocation records may have been lost; see `Ownership`."""
+        self.defers_initialisation = False
+        """Set before entering to leave the range unowned until `allow_initialisation`."""
         self._range = parse_range(range_)
         self._found = tuple(found)
         self._wakeup, self._changed = asyncio.Event(), asyncio.Event()
@@ -109,6 +111,7 @@ class Addresses:
         backup = await self._restore_ownership()
         self._allocator = Allocator(mesh.name, self._range, uses, self._channel.value)
         self._allocator.may_have_lost_owners = self.may_have_lost_owners
+        self._allocator.may_initialise = not self.defers_initialisation
         self._allocator.ownership.may_have_lost_uses = self.may_have_lost_uses
         self._allocator.ownership.seems_used = self._seems_used
         self._persister = Persister(self._allocator, self._channel, journal, backup)
@@ -141,6 +144,11 @@ class Addresses:
             with contextlib.suppress(MeshError):
                 await self._leave()
         await self._stack.aclose()
+
+    def allow_initialisation(self) -> None:
+        """Let this peer take the range if no peer owns it, despite ``defers_initialisation``."""
+        self._allocator.allow_initialisation(clock.now())
+        self._notify()
 
     def _seems_used(self, address: Address) -> bool:
         return address in self.given_last or self.mesh.is_used_elsewhere(address)

@@ -104,6 +104,8 @@ class Allocator:
         self.lost: deque[Lost] = deque()
         self.may_have_lost_owners = False
         """If True, silence is no evidence that the range is unowned, as a peer may have used it."""
+        self.may_initialise = True
+        """If False, this peer waits for another to initialise the range."""
         self._reachable: Collection[PeerName] = ()
         self._expects_peers = False
         self._ownerless: set[PeerName] = set()
@@ -120,6 +122,11 @@ class Allocator:
         """Tell the IP allocator which peers are reachable, and whether others are expected."""
         self._reachable = reachable
         self._expects_peers = expects_peers or bool(reachable)
+
+    def allow_initialisation(self, now: float) -> None:
+        """Set ``may_initialise``. The timeouts start now, so that new peers can still respond."""
+        if not self.may_initialise:
+            self.may_initialise, self._quiet_since = True, now
 
     def learn(self, owner_map: OwnerMap) -> None:
         """Merge the replicated map of IP address owners after it has changed."""
@@ -242,6 +249,8 @@ class Allocator:
         return all(self._me < peer for peer in self._ownerless)
 
     def _quiet_until(self) -> float | None:
+        if not self.may_initialise:
+            return None
         all_responded = not any(retry.in_flight for retry in self._retries.values())
         if self._ownerless and all_responded:
             wait_s = QUIET_PERIOD_S

@@ -32,6 +32,8 @@ _HOST_AGE_S = 1e9
 _MAX_ROUTES = 10_000
 # Longer than a mesh takes to initialise its range.
 _ALLOCATE_TIMEOUT_S = 5.0
+# Longer than the Kubernetes add-on defers the initialisation.
+_DEFERRED_TIMEOUT_S = 45.0
 _RETRY_DELAY_S = 2.0
 # One RPC to the owner of the address.
 _RESERVE_TIMEOUT_S = 2.0
@@ -61,7 +63,8 @@ class HostAddresses:
     async def run(self) -> NoReturn:
         while True:
             changed = self._addresses.news
-            await self.reconcile(_ALLOCATE_TIMEOUT_S)
+            is_deferred = self._addresses.defers_initialisation and not self._addresses.ranges
+            await self.reconcile(_DEFERRED_TIMEOUT_S if is_deferred else _ALLOCATE_TIMEOUT_S)
             await (asyncio.sleep(_RETRY_DELAY_S) if self._error else changed.wait())
 
     async def reconcile(self, timeout_s: float) -> None:

@@ -17,7 +17,7 @@ from typing import NoReturn
 from meshnet.aio import clock
 from meshnet.errors import ConfigError, MeshError
 from meshnet.feature import Node
-from meshnet.features.ipam import BOOK, DEFAULT_SUBNET, RANGE
+from meshnet.features.ipam import BOOK, DEFAULT_SUBNET, DEFER_INIT, RANGE
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.ipam.allocations import Use
 from meshnet.features.ipam.host import (
@@ -130,7 +130,8 @@ class Service:
             text = (
                 f"this host is configured with the range {configured}, but uses the mesh's, {used}"
             )
-            yield Trouble("range-differs", text, "", "Remove --ipalloc-range.")
+            advice = f"Set --ipalloc-range to {used}, or remove it."
+            yield Trouble("range-differs", text, "", advice)
         elif (
             self.subnet and self.addresses.ranges and not self.addresses.range_with(self.subnet[0])
         ):
@@ -149,6 +150,7 @@ async def open_service(node: Node) -> AsyncIterator[Service]:
         )
         _log.warning("the state may not last", extra={"text": str(state_dir), "reason": reason})
     addresses = Addresses(node.mesh, range_, found=found)
+    addresses.defers_initialisation = node.settings[DEFER_INIT]
     if node.mesh.state is not None:  # Opening a journal detects its damage.
         await asyncio.to_thread(node.mesh.state.journal_of, JOURNAL)
     damaged = list_damaged(state_dir)
