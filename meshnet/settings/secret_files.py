@@ -11,6 +11,7 @@ from meshnet.settings.text_files import (
     BYTE_ORDER_MARK,
     QUOTES,
     check_permissions,
+    decode_text,
     find_nonprinting,
     open_text,
 )
@@ -110,29 +111,37 @@ def _strip_password(password: str) -> str:
     return password.lstrip(BYTE_ORDER_MARK).rstrip(_LINE_ENDINGS)
 
 
+def parse_secret(where: str, content: bytes, *, is_key: bool) -> str | bytes:
+    """Return the key or password in the ``content`` of a secret file. Raises ConfigError."""
+    line = _find_first_line(where, decode_text(where, content))
+    return _parse_key(where, line) if is_key else _strip_password(line)
+
+
 def _read_secret(option: str, value: str, warnings: list[str]) -> str | bytes:
     name = f"--{option}"
     if not value:  # Probably an unset shell variable.
         raise ConfigError(f"{name}: the file name is empty")
-    where = f"{name} {value}"
-    line = _read_first_line(where, Path(value), warnings)
-    if option == "password-file":
-        return line
+    where, path = f"{name} {value}", Path(value)
+    with open_text(where, path) as file:
+        warnings += check_permissions(where, path, file)
+        line = _find_first_line(where, file)
+    return line if option == "password-file" else _parse_key(where, line)
+
+
+def _parse_key(where: str, line: str) -> bytes:
     try:
         return psk_of_key_text(_strip_password(line))
     except ValueError as error:
         raise ConfigError(f"{where}: {error}; generate a key with `meshnet genkey`") from None
 
 
-def _read_first_line(where: str, path: Path, warnings: list[str]) -> str:
+def _find_first_line(where: str, lines: Iterable[str]) -> str:
     """Return the first non-empty line of a secret file. Raises ConfigError."""
-    with open_text(where, path) as file:
-        warnings += check_permissions(where, path, file)
-        # Read line by line, because a user who types the secret at a terminal sends no EOF.
-        for line in file:
-            if "\0" in line:
-                raise ConfigError(f"{where}: the file contains a NUL byte; save it as UTF-8 text")
-            if _strip_password(line):
-                return line.removesuffix("\n")
+    # Read line by line, because a user who types the secret at a terminal sends no EOF.
+    for line in lines:
+        if "\0" in line:
+            raise ConfigError(f"{where}: the file contains a NUL byte; save it as UTF-8 text")
+        if _strip_password(line):
+            return line.removesuffix("\n")
     # EOFError marks the failure as transient: the file may be about to be written.
     raise ConfigError(f"{where}: the file is empty") from EOFError()

@@ -54,6 +54,14 @@ def find_nonprinting(text: str) -> str:
     return next((f"U+{ord(each):04X}" for each in text if not each.isprintable()), "")
 
 
+def decode_text(where: str, content: bytes) -> TextIO:
+    """Return a file's ``content`` as `open_text` would. Raises ConfigError if it is not text."""
+    try:
+        return io.StringIO(content.decode(_UTF_16.get(content[:2], "utf-8")), newline=None)
+    except UnicodeDecodeError:
+        raise ConfigError(f"{where}: not UTF-8 text; save it as UTF-8") from None
+
+
 @contextlib.contextmanager
 def open_text(where: str, path: Path) -> Iterator[TextIO]:
     """Open a UTF-8 or UTF-16 file with universal newlines, keeping its byte-order mark.

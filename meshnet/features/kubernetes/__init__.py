@@ -63,6 +63,14 @@ CREDENTIALS = Setting(
     default_text="the service account's",
     is_live=False,
 )
+POD_DIR: Setting[Path | None] = Setting(
+    "pod-dir",
+    None,
+    "directory in which the Kubernetes pod's bootstrap has stored the key and the range",
+    kind=Path,
+    metavar="DIR",
+    is_live=False,
+)
 
 
 @asynccontextmanager
@@ -151,7 +159,7 @@ _METRICS = (
 FEATURE = Feature(
     "kubernetes",
     _run,
-    settings=(NODE_NAME, API_SERVER, CREDENTIALS),
+    settings=(NODE_NAME, API_SERVER, CREDENTIALS, POD_DIR),
     metrics=_METRICS,
     check=_check_settings,
     commands=_commands,

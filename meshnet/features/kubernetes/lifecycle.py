@@ -12,13 +12,17 @@ from meshnet.feature import Node, Parts
 from meshnet.features.kubernetes import provide_cluster
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.health import build_report, iter_troubles
+from meshnet.features.kubernetes.membership.service import run_membership
 from meshnet.features.kubernetes.node_status import run_events, run_network_condition
 from meshnet.features.kubernetes.pods import run_pod_metadata
+from meshnet.features.kubernetes.range_monitor import run_range_monitor
 
 _TASKS: tuple[Callable[[Node, Cluster], Coroutine[Any, Any, object]], ...] = (
     run_events,
     run_network_condition,
     run_pod_metadata,
+    run_membership,
+    run_range_monitor,
 )
 
 

@@ -1,0 +1,141 @@
+"""Keeps the mesh's dial targets and advertised addresses in step with the cluster's Nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import socket
+from typing import NoReturn
+
+import attrs
+
+from meshnet.aio import clock
+from meshnet.aio.config import MAX_PEERS, parse_advertise
+from meshnet.errors import ConfigError
+from meshnet.feature import Node
+from meshnet.features.ipam import service_of
+from meshnet.features.kubernetes.cluster import Cluster
+from meshnet.features.kubernetes.membership.roster import Roster
+from meshnet.features.kubernetes.membership.targets import (
+    list_missing,
+    map_addresses,
+    select_targets,
+)
+from meshnet.ids import join_host_port, split_host_port
+from meshnet.settings.core import ADVERTISE, PEERS
+
+PROBE_TIMEOUT_S = 1.0
+# Starting this many connections delays frames by a few milliseconds.
+MAX_CONCURRENT_PROBES = 64
+# One link merges two groups. The others cover listeners that reject us.
+MAX_LISTENERS = 8
+MIN_PROBE_INTERVAL_S = 3.0
+# The rate at which all reachable members together probe a Node that is down.
+_CLUSTER_PROBES_PER_S = 10.0
+# A listener may reject us until we have read a rotated key, or may be another program.
+JOIN_TIMEOUT_S = 30.0
+_JOINED_TIMEOUT_S = 3.0
+_JOIN_POLL_INTERVAL_S = 0.1
+# A Node rarely has more than one address per family, and a peer record holds few.
+_MAX_ADVERTISED = 4
+
+
+class Dialler:
+    """Dials other Nodes, and allows IPAM to initialise the range once no mesh can be overlooked."""
+
+    def __init__(self, node: Node, cluster: Cluster, roster: Roster) -> None:
+        self._node = node
+        self._cluster = cluster
+        self._roster = roster
+        self._host, self._port = split_host_port(node.mesh.address, None)
+        self._addresses: dict[str, str] = {}
+        self._listening: set[str] = set()
+        self._own_addresses: tuple[str, ...] = ()
+
+    async def reconcile(self, own_addresses: tuple[str, ...]) -> None:
+        """Apply the current Nodes to the mesh, in addition to the operator's settings."""
+        mesh, settings, config = self._node.mesh, self._node.settings, self._node.mesh.config
+        self._own_addresses = own_addresses
+        self._addresses = map_addresses(self._cluster.node_name, self._cluster.nodes)
+        self._listening.intersection_update(self._list_missing())
+        hosts = select_targets(self._addresses, self._listening, has_discovery=config.discovery)
+        # The mesh's configuration omits the configured peers that the operator has forgotten.
+        configured = [peer for peer in config.peers if peer in settings[PEERS]]
+        peers = dict.fromkeys((*configured, *(join_host_port(host, self._port) for host in hosts)))
+        advertise = settings[ADVERTISE] or self._select_advertised()
+        if (tuple(peers)[:MAX_PEERS], advertise) != (config.peers, config.advertise):
+            # Unlike `connect`, this persists nothing that would outlive a deleted Node.
+            await mesh.reload(
+                attrs.evolve(config, peers=tuple(peers)[:MAX_PEERS], advertise=advertise)
+            )
+
+    def _select_advertised(self) -> tuple[str, ...]:
+        """Return the Node's addresses; the host also has useless ones, such as Service IPs."""
+        usable = []
+        for address in self._own_addresses[:_MAX_ADVERTISED]:
+            if self._host == "::" or (self._host == "0.0.0.0" and ":" not in address):
+                with contextlib.suppress(ConfigError):
+                    usable.append(str(parse_advertise(address, self._port)))
+        return tuple(usable)
+
+    def _list_missing(self) -> list[str]:
+        return list_missing(self._addresses, self._roster.list_reachable().values())
+
+    async def run(self) -> NoReturn:
+        """Join the cluster's mesh, and then keep probing for groups that formed separately."""
+        async for _ in self._cluster.changes():
+            if self._cluster.is_synced:
+                break
+        await self.reconcile(self._own_addresses)
+        await self._join()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._allow_range_initialisation())
+            while True:
+                interval_s = len(self._roster.list_reachable()) / _CLUSTER_PROBES_PER_S
+                await asyncio.sleep(max(MIN_PROBE_INTERVAL_S, interval_s))
+                await self._probe(MAX_CONCURRENT_PROBES)
+        raise AssertionError("the loop never ends")
+
+    async def _join(self) -> None:
+        """Probe all Nodes, and wait for links to those that listen.
+
+        Every node listens before it probes, so of any two nodes, at least one finds the other. Two
+        nodes thus never both conclude that they are the first, and both take the whole range.
+        """
+        await self._probe(len(self._addresses))
+        mesh, started_at = self._node.mesh, clock.now()
+        while self._listening:
+            linked = {row["address"] for row in mesh.targets() if row["state"] == "established"}
+            if all(join_host_port(host, self._port) in linked for host in self._listening):
+                return
+            if clock.now() - started_at >= (_JOINED_TIMEOUT_S if linked else JOIN_TIMEOUT_S):
+                return
+            await asyncio.sleep(_JOIN_POLL_INTERVAL_S)
+
+    async def _allow_range_initialisation(self) -> None:
+        service = await self._node.shared(service_of).started()
+        service.addresses.allow_initialisation()
+
+    async def _probe(self, limit: int) -> None:
+        """Probe up to ``limit`` random Nodes that are missing from the mesh, and dial listeners."""
+        missing = self._list_missing()
+        hosts = random.sample(missing, min(limit, len(missing)))
+        found: list[str] = []
+        while hosts and len(found) < MAX_LISTENERS:
+            batch, hosts = hosts[:MAX_CONCURRENT_PROBES], hosts[MAX_CONCURRENT_PROBES:]
+            results = await asyncio.gather(*(_is_listening(host, self._port) for host in batch))
+            found += [host for host, is_open in zip(batch, results, strict=True) if is_open]
+        self._listening = set(found[:MAX_LISTENERS])
+        await self.reconcile(self._own_addresses)
+
+
+async def _is_listening(host: str, port: int) -> bool:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            probe.setblocking(False)
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                await asyncio.get_running_loop().sock_connect(probe, (host, port))
+    except OSError:  # This includes the timeout.
+        return False
+    return True

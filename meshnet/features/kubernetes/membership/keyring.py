@@ -1,0 +1,121 @@
+"""The keyring: the secrets that all nodes of a cluster use, and the steps of a key rotation.
+
+Two peers can complete a handshake only if each accepts the secret that the other offers. A rotation
+from OLD to NEW therefore takes three steps, each after all nodes have applied the previous one:
+
+    (OLD,) -> (OLD, NEW) -> (NEW, OLD) -> (NEW,)
+"""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+from meshnet.ports import Rng
+from meshnet.values import Value
+from meshnet.wire.identity import psk_of_key_text
+
+MeshSecret = str | bytes
+"""A password, or a pre-shared key."""
+
+PAUSE_AFTER_ACCEPT, PAUSE_AFTER_OFFER = "accept", "offer"
+# A new host that finds the Secret emptied starts a second lineage, which the other nodes overwrite
+# within seconds. A lineage that survives this long is in use, and a returning host must adopt it.
+PROVISIONAL_S = 600.0
+_REVISION_BYTES = 8
+
+
+class Keyring(Value, secret=("secrets", "target")):
+    """One or two secrets, the offered one first, and the rotation's progress towards ``target``.
+
+    ``created_at`` is the wall-clock time of the first keyring, and identifies the lineage, within
+    which ``serial`` counts the steps. ``revision`` names this step to other peers; it is random,
+    because a hash would let a holder of the old secret guess the new password offline.
+    ``is_automatic`` is True if a node, and not the operator, wrote ``target`` into the Secret.
+    """
+
+    secrets: tuple[MeshSecret, ...]
+    target: MeshSecret
+    created_at: float
+    serial: int
+    revision: str
+    pause_after: str = ""
+    is_automatic: bool = False
+
+    def supersedes(self, stored: Keyring, wall_now: float) -> bool:
+        """Return True if this keyring must replace ``stored``, which the Secret holds."""
+        if self.created_at == stored.created_at:
+            return self.serial > stored.serial
+        return self.created_at < stored.created_at and wall_now - stored.created_at < PROVISIONAL_S
+
+    def advance(self, target: MeshSecret, rng: Rng) -> Keyring:
+        """Return the next step towards ``target``. All nodes must have applied this keyring."""
+        offered, secrets = self.secrets[0], self.secrets
+        if target not in secrets:
+            secrets = (offered, target)
+        elif target != offered and self.pause_after != PAUSE_AFTER_ACCEPT:
+            secrets = (target, offered)
+        elif not self.pause_after:
+            secrets = (target,)
+        if (secrets, target) == (self.secrets, self.target):
+            return self
+        return self.replaced(
+            secrets=secrets,
+            target=target,
+            serial=self.serial + 1,
+            revision=rng(_REVISION_BYTES).hex(),
+            is_automatic=self.is_automatic and target == self.target,
+        )
+
+
+def create_keyring(secret: MeshSecret, wall_now: float, rng: Rng) -> Keyring:
+    """Return the first keyring of a lineage, which holds only ``secret``."""
+    return Keyring((secret,), secret, wall_now, 0, rng(_REVISION_BYTES).hex())
+
+
+def format_secret(secret: MeshSecret) -> tuple[str, str]:
+    """Return a secret's kind, ``password`` or ``key``, and its text as a file would hold it."""
+    if isinstance(secret, str):
+        return "password", secret
+    return "key", base64.b64encode(secret).decode()
+
+
+def pack_keyring(keyring: Keyring) -> dict[str, Any]:
+    """Encode a keyring as a JSON object."""
+    return {
+        "secrets": [format_secret(secret) for secret in keyring.secrets],
+        "target": keyring.secrets.index(keyring.target),
+        "created_at": keyring.created_at,
+        "serial": keyring.serial,
+        "revision": keyring.revision,
+        "pause_after": keyring.pause_after,
+        "is_automatic": keyring.is_automatic,
+    }
+
+
+def parse_keyring(content: Any) -> Keyring:
+    """Decode a keyring from a JSON object, ignoring unknown keys. Raises ValueError."""
+    match content:
+        case {
+            "secrets": [_] | [_, _] as packed,
+            "target": int(target),
+            "created_at": float(created_at) | int(created_at),
+            "serial": int(serial),
+            "revision": str(revision),
+            "pause_after": str(pause_after),
+            "is_automatic": bool(is_automatic),
+        } if 0 <= target < len(packed) and revision.isalnum():
+            secrets = tuple(map(_parse_secret, packed))
+            return Keyring(
+                secrets, secrets[target], created_at, serial, revision, pause_after, is_automatic
+            )
+    raise ValueError("invalid keyring")
+
+
+def _parse_secret(packed: object) -> MeshSecret:
+    match packed:
+        case ["key", str(text)]:
+            return psk_of_key_text(text)
+        case ["password", str(text)] if text.encode():
+            return text
+    raise ValueError("invalid secret in the keyring")

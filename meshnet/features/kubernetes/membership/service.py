@@ -1,0 +1,138 @@
+"""Publishes this peer's membership of the cluster, and runs the drivers that depend on it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+
+from meshnet.aio import clock
+from meshnet.crdt.lww import LwwMap
+from meshnet.errors import StateError
+from meshnet.feature import Node
+from meshnet.features.kubernetes import POD_DIR
+from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
+from meshnet.features.kubernetes.cluster import Cluster
+from meshnet.features.kubernetes.membership.dialler import Dialler
+from meshnet.features.kubernetes.membership.reclaimer import Reclaimer
+from meshnet.features.kubernetes.membership.roster import Member, Roster, pack_member, parse_member
+from meshnet.features.kubernetes.membership.rotation import TROUBLE_DELAY_S, KeyRotator
+from meshnet.features.kubernetes.membership.snapshot import SnapshotStore, open_store
+from meshnet.features.kubernetes.objects import fetch_cluster_uid
+from meshnet.ids import PeerName
+from meshnet.settings.core import NETWORK, STATE_DIR
+from meshnet.troubles import Trouble
+
+CHANNEL = "kubernetes-members"
+"""The `LwwMap` channel with each peer's `Member` record, under the peer's name."""
+# An update takes about a millisecond with 500 Nodes.
+UPDATE_INTERVAL_S = 1.0
+_RETRY_DELAY_S = 3.0
+_TROUBLE_SOURCE = "kubernetes.membership"
+
+
+async def run_membership(node: Node, cluster: Cluster) -> None:
+    """Derive the mesh's peers and key from the cluster, until cancelled.
+
+    The key follows the Secret only if `bootstrap` has prepared the pod's directory with a keyring.
+    """
+    settings, store = node.settings, None
+    if (pod_dir := settings[POD_DIR]) is not None:
+        store = await open_store(pod_dir, settings[STATE_DIR], settings[NETWORK])
+    service = MembershipService(node, cluster, store)
+    node.mesh.troubles.follow(_TROUBLE_SOURCE, service.find_troubles)
+    try:
+        await service.run()
+    finally:
+        node.mesh.troubles.leave(_TROUBLE_SOURCE)
+
+
+class MembershipService:
+    """Feeds the roster from the mesh and the cluster, for the dialler, reclaimer and rotator."""
+
+    def __init__(self, node: Node, cluster: Cluster, store: SnapshotStore | None) -> None:
+        self._mesh = mesh = node.mesh
+        self._cluster = cluster
+        self._store = store
+        self._channel = mesh.channel(CHANNEL, LwwMap)
+        self._roster = Roster(mesh.name)
+        self._dialler = Dialler(node, cluster, self._roster)
+        self._reclaimer = Reclaimer(mesh, cluster, self._channel, self._roster)
+        self._rotator: KeyRotator | None = None
+        if store is not None and store.snapshot.keyring is not None:
+            self._rotator = KeyRotator(mesh, cluster, self._roster, store)
+        self._cluster_uid = ""
+        self._request_error = ""
+
+    async def run(self) -> None:
+        """Run all tasks of the membership, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._update_continuously())
+            tasks.create_task(self._dialler.run())
+            tasks.create_task(self._reclaimer.run())
+            self._cluster_uid = await self._identify_cluster()
+            if self._rotator is not None:
+                await self._rotator.run(self._cluster_uid)
+
+    async def _identify_cluster(self) -> str:
+        while True:
+            try:
+                uid = await fetch_cluster_uid(self._cluster.request)
+            except ApiUnreachableError:  # The watches report an outage.
+                await asyncio.sleep(_RETRY_DELAY_S)
+            except ApiStatusError as error:
+                self._request_error = str(error)
+                await asyncio.sleep(max(_RETRY_DELAY_S, error.retry_after_s))
+            else:
+                self._request_error = ""
+                return uid
+
+    async def _update_continuously(self) -> None:
+        cluster, store = self._cluster, self._store
+        addresses = store.snapshot.addresses if store is not None else ()
+        async for _ in cluster.changes(interval_s=UPDATE_INTERVAL_S):
+            if cluster.own_node is not None and cluster.own_node.addresses:
+                addresses = cluster.own_node.addresses
+            await self._dialler.reconcile(addresses)
+            if store is not None:
+                await store.update(addresses=addresses)
+            with contextlib.suppress(
+                StateError
+            ):  # The mesh reports it, and the next round retries.
+                await self._publish(addresses)
+            # Until the UID is confirmed, our record may still name a former cluster.
+            is_current = cluster.is_synced and self._cluster_uid
+            nodes = cluster.nodes if is_current else None
+            reachable = set(self._mesh.connected_peers())
+            self._roster.update(self._read_records(), reachable, nodes, clock.now())
+
+    def _read_records(self) -> dict[PeerName, Member]:
+        return dict(filter(None, (parse_member(*entry) for entry in self._channel.value.items())))
+
+    async def _publish(self, addresses: tuple[str, ...]) -> None:
+        """Write our record if it has changed. Without a Node, the last known one stays in it."""
+        revision = self._rotator.find_applied_revision() if self._rotator is not None else ""
+        key, own = str(self._mesh.name), self._cluster.own_node
+        published = self._channel.value.get(key) or b""
+        if revision is None:
+            return
+        if own is not None and self._cluster_uid:
+            member = Member(self._cluster_uid, own.name, own.uid, addresses, revision)
+        elif (previous := parse_member(key, published)) is not None:
+            member = previous[1]._replace(revision=revision)
+        else:
+            return
+        if pack_member(member) != published:
+            await self._channel.update(LwwMap.put, key, pack_member(member))
+
+    def find_troubles(self) -> Iterator[Trouble]:
+        """Yield the health warnings about the cluster's identity, the key and the snapshot."""
+        if self._request_error:
+            text = f"cannot identify the cluster, so no peer is removed: {self._request_error}"
+            advice = "Apply the manifest again, to restore the add-on's permissions."
+            yield Trouble("kubernetes-request-failed", text, "", advice, "", TROUBLE_DELAY_S)
+        if self._rotator is not None:
+            yield from self._rotator.find_troubles()
+        if self._store is not None and self._store.error:
+            advice = "Free space on the disk of --state-dir, or replace it."
+            yield Trouble("disk", self._store.error, "", advice)

@@ -1,0 +1,134 @@
+"""The snapshot: what a node needs from the API server in order to start.
+
+`bootstrap` writes it into the pod's private directory, together with the key files that the node's
+options name. The running node keeps those current, and stores a copy in its state directory, from
+which the next pod starts if the API server is unreachable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Any
+
+from meshnet.aio.shield import wait_shielded
+from meshnet.errors import StateError
+from meshnet.features.kubernetes.membership.keyring import (
+    Keyring,
+    MeshSecret,
+    format_secret,
+    pack_keyring,
+    parse_keyring,
+)
+from meshnet.store.files import read_file, write_durably
+from meshnet.store.record_file import parse_record_file, write_record_file
+from meshnet.values import Value
+from meshnet.wire.identity import psk_of_password
+
+SNAPSHOT_FILE = "kubernetes/snapshot"
+KEY_FILES = ("offered-key", "accepted-key")
+"""The key files in the pod's directory. They are equal unless a rotation is in progress."""
+
+
+class Snapshot(Value):
+    """The cluster's UID, the pod range, this Node's addresses, and the keyring.
+
+    ``keyring`` is None if the node takes its secret from its own options.
+    """
+
+    cluster_uid: str
+    pod_range: IPv4Network
+    addresses: tuple[str, ...]
+    keyring: Keyring | None
+
+
+def read_snapshot(directory: Path) -> Snapshot | None:
+    """Return the snapshot in ``directory``, or None if it is missing, unreadable or damaged."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        stored = json.loads(parse_record_file(read_file(directory / SNAPSHOT_FILE) or b""))
+        keyring = parse_keyring(stored["keyring"]) if stored["keyring"] is not None else None
+        pod_range = IPv4Network(stored["pod_range"])
+        return Snapshot(stored["cluster_uid"], pod_range, tuple(stored["addresses"]), keyring)
+    return None
+
+
+def write_snapshot(directory: Path, snapshot: Snapshot) -> None:
+    """Durably replace the snapshot in ``directory``, with mode 0600. Raises OSError."""
+    content = {
+        "cluster_uid": snapshot.cluster_uid,
+        "pod_range": str(snapshot.pod_range),
+        "addresses": snapshot.addresses,
+        "keyring": pack_keyring(snapshot.keyring) if snapshot.keyring is not None else None,
+    }
+    write_record_file(directory / SNAPSHOT_FILE, json.dumps(content).encode())
+
+
+def derive_key(secret: MeshSecret, network: str) -> bytes:
+    """Return the pre-shared key for a secret. For a password, this takes 0.1 to 0.3 s."""
+    return secret if isinstance(secret, bytes) else psk_of_password(secret, network)
+
+
+def write_key_files(pod_dir: Path, keys: tuple[bytes, ...]) -> None:
+    """Replace the `KEY_FILES` with one or two keys, with mode 0600. Raises OSError."""
+    for name, key in zip(KEY_FILES, (keys[0], keys[-1]), strict=True):
+        write_durably(pod_dir / name, f"{format_secret(key)[1]}\n".encode())
+
+
+class SnapshotStore:
+    """The running node's snapshot and the ``keys`` of its keyring, which it persists on change."""
+
+    def __init__(self, pod_dir: Path, state_dir: Path, network: str, snapshot: Snapshot) -> None:
+        self._pod_dir = pod_dir
+        self._state_dir = state_dir
+        self._network = network
+        self._derived: dict[MeshSecret, bytes] = {}
+        self._lock = asyncio.Lock()
+        self._is_saved = False
+        self.snapshot = snapshot
+        self.keys: tuple[bytes, ...] = ()
+        self.error = ""
+        """The error from the last write, or empty if it succeeded."""
+
+    async def update(self, **changes: Any) -> None:
+        """Change fields of the snapshot. After a failed write, they apply in memory only.
+
+        The next call retries the write.
+        """
+        async with self._lock:
+            snapshot = self.snapshot.replaced(**changes)
+            if snapshot != self.snapshot or not self._is_saved:
+                saving = asyncio.create_task(asyncio.to_thread(self._save, snapshot))
+                await wait_shielded(saving)
+                self.snapshot, self.keys = snapshot, saving.result()
+
+    def _save(self, snapshot: Snapshot) -> tuple[bytes, ...]:
+        secrets = snapshot.keyring.secrets if snapshot.keyring is not None else ()
+        self._derived = {
+            secret: self._derived.get(secret) or derive_key(secret, self._network)
+            for secret in secrets
+        }
+        keys = tuple(self._derived.values())
+        try:
+            if keys:
+                write_key_files(self._pod_dir, keys)
+            for directory in (self._pod_dir, self._state_dir):
+                write_snapshot(directory, snapshot)
+        except OSError as error:
+            self.error = f"cannot store the cluster's key and range: {error}"
+        else:
+            self.error = ""
+        self._is_saved = not self.error
+        return keys
+
+
+async def open_store(pod_dir: Path, state_dir: Path, network: str) -> SnapshotStore:
+    """Load the snapshot that `bootstrap` has prepared, and persist it. Raises StateError."""
+    snapshot = await asyncio.to_thread(read_snapshot, pod_dir)
+    if snapshot is None:
+        raise StateError(f"cannot read {pod_dir / SNAPSHOT_FILE}: restart the pod")
+    store = SnapshotStore(pod_dir, state_dir, network, snapshot)
+    await store.update()
+    return store

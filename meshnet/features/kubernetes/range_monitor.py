@@ -1,0 +1,102 @@
+"""Polls the cluster's ranges and the host's networks, and reports conflicts with the pod range."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from ipaddress import ip_network
+
+from meshnet.errors import MeshError
+from meshnet.feature import Node
+from meshnet.features.ipam import RANGE, service_of
+from meshnet.features.ipam.addresses import Addresses
+from meshnet.features.ipam.host import find_local_networks
+from meshnet.features.kubernetes import ranges
+from meshnet.features.kubernetes.api.errors import ApiUnreachableError
+from meshnet.features.kubernetes.cluster import Cluster
+from meshnet.features.kubernetes.objects import Request
+from meshnet.features.kubernetes.ranges import ClusterRanges, Networks, find_range_troubles
+from meshnet.ids import Network
+from meshnet.settings.parsing import AUTO
+from meshnet.troubles import Trouble
+
+# The ranges rarely change. Each Node adds to the interval, which bounds the cluster's request rate.
+MIN_POLL_INTERVAL_S = 15.0
+POLL_S_PER_NODE = 2.0
+# Longer than a restart of the API server, during which it may reject requests.
+ERROR_DELAY_S = 30.0
+_TROUBLE_SOURCE = "kubernetes.ranges"
+
+_SOURCES: dict[str, Callable[[Request], Awaitable[Networks]]] = {
+    "proxy": partial(ranges.fetch_ranges, field=ranges.CLUSTER_CIDR),
+    "pods": partial(ranges.fetch_ranges, field=ranges.POD_SUBNET),
+    "service subnet": partial(ranges.fetch_ranges, field=ranges.SERVICE_SUBNET),
+    "service cidrs": ranges.fetch_service_cidrs,
+    "api service": ranges.fetch_api_service_address,
+}
+
+
+async def run_range_monitor(node: Node, cluster: Cluster) -> None:
+    """Report the troubles of the pod range from the start of IPAM, until cancelled."""
+    service = await node.shared(service_of).started()
+    monitor = RangeMonitor(node, cluster, service.addresses)
+    node.mesh.troubles.follow(_TROUBLE_SOURCE, monitor.find_troubles)
+    try:
+        while True:
+            async for _ in cluster.changes():
+                if cluster.is_synced:
+                    break
+            await monitor.poll()
+            interval_s = max(MIN_POLL_INTERVAL_S, len(cluster.nodes) * POLL_S_PER_NODE)
+            await asyncio.sleep(interval_s * random.uniform(0.75, 1.0))
+    finally:
+        node.mesh.troubles.leave(_TROUBLE_SOURCE)
+
+
+class RangeMonitor:
+    """Remembers the last value of each source of ranges, so that an API error clears no trouble."""
+
+    def __init__(self, node: Node, cluster: Cluster, addresses: Addresses) -> None:
+        self._node = node
+        self._cluster = cluster
+        self._addresses = addresses
+        self._found: dict[str, Networks] = dict.fromkeys(_SOURCES, ())
+        self._host_networks: Networks = ()
+        self._error = ""
+
+    async def poll(self) -> None:
+        """Read the cluster's ranges, the Nodes' addresses and this host's networks."""
+        error = ""
+        for name, fetch in _SOURCES.items():
+            try:
+                self._found[name] = await fetch(self._cluster.request)
+            except ApiUnreachableError:  # The watches report an outage.
+                return
+            except MeshError as failure:
+                error = error or str(failure)
+        self._error = error
+        with contextlib.suppress(OSError):  # The next poll retries.
+            local = [each.network for each in await find_local_networks(self._node)]
+            hosts = [host for each in self._cluster.nodes.values() for host in each.addresses]
+            self._host_networks = await asyncio.to_thread(self._select_overlapping, local, hosts)
+
+    def _select_overlapping(self, local: list[Network], hosts: list[str]) -> Networks:
+        networks = (*local, *map(ip_network, hosts))
+        return tuple(filter(self._addresses.range.overlaps, networks))
+
+    def find_troubles(self) -> Iterator[Trouble]:
+        """Yield the health warnings about the pod range."""
+        found, own, wanted = self._found, self._cluster.own_node, self._node.settings[RANGE]
+        node_ranges = (ip_network(cidr, strict=False) for cidr in (own.pod_cidrs if own else ()))
+        services = (*found["service cidrs"], *found["service subnet"], *found["api service"])
+        cluster = ClusterRanges(found["proxy"], (*found["pods"], *node_ranges), services)
+        if wanted is None or wanted == AUTO:
+            wanted = self._addresses.range
+        yield from find_range_troubles(wanted, self._addresses.ranges, cluster, self._host_networks)
+        if self._error:
+            text = f"cannot check the pod range: {self._error}"
+            advice = "Correct that object, or apply the manifest again to restore the permissions."
+            yield Trouble("kubernetes-request-failed", text, "ranges", advice, "", ERROR_DELAY_S)

@@ -1,0 +1,151 @@
+"""Reads the cluster's pod and Service ranges, and finds their conflicts with the mesh's range."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import IPv4Network, ip_network
+
+from meshnet.errors import ConfigError
+from meshnet.features.ipam.ranges import DEFAULT_RANGES
+from meshnet.features.kubernetes.objects import Request, fetch_optional
+from meshnet.ids import Network
+from meshnet.troubles import Trouble
+from meshnet.values import Value
+
+Networks = tuple[Network, ...]
+
+_RECREATE = (
+    "A mesh keeps its range: to change it, apply the clean-up manifest, and install the add-on "
+    "with another --ipalloc-range."
+)
+
+
+class ConfigField(Value):
+    """The location of a list of ranges: a ConfigMap in kube-system, its key, and a YAML path."""
+
+    config_map: str
+    key: str
+    path: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"{self.path[-1]} in the ConfigMap kube-system/{self.config_map}"
+
+
+CLUSTER_CIDR = ConfigField("kube-proxy", "config.conf", ("clusterCIDR",))
+POD_SUBNET = ConfigField("kubeadm-config", "ClusterConfiguration", ("networking", "podSubnet"))
+SERVICE_SUBNET = POD_SUBNET.replaced(path=("networking", "serviceSubnet"))
+
+
+class ClusterRanges(Value):
+    """kube-proxy's pod ranges, other evidence of pod ranges, and the known Service ranges."""
+
+    proxy: Networks = ()
+    pods: Networks = ()
+    services: Networks = ()
+
+
+def parse_ranges(document: str, field: ConfigField) -> Networks:
+    """Return the comma-separated ranges at ``field`` in a YAML document. Raises ConfigError."""
+    import yaml
+
+    try:
+        # The base loader constructs only strings, lists and mappings.
+        value = yaml.load(document, yaml.BaseLoader)
+    except (yaml.YAMLError, RecursionError):
+        raise ConfigError(
+            f"cannot read {field}: {field.key} is not valid YAML; correct it"
+        ) from None
+    for name in field.path:
+        value = value.get(name) if isinstance(value, dict) else None
+    if value in (None, "null", "~"):
+        return ()
+    try:
+        # Like Go's net.ParseCIDR, accept an address with host bits.
+        parts = filter(None, map(str.strip, value.split(",")))
+        return tuple(ip_network(part, strict=False) for part in parts)
+    except (ValueError, AttributeError):
+        raise ConfigError(f"invalid {field}: expected a range such as 10.32.0.0/12") from None
+
+
+async def fetch_ranges(request: Request, field: ConfigField) -> Networks:
+    """Return the ranges at ``field``; none if it is absent. Raises KubernetesError, ConfigError."""
+    path = f"/api/v1/namespaces/kube-system/configmaps/{field.config_map}"
+    config_map = await fetch_optional(request, path) or {}
+    document = (config_map.get("data") or {}).get(field.key)
+    return await asyncio.to_thread(parse_ranges, document, field) if document else ()
+
+
+async def fetch_service_cidrs(request: Request) -> Networks:
+    """Return the ranges of the ServiceCIDR API, which exists from Kubernetes 1.33 on."""
+    listed = await fetch_optional(request, "/apis/networking.k8s.io/v1/servicecidrs") or {}
+    return tuple(
+        ip_network(cidr, strict=False)
+        for item in listed.get("items") or ()
+        for cidr in item["spec"].get("cidrs") or ()
+    )
+
+
+async def fetch_api_service_address(request: Request) -> Networks:
+    """Return the address of the Service ``kubernetes``, which lies in the Service range."""
+    service = await fetch_optional(request, "/api/v1/namespaces/default/services/kubernetes")
+    address = service["spec"].get("clusterIP") if service is not None else None
+    return (ip_network(address),) if address else ()
+
+
+async def choose_pod_range(request: Request) -> tuple[IPv4Network, str]:
+    """Return the cluster's IPv4 pod range and its source. Raises KubernetesError or ConfigError."""
+    for field in (CLUSTER_CIDR, POD_SUBNET):
+        for found in await fetch_ranges(request, field):
+            if isinstance(found, IPv4Network):
+                return found, str(field)
+    return DEFAULT_RANGES[0], "the default"
+
+
+def find_range_troubles(
+    wanted: Network,
+    used: Sequence[Network],
+    cluster: ClusterRanges,
+    host_networks: Iterable[Network],
+) -> Iterator[Trouble]:
+    """Yield the conflicts of the mesh's ranges ``used``, or of ``wanted`` while it has none."""
+    range_ = used[0] if used else wanted
+    if range_ != wanted:
+        yield Trouble(
+            "kubernetes-mesh-range",
+            f"pods get addresses from {range_} and not from the cluster's range {wanted}, because "
+            "the mesh already had that range: from hosts outside the cluster, or from an earlier "
+            "configuration",
+            advice=f"Set kube-proxy's clusterCIDR and --ipalloc-range to {range_}. {_RECREATE}",
+        )
+    proxy = [each for each in cluster.proxy if each.version == 4]
+    if proxy and range_ not in proxy:
+        yield Trouble(
+            "kubernetes-range-mismatch",
+            f"the pod range is {range_}, but kube-proxy's clusterCIDR is {proxy[0]}, so kube-proxy "
+            "may masquerade the wrong connections",
+            advice=f"Set {CLUSTER_CIDR} to {range_}, and restart kube-proxy.",
+        )
+    if overlap := _find_overlap(range_, cluster.services):
+        text = f"the pod range {range_} overlaps the Service addresses {overlap}"
+        yield Trouble("kubernetes-service-overlap", text, advice=_RECREATE)
+    if overlap := _find_overlap(range_, host_networks):
+        text = f"the pod range {range_} overlaps the hosts' network {overlap}"
+        yield Trouble("kubernetes-host-overlap", text, advice=_RECREATE)
+    yield from _find_family_troubles(cluster)
+
+
+def _find_overlap(range_: Network, networks: Iterable[Network]) -> Network | None:
+    return next((each for each in networks if range_.overlaps(each)), None)
+
+
+def _find_family_troubles(cluster: ClusterRanges) -> Iterator[Trouble]:
+    versions = {each.version for each in (*cluster.proxy, *cluster.pods, *cluster.services)}
+    if versions == {4, 6}:
+        text = "the cluster is dual-stack, but pods get only IPv4 addresses"
+        advice = "Use only IPv4 Services, or remove the cluster's IPv6 ranges."
+        yield Trouble("kubernetes-dual-stack", text, advice=advice)
+    elif versions == {6}:
+        text = "the cluster is IPv6-only, but pods get only IPv4 addresses, so Services do not work"
+        advice = "Create the cluster with IPv4 pod and Service ranges."
+        yield Trouble("kubernetes-ipv6-only", text, advice=advice)

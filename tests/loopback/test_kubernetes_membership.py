@@ -1,0 +1,241 @@
+"""Tests that real meshes follow a mock cluster: its key, its Nodes and its ranges."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import logging
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from ipaddress import ip_network
+from pathlib import Path
+
+import pytest
+
+from meshnet.aio.config import MeshConfig
+from meshnet.aio.mesh import Mesh
+from meshnet.crdt.lww import LwwMap
+from meshnet.features.ipam.addresses import Addresses
+from meshnet.features.kubernetes import range_monitor
+from meshnet.features.kubernetes.membership import dialler, reclaimer, roster, rotation
+from meshnet.features.kubernetes.membership.service import CHANNEL
+from meshnet.store.state import FileState
+from support.kubernetes_api import MockApiServer
+from support.kubernetes_hosts import (
+    TIMEOUT_S,
+    Host,
+    find_free_port,
+    install_add_on,
+    patch_secret,
+    read_secret,
+    wait_until,
+    write_secret,
+)
+from support.kubernetes_objects import make_config_map, make_node
+
+NEW_KEY = bytes(range(32))
+
+
+@pytest.fixture(autouse=True)
+def _shorten_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name, value in (
+        (rotation, "MIN_POLL_INTERVAL_S", 0.1),
+        (rotation, "POLL_S_PER_MEMBER", 0.0),
+        (rotation, "CHECK_INTERVAL_S", 0.02),
+        (rotation, "TROUBLE_DELAY_S", 0.0),
+        (dialler, "MIN_PROBE_INTERVAL_S", 0.1),
+        (reclaimer, "MIN_INTERVAL_S", 0.05),
+        (roster, "ORPHAN_GRACE_S", 0.1),
+        (roster, "UNREACHABLE_GRACE_S", 0.05),
+        (range_monitor, "MIN_POLL_INTERVAL_S", 0.2),
+        (range_monitor, "POLL_S_PER_NODE", 0.0),
+    ):
+        monkeypatch.setattr(module, name, value)
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[MockApiServer]:
+    with MockApiServer(tmp_path) as server:
+        install_add_on(server)
+        yield server
+
+
+@contextlib.asynccontextmanager
+async def create_hosts(server: MockApiServer, *numbers: int) -> AsyncIterator[list[Host]]:
+    port = find_free_port()
+    hosts = [Host(server, server.credentials.parent, number, port) for number in numbers]
+    try:
+        yield hosts
+    finally:
+        await asyncio.gather(*(host.stop() for host in hosts))
+
+
+async def start_all(*hosts: Host) -> None:
+    await asyncio.gather(*(host.start() for host in hosts))
+    await wait_until(lambda: all(len(h.mesh.connected_peers()) == len(hosts) - 1 for h in hosts))
+
+
+async def allocate_on_all(*hosts: Host) -> None:
+    found = await asyncio.gather(*(h.addresses.allocate("pod", timeout_s=TIMEOUT_S) for h in hosts))
+    assert len(set(found)) == len(hosts)
+
+
+def list_owners(host: Host) -> set[str]:
+    return {row["name"] for row in host.addresses.owners()}
+
+
+def test_nodes_that_start_together_agree_on_a_key_and_a_range(server: MockApiServer) -> None:
+    async def scenario() -> None:
+        # Between any two hosts lie more Nodes without meshnet than a host has successors.
+        for number in (1, 2, 3):
+            for index in range(4):
+                server.put(make_node(f"n{number}-idle{index}", f"127.0.40.{4 * number + index}"))
+        async with create_hosts(server, 1, 2, 3) as hosts:
+            await start_all(*hosts)
+            await allocate_on_all(*hosts)
+            key = base64.b64decode(read_secret(server)["key"])
+            assert {host.mesh.config.secrets for host in hosts} == {(key,)}
+            await wait_until(lambda: all(len(list_owners(host)) == 3 for host in hosts))
+            await wait_until(lambda: all(len(host.mesh.config.peers) == 3 for host in hosts))
+
+            write_secret(server, {})
+            await wait_until(lambda: read_secret(server))
+            assert base64.b64decode(read_secret(server)["key"]) == key
+
+    asyncio.run(scenario())
+
+
+def test_a_rotation_waits_for_a_node_without_api_access(
+    server: MockApiServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario() -> None:
+        async with create_hosts(server, 1, 2, 3) as (one, two, late):
+            await start_all(one, two)
+            [old] = one.mesh.config.secrets
+            await wait_until(lambda: len(one.mesh.config.peers) == 2)
+            await wait_until(lambda: all(len(list_members(host)) == 2 for host in (one, two)))
+            two.is_synced = False
+            patch_secret(server, {"key": base64.b64encode(NEW_KEY), "pause-after": b"offer\n"})
+            await wait_until(lambda: "kubernetes-key-rotation-stalled" in one.troubles)
+            await late.start()
+            await late.mesh.wait_connected(2, timeout_s=TIMEOUT_S)
+            assert one.mesh.config.secrets == late.mesh.config.secrets == (old, NEW_KEY)
+
+            two.is_synced, hosts = True, (one, two, late)
+            await wait_until(lambda: {h.mesh.config.secrets for h in hosts} == {(NEW_KEY, old)})
+            patch_secret(server, {"pause-after": None})
+            await wait_until(lambda: {h.mesh.config.secrets for h in hosts} == {(NEW_KEY,)})
+            assert one.read_config().mesh.secrets == (NEW_KEY,), "a reload must keep the new key"
+            async with Mesh(
+                MeshConfig(listen="127.0.0.1:0", peers=[one.mesh.address], psk=old)
+            ) as m:
+                await wait_until(lambda: m.targets()[0]["state"] == "failed")
+
+            patch_secret(server, {"key": b"not a key"})
+            await wait_until(lambda: all("kubernetes-secret-invalid" in h.troubles for h in hosts))
+            assert {host.mesh.config.secrets for host in hosts} == {(NEW_KEY,)}
+            logged = repr([vars(record) for record in caplog.records])
+            assert "keyring changed" in logged
+            for key in (old, NEW_KEY):
+                assert base64.b64encode(key).decode() not in logged
+
+    caplog.set_level(logging.DEBUG, "meshnet")
+    asyncio.run(scenario())
+
+
+def list_members(host: Host) -> list[str]:
+    return list(host.mesh.channel(CHANNEL, LwwMap).value)
+
+
+def test_a_deleted_node_is_reclaimed_and_can_return(server: MockApiServer) -> None:
+    async def scenario() -> None:
+        async with create_hosts(server, 1, 2) as (one, two):
+            await start_all(one, two)
+            await allocate_on_all(one, two)
+            name = two.mesh.name
+            await wait_until(lambda: str(name) in list_members(one))
+            # The Node is deleted while the whole cluster is down.
+            await asyncio.gather(one.stop(), two.stop())
+            server.delete("nodes", "n2")
+            await one.start()
+            await wait_until(lambda: list_owners(one) == {str(one.mesh.name)})
+            await wait_until(lambda: not one.dialled and str(name) not in list_members(one))
+
+            two.register()
+            await two.start()
+            await wait_until(lambda: str(name) in list_members(one))
+            await wait_until(lambda: str(name) in list_owners(one))
+
+            await two.stop()
+            shutil.rmtree(two.directory)
+            await two.start()
+            await wait_until(lambda: str(name) not in list_owners(one))
+            await wait_until(lambda: set(one.mesh.nicknames()) == {one.mesh.name, two.mesh.name})
+
+    asyncio.run(scenario())
+
+
+def test_a_host_that_left_the_cluster_but_not_the_mesh_is_no_member(server: MockApiServer) -> None:
+    async def scenario() -> None:
+        async with create_hosts(server, 1, 2) as (one, two):
+            await start_all(one, two)
+            name, config = two.mesh.name, two.mesh.config
+            await wait_until(lambda: str(name) in list_members(one))
+            await two.stop()
+            with FileState(two.directory / "state") as state:
+                async with Mesh(config, state=state):
+                    await wait_until(lambda: name in one.mesh.connected_peers())
+                    server.delete("nodes", "n2")
+                    await wait_until(lambda: str(name) not in list_members(one))
+                    assert name in one.mesh.nicknames()
+
+    asyncio.run(scenario())
+
+
+def test_the_dial_targets_follow_the_nodes(server: MockApiServer) -> None:
+    async def scenario() -> None:
+        server.put(make_node("other", "127.0.40.1"))
+        async with create_hosts(server, 1) as (one,):
+            await one.start("127.0.40.9")
+            await wait_until(lambda: one.dialled == {"127.0.40.9", "127.0.40.1"})
+            server.put(make_node("other", "127.0.40.2"))
+            await wait_until(lambda: one.dialled == {"127.0.40.9", "127.0.40.2"})
+            await one.mesh.reload(one.read_config().mesh)
+            await wait_until(lambda: one.dialled == {"127.0.40.9", "127.0.40.2"})
+
+    asyncio.run(scenario())
+
+
+def test_conflicting_ranges_are_troubles(
+    server: MockApiServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_cluster_cidr(cidr: str) -> None:
+        data = {"config.conf": f"clusterCIDR: {cidr}"}
+        server.put(make_config_map("kube-proxy", "kube-system", data))
+
+    async def scenario() -> None:
+        set_cluster_cidr("10.244.0.0/16")
+        write_secret(server, {"key": base64.b64encode(NEW_KEY)})
+        async with (
+            Mesh(MeshConfig(listen="127.0.0.1:0", psk=NEW_KEY)) as plain,
+            Addresses(plain, "10.77.0.0/16") as addresses,
+            create_hosts(server, 1) as (one,),
+        ):
+            await addresses.allocate("web")
+            await one.start(plain.address)
+            assert await one.addresses.known_range(timeout_s=TIMEOUT_S) == ip_network(
+                "10.77.0.0/16"
+            )
+            await wait_until(
+                lambda: {"kubernetes-mesh-range", "kubernetes-range-mismatch"} <= one.troubles
+            )
+            server.fail(403, "get", "configmaps")
+            await wait_until(lambda: "kubernetes-request-failed" in one.troubles)
+            assert "kubernetes-range-mismatch" in one.troubles
+            server.faults.clear()
+            set_cluster_cidr("10.77.0.0/16")
+            await wait_until(lambda: "kubernetes-range-mismatch" not in one.troubles)
+
+    monkeypatch.setattr(range_monitor, "ERROR_DELAY_S", 0.0)
+    asyncio.run(scenario())
