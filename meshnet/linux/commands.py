@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 
 from meshnet.errors import MeshError, TapError
@@ -23,6 +24,10 @@ def run_program(*command: str, stdin: str = "", raises: type[MeshError] = TapErr
         )
     except subprocess.TimeoutExpired:
         raise raises(f"{command[0]} timed out") from None
+    if result.returncode < 0:
+        names = {each.value: each.name for each in signal.Signals}
+        name = names.get(-result.returncode, f"signal {-result.returncode}")
+        raise raises(f"{command[0]} was killed by {name}")
     if result.returncode != 0:
         reason = result.stderr.strip().partition("\n")[0] or "no error output"
         raise raises(f"{command[0]} failed: {reason}")

@@ -48,6 +48,7 @@ _IFLA_INFO_DATA = 2
 _IFLA_INFO_SLAVE_DATA = 5
 _IFLA_BR_STP_STATE = 5
 _IFLA_BR_MCAST_SNOOPING = 23
+_IFLA_BR_NF_CALL_IPTABLES = 36
 _IFLA_INET6_ADDR_GEN_MODE = 8
 _IFLA_PROTINFO = 12
 _NLA_F_NESTED = 0x8000
@@ -120,6 +121,8 @@ class Link(Value):
     """For a veth, the interface index of its peer, in whichever namespace the peer is."""
     is_hairpin: bool = False
     """True for a bridge port that may receive the frames that it has sent."""
+    calls_iptables: bool = False
+    """True for a bridge whose IPv4 traffic br_netfilter handles, whatever the sysctl says."""
 
     @property
     def is_open_tap(self) -> bool:
@@ -170,6 +173,15 @@ def create_bridge(name: str, mac: bytes, mtu: int) -> None:
         + pack_attr(_IFLA_ADDRESS, mac)
         + pack_attr(_IFLA_MTU, pack_u32(mtu))
         + pack_attr(_IFLA_LINKINFO, info),
+    )
+
+
+def enable_bridge_netfilter(index: int) -> None:
+    """Set a bridge's nf_call_iptables option, which needs br_netfilter. Raises OSError."""
+    options = pack_attr(_IFLA_BR_NF_CALL_IPTABLES, b"\x01")
+    info = pack_attr(_IFLA_INFO_KIND, b"bridge") + pack_attr(_IFLA_INFO_DATA, options)
+    request(
+        _RTM_NEWLINK, Flags.ACK, _LINK.pack(0, 0, index, 0, 0) + pack_attr(_IFLA_LINKINFO, info)
     )
 
 
@@ -397,6 +409,7 @@ def _parse_link(body: bytes) -> Link:
     # An interface index from another network namespace is meaningless here.
     has_lower = kind != VETH and _IFLA_LINK_NETNSID not in values
     lower = parse_u32(values.get(_IFLA_LINK, b"")) if has_lower else 0
+    bridge = dict(parse_attrs(info.get(_IFLA_INFO_DATA, b""))) if kind == "bridge" else {}
     return Link(
         index,
         parse_str(values.get(_IFLA_IFNAME, b"")),
@@ -413,6 +426,7 @@ def _parse_link(body: bytes) -> Link:
         bool(flags & _IFF_RUNNING),
         parse_u32(values.get(_IFLA_LINK, b"")) if kind == VETH else 0,
         any(dict(parse_attrs(info.get(_IFLA_INFO_SLAVE_DATA, b""))).get(_IFLA_BRPORT_MODE, b"")),
+        any(bridge.get(_IFLA_BR_NF_CALL_IPTABLES, b"")),
     )
 
 

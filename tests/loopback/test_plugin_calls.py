@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE
+from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.cni.protocol import (
     CniError,
     get_labels,
@@ -103,7 +103,10 @@ def test_short_container_id_is_excluded_from_the_aliases():
     [
         ("", {}),
         ("K8S_POD_NAME=web;K8S_POD_NAMESPACE=shop", {POD_NAME: "web", POD_NAMESPACE: "shop"}),
-        ("K8S_POD_NAME=a;K8S_POD_NAMESPACE=a;K8S_POD_UID=1", {POD_NAME: "a", POD_NAMESPACE: "a"}),
+        (
+            "K8S_POD_NAME=a;K8S_POD_NAMESPACE=a;K8S_POD_UID=1",
+            {POD_NAME: "a", POD_NAMESPACE: "a", POD_UID: "1"},
+        ),
         ("K8S_POD_NAME=a;K8S_POD_NAMESPACE=a", {}),  # podman passes this for every container.
         ("K8S_POD_NAME=a", {}),  # podman 4.3 passes this.
     ],

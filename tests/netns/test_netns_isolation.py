@@ -234,9 +234,10 @@ def test_confinement_outlasts_a_failure_of_iptables(site, tmp_path, monkeypatch)
     namespace, marker = site.underlay.hosts[0], tmp_path / "broken"
     if namespace.run("sh", "-c", "iptables-legacy -S").returncode:
         pytest.skip("not on this machine: iptables-legacy, or its tables in the kernel")
-    wrapper = tmp_path / "iptables"
-    wrapper.write_text(f'#!/bin/sh\n[ ! -e {marker} ] && exec iptables-legacy "$@"\n')
+    wrapper, legacy = tmp_path / "iptables", shutil.which("iptables-legacy")
+    wrapper.write_text(f'#!/bin/sh\n[ ! -e {marker} ] && exec {legacy} "$@"\n')
     wrapper.chmod(0o755)
+    (tmp_path / "iptables-legacy").symlink_to(wrapper)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     add_docker_rules(namespace)
     shop = add_network(site, namespace, "br-shop", "172.30.0", is_bridge=True)

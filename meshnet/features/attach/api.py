@@ -10,7 +10,6 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import Literal
 
-from meshnet.aio.mesh import Mesh
 from meshnet.errors import ConfigError, TapError
 from meshnet.feature import Node, Shared
 from meshnet.features.attach.address_spec import (
@@ -44,6 +43,7 @@ from meshnet.features.dns.hostnames import (
     strip_domain,
 )
 from meshnet.features.endpoints.entry import Entry
+from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam.api import translate_ipam_errors
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.ipam.service import Service
@@ -134,7 +134,7 @@ async def handle_request(
         if port := request.read(_NodeQuery).port:
             await watcher.start()  # Its start applies the detaches that the node has missed.
             members["members"] = await _list_targets(port, await shared.start())
-        return _describe_node(node.mesh, shared.running) | members
+        return _describe_node(node, shared.running) | members
     try:
         with translate_ipam_errors():
             body: AttachBody | _DetachBody
@@ -166,9 +166,12 @@ async def _list_targets(port: str, ports: Ports) -> list[str]:
     return [each.target for each in list_members(found.attachment, stored, None)]
 
 
-def _describe_node(mesh: Mesh, ports: Ports | None) -> dict[str, object]:
+def _describe_node(node: Node, ports: Ports | None) -> dict[str, object]:
+    mesh, firewall = node.mesh, node.shared(provide_firewall).running
+    reason = firewall.br_netfilter_error if firewall is not None else ""
     return {
         "refusal": "" if find_bridge(mesh) else NO_BRIDGE,
+        "unready": reason and f"{reason}: run `modprobe br_netfilter` on the host",
         "bridge": mesh.interface,
         "python": sys.executable,
         "pid": os.getpid(),

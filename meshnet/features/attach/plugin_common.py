@@ -125,6 +125,8 @@ def attach_interface(
     format of that request. Raises MeshError on failure, after removing anything newly created.
     """
     node = wait_for_node(client)
+    if reason := node.get("unready"):
+        raise ApiError(reason, "unready")
     with (
         translate_errors(f"attach {key.container[:12]}", key.interface),
         open_veth(namespace, node, key.port, key.interface) as veth,

@@ -24,6 +24,7 @@ from meshnet.errors import MeshError
 from meshnet.features.attach.docker_client import API_ERRORS, DockerApi
 from meshnet.features.attach.labels import (
     HEALTH_STATES,
+    POD_UID,
     describe_container,
     find_project,
     find_user_network,
@@ -397,6 +398,9 @@ def select_local_addresses(addresses: Iterable[Address], service: Service) -> tu
 def _find_container(ports: Ports, id_: str) -> tuple[str, str]:
     """Return the runtime and the short container id of an attachment, or two empty strings."""
     if (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES):
+        entry = ports.endpoints.get(PORT_ID_PREFIX + id_)
+        if entry is not None and POD_UID in dict(entry.labels):  # Kubernetes describes its pods.
+            return "", ""
         return ("podman", found[1]) if (found := _SHORT_ID.search(id_)) else ("", "")
     runtime, _, container = ports.store.get(id_).container.partition("/")
     return runtime, container

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from meshnet.client import Client
 from meshnet.errors import ApiError, ConfigError, MeshError
 from meshnet.features.attach.plugin_common import (
+    AttachResult,
     InterfaceKey,
     attach_interface,
     create_client,
@@ -31,6 +33,10 @@ _PROGRAM = "meshnet-cni"
 _STATUS_TIMEOUT_S = 0.7
 # A failed STATUS makes a Kubernetes node NotReady, which a restart of meshnet's pod must not do.
 _POD_NETWORK_GRACE_S = 60.0
+# Longer than a pod takes to restart, and well below the kubelet's timeout of 2 minutes.
+_POD_NETWORK_WAIT_S = 30.0
+_RETRY_S = 0.1
+_RESTART_CODES = ("no_node", "no_answer", "busy", "unknown_route")
 _CODES = {
     "address_in_use": cni.IN_USE,
     "bad_request": cni.INVALID_CONFIG,
@@ -78,15 +84,33 @@ def _add(call: Invocation, key: InterfaceKey, client: Client) -> object:
         params["multicast_route"] = False
     if not options.has_masquerade:
         params["masquerade"] = False
-    result = attach_interface(
-        client, key, _find_namespace(call), params, cni.get_mac(call), mappings, options.link
-    )
+    namespace, mac = _find_namespace(call), cni.get_mac(call)
+
+    def attach() -> AttachResult:
+        return attach_interface(client, key, namespace, params, mac, mappings, options.link)
+
+    result = _retry_during_restart(attach, client) if cni.is_pod_network(call) else attach()
     print_warnings(_PROGRAM, result.config["warnings"])
     # `ctr` identifies the namespace by process, and ignores the DNS settings in the result.
     process = re.fullmatch(r"/proc/(\d+)/ns/net", call.namespace)
     if process and (server := result.config["name_server"]):
         _set_dns_server(process[1], server, result.config["domain"])
     return cni.build_result(call, key.port, result)
+
+
+def _retry_during_restart(attach: Callable[[], AttachResult], client: Client) -> AttachResult:
+    """Attach a pod, even if the node is missing for a while, or stops during the request."""
+    deadline = time.monotonic() + _POD_NETWORK_WAIT_S
+    while True:
+        try:
+            return attach()
+        except ApiError as error:
+            is_late = time.monotonic() >= deadline
+            if is_late and error.code == "no_node":
+                raise ApiError(_explain_missing_pod(client), error.code) from None
+            if is_late or error.code not in _RESTART_CODES:
+                raise
+        time.sleep(_RETRY_S)
 
 
 def _set_dns_server(pid: str, server: str, domain: str) -> None:

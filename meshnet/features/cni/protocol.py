@@ -209,7 +209,7 @@ def get_other_addresses(call: Invocation) -> list[str]:
 
 def get_labels(call: Invocation) -> dict[str, str]:
     """Return the pod's labels and those in ``args``, ignoring invalid ones (CONVENTIONS.md)."""
-    from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, select_labels
+    from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, select_labels
 
     requested, labels = [], {}
     with contextlib.suppress(CniError):
@@ -222,6 +222,8 @@ def get_labels(call: Invocation) -> dict[str, str]:
     # podman passes any container's name as the pod name: alone, or also as namespace with no UID.
     if name and namespace and (name != namespace or "K8S_POD_UID" in call.arguments):
         labels |= {POD_NAME: name, POD_NAMESPACE: namespace}
+        if uid := call.arguments.get("K8S_POD_UID"):
+            labels[POD_UID] = uid
     return dict(select_labels(labels))
 
 

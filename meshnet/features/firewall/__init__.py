@@ -68,6 +68,8 @@ async def provide_firewall(node: Node) -> AsyncIterator[FirewallService]:
     service = FirewallService(
         node, lambda: Policy(node.settings[EXPOSE_TO], not node.settings[NO_ISOLATION])
     )
+    # This feature starts last, so by then all others have declared or announced their rules.
+    service.expect(FEATURE.name)
     node.at_end(service.close)
     yield service
 

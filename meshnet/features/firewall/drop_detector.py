@@ -102,14 +102,14 @@ class DropDetector:
 
     def _update_verdicts(self, host: Interfaces) -> None:
         targets, verdicts = list(self._list_targets(host)), self._verdicts
-        token = inspection.read_change_token(host.overlay.name), targets, host.uplinks
+        token = inspection.read_change_token(host.overlay), targets, host.uplinks
         before, self._counts = self._counts, _read_counts(targets)
         increases = _subtract(self._counts, before)
         if token != self._token:
             # The old rules may have caused the drops since the last check.
             verdicts.record_traffic({path: each for path, each in increases.items() if each.passed})
             paths = (Path(target.version, traffic) for target in targets for traffic in Traffic)
-            verdicts.record_change(set(filter(_is_filtered, paths)))
+            verdicts.record_change({path for path in paths if _is_filtered(path, host)})
             self._token, self._survey, self._pending = token, None, _build_frames(host, targets)
         else:
             verdicts.record_traffic(increases)
@@ -193,8 +193,9 @@ def _build_remedy(needs: Needs, blocked: Collection[Path], survey: Survey) -> Re
     return build_plain_remedy(needs, blocked, survey, chains, legacy_versions)
 
 
-def _is_filtered(path: Path) -> bool:
-    return path.traffic is not Traffic.BRIDGED or inspection.is_bridge_filtered(path.version)
+def _is_filtered(path: Path, host: Interfaces) -> bool:
+    is_routed = path.traffic is not Traffic.BRIDGED
+    return is_routed or inspection.is_bridge_filtered(host.overlay, path.version)
 
 
 def _build_frames(host: Interfaces, targets: Sequence[Target]) -> dict[Path, bytes]:
@@ -210,7 +211,7 @@ def _build_frames(host: Interfaces, targets: Sequence[Target]) -> dict[Path, byt
         path: frame
         for target in targets
         for traffic, frame in build_probes(target)
-        if _is_filtered(path := Path(target.version, traffic)) and path not in omitted
+        if _is_filtered(path := Path(target.version, traffic), host) and path not in omitted
     }
 
 

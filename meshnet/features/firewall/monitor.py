@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from meshnet.features.firewall.drop_detector import DropDetector
     from meshnet.http.messages import Request
 
+_FEATURE = "firewall"
 _SOURCE = "firewall.monitor"
 # This lets the service finish writing, and batches the transactions of another firewall's reload.
 _DEBOUNCE_S = 0.2
@@ -40,7 +41,7 @@ class FirewallMonitor:
         self._lock = threading.Lock()
         self._detector: DropDetector | None = None
         self._troubles: list[Trouble] = []
-        service.declare(_SOURCE, self._build_ruleset)
+        service.declare(_FEATURE, self._build_ruleset)
 
     async def run(self) -> NoReturn:
         """Run the firewall service, and check for drops after each ruleset change and report."""

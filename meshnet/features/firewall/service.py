@@ -51,6 +51,11 @@ class FirewallService:
         self.outcome: Outcome | None = None
         """The result of the last `apply`."""
 
+    @property
+    def br_netfilter_error(self) -> str:
+        """Why br_netfilter is not in force although a feature needs it, or an empty string."""
+        return self.outcome.br_netfilter_error if self.outcome is not None else ""
+
     def expect(self, feature: str) -> None:
         """Leave an earlier run's rules in force until ``feature`` has declared its own.
 
@@ -192,9 +197,9 @@ def _watch_ruleset(wake: Callable[[], None]) -> Iterator[None]:
         return
 
     def on_readable() -> None:
-        notifications.drain()
-        # The delay lets the node's own writer record the generation that it has just created.
-        loop.call_later(DEBOUNCE_S, wake)
+        if notifications.drain():
+            # The delay lets the node's own writer record the generation that it has just created.
+            loop.call_later(DEBOUNCE_S, wake)
 
     loop = asyncio.get_running_loop()
     with contextlib.closing(notifications):

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from meshnet.errors import ConfigError
 from meshnet.feature import Feature, Metric, Node, Parts
@@ -71,6 +71,13 @@ POD_DIR: Setting[Path | None] = Setting(
     metavar="DIR",
     is_live=False,
 )
+CNI_CONF_DIR = Setting(
+    "cni-conf-dir",
+    Path("/etc/cni/net.d"),
+    "directory of a Kubernetes node's CNI configurations, which is checked for conflicts",
+    metavar="DIR",
+    is_live=False,
+)
 
 
 @asynccontextmanager
@@ -87,9 +94,10 @@ async def provide_cluster(node: Node) -> AsyncIterator[Cluster]:
 
 def _check_settings(settings: Settings) -> None:
     if not settings[NODE_NAME]:
-        if settings[API_SERVER] or settings[CREDENTIALS] != SERVICE_ACCOUNT_DIR:
-            option = API_SERVER.option if settings[API_SERVER] else CREDENTIALS.option
-            raise ConfigError(f"{option} requires {NODE_NAME.option}: set both or neither")
+        dependent: tuple[Setting[Any], ...] = (API_SERVER, CREDENTIALS, CNI_CONF_DIR)
+        for each in dependent:
+            if settings[each] != each.default:
+                raise ConfigError(f"{each.option} requires {NODE_NAME.option}: set both or neither")
     elif not all(map(find_spec, _EXTRA_MODULES)):
         raise ConfigError(
             f"{NODE_NAME.option} requires the API client: "
@@ -159,7 +167,7 @@ _METRICS = (
 FEATURE = Feature(
     "kubernetes",
     _run,
-    settings=(NODE_NAME, API_SERVER, CREDENTIALS, POD_DIR),
+    settings=(NODE_NAME, API_SERVER, CREDENTIALS, POD_DIR, CNI_CONF_DIR),
     metrics=_METRICS,
     check=_check_settings,
     commands=_commands,

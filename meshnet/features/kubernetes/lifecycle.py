@@ -12,6 +12,7 @@ from meshnet.feature import Node, Parts
 from meshnet.features.kubernetes import provide_cluster
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.health import build_report, iter_troubles
+from meshnet.features.kubernetes.host import prepare_host
 from meshnet.features.kubernetes.membership.service import run_membership
 from meshnet.features.kubernetes.node_status import run_events, run_network_condition
 from meshnet.features.kubernetes.pods import run_pod_metadata
@@ -29,6 +30,7 @@ _TASKS: tuple[Callable[[Node, Cluster], Coroutine[Any, Any, object]], ...] = (
 @contextlib.asynccontextmanager
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Start the API helper and the add-on's tasks. The node's readiness waits for none of them."""
+    await prepare_host(node)
     cluster = await node.shared(provide_cluster).start()
     node.mesh.troubles.follow("kubernetes", partial(iter_troubles, cluster))
 

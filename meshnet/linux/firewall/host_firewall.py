@@ -10,7 +10,15 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import reduce
 
 from meshnet.errors import MeshError, TapError, reason_of
-from meshnet.linux.firewall import conntrack, forwarding, gateway_bridge, iptables, nftables
+from meshnet.linux.firewall import (
+    conntrack,
+    forwarding,
+    gateway_bridge,
+    inspection,
+    iptables,
+    nftables,
+)
+from meshnet.linux.firewall.br_netfilter import BridgeNetfilter
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import (
     ISOLATION,
@@ -47,12 +55,13 @@ class Outcome(Value):
 
     ``table_errors`` says why a table could not be written, and ``error`` why any other step failed.
     ``not_forwarding`` names the interfaces that need IPv4 forwarding and have it disabled
-    individually.
+    individually. ``br_netfilter_error`` says why br_netfilter is needed but not in force.
     """
 
     table_errors: dict[TableId, str]
     error: str
     not_forwarding: tuple[str, ...]
+    br_netfilter_error: str
 
 
 class HostFirewall:
@@ -65,6 +74,7 @@ class HostFirewall:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._writer = TableWriter()
+        self._br_netfilter = BridgeNetfilter()
         self._survey: Survey | None = None
         self._interface = ""
         self._nat: NatState | None = None
@@ -101,7 +111,13 @@ class HostFirewall:
             self._adopt(interface, survey)
         nat = reduce(NatState.merged, (each.nat for each in rulesets), NatState())
         is_routing = {version: bool(policy.list_exposed(host, version)) for version in IP_FAMILIES}
-        is_routing[4] |= bool(nat.masqueraded)
+        routes_services = any(each.routes_services for each in rulesets)
+        is_routing[4] |= bool(nat.masqueraded) or routes_services
+        exempting = [
+            backend
+            for version in IP_FAMILIES
+            for backend in survey.list_exempting_backends(version, overrides_any=routes_services)
+        ]
         replaces_rp_filter = (
             any(each.has_detours for each in rulesets) and gateway_bridge.is_filter_strict()
         )
@@ -109,7 +125,9 @@ class HostFirewall:
             interface, nat, is_routing=is_routing[4], replaces_rp_filter=replaces_rp_filter
         )
         tables = [table for each in rulesets for table in each.tables]
-        tables += self._build_own_tables(host, policy, survey, is_routing)
+        tables += self._build_own_tables(
+            host, policy, survey, is_routing, exempting, routes_services=routes_services
+        )
         if replaces_rp_filter:
             tables.append(gateway_bridge.build_filter_table(interface))
         replaced = self._writer.write(merge_tables(tables))
@@ -122,15 +140,16 @@ class HostFirewall:
             is_routing[version] &= self._writer.errors.keys().isdisjoint(guards)
         error = ""
         try:
-            for version, chain in survey.forward_chains.items():
+            for backend, chain in survey.forward_chains.items():
+                version = backend.version
                 matches = iptables.build_accept_matches(
                     interface,
                     host.list_networks(version) if is_routing[version] else (),
                     is_bridging=any(each.is_bridging for each in rulesets),
                     is_exposed=bool(policy.list_exposed(host, version)),
                 )
-                desired = matches if survey.has_docker_policy(version) else ()
-                iptables.reconcile_accepts(version, chain, desired, interface.__eq__)
+                desired = matches if backend in exempting else ()
+                iptables.reconcile_accepts(backend, chain, desired, interface.__eq__)
             if is_routing[4]:
                 forwarding.enable()
             if is_routing[4] and nat.published:
@@ -141,7 +160,9 @@ class HostFirewall:
             error = reason_of(failure)
         needed = dict.fromkeys((interface, *host.egress)) if is_routing[4] and not error else {}
         disabled = tuple(forwarding.find_disabled(needed))
-        return Outcome(self._writer.errors, error, disabled)
+        needs_br_netfilter = any(each.needs_br_netfilter for each in rulesets)
+        br_netfilter_error = self._br_netfilter.enable(host.overlay) if needs_br_netfilter else ""
+        return Outcome(self._writer.errors, error, disabled, br_netfilter_error)
 
     def _close_unneeded(
         self, interface: str, nat: NatState, *, is_routing: bool, replaces_rp_filter: bool
@@ -157,15 +178,26 @@ class HostFirewall:
             _release_forwarding({interface})
 
     def _build_own_tables(
-        self, host: Interfaces, policy: Policy, survey: Survey, is_routing: dict[int, bool]
+        self,
+        host: Interfaces,
+        policy: Policy,
+        survey: Survey,
+        is_routing: dict[int, bool],
+        exempting: Collection[iptables.Backend],
+        *,
+        routes_services: bool,
     ) -> Iterator[Table]:
         """Yield the tables that isolate the overlay, and confine the forwarding opened for it."""
         for version, is_needed in is_routing.items():
             is_by_node = version == 4 and is_needed and not forwarding.is_enabled_by_others()
             if is_by_node:
                 others = _find_routing_interfaces(survey.tables, {host.overlay.name})
-                yield build_forwarding_table(host, self._list_forwarding_devices(), others)
-            routing = Routing(is_needed, is_by_node)
+                yield build_forwarding_table(
+                    host, self._list_forwarding_devices(), others, routes_services=routes_services
+                )
+            routing = Routing(
+                is_needed, is_by_node, any(each.version == version for each in exempting)
+            )
             yield from build_isolation_tables(
                 host, plan_boundary(version, host, policy, survey, routing)
             )
@@ -180,7 +212,8 @@ class HostFirewall:
         has_changed = False
         with contextlib.suppress(OSError):  # Without nftables, writing a table reports the cause.
             has_changed = self._writer.has_foreign_changes()
-        if has_changed or self._survey is None or any(map(iptables.is_legacy_in_use, IP_FAMILIES)):
+        digest = inspection.digest_legacy_tables()
+        if has_changed or self._survey is None or digest != self._survey.legacy_digest:
             before, self._survey = self._survey, None  # A failed survey must be repeated.
             self._survey = survey_firewall(before)
         return self._survey
@@ -191,10 +224,10 @@ class HostFirewall:
         self._writer.adopt(
             table for table in survey.tables if is_ours(parse_table_interface(table))
         )
-        for version, chain in survey.forward_chains.items():
+        for backend, chain in survey.forward_chains.items():
             with contextlib.suppress(MeshError):  # A rule for a missing interface matches nothing.
                 iptables.reconcile_accepts(
-                    version, chain, (), lambda name: name != interface and is_ours(name)
+                    backend, chain, (), lambda name: name != interface and is_ours(name)
                 )
         self._interface = interface
         self._replaces_rp_filter = True  # An earlier run may have loosened it.
@@ -234,8 +267,8 @@ def remove_rules(interfaces: Collection[str]) -> None:
         for interface in interfaces:
             if build_table_id("ip", NAT, interface) in tables:
                 set_device_sysctl(interface, "ipv4", "route_localnet", 0)
-        for version, chain in survey.forward_chains.items():
-            iptables.reconcile_accepts(version, chain, (), is_ours)
+        for backend, chain in survey.forward_chains.items():
+            iptables.reconcile_accepts(backend, chain, (), is_ours)
         if tables:
             nftables.load(build_script((), tables))
     except (MeshError, OSError) as error:

@@ -12,6 +12,7 @@ from pathlib import Path
 from meshnet.linux.firewall import iptables, nftables
 from meshnet.linux.firewall.nftables import FilterChain, TableId
 from meshnet.linux.firewall.tables import IP_FAMILIES
+from meshnet.linux.links import Link
 
 _OWN_PREFIX = "meshnet_"
 
@@ -40,9 +41,10 @@ def has_foreign_rules() -> bool:
     return False
 
 
-def is_bridge_filtered(version: int) -> bool:
+def is_bridge_filtered(bridge: Link, version: int) -> bool:
     """Return True if br_netfilter sends bridged packets of an IP version through the IP hooks."""
-    return _read_sysctl(_BRIDGE_SYSCTLS[version]) not in (b"", b"0")
+    value = _read_sysctl(_BRIDGE_SYSCTLS[version])
+    return bool(value) and (value != b"0" or (version == 4 and bridge.calls_iptables))
 
 
 def is_forwarding(interface: str) -> bool:
@@ -50,14 +52,24 @@ def is_forwarding(interface: str) -> bool:
     return _read_sysctl(f"ipv4/conf/{interface}/forwarding") not in (b"", b"0")
 
 
-def read_change_token(interface: str) -> object:
+def read_change_token(interface: Link) -> object:
     """Return a value that changes with the host's firewall rules. Raises OSError.
 
     It also covers the sysctls that decide which hooks a packet from ``interface`` passes.
     """
-    sysctls = is_forwarding(interface), *map(is_bridge_filtered, IP_FAMILIES)
-    legacy = map(_digest_legacy_table, filter(iptables.is_legacy_in_use, IP_FAMILIES))
-    return nftables.read_generation(), *sysctls, *legacy
+    sysctls = (
+        is_forwarding(interface.name),
+        *(is_bridge_filtered(interface, v) for v in IP_FAMILIES),
+    )
+    return nftables.read_generation(), *sysctls, digest_legacy_tables()
+
+
+def digest_legacy_tables() -> object:
+    """Return a value that changes with the filter rules of iptables-legacy."""
+    try:
+        return tuple(map(_digest_legacy_table, filter(iptables.is_legacy_in_use, IP_FAMILIES)))
+    except OSError:  # The table has changed while it was read.
+        return object()
 
 
 def list_filter_chains() -> list[FilterChain]:

@@ -3,6 +3,9 @@
 Docker sets that chain's policy to DROP, which no other table can override. The rules are appended,
 so Docker's and the operator's rules take precedence. They accept broadly, and `isolation_rules`
 confines what they let through.
+
+A packet traverses the chains of both backends, and in a container, `iptables` may not be the
+backend that the host uses. The node therefore treats each backend that has a filter table.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import contextlib
 from collections.abc import Callable, Collection, Sequence
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 from meshnet.errors import TapError
 from meshnet.ids import Network
@@ -26,6 +30,26 @@ _LEGACY_TABLES = {
 _ACCEPT = "-m comment --comment meshnet -j ACCEPT"
 
 
+class Backend(NamedTuple):
+    """The iptables of one IP version. ``kind`` is "nft" or "legacy"."""
+
+    version: int
+    kind: str
+
+    def run(self, args: str) -> str:
+        """Run the backend's program and return its output. Raises TapError or OSError."""
+        try:
+            return run_program(f"{PROGRAMS[self.version]}-{self.kind}", "-w", *args.split())
+        except FileNotFoundError:
+            if not self._is_default():
+                raise
+            return run_program(PROGRAMS[self.version], "-w", *args.split())
+
+    def _is_default(self) -> bool:
+        is_nft = "nf_tables" in run_program(PROGRAMS[self.version], "--version")
+        return is_nft == (self.kind == "nft")
+
+
 def is_legacy_in_use(version: int) -> bool:
     """Return True if iptables-legacy has a filter table, whose changes cause no notification."""
     with contextlib.suppress(OSError):
@@ -33,12 +57,19 @@ def is_legacy_in_use(version: int) -> bool:
     return False
 
 
-def read_forward_chain(version: int, tables: Collection[TableId]) -> tuple[str, ...] | None:
-    """Return the lines of `iptables -S FORWARD` given the nftables ``tables``; None on failure."""
-    # Listing a legacy table would load it.
-    exists = TableId(IP_FAMILIES[version], "filter") in tables or is_legacy_in_use(version)
+def list_backends(tables: Collection[TableId]) -> list[Backend]:
+    """Return the backends that have a filter table, given the nftables ``tables``.
+
+    Other backends must not be run, because listing a legacy table would load it.
+    """
+    backends = [Backend(v, "nft") for v, ip in IP_FAMILIES.items() if (ip, "filter") in tables]
+    return backends + [Backend(v, "legacy") for v in IP_FAMILIES if is_legacy_in_use(v)]
+
+
+def read_forward_chain(backend: Backend) -> tuple[str, ...] | None:
+    """Return the lines of `iptables -S FORWARD`, or None on failure."""
     try:
-        return tuple(_run(version, "-S FORWARD").splitlines()) if exists else ()
+        return tuple(backend.run("-S FORWARD").splitlines())
     except FileNotFoundError:
         return ()
     except TapError:
@@ -59,7 +90,7 @@ def build_accept_matches(
 
 
 def reconcile_accepts(
-    version: int, chain: Sequence[str], matches: Collection[str], is_ours: Callable[[str], bool]
+    backend: Backend, chain: Sequence[str], matches: Collection[str], is_ours: Callable[[str], bool]
 ) -> bool:
     """Accept exactly ``matches`` for the interfaces that ``is_ours`` selects; True if changed.
 
@@ -71,14 +102,10 @@ def reconcile_accepts(
     # Adding comes first, so that replacing a rule interrupts no connection.
     for change, changed in (("-A", desired - existing), ("-D", existing - desired)):
         for rule in sorted(changed):
-            _run(version, f"{change} {rule}")
+            backend.run(f"{change} {rule}")
     return desired != existing
 
 
 def _parse_bridge(rule: str) -> str:
     """Return the first interface that one of meshnet's iptables rules names."""
     return next((name for option, name in pairwise(rule.split()) if option in ("-i", "-o")), "")
-
-
-def _run(version: int, args: str) -> str:
-    return run_program(PROGRAMS[version], "-w", *args.split())

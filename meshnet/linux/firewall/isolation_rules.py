@@ -108,6 +108,7 @@ chain only_overlay {{
   iifname {forwarding_devices} accept
   oifname {other_overlays} accept
   ct state established,related accept
+  {services} accept
   meta iifkind "bridge" add @bridges {{ iifname . iifname }}
   iifname . oifname @bridges accept
 }}
@@ -148,10 +149,14 @@ class Boundary(Value):
 
 
 class Routing(NamedTuple):
-    """Whether the node needs forwarding of one IP version, and whether only it has enabled that."""
+    """Whether the node needs forwarding of one IP version, and whether only it has enabled that.
+
+    ``is_exempted`` means that the node exempts the bridge from an iptables FORWARD policy of DROP.
+    """
 
     is_needed: bool
     is_by_node: bool
+    is_exempted: bool
 
 
 def plan_boundary(
@@ -160,11 +165,11 @@ def plan_boundary(
     """Decide what to guard: what isolation requires, and all forwarding that is open for meshnet.
 
     Forwarding is open for meshnet's sake where the node has enabled it or exempts the bridge from
-    Docker's policy, and presumably where the operator has run the commands that the node suggests.
+    a DROP policy, and presumably where the operator has run the commands that the node suggests.
     Those for ufw and firewalld name no addresses on a dedicated bridge, and apply permanently.
     """
     exposed, is_isolated = policy.list_exposed(host, version), policy.is_isolated
-    is_exempted = routing.is_needed and survey.has_docker_policy(version)
+    is_exempted = routing.is_needed and routing.is_exempted
     is_suggested = routing.is_needed and survey.drops_forwarded(version) and is_isolated
     is_managed = bool(survey.manager) and host.overlay.kind == "bridge"
     return Boundary(
@@ -203,18 +208,24 @@ def build_isolation_tables(host: Interfaces, boundary: Boundary) -> Iterator[Tab
 
 
 def build_forwarding_table(
-    host: Interfaces, forwarding_devices: Sequence[str], other_overlays: Sequence[str]
+    host: Interfaces,
+    forwarding_devices: Sequence[str],
+    other_overlays: Sequence[str],
+    *,
+    routes_services: bool,
 ) -> Table:
     """Build the table for a host on which only meshnet has enabled IPv4 forwarding.
 
     It forwards the overlay's traffic, that of the ``forwarding_devices`` as it did before, and that
-    of other nodes' interfaces, which those nodes' own rules guard.
+    of other nodes' interfaces, which those nodes' own rules guard. With ``routes_services``, it
+    also forwards what a service proxy has translated, whose backend may be on the underlay.
     """
     chains = _fill(
         _ONLY_OVERLAY,
         **build_matches(host, 4, ()),
         forwarding_devices=_format_names([*forwarding_devices, *other_overlays]) or _OMITTED,
         other_overlays=_format_names(other_overlays) or _OMITTED,
+        services="ct status dnat" if routes_services else _OMITTED,
     )
     return Table(build_table_id("ip", NAT, host.overlay.name), chains)
 

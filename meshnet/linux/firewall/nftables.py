@@ -8,9 +8,12 @@ of `nft list` is never parsed, because it varies by version and can fail on othe
 from __future__ import annotations
 
 import contextlib
+import errno
 import socket
 import struct
+import time
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice, starmap
 from typing import NamedTuple
 
 from meshnet.errors import FastPathError
@@ -23,6 +26,7 @@ from meshnet.linux.netlink import (
     pack_attr,
     pack_str,
     parse_attrs,
+    parse_messages,
     parse_str,
     request_transaction,
 )
@@ -37,11 +41,11 @@ _GETRULE = _SUBSYSTEM << 8 | 7
 _NEWSETELEM = _SUBSYSTEM << 8 | 12
 _GETSETELEM = _SUBSYSTEM << 8 | 13
 _DELSETELEM = _SUBSYSTEM << 8 | 14
+_NEWGEN = _SUBSYSTEM << 8 | 15
 _GETGEN = _SUBSYSTEM << 8 | 16
 _GETOBJ = _SUBSYSTEM << 8 | 19
 FAMILIES = {"inet": 1, "ip": 2, "netdev": 5, "bridge": 7, "ip6": 10}
 _NOTIFICATIONS = 1 << 6  # NFNLGRP_NFTABLES
-_SOL_NETLINK, _NETLINK_NO_ENOBUFS = 270, 5
 _NLA_F_NESTED = 0x8000
 _LIST_TABLE, _LIST_SET, _LIST_ELEMENTS = 1, 2, 3
 _TABLE_NAME = _RULE_TABLE = 1
@@ -59,7 +63,16 @@ _HEADER = struct.Struct(">BBH")
 # A netlink attribute holds at most 64 KiB.
 _MAX_ELEMENTS_PER_MESSAGE = 500
 # Limit per event-loop iteration; any remaining notification keeps the socket readable.
-_MAX_READS = 64
+_MAX_DRAIN_S = 0.001
+# NLMSG_GOODSIZE, the largest datagram of notifications.
+_MAX_DATAGRAM_BYTES = 8192
+# The attribute that names the chain, in the messages that create or delete a chain or a rule.
+_CHAIN_ATTRIBUTES = {
+    _SUBSYSTEM << 8 | 3: 3,
+    _SUBSYSTEM << 8 | 5: 3,
+    _SUBSYSTEM << 8 | 6: 2,
+    _SUBSYSTEM << 8 | 8: 2,
+}
 
 
 class TableId(NamedTuple):
@@ -93,9 +106,8 @@ class NotificationSocket:
     def __init__(self) -> None:
         kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
+        self._has_overflowed = False
         try:
-            # The content of the notifications is not used, so an overflow loses nothing.
-            self._socket.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
             self._socket.bind((0, _NOTIFICATIONS))
         except OSError:
             self.close()
@@ -105,16 +117,38 @@ class NotificationSocket:
         return self._socket.fileno()
 
     def drain(self) -> bool:
-        """Discard a bounded batch of nftables notifications; return True if there were any."""
-        count = 0
-        with contextlib.suppress(BlockingIOError):
-            while count < _MAX_READS:
-                self._socket.recv(1)
-                count += 1
-        return count > 0
+        """Read a bounded batch of notifications; return True unless all are from kube-proxy.
+
+        kube-proxy changes its own table or chains up to once a second, which affects no other rule.
+        """
+        is_relevant, deadline = self._has_overflowed, time.monotonic() + _MAX_DRAIN_S
+        while time.monotonic() < deadline:
+            try:
+                data = self._socket.recv(_MAX_DATAGRAM_BYTES)
+            except BlockingIOError:
+                self._has_overflowed = False
+                break
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:
+                    raise
+                # The kernel reports this once, and discards notifications until the queue is empty.
+                is_relevant = self._has_overflowed = True
+            else:
+                is_relevant = is_relevant or not all(starmap(_is_ignorable, parse_messages(data)))
+        return is_relevant
 
     def close(self) -> None:
         self._socket.close()
+
+
+def _is_ignorable(kind: int, body: bytes) -> bool:
+    """Return True for the end of a transaction, and for a change to an object of kube-proxy."""
+    if kind == _NEWGEN:
+        return True
+    # Every object's first attribute is its table, and its chain is among the next two.
+    values = dict(islice(parse_attrs(body[_HEADER.size :]), 3))
+    chain = values.get(_CHAIN_ATTRIBUTES.get(kind, 0), b"")
+    return values.get(_TABLE_NAME) == b"kube-proxy\0" or chain.startswith(b"KUBE-")
 
 
 def load(rules: str) -> None:

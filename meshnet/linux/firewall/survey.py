@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Literal
 
 from meshnet.errors import TapError
-from meshnet.linux.commands import run_program
 from meshnet.linux.firewall import inspection, iptables, nftables
+from meshnet.linux.firewall.iptables import Backend
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.tables import IP_FAMILIES, parse_table_interface
 from meshnet.values import Value
@@ -21,15 +21,17 @@ _UFW_JUMP = "-A FORWARD -j ufw-before-forward"
 class Survey(Value):
     """What other programs have installed in the host's firewall.
 
-    ``forward_chains`` holds the FORWARD chain of iptables for each IP version. ``dropping`` lists
-    the other programs' nftables tables that drop forwarded packets by default.
+    ``forward_chains`` holds the FORWARD chain of each iptables backend in use. ``dropping`` lists
+    the other programs' nftables tables that drop forwarded packets by default. ``legacy_digest``
+    identifies the legacy rules that were read, and is None if reading them has failed.
     """
 
     tables: frozenset[TableId]
     dropping: frozenset[TableId]
-    forward_chains: Mapping[int, tuple[str, ...]]
+    forward_chains: Mapping[Backend, tuple[str, ...]]
     is_ufw_enabled: bool = False
     has_foreign_rules: bool = True
+    legacy_digest: object = None
 
     @property
     def manager(self) -> Literal["ufw", "firewalld", ""]:
@@ -43,20 +45,33 @@ class Survey(Value):
         families = ("inet", IP_FAMILIES[version])
         is_dropping = any(table.family in families for table in self.dropping)
         return is_dropping or any(
-            line.startswith((_DROP_POLICY, *_CATCH_ALL_DROPS))
-            for line in self.forward_chains[version]
+            line.startswith((_DROP_POLICY, *_CATCH_ALL_DROPS)) for line in self._iter_lines(version)
         )
 
     def has_docker_policy(self, version: int) -> bool:
         """Return True if Docker's rules are in a FORWARD chain whose policy is DROP."""
-        return _DROP_POLICY in self.forward_chains[version] and self.has_docker_rules(version)
+        return bool(self.list_exempting_backends(version, overrides_any=False))
+
+    def list_exempting_backends(self, version: int, *, overrides_any: bool) -> list[Backend]:
+        """Return the backends whose FORWARD policy of DROP the node overrides: Docker's, or any."""
+        return [
+            backend
+            for backend, chain in self.forward_chains.items()
+            if backend.version == version and _DROP_POLICY in chain
+            if overrides_any or any(" -j DOCKER" in line for line in chain)
+        ]
 
     def has_docker_rules(self, version: int) -> bool:
         """Return True if Docker's rules are in the FORWARD chain."""
         return self._jumps_to(version, "DOCKER")
 
     def _jumps_to(self, version: int, prefix: str) -> bool:
-        return any(f" -j {prefix}" in line for line in self.forward_chains[version])
+        return any(f" -j {prefix}" in line for line in self._iter_lines(version))
+
+    def _iter_lines(self, version: int) -> Iterator[str]:
+        for backend, chain in self.forward_chains.items():
+            if backend.version == version:
+                yield from chain
 
 
 def survey_firewall(previous: Survey | None = None) -> Survey:
@@ -69,23 +84,24 @@ def survey_firewall(previous: Survey | None = None) -> Survey:
     except OSError:  # The kernel has no nftables, but may have iptables-legacy.
         tables, filters = [], []
     dropping = (each.table for each in filters if each.hook == "forward" and each.drops_by_default)
-    chains: dict[int, tuple[str, ...]] = (
-        dict(previous.forward_chains) if previous else dict.fromkeys(IP_FAMILIES, ())
-    )
-    for version in IP_FAMILIES:
-        if (chain := iptables.read_forward_chain(version, tables)) is not None:
-            chains[version] = chain
+    chains, digest = {}, inspection.digest_legacy_tables()
+    for backend in iptables.list_backends(tables):
+        if (chain := iptables.read_forward_chain(backend)) is None:
+            chain = previous.forward_chains.get(backend, ()) if previous else ()
+            digest = None if backend.kind == "legacy" else digest
+        chains[backend] = chain
     return Survey(
         frozenset(tables),
         frozenset(table for table in dropping if not parse_table_interface(table)),
         chains,
-        is_ufw_enabled=_UFW_JUMP in chains[4] and _has_ufw_rules(),
+        is_ufw_enabled=any(_UFW_JUMP in chains[each] and _has_ufw_rules(each) for each in chains),
         has_foreign_rules=inspection.has_foreign_rules(),
+        legacy_digest=digest,
     )
 
 
-def _has_ufw_rules() -> bool:
+def _has_ufw_rules(backend: Backend) -> bool:
     """Return False after `ufw disable`, which empties its chains but leaves the jumps to them."""
     with contextlib.suppress(TapError):  # `ufw reset` has just deleted the chain.
-        return "\n-A " in run_program(iptables.PROGRAMS[4], "-w", "-S", "ufw-before-forward")
+        return "\n-A " in backend.run("-S ufw-before-forward")
     return False

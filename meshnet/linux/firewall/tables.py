@@ -58,12 +58,18 @@ class Ruleset(Value):
     describes the address translation that ``tables`` perform, from which the owner derives the need
     for IP forwarding and the conntrack entries that are stale. With ``has_detours``, the IPv4
     isolation table has the set ``on_subnets`` (see `gateway_bridge`).
+
+    With ``routes_services``, the host forwards IPv4 traffic for the overlay even without a
+    container, and despite any iptables FORWARD policy, not only Docker's. ``needs_br_netfilter``
+    asks that the bridge's IPv4 traffic pass conntrack and the IP hooks (see `br_netfilter`).
     """
 
     tables: tuple[Table, ...] = ()
     is_bridging: bool = False
     nat: NatState = NatState()
     has_detours: bool = False
+    routes_services: bool = False
+    needs_br_netfilter: bool = False
 
 
 def build_table_id(family: str, kind: str, interface: str) -> TableId:

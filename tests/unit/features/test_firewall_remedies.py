@@ -12,6 +12,7 @@ from meshnet.features.firewall.remedies import (
     build_plain_remedy,
 )
 from meshnet.features.firewall.verdicts import Path
+from meshnet.linux.firewall.iptables import Backend
 from meshnet.linux.firewall.nftables import FilterChain, TableId
 from meshnet.linux.firewall.probes import Traffic
 from meshnet.linux.firewall.survey import Survey
@@ -32,7 +33,7 @@ IPTABLES = FilterChain(TableId("ip", "filter"), "FORWARD", "forward")
 
 
 def build_survey(*forward_chain):
-    return Survey(frozenset(), frozenset(), {4: forward_chain, 6: ()})
+    return Survey(frozenset(), frozenset(), {Backend(4, "nft"): forward_chain})
 
 
 @pytest.mark.parametrize("name", ["x; reboot", "it's", "$(id)", "a b"])

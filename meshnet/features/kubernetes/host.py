@@ -1,0 +1,110 @@
+"""Prepares a Kubernetes node's host for pods, and reports what conflicts with the pod network."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from meshnet.feature import Node
+from meshnet.features.cni.conflist import PROGRAM, get_conflist_name, list_configurations
+from meshnet.features.firewall import provide_firewall
+from meshnet.features.kubernetes import CNI_CONF_DIR, FEATURE
+from meshnet.linux import sock_diag
+from meshnet.linux.bridge import is_node_device
+from meshnet.linux.firewall.service_rules import build_service_ruleset
+from meshnet.linux.links import find_link, list_links
+from meshnet.troubles import Trouble
+
+# Weave Net's bridge holds a route to its range, and its VXLAN device holds UDP port 6784. Its
+# device `datapath` is harmless without them, and `ip link` cannot delete it.
+_WEAVE_DEVICES = {
+    "weave": ("bridge", "openvswitch"),
+    "vxlan-6784": ("vxlan",),
+    "vethwe-bridge": ("veth",),
+}
+_WEAVE_CONFIGURATIONS = ("10-weave.conflist", "10-weave.conf")
+_DELETE_WEAVE = "kubectl -n kube-system delete daemonset weave-net"
+_MAX_CONFIGURATION_BYTES = 64 * 1024
+
+
+async def prepare_host(node: Node) -> None:
+    """Declare the firewall state for Services, and register the host's health checks.
+
+    Call this while the feature starts, so that a restart never removes that state.
+    """
+    if not node.mesh.interface:
+        return
+    firewall = await node.shared(provide_firewall).start()
+    firewall.declare(FEATURE.name, lambda host, _: build_service_ruleset(host))
+
+    def find_module_troubles() -> Iterator[Trouble]:
+        if reason := firewall.br_netfilter_error:
+            text = f"pods cannot reach Services, and no pod can start, as {reason}"
+            advice = "Load the module on the host, and list it in /etc/modules-load.d."
+            yield Trouble("kubernetes-br-netfilter", text, "", advice, "modprobe br_netfilter")
+
+    conf_dir, troubles = node.settings[CNI_CONF_DIR], node.mesh.troubles
+    troubles.follow("kubernetes.host.module", find_module_troubles)
+    troubles.follow("kubernetes.host", lambda: find_conflicts(conf_dir), in_thread=True)
+
+
+def find_conflicts(conf_dir: Path) -> list[Trouble]:
+    """Return the troubles about other pod networks' devices and CNI configurations."""
+    configurations, devices = [], []
+    with contextlib.suppress(OSError):  # The node may not see the runtime's directory.
+        configurations = list_configurations(conf_dir)
+    with contextlib.suppress(OSError):  # The next check retries.
+        devices = _find_weave_devices()
+    weave_files = [path for path in configurations if path.name in _WEAVE_CONFIGURATIONS]
+    troubles = [_build_weave_trouble(devices, weave_files)] if devices or weave_files else []
+    earlier = [path for path in configurations if path.name < get_conflist_name()]
+    if earlier and not _delegates_to_meshnet(earlier[0]):
+        text = f"new pods do not use meshnet, as the container runtime prefers {earlier[0]}"
+        advice = "Uninstall the other pod network, move its configuration away on the host, and "
+        advice += "recreate this node's pods."
+        moves = (shlex.join(["mv", str(path), f"{path}.disabled"]) for path in earlier)
+        troubles.append(Trouble("kubernetes-cni-shadowed", text, "", advice, " && ".join(moves)))
+    return troubles
+
+
+def find_running_weave(port: int) -> Trouble | None:
+    """Return a trouble if Weave Net holds the TCP ``port``, so that no node can start."""
+    with contextlib.suppress(OSError):  # The node's start then reports the conflict.
+        is_taken = any(each.port == port for each in sock_diag.list_listeners("tcp"))
+        if not (is_taken and _find_weave_devices()):
+            return None
+        # During an update, the previous node holds the port.
+        if not any(is_node_device(link) and link.is_open_tap for link in list_links()):
+            text = (
+                f"meshnet cannot start, as Weave Net still runs on this node and holds port {port}"
+            )
+            advice = "Delete Weave Net's DaemonSet. meshnet then starts automatically."
+            return Trouble("kubernetes-weave-running", text, "", advice, _DELETE_WEAVE)
+    return None
+
+
+def _find_weave_devices() -> list[str]:
+    found = filter(None, map(find_link, _WEAVE_DEVICES))
+    return [link.name for link in found if link.kind in _WEAVE_DEVICES[link.name]]
+
+
+def _build_weave_trouble(devices: Sequence[str], files: Sequence[Path]) -> Trouble:
+    text = f"Weave Net has left {', '.join([*devices, *map(str, files)])} on this node"
+    if "weave" in devices:
+        text += ", and its bridge may capture the traffic to pods"
+    advice = f"If Weave Net still runs, run `{_DELETE_WEAVE}`. Then run the command on the host, "
+    advice += "and drain and reboot the node, which also removes Weave Net's datapath and iptables "
+    advice += "rules and recreates its pods."
+    commands = [shlex.join(["rm", str(path)]) for path in files]
+    commands += (f"ip link delete {name}" for name in devices)
+    return Trouble("kubernetes-weave-leftovers", text, "", advice, " && ".join(commands))
+
+
+def _delegates_to_meshnet(configuration: Path) -> bool:
+    """Return True for the configuration of a meta-plugin, such as Multus, that names meshnet's."""
+    with contextlib.suppress(OSError), configuration.open(errors="replace") as file:
+        text = file.read(_MAX_CONFIGURATION_BYTES)
+        return PROGRAM in text or get_conflist_name() in text
+    return False

@@ -1,0 +1,221 @@
+"""The host side of the Kubernetes add-on: its CNI plugin, and its rules beside a service proxy."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from meshnet.cli.lab.hosts import Underlay
+from meshnet.features.kubernetes.host import find_running_weave
+from meshnet.linux.firewall.nftables import NotificationSocket
+from netns import tools
+from netns.pods import PodPlugin, start_node
+from netns.routing import BRIDGE_FILTERING, FORWARDING, call, delivers, get_ruleset, set_sysctls
+from netns.tools import devices, in_namespace, tcp_listener, wait_until
+
+pytestmark = pytest.mark.usefixtures("podman_socket")
+
+NODE, OUTSIDE = Underlay.ipv4(1), Underlay.ipv4(3)
+# DNAT without masquerading, as kube-proxy applies it if it does not know the range, or for
+# `externalTrafficPolicy: Local`. Its Services share their port with a hostPort.
+PROXY = """
+table ip kube-proxy {{
+  chain services {{
+    ip daddr 10.96.0.1 tcp dport 8080 dnat to {local}:80
+    ip daddr 10.96.0.2 tcp dport 8080 dnat to {remote}:80
+    ip daddr {node} tcp dport 30001 dnat to {local}:80
+    ip daddr {node} tcp dport 30002 dnat to {remote}:80
+  }}
+  chain prerouting {{ type nat hook prerouting priority -100; jump services; }}
+  chain output {{ type nat hook output priority -100; jump services; }}
+}}
+"""
+
+
+@pytest.fixture(scope="module")
+def plugin(tmp_path_factory):
+    return PodPlugin(tmp_path_factory.mktemp("p"))
+
+
+def list_host_troubles(host):
+    """Return the ids of a node's troubles, except those about its missing API server."""
+    return {id_ for id_ in host.troubles() if not id_.startswith("kubernetes-api")}
+
+
+def test_every_command_and_error_works_in_an_empty_root(site, plugin):
+    host, pod, other = start_node(site, 1), site.box(), site.box()
+    assert plugin.run(host, "VERSION")["supportedVersions"]
+    assert plugin.run(host, "STATUS") is None
+    plugin.add(host, pod, 8080)
+    assert (len(pod.addresses), pod.result["dns"]) == (1, {})
+    assert "inet6" not in pod.run("ip", "addr", "show", "eth0").stdout
+    assert plugin.run(host, "CHECK", pod, prevResult=pod.result) is None
+    other.ip("link set lo down")
+    assert plugin.run(host, "ADD", other, program="loopback", cniVersion="0.3.1")["ips"]
+    assert other.reaches("127.0.0.1")
+    assert plugin.run(host, "DEL", other, program="loopback") is None
+
+    def publish(port):
+        return {"portMappings": [{"hostPort": port, "containerPort": 80}]}
+
+    for code, command, config in (
+        (4, "RENAME", {}),
+        (1, "ADD", {"cniVersion": "9"}),
+        (6, "ADD", {"stdin": b"\xff\xfe{\0"}),
+        (6, "ADD", {"stdin": b"\xef\xbb\xbf["}),
+        (7, "ADD", {"runtimeConfig": {"mac": "\N{SNOWMAN}"}}),
+        (7, "ADD", {"runtimeConfig": publish(6783)}),
+        (100, "ADD", {"runtimeConfig": {"ips": pod.addresses}}),
+    ):
+        assert plugin.run(host, command, other, **config)["code"] == code
+    assert "code" in plugin.run(host, "ADD", other, runtimeConfig=publish(8080))
+    pod.ip("addr flush dev eth0")
+    assert plugin.run(host, "CHECK", pod, prevResult=pod.result)["code"] == 101
+    assert plugin.run(host, "GC") is None
+    assert devices(pod) == devices(other) == {"lo"}
+    other.close()
+    assert plugin.run(host, "ADD", other)["code"] == 3
+    assert plugin.run(host, "DEL", other) is None
+
+
+def test_restart_fails_no_command_and_a_long_outage_fails_status(site, plugin):
+    host = start_node(site, 1)
+    old, new = plugin.add(host, site.box()), site.box()
+    host.kill()
+    assert plugin.run(host, "STATUS") is plugin.run(host, "DEL", old) is None
+    Path(f"{host.api}.missing").write_text(str(time.monotonic() - 61))
+    assert plugin.run(host, "STATUS")["code"] == 51
+    host.start()
+    assert plugin.run(host, "STATUS") is None
+    host.kill()
+    assert plugin.run(host, "STATUS") is None
+
+    host.start()
+    host.process.send_signal(signal.SIGSTOP)
+    with ThreadPoolExecutor(1) as pool:
+        adding = pool.submit(plugin.add, host, new)
+        waiting = ("ss", "-xlH", "src", str(host.api))
+        wait_until(lambda: host.namespace.run(*waiting).stdout.split()[2] != "0", 30, "a request")
+        host.kill()
+        host.start()
+        assert adding.result().reaches(host.address())
+    assert set(host.get_allocations()) == {host.address(), new.address}
+
+
+@pytest.mark.parametrize("iptables", ["", "iptables-nft", "iptables-legacy"])
+def test_services_and_host_ports_work_with_any_forward_policy(site, plugin, iptables):
+    first, second, outside = site.underlay.hosts
+    for namespace in (first, second):
+        sysctls = f"{FORWARDING}={int(bool(iptables))}", "net.ipv4.conf.all.rp_filter=1"
+        set_sysctls(namespace, f"{BRIDGE_FILTERING}=0", *sysctls)
+        if iptables and namespace.run("sh", "-c", f"{iptables} -P FORWARD DROP").returncode:
+            pytest.skip(f"not on this machine: {iptables}, or its tables in the kernel")
+    first.ip(f"route replace default via {OUTSIDE}")
+    one, other = start_node(site, 1), start_node(site, 2, target=1)
+    remote = plugin.add(other, site.box())
+    first.nft(PROXY.format(node=NODE, local=remote.address, remote=remote.address))
+    assert call(outside, remote, "0.0.0.0", 80, via=(NODE, 30002)) == one.address()  # No pod yet.
+
+    local, client = plugin.add(one, site.box(), 8080), plugin.add(one, site.box())
+    proxy = PROXY.format(node=NODE, local=local.address, remote=remote.address)
+    first.nft(f"delete table ip kube-proxy\n{proxy}")
+    for source, via, backend, seen in (
+        (client, ("10.96.0.1", 8080), local, client.address),
+        (client, ("10.96.0.2", 8080), remote, client.address),
+        (local, ("10.96.0.1", 8080), local, one.address()),
+        (first, ("10.96.0.1", 8080), local, NODE),
+        (first, ("10.96.0.2", 8080), remote, one.address()),
+        (first, (NODE, 30001), local, NODE),
+        (outside, (NODE, 30001), local, OUTSIDE),
+        (outside, (NODE, 30002), remote, one.address()),
+        (outside, (NODE, 8080), local, OUTSIDE),
+        (first, (NODE, 8080), local, one.address()),
+        (first, ("127.0.0.1", 8080), local, one.address()),
+        (client, (NODE, 8080), local, client.address),
+        (local, (NODE, 8080), local, one.address()),
+        (client, (OUTSIDE, 80), outside, NODE),
+        (client, (Underlay.ipv4(2), 80), second, NODE),
+    ):
+        assert call(source, backend, "0.0.0.0", 80, via=via) == seen, via
+    assert one.report()["firewall"]["dropped"] == {"inbound": 0, "outbound": 0}
+    assert first.run("sysctl", "-n", BRIDGE_FILTERING).stdout == "0\n"
+    assert list_host_troubles(one) == set()
+    outside.ip(f"route add 10.32.0.0/12 via {NODE}")
+    assert not delivers(outside, local, local.address)
+
+    assert one.run_cli("reset", "--force").returncode == 0
+    one.process.wait(20)
+    assert "meshnet" not in get_ruleset(one) + first.run("sh", "-c", f"{iptables} -S").stdout
+
+
+def test_missing_br_netfilter_is_reported_until_the_module_is_loaded(site, plugin, monkeypatch):
+    sysctl, modprobe = site.directory / "sysctl", site.directory / "modprobe"
+    modprobe.write_text('#!/bin/sh\necho "$1 is not for this test" >&2; exit 1\n')
+    modprobe.chmod(0o755)
+    program = (
+        "from pathlib import Path; from meshnet.linux.firewall import br_netfilter;"
+        f"br_netfilter._SYSCTL = Path('{sysctl}'); from meshnet.node.__main__ import main; main()"
+    )
+    monkeypatch.setattr(tools, "NODE", (sys.executable, "-c", program))
+    monkeypatch.setenv("PATH", str(site.directory), prepend=":")
+    host, pod = start_node(site, 1), site.box()
+    assert "br_netfilter is not for this test" in host.trouble("kubernetes-br-netfilter")["text"]
+    for command, code in (("STATUS", 51), ("ADD", 11)):
+        error = plugin.run(host, command, pod)
+        assert (error["code"], "br_netfilter" in error["msg"]) == (code, True)
+    sysctl.touch()
+    host.call_api("POST", "firewall/check")
+    assert plugin.run(host, "STATUS") is None
+    assert "kubernetes-br-netfilter" not in host.troubles()
+
+
+def test_node_starts_beside_weaves_leftovers_and_its_command_removes_them(site, plugin):
+    namespace = site.underlay.hosts[0]
+    namespace.ip(
+        "link add weave up type bridge",
+        "addr add 10.32.0.1/12 dev weave",
+        "link add vethwe-bridge up master weave type veth peer name vethwe-datapath",
+        "link set vethwe-datapath up",
+        "link add vxlan-6784 up type vxlan external dstport 6784",
+    )
+    (site.directory / "10-weave.conflist").touch()
+    with tcp_listener(namespace, "0.0.0.0", 6783):
+        assert in_namespace(namespace, lambda: find_running_weave(6783))
+    assert not in_namespace(namespace, lambda: find_running_weave(6783))
+    host = start_node(site, 1)
+    assert not in_namespace(namespace, lambda: find_running_weave(6783))
+    command = host.trouble("kubernetes-weave-leftovers")["command"]
+    assert namespace.run("sh", "-c", command).returncode == 0
+    wait_until(lambda: not list_host_troubles(host), 30, "the troubles to clear")
+    assert plugin.add(host, site.box()).reaches(host.address())
+
+
+def test_only_changes_by_others_than_kube_proxy_wake_the_firewall(site):
+    namespace = site.underlay.hosts[0]
+    namespace.nft("add table ip filter\nadd chain ip filter FORWARD\n")
+    flood = "".join(f"add chain ip kube-proxy service-{n}\n" for n in range(10_000))
+    with contextlib.closing(in_namespace(namespace, NotificationSocket)) as notifications:
+        for script, is_relevant in (
+            (PROXY.format(node=NODE, local=NODE, remote=NODE), False),
+            ("add chain ip filter KUBE-SERVICES\nadd rule ip filter KUBE-SERVICES drop\n", False),
+            ("flush chain ip filter KUBE-SERVICES\n", False),
+            ("add rule ip filter FORWARD jump KUBE-SERVICES\n", True),
+            # The last change is lost when the socket's buffer overflows.
+            (f"{flood}delete table ip filter\n", True),
+        ):
+            namespace.nft(script)
+            assert any([notifications.drain() for _ in range(200)]) == is_relevant, script[:80]  # noqa: C419
+
+
+def test_crash_of_nft_is_reported_with_the_signal(site, monkeypatch):
+    (site.directory / "nft").write_text("#!/bin/sh\nulimit -c 0; kill -SEGV $$\n")
+    (site.directory / "nft").chmod(0o755)
+    monkeypatch.setenv("PATH", str(site.directory), prepend=":")
+    assert "SIGSEGV" in json.dumps(start_node(site, 1).trouble("overlay-exposed"))
