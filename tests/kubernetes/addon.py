@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import sys
+from ipaddress import ip_address
 from typing import Any
 
 from kubernetes.cluster import NODE_NAMES, Cluster
@@ -120,6 +123,16 @@ class AddOn:
         peers = self.call(node, "/v1/report")["connections"]
         return {peer["nickname"] for peer in peers if peer["path"] in ("direct", "fastpath")}
 
+    def list_fast_path_peers(self, node: str) -> set[str]:
+        peers = self.call(node, "/v1/report")["connections"]
+        return {peer["nickname"] for peer in peers if peer["path"] == "fastpath"}
+
+    def get_overlay_address(self, node: str) -> str:
+        """Return the address of the node's bridge, which is its pods' gateway."""
+        [bridge] = json.loads(self.cluster.host(node).run("ip", "-j", "address", "show", "meshbr0"))
+        addresses = [ip_address(each["local"]) for each in bridge["addr_info"]]
+        return str(next(each for each in addresses if each.version == 4 and not each.is_link_local))
+
     def get_pod(self, node: str) -> dict[str, Any]:
         """Return the add-on's newest Pod on a node."""
         pods = self.cluster.get("-nmeshnet", "pods", f"--field-selector=spec.nodeName={node}")
@@ -138,6 +151,25 @@ class AddOn:
             return pids[0] if len(pids) == 1 else None
 
         return wait_until(find, f"one daemon on {node}")
+
+    def kill_node(self, node: str) -> None:
+        """Send the node's daemon SIGKILL, and wait until its successor has been started."""
+        pid = self.find_node_pid(node)
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: self.find_node_pid(node) != pid, f"a new daemon on {node}")
+
+    def roll_out(self) -> None:
+        """Replace the pods with the manifest's own update strategy."""
+        self.cluster.kubectl("rollout", "restart", *DAEMON_SET)
+        self.wait_for_rollout()
+
+    def use_fast_path(self) -> None:
+        """Trust the underlay, and wait until the kernel forwards between all nodes."""
+        self.install("--trusted-subnets=203.0.113.0/24")
+        wait_until(
+            lambda: all(len(self.list_fast_path_peers(name)) == 2 for name in DEFAULT_NODES),
+            "the fast path",
+        )
 
     def describe(self) -> str:
         """Describe the cluster for a failure report. The logs do not need the API server."""

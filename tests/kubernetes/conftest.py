@@ -90,15 +90,16 @@ def image(_cluster_and_image: tuple[Cluster, Image]) -> Image:
 
 
 @pytest.fixture(scope="session")
-def _shared_add_on(cluster: Cluster) -> AddOn:
+def shared_add_on(cluster: Cluster) -> AddOn:
+    """The add-on, for fixtures of a wider scope, which call `restore` themselves."""
     return AddOn(cluster)
 
 
 @pytest.fixture
-def add_on(_shared_add_on: AddOn) -> AddOn:
+def add_on(shared_add_on: AddOn) -> AddOn:
     """The shipped manifest on the nodes n1 to n3, which are Ready and connected."""
-    _shared_add_on.restore()
-    return _shared_add_on
+    shared_add_on.restore()
+    return shared_add_on
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ R = TypeVar("R")
 CONTROLLERS = {"blkio", "cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids"}
 TIMEOUT_S = 180.0
 """The default for every wait. It only bounds a failing test, so it allows for a busy machine."""
-_POLL_S = 0.2
+_MIN_POLL_S, _MAX_POLL_S = 0.2, 2.0
 _CLONE_NEWNET = 0x40000000
 _NAMESPACES = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup")
 _INIT = Path(__file__).with_name("host_init.sh")
@@ -52,7 +52,7 @@ def wait_until(condition: Callable[[], T], what: str, timeout_s: float = TIMEOUT
     """
     deadline = time.monotonic() + timeout_s
     while True:
-        error = None
+        error, started = None, time.monotonic()
         try:
             if result := condition():
                 return result
@@ -60,7 +60,8 @@ def wait_until(condition: Callable[[], T], what: str, timeout_s: float = TIMEOUT
             error = raised
         if time.monotonic() > deadline:
             raise TimeoutError(f"waited {timeout_s:.0f} s for {what}") from error
-        time.sleep(_POLL_S)
+        # An expensive condition, such as one that runs kubectl, must not starve the cluster.
+        time.sleep(min(max(_MIN_POLL_S, 3 * (time.monotonic() - started)), _MAX_POLL_S))
 
 
 def map_concurrently(function: Callable[[T], R], items: Iterable[T]) -> list[R]:

@@ -127,9 +127,9 @@ class Stream(_Threads):
 
 
 class Capture(_Threads):
-    """Records the frames that a host's device sends and receives."""
+    """Records the frames that a device of a host or pod sends and receives."""
 
-    def __init__(self, host: Host, device: str) -> None:
+    def __init__(self, host: Host | Pod, device: str) -> None:
         super().__init__()
         self.frames: list[bytes] = []
         self._socket = self._open(host.pid, socket.AF_PACKET, socket.SOCK_RAW)

@@ -1,0 +1,92 @@
+"""Pods keep their connections through a crash, a rolling update and an API server outage."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+
+from kubernetes.addon import DEFAULT_NODES, get_condition
+from kubernetes.hosts import wait_until
+from kubernetes.traffic import MARKER, Capture, Stream
+from kubernetes.workloads import start_pod, wait_for_response
+
+
+def get_ready_transitions(cluster):
+    """Return when each Node last became Ready. The time changes if a Node is NotReady briefly."""
+    conditions = [get_condition(node, "Ready") for node in cluster.get("nodes")]
+    assert [each["status"] for each in conditions] == ["True"] * len(DEFAULT_NODES)
+    return [each["lastTransitionTime"] for each in conditions]
+
+
+def check_new_pod(add_on, node, client):
+    """Check that the node gives a new pod a network, and learns its labels from the API server."""
+    pod = start_pod(add_on.cluster, "new", node)
+    try:
+        assert wait_for_response(client, pod.address) == ("new", client.address)
+        wait_until(
+            lambda: '"pod": "new"' in json.dumps(add_on.call(node, "/v1/endpoints")), "its labels"
+        )
+    finally:
+        add_on.cluster.kubectl("delete", "pod/new")
+
+
+def roll_out_under_traffic(add_on, pods):
+    """Replace all the add-on's pods, and return the pauses of the traffic between nodes."""
+    transitions = get_ready_transitions(add_on.cluster)
+    daemons = set(map(add_on.find_node_pid, DEFAULT_NODES))
+    with (
+        Stream(pods["a"], pods["b"]) as local,
+        Stream(pods["a"], pods["c"]) as first,
+        Stream(pods["d"], pods["a"]) as second,
+    ):
+        add_on.roll_out()
+        for stream in (local, first, second):
+            stream.wait_until_flowing()
+    assert daemons.isdisjoint(map(add_on.find_node_pid, DEFAULT_NODES))
+    assert get_ready_transitions(add_on.cluster) == transitions
+    assert local.list_pauses_s() == []
+    return first.list_pauses_s() + second.list_pauses_s()
+
+
+def test_connections_survive_sigkill_of_the_node(add_on, pods):
+    transitions = get_ready_transitions(add_on.cluster)
+    with Stream(pods["a"], pods["b"]) as local, Stream(pods["a"], pods["c"]) as remote:
+        add_on.kill_node("n1")
+        remote.wait_until_flowing()
+        local.wait_until_flowing()
+    assert local.list_pauses_s() == []
+    assert wait_for_response(add_on.cluster.outside, "203.0.113.11:8081").backend == "a"
+    check_new_pod(add_on, "n1", pods["c"])
+    assert get_ready_transitions(add_on.cluster) == transitions
+
+
+def test_pods_keep_their_network_during_an_api_server_outage(add_on, pods):
+    cluster = add_on.cluster
+    with Stream(pods["a"], pods["c"]) as restarted, Stream(pods["a"], pods["d"]) as undisturbed:
+        cluster.stop_api_server()
+        # The kubelet restarts the container, which has to start from the host's state alone.
+        daemon = add_on.find_node_pid("n2")
+        [launcher] = cluster.host("n2").find_processes("meshnet.node.pod")
+        os.kill(launcher, signal.SIGKILL)
+        wait_until(lambda: add_on.find_node_pid("n2") != daemon, "a new container")
+        restarted.wait_until_flowing()
+        assert wait_for_response(pods["d"], "10.96.1.3") == ("c", pods["d"].address)
+        cluster.start_api_server()
+        undisturbed.wait_until_flowing()
+    assert undisturbed.list_pauses_s() == []
+    check_new_pod(add_on, "n2", pods["a"])
+    wait_until(lambda: not any(map(add_on.list_troubles, DEFAULT_NODES)), "the troubles to end")
+
+
+def test_rolling_update_resets_no_connection_and_keeps_the_nodes_ready(add_on, pods):
+    roll_out_under_traffic(add_on, pods)
+    check_new_pod(add_on, "n3", pods["a"])
+
+
+def test_rolling_update_loses_no_packet_on_the_fast_path(add_on, pods):
+    add_on.use_fast_path()
+    # Trusted traffic is unencrypted, which also proves that a capture can detect plaintext.
+    with Capture(add_on.cluster.hub, "n1") as underlay, Stream(pods["a"], pods["c"]):
+        wait_until(lambda: underlay.count_containing(MARKER), "plaintext on the underlay")
+    assert roll_out_under_traffic(add_on, pods) == []
