@@ -62,7 +62,8 @@ class Bridge:
             self.is_ours = found is None or is_node_device(found)
             if found is not None:
                 links = list_links()
-                _check_usable(found, (link for link in links if link.index != tap.index))
+                if tap.master != found.index:  # Otherwise the TAP device is a predecessor's.
+                    _check_usable(found, links)
                 if self.is_ours or given_to(name):
                     self.existing_users = list_foreign_ports(found, links)
             bridge = self._configure(peer, overlay_mtu) if self.is_ours else found
