@@ -45,7 +45,9 @@ def _shorten_timers(monkeypatch: pytest.MonkeyPatch) -> None:
         (rotation, "CHECK_INTERVAL_S", 0.02),
         (rotation, "TROUBLE_DELAY_S", 0.0),
         (dialler, "MIN_PROBE_INTERVAL_S", 0.1),
+        (dialler, "MISSING_TROUBLE_DELAY_S", 0.0),
         (reclaimer, "MIN_INTERVAL_S", 0.05),
+        (reclaimer, "STANDALONE_AFTER_S", 0.1),
         (roster, "ORPHAN_GRACE_S", 0.1),
         (roster, "UNREACHABLE_GRACE_S", 0.05),
         (range_monitor, "MIN_POLL_INTERVAL_S", 0.2),
@@ -87,7 +89,7 @@ def list_owners(host: Host) -> set[str]:
 
 def test_nodes_that_start_together_agree_on_a_key_and_a_range(server: MockApiServer) -> None:
     async def scenario() -> None:
-        # Between any two hosts lie more Nodes without meshnet than a host has successors.
+        # Most Nodes do not run meshnet.
         for number in (1, 2, 3):
             for index in range(4):
                 server.put(make_node(f"n{number}-idle{index}", f"127.0.40.{4 * number + index}"))
@@ -97,7 +99,8 @@ def test_nodes_that_start_together_agree_on_a_key_and_a_range(server: MockApiSer
             key = base64.b64decode(read_secret(server)["key"])
             assert {host.mesh.config.secrets for host in hosts} == {(key,)}
             await wait_until(lambda: all(len(list_owners(host)) == 3 for host in hosts))
-            await wait_until(lambda: all(len(host.mesh.config.peers) == 3 for host in hosts))
+            await wait_until(lambda: all(len(host.mesh.config.peers) == 2 for host in hosts))
+            assert "kubernetes-node-missing" in hosts[0].troubles
 
             write_secret(server, {})
             await wait_until(lambda: read_secret(server))
@@ -113,7 +116,6 @@ def test_a_rotation_waits_for_a_node_without_api_access(
         async with create_hosts(server, 1, 2, 3) as (one, two, late):
             await start_all(one, two)
             [old] = one.mesh.config.secrets
-            await wait_until(lambda: len(one.mesh.config.peers) == 2)
             await wait_until(lambda: all(len(list_members(host)) == 2 for host in (one, two)))
             two.is_synced = False
             patch_secret(server, {"key": base64.b64encode(NEW_KEY), "pause-after": b"offer\n"})
@@ -164,6 +166,7 @@ def test_a_deleted_node_is_reclaimed_and_can_return(server: MockApiServer) -> No
 
             two.register()
             await two.start()
+            await allocate_on_all(one, two)
             await wait_until(lambda: str(name) in list_members(one))
             await wait_until(lambda: str(name) in list_owners(one))
 
@@ -193,16 +196,46 @@ def test_a_host_that_left_the_cluster_but_not_the_mesh_is_no_member(server: Mock
     asyncio.run(scenario())
 
 
-def test_the_dial_targets_follow_the_nodes(server: MockApiServer) -> None:
+def test_separate_groups_merge_when_an_address_changes(server: MockApiServer) -> None:
     async def scenario() -> None:
-        server.put(make_node("other", "127.0.40.1"))
-        async with create_hosts(server, 1) as (one,):
-            await one.start("127.0.40.9")
-            await wait_until(lambda: one.dialled == {"127.0.40.9", "127.0.40.1"})
-            server.put(make_node("other", "127.0.40.2"))
-            await wait_until(lambda: one.dialled == {"127.0.40.9", "127.0.40.2"})
+        async with create_hosts(server, 1, 2) as (one, two):
+            configured = f"127.0.40.9:{one.port}"
+            # Neither host finds the other until the Nodes have the right addresses.
+            for host in (one, two):
+                server.put(make_node(host.node_name, "127.0.40.1"))
+            await asyncio.gather(one.start(configured), two.start())
+            await asyncio.gather(allocate_on_all(one), allocate_on_all(two))
+            two.register()
+            await one.mesh.wait_connected(timeout_s=TIMEOUT_S)
             await one.mesh.reload(one.read_config().mesh)
-            await wait_until(lambda: one.dialled == {"127.0.40.9", "127.0.40.2"})
+            await wait_until(lambda: one.mesh.config.peers == (configured, two.mesh.address))
+
+    asyncio.run(scenario())
+
+
+def test_only_the_addresses_of_the_node_are_advertised(server: MockApiServer) -> None:
+    async def scenario() -> None:
+        async with create_hosts(server, 1) as (one,):
+            server.put(make_node("n1", "192.0.2.1", "2001:db8::1"))
+            await one.start("--listen=0.0.0.0:0")
+            await wait_until(lambda: [each.host for each in one.mesh.advertised] == ["192.0.2.1"])
+            server.put(make_node("n1", "192.0.2.2"))
+            await wait_until(lambda: [each.host for each in one.mesh.advertised] == ["192.0.2.2"])
+
+    asyncio.run(scenario())
+
+
+def test_a_new_node_does_not_take_the_range_before_it_knows_the_nodes(
+    server: MockApiServer,
+) -> None:
+    async def scenario() -> None:
+        async with create_hosts(server, 1) as (one,):
+            one.is_synced = False
+            await one.start()
+            with pytest.raises(TimeoutError):
+                await one.addresses.known_range(timeout_s=0.1)
+            one.is_synced = True
+            await allocate_on_all(one)
 
     asyncio.run(scenario())
 

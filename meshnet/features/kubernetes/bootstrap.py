@@ -43,8 +43,8 @@ from meshnet.settings.sources import COMMAND_LINE, read_sources
 
 # A host with a snapshot waits this long for an API server that hangs, while its node may be down.
 _REQUEST_TIMEOUT_S = 5.0
-_MIN_BACKOFF_S = 0.25
-_MAX_BACKOFF_S = 5.0
+MIN_BACKOFF_S = 0.25
+MAX_BACKOFF_S = 5.0
 _PROGRAM = "meshnet.bootstrap"
 
 
@@ -71,7 +71,7 @@ class Bootstrap:
                 if str(error) != logged:
                     _log(f"waiting for the key and the range: {error}")
                 logged, retry_after_s = str(error), getattr(error, "retry_after_s", 0.0)
-            backoff_s = compute_backoff_s(retries, min_s=_MIN_BACKOFF_S, max_s=_MAX_BACKOFF_S)
+            backoff_s = compute_backoff_s(retries, min_s=MIN_BACKOFF_S, max_s=MAX_BACKOFF_S)
             await asyncio.sleep(max(retry_after_s, backoff_s * random.uniform(0.5, 1.0)))
             retries += 1
 

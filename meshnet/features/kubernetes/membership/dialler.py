@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import random
 import socket
+from collections.abc import Iterator
+from itertools import islice
 from typing import NoReturn
 
 import attrs
@@ -18,14 +20,17 @@ from meshnet.features.ipam import service_of
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.membership.roster import Roster
 from meshnet.features.kubernetes.membership.targets import (
+    SUCCESSORS,
     list_missing,
     map_addresses,
     select_targets,
 )
 from meshnet.ids import join_host_port, split_host_port
 from meshnet.settings.core import ADVERTISE, PEERS
+from meshnet.troubles import Trouble
 
-PROBE_TIMEOUT_S = 1.0
+# The kernel retransmits a lost SYN after one second.
+PROBE_TIMEOUT_S = 1.25
 # Starting this many connections delays frames by a few milliseconds.
 MAX_CONCURRENT_PROBES = 64
 # One link merges two groups. The others cover listeners that reject us.
@@ -37,6 +42,8 @@ _CLUSTER_PROBES_PER_S = 10.0
 JOIN_TIMEOUT_S = 30.0
 _JOINED_TIMEOUT_S = 3.0
 _JOIN_POLL_INTERVAL_S = 0.1
+# Longer than a new Node takes to pull the image and start its pod.
+MISSING_TROUBLE_DELAY_S = 90.0
 # A Node rarely has more than one address per family, and a peer record holds few.
 _MAX_ADVERTISED = 4
 
@@ -58,8 +65,11 @@ class Dialler:
         mesh, settings, config = self._node.mesh, self._node.settings, self._node.mesh.config
         self._own_addresses = own_addresses
         self._addresses = map_addresses(self._cluster.node_name, self._cluster.nodes)
-        self._listening.intersection_update(self._list_missing())
-        hosts = select_targets(self._addresses, self._listening, has_discovery=config.discovery)
+        missing = set(self._list_missing())
+        self._listening &= missing
+        hosts = select_targets(self._addresses, missing, self._listening)
+        if not config.discovery:  # Nothing else creates links.
+            hosts = list(self._addresses.values())
         # The mesh's configuration omits the configured peers that the operator has forgotten.
         configured = [peer for peer in config.peers if peer in settings[PEERS]]
         peers = dict.fromkeys((*configured, *(join_host_port(host, self._port) for host in hosts)))
@@ -81,6 +91,19 @@ class Dialler:
 
     def _list_missing(self) -> list[str]:
         return list_missing(self._addresses, self._roster.list_reachable().values())
+
+    def find_troubles(self) -> Iterator[Trouble]:
+        """Yield a health warning for each next Node in the ring that has never joined the mesh."""
+        joined = {member.node for member in self._roster.members.values()}
+        for name, address in islice(self._addresses.items(), SUCCESSORS):
+            if name not in joined and address not in self._listening:
+                text = f"the Node {name} is not in the mesh: nothing responds at {address}"
+                advice = (
+                    f"Check its meshnet pod, and that port {self._port} is open for TCP and UDP."
+                )
+                yield Trouble(
+                    "kubernetes-node-missing", text, address, advice, "", MISSING_TROUBLE_DELAY_S
+                )
 
     async def run(self) -> NoReturn:
         """Join the cluster's mesh, and then keep probing for groups that formed separately."""
@@ -134,8 +157,11 @@ async def _is_listening(host: str, port: int) -> bool:
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.setblocking(False)
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                await asyncio.get_running_loop().sock_connect(probe, (host, port))
-    except OSError:  # This includes the timeout.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PROBE_TIMEOUT_S):
+                    await asyncio.get_running_loop().sock_connect(probe, (host, port))
+            # Ask the kernel, because a busy event loop may see the timeout before the connection.
+            probe.getpeername()
+    except OSError:
         return False
     return True

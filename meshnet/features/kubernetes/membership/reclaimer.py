@@ -24,6 +24,8 @@ MIN_INTERVAL_S = 2.0
 # Concurrent removals are harmless but redundant, so a large cluster checks at this total rate.
 _CLUSTER_CHECKS_PER_S = 10.0
 _RPC_TIMEOUT_S = 2.0
+# A node that is starting or stopping is briefly reachable without the add-on.
+STANDALONE_AFTER_S = 30.0
 
 _log = logging.getLogger("meshnet")
 
@@ -38,6 +40,7 @@ class Reclaimer:
         self._cluster = cluster
         self._channel = channel
         self._roster = roster
+        self._standalone_since: dict[PeerName, float] = {}
 
     async def run(self) -> NoReturn:
         """Check the orphans periodically. A failed step is retried at the next check."""
@@ -45,13 +48,17 @@ class Reclaimer:
             while True:
                 interval_s = max(MIN_INTERVAL_S, len(self._roster.members) / _CLUSTER_CHECKS_PER_S)
                 await asyncio.sleep(interval_s * random.uniform(0.5, 1.0))
-                for peer in self._roster.list_orphans(clock.now()):
+                orphans = self._roster.list_orphans(clock.now())
+                for peer in self._standalone_since.keys() - orphans:
+                    del self._standalone_since[peer]
+                for peer in orphans:
                     with contextlib.suppress(MeshError):
                         await self._check(peer)
 
     async def _check(self, peer: PeerName) -> None:
+        standalone_since = self._standalone_since.pop(peer, clock.now())
         if peer in self._roster.list_reachable():
-            await self._withdraw_if_standalone(peer)
+            await self._withdraw_if_standalone(peer, standalone_since)
         elif peer in self._roster.list_removable(clock.now()):
             name = self._roster.members[peer].node
             node = await fetch_node(self._cluster.request, name)
@@ -67,7 +74,7 @@ class Reclaimer:
         reason = f"it is unreachable, and no longer runs on a Node named {node_name}"
         _log.info("peer of a Node removed", extra={"peer": peer.short, "reason": reason})
 
-    async def _withdraw_if_standalone(self, peer: PeerName) -> None:
+    async def _withdraw_if_standalone(self, peer: PeerName, since: float) -> None:
         """Delete the record of a host that has left the cluster but stays in the mesh.
 
         The host would otherwise be removed whenever it is unreachable.
@@ -76,4 +83,6 @@ class Reclaimer:
             await self._mesh.ask(peer, TOPIC, timeout_s=_RPC_TIMEOUT_S)
         except DeliveryError as error:
             if error.code == DeliveryError.NO_HANDLER:
-                await self._channel.update(LwwMap.remove, str(peer))
+                self._standalone_since[peer] = since
+                if clock.now() - since >= STANDALONE_AFTER_S:
+                    await self._channel.update(LwwMap.remove, str(peer))

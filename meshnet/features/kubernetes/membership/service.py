@@ -17,7 +17,7 @@ from meshnet.features.kubernetes.membership.dialler import Dialler
 from meshnet.features.kubernetes.membership.reclaimer import Reclaimer
 from meshnet.features.kubernetes.membership.roster import Member, Roster, pack_member, parse_member
 from meshnet.features.kubernetes.membership.rotation import TROUBLE_DELAY_S, KeyRotator
-from meshnet.features.kubernetes.membership.snapshot import SnapshotStore, open_store
+from meshnet.features.kubernetes.membership.snapshot import SnapshotStore
 from meshnet.features.kubernetes.objects import fetch_cluster_uid
 from meshnet.ids import PeerName
 from meshnet.settings.core import NETWORK, STATE_DIR
@@ -38,7 +38,7 @@ async def run_membership(node: Node, cluster: Cluster) -> None:
     """
     settings, store = node.settings, None
     if (pod_dir := settings[POD_DIR]) is not None:
-        store = await open_store(pod_dir, settings[STATE_DIR], settings[NETWORK])
+        store = SnapshotStore(pod_dir, settings[STATE_DIR], settings[NETWORK])
     service = MembershipService(node, cluster, store)
     node.mesh.troubles.follow(_TROUBLE_SOURCE, service.find_troubles)
     try:
@@ -66,8 +66,13 @@ class MembershipService:
 
     async def run(self) -> None:
         """Run all tasks of the membership, until cancelled."""
+        addresses = self._store.snapshot.addresses if self._store is not None else ()
+        # This comes first, before the node would advertise all addresses of the host.
+        await self._dialler.reconcile(addresses)
+        if self._store is not None:
+            await self._store.update()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._update_continuously())
+            tasks.create_task(self._update_continuously(addresses))
             tasks.create_task(self._dialler.run())
             tasks.create_task(self._reclaimer.run())
             self._cluster_uid = await self._identify_cluster()
@@ -87,9 +92,8 @@ class MembershipService:
                 self._request_error = ""
                 return uid
 
-    async def _update_continuously(self) -> None:
+    async def _update_continuously(self, addresses: tuple[str, ...]) -> None:
         cluster, store = self._cluster, self._store
-        addresses = store.snapshot.addresses if store is not None else ()
         async for _ in cluster.changes(interval_s=UPDATE_INTERVAL_S):
             if cluster.own_node is not None and cluster.own_node.addresses:
                 addresses = cluster.own_node.addresses
@@ -126,11 +130,12 @@ class MembershipService:
             await self._channel.update(LwwMap.put, key, pack_member(member))
 
     def find_troubles(self) -> Iterator[Trouble]:
-        """Yield the health warnings about the cluster's identity, the key and the snapshot."""
+        """Yield the health warnings about the cluster's identity, Nodes, the key and the snapshot."""
         if self._request_error:
             text = f"cannot identify the cluster, so no peer is removed: {self._request_error}"
             advice = "Apply the manifest again, to restore the add-on's permissions."
             yield Trouble("kubernetes-request-failed", text, "", advice, "", TROUBLE_DELAY_S)
+        yield from self._dialler.find_troubles()
         if self._rotator is not None:
             yield from self._rotator.find_troubles()
         if self._store is not None and self._store.error:

@@ -78,9 +78,12 @@ def write_key_files(pod_dir: Path, keys: tuple[bytes, ...]) -> None:
 
 
 class SnapshotStore:
-    """The running node's snapshot and the ``keys`` of its keyring, which it persists on change."""
+    """The running node's snapshot and key files, which it persists on change."""
 
-    def __init__(self, pod_dir: Path, state_dir: Path, network: str, snapshot: Snapshot) -> None:
+    def __init__(self, pod_dir: Path, state_dir: Path, network: str) -> None:
+        """Load the snapshot that `bootstrap` has prepared. Raises StateError if there is none."""
+        if (snapshot := read_snapshot(pod_dir)) is None:
+            raise StateError(f"cannot read {pod_dir / SNAPSHOT_FILE}: restart the pod")
         self._pod_dir = pod_dir
         self._state_dir = state_dir
         self._network = network
@@ -89,6 +92,7 @@ class SnapshotStore:
         self._is_saved = False
         self.snapshot = snapshot
         self.keys: tuple[bytes, ...] = ()
+        """The keyring's pre-shared keys, from the first `update` on."""
         self.error = ""
         """The error from the last write, or empty if it succeeded."""
 
@@ -122,13 +126,3 @@ class SnapshotStore:
             self.error = ""
         self._is_saved = not self.error
         return keys
-
-
-async def open_store(pod_dir: Path, state_dir: Path, network: str) -> SnapshotStore:
-    """Load the snapshot that `bootstrap` has prepared, and persist it. Raises StateError."""
-    snapshot = await asyncio.to_thread(read_snapshot, pod_dir)
-    if snapshot is None:
-        raise StateError(f"cannot read {pod_dir / SNAPSHOT_FILE}: restart the pod")
-    store = SnapshotStore(pod_dir, state_dir, network, snapshot)
-    await store.update()
-    return store

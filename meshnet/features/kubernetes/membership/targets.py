@@ -1,8 +1,8 @@
 """Selects the Nodes that a node dials. The mesh's discovery then links it to the other peers.
 
-A node dials its few successors in the order of Node names, so the number of configured links does
-not grow with the cluster. Nodes that are down can break that ring. A node therefore also probes
-the Nodes whose peer it cannot reach, and dials those that listen, which merges any two groups.
+A node probes the Nodes whose peer it cannot reach, and dials those that listen, which merges any
+two groups. Of the others, it dials only its few successors in the order of Node names, so the
+number of configured links does not grow with the cluster.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from meshnet.features.kubernetes.api.records import KubernetesNode
 from meshnet.features.kubernetes.membership.roster import Member
 
-# The ring survives the loss of any two neighbours.
+# Configured links are never pruned, so this ring holds the mesh together if two neighbours fail.
 SUCCESSORS = 3
 
 
@@ -37,14 +37,8 @@ def list_missing(addresses: Mapping[str, str], reachable: Iterable[Member]) -> l
 
 
 def select_targets(
-    addresses: Mapping[str, str], listening: Collection[str], *, has_discovery: bool
+    addresses: Mapping[str, str], missing: Collection[str], listening: Collection[str]
 ) -> list[str]:
-    """Return the addresses to dial: the successors', and those that were found ``listening``.
-
-    Without discovery, no other mechanism creates links, so all Nodes are dialled.
-    """
-    return [
-        address
-        for position, address in enumerate(addresses.values())
-        if position < SUCCESSORS or address in listening or not has_discovery
-    ]
+    """Return the addresses to dial: the successors in the mesh, and ``listening`` missing Nodes."""
+    joined = [address for address in addresses.values() if address not in missing]
+    return [*joined[:SUCCESSORS], *sorted(address for address in listening if address in missing)]
