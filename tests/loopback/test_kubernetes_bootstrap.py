@@ -1,0 +1,148 @@
+"""Tests where the pod's bootstrap takes the key and the range from."""
+
+from __future__ import annotations
+
+import base64
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from meshnet.errors import ConfigError
+from meshnet.features import load
+from meshnet.features.ipam import RANGE
+from meshnet.features.kubernetes import bootstrap
+from meshnet.features.kubernetes.membership.snapshot import read_snapshot, write_snapshot
+from meshnet.settings.options import EXIT_USAGE, NodeConfig, parse_options
+from meshnet.wire.identity import psk_of_password
+from support.kubernetes_api import ApiCall, MockApiServer
+from support.kubernetes_hosts import install_add_on, read_secret, write_secret
+from support.kubernetes_objects import make_config_map, make_namespace, make_secret
+from support.node_process import environment
+
+KEY = bytes(range(32))
+
+
+@pytest.fixture
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MockApiServer]:
+    monkeypatch.setattr(bootstrap, "MAX_BACKOFF_S", 0.01)
+    with MockApiServer(tmp_path) as server:
+        install_add_on(server)
+        yield server
+
+
+def list_arguments(server: MockApiServer, *options: str) -> list[str]:
+    root = server.credentials.parent
+    return [*server.node_options("n1"), f"--state-dir={root}", f"--pod-dir={root}/pod", *options]
+
+
+def prepare(server: MockApiServer, *options: str) -> NodeConfig:
+    """Run the bootstrap, and return the configuration with which the node would start."""
+    arguments = list_arguments(server, *options)
+    return parse_options(arguments, bootstrap.prepare_node(arguments, {}), load)
+
+
+def persist_snapshot(root: Path) -> None:
+    """Copy the snapshot into the state directory, as a running node does."""
+    write_snapshot(root, read_snapshot(root / "pod"))
+
+
+def put_ranges(server: MockApiServer, proxy: str, kubeadm: str) -> None:
+    for name, key, text in (
+        ("kube-proxy", "config.conf", f"clusterCIDR: '{proxy}'"),
+        ("kubeadm-config", "ClusterConfiguration", f"networking:\n  podSubnet: '{kubeadm}'"),
+    ):
+        server.put(make_config_map(name, "kube-system", {key: text}))
+
+
+def test_the_program_prints_variables_and_no_secret(server: MockApiServer, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", bootstrap.__name__, *list_arguments(server)]
+    done = subprocess.run(command, capture_output=True, text=True, env=environment(), check=True)
+    key = read_secret(server)["key"]
+    config = parse_options(command[3:], json.loads(done.stdout), load)
+    assert config.mesh.secrets == (base64.b64decode(key),)
+    assert str(config.settings[RANGE]) == "10.32.0.0/12"
+    assert key.decode() not in done.stdout + done.stderr
+    files = [path for path in (tmp_path / "pod").rglob("*") if path.is_file()]
+    assert {path.stat().st_mode & 0o777 for path in files} == {0o600}
+
+    failed = subprocess.run([*command, "--mtu=1"], capture_output=True, text=True, check=False)
+    assert (failed.returncode, failed.stdout, failed.stderr.count("\n")) == (EXIT_USAGE, "", 1)
+
+
+def test_the_loser_of_a_race_adopts_the_winners_key(server: MockApiServer) -> None:
+    def win_once(call: ApiCall) -> None:
+        if call.verb == "update" and not read_secret(server):
+            write_secret(server, {"key": base64.b64encode(KEY)})
+
+    server.before_call = win_once
+    assert prepare(server).mesh.secrets == (KEY,)
+
+
+def test_a_password_matches_that_of_plain_hosts(server: MockApiServer) -> None:
+    write_secret(server, {"password": b"sesame\n"})
+    assert prepare(server, "--network=lab").mesh.secrets == (psk_of_password("sesame", "lab"),)
+
+
+def test_the_nodes_own_secret_leaves_the_secret_alone(server: MockApiServer) -> None:
+    assert prepare(server, "--password=own").mesh.secrets == ("own",)
+    assert not [call for call in server.calls if call.resource == "secrets"]
+
+
+def test_an_immutable_secret_is_used_but_not_written(server: MockApiServer) -> None:
+    secret = make_secret("meshnet", "meshnet", {"key": base64.b64encode(KEY)})
+    server.put(secret | {"immutable": True})
+    assert prepare(server).mesh.secrets == (KEY,)
+    assert not server.find_calls("update", "secrets")
+
+
+@pytest.mark.parametrize(
+    ("options", "proxy", "kubeadm", "expected"),
+    [
+        (["--ipalloc-range=10.1.0.0/16"], "10.2.0.0/16", "10.3.0.0/16", "10.1.0.0/16"),
+        ([], "fd00::/56,10.2.0.0/16", "10.3.0.0/16", "10.2.0.0/16"),
+        ([], "", "10.3.0.0/16", "10.3.0.0/16"),
+        ([], "fd00::/56", "", "10.32.0.0/12"),
+    ],
+)
+def test_the_precedence_of_ranges(
+    server: MockApiServer, options: list[str], proxy: str, kubeadm: str, expected: str
+) -> None:
+    put_ranges(server, proxy, kubeadm)
+    assert str(prepare(server, *options).settings[RANGE]) == expected
+
+
+@pytest.mark.parametrize("status", [403, 429, 500])
+def test_an_api_error_is_not_an_absent_range(server: MockApiServer, status: int) -> None:
+    put_ranges(server, "10.2.0.0/16", "10.3.0.0/16")
+    server.fail(status, "get", "configmaps", times=2)
+    assert str(prepare(server).settings[RANGE]) == "10.2.0.0/16"
+
+
+@pytest.mark.parametrize("value", ["auto", "", "fd00::/64"])
+def test_a_range_that_pods_cannot_use_is_refused(server: MockApiServer, value: str) -> None:
+    with pytest.raises(ConfigError):
+        prepare(server, f"--ipalloc-range={value}")
+
+
+def test_a_restart_needs_no_api_server(server: MockApiServer, tmp_path: Path) -> None:
+    put_ranges(server, "10.2.0.0/16", "")
+    first = prepare(server)
+    persist_snapshot(tmp_path)
+    server.stop()
+    assert prepare(server) == first
+
+
+def test_the_last_key_is_restored_only_in_its_own_cluster(
+    server: MockApiServer, tmp_path: Path
+) -> None:
+    secrets = prepare(server).mesh.secrets
+    persist_snapshot(tmp_path)
+    write_secret(server, {})
+    assert prepare(server).mesh.secrets == secrets
+    write_secret(server, {})
+    server.put(make_namespace("kube-system", uid="another"))
+    assert prepare(server).mesh.secrets != secrets
