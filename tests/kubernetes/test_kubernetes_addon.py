@@ -76,7 +76,7 @@ def test_underlay_carries_no_plaintext(cluster, pods):
 
 
 def test_generated_key_is_in_no_log(add_on):
-    [key] = add_on.cluster.get("-nmeshnet", "secret/meshnet")["data"].values()
+    key = add_on.cluster.get("-nmeshnet", "secret/meshnet")["data"]["key"]
     logs = add_on.cluster.kubectl("logs", "-nmeshnet", "-lapp.kubernetes.io/name", "--tail=-1")
     assert logs
     assert base64.b64decode(key).decode().strip() not in logs

@@ -26,7 +26,7 @@ def host(add_on):
     cluster = add_on.cluster
     host = cluster.add_plain_host("plain", "203.0.113.50")
     try:
-        [key] = cluster.get("-nmeshnet", "secret/meshnet")["data"].values()
+        key = cluster.get("-nmeshnet", "secret/meshnet")["data"]["key"]
         host.write("/run/key", base64.b64decode(key).decode(), 0o600)
         host.shell(f"rm -rf /etc/docker /etc/meshnet; {UPDATE_LINKER_CACHE}")
         host.start("dockerd", "--data-root=/run/data", "--storage-driver=vfs")
