@@ -30,7 +30,7 @@ PATHS = {
     "egress": ("a", "{out}", "out", "{n1}"),
     "hostPort from outside": ("out", "{n1}:8081", "a", "{out}"),
     "hostPort from its node's loopback": ("n1", "127.0.0.1:8081", "a", "{n1_overlay}"),
-    "hostPort from a pod, same node": ("b", "{n1}:8081", "a", "{n1_overlay}"),
+    "hostPort from a pod, same node": ("b", "{n1}:8081", "a", "{b}"),
     "hostPort from a pod, other node": ("c", "{n1}:8081", "a", "{n2}"),
     "hostPort, hairpin": ("a", "{n1}:8081", "a", "{n1_overlay}"),
     "externalTrafficPolicy Local": ("out", "{n2}:30090", "c", "{out}"),
