@@ -186,7 +186,10 @@ class HostNetwork:
             self._over = set()
             return
         under, over = partition_routes(routes, self._stack.overlay, self._stack.shared, own)
-        under += find_replaced_routes(over, under, self._under or recover_default_routes(routes))
+        # A route that has disappeared with its device was not replaced.
+        existing = {device.index for device in self._devices}
+        before = [route for route in self._under if existing.issuperset(route.devices)]
+        under += find_replaced_routes(over, under, before or recover_default_routes(routes))
         self._under = under
         self._over = {route.network for route in over}
         # First, because the bypass rule must then move ahead of the overlay table's rule.
