@@ -239,6 +239,10 @@ class FastPath(Protocol):
         """
         ...
 
+    def abandon(self) -> None:
+        """Leave the kernel's state in place for a successor. Only `close` may be called later."""
+        ...
+
     def close(self) -> None:
         """Release all of the fast path's kernel resources. This is idempotent."""
         ...

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, overload
@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from meshnet.aio.rpc import Answer, Handler
     from meshnet.aio.workers.pool import Process, StartWorker, WorkerPool
     from meshnet.core.discovery.target import TargetHistory
+    from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
     from meshnet.core.switch.arp_proxy import Neighbours
     from meshnet.report import ConnectionReport, Explanation, Report, RouteNote, TargetReport
 
@@ -111,6 +112,8 @@ class Mesh:
         self._listen = ("", 0)
         self.no_fast_path = "it was not requested"
         """The reason why no fast path is in use; empty after `use_fast_path`."""
+        self.inherited_fast_path: FastPathHandover | None = None
+        """The result of a predecessor's `hand_over_fast_path`, until a fast path adopts it."""
         self.socket_mark = 0
         """The fwmark (SO_MARK) on underlay packets, for policy routing. Set it before starting."""
         self.route_notes: list[RouteNote] = []
@@ -315,10 +318,11 @@ class Mesh:
         self._workers.start()
         self.troubles.follow("mesh.workers", self._workers.troubles)
 
-    def use_fast_path(self, port: FastPath) -> None:
+    def use_fast_path(self, port: FastPath, held: Sequence[HeldTunnel] = ()) -> None:
         """Offload forwarding to the kernel via ``port``, unencrypted only if both ends agree.
 
-        The caller closes ``port`` after the mesh has stopped.
+        ``held`` are the tunnels that ``port`` has adopted from `inherited_fast_path`. The caller
+        closes ``port`` after the mesh has stopped.
         """
         from meshnet.aio.driver.fastpath_io import FastPathIO
         from meshnet.wire.fast_path import compute_vni
@@ -329,8 +333,13 @@ class Mesh:
             raise LocalProtocolError("the mesh already has a fast path")
         self.no_fast_path = ""
         vni = compute_vni(self.config.network)
-        driver.fast_path_io = FastPathIO(engine, port, vni, self._drain)
+        driver.fast_path_io = FastPathIO(engine, port, vni, self._drain, held)
         self._drain()
+
+    async def hand_over_fast_path(self) -> FastPathHandover | None:
+        """Leave the fast path's tunnels, if any, forwarding for a successor. Stop the mesh next."""
+        fast_path = self._driver.fast_path_io if self._driver is not None else None
+        return await fast_path.hand_over() if fast_path is not None else None
 
     @property
     def interface(self) -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnet.aio.mesh import Mesh
 from meshnet.features import load
+from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.ids import Interface, PeerName
 from meshnet.linux.monitor import LinkCache
 from meshnet.linux.routing.rules import MARK
@@ -20,7 +21,7 @@ from meshnet.node.configured_targets import ConfiguredTargets
 from meshnet.node.crash_loop import find_crash_troubles, track_crashes
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.node.gc_tuning import limit_malloc_arenas, tune_gc
-from meshnet.node.host.cleanup import clean_up_at_start, remove_tunnels
+from meshnet.node.host.cleanup import clean_up_at_start
 from meshnet.node.host.devices import open_host_devices
 from meshnet.node.host.network_state import HostNetwork
 from meshnet.node.host.underlay_monitor import watch_underlay
@@ -87,8 +88,9 @@ async def _serve(
         targets = ConfiguredTargets(config.state_dir)
         config = targets.exclude_forgotten(config)
         peer = Identity.of_seed(state.identity_seed).name
-        with contextlib.suppress(OSError):  # A remaining name conflict is reported on creation.
-            remove_tunnels(peer)
+        if successor.fast_path is None:
+            with contextlib.suppress(OSError):  # A remaining name conflict is reported on creation.
+                remove_tunnels(peer, tap=config.tap or "")
         host_network = HostNetwork(config.tap or "", config.addresses)
         # Registered first, so that it is closed after the device is removed.
         stack.callback(lambda: None if predecessor.is_replaced else host_network.close())
@@ -102,6 +104,7 @@ async def _serve(
             host_network.refresh()
         mesh = Mesh(config.mesh, port, state)
         mesh.socket_mark, mesh.psk_cache = MARK, successor.psk_cache
+        mesh.inherited_fast_path = successor.fast_path
         reloader = Reloader(mesh, config, lambda: targets.exclude_forgotten(read()))
 
         def leave() -> ResetReport:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import itertools
 import struct
 
 from meshnet.ids import PeerName, network_id
@@ -13,7 +14,8 @@ from meshnet.wire.cursor import MalformedError
 
 # From wire.md section 5.13: encapsulation, flags, VNI, port, cookie, echoed cookie.
 _END = struct.Struct(">BB3sH8s8s")
-_FLAG_WANTS_REPLY = 1
+# In the order of the boolean fields of `FastPathEnd`.
+_FLAGS = (1, 2, 4, 8)
 _ESP = struct.Struct(">I36s")
 COOKIE_BYTES = 8
 NO_COOKIE = bytes(COOKIE_BYTES)
@@ -58,6 +60,9 @@ class FastPathEnd(Value):
     Heartbeats to the peer must carry ``cookie``, and ``echoed_cookie`` is the recipient's, if
     known. With ``esp`` set, the peer accepts only packets encrypted with that key. It sets
     ``wants_reply`` until a reply echoes its cookie.
+
+    ``can_hold`` is the capability to keep a tunnel during a takeover. With ``is_hold`` the part
+    requests that instead of making an offer, and with ``is_hold_ack`` it acknowledges the request.
     """
 
     vni: int
@@ -66,6 +71,9 @@ class FastPathEnd(Value):
     echoed_cookie: bytes
     esp: EspKey | None = None
     wants_reply: bool = False
+    can_hold: bool = False
+    is_hold: bool = False
+    is_hold_ack: bool = False
 
     @property
     def tunnel_params(self) -> tuple[int, int, EspKey | None]:
@@ -74,7 +82,8 @@ class FastPathEnd(Value):
 
     def pack(self) -> bytes:
         encapsulation = _VXLAN if self.esp is None else _VXLAN_IN_ESP
-        flags, vni = _FLAG_WANTS_REPLY if self.wants_reply else 0, self.vni.to_bytes(3, "big")
+        is_set = self.wants_reply, self.can_hold, self.is_hold, self.is_hold_ack
+        flags, vni = sum(itertools.compress(_FLAGS, is_set)), self.vni.to_bytes(3, "big")
         packed = _END.pack(encapsulation, flags, vni, self.port, self.cookie, self.echoed_cookie)
         return packed + (_ESP.pack(*self.esp) if self.esp is not None else b"")
 
@@ -84,20 +93,20 @@ class FastPathEnd(Value):
         if len(body) < _END.size:
             raise MalformedError(f"truncated fast-path offer of {len(body)} bytes")
         encapsulation, flags, vni_bytes, port, cookie, echoed_cookie = _END.unpack_from(body)
-        vni, wants_reply = int.from_bytes(vni_bytes, "big"), bool(flags & _FLAG_WANTS_REPLY)
+        vni, is_set = int.from_bytes(vni_bytes, "big"), [bool(flags & flag) for flag in _FLAGS]
         if not vni:
             raise MalformedError("invalid VNI 0")
         if 0 < port < MIN_PORT:
             raise MalformedError(f"privileged port {port}")
         if encapsulation != _VXLAN_IN_ESP:
             port = port if encapsulation == _VXLAN else 0
-            return FastPathEnd(vni, port, cookie, echoed_cookie, wants_reply=wants_reply)
+            return FastPathEnd(vni, port, cookie, echoed_cookie, None, *is_set)
         if len(body) < _END.size + _ESP.size:
             raise MalformedError("missing ESP key")
         esp = EspKey(*_ESP.unpack_from(body, _END.size))
         if esp.spi < MIN_SPI:
             raise MalformedError(f"reserved SPI {esp.spi}")
-        return FastPathEnd(vni, port, cookie, echoed_cookie, esp, wants_reply)
+        return FastPathEnd(vni, port, cookie, echoed_cookie, esp, *is_set)
 
 
 class HeartbeatType(enum.IntEnum):

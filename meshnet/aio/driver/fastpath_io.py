@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from meshnet.aio import clock
 from meshnet.backoff import compute_backoff_s
 from meshnet.core.engine.engine import Engine
 from meshnet.core.fastpath.flows import Totals
+from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
 from meshnet.core.fastpath.manager import FastPaths
 from meshnet.core.switch.mac_owners import UNKNOWN_OWNER
 from meshnet.errors import FastPathError
@@ -28,6 +29,7 @@ MAC_REFRESH_INTERVAL_S = 60.0
 _FLOW_BATCH_SIZE = 100
 # Pause between batches, so that continuous updates do not starve the port's notifications.
 _BATCH_PAUSE_S = 0.001
+_HANDOVER_POLL_S = 0.005
 
 _REJECT_LOG_INTERVAL_S = 10.0
 
@@ -42,7 +44,14 @@ class FastPathIO:
     `flush`.
     """
 
-    def __init__(self, engine: Engine, port: FastPath, vni: int, drain: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        port: FastPath,
+        vni: int,
+        drain: Callable[[], None],
+        held: Sequence[HeldTunnel] = (),
+    ) -> None:
         self._engine = engine
         self._port = port
         self._drain = drain
@@ -57,6 +66,7 @@ class FastPathIO:
             rng=os.urandom,
             now=clock.now(),
         )
+        self._paths.adopt(held, clock.now())
         self._totals = Totals()
         self._counters: dict[str, int] = {}
         self._failure = ""
@@ -109,14 +119,32 @@ class FastPathIO:
 
     async def stop(self) -> None:
         """Stop the fast-path sync task, and tell peers that this host rejects tunnelled frames."""
-        self._stopping.set()
-        self._wake_up.set()
-        await self._task  # A thread cannot be interrupted.
-        self._unwatch()
+        await self._stop_task()
         self._paths.stop(clock.now())
         self._drain()
         self._engine.data_path.receiver.fast_paths = None
         self._engine.data_path.switch.host_mac = b""
+
+    async def hand_over(self) -> FastPathHandover | None:
+        """Leave the working tunnels in the kernel for a successor; return them, or None."""
+        if self._failure:
+            return None
+        paths = self._paths
+        tunnels = paths.hand_over(clock.now())
+        self._drain()
+        while not self._failure and (paths.is_awaiting_peers or paths.flows.has_pending):  # noqa: ASYNC110
+            await asyncio.sleep(_HANDOVER_POLL_S)
+        await self._stop_task()
+        if self._failure or self._port.lost or not tunnels:
+            return None
+        self._port.abandon()
+        return FastPathHandover(self._port.driver, tunnels)
+
+    async def _stop_task(self) -> None:
+        self._stopping.set()
+        self._wake_up.set()
+        await self._task  # A thread cannot be interrupted.
+        self._unwatch()
 
     # The port's task.
 

@@ -3,16 +3,20 @@
 A *tunnel* leads to one peer: its underlay address and the port on which its kernel receives
 encapsulated frames. An open tunnel receives frames; one that is in use also sends them. Multicast
 and unknown-unicast frames never use a tunnel, because the node floods them.
+
+During a takeover a tunnel is *held*: it stays open and in use, whatever happens to the negotiated
+tunnel, and its peer keeps its MAC addresses unless another peer announces them.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Container, Iterable, Mapping
 
 import attrs
 
+from meshnet.core.fastpath.handover import HeldTunnel
 from meshnet.ids import Endpoint, PeerName
 from meshnet.ports import Flow, FlowDiff, Seal
 
@@ -44,6 +48,12 @@ class _Tunnel:
     in_use: bool = False
 
 
+@attrs.define(eq=False, repr=False)
+class _Hold:
+    at: Endpoint
+    macs: set[bytes] = attrs.field(factory=set)
+
+
 class FlowTable:
     """Tracks the desired kernel fast-path flows, and incrementally computes the changes to install.
 
@@ -63,6 +73,10 @@ class FlowTable:
         self._changed_seals: dict[str, None] = {}
         self._sealed: set[str] = set()
         """Hosts whose ESP keys are installed."""
+        self._sealing: Container[str] = ()
+        """Hosts whose ESP keys are in the last diff, which the driver may still be applying."""
+        self._holds: dict[PeerName, _Hold] = {}
+        self._held_macs: dict[bytes, PeerName] = {}
 
     def __len__(self) -> int:
         """Return the number of fast-path flows installed in the kernel."""
@@ -116,15 +130,67 @@ class FlowTable:
         del self._seals[host]
         self._changed_seals[host] = None
 
+    def get_seal(self, host: str) -> Seal | None:
+        return self._seals.get(host)
+
+    def is_sealing(self, host: str) -> bool:
+        """Return True if the kernel may not have the latest ESP keys for ``host`` yet."""
+        return host in self._changed_seals or host in self._sealing
+
+    def hold(self, peer: PeerName, at: Endpoint, macs: Iterable[bytes]) -> None:
+        """Keep using the tunnel to ``at`` for ``macs`` and the peer's addresses until `release`."""
+        hold = self._holds.setdefault(peer, _Hold(at))
+        for mac in (*macs, *self._macs_by_peer.get(peer, ())):
+            hold.macs.add(mac)
+            self._held_macs[mac] = peer
+            self._changed[mac] = None
+
+    def release(self, peer: PeerName) -> None:
+        """End the hold on a peer's tunnel, so that only its negotiated state counts again."""
+        for mac in self._holds.pop(peer).macs:
+            if self._held_macs.get(mac) == peer:
+                del self._held_macs[mac]
+            self._changed[mac] = None
+        self._peer_changed(peer)
+
+    def reduce_to_held(self) -> tuple[HeldTunnel, ...]:
+        """Remove all flows but those of the held tunnels, and return these tunnels."""
+        for mac, owner in list(self._owners.items()):
+            if owner is not None and owner in self._holds:
+                self._holds[owner].macs.add(mac)
+                self._held_macs[mac] = owner
+            else:
+                self._held_macs.pop(mac, None)
+            self.forget(mac)
+        return tuple(
+            HeldTunnel(
+                peer,
+                hold.at,
+                tuple(sorted(mac for mac in hold.macs if self._held_macs.get(mac) == peer)),
+                self._seals.get(hold.at.host),
+            )
+            for peer, hold in self._holds.items()
+        )
+
+    def adopt(self, tunnels: Iterable[HeldTunnel]) -> FlowDiff:
+        """Hold a predecessor's tunnels in an empty table; return the diff that the kernel has."""
+        for tunnel in tunnels:
+            self.hold(tunnel.peer, tunnel.at, tunnel.macs)
+            if tunnel.seal is not None:
+                self.seal(tunnel.at.host, tunnel.seal)
+        return self.take_diff() or FlowDiff((), {}, ())
+
     def take_diff(self, limit: int | None = None) -> FlowDiff | None:
         """Return the next kernel fast-path changes, if any, and mark them as installed.
 
         One diff covers at most ``limit`` addresses; call again while `has_pending`. A tunnel or ESP
         key is never removed before the last flow that needs it.
         """
+        self._sealing = ()
         if not self.has_pending:
             return None
         now_open = frozenset(tunnel.at.host for tunnel in self._tunnels.values())
+        now_open |= {hold.at.host for hold in self._holds.values()}
         changed = list(itertools.islice(self._changed, limit))
         flows: dict[bytes, Flow | None] = {}
         for mac in changed:
@@ -151,6 +217,7 @@ class FlowTable:
                 seals[host] = None
                 self._sealed.discard(host)
             del self._changed_seals[host]
+        self._sealing = seals
         if not (flows or opened or closed or seals):
             return None
         return FlowDiff(tuple(sorted(opened)), flows, tuple(sorted(closed)), seals, is_last=is_last)
@@ -180,6 +247,9 @@ class FlowTable:
         if (peer := self._heartbeat_macs.get(mac)) is not None:
             at = self._tunnels[peer].at
             return Flow(at, at)
+        holder = self._owners.get(mac, self._held_macs.get(mac))
+        if holder is not None and (hold := self._holds.get(holder)) is not None:
+            return Flow(hold.at, hold.at)
         if mac not in self._owners:
             return None
         owner = self._owners[mac]

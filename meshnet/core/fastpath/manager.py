@@ -6,19 +6,23 @@ traffic it receives, and replaces them with every session. Each end then sends m
 heartbeats through the tunnel. While they are answered, the kernel forwards the frames for that
 peer; otherwise the node takes over within a second. Each end decides only for its own egress, and
 accepts frames on either path.
+
+Before a node stops for a successor, both ends *hold* their tunnel: their kernels keep using it
+without heartbeats, for a limited time, while the successor negotiates new keys underneath.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import attrs
 
 from meshnet.backoff import compute_backoff_s
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.fastpath.flows import FlowTable
+from meshnet.core.fastpath.handover import HeldTunnel
 from meshnet.core.fastpath.health import (
     BUSY_S,
     GAP_S,
@@ -56,8 +60,15 @@ STALL_THRESHOLD_S = 0.3
 MIN_ADVERTISE_BACKOFF_S = 0.3
 MAX_ADVERTISE_BACKOFF_S = 60.0
 ADVERTISE_INTERVAL_S = 0.1
+# The time for a successor to start and advertise its tunnel, even on an overloaded host.
+HOLD_S = 20.0
+# The remaining time once the tunnel is open again, for heartbeats and MAC announcements.
+RENEGOTIATE_S = 5.0
+# A hold request is retransmitted every `GAP_S` until it is acknowledged, for at most this long.
+HOLD_REQUEST_TIMEOUT_S = 1.0
 
 _NOT_ADVERTISED = "the peer has not advertised a fast path (--fastpath)"
+_HELD = "a takeover is in progress, during which the kernel keeps forwarding"
 
 
 @attrs.define(eq=False, repr=False)
@@ -103,6 +114,8 @@ class _LocalEnd:
 @attrs.define(eq=False, repr=False)
 class _Path:
     host: str
+    session_host: str
+    """The session's address. It differs from ``host`` if a takeover has kept the tunnel's."""
     ours: _LocalEnd
     previous_cookie: bytes = b""
     """Valid until the peer knows the current cookie."""
@@ -122,6 +135,17 @@ class _Path:
         """True if the peer has acknowledged the currently advertised local VXLAN endpoint."""
         theirs = self.advertisement
         return theirs is not None and theirs.echoed_cookie == self.ours.cookie
+
+
+@attrs.define(eq=False, repr=False)
+class _Hold:
+    """A tunnel that stays in use while the node at one of its ends is replaced."""
+
+    at: Endpoint
+    is_sealed: bool
+    until: float
+    old_session: Session | None = None
+    """The session with the node that is stopping, over which no new tunnel is negotiated."""
 
 
 class FastPaths:
@@ -156,6 +180,10 @@ class FastPaths:
         self._rng = rng
         self._frame_bytes = max_frame_bytes(data_path.switch.overlay_mtu)
         self._paths: dict[PeerName, _Path] = {}
+        self._holds: dict[PeerName, _Hold] = {}
+        self._unacknowledged: set[PeerName] = set()
+        """The peers that have not acknowledged this node's hold request."""
+        self._request_holds_until: float | None = None
         self._by_cookie: dict[bytes, PeerName] = {}
         self._by_host: dict[str, PeerName] = {}
         self._shared: frozenset[str] = frozenset()
@@ -198,6 +226,35 @@ class FastPaths:
         self._can_seal, self._any_port = can_seal, any_port
         self._poll_at = now
 
+    def hand_over(self, now: float) -> tuple[HeldTunnel, ...]:
+        """Hold the working tunnels for a successor, close the others, and return the held ones.
+
+        The node may stop once ``flows`` is installed and `is_awaiting_peers` is False.
+        """
+        for peer, path in list(self._paths.items()):
+            can_hold = path.theirs is not None and path.theirs.can_hold
+            if peer in self._holds or (can_hold and path.health.is_healthy):
+                self._hold(peer, now)
+        self._failure, self._owners.changed = "this node is stopping", None
+        for peer in list(self._paths):
+            self._remove(peer, now, "")
+        self._unacknowledged = set(self._holds)
+        self._request_holds_until = now + HOLD_REQUEST_TIMEOUT_S
+        self._request_holds(self._request_holds_until, now)
+        return self.flows.reduce_to_held()
+
+    @property
+    def is_awaiting_peers(self) -> bool:
+        """True after `hand_over` until the peers have acknowledged it or have timed out."""
+        return bool(self._unacknowledged)
+
+    def adopt(self, tunnels: Sequence[HeldTunnel], now: float) -> None:
+        """Hold the tunnels that a predecessor has left in the kernel, before any other input."""
+        self.flows.adopt(tunnels)
+        for tunnel in tunnels:
+            self._holds[tunnel.peer] = _Hold(tunnel.at, tunnel.seal is not None, now + HOLD_S)
+            self._by_host[tunnel.at.host] = tunnel.peer
+
     def receive(self, peer: PeerName, body: bytes, now: float) -> DropReason | None:
         """Process a fast-path advertisement from ``peer``; return the reason if it is dropped.
 
@@ -207,16 +264,30 @@ class FastPaths:
             theirs = FastPathEnd.parse(body)
         except MalformedError:
             return DropReason.MALFORMED_PART
+        if theirs.is_hold:
+            self._hold(peer, now)
+            ack = FastPathEnd(self._vni, 0, NO_COOKIE, NO_COOKIE, is_hold_ack=True)
+            self._send_advertisement(peer, ack, now)
+        elif theirs.is_hold_ack:
+            self._unacknowledged.discard(peer)
+        else:
+            self._receive_offer(peer, theirs, now)
+        return None
+
+    def _receive_offer(self, peer: PeerName, theirs: FastPathEnd, now: float) -> None:
         path = self._refresh_path(peer, now)
         if path is None:
-            return None
+            return
         if path.ours.needs_new_key(theirs):
             self._rekey(peer, path, self._sessions.by_peer[peer], now)
         path.advertisement = theirs
         if path.is_acknowledged:
             path.is_validated = True
             path.ours.advertise_at = math.inf
-        if mismatch := self._find_mismatch(path, theirs):
+        mismatch, hold = self._find_mismatch(path, theirs), self._holds.get(peer)
+        if hold is not None and (mismatch or hold.at.port != theirs.port):
+            self._release(peer)
+        if mismatch:
             self._close(peer, path, mismatch)
         elif not path.is_validated:
             path.reason = _NOT_ADVERTISED
@@ -226,7 +297,7 @@ class FastPaths:
                 path.advertisement = None
                 path.ours.advertise_at = now + CHANGE_INTERVAL_S
                 self._poll_at = min(self._poll_at, path.ours.advertise_at)
-                return None
+                return
             self._open(peer, path, theirs, now)
         else:
             path.theirs = theirs
@@ -235,7 +306,6 @@ class FastPaths:
             self._poll_at = min(self._poll_at, path.ours.advertise_at)
         if now >= path.ours.advertise_at:
             self._advertise(peer, path, now)
-        return None
 
     def receive_frames(self, frames: Iterable[bytes]) -> None:
         """Process the tunnel heartbeats among the frames that the kernel delivered to the node."""
@@ -261,24 +331,76 @@ class FastPaths:
                     self.flows.set_owner(mac, self._owners[mac])
                 else:
                     self.flows.forget(mac)
-        if now >= self._poll_at:
+        if now >= self._poll_at and self._request_holds_until is not None:
+            self._request_holds(self._request_holds_until, now)
+        elif now >= self._poll_at:
             self._poll(now, was_stalled=now > self._poll_at + STALL_THRESHOLD_S)
 
     def schedule_check(self, now: float) -> None:
         """Re-evaluate all fast paths now, as a change of trusted subnets may require encryption."""
         if not self._failure:
             self._poll_at = min(self._poll_at, now)
+            # Only a session with the same address confirms that a tunnel may remain unencrypted.
+            for peer in [peer for peer, hold in self._holds.items() if not hold.is_sealed]:
+                self._release(peer)
+            for peer, path in list(self._paths.items()):
+                if path.host != path.session_host and path.ours.key is None:
+                    self._remove(peer, now, "the trusted subnets have changed")
 
     def next_deadline(self) -> float:
         return self._now if self._owners.changed else self._poll_at
 
     def stop(self, now: float) -> None:
         """Close all fast paths, and notify the peers."""
+        for peer in list(self._holds):
+            self._release(peer)
         for peer in list(self._paths):
             self._remove(peer, now, "this node is stopping")
 
+    def _request_holds(self, until: float, now: float) -> None:
+        """Send the hold request to each peer that has a session and has not acknowledged it."""
+        self._unacknowledged &= self._sessions.by_peer.keys() if now < until else set()
+        request = FastPathEnd(self._vni, 0, NO_COOKIE, NO_COOKIE, is_hold=True)
+        for peer in sorted(self._unacknowledged):
+            self._send_advertisement(peer, request, now)
+        self._poll_at = now + GAP_S if self._unacknowledged else math.inf
+
+    def _hold(self, peer: PeerName, now: float) -> None:
+        """Turn an open tunnel into a held one, or extend its hold."""
+        path, hold = self._paths.get(peer), self._holds.get(peer)
+        if hold is None:
+            if path is None or path.theirs is None:
+                return
+            at = Endpoint(path.host, path.theirs.port)
+            hold = self._holds[peer] = _Hold(at, path.is_sealed, now)
+        hold.until, hold.old_session = now + HOLD_S, self._sessions.by_peer.get(peer)
+        self.flows.hold(peer, hold.at, [compute_heartbeat_mac(peer)])
+        if path is not None:
+            self._remove(peer, now, _HELD)
+
+    def _check_holds(self, now: float) -> None:
+        for peer, hold in list(self._holds.items()):
+            path = self._paths.get(peer)
+            if now >= hold.until:
+                self._release(peer)
+            elif path is not None and path.theirs is not None:
+                hold.until = min(hold.until, now + RENEGOTIATE_S)
+            elif self._sessions.on_demand and peer not in self._sessions.by_peer:
+                # The frames that would request a session bypass the node.
+                self._sessions.requested.setdefault(peer, now)
+
+    def _release(self, peer: PeerName) -> None:
+        """End a hold. A tunnel that was negotiated meanwhile keeps its address and keys."""
+        hold = self._holds.pop(peer)
+        self.flows.release(peer)
+        if peer not in self._paths:
+            del self._by_host[hold.at.host]
+            if hold.is_sealed:
+                self.flows.unseal(hold.at.host)
+
     def _poll(self, now: float, *, was_stalled: bool) -> None:
         self._find_shared_hosts()
+        self._check_holds(now)
         self._changed_at = {
             kind: at for kind, at in self._changed_at.items() if now - at < CHANGE_INTERVAL_S
         }
@@ -321,6 +443,11 @@ class FastPaths:
                 f"here, and check that the path MTU is at least {packet_bytes} bytes"
             )
             self._fall_back(peer, path, reason, was_healthy)
+            if was_healthy and peer in self._holds:
+                self._release(peer)
+            if path.host != path.session_host and peer not in self._holds:
+                self._remove(peer, now, reason)  # The next tunnel uses the session's address.
+                return
         number = path.health.next_heartbeat(now, busy_s)
         if number is not None:
             self._send_heartbeat(peer, theirs, HeartbeatType.REQUEST, number)
@@ -328,7 +455,7 @@ class FastPaths:
     def _compute_poll_interval_s(self) -> float:
         if any(path.health.is_waiting for path in self._paths.values()):
             return GAP_S
-        return BUSY_S if self._paths else MIN_RETRY_BACKOFF_S
+        return BUSY_S if self._paths or self._holds else MIN_RETRY_BACKOFF_S
 
     def _find_shared_hosts(self) -> None:
         hosts = Counter(
@@ -343,6 +470,8 @@ class FastPaths:
         session = self._sessions.by_peer.get(peer)
         if self._failure:
             return self._failure
+        if peer in self._holds and session in (None, self._holds[peer].old_session):
+            return _HELD
         if session is None:
             return "there is no session"
         if not isinstance(session.remote, Endpoint):
@@ -384,9 +513,14 @@ class FastPaths:
                 self._remove(peer, now, "")
             return None
         host = session.remote.host
-        if path is not None and (path.host, path.ours.key is None) != (host, session.is_clear):
+        if path is not None and (path.session_host, path.ours.key is None) != (
+            host,
+            session.is_clear,
+        ):
             self._remove(peer, now, "the peer's address or encryption has changed")
             path = None
+        if peer in self._holds and self._holds[peer].is_sealed == session.is_clear:
+            self._release(peer)
         if path is None:
             return self._create_path(peer, host, session, now)
         if path.ours.key is not None and path.ours.session_created_at != session.created_at:
@@ -396,8 +530,12 @@ class FastPaths:
     def _create_path(self, peer: PeerName, host: str, session: Session, now: float) -> _Path | None:
         if not self._may_change(peer, "host", now):
             return None
-        path = self._paths[peer] = _Path(host, self._create_local_end(peer, session, now))
-        self._by_host[host] = peer
+        # A multihomed peer's new session may use another address, but moving would lose frames.
+        hold, ours = self._holds.get(peer), self._create_local_end(peer, session, now)
+        path = self._paths[peer] = _Path(hold.at.host if hold is not None else host, host, ours)
+        self._by_host[path.host] = peer
+        if hold is not None:
+            self._seal(peer, path)  # The peer's traffic moves to the new key as soon as it has it.
         return path
 
     def _create_local_end(self, peer: PeerName, session: Session, now: float) -> _LocalEnd:
@@ -415,18 +553,24 @@ class FastPaths:
         path.previous_cookie = path.ours.cookie
         path.ours = self._create_local_end(peer, session, now)
         if path.is_sealed:
-            self._seal(path)
+            self._seal(peer, path)
 
-    def _seal(self, path: _Path) -> None:
+    def _seal(self, peer: PeerName, path: _Path) -> None:
         if path.ours.key is not None:
             outbound, port = (path.theirs.esp, path.theirs.port) if path.theirs else (None, 0)
+            if (
+                outbound is None
+                and peer in self._holds
+                and (held := self.flows.get_seal(path.host))
+            ):
+                outbound, port = held.outbound, held.port
             self.flows.seal(path.host, Seal(path.ours.key, outbound, port))
             path.is_sealed = True
 
     def _open(self, peer: PeerName, path: _Path, theirs: FastPathEnd, now: float) -> None:
         """Apply a peer's new ESP key or VXLAN endpoint; reopen the tunnel if its port changed."""
         before, path.theirs = path.theirs, theirs
-        self._seal(path)
+        self._seal(peer, path)
         if before is None or before.port != theirs.port:
             self._close(peer, path, "waiting for heartbeat replies from the peer's kernel")
             path.theirs = theirs
@@ -453,8 +597,11 @@ class FastPaths:
         """Remove the fast path to ``peer``. A local blocker takes precedence over ``reason``."""
         path = self._paths[peer]
         self._close(peer, path, self._find_blocker(peer) or reason)
-        del self._paths[peer], self._by_cookie[path.ours.cookie], self._by_host[path.host]
+        del self._paths[peer], self._by_cookie[path.ours.cookie]
         self._by_cookie.pop(path.previous_cookie, None)
+        if peer in self._holds:
+            return  # The address and the keys remain in use until `_release`.
+        del self._by_host[path.host]
         if path.is_sealed:
             self.flows.unseal(path.host)
         if path.ours.advertise_count:
@@ -463,12 +610,16 @@ class FastPaths:
 
     def _advertise(self, peer: PeerName, path: _Path, now: float) -> None:
         ours, wants_ack = path.ours, not path.is_acknowledged
+        if peer in self._holds and self.flows.is_sealing(path.host):
+            # A node that is starting may need longer than `KEY_INSTALL_S`.
+            ours.advertise_at = now + ADVERTISE_INTERVAL_S
+            return
         acked_cookie = NO_COOKIE
         if path.advertisement is not None:
             acked_cookie = ours.advertised_to = path.advertisement.cookie
         ours.record_advertisement(now, retransmit=wants_ack)
         end = FastPathEnd(self._vni, self._port, ours.cookie, acked_cookie, ours.key, wants_ack)
-        self._send_advertisement(peer, end, now)
+        self._send_advertisement(peer, end.replaced(can_hold=True), now)
 
     def _send_advertisement(self, peer: PeerName, end: FastPathEnd, now: float) -> None:
         part = pack_part(PartType.FAST_PATH, end.pack())

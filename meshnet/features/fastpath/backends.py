@@ -57,17 +57,21 @@ async def _open_fast_path(node: Node) -> None:
         # Close last: peers keep sending to the tunnel until the mesh announces its shutdown.
         node.at_end(found.close)
         mesh.troubles.follow("fastpath", partial(_find_troubles, found))
-        mesh.use_fast_path(found)
+        mesh.use_fast_path(found, found.held)
 
 
 def _try_drivers(requested: str, mesh: Mesh, tap: str, port: int) -> KernelPath | str:
     """Return a kernel fast path on the first working tunnel driver, or why none works."""
+    from meshnet.features.fastpath.stale_tunnels import remove_tunnels
     from meshnet.linux.fastpath.ipsec import Ipsec
-    from meshnet.linux.fastpath.kernel_path import KernelPath
+    from meshnet.linux.fastpath.kernel_path import Inheritance, KernelPath
     from meshnet.wire.fast_path import compute_vni
 
     is_auto, vni = requested == "auto", compute_vni(mesh.config.network)
-    if is_auto and not mesh.config.trusted_subnets and not Ipsec.open(mesh.name, 0):
+    handover, mesh.inherited_fast_path = mesh.inherited_fast_path, None
+    remove = partial(remove_tunnels, mesh.name, tap=tap)
+    inherited = Inheritance(handover, remove) if handover is not None else None
+    if is_auto and not (inherited or mesh.config.trusted_subnets or Ipsec.open(mesh.name, 0)):
         return "the kernel lacks ESP with AES-GCM, and no --trusted-subnets allow plaintext"
     drivers = _DRIVERS if is_auto else (requested,)
     try:
@@ -77,6 +81,7 @@ def _try_drivers(requested: str, mesh: Mesh, tap: str, port: int) -> KernelPath 
             tap=tap,
             peer=mesh.name,
             overlay_mtu=mesh.config.mtu,
+            inherited=inherited,
         )
     except FastPathError as error:
         if not is_auto:

@@ -125,7 +125,8 @@ class BridgePorts:
         # Disable learning on the TAP device. Otherwise a peer's broadcast would move its FDB entry
         # there from the tunnel device.
         set_bridge_port(self._tap.index, isolated=True, learning=False)
-        for index in self._indexes:
+        # Adopted devices are attached already, and copying the VLANs would flush their FDB entries.
+        for index in {d.index for d in self._devices.values() if d.master != self._bridge.index}:
             set_link(index, mtu=MAX_DEVICE_MTU, master=self._bridge.index)
             copy_vlans(index, self._vlans)
             set_bridge_port(index, isolated=True, learning=False, flood=False)
@@ -242,10 +243,18 @@ class BridgePorts:
         for index in self._indexes:
             with contextlib.suppress(OSError):
                 set_link(index, master=0)
-        with contextlib.suppress(OSError):  # The TAP device was deleted or detached.
-            set_bridge_port(self._tap.index, isolated=False)
-            apply_batch(fdb.build_port_flush(self._bridge.index, self._tap.index))
+        restore_tap(self._bridge.index, self._tap.index)
+
+    def close_sockets(self) -> None:
+        self._stack.close()
 
     def close(self) -> None:
         self.detach()
-        self._stack.close()
+        self.close_sockets()
+
+
+def restore_tap(bridge: int, tap: int) -> None:
+    """Make the TAP device an ordinary port of the bridge again."""
+    with contextlib.suppress(OSError):  # The TAP device was deleted or detached.
+        set_bridge_port(tap, isolated=False)
+        apply_batch(fdb.build_port_flush(bridge, tap))

@@ -32,15 +32,15 @@ chain leaving {{
 class TunnelMarker:
     """Marks frames leaving the tunnel devices once the route to a peer needs the fwmark."""
 
-    def __init__(self, peer: PeerName, devices: Iterable[str]) -> None:
-        """Load the nftables table that marks tunnel packets, with its rules disabled for now.
+    def __init__(self, peer: PeerName, devices: Iterable[str], hosts: Iterable[str] = ()) -> None:
+        """Load the nftables table that marks tunnel packets, disabled unless ``hosts`` need it.
 
         Raises FastPathError if the kernel has no egress hook.
         """
         self._table = _get_table_id(peer)
         self._writer = TableWriter()
-        self._hosts: set[str] = set()
-        self._is_active = False
+        self._hosts = set(hosts)
+        self._is_active = any(map(_needs_mark, self._hosts))
         names = ", ".join(f'"{name}"' for name in devices)
         self._chains = _RULES.format(devices=names, mark=MARK)
         self._write()

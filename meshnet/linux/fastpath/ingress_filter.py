@@ -58,8 +58,11 @@ class IngressFilter:
     The inner source MAC address must belong to the sending host or be unknown.
     """
 
-    def __init__(self, peer: PeerName, *, vni: int, port: int) -> None:
-        """Load nftables rules that initially drop every tunnel packet. Raises FastPathError."""
+    def __init__(self, peer: PeerName, *, vni: int, port: int, is_adopted: bool = False) -> None:
+        """Load nftables rules that initially drop every tunnel packet. Raises FastPathError.
+
+        With ``is_adopted``, they accept the senders that the predecessor's rules have accepted.
+        """
         self._peer = peer
         self._table = _get_table_id(peer)
         rules = _RULES
@@ -67,7 +70,11 @@ class IngressFilter:
             lines = rules.splitlines(keepends=True)
             rules = "".join(each for each in lines if "ip6" not in each and "ipv6" not in each)
         self._writer = TableWriter()
-        self._writer.write({self._table: Table(self._table, rules.format(vni=vni, port=port))})
+        table = Table(self._table, rules.format(vni=vni, port=port))
+        if is_adopted:
+            self._writer.rewrite_rules(table)
+        else:
+            self._writer.write({table.id: table})
         for reason in self._writer.errors.values():
             raise FastPathError(reason)
 

@@ -19,8 +19,8 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Iterator
-from typing import Self
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple, Self
 
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
@@ -55,6 +55,8 @@ _ID = struct.Struct("=16s4sB3x")
 # soft and hard limits: bytes, packets, seconds since creation, seconds since first use
 _LIFETIME = struct.Struct("=QQQQQQQQ")
 _SPENT_BYTES, _STATS_BYTES = 32, 12
+# The creation time within the spent lifetime, by the wall clock.
+_ADDED_AT = struct.Struct("=16xQ")
 # sequence, reqid, family, mode, replay window, flags
 _SA_END = struct.Struct("=IIHBBB7x")
 # priority, index, direction, action, flags, share
@@ -95,6 +97,12 @@ _Sa = tuple[str, int]
 """An SA's identity: (destination, SPI)."""
 _Policy = tuple[int, int, int]
 """A policy's identity: (direction, port, mask of the source port bits that must be 0)."""
+
+
+class _InstalledSa(NamedTuple):
+    added_at: int
+    source: bytes
+    sa: _Sa
 
 
 class _HostState:
@@ -143,6 +151,24 @@ class Ipsec:
             return cls(peer, port, any_source=any_source)
         except OSError:
             return None
+
+    def adopt(self, seals: Mapping[str, Seal]) -> None:
+        """Manage the policies and SAs that a predecessor has installed. Raises OSError.
+
+        The SAs stay as they are, with their sequence numbers and replay windows.
+        """
+        self._has_had_keys = True
+        by_source: dict[bytes, _HostState] = {}
+        for host, seal in seals.items():
+            state = by_source[_pack_address(host)] = self._hosts[host] = _HostState(seal)
+            state.policies = self._get_desired_policies(seal)
+            state.outbound = (host, seal.outbound.spi) if seal.outbound is not None else None
+        for added_at, source, sa in sorted(_list_sas(self._reqid)):
+            if (owner := by_source.get(source)) is not None:
+                owner.inbound.append(sa)
+            if (owner := owner or self._hosts.get(sa[0])) is not None:
+                age_s = max(0.0, time.time() - added_at)
+                owner.expires_at[sa] = time.monotonic() + _KEY_LIFETIME_S - age_s
 
     def seal(self, host: str, seal: Seal) -> None:
         """Require ESP for tunnel traffic with ``host`` and install its keys.
@@ -243,19 +269,23 @@ class Ipsec:
 def remove_keys(peer: PeerName) -> None:
     """Remove a killed node's IPsec SAs; call before removing its tunnels. Raises OSError."""
     reqid = _reqid(peer)
-    requests: list[RequestMessage] = []
-    offset = (
-        _SELECTOR.size + _ID.size + _ADDRESS_BYTES + _LIFETIME.size + _SPENT_BYTES + _STATS_BYTES
-    )
-    for response in _dump(_GET_SA):
-        _sequence, found, family, *_rest = _SA_END.unpack_from(response, offset)
-        if found == reqid:
-            destination, spi, protocol = _ID.unpack_from(response, _SELECTOR.size)
-            selector_id = _SA_ID.pack(destination, spi, family, protocol)
-            requests.append((_DELETE_SA, Flags.ACK, selector_id))
-    if requests:
+    if requests := [_build_sa_delete(each.sa) for each in _list_sas(reqid)]:
         _send_batch(requests)
         _drain_decrypted_packets(reqid)
+
+
+def _list_sas(reqid: int) -> Iterator[_InstalledSa]:
+    source_offset = _SELECTOR.size + _ID.size
+    spent_offset = source_offset + _ADDRESS_BYTES + _LIFETIME.size
+    for response in _dump(_GET_SA):
+        end = _SA_END.unpack_from(response, spent_offset + _SPENT_BYTES + _STATS_BYTES)
+        _sequence, found, family, *_rest = end
+        if found == reqid:
+            size = 4 if family == socket.AF_INET else _ADDRESS_BYTES
+            destination, spi, _protocol = _ID.unpack_from(response, _SELECTOR.size)
+            sa = str(ipaddress.ip_address(destination[:size])), int.from_bytes(spi, "big")
+            [added_at] = _ADDED_AT.unpack_from(response, spent_offset)
+            yield _InstalledSa(added_at, bytes(response[source_offset:][:size]), sa)
 
 
 def remove_policies(peer: PeerName) -> None:

@@ -12,12 +12,15 @@ import contextlib
 import errno
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
+from meshnet.core.fastpath.flows import FlowTable
+from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU, MAC_BYTES
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
-from meshnet.linux.fastpath.bridge_ports import BridgePorts, find_blocker
+from meshnet.linux.fastpath.bridge_ports import BridgePorts, find_blocker, restore_tap
 from meshnet.linux.fastpath.fwmark import TunnelMarker, remove_mark_rules
 from meshnet.linux.fastpath.icmp_filter import IcmpFilter
 from meshnet.linux.fastpath.ipsec import Ipsec
@@ -30,6 +33,13 @@ from meshnet.ports import Flow, FlowDiff
 _NO_PERMISSION = "no permission: CAP_NET_ADMIN and CAP_NET_RAW are required"
 
 
+class Inheritance(NamedTuple):
+    """A predecessor's kernel state, and a function that removes it or raises OSError."""
+
+    handover: FastPathHandover
+    remove: Callable[[], object]
+
+
 class KernelPath:
     """The in-kernel fast path, which picks the first working tunnel driver on every (re)start."""
 
@@ -40,8 +50,14 @@ class KernelPath:
         tap: str,
         peer: PeerName,
         overlay_mtu: int = DEFAULT_OVERLAY_MTU,
+        inherited: Inheritance | None = None,
     ) -> None:
-        """Set up the fast path on ``bridge``. Raises FastPathError if no driver works."""
+        """Set up the fast path on ``bridge``. Raises FastPathError if no driver works.
+
+        The ``inherited`` state keeps forwarding if it can be adopted, and is removed otherwise.
+        """
+        self.held: Sequence[HeldTunnel] = ()
+        """The tunnels that were adopted from a predecessor."""
         self.lost = ""
         self.deleted = ""
         """The device that another process last deleted, if the same driver recreated it."""
@@ -66,9 +82,26 @@ class KernelPath:
         self._rule_changes: NotificationSocket | None = None
         self._redirects_oversized = True
         self._stack = contextlib.ExitStack()
-        self._ipsec, self._ports = self._open_first()
+        adopted = self._adopt(inherited) if inherited is not None else None
+        self._ipsec, self._ports = adopted or self._open_first()
         if reason := find_blocker(*self._indexes):
             self._fail(reason)  # The blocker may be removed later.
+
+    def _adopt(self, inherited: Inheritance) -> tuple[Ipsec | None, BridgePorts] | None:
+        """Take control of a predecessor's kernel state, or else remove it and return None."""
+        for tunnels in self._candidates:
+            if tunnels.driver == inherited.handover.driver:
+                self._tunnels = tunnels
+                with contextlib.suppress(FastPathError):
+                    opened = self._open(FlowTable().adopt(inherited.handover.tunnels))
+                    self.held = inherited.handover.tunnels
+                    return opened
+        # Before `close`, which would remove the IPsec policies from under a tunnel that is in use.
+        with contextlib.suppress(OSError):
+            inherited.remove()
+        restore_tap(*self._indexes)
+        self.close()
+        return None
 
     def _open_first(self) -> tuple[Ipsec | None, BridgePorts]:
         """Open the first tunnel driver that works. Raises FastPathError if none does."""
@@ -78,14 +111,18 @@ class KernelPath:
             try:
                 return self._open()
             except FastPathError as error:
+                self.close()
                 self.driver_errors[tunnels.driver] = str(error)
         raise FastPathError("; ".join(self.driver_errors.values()))
 
-    def _open(self) -> tuple[Ipsec | None, BridgePorts]:
+    def _open(self, installed: FlowDiff | None = None) -> tuple[Ipsec | None, BridgePorts]:
         """Set up IPsec, the tunnels and the bridge ports, in an order that never leaks plaintext.
 
         Teardown runs in reverse. SAs are deleted and decrypted packets drained before the tunnel
         port closes, or ICMP errors for late packets would quote the plaintext.
+
+        ``installed`` is the state that the kernel has already. Raises FastPathError, after which
+        the caller must call `close`.
         """
         try:
             bridge, tap = self._find_bridge_and_tap()
@@ -96,14 +133,20 @@ class KernelPath:
             if ipsec is not None:
                 self._stack.callback(ipsec.close)
             self._stack.callback(self._tunnels.close)
-            self._devices = self._tunnels.open()
+            if installed is None:
+                self._devices = self._tunnels.open()
+                self._add_oversize_filter()
+            else:
+                self._adopt_flows(installed, ipsec)
             if ipsec is not None:
                 self._stack.callback(ipsec.flush_keys)
-            self._add_oversize_filter()
-            self._set_up_marking()
+            self._set_up_marking(installed.opened if installed is not None else ())
             ports = BridgePorts(bridge, tap, self._peer, self._devices)
             self._stack.callback(ports.close)
-            if self.in_kernel and not ports.may_exceed_mtu(self._overlay_mtu):
+            needs_filter = not self.in_kernel or ports.may_exceed_mtu(self._overlay_mtu)
+            if installed is not None:
+                self._adopt_oversize_filter(is_needed=needs_filter)
+            elif not needs_filter:
                 self._remove_oversize_filter()
             upcall_fd = self._tunnels.fileno()
             if upcall_fd is not None:
@@ -111,13 +154,18 @@ class KernelPath:
             if self._rule_changes is not None:
                 ports.watch(self._rule_changes.fileno())
         except OSError as error:
-            self.close()
             detail = _NO_PERMISSION if error.errno == errno.EPERM else error.strerror
             raise FastPathError(f"no fast path on {self._names[0]}: {detail}") from error
-        except FastPathError:
-            self.close()
-            raise
         return ipsec, ports
+
+    def _adopt_flows(self, installed: FlowDiff, ipsec: Ipsec | None) -> None:
+        if seals := {host: seal for host, seal in installed.seals.items() if seal is not None}:
+            if ipsec is None:
+                raise FastPathError("ESP is not available")
+            ipsec.adopt(seals)
+        self._flows = {mac: flow for mac, flow in installed.flows.items() if flow is not None}
+        changes = [FlowChange(mac, None, flow) for mac, flow in self._flows.items()]
+        self._devices = self._tunnels.adopt(installed, changes)
 
     def _watch_rules(self) -> None:
         self._rule_changes = None
@@ -161,6 +209,15 @@ class KernelPath:
                     f"no tc filter: {error.strerror}: load cls_bpf, act_mirred and sch_ingress"
                 )
 
+    def _adopt_oversize_filter(self, *, is_needed: bool) -> None:
+        """Update the tc filter for oversized packets, but never remove it. Raises OSError.
+
+        A device drops frames while it gains or loses a qdisc (qdisc_graft in net/sched/sch_api.c).
+        """
+        self._redirects_oversized = False
+        if is_needed:
+            self._add_oversize_filter()
+
     def _remove_oversize_filter(self) -> None:
         """Remove the tc filter for oversized packets if no port exceeds the MTU. Raises OSError."""
         if not self.oversize_error:
@@ -168,11 +225,11 @@ class KernelPath:
             for index in {device.index for device in self._devices.values()}:
                 remove_oversize_filter(index)
 
-    def _set_up_marking(self) -> None:
+    def _set_up_marking(self, hosts: Iterable[str]) -> None:
         self._marker = None
         try:
             names = sorted({device.name for device in self._devices.values()})
-            self._marker = TunnelMarker(self._peer, names)
+            self._marker = TunnelMarker(self._peer, names, hosts)
         except FastPathError as error:
             self.fwmark_error = str(error)
         else:
@@ -338,6 +395,15 @@ class KernelPath:
         """Record a fast path failure and immediately fall back to the TAP device."""
         self.lost = reason
         self._ports.detach()
+
+    def abandon(self) -> None:
+        self._stack.pop_all()
+        self._stack.callback(self._ports.close_sockets)
+        if self._rule_changes is not None:
+            self._stack.callback(self._rule_changes.close)
+        with contextlib.suppress(OSError):  # The successor's own check detects the remains.
+            self._tunnels.abandon()
+        self.close()
 
     def close(self) -> None:
         with contextlib.suppress(OSError, FastPathError):  # The next start removes any remains.

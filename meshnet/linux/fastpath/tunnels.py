@@ -75,6 +75,14 @@ class Tunnels(Protocol):
         """
         ...
 
+    def adopt(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> Mapping[bool, Link]:
+        """Like `open`, but take control of a predecessor's devices, which have these flows."""
+        ...
+
+    def abandon(self) -> None:
+        """Leave the devices and flows in place for `adopt`, so that `close` removes nothing."""
+        ...
+
     refused: str
     """See `meshnet.ports.FastPath.refused`."""
 
@@ -117,6 +125,14 @@ def find_stale_device(name: str, kind: str) -> Link | None:
     if found is None or found.kind != kind:
         return None
     return found if find_owner(found) is not None or not (found.alias or found.is_up) else None
+
+
+def require_link(name: str) -> Link:
+    """Return the device of this name. Raises OSError if it does not exist."""
+    device = find_link(name)
+    if device is None:
+        raise OSError(errno.ENODEV, f"another process deleted {name}")
+    return device
 
 
 def bring_up(device: Link, peer: PeerName) -> None:

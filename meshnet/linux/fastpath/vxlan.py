@@ -11,7 +11,13 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.linux.bridge import build_alias
 from meshnet.linux.fastpath import fdb
 from meshnet.linux.fastpath.ingress_filter import IngressFilter, remove_rules
-from meshnet.linux.fastpath.tunnels import FlowChange, bring_up, find_stale_device, select_device
+from meshnet.linux.fastpath.tunnels import (
+    FlowChange,
+    bring_up,
+    find_stale_device,
+    require_link,
+    select_device,
+)
 from meshnet.linux.links import (
     Link,
     build_aux_name,
@@ -56,14 +62,29 @@ class VxlanTunnels:
                     raise FastPathError(self._describe_error(error)) from error
         return self._devices
 
+    def adopt(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> Mapping[bool, Link]:
+        del diff, changes  # Only the kernel holds this driver's flows.
+        self._filter = IngressFilter(self._peer, vni=self._vni, port=self.port, is_adopted=True)
+        self._stack.callback(self._filter.close)
+        self._devices[False] = require_link(self._build_name(ipv6=False))
+        if (device := find_link(self._build_name(ipv6=True))) is not None:
+            self._devices[True] = device
+        for device in self._devices.values():
+            self._stack.callback(delete_link, device.index)
+        return self._devices
+
+    def abandon(self) -> None:
+        self._stack.pop_all()
+
+    def _build_name(self, *, ipv6: bool) -> str:
+        return build_aux_name(self._tap, "vx6" if ipv6 else "vx4")
+
     def _create_device(self, *, ipv6: bool) -> Link:
-        name = build_aux_name(self._tap, "vx6" if ipv6 else "vx4")
+        name = self._build_name(ipv6=ipv6)
         if stale := find_stale_device(name, "vxlan"):
             delete_link(stale.index)
         create_vxlan(name, vni=self._vni, port=self.port, ipv6=ipv6)
-        device = find_link(name)
-        if device is None:
-            raise OSError(errno.ENODEV, f"another process deleted {name}")
+        device = require_link(name)
         self._stack.callback(delete_link, device.index)
         bring_up(device, self._peer)  # The kernel binds the UDP port only now.
         return device

@@ -28,6 +28,7 @@ from meshnet.linux.fastpath.tunnels import (
     bring_up,
     find_stale_device,
     format_sender,
+    require_link,
 )
 from meshnet.linux.genetlink import NETLINK_GENERIC
 from meshnet.linux.links import (
@@ -35,7 +36,6 @@ from meshnet.linux.links import (
     build_aux_name,
     create_metadata_vxlan,
     delete_link,
-    find_link,
     list_links,
     set_link,
 )
@@ -102,18 +102,44 @@ class OdpTunnels:
 
     def open(self) -> Mapping[bool, Link]:
         try:
-            self._flows = genetlink.resolve_family("ovs_flow")
-            self._packets = genetlink.resolve_family("ovs_packet")
-            kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-            self._upcalls = socket.socket(socket.AF_NETLINK, kind, NETLINK_GENERIC)
-            self._stack.callback(self._upcalls.close)
-            self._upcalls.bind((0, 0))
-            socket_id = self._upcalls.getsockname()[0]
+            socket_id = self._open_upcall_socket()
             device = self._create_datapath(socket_id)
             self._add_tunnel_port(socket_id)
         except OSError as error:
             raise FastPathError(self._describe_error(error)) from error
         return {False: device, True: device}
+
+    def adopt(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> Mapping[bool, Link]:
+        socket_id = self._open_upcall_socket()
+        device = require_link(self._name)
+        self._index = device.index
+        self._stack.callback(_remove_datapath, self._name)
+        self._stack.callback(delete_link, require_link(self._tunnel_name).index)
+        self._tunnel_port = self._find_tunnel_port()
+        for port in (odp.LOCAL_PORT, self._tunnel_port):
+            request = odp.HEADER.pack(self._index) + odp.pack_upcall_socket(port, socket_id)
+            genetlink.request(self._ports, odp.SET, request)
+        self._plan_flows(diff, changes)  # `check` verifies that the kernel has these flows.
+        return {False: device, True: device}
+
+    def abandon(self) -> None:
+        try:
+            self._remove_drop_flows(list(self._drop_flows))
+        finally:
+            self._stack.pop_all()
+            if self._upcalls is not None:
+                self._upcalls.close()
+
+    def _open_upcall_socket(self) -> int:
+        self._flows = genetlink.resolve_family("ovs_flow")
+        self._packets = genetlink.resolve_family("ovs_packet")
+        self._ports = genetlink.resolve_family("ovs_vport")
+        kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
+        self._upcalls = socket.socket(socket.AF_NETLINK, kind, NETLINK_GENERIC)
+        self._stack.callback(self._upcalls.close)
+        self._upcalls.bind((0, 0))
+        self._our_socket_id = int(self._upcalls.getsockname()[0])
+        return self._our_socket_id
 
     def _create_datapath(self, socket_id: int) -> Link:
         if find_stale_device(self._name, _INTERNAL_KIND):
@@ -121,7 +147,7 @@ class OdpTunnels:
         family = genetlink.resolve_family("ovs_datapath")
         request = odp.HEADER.pack(0) + odp.pack_new_datapath(pack_str(self._name), socket_id)
         genetlink.request(family, odp.NEW, request)
-        device = _require_link(self._name)
+        device = require_link(self._name)
         self._index = device.index
         self._stack.callback(_remove_datapath, self._name)
         bring_up(device, self._peer)
@@ -131,21 +157,26 @@ class OdpTunnels:
         if stale := find_stale_device(self._tunnel_name, "vxlan"):
             delete_link(stale.index)
         create_metadata_vxlan(self._tunnel_name, port=self.port)
-        device = _require_link(self._tunnel_name)
+        device = require_link(self._tunnel_name)
         self._stack.callback(delete_link, device.index)
         set_link(device.index, mtu=MAX_DEVICE_MTU)
         bring_up(device, self._peer)
-        family, datapath = genetlink.resolve_family("ovs_vport"), odp.HEADER.pack(self._index)
-        self._ports, self._our_socket_id = family, socket_id
         new_port = odp.pack_new_port(pack_str(self._tunnel_name), socket_id)
-        genetlink.request(family, odp.NEW, datapath + new_port)
-        selector = datapath + odp.pack_port_name(pack_str(self._tunnel_name))
-        [response] = genetlink.query(family, odp.GET, selector)
-        self._tunnel_port = odp.parse_port_number(response)
+        genetlink.request(self._ports, odp.NEW, odp.HEADER.pack(self._index) + new_port)
+        self._tunnel_port = self._find_tunnel_port()
+
+    def _find_tunnel_port(self) -> int:
+        selector = odp.HEADER.pack(self._index) + odp.pack_port_name(pack_str(self._tunnel_name))
+        [response] = genetlink.query(self._ports, odp.GET, selector)
+        return odp.parse_port_number(response)
 
     def prepare(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> None:
         stale = [f for f in self._drop_flows if f.host in diff.opened or f.mac in diff.flows]
         self._remove_drop_flows(stale)
+        self._send_batch(self._plan_flows(diff, changes))
+
+    def _plan_flows(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> list[RequestMessage]:
+        """Record the new flows as installed, and return the requests that install them."""
         self._hosts |= set(diff.opened)
         self._hosts -= set(diff.closed)
         requests: list[RequestMessage] = []
@@ -162,7 +193,7 @@ class OdpTunnels:
             if tunnel is not None and tunnel != change.old_tunnel:
                 command = odp.NEW if change.old_tunnel is None else odp.SET
                 requests += self._build_tx_flows(command, mac, tunnel)
-        self._send_batch(requests)
+        return requests
 
     def finish(self, changes: Sequence[FlowChange]) -> None:
         ended = [c.mac for c in changes if c.old_tunnel is not None and c.new_tunnel is None]
@@ -347,10 +378,3 @@ def _remove_datapath(name: str) -> None:
         family = genetlink.resolve_family("ovs_datapath")
         request = odp.HEADER.pack(0) + odp.pack_datapath_name(pack_str(name))
         genetlink.request(family, odp.DELETE, request)
-
-
-def _require_link(name: str) -> Link:
-    device = find_link(name)
-    if device is None:
-        raise OSError(errno.ENODEV, f"another process deleted {name}")
-    return device

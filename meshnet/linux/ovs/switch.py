@@ -20,6 +20,7 @@ from meshnet.linux.fastpath.tunnels import (
     bring_up,
     find_stale_device,
     format_sender,
+    require_link,
 )
 from meshnet.linux.links import Link, build_aux_name, delete_link, find_link, generate_port_mac
 from meshnet.linux.ovs import get_database_path, get_default_rundir, ovsdb
@@ -83,6 +84,17 @@ class SwitchTunnels:
         bring_up(device, self._peer)
         self.connect(self._rundir / f"{self._name}.mgmt")
         return {False: device, True: device}
+
+    def adopt(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> Mapping[bool, Link]:
+        device = require_link(self._name)
+        self._is_created, self.in_kernel = True, device.kind == _KINDS["system"]
+        self.connect(self._rundir / f"{self._name}.mgmt")
+        self.prepare(diff, changes)  # A flow atomically replaces one with the same match.
+        return {False: device, True: device}
+
+    def abandon(self) -> None:
+        self._is_created = False
+        self.close()
 
     def connect(self, path: Path) -> None:
         """Connect to the OVS bridge over OpenFlow, and install flows that reject all tunnels."""

@@ -6,13 +6,11 @@ import contextlib
 import logging
 from collections.abc import Sequence
 
-from meshnet.errors import FastPathError, MeshError
+from meshnet.errors import MeshError
+from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.ids import PeerName
-from meshnet.linux import bridge
-from meshnet.linux.fastpath import ipsec
-from meshnet.linux.links import build_aux_name, delete_link, list_links, set_link
+from meshnet.linux.links import build_aux_name, delete_link, list_links
 from meshnet.linux.orphan_bridges import StartingNode, clean_up_bridges, find_device_owners
-from meshnet.linux.ovs import get_default_rundir, has_switch
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.network_state import HostNetwork
 from meshnet.settings.options import NodeConfig
@@ -75,33 +73,4 @@ def remove_host_state(peer: PeerName) -> list[str]:
         removed.append(orphan.bridge.name)
     HostNetwork().close()  # Removes the underlay bypass routes.
     remove_rules(removed)
-    return removed
-
-
-def remove_tunnels(peer: PeerName) -> list[str]:
-    """Remove a killed node's still forwarding tunnels; return their names. Raises OSError."""
-    removed: list[str] = []
-    alias = bridge.build_alias(peer)
-    links = list_links()
-    bridges = {link.index for link in links if link.kind == "bridge"}
-    stale = [link for link in links if link.alias == alias and link.kind != "bridge"]
-    for link in stale:
-        if link.master in bridges:
-            # Detach first, because the daemon that owns the device may not be running.
-            set_link(link.index, master=0)
-    ipsec.remove_keys(peer)
-    if stale:
-        from meshnet.linux.fastpath import fwmark, icmp_filter, vxlan
-        from meshnet.linux.ovs import odp
-
-        removed = odp.remove_stale_datapaths(peer) + vxlan.remove_stale_devices(peer)
-        fwmark.remove_mark_rules(peer)
-        icmp_filter.remove_icmp_filter(peer)
-    if has_switch(get_default_rundir()):
-        # A switch restarted since then has recreated the bridge's device without its alias.
-        from meshnet.linux.ovs import switch
-
-        with contextlib.suppress(FastPathError):
-            removed += switch.remove_stale_bridges(peer)
-    ipsec.remove_policies(peer)  # Last, so that nothing is sent in plaintext meanwhile.
     return removed

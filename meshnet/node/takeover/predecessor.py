@@ -16,9 +16,9 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks
 from meshnet.errors import StateError, reason_of
 from meshnet.features.fastpath import FASTPATH_PORT
+from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.features.workers import WORKERS
 from meshnet.ids import PeerName, split_host_port
-from meshnet.node.host.cleanup import remove_tunnels
 from meshnet.node.sd_notify import has_service_manager
 from meshnet.node.takeover.protocol import SOCKET_PREFIX, Connection, describe_data_path
 from meshnet.ports import OffloadPort
@@ -124,6 +124,8 @@ class Predecessor:
             self._descriptors.append(os.dup(mesh.port.fileno()))
             offloads = {offload.value: reason for offload, reason in mesh.port.offloads.items()}
             self._handover["tap_offloads"] = offloads
+            if (fast_path := await mesh.hand_over_fast_path()) is not None:
+                self._handover["fast_path"] = fast_path.to_json()
 
     async def hand_over(self, state_dir: Path, peer: PeerName) -> None:
         """Pass the lock and the data path to the successor, and wait until it has started.
@@ -171,7 +173,9 @@ def _find_refusal(uid: int) -> str:
     """Return why a process of the user ``uid`` may not replace this node, or "" if it may."""
     if uid not in (0, os.geteuid()):
         return "only root and the node's own user may replace it"
-    if has_service_manager() or os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
+    # The launcher of the Kubernetes pod also receives notifications, but expects takeovers.
+    is_service = has_service_manager() and "MESHNET_POD_DIR" not in os.environ
+    if is_service or os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
         return "systemd manages it and would restart it; use systemctl to restart or stop it"
     return ""
 

@@ -29,6 +29,8 @@ _LENGTH = struct.Struct("=I")
 _CREDENTIALS = struct.Struct("=iII")
 # The lock and the TAP device, and room for later releases.
 _MAX_DESCRIPTORS = 8
+# Increment this when a release cannot adopt the previous release's devices, flows or nftables sets.
+_LAYOUT = "1"
 _DATA_PATH_SETTINGS: tuple[Setting[Any], ...] = (
     *(core.NETWORK, core.LISTEN, core.TRUSTED_SUBNETS, core.MTU, core.OFFLOAD),
     *(core.TAP, core.NO_TAP, core.BRIDGE, core.ADDRESS, WORKERS, FASTPATH, FASTPATH_PORT),
@@ -37,7 +39,8 @@ _DATA_PATH_SETTINGS: tuple[Setting[Any], ...] = (
 
 def describe_data_path(settings: Settings) -> dict[str, str]:
     """Return the settings that must be equal for a successor to inherit the devices."""
-    return {setting.name: repr(settings[setting]) for setting in _DATA_PATH_SETTINGS}
+    values = {setting.name: repr(settings[setting]) for setting in _DATA_PATH_SETTINGS}
+    return {"layout": _LAYOUT, **values}
 
 
 class Connection:

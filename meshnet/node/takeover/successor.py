@@ -15,6 +15,7 @@ from typing import Any
 from meshnet.aio import clock
 from meshnet.aio.engine_config import PskCache
 from meshnet.aio.net.sockets import listen
+from meshnet.core.fastpath.handover import FastPathHandover
 from meshnet.errors import StateError, TapError
 from meshnet.linux.links import find_link
 from meshnet.node.host.bridge_name import select_bridge
@@ -45,6 +46,7 @@ class Successor:
         self.lock: int | None = None
         """The locked descriptor of the state directory, or None if the directory does not exist."""
         self.tap: InheritedTap | None = None
+        self.fast_path: FastPathHandover | None = None
         self.psk_cache = PskCache()
 
     @property
@@ -105,6 +107,8 @@ class Successor:
         if (reasons := handover.get("tap_offloads")) is not None:
             offloads = {each: reasons[each.value] for each in Offload if each.value in reasons}
             self.tap = InheritedTap(descriptors.pop(0), offloads)
+        if (fast_path := handover.get("fast_path")) is not None:
+            self.fast_path = FastPathHandover.from_json(fast_path)
         for descriptor in descriptors:
             os.close(descriptor)
 

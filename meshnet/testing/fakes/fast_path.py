@@ -42,6 +42,7 @@ class MemoryFastPath:
         self.received: list[bytes] = []
         self.is_cut = False
         self.fail_next_apply = ""
+        self._is_abandoned = False
         self._wire = wire
         self._at = at
         self._own_mac = own_mac
@@ -154,8 +155,12 @@ class MemoryFastPath:
         names = ("frames_sent", "frames_received", "bytes_sent", "bytes_received")
         return {name: self._stats[name] for name in (*names, "untrusted", "source_guard")}
 
+    def abandon(self) -> None:
+        self._is_abandoned = True
+
     def close(self) -> None:
-        self._wire.pop(self._at, None)
+        if not self._is_abandoned:
+            self._wire.pop(self._at, None)
         self._misses_event.close()
         self._arrivals_event.close()
 

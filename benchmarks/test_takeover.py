@@ -1,0 +1,59 @@
+"""Measures how long ``--take-over`` pauses the traffic of a host, for each data path.
+
+The pause is the longest run of lost datagrams, sent every 2 ms in both directions. Results are
+printed, not asserted: `pytest benchmarks/test_takeover.py -s` (needs root). The budget is 2 s in
+user space, and no loss with a fast path. `odp` and ESP run only on kernels that have them.
+"""
+
+from __future__ import annotations
+
+import statistics
+from typing import Any
+
+import pytest
+
+from meshnet.cli.lab.mesh import LabMesh
+from meshnet.cli.lab.ovs_instance import has_datapath
+from meshnet.ids import PeerName
+from meshnet.linux.fastpath.ipsec import Ipsec
+from netns.takeover import TIMEOUT_S, NumberedStream, take_over
+from netns.tools import in_namespace, pings, wait_until
+
+ROUNDS = 5
+INTERVAL_S = 0.002
+DATA_PATHS: dict[str, dict[str, Any]] = {
+    "user-space": {"count": 3, "password": "a password of sufficient length"},
+    "user-space-partial-mesh": {"count": 8, "options": ("--degree", "4")},
+    "vxlan": {"count": 3, "fastpath": "vxlan"},
+    "ovs": {"count": 2, "fastpath": "ovs"},
+    "odp": {"count": 3, "fastpath": "odp"},
+    "esp": {"count": 3, "fastpath": "vxlan", "sealed": True},
+}
+
+
+@pytest.mark.parametrize("name", DATA_PATHS)
+def test_pause(name: str) -> None:
+    if name == "odp" and not has_datapath():
+        pytest.skip("not on this machine: the kernel has no Open vSwitch datapath")
+    with LabMesh(**DATA_PATHS[name]) as mesh:
+        one, two = mesh.hosts[-2:]
+        if name == "esp" and not in_namespace(one.namespace, _has_esp):
+            pytest.skip("not on this machine: the kernel has no ESP")
+        pauses_s = []
+        for _ in range(ROUNDS):
+            mesh.wait_full_mesh(TIMEOUT_S)
+            wait_until(lambda: pings(one.namespace, two.overlay_ipv4), TIMEOUT_S, "a reply")
+            if "fastpath" in DATA_PATHS[name]:
+                mesh.wait_fast_paths(TIMEOUT_S)
+            with (
+                NumberedStream(one.namespace, two.namespace, two.overlay_ipv4, INTERVAL_S) as out,
+                NumberedStream(two.namespace, one.namespace, one.overlay_ipv4, INTERVAL_S) as back,
+            ):
+                take_over(mesh, one)
+                mesh.wait_full_mesh(TIMEOUT_S)
+                pauses_s.append(max(out.measure_pause_s(), back.measure_pause_s()))
+    print(f"\n{name}: median {statistics.median(pauses_s):.3f} s, maximum {max(pauses_s):.3f} s")
+
+
+def _has_esp() -> bool:
+    return Ipsec.open(PeerName(bytes(16)), 0) is not None

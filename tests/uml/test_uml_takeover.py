@@ -1,0 +1,36 @@
+"""``--take-over`` under traffic with the guest kernel's Open vSwitch datapath and ESP."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from meshnet.cli.lab.mesh import LabHost, LabMesh
+from netns.takeover import TakeoverContract
+from netns.tools import MARKER_BYTES, Capture, marker_stream
+
+
+def list_outbound_spis(host: LabHost) -> list[str]:
+    listed = host.namespace.run("ip", "xfrm", "state", "list", "src", host.underlay_ipv4).stdout
+    return re.findall(r"spi (\w+)", listed)
+
+
+class TestEsp(TakeoverContract):
+    """The default of an encrypted mesh: the kernel datapath of Open vSwitch, inside ESP."""
+
+    settings = {"fastpath": "odp", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
+
+    def test_hosts_in_quick_succession_lose_no_datagram(self, fast: LabMesh) -> None:
+        """They also send no plaintext, and replace their keys."""
+        one, two = fast.hosts
+        marker, before = os.urandom(MARKER_BYTES), list(map(list_outbound_spis, fast.hosts))
+        with Capture(fast.underlay.hub) as wires, marker_stream(one, two, marker):
+            super().test_hosts_in_quick_succession_lose_no_datagram(fast)
+            assert not wires.has(marker)
+        for host, [old] in zip(fast.hosts, before, strict=True):
+            [new] = list_outbound_spis(host)
+            assert new != old
+
+
+class TestOpenVSwitchInEsp(TakeoverContract):
+    settings = {"fastpath": "ovs", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
