@@ -89,7 +89,11 @@ def is_running(pid):
 
 
 def test_the_plugin_is_installed_only_once_pods_can_get_addresses(host):
-    host.start("a", {"no-address": "", "read-only": ""}, check_interval_s=0.3)
+    files = dict.fromkeys(("blocked", "no-address", "read-only"), "")
+    container = host.start("a", files, check_interval_s=0.3)
+    assert "waiting" in container.stderr.readline()
+    assert host.starts == []
+    (host.path / "a/blocked").unlink()
     wait_until(lambda: len(host.read("a/requests")) >= 2)
     assert not (host.path / "a/install-failed").exists()
     (host.path / "a/no-address").unlink()

@@ -1,10 +1,10 @@
 """Programs for the launcher's tests: the real launcher, and a minimal node for it to supervise.
 
 ``launcher HOST POD OPTIONS`` takes the host's and the pod's directory, and `LaunchPlan` fields as
-JSON. Files in the pod's directory control the programs: ``no-api-server`` blocks the bootstrap,
-``invalid`` fails it, ``read-only`` fails the plugin's installation, ``no-address`` withholds the
-host's address, ``hang`` makes the node unresponsive, and ``crash`` makes the node exit with the
-status in it after it has taken over.
+JSON. Files in the pod's directory control the programs: ``blocked`` blocks the launcher,
+``no-api-server`` the bootstrap, ``invalid`` fails it, ``read-only`` fails the plugin's
+installation, ``no-address`` withholds the host's address, ``hang`` makes the node unresponsive, and
+``crash`` makes the node exit with the status in it after it has taken over.
 """
 
 import contextlib
@@ -26,12 +26,16 @@ echo '{"FROM_BOOTSTRAP": "yes"}'
 def run_launcher(host, pod, options):
     from meshnet.errors import ConfigError
     from meshnet.node.pod.launcher import Launcher, LaunchPlan
+    from meshnet.troubles import Trouble
 
     def install_plugin():
         if (pod / "read-only").exists():
             (pod / "install-failed").touch()
             raise ConfigError("read-only file system")
         (host / "plugin").write_text(pod.name)
+
+    def find_blocker():
+        return Trouble("blocked", "the port is in use") if (pod / "blocked").exists() else None
 
     plan = LaunchPlan(
         bootstrap=("/bin/sh", "-c", BOOTSTRAP, str(pod)),
@@ -44,7 +48,7 @@ def run_launcher(host, pod, options):
         needs_address=True,
         **json.loads(options),
     )
-    sys.exit(Launcher(plan, install_plugin).run())
+    sys.exit(Launcher(plan, install_plugin, find_blocker).run())
 
 
 def run_node(host, pod):

@@ -8,9 +8,9 @@ from typing import Any
 import click
 
 from meshnet.errors import ConfigError
+from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes import manifest as manifests
 from meshnet.features.kubernetes.manifest_options import convert_node_options, list_node_settings
-from meshnet.features.kubernetes.pod_layout import CNI_BIN_DIR, CNI_CONF_DIR
 
 
 class _ManifestCommand(click.Command):
@@ -27,8 +27,8 @@ def _deployment_options(command: Callable[..., Any]) -> Callable[..., Any]:
         (
             ("--image", "IMAGE", manifests.DEFAULT_IMAGE, "Container image."),
             ("--image-pull-secret", "NAME", None, "Secret with the registry's credentials."),
-            ("--cni-bin-dir", "DIR", str(CNI_BIN_DIR), "The hosts' directory of CNI plugins."),
-            ("--cni-conf-dir", "DIR", str(CNI_CONF_DIR), "The hosts' CNI configuration directory."),
+            ("--cni-bin-dir", "DIR", str(BIN_DIR), "The hosts' directory of CNI plugins."),
+            ("--cni-conf-dir", "DIR", str(CONF_DIR), "The hosts' CNI configuration directory."),
         )
     ):
         option = click.option(name, metavar=metavar, default=default, show_default=True, help=text)

@@ -14,11 +14,10 @@ from pathlib import PurePosixPath
 from attrs import frozen
 
 from meshnet.errors import ConfigError
+from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.kubernetes.manifest_options import ContainerSettings
 from meshnet.features.kubernetes.pod_layout import (
-    CNI_BIN_DIR,
-    CNI_CONF_DIR,
     GRACE_PERIOD_S,
     POD_DIR,
     READY_FILE,
@@ -46,8 +45,8 @@ class Deployment:
     namespace: str = NAMESPACE
     image: str = DEFAULT_IMAGE
     image_pull_secret: str | None = None
-    cni_bin_dir: str = str(CNI_BIN_DIR)
-    cni_conf_dir: str = str(CNI_CONF_DIR)
+    cni_bin_dir: str = str(BIN_DIR)
+    cni_conf_dir: str = str(CONF_DIR)
 
     def __attrs_post_init__(self) -> None:
         name = "lower-case letters, digits and '-'"

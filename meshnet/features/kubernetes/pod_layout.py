@@ -6,8 +6,6 @@ from pathlib import Path
 
 STATE_DIR = Path("/var/lib/meshnet")
 RUN_DIR = Path("/run/meshnet")
-CNI_BIN_DIR = Path("/opt/cni/bin")
-CNI_CONF_DIR = Path("/etc/cni/net.d")
 POD_DIR = Path("/run/meshnet-pod")
 """An emptyDir, which is private to the pod and outlives a restart of its container."""
 READY_FILE = Path("/run/meshnet-ready")

@@ -3,15 +3,25 @@
 Arguments other than its own options are passed to the node.
 """
 
+# ruff: noqa: E402
+
 from __future__ import annotations
 
 import logging
 import os
+import signal
 import sys
 from functools import partial
 
+# The kernel discards a signal for which PID 1 has no handler, and the imports take a while.
+signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
+
+from meshnet.aio.config import DEFAULT_PORT
 from meshnet.errors import ConfigError, MeshError
 from meshnet.features.cni import standalone
+from meshnet.features.kubernetes import CNI_CONF_DIR, POD_DIR
+from meshnet.features.kubernetes.host import find_running_weave
+from meshnet.ids import split_host_port
 from meshnet.node.logs import start_logging
 from meshnet.node.pod.environment import build_environment
 from meshnet.node.pod.launcher import Launcher, LaunchPlan
@@ -28,8 +38,8 @@ def main() -> None:
     try:
         variables = {
             **os.environ,
-            "MESHNET_POD_DIR": str(paths.pod_dir),
-            "MESHNET_CNI_CONF_DIR": str(paths.cni_conf_dir),
+            POD_DIR.variable: str(paths.pod_dir),
+            CNI_CONF_DIR.variable: str(paths.cni_conf_dir),
         }
         environment = build_environment(arguments, variables)
         config = environment.config
@@ -49,7 +59,8 @@ def main() -> None:
         install_plugin = partial(
             standalone.install, paths.cni_bin_dir, paths.cni_conf_dir, api=config.api
         )
-        status = Launcher(plan, install_plugin).run()
+        port = split_host_port(config.mesh.listen, DEFAULT_PORT)[1]
+        status = Launcher(plan, install_plugin, partial(find_running_weave, port)).run()
     except MeshError as error:
         is_usage = isinstance(error, ConfigError)
         fail(str(error), EXIT_USAGE if is_usage else EXIT_FAILURE, program=_PROGRAM)

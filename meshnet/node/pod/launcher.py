@@ -28,6 +28,7 @@ from meshnet.node.pod.init import Child, Init
 from meshnet.node.pod.paths import get_marker_path
 from meshnet.node.pod.roster import Roster, is_state_locked
 from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE
+from meshnet.troubles import Trouble
 from meshnet.values import Value
 
 # The container exits once the node has crashed this often within the window.
@@ -38,6 +39,7 @@ _MAX_MISSED_CHECKS = 6
 _CHECK_TIMEOUT_S = 2.0
 # Locks cannot be watched, so they are polled. This adds to the outage when an older pod resumes.
 _POLL_INTERVAL_S = 0.1
+_BLOCKER_INTERVAL_S = 0.5
 # The part of the grace period that is reserved for the node's own shutdown.
 _STOP_TIMEOUT_S = 5.0
 
@@ -70,8 +72,17 @@ class LaunchPlan(Value, secret=("bootstrap", "node", "variables")):
 class Launcher:
     """The main process of the add-on's container."""
 
-    def __init__(self, plan: LaunchPlan, install_plugin: Callable[[], object]) -> None:
-        """Register the pod on its host. Raises OSError."""
+    def __init__(
+        self,
+        plan: LaunchPlan,
+        install_plugin: Callable[[], object],
+        find_blocker: Callable[[], Trouble | None],
+    ) -> None:
+        """Register the pod on its host. Raises OSError.
+
+        The launcher starts nothing for as long as ``find_blocker`` returns a trouble.
+        """
+        self._find_blocker = find_blocker
         self._plan = plan
         self._install_plugin = install_plugin
         self._init = Init(plan.pod_dir / "notify")
@@ -82,6 +93,7 @@ class Launcher:
     def run(self) -> int:
         """Run until the container is to exit; return its status. Raises MeshError or OSError."""
         self._check_for_foreign_node()
+        self._wait_until_unblocked()
         self._plan.state_dir.mkdir(parents=True, exist_ok=True)
         self._plan.state_dir.chmod(0o700)  # The kubelet creates a host path with mode 0755.
         get_marker_path(self._plan.state_dir).touch()
@@ -108,6 +120,14 @@ class Launcher:
                     "host; remove it with `meshnet uninstall`, or keep the DaemonSet off this host"
                 )
             self._init.wait(_POLL_INTERVAL_S)
+
+    def _wait_until_unblocked(self) -> None:
+        """Wait for the blocker to go. Exiting would add the kubelet's backoff to the outage."""
+        if (trouble := self._find_blocker()) is not None:
+            remedy = f"{trouble.advice} Run: {trouble.command}"
+            _log.error("pod waiting", extra={"reason": trouble.text, "text": remedy})
+            while self._find_blocker() is not None and not self._init.is_stopping:
+                self._init.wait(_BLOCKER_INTERVAL_S)
 
     def _run_bootstrap(self) -> tuple[int, Mapping[str, str]]:
         """Run the bootstrap, and return the container's exit status and the node's variables."""

@@ -5,15 +5,16 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from meshnet.features.kubernetes.pod_layout import CNI_BIN_DIR, CNI_CONF_DIR, POD_DIR, READY_FILE
+from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR
+from meshnet.features.kubernetes.pod_layout import POD_DIR, READY_FILE
 
 
 def build_path_parser(program: str) -> argparse.ArgumentParser:
     """Build a parser for the options that name a pod's directories."""
     parser = argparse.ArgumentParser(prog=program, allow_abbrev=False)
     for option, default, text in (
-        ("--cni-bin-dir", CNI_BIN_DIR, "the host's directory of CNI plugins"),
-        ("--cni-conf-dir", CNI_CONF_DIR, "the host's directory of CNI network configurations"),
+        ("--cni-bin-dir", BIN_DIR, "the host's directory of CNI plugins"),
+        ("--cni-conf-dir", CONF_DIR, "the host's directory of CNI network configurations"),
         ("--pod-dir", POD_DIR, "a directory that is private to the pod and outlives the container"),
         ("--ready-file", READY_FILE, "the file that exists while the pod is ready"),
     ):

@@ -1,0 +1,137 @@
+"""The add-on's pod on a real cluster: a failed update, its deletion, and the clean-up."""
+
+from __future__ import annotations
+
+import pytest
+
+from kubernetes.addon import DAEMON_SET, MANIFEST, get_condition, is_ready
+from kubernetes.hosts import wait_until
+from kubernetes.traffic import Stream
+from kubernetes.workloads import PLACEMENT, ensure_standard_pods, wait_for_response
+
+CLEANUP = MANIFEST.with_name("cleanup.yaml")
+CLEANUP_PODS = ("-nkube-system", "pods", "--selector=app.kubernetes.io/name=meshnet-cleanup")
+DIRECTORIES = "/var/lib/meshnet /run/meshnet /etc/cni/net.d"
+
+
+def list_pods(cluster):
+    return {pod["metadata"]["name"]: pod for pod in cluster.get("-nmeshnet", "pods")}
+
+
+def count_restarts(pod):
+    return sum(each["restartCount"] for each in pod["status"].get("containerStatuses", []))
+
+
+def get_ready_conditions(cluster):
+    """Return each Node's readiness, and the time at which it last changed."""
+    conditions = [get_condition(node, "Ready") for node in cluster.get("nodes")]
+    return [(each["status"], each["lastTransitionTime"]) for each in conditions]
+
+
+def read_log(cluster, pod):
+    return cluster.kubectl("logs", "-nmeshnet", pod)
+
+
+def test_a_failed_update_stalls_while_the_old_pod_resumes(add_on, pods):
+    cluster = add_on.cluster
+    old, conditions = list_pods(cluster), get_ready_conditions(cluster)
+    with Stream(pods["a"], pods["c"]) as first, Stream(pods["c"], pods["d"]) as second:
+        # No host has this address, which the node finds out only after it has taken over.
+        variables = ("WEAVE_METRICS_ADDR=192.0.2.1:6782", "HAIRPIN_MODE=false")
+        cluster.kubectl("set", "env", *DAEMON_SET, *variables)
+        (failed,) = wait_until(
+            lambda: [
+                pod
+                for name, pod in list_pods(cluster).items()
+                if name not in old and count_restarts(pod)
+            ],
+            "the new pod to be restarted",
+        )
+        name, node = failed["metadata"]["name"], failed["spec"]["nodeName"]
+        (resumed,) = (name for name, pod in old.items() if pod["spec"]["nodeName"] == node)
+        wait_until(lambda: "pod resuming" in read_log(cluster, resumed), "the old pod to resume")
+        wait_until(lambda: "HAIRPIN_MODE" in read_log(cluster, name), "the obsolete variable")
+        for stream in (first, second):
+            stream.wait_until_flowing()
+        assert not is_ready(failed)
+        assert list_pods(cluster).keys() == {*old, name}
+
+        cluster.kubectl("rollout", "undo", *DAEMON_SET)
+        add_on.wait_for_rollout()
+        for stream in (first, second):
+            stream.wait_until_flowing()
+    restarts = {name: count_restarts(pod) for name, pod in list_pods(cluster).items()}
+    assert restarts == {name: count_restarts(pod) for name, pod in old.items()}
+    assert get_ready_conditions(cluster) == conditions
+
+
+def test_a_deleted_pod_hands_over_to_its_replacement(add_on, pods):
+    cluster = add_on.cluster
+    conditions, peer = get_ready_conditions(cluster), add_on.call("n1", "/v1/report")["name"]
+    deleted = add_on.get_pod("n1")["metadata"]["name"]
+    with Stream(pods["a"], pods["c"]) as stream:
+        cluster.kubectl("delete", "-nmeshnet", "pod", deleted)
+        wait_until(lambda: is_ready(add_on.get_pod("n1")), "the replacement")
+        stream.wait_until_flowing()
+    assert add_on.call("n1", "/v1/report")["name"] == peer
+    assert get_ready_conditions(cluster) == conditions
+    assert peer[:8] in add_on.meshnet("n1", "status")
+    assert pods["c"].address in add_on.meshnet("n1", "ps")
+    assert "n2" in add_on.meshnet("n1", "explain", "n2")
+
+
+def list_remains(node):
+    """Return the add-on's files, devices and rules on a host."""
+    files = node.shell(f"find {DIRECTORIES} -mindepth 1; find /opt/cni/bin -name '*meshnet*'")
+    devices = [line.split()[1] for line in node.run("ip", "-o", "link").splitlines()]
+    rules = node.shell("nft list ruleset; iptables-save; ip rule; ip route show table all")
+    return [
+        *files.split(),
+        *(name for name in devices if not name.startswith(("lo:", "eth0"))),
+        *(line for line in rules.splitlines() if "mesh" in line),
+    ]
+
+
+def run_cleanup(cluster):
+    cluster.kubectl("apply", f"--filename={CLEANUP}")
+    status = ("rollout", "status", "--timeout=180s", "-nkube-system", "daemonset/meshnet-cleanup")
+    cluster.kubectl(*status)
+
+
+@pytest.mark.last
+def test_the_cleanup_removes_everything_and_a_fresh_install_works(add_on, pods):
+    cluster = add_on.cluster
+    peer = add_on.call("n1", "/v1/report")["name"]
+    assert all(map(list_remains, cluster.nodes))
+
+    cluster.kubectl("apply", f"--filename={CLEANUP}")
+    wait_until(
+        lambda: (
+            [get_condition(pod, "PodScheduled").get("reason") for pod in cluster.get(*CLEANUP_PODS)]
+            == ["Unschedulable"] * len(cluster.nodes)
+        ),
+        "the clean-up to wait for the add-on",
+    )
+    assert wait_for_response(pods["a"], pods["c"].address).backend == "c"
+
+    cluster.kubectl("delete", f"--filename={MANIFEST}")  # This waits for the namespace to go.
+    run_cleanup(cluster)
+    assert {node.name: list_remains(node) for node in cluster.nodes} == {
+        node.name: [] for node in cluster.nodes
+    }
+    assert "eth0" not in pods["a"].run("ip", "link"), "a running pod has lost only its device"
+
+    cluster.kubectl("delete", *CLEANUP_PODS)  # Their replacements find clean hosts.
+    wait_until(
+        lambda: [*map(is_ready, cluster.get(*CLEANUP_PODS))] == [True] * len(cluster.nodes),
+        "the second clean-up",
+    )
+    cluster.kubectl("delete", f"--filename={CLEANUP}")
+
+    add_on.install()
+    add_on.wait_until_connected()
+    assert add_on.call("n1", "/v1/report")["name"] != peer
+    cluster.kubectl("delete", "pods", *PLACEMENT)
+    cluster.kubectl("delete", "pods", "-nkube-system", "--selector=k8s-app=kube-dns")
+    fresh = ensure_standard_pods(cluster)
+    assert wait_for_response(fresh["a"], "10.96.1.3") == ("c", fresh["a"].address)
