@@ -20,6 +20,11 @@ from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.kubernetes import range_monitor
 from meshnet.features.kubernetes.membership import dialler, reclaimer, roster, rotation
 from meshnet.features.kubernetes.membership.service import CHANNEL
+from meshnet.features.kubernetes.membership.snapshot import (
+    read_snapshot,
+    write_key_files,
+    write_snapshot,
+)
 from meshnet.store.state import FileState
 from support.kubernetes_api import MockApiServer
 from support.kubernetes_hosts import (
@@ -48,6 +53,7 @@ def _shorten_timers(monkeypatch: pytest.MonkeyPatch) -> None:
         (dialler, "MISSING_TROUBLE_DELAY_S", 0.0),
         (reclaimer, "MIN_INTERVAL_S", 0.05),
         (reclaimer, "STANDALONE_AFTER_S", 0.1),
+        (roster, "STEP_DELAY_S", 0.0),
         (roster, "ORPHAN_GRACE_S", 0.1),
         (roster, "UNREACHABLE_GRACE_S", 0.05),
         (range_monitor, "MIN_POLL_INTERVAL_S", 0.2),
@@ -146,6 +152,24 @@ def test_a_rotation_waits_for_a_node_without_api_access(
     asyncio.run(scenario())
 
 
+def test_a_node_that_starts_late_continues_from_the_last_keyring(server: MockApiServer) -> None:
+    async def scenario() -> None:
+        async with create_hosts(server, 1) as (one,):
+            await one.start()
+            prepared = read_snapshot(one.directory / "pod")
+            patch_secret(server, {"key": base64.b64encode(NEW_KEY)})
+            await wait_until(lambda: one.mesh.config.secrets == (NEW_KEY,))
+            await one.stop()
+            # Another pod has run its bootstrap before the rotation, and starts its node after it.
+            write_snapshot(one.directory / "pod", prepared)
+            write_key_files(one.directory / "pod", prepared.keyring.secrets)
+            one.is_synced = False
+            await one.start_node()
+            await wait_until(lambda: one.mesh.config.secrets == (NEW_KEY,))
+
+    asyncio.run(scenario())
+
+
 def list_members(host: Host) -> list[str]:
     return list(host.mesh.channel(CHANNEL, LwwMap).value)
 
@@ -179,7 +203,9 @@ def test_a_deleted_node_is_reclaimed_and_can_return(server: MockApiServer) -> No
     asyncio.run(scenario())
 
 
-def test_a_host_that_left_the_cluster_but_not_the_mesh_is_no_member(server: MockApiServer) -> None:
+def test_a_host_that_left_the_cluster_but_not_the_mesh_is_not_a_member(
+    server: MockApiServer,
+) -> None:
     async def scenario() -> None:
         async with create_hosts(server, 1, 2) as (one, two):
             await start_all(one, two)

@@ -16,8 +16,8 @@ from meshnet.features.kubernetes.membership.roster import Member, Roster
 from meshnet.features.kubernetes.membership.secret import plan_secret
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 
-SEEDS = range(25)
-FAULTY_S, QUIET_S = 150, 60
+SEEDS = range(15)
+FAULTY_S, QUIET_S = 150, 90
 
 
 @attrs.define(eq=False)

@@ -93,6 +93,10 @@ class Host:
         self.read_config: Callable[[], NodeConfig] = lambda: parse_options(
             arguments, variables, load
         )
+        await self.start_node()
+
+    async def start_node(self) -> None:
+        """Start the node from the result of the last bootstrap."""
         config, stack = self.read_config(), self._stack
         self._api = stack.enter_context(KubernetesApi(self.server.url, self.server.credentials))
         self._requests: set[asyncio.Future[Any]] = set()

@@ -42,11 +42,14 @@ class Keyring(Value, secret=("secrets", "target")):
     pause_after: str = ""
     is_automatic: bool = False
 
+    def succeeds(self, other: Keyring) -> bool:
+        """Return True if this keyring is a later step of the lineage of ``other``."""
+        return self.created_at == other.created_at and self.serial > other.serial
+
     def supersedes(self, stored: Keyring, wall_now: float) -> bool:
         """Return True if this keyring must replace ``stored``, which the Secret holds."""
-        if self.created_at == stored.created_at:
-            return self.serial > stored.serial
-        return self.created_at < stored.created_at and wall_now - stored.created_at < PROVISIONAL_S
+        is_provisional = wall_now - stored.created_at < PROVISIONAL_S
+        return self.succeeds(stored) or (is_provisional and self.created_at < stored.created_at)
 
     def advance(self, target: MeshSecret, rng: Rng) -> Keyring:
         """Return the next step towards ``target``. All nodes must have applied this keyring."""

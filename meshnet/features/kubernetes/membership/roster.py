@@ -17,7 +17,9 @@ ORPHAN_GRACE_S = 40.0
 UNREACHABLE_GRACE_S = 10.0
 # A key rotation waits this long for an unreachable member, whose pod or host may be restarting.
 ROTATION_GRACE_S = 120.0
-# A node in a minority partition cannot know who lags, so it delays each step of a rotation.
+# Adjacent steps of a rotation are compatible, and a pod starts within this time of reading one.
+STEP_DELAY_S = 10.0
+# A node in a minority partition cannot know who lags, so it delays each step further.
 MINORITY_DELAY_S = 300.0
 _MAX_CACHED_MEMBERS = 8192
 
@@ -161,6 +163,5 @@ class Roster:
             return ""
         is_unknown = self._has_other_nodes and not self.members
         is_minority = is_unknown or 2 * len(self._unreachable_since) > len(self.members) + 1
-        if is_minority and now - self._revision_since < MINORITY_DELAY_S:
-            return ""
-        return self._ours.revision
+        delay_s = MINORITY_DELAY_S if is_minority else STEP_DELAY_S
+        return self._ours.revision if now - self._revision_since >= delay_s else ""

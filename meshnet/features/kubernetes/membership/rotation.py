@@ -103,7 +103,7 @@ class KeyRotator:
             if signs - handled or clock.now() >= read_at:
                 delay_s = await self._sync(cluster_uid)
                 read_at, handled = clock.now() + delay_s * random.uniform(1.0, 1.25), signs
-            await self._apply_keys()
+            await self.apply_keys()
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def _sync(self, cluster_uid: str) -> float:
@@ -128,8 +128,8 @@ class KeyRotator:
                 _log.info("keyring changed", extra={"text": _describe_step(plan.keyring)})
         return max(MIN_POLL_INTERVAL_S, len(self._roster.list_reachable()) * POLL_S_PER_MEMBER)
 
-    async def _apply_keys(self) -> None:
-        # Compare every time, because a concurrent `meshnet reload` may have read older key files.
+    async def apply_keys(self) -> None:
+        """Make the mesh use the keyring, even if a `meshnet reload` has read older key files."""
         keys, config = self._store.keys, self._mesh.config
         if config.secrets != keys:
             await self._mesh.reload(

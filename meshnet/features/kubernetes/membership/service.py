@@ -71,6 +71,8 @@ class MembershipService:
         await self._dialler.reconcile(addresses)
         if self._store is not None:
             await self._store.update()
+        if self._rotator is not None:
+            await self._rotator.apply_keys()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._update_continuously(addresses))
             tasks.create_task(self._dialler.run())
@@ -130,7 +132,7 @@ class MembershipService:
             await self._channel.update(LwwMap.put, key, pack_member(member))
 
     def find_troubles(self) -> Iterator[Trouble]:
-        """Yield the health warnings about the cluster's identity, Nodes, the key and the snapshot."""
+        """Yield the health warnings about the API, missing Nodes, the key and the snapshot."""
         if self._request_error:
             text = f"cannot identify the cluster, so no peer is removed: {self._request_error}"
             advice = "Apply the manifest again, to restore the add-on's permissions."

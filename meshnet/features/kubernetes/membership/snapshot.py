@@ -84,6 +84,11 @@ class SnapshotStore:
         """Load the snapshot that `bootstrap` has prepared. Raises StateError if there is none."""
         if (snapshot := read_snapshot(pod_dir)) is None:
             raise StateError(f"cannot read {pod_dir / SNAPSHOT_FILE}: restart the pod")
+        # Another pod's node may have advanced a rotation since this pod's bootstrap.
+        ours, last_run = snapshot.keyring, read_snapshot(state_dir)
+        theirs = last_run.keyring if last_run is not None else None
+        if ours is not None and theirs is not None and theirs.succeeds(ours):
+            snapshot = snapshot.replaced(keyring=theirs)
         self._pod_dir = pod_dir
         self._state_dir = state_dir
         self._network = network
