@@ -81,6 +81,8 @@ def render_status(report: Report) -> Table:
         add_row(table, "DNS", _format_dns(names))
     if exposure := _format_exposure(cast("Mapping[str, Any]", report).get("firewall") or {}):
         add_row(table, "Isolation", exposure)
+    if cluster := cast("Mapping[str, Any]", report).get("kubernetes"):
+        add_row(table, "Kubernetes", _format_kubernetes(cluster))
     gone = sum(peer["gone"] is not None for peer in report["peers"])
     known = f"{len(report['peers'])} known, including this node"
     add_row(table, "Peers", known + (f"; {gone} unreachable" if gone else ""))
@@ -112,6 +114,19 @@ def _format_dns(part: Mapping[str, Any]) -> str:
         return f"not served: {part['reason']}"
     host = "used by this host too" if part["is_on_host"] else "not used by this host's resolver"
     return f"{part['domain']} at {part['listen'][0]}, {host}"
+
+
+def _format_kubernetes(part: Mapping[str, Any]) -> str:
+    """Describe the node's connection to the Kubernetes API server."""
+    watches = part["watches"]
+    if errors := [watch["error"] for watch in watches.values() if watch["error"]]:
+        state = errors[0]
+    elif all(watch["synced"] for watch in watches.values()):
+        counts = ", ".join(f"{name} {watch['objects']}" for name, watch in watches.items())
+        state = f"watching {part['server']} ({counts})"
+    else:
+        state = f"connecting to {part['server']}"
+    return f"Node {part['node']}; {state}"
 
 
 def _format_exposure(part: Mapping[str, Any]) -> str:
@@ -370,7 +385,7 @@ class Listing:
         table = Table(box=None, pad_edge=False, padding=(0, _GAP, 0, 0))
         for number in shown[:-1]:
             table.add_column(self._columns[number], no_wrap=True, min_width=widths[number])
-        table.add_column(self._columns[-1], overflow="fold", min_width=widths[-1])
+        table.add_column(self._columns[shown[-1]], overflow="fold", min_width=widths[shown[-1]])
         for row in self._rows:
             table.add_row(*(row[number] for number in shown))
         # The terminal wraps or truncates lines that are still too wide.

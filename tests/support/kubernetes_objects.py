@@ -34,7 +34,8 @@ def make_pod(
     """Build a Pod on ``node``. ``owner`` is its controller, as ``KIND/NAME``."""
     if owner:
         kind, _, owner_name = owner.partition("/")
-        metadata["ownerReferences"] = [{"kind": kind, "name": owner_name, "controller": True}]
+        reference = {"apiVersion": "apps/v1", "kind": kind, "name": owner_name, "uid": owner_name}
+        metadata["ownerReferences"] = [reference | {"controller": True}]
     return {
         "kind": "Pod",
         "metadata": {"name": name, "namespace": namespace, **metadata},
