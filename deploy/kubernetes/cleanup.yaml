@@ -48,13 +48,13 @@ spec:
           # The pod is ready once its host is clean.
           startupProbe:
             exec: {command: [test, -e, /run/meshnet-ready]}
-            periodSeconds: 1
-            timeoutSeconds: 5
+            periodSeconds: 2
+            timeoutSeconds: 10
             failureThreshold: 2147483647
           readinessProbe:
             exec: {command: [test, -e, /run/meshnet-ready]}
-            timeoutSeconds: 5
-            failureThreshold: 2
+            timeoutSeconds: 10
+            failureThreshold: 6
           volumeMounts:
             - {name: state, mountPath: /var/lib/meshnet}
             - {name: run, mountPath: /run/meshnet}

@@ -254,18 +254,20 @@ def _render_pod(deployment: Deployment, container: str, module: str) -> str:
 
 
 def _render_probes() -> str:
-    # Each probe starts a process, so only the startup probe runs every second. Its threshold is the
-    # largest int32, because reaching it would restart the container.
+    # Each probe starts a process, so only the startup probe is frequent. Its threshold is the
+    # largest int32, because reaching it would restart the container. The readiness probe tolerates
+    # a minute of failures on an overloaded host: if the old pod became unready during a failing
+    # update, the DaemonSet controller would delete it.
     return f"""\
           startupProbe:
             exec: {{command: [test, -e, {READY_FILE}]}}
-            periodSeconds: 1
-            timeoutSeconds: 5
+            periodSeconds: 2
+            timeoutSeconds: 10
             failureThreshold: {2**31 - 1}
           readinessProbe:
             exec: {{command: [test, -e, {READY_FILE}]}}
-            timeoutSeconds: 5
-            failureThreshold: 2
+            timeoutSeconds: 10
+            failureThreshold: 6
 """
 
 

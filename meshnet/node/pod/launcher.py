@@ -203,7 +203,7 @@ class Launcher:
                 is_ready = self._enable_pod_network()
                 install_at = time.monotonic() + self._plan.check_interval_s
             if time.monotonic() >= check_at:
-                missed_checks = 0 if self._is_responsive() else missed_checks + 1
+                missed_checks = 0 if self._is_responsive(node) else missed_checks + 1
                 check_at = time.monotonic() + self._plan.check_interval_s
                 if missed_checks == _MAX_MISSED_CHECKS:
                     _log.error("node unresponsive", extra={"text": "killing it"})
@@ -240,11 +240,13 @@ class Launcher:
             return not self._plan.needs_address or bool(self._look_up_host_addresses())
         return False
 
-    def _is_responsive(self) -> bool:
+    def _is_responsive(self, node: Child) -> bool:
         try:
             self._look_up_host_addresses()
         except ApiError as error:
-            return error.code not in ("no_node", "no_answer")
+            if error.code == "no_node":
+                return not node.has_notified  # On an overloaded host, the imports alone take long.
+            return error.code != "no_answer"
         return True
 
     def _look_up_host_addresses(self) -> object:
