@@ -109,8 +109,10 @@ def test_restart_fails_no_command_and_a_long_outage_fails_status(site, plugin):
     assert set(host.get_allocations()) == {host.address(), new.address}
 
 
-@pytest.mark.parametrize("iptables", ["", "iptables-nft", "iptables-legacy"])
-def test_services_and_host_ports_work_with_any_forward_policy(site, plugin, iptables):
+@pytest.mark.parametrize(
+    ("iptables", "fast_path"), [("", "off"), ("iptables-nft", "vxlan"), ("iptables-legacy", "off")]
+)
+def test_services_and_host_ports_work_with_any_forward_policy(site, plugin, iptables, fast_path):
     first, second, outside = site.underlay.hosts
     for namespace in (first, second):
         sysctls = f"{FORWARDING}={int(bool(iptables))}", "net.ipv4.conf.all.rp_filter=1"
@@ -118,7 +120,11 @@ def test_services_and_host_ports_work_with_any_forward_policy(site, plugin, ipta
         if iptables and namespace.run("sh", "-c", f"{iptables} -P FORWARD DROP").returncode:
             pytest.skip(f"not on this machine: {iptables}, or its tables in the kernel")
     first.ip(f"route replace default via {OUTSIDE}")
-    one, other = start_node(site, 1), start_node(site, 2, target=1)
+    options = ("--fastpath", fast_path, "--trusted-subnets", "0.0.0.0/0")
+    one, other = start_node(site, 1, *options), start_node(site, 2, *options, target=1)
+    path = "direct" if fast_path == "off" else "fastpath"
+    for host in (one, other):
+        host.connection(lambda row: row["path"] == path)
     remote = plugin.add(other, site.box())
     first.nft(PROXY.format(node=NODE, local=remote.address, remote=remote.address))
     assert call(outside, remote, "0.0.0.0", 80, via=(NODE, 30002)) == one.address()  # No pod yet.

@@ -15,6 +15,8 @@ MULTICAST_OPTION = "multicast_route"
 """The option of a Docker or podman network that disables the multicast route if ``false``."""
 MIN_MTU = 1280
 """The minimum link MTU of IPv6 (RFC 8200 section 5)."""
+ANNOUNCE_INTERVAL_S = 0.02
+"""The default time between the repeated announcements of a container's addresses."""
 # The kernel stores a route's metric in 32 bits.
 _MAX_METRIC = 2**32 - 1
 
@@ -48,6 +50,7 @@ class LinkOptions(Value):
     """False denies the container the default route via its host, and with it egress NAT."""
     has_ipv6: bool = True
     """False denies the interface its paired and its link-local IPv6 address."""
+    announce_interval_s: float = ANNOUNCE_INTERVAL_S
 
 
 DEFAULT_LINK_OPTIONS = LinkOptions()

@@ -17,6 +17,7 @@ from typing import Any
 from meshnet.client import Client
 from meshnet.errors import ConfigError, TapError
 from meshnet.features.attach.address_spec import (
+    ANNOUNCE_INTERVAL_S,
     DEFAULT_LINK_OPTIONS,
     MIN_MTU,
     InterfaceConfig,
@@ -54,7 +55,6 @@ _CARRIER_TIMEOUT_S = 2.0
 _POLL_S = 0.005
 # Announcements are repeated because they may be lost.
 _ANNOUNCEMENTS = 3
-_ANNOUNCE_INTERVAL_S = 0.02
 # A node of an older release rejects these fields, and does not list the fields that it accepts.
 _NEWER_FIELDS = frozenset(
     (
@@ -232,7 +232,13 @@ class VethPair:
             _set_link_routes(config, addresses, inner)
             _add_static_routes(config, options, addresses, inner)
         links.set_link(get_link(self.port).index, up=True)
-        announce_addresses(self.port, self._interface, addresses, self._inside.entered())
+        announce_addresses(
+            self.port,
+            self._interface,
+            addresses,
+            self._inside.entered(),
+            options.announce_interval_s,
+        )
 
 
 def announce_addresses(
@@ -240,13 +246,14 @@ def announce_addresses(
     inner: str,
     addresses: Sequence[Interface],
     inside: contextlib.AbstractContextManager[None] | None = None,
+    interval_s: float = ANNOUNCE_INTERVAL_S,
 ) -> None:
     """Send gratuitous ARP/ND from ``inner``, in the namespace ``inside``. Both ends must be up."""
     _wait_until_running(port)
     with inside or contextlib.nullcontext():
         _wait_until_running(inner)
         for number in range(_ANNOUNCEMENTS):
-            time.sleep(_ANNOUNCE_INTERVAL_S if number else 0.0)
+            time.sleep(interval_s if number else 0.0)
             announce(get_link(inner), (address.ip for address in addresses))
 
 

@@ -43,6 +43,8 @@ _IPAM_KEYS = ("type", "subnet", "ranges", "addresses", "routes")
 # The mesh's IPAM does the work of these plugins.
 _IPAM_TYPES = ("", "host-local", "static")
 _MAX_SHOWN_CHARACTERS = 60
+# The announcements delay ADD, which every pod's start waits for.
+_POD_ANNOUNCE_INTERVAL_S = 0.005
 
 
 class NetworkOptions:
@@ -58,11 +60,11 @@ class NetworkOptions:
             self.warnings.append(f"ipam.type {shown!r} is ignored: the mesh allocates addresses")
         self.addresses = self._read_addresses(call, ipam)
         self.pools = self._read_pools(call, ipam)
-        self.link = LinkOptions(
-            self._read(call.config, "mtu", int),
-            tuple(self._read_routes(ipam)),
-            has_ipv6=not self._read(call.config, cni.KUBERNETES, bool),
-        )
+        self.link = LinkOptions(self._read(call.config, "mtu", int), tuple(self._read_routes(ipam)))
+        if self._read(call.config, cni.KUBERNETES, bool):
+            self.link = self.link.replaced(
+                has_ipv6=False, announce_interval_s=_POD_ANNOUNCE_INTERVAL_S
+            )
         self.has_masquerade = self._read_masquerade(call)
 
     def _check_keys(self, call: Invocation) -> None:
