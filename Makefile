@@ -40,7 +40,7 @@ deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPA
 	    --peers $(or $(PEERS),12) --results $(abspath $(or $(RESULTS),deep-results.txt)); \
 	else \
 	  DEEP=1 HYPOTHESIS_PROFILE=ci .venv/bin/pytest -n auto --dist worksteal --timeout 600 tests/sim tests/property && \
-	  tools/engines.sh system && \
+	  tools/deps.sh system && tools/engines.sh system && \
 	  DEEP=1 .venv/bin/pytest tests/netns/test_netns_bulk.py tests/netns/test_netns_path_mtu.py \
 	    tests/netns/test_netns_fastpath.py tests/netns/test_netns_firewall_matrix.py \
 	    tests/netns/test_netns_compose.py && \

@@ -59,7 +59,7 @@ conmon_path = ["$(command -v conmon)"]
 helper_binaries_dir = ["$(dirname "$(command -v podman)")/../lib/podman"]
 END
 export TMPDIR=$PWD BUILDAH_ISOLATION=chroot BUILDAH_LAYERS=false
-unset CONTAINER_HOST MAKEFLAGS
+unset CONTAINER_HOST IMAGE MAKEFLAGS
 base=$1 repository=$2 image=$3 options=--network=host
 set -- --change=ENV=PATH=/usr/local/bin:/usr/sbin:/usr/bin
 while read -r variable; do set -- "$@" "--change=ENV=$variable"; done <"$base/lent/environment"

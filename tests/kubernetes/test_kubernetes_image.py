@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from kubernetes.hosts import wait_until
 from kubernetes.images import MESHNET_IMAGE
 
 # Prints the modules of the node and of the API client that the interpreter has to compile.
@@ -35,3 +36,17 @@ def test_image_has_the_api_client_and_all_bytecode(cluster):
 
 def test_make_image_keeps_the_health_check(image):
     assert image.config["config"]["Healthcheck"]["Test"] == ["CMD", "meshnet", "status"]
+
+
+def test_entrypoint_runs_a_plain_node_without_privileges(cluster):
+    """This is the use that deploy/README.md describes, in a network namespace of its own."""
+    node, ctr = cluster.host("n1"), ("ctr", "-n", "k8s.io")
+    options = ["--cgroup=", "--device=/dev/net/tun", "--cap-add=CAP_NET_ADMIN"]
+    options += ["--env=MESHNET_PASSWORD=correct horse battery", "--env=MESHNET_ADDRESS=auto"]
+    node.run(*ctr, "run", "--detach", "--null-io", *options, MESHNET_IMAGE, "plain")
+    try:
+        health_check = (*ctr, "tasks", "exec", "--exec-id=check", "plain", "meshnet", "status")
+        wait_until(lambda: node.run(*health_check), "the health check to pass")
+    finally:
+        node.run(*ctr, "tasks", "delete", "--force", "plain", check=False)
+        node.run(*ctr, "containers", "delete", "plain")
