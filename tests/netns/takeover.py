@@ -182,12 +182,14 @@ class TakeoverContract:
             assert get_report(host)["fastpath"]["reason"] == ""
             assert "the kernel carries no frames" not in host.log.read_text()
 
-    def test_successor_without_a_fast_path_removes_the_adopted_one(self, fast: LabMesh) -> None:
+    def test_successor_without_a_fast_path_leaves_no_tunnel(self, fast: LabMesh) -> None:
         one, two = fast.hosts
         with TcpStream(one, two):
             take_over(fast, one, options=("--fastpath", "off"))
             wait_until(partial(pings, two.namespace, one.overlay_ipv4), TIMEOUT_S, "a reply")
         assert_no_fast_path_state(one)
+        take_over(fast, one)
+        wait_renegotiated(fast)
 
 
 def assert_no_fast_path_state(host: LabHost) -> None:

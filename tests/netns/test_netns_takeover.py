@@ -2,12 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
+import time
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabMesh
-from meshnet.settings.options import EXIT_FAILURE
+from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
+from meshnet.features.fastpath.stale_tunnels import remove_tunnels
+from meshnet.ids import Endpoint, PeerName
+from meshnet.linux.fastpath.kernel_path import Inheritance, KernelPath
+from meshnet.linux.fastpath.tunnels import require_link
+from meshnet.linux.fastpath.vxlan import VxlanTunnels
+from meshnet.linux.firewall.nftables import list_tables
+from meshnet.linux.links import delete_link
+from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED
+from netns.fast_path import VNI, VXLAN_PORT
 from netns.takeover import (
     TIMEOUT_S,
     NumberedStream,
@@ -18,7 +32,9 @@ from netns.takeover import (
     take_over,
     wait_renegotiated,
 )
+from netns.tools import Node, in_namespace, node_arguments, wait_for_stable_addresses, wait_until
 from support.former_release import SECOND_RELEASE, unpack
+from support.samples import mac
 
 
 class TestVxlan(TakeoverContract):
@@ -86,3 +102,54 @@ def test_peer_of_a_former_release_keeps_its_connections(
             wait_renegotiated(mesh)
             udp.list_lost()
         assert list_indexes(one) != devices, "no tunnel is held towards a peer that cannot hold it"
+
+
+def test_successor_in_other_namespaces_removes_no_host_state(scratch: Path) -> None:
+    """A pod has its own PID and mount namespaces. The host has IPAM, DNS and firewall state."""
+    with Underlay(1) as underlay, contextlib.ExitStack() as stack:
+        [host] = underlay.hosts
+        options = ("--address", "auto", "--ipalloc-range", "10.32.0.0/16")
+        old = stack.enter_context(Node(host, scratch, *options))
+        wait_until(lambda: "10.32." in host.run("ip", "addr").stdout, TIMEOUT_S, "the address")
+        wait_until(lambda: host.run("nft", "list", "tables").stdout, TIMEOUT_S, "the rules")
+        addresses = wait_for_stable_addresses(host)
+
+        tables = in_namespace(host, list_tables)
+        new = host.start(
+            *("unshare", "--pid", "--mount-proc", "--kill-child", sys.executable),
+            *("-m", "meshnet.node", "--take-over", *node_arguments(scratch), *options),
+        )
+        stack.callback(new.wait)
+        stack.callback(new.kill)
+        deadline = time.monotonic() + TIMEOUT_S
+        while old.process.poll() is None:
+            assert set(in_namespace(host, list_tables)) >= set(tables)
+            assert time.monotonic() < deadline
+            time.sleep(0.005)
+        assert old.process.returncode == EXIT_REPLACED
+        assert wait_for_stable_addresses(host) == addresses
+
+
+def test_fast_path_that_cannot_be_adopted_is_replaced() -> None:
+    peer = PeerName(bytes(16))
+
+    def open_path(inherited: Inheritance | None) -> KernelPath:
+        tunnels = VxlanTunnels("mesh0", peer, vni=VNI, port=VXLAN_PORT)
+        return KernelPath(tunnels, bridge="br0", tap="mesh0", peer=peer, inherited=inherited)
+
+    def replace_damaged_path() -> None:
+        open_path(None).abandon()
+        delete_link(require_link("mesh0-vx4").index)
+        held = HeldTunnel(PeerName(b"\1" * 16), Endpoint("192.0.2.2", VXLAN_PORT), (mac(1),), None)
+        remove = partial(remove_tunnels, peer, tap="mesh0")
+        inherited = Inheritance(FastPathHandover("vxlan", (held,)), remove)
+        with contextlib.closing(open_path(inherited)) as path:
+            assert (path.held, path.lost) == ((), "")
+            assert require_link("mesh0-vx4").master == require_link("mesh0").master != 0
+
+    with Underlay(1) as underlay:
+        [host] = underlay.hosts
+        host.ip(
+            "link add br0 type bridge", "tuntap add mesh0 mode tap", "link set mesh0 master br0"
+        )
+        in_namespace(host, replace_damaged_path)

@@ -24,6 +24,7 @@ COVERS = (
     "meshnet.wire.fast_path:FastPathEnd.parse",
     "meshnet.wire.fast_path:Heartbeat.parse",
     "meshnet.core.fastpath.manager:FastPaths.receive",
+    "meshnet.core.fastpath.manager:FastPaths._receive_offer",
     "meshnet.core.fastpath.manager:FastPaths.receive_frames",
 )
 
@@ -75,7 +76,7 @@ def check(data: bytes) -> None:
                 if part_type == PartType.FAST_PATH:
                     end = FastPathEnd.parse(part)
                     assert end.port == 0 or (end.esp is None) == clear
-                    cookie = end.cookie
+                    cookie = cookie if end.is_hold_ack else end.cookie
         diff = paths.flows.take_diff()
         if diff is not None:
             assert set(diff.opened) <= ({ours.remote[0]} if cookie_echoed else set())
@@ -98,6 +99,8 @@ def seeds() -> Iterator[bytes]:
         b"\7" + ends[0][1:],
     ]
     restarted = FastPathEnd(5, 6784, b"new end!", bytes(8), key, wants_reply=True).pack()
+    hold = FastPathEnd(5, 0, bytes(8), bytes(8), is_hold=True).pack()
+    hold_ack = FastPathEnd(5, 0, bytes(8), bytes(8), is_hold_ack=True).pack()
     request, reply = (
         bytes((kind,)) + (1).to_bytes(4, "big")
         for kind in (HeartbeatType.REQUEST, HeartbeatType.REPLY)
@@ -116,6 +119,8 @@ def seeds() -> Iterator[bytes]:
             offers += bytes((_OFFER_WITH_COOKIE,)) + pack_sized(end, 2) + bytes((_WAIT, 20))
             yield offers + bytes((_REKEY, _WAIT, 20, _OFFER_WITH_COOKIE)) + pack_sized(ends[3], 2)
             yield offers + bytes((_OFFER,)) + pack_sized(restarted, 2) + bytes((_WAIT, 20))
+            for part in (hold, hold_ack):
+                yield offers + bytes((_OFFER,)) + pack_sized(part, 2) + bytes((_WAIT, 255) * 2)
             for heartbeat in (request, reply, b"\x02" + bytes(4), b"\x07" + bytes(4)):
                 yield (
                     offers + bytes((_HEARTBEAT,)) + pack_sized(heartbeat, 2) + pack_sized(whole, 2)

@@ -447,3 +447,22 @@ def test_peer_address_changes_are_rate_limited() -> None:
 def test_advertisement_with_another_services_port_is_rejected() -> None:
     with pytest.raises(MalformedError, match="port 53"):
         FastPathEnd.parse(FastPathEnd(5, 53, bytes(8), bytes(8)).pack())
+
+
+def test_hold_request_is_retransmitted_and_keeps_both_directions(two: PeerPair) -> None:
+    two.run_for(2.0)
+    two.parts_to_lose = 3
+    [held] = two.b.paths.hand_over(two.now)
+    two.run_for(5.0)
+    assert not two.b.paths.is_awaiting_peers
+    assert two.b.kernel.flows.keys() == set(held.macs)
+    assert two.is_offloaded()
+
+
+def test_unencrypted_hold_ends_when_the_trusted_subnets_change(two: PeerPair) -> None:
+    two.run_for(2.0)
+    two.b.paths.hand_over(two.now)
+    two.run_for(1.0)
+    two.a.paths.schedule_check(two.now)
+    two.run_for(0.0)
+    assert not two.a.kernel.send(ethernet(BOB_MAC, mac(1)))
