@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import random
 import socket
+import struct
 from collections.abc import Iterator
 from itertools import islice
 from typing import NoReturn
@@ -157,6 +158,10 @@ async def _is_listening(host: str, port: int) -> bool:
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.setblocking(False)
+            # Delay the handshake's last ACK, and close with a reset. The other node then accepts no
+            # connection, and so logs no failed link.
+            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(PROBE_TIMEOUT_S):
                     await asyncio.get_running_loop().sock_connect(probe, (host, port))
