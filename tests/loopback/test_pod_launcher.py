@@ -154,6 +154,14 @@ def test_the_old_pod_resumes_after_a_failed_update_and_yields_to_a_good_one(host
     assert host.starts == ["old", "bad", "old", "new", "old"]
 
 
+def test_aborted_takeovers_are_no_crash_loop_of_the_old_pod(host):
+    host.start_ready("old")
+    for count in range(2, MAX_CRASHES + 2):
+        os.kill(host.node_pid, signal.SIGUSR2)
+        wait_until(lambda count=count: len(host.starts) == count or not host.is_ready("old"))
+        assert host.is_ready("old")
+
+
 def test_a_deleted_pod_forwards_until_its_successor_takes_over(host):
     old = host.start_ready("old", successor_timeout_s=TIMEOUT_S)
     old.terminate()

@@ -53,7 +53,14 @@ def run_launcher(host, pod, options):
 
 def run_node(host, pod):
     assert os.environ["FROM_BOOTSTRAP"] == "yes"
-    signal.signal(signal.SIGUSR1, lambda *_: os._exit(3))
+    notifier = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+
+    def stop(status):
+        notifier.sendto(b"STOPPING=1", os.environ["NOTIFY_SOCKET"])
+        os._exit(status)
+
+    signal.signal(signal.SIGUSR1, lambda *_: stop(3))
+    signal.signal(signal.SIGUSR2, lambda *_: stop(1))  # The successor dies during the takeover.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     signal.signal(signal.SIGHUP, lambda *_: (pod / "reloaded").touch())
     lock = os.open(host / "state/lock", os.O_RDWR | os.O_CREAT)
@@ -71,7 +78,6 @@ def run_node(host, pod):
     server = socket.socket(socket.AF_UNIX)
     server.bind(str(host / "run/meshnet.sock"))
     server.listen()
-    notifier = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     notifier.sendto(b"READY=1", os.environ["NOTIFY_SOCKET"])
     while True:
         with server.accept()[0] as connection, contextlib.suppress(OSError):

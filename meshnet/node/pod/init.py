@@ -22,12 +22,13 @@ _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD)
 class Child:
     """A child process. ``status`` is its exit status once reaped, or the negated fatal signal.
 
-    ``has_notified`` is True once it has sent ``READY=1``.
+    ``has_notified`` is True once it has sent ``READY=1``, and ``is_stopping`` after ``STOPPING=1``.
     """
 
     pid: int
     status: int | None = None
     has_notified: bool = False
+    is_stopping: bool = False
 
     def send_signal(self, number: int) -> None:
         """Send a signal to the process, unless it has been reaped."""
@@ -109,14 +110,16 @@ class Init:
         with contextlib.suppress(BlockingIOError):
             while True:
                 lines = self._notifications.recv(_MAX_MESSAGE_BYTES).splitlines()
-                if b"READY=1" in lines and self._child is not None:
-                    self._child.has_notified = True
+                if self._child is not None:
+                    self._child.has_notified |= b"READY=1" in lines
+                    self._child.is_stopping |= b"STOPPING=1" in lines
 
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):
             while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
                 pid, status = reaped
                 if self._child is not None and self._child.pid == pid:
+                    self._receive_notifications()  # It may have sent one just before it exited.
                     self._child.status = os.waitstatus_to_exitcode(status)
                     self._child = None
                     # The workers of a killed node would hold the ports that the next one needs.

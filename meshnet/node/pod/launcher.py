@@ -100,7 +100,7 @@ class Launcher:
         status, variables = self._run_bootstrap()
         if status:
             return status
-        while self._stand_by():
+        while self._stand_by(was_replaced=status == EXIT_REPLACED):
             self._check_for_foreign_node()
             self._roster.claim()
             status = self._run_until_replaced(variables)
@@ -145,7 +145,7 @@ class Launcher:
             output.seek(0)
             return 0, {**self._plan.variables, **json.load(output)}
 
-    def _stand_by(self) -> bool:
+    def _stand_by(self, *, was_replaced: bool) -> bool:
         """Wait while a newer pod claims the node. Return False if the container is to stop."""
         is_standing_by = False
         while self._roster.is_superseded and not self._init.is_stopping:
@@ -154,7 +154,7 @@ class Launcher:
                 self._set_ready(True)
                 is_standing_by = True
             self._init.wait(_POLL_INTERVAL_S)
-        if is_standing_by and not self._init.is_stopping:
+        if (was_replaced or is_standing_by) and not self._init.is_stopping:
             _log.warning("pod resuming", extra={"reason": "the newer pod's node is down"})
         return not self._init.is_stopping
 
@@ -170,7 +170,10 @@ class Launcher:
             assert node.status is not None, "`stop` has reaped the node"
             if self._init.is_stopping:
                 return 0
-            if node.status == EXIT_REPLACED or self._roster.is_superseded:
+            # A node that has stopped for a successor exits with a failure if the successor dies
+            # during the takeover. That is no crash, and must not make this pod unready.
+            has_yielded = node.status == EXIT_REPLACED or (node.is_stopping and node.status != 0)
+            if has_yielded or self._roster.is_superseded:
                 return EXIT_REPLACED
             self._set_ready(False)
             text = _describe_status(node.status)
