@@ -7,6 +7,7 @@ user space, and no loss with a fast path. `odp` and ESP run only on kernels that
 
 from __future__ import annotations
 
+import shutil
 import statistics
 from typing import Any
 
@@ -35,6 +36,8 @@ DATA_PATHS: dict[str, dict[str, Any]] = {
 def test_pause(name: str) -> None:
     if name == "odp" and not has_datapath():
         pytest.skip("not on this machine: the kernel has no Open vSwitch datapath")
+    if name == "ovs" and shutil.which("ovs-vswitchd") is None:
+        pytest.skip("not on this machine: Open vSwitch is not in the PATH")
     with LabMesh(**DATA_PATHS[name]) as mesh:
         one, two = mesh.hosts[-2:]
         if name == "esp" and not in_namespace(one.namespace, _has_esp):
