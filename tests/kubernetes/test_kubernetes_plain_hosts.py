@@ -17,7 +17,6 @@ from netns.docker import UPDATE_LINKER_CACHE
 
 MESHNET = Path(sys.executable).with_name("meshnet")
 BUSYBOX = ENGINES / "host-root/usr/bin/busybox"
-_STATE = "--state-dir=/run/state"
 
 
 @pytest.fixture
@@ -30,18 +29,46 @@ def host(add_on):
         host.write("/run/key", base64.b64decode(key).decode(), 0o600)
         host.shell(f"rm -rf /etc/docker /etc/meshnet; {UPDATE_LINKER_CACHE}")
         host.start("dockerd", "--data-root=/run/data", "--storage-driver=vfs")
-        options = ("--key-file=/run/key", f"--ipalloc-range={POD_RANGE}", "--address=auto", "--docker")
-        host.start(sys.executable, "-m", "meshnet.node", _STATE, *options, get_node_address("n1"))
+        options = (
+            "--key-file=/run/key",
+            f"--ipalloc-range={POD_RANGE}",
+            "--address=auto",
+            "--docker",
+        )
+        host.start(
+            sys.executable,
+            "-m",
+            "meshnet.node",
+            "--state-dir=/run/state",
+            *options,
+            get_node_address("n1"),
+        )
         wait_until(lambda: "plain" in add_on.list_direct_peers("n2"), "the host to join")
         yield host
     finally:
-        # The host's peer and addresses would otherwise remain in the mesh.
-        host.run(MESHNET, "reset", "--force", _STATE, check=False)
         cluster.power_off("plain", erase=True)
+        wait_until(lambda: remove_peers(add_on, "plain"), "the removal of the host's peer")
+
+
+def remove_peers(add_on, nickname):
+    """Remove stopped peers, as the add-on never removes a host outside the cluster itself."""
+    peers = add_on.call("n1", "/v1/report")["peers"]
+    if names := [peer["name"] for peer in peers if peer["nickname"] == nickname]:
+        add_on.call("n1", "/v1/rmpeer", "POST", {"peer": names})
+    return not names
 
 
 def fetch_from(host, *prefix, target):
-    command = (*prefix, "timeout", 3, "wget", "-qO-", f"http://{target}/cgi-bin/who")
+    command = (
+        *prefix,
+        "timeout",
+        3,
+        BUSYBOX,
+        "wget",
+        "-Yoff",
+        "-qO-",
+        f"http://{target}/cgi-bin/who",
+    )
     return tuple(wait_until(lambda: host.run(*command), f"a response from {target}", 60).split())
 
 
@@ -57,9 +84,9 @@ def find_address(add_on, **fields):
 
 
 def test_plain_host_and_docker_container_reach_pods(add_on, pods, host):
-    address = find_address(add_on, host="plain", kind="host")
+    address = find_address(add_on, host="plain", kind="host", state="ok")
     for pod in pods.values():
-        assert fetch_from(host, BUSYBOX, target=pod.address) == (pod.name, address)
+        assert fetch_from(host, target=pod.address) == (pod.name, address)
 
     wait_until(lambda: host.run("docker", "version"), "dockerd")
     host.shell(
@@ -71,8 +98,10 @@ def test_plain_host_and_docker_container_reach_pods(add_on, pods, host):
     host.run("docker", "run", *options, "busybox", "sh", "-c", SERVE)
     [container] = json.loads(host.run("docker", "inspect", "web"))
     address = container["NetworkSettings"]["Networks"]["mesh"]["IPAddress"]
+    # `docker exec` fails on a host that lacks the machine's cgroup hierarchy name=systemd.
+    enter = ("nsenter", f"--target={container['State']['Pid']}", "--net")
     for pod in pods.values():
-        assert fetch_from(host, "docker", "exec", "web", target=pod.address) == (pod.name, address)
+        assert fetch_from(host, *enter, target=pod.address) == (pod.name, address)
     assert wait_for_response(pods["d"], address) == ("web", pods["d"].address)
     # The host needs no access to the API server to describe the pods.
     assert "kube-system" in host.run(MESHNET, "ps")
