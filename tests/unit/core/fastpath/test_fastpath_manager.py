@@ -466,3 +466,14 @@ def test_unencrypted_hold_ends_when_the_trusted_subnets_change(two: PeerPair) ->
     two.a.paths.schedule_check(two.now)
     two.run_for(0.0)
     assert not two.a.kernel.send(ethernet(BOB_MAC, mac(1)))
+
+
+def test_hold_requests_an_on_demand_session(two: PeerPair) -> None:
+    two.run_for(2.0)
+    two.b.paths.hand_over(two.now)
+    two.run_for(0.1)
+    sessions = two.a.data_path.sessions
+    sessions.on_demand = True
+    sessions.stop_using(two.sessions[0])
+    two.run_for(1.0)
+    assert BOB.name in sessions.requested
