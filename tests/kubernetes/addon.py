@@ -77,7 +77,7 @@ class AddOn:
         if not found or self._shipped_pod is None:
             self.install()
         elif json.loads(found)["spec"]["template"]["spec"] != self._shipped_pod:
-            self._patch("/spec/template/spec", self._shipped_pod)
+            self._patch({"template/spec": self._shipped_pod})
             self._finish_rollout_concurrently()
         self.wait_until_connected()
 
@@ -184,16 +184,21 @@ class AddOn:
         return [node for node in self.cluster.get("nodes") if node["metadata"]["name"] in names]
 
     def _finish_rollout_concurrently(self) -> None:
-        path = "/spec/updateStrategy/rollingUpdate/maxSurge"
-        surge = self.cluster.get(*DAEMON_SET)["spec"]["updateStrategy"]["rollingUpdate"]["maxSurge"]
-        self._patch(path, "100%")
+        spec = self.cluster.get(*DAEMON_SET)["spec"]
+        # If several surge pods wait out minReadySeconds at once, the DaemonSet controller can miss
+        # the moment at which the later ones become available, and the rollout stalls.
+        strategy = {"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}}
+        self._patch({"updateStrategy": strategy, "minReadySeconds": 0})
         try:
             self.wait_for_rollout()
         finally:
-            self._patch(path, surge)
+            self._patch({key: spec.get(key) for key in ("updateStrategy", "minReadySeconds")})
 
-    def _patch(self, path: str, value: object) -> None:
-        patch = json.dumps([{"op": "replace", "path": path, "value": value}])
+    def _patch(self, fields: dict[str, object]) -> None:
+        """Replace parts of the DaemonSet's spec, which are keyed by their path in it."""
+        patch = json.dumps(
+            [{"op": "add", "path": f"/spec/{key}", "value": value} for key, value in fields.items()]
+        )
         self.cluster.kubectl("patch", *DAEMON_SET, "--type=json", f"--patch={patch}")
 
     def _delete_pods_of(self, node: str) -> None:
