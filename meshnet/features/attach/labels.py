@@ -22,6 +22,8 @@ SERVICE_LABELS = (
     "k8s-app",
 )
 """Labels that name a container's service."""
+PROJECT_LABELS = ("com.docker.compose.project", "io.podman.compose.project")
+"""Labels that name a container's Compose project, which is its DNS scope."""
 POD_NAME, POD_NAMESPACE = "io.kubernetes.pod.name", "io.kubernetes.pod.namespace"
 POD_UID = "io.kubernetes.pod.uid"
 """The label keys that kubelet uses."""
@@ -32,7 +34,6 @@ _PRIORITY_LABELS = frozenset((*SERVICE_LABELS, POD_NAME, POD_NAMESPACE, POD_UID,
 # Every host stores the labels, and some images have labels with long descriptions.
 _MAX_LABEL_BYTES = 255
 _MAX_LABELS_BYTES = 1024
-_PROJECT_LABELS = ("com.docker.compose.project", "io.podman.compose.project")
 _COMPOSE_NAME = re.compile(r"(.+)([_-])[0-9]+")
 # The runtimes report other values, such as "none" and "stopped", when no health check is running.
 HEALTH_STATES = ("starting", "healthy", "unhealthy")
@@ -100,7 +101,7 @@ def _get_networks(inspected: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def find_project(labels: Mapping[str, str]) -> str:
     """Return the Compose project that a container's labels name, or an empty string."""
-    projects = (labels.get(key, "") for key in _PROJECT_LABELS)
+    projects = (labels.get(key, "") for key in PROJECT_LABELS)
     return next((each for each in projects if each and is_publishable(each)), "")
 
 

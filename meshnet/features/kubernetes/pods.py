@@ -20,6 +20,7 @@ from meshnet.features.attach.labels import (
     POD_NAMESPACE,
     POD_UID,
     POD_WORKLOAD,
+    PROJECT_LABELS,
     is_publishable,
     select_labels,
 )
@@ -57,8 +58,9 @@ class PodIndex:
 
 def describe_pod(entry: Entry, pod: KubernetesPod) -> Entry:
     """Return an endpoint record with the metadata of its pod."""
-    # These keys override the pod's own labels, so that no pod can pose as another.
-    reserved = {
+    # These keys override the pod's own labels, so that no pod can pose as another, or enter the DNS
+    # scope of a Compose project.
+    reserved = dict.fromkeys(PROJECT_LABELS, "") | {
         POD_NAME: pod.name,
         POD_NAMESPACE: pod.namespace,
         POD_UID: pod.uid,

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.errors import ConfigError
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD
+from meshnet.features.attach.labels import (
+    POD_NAME,
+    POD_NAMESPACE,
+    POD_UID,
+    POD_WORKLOAD,
+    PROJECT_LABELS,
+    find_project,
+)
 from meshnet.features.endpoints.entry import Entry, pack_entry, parse_entry
 from meshnet.features.kubernetes import API_SERVER, FEATURE, NODE_NAME
 from meshnet.features.kubernetes.api import messages
@@ -81,7 +89,8 @@ def test_pod_of_the_same_name_is_told_apart_by_uid_or_address(uid, pod, is_match
 
 @given(
     st.dictionaries(
-        st.sampled_from([POD_NAMESPACE, POD_UID, POD_WORKLOAD]) | st.text(max_size=300),
+        st.sampled_from([POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD, *PROJECT_LABELS])
+        | st.text(max_size=300),
         st.text(max_size=63),
         max_size=60,
     ),
@@ -93,7 +102,9 @@ def test_any_pod_yields_a_valid_stable_record_with_its_true_identity(labels, ima
     assert parse_entry(pack_entry(entry)) == entry == describe_pod(entry, pod)
     assert PodIndex([pod]).find(entry) == pod
     assert dict(entry.labels)[POD_NAMESPACE] == "shop"
+    assert dict(entry.labels)[POD_NAME] == "web-0"
     assert POD_WORKLOAD not in dict(entry.labels)
+    assert not find_project(dict(entry.labels))
 
 
 @pytest.mark.parametrize(
@@ -132,6 +143,14 @@ def test_invalid_node_name_is_refused(name):
 def test_api_server_without_a_node_name_is_refused():
     with pytest.raises(ConfigError, match=NODE_NAME.option):
         FEATURE.check(Settings({API_SERVER.name: "https://192.0.2.1"}))
+
+
+@pytest.mark.parametrize("setting", FEATURE.settings[1:], ids=lambda setting: setting.name)
+def test_option_of_the_add_on_is_refused_without_a_node_name(setting):
+    value = "https://api.example" if setting is API_SERVER else Path("/elsewhere")
+    FEATURE.check(Settings({setting.name: value, NODE_NAME.name: "n1"}))
+    with pytest.raises(ConfigError, match=setting.option):
+        FEATURE.check(Settings({setting.name: value}))
 
 
 def test_in_cluster_address_is_the_default(monkeypatch):
