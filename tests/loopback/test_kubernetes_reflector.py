@@ -198,7 +198,7 @@ def test_server_with_an_unknown_certificate_gets_no_token(server, api):
     server.rotate_ca()
     (server.credentials / "ca.crt").write_text(trusted)
     with pytest.raises(ApiUnreachableError):
-        api.get(SECRET)
+        api.request("GET", SECRET)
     assert server.calls == []
 
 
@@ -206,15 +206,15 @@ def test_server_with_an_unknown_certificate_gets_no_token(server, api):
 def test_unusable_credential_is_named(server, api, name):
     (server.credentials / name).write_text("not valid")
     with pytest.raises(ConfigError, match=name):
-        api.get(SECRET)
+        api.request("GET", SECRET)
 
 
 def test_update_with_a_stale_resource_version_conflicts(server, api):
     server.put(make_secret("meshnet", "meshnet"))
-    secret = api.get(SECRET)
-    api.put(SECRET, secret | {"data": {"key": "YQ=="}})
+    secret = api.request("GET", SECRET)
+    api.request("PUT", SECRET, secret | {"data": {"key": "YQ=="}})
     with pytest.raises(ApiStatusError) as raised:
-        api.put(SECRET, secret | {"data": {"key": "Yg=="}})
+        api.request("PUT", SECRET, secret | {"data": {"key": "Yg=="}})
     assert raised.value.status == 409
 
 
@@ -225,7 +225,7 @@ def test_proxy_variables_are_ignored(server, tmp_path, monkeypatch):
         for name in ("NO_PROXY", "no_proxy"):
             monkeypatch.setenv(name, "10.96.0.0/12,fd00::/8")
         with KubernetesApi(server.url, server.credentials) as api:
-            assert api.get("/api/v1/nodes/a")["kind"] == "Node"
+            assert api.request("GET", "/api/v1/nodes/a")["kind"] == "Node"
 
 
 def test_server_may_have_an_ipv6_address(tmp_path):
@@ -237,4 +237,4 @@ def test_server_may_have_an_ipv6_address(tmp_path):
         MockApiServer(tmp_path, host="::1") as server,
         KubernetesApi(server.url, server.credentials) as api,
     ):
-        assert api.get("/api/v1/nodes")["items"] == []
+        assert api.request("GET", "/api/v1/nodes")["items"] == []

@@ -74,24 +74,11 @@ class KubernetesApi:
         """The namespace of the service account. Raises ConfigError."""
         return read_credential(self._credentials, "namespace")
 
-    def get(self, path: str) -> Any:
-        """Return the object or list at ``path``, which may include a query."""
-        return self.request("GET", path)
-
-    def put(self, path: str, body: object) -> Any:
-        """Replace an object, and return it. A stale resourceVersion causes status 409."""
-        return self.request("PUT", path, body)
-
-    def patch(self, path: str, body: object) -> Any:
-        """Apply a strategic merge patch to an object, and return the object."""
-        return self.request("PATCH", path, body)
-
-    def post(self, path: str, body: object) -> Any:
-        """Create an object in the collection at ``path``, and return the object."""
-        return self.request("POST", path, body)
-
     def request(self, method: str, path: str, body: object = None) -> Any:
-        """Send a request with an optional JSON body, and return the decoded response."""
+        """Send a request with an optional JSON body, and return the decoded response.
+
+        PATCH sends a strategic merge patch.
+        """
         with self._open(method, path, None, body, self._timeout_s) as response:
             content = response.read()
         try:
