@@ -205,6 +205,19 @@ def test_trouble_is_an_event_on_the_node_and_the_network_condition_stays_false(s
     asyncio.run(test())
 
 
+def test_refreshed_event_has_the_current_text_of_its_trouble(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(event_queue, "REFRESH_INTERVAL_S", 0.05)
+    monkeypatch.setattr(event_queue, "WINDOW_S", 0.0)
+
+    async def test():
+        async with run_node(server, tmp_path) as (node, _):
+            for text in ("the disk is full", "the disk is read-only"):
+                node.mesh.troubles.tell("test", [Trouble("disk", text)])
+                await until(lambda text=text: "Warning" in list_events(server, text))
+
+    asyncio.run(test())
+
+
 def test_missing_permissions_and_a_rejected_token_are_named(server, tmp_path):
     for verb, resource in [("list", "pods"), ("patch", "nodes/status"), ("create", "events")]:
         server.fail(403, verb, resource)

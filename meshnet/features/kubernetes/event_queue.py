@@ -78,7 +78,7 @@ class EventQueue:
     """
 
     def __init__(self, node_name: str) -> None:
-        self._name_prefix = node_name[:_MAX_NAME_PREFIX_CHARACTERS].rstrip(".-")
+        self._node_name = node_name
         self._tracked: dict[_Key, _Tracked] = {}
         self._recorded_at = deque([-math.inf] * MAX_EVENTS_PER_WINDOW, MAX_EVENTS_PER_WINDOW)
 
@@ -107,6 +107,12 @@ class EventQueue:
         for trouble in active:
             self.handle_begin(trouble, now)
 
+    def update_texts(self, active: Collection[Trouble]) -> None:
+        """Adopt the current wording of the ``active`` troubles, which changes without notice."""
+        for trouble in active:
+            if (tracked := self._tracked.get((trouble.id, trouble.about))) is not None:
+                tracked.trouble = trouble
+
     def compute_delay_s(self, now: float) -> float | None:
         """Return the time until the next Event is due, or None if none is scheduled."""
         due_at = min((each.due_at for each in self._tracked.values()), default=math.inf)
@@ -119,12 +125,8 @@ class EventQueue:
             return None
         due = (each for each in self._tracked.values() if each.due_at <= now)
         tracked = min(due, key=lambda each: (_is_connectivity(each.trouble), each.due_at))
-        trouble, type_ = tracked.trouble, tracked.next_type
-        key = trouble.id, trouble.about
-        digest = hashlib.blake2b(ascii((key, type_)).encode(), digest_size=8).hexdigest()
-        name = f"{self._name_prefix}.meshnet-{digest}"
-        reason, message = _describe(trouble, type_)
-        return NodeEvent(key, name, type_, reason, message, tracked.occurrences[type_] + 1)
+        type_ = tracked.next_type
+        return build_event(self._node_name, tracked.trouble, type_, tracked.occurrences[type_] + 1)
 
     def acknowledge(self, event: NodeEvent, now: float) -> None:
         """Note that the API server has recorded an Event from `peek`."""
@@ -143,6 +145,16 @@ class EventQueue:
             return self._tracked[key].due_at == math.inf, counts[key[0]]
 
         del self._tracked[max(reversed(self._tracked), key=rank)]
+
+
+def build_event(
+    node_name: str, trouble: Trouble, type_: EventType = "Warning", occurrences: int = 1
+) -> NodeEvent:
+    """Build the Event for a trouble. Its name is the same in every process of the Node."""
+    key, prefix = (trouble.id, trouble.about), node_name[:_MAX_NAME_PREFIX_CHARACTERS].rstrip(".-")
+    digest = hashlib.blake2b(ascii((key, type_)).encode(), digest_size=8).hexdigest()
+    reason, message = _describe(trouble, type_)
+    return NodeEvent(key, f"{prefix}.meshnet-{digest}", type_, reason, message, occurrences)
 
 
 def _is_connectivity(trouble: Trouble) -> bool:

@@ -20,6 +20,7 @@ from meshnet.features.kubernetes.api.errors import ApiStatusError, KubernetesErr
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.event_queue import EventQueue, NodeEvent
 from meshnet.features.kubernetes.health import build_forbidden_trouble
+from meshnet.features.kubernetes.objects import Request
 
 # The API server accepts Events about a cluster-scoped object only in this namespace.
 _EVENTS_PATH = "/api/v1/namespaces/default/events"
@@ -95,6 +96,7 @@ async def run_events(node: Node, cluster: Cluster) -> None:
     queue, has_changed = EventQueue(cluster.node_name), asyncio.Event()
     permission = "create and patch events in the namespace default"
     writer = _Writer(node.mesh, "events", permission)
+    record = partial(record_event, cluster.request, cluster.node_name)
 
     async def watch_troubles() -> None:
         # This task keeps the queue current while a write waits out an outage of the API server.
@@ -113,17 +115,19 @@ async def run_events(node: Node, cluster: Cluster) -> None:
             tasks.create_task(watch_troubles())
             while True:
                 has_changed.clear()
+                if queue.compute_delay_s(clock.now()) == 0:
+                    queue.update_texts(node.mesh.troubles.current())
                 if (event := queue.peek(clock.now())) is None:
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(queue.compute_delay_s(clock.now())):
                             await has_changed.wait()
-                elif await writer.attempt(partial(_record_event, cluster, event)):
+                elif await writer.attempt(partial(record, event)):
                     queue.acknowledge(event, clock.now())
 
 
-async def _record_event(cluster: Cluster, event: NodeEvent) -> None:
+async def record_event(request: Request, node: str, event: NodeEvent) -> None:
     """Create an Event, or update the existing one of that name. Raises KubernetesError."""
-    now, node = _format_now(), cluster.node_name
+    now = _format_now()
     occurrence = {"message": event.message, "count": event.occurrences, "lastTimestamp": now}
     body = occurrence | {
         "apiVersion": "v1",
@@ -137,7 +141,7 @@ async def _record_event(cluster: Cluster, event: NodeEvent) -> None:
         "firstTimestamp": now,
     }
     try:
-        await cluster.request("POST", _EVENTS_PATH, body)
+        await request("POST", _EVENTS_PATH, body)
     except ApiStatusError as error:
         if error.status in _INVALID_STATUSES:
             return  # Retrying cannot succeed, and would block all later Events.
@@ -145,7 +149,7 @@ async def _record_event(cluster: Cluster, event: NodeEvent) -> None:
             raise
         # An earlier process may have created the Event, in which case its count is unknown.
         occurrence["count"] = max(event.occurrences, 2)
-        await cluster.request("PATCH", f"{_EVENTS_PATH}/{event.name}", occurrence)
+        await request("PATCH", f"{_EVENTS_PATH}/{event.name}", occurrence)
 
 
 def _format_now() -> str:
