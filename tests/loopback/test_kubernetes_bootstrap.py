@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,10 +21,11 @@ from meshnet.settings.options import EXIT_USAGE, NodeConfig, parse_options
 from meshnet.wire.identity import psk_of_password
 from support.kubernetes_api import ApiCall, MockApiServer
 from support.kubernetes_hosts import install_add_on, read_secret, write_secret
-from support.kubernetes_objects import make_config_map, make_namespace, make_secret
+from support.kubernetes_objects import make_config_map, make_namespace, make_node, make_secret
 from support.node_process import environment
 
 KEY = bytes(range(32))
+STORED = Path(__file__).parent / "state_of_kubernetes"
 
 
 @pytest.fixture
@@ -39,10 +41,10 @@ def list_arguments(server: MockApiServer, *options: str) -> list[str]:
     return [*server.node_options("n1"), f"--state-dir={root}", f"--pod-dir={root}/pod", *options]
 
 
-def prepare(server: MockApiServer, *options: str) -> NodeConfig:
+def prepare(server: MockApiServer, *options: str, **variables: str) -> NodeConfig:
     """Run the bootstrap, and return the configuration with which the node would start."""
     arguments = list_arguments(server, *options)
-    return parse_options(arguments, bootstrap.prepare_node(arguments, {}), load)
+    return parse_options(arguments, variables | bootstrap.prepare_node(arguments, variables), load)
 
 
 def persist_snapshot(root: Path) -> None:
@@ -87,9 +89,29 @@ def test_a_password_matches_that_of_plain_hosts(server: MockApiServer) -> None:
     assert prepare(server, "--network=lab").mesh.secrets == (psk_of_password("sesame", "lab"),)
 
 
-def test_the_nodes_own_secret_leaves_the_secret_alone(server: MockApiServer) -> None:
-    assert prepare(server, "--password=own").mesh.secrets == ("own",)
-    assert not [call for call in server.calls if call.resource == "secrets"]
+def test_a_new_pod_starts_with_the_meshs_password_whatever_its_own(server: MockApiServer) -> None:
+    expected = (psk_of_password("first", "lab"),)
+    for password in ("first\n", "second", ""):
+        assert prepare(server, "--network=lab", MESHNET_PASSWORD=password).mesh.secrets == expected
+    assert read_secret(server)["password"] == b"first"
+
+
+@pytest.mark.parametrize("password", ["two\nlines", "x" * 5000])
+def test_a_password_that_the_secret_cannot_hold_is_refused(
+    server: MockApiServer, password: str
+) -> None:
+    with pytest.raises(ConfigError):
+        prepare(server, MESHNET_PASSWORD=password)
+
+
+def test_secrets_that_would_bypass_the_keyring_are_refused(
+    server: MockApiServer, tmp_path: Path
+) -> None:
+    (path := tmp_path / "password").write_text("other")
+    with pytest.raises(ConfigError):
+        prepare(server, "--password=own")
+    with pytest.raises(ConfigError):
+        prepare(server, MESHNET_PASSWORD="own", MESHNET_PASSWORD_FILE=str(path))
 
 
 def test_an_immutable_secret_is_used_but_not_written(server: MockApiServer) -> None:
@@ -115,6 +137,35 @@ def test_the_precedence_of_ranges(
     assert str(prepare(server, *options).settings[RANGE]) == expected
 
 
+@pytest.mark.parametrize(
+    ("service", "host", "trouble"),
+    [
+        ("10.43.0.1", "192.0.2.1", "kubernetes-service-overlap"),  # As on k3s.
+        ("10.96.0.1", "10.40.0.5", "kubernetes-host-overlap"),
+    ],
+)
+def test_a_new_host_reports_a_conflicting_default_range_and_waits(
+    server: MockApiServer, tmp_path: Path, service: str, host: str, trouble: str
+) -> None:
+    def publish_range(call: ApiCall) -> None:
+        if call.resource == "nodes" and server.list_objects("events"):
+            put_ranges(server, "10.2.0.0/16", "")
+
+    metadata = {"name": "kubernetes", "namespace": "default"}
+    server.put({"kind": "Service", "metadata": metadata, "spec": {"clusterIP": service}})
+    server.put(make_node("n1", host))
+    server.before_call = publish_range
+    assert str(prepare(server).settings[RANGE]) == "10.2.0.0/16"
+    [event] = server.list_objects("events")
+    assert trouble in event["message"]
+
+    server.before_call = lambda _: None
+    put_ranges(server, "", "")
+    assert str(prepare(server, "--ipalloc-range=10.32.0.0/12").settings[RANGE]) == "10.32.0.0/12"
+    persist_snapshot(tmp_path)
+    assert str(prepare(server).settings[RANGE]) == "10.32.0.0/12", "a restart must not wait"
+
+
 @pytest.mark.parametrize("status", [403, 429, 500])
 def test_an_api_error_is_not_an_absent_range(server: MockApiServer, status: int) -> None:
     put_ranges(server, "10.2.0.0/16", "10.3.0.0/16")
@@ -134,6 +185,26 @@ def test_a_restart_needs_no_api_server(server: MockApiServer, tmp_path: Path) ->
     persist_snapshot(tmp_path)
     server.stop()
     assert prepare(server) == first
+
+
+def test_the_formats_of_commit_c45f600d_stay_readable(
+    server: MockApiServer, tmp_path: Path
+) -> None:
+    # That commit wrote both during a paused rotation from the password "old" to KEY.
+    expected = (psk_of_password("old", "lab"), KEY)
+    fields = {path.name: path.read_bytes() for path in (STORED / "secret").iterdir()}
+    write_secret(server, fields)
+    assert prepare(server, "--network=lab").mesh.secrets == expected
+    assert read_secret(server) == fields
+    from_secret = read_snapshot(tmp_path / "pod").keyring
+
+    shutil.copytree(STORED / "state", tmp_path, dirs_exist_ok=True)
+    server.stop()
+    config = prepare(server, "--network=lab")
+    assert (config.mesh.secrets, str(config.settings[RANGE])) == (expected, "10.244.0.0/16")
+    snapshot = read_snapshot(tmp_path / "pod")
+    assert (snapshot.cluster_uid, snapshot.addresses) == ("cluster-uid", ("192.0.2.1",))
+    assert snapshot.keyring == from_secret
 
 
 def test_the_last_key_is_restored_only_in_its_own_cluster(

@@ -8,6 +8,7 @@ import contextlib
 import logging
 import shutil
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
 
@@ -49,6 +50,7 @@ def _shorten_timers(monkeypatch: pytest.MonkeyPatch) -> None:
         (rotation, "POLL_S_PER_MEMBER", 0.0),
         (rotation, "CHECK_INTERVAL_S", 0.02),
         (rotation, "TROUBLE_DELAY_S", 0.0),
+        (rotation, "ROLLOUT_TROUBLE_DELAY_S", 0.0),
         (dialler, "MIN_PROBE_INTERVAL_S", 0.1),
         (dialler, "MISSING_TROUBLE_DELAY_S", 0.0),
         (reclaimer, "MIN_INTERVAL_S", 0.05),
@@ -152,6 +154,43 @@ def test_a_rotation_waits_for_a_node_without_api_access(
     asyncio.run(scenario())
 
 
+def test_adding_changing_and_removing_the_pods_password_never_partitions_the_mesh(
+    server: MockApiServer, tmp_path: Path
+) -> None:
+    async def replace_pod(host: Host, key: bytes | None) -> None:
+        # A key takes the same path as a password, without the costly derivation.
+        (path := tmp_path / host.node_name / "own-key").write_bytes(base64.b64encode(key or b""))
+        path.chmod(0o600)
+        await host.stop()
+        await host.start(MESHNET_KEY_FILE=str(path) if key else "")
+        await host.mesh.wait_connected(timeout_s=TIMEOUT_S)
+
+    async def scenario() -> None:
+        async with create_hosts(server, 1, 2) as (one, two):
+
+            def all_use(key: bytes) -> bool:
+                return one.mesh.config.secrets == two.mesh.config.secrets == (key,)
+
+            await start_all(one, two)
+            [current] = one.mesh.config.secrets
+            await wait_until(lambda: all(len(list_members(host)) == 2 for host in (one, two)))
+            for key in (NEW_KEY, NEW_KEY[::-1]):
+                await replace_pod(one, key)
+                await wait_until(lambda: "kubernetes-password-unused" in one.troubles)
+                assert all_use(current)
+                await replace_pod(two, key)
+                await wait_until(partial(all_use, current := key))
+            await replace_pod(one, None)
+            assert all_use(current)
+
+            patch_secret(server, {"key": base64.b64encode(NEW_KEY)})
+            await wait_until(partial(all_use, NEW_KEY))
+            await wait_until(lambda: "kubernetes-password-unused" in two.troubles)
+            assert "kubernetes-password-unused" not in one.troubles
+
+    asyncio.run(scenario())
+
+
 def test_a_node_that_starts_late_continues_from_the_last_keyring(server: MockApiServer) -> None:
     async def scenario() -> None:
         async with create_hosts(server, 1) as (one,):
@@ -179,7 +218,7 @@ def test_a_deleted_node_is_reclaimed_and_can_return(server: MockApiServer) -> No
         async with create_hosts(server, 1, 2) as (one, two):
             await start_all(one, two)
             await allocate_on_all(one, two)
-            name = two.mesh.name
+            name, [address] = two.mesh.name, two.addresses.lookup("pod")
             await wait_until(lambda: str(name) in list_members(one))
             # The Node is deleted while the whole cluster is down.
             await asyncio.gather(one.stop(), two.stop())
@@ -188,11 +227,15 @@ def test_a_deleted_node_is_reclaimed_and_can_return(server: MockApiServer) -> No
             await wait_until(lambda: list_owners(one) == {str(one.mesh.name)})
             await wait_until(lambda: not one.dialled and str(name) not in list_members(one))
 
+            # A pod that has outlived its Node keeps its address, which was not reused meanwhile.
+            assert address not in [await one.addresses.allocate(f"new {n}") for n in range(20)]
             two.register()
             await two.start()
             await allocate_on_all(one, two)
             await wait_until(lambda: str(name) in list_members(one))
             await wait_until(lambda: str(name) in list_owners(one))
+            assert list(two.addresses.lookup("pod")) == [address]
+            assert "address-lost" not in two.troubles
 
             await two.stop()
             shutil.rmtree(two.directory)

@@ -25,7 +25,17 @@ STEP_S = 5
 FAULTY_STEPS, QUIET_STEPS = 150, 20
 # A kubelet that restarts registers its Node again within this time.
 REGISTRATION_S = 30
-FAULTS = ("reregister", "partition", "restart", "wipe", "retire", "replace", "stale", "outage")
+FAULTS = (
+    "reregister",
+    "move",
+    "partition",
+    "restart",
+    "wipe",
+    "retire",
+    "replace",
+    "stale",
+    "outage",
+)
 
 
 @attrs.define(eq=False)
@@ -65,7 +75,9 @@ class World:
         host = self.random.choice(self.hosts)
         until = self.now + self.random.randrange(200)
         match fault := self.random.choice(FAULTS):
-            case "reregister" if host.node in self.nodes:
+            case "reregister" | "move" if host.node in self.nodes:
+                if fault == "move":  # The other hosts cannot reach the new address yet.
+                    host.address, host.isolated_until = f"moved at {self.now}", until
                 del self.nodes[host.node]
                 host.registers_at = self.now + self.random.randrange(REGISTRATION_S)
             case "partition":
@@ -97,7 +109,7 @@ class World:
             if is_online and host.stale_until <= self.now:
                 host.watched = dict(self.nodes)
             if host.peer in connected and (own := host.watched.get(host.node)):
-                self.records[host.peer] = Member("ours", own.name, own.uid, own.addresses)
+                self.records[host.peer] = Member("ours", own.name, own.uid)
             reachable = connected if host.peer in connected else set()
             host.roster.update(
                 self.records, reachable, host.watched if is_online else None, self.now

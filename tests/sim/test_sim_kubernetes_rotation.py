@@ -25,6 +25,7 @@ class Host:
     name: PeerName
     roster: Roster
     keyring: Keyring | None = None
+    own_secret: str | None = None
     is_trusted: bool = False
     """True once the others know this host, and it has the cluster's lineage."""
     down_until: int = 0
@@ -96,7 +97,8 @@ class World:
             return
         (version, data), host.response = host.response, None
         applied = host.roster.find_revision_applied_by_all(self.now)
-        plan = plan_secret(data, host.keyring, applied, self.now, self.random.randbytes)
+        proposed = None if host.roster.list_consenters(self.now) else host.own_secret
+        plan = plan_secret(data, host.keyring, applied, self.now, self.random.randbytes, proposed)
         assert plan.keyring is not None
         if plan.data != data:
             if version != self.version:
@@ -107,8 +109,9 @@ class World:
         # A new host that has read the Secret before a step joins after its next read.
         if host.is_trusted or all(each.keyring == host.keyring for each in trusted):
             host.is_trusted = True
+            dissents = host.own_secret not in (None, plan.keyring.target)
             self.records[host.name] = Member(
-                "cluster", str(host.name), "uid", (), plan.keyring.revision
+                "cluster", str(host.name), "uid", plan.keyring.revision, dissents
             )
 
     def is_split(self) -> bool:
@@ -137,6 +140,25 @@ def simulate(seed: int) -> str:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_members_always_accept_each_other_and_end_with_the_wanted_secret(seed: int) -> None:
     assert simulate(seed) == ""
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_password_in_the_pods_variables_takes_effect_after_its_rollout(seed: int) -> None:
+    world = World(seed)
+
+    def run_for(duration_s: int) -> set[MeshSecret]:
+        for _ in range(duration_s):
+            world.step()
+            assert not world.is_split()
+        return {secret for host in world.hosts for secret in host.keyring.secrets}
+
+    current = run_for(QUIET_S)
+    for password in ("added", "changed", None, "added again"):
+        for host in world.hosts:
+            assert run_for(world.random.randrange(1, 40)) == current
+            host.own_secret, host.roster = password, Roster(host.name)
+        current = {password} if password else current
+        assert run_for(QUIET_S) == current
 
 
 def test_the_simulation_detects_a_rotation_that_does_not_wait(

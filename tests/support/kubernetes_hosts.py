@@ -82,14 +82,14 @@ class Host:
     def register(self) -> None:
         self.server.put(make_node(self.node_name, self.address))
 
-    async def start(self, *options: str) -> None:
+    async def start(self, *options: str, **environment: str) -> None:
         arguments = [
             *self.server.node_options(self.node_name),
             *("--no-tap", f"--listen={self.address}:{self.port}", f"--nickname={self.node_name}"),
             *(f"--state-dir={self.directory / 'state'}", f"--pod-dir={self.directory / 'pod'}"),
             *options,
         ]
-        variables = await asyncio.to_thread(prepare_node, arguments, {})
+        variables = environment | await asyncio.to_thread(prepare_node, arguments, environment)
         self.read_config: Callable[[], NodeConfig] = lambda: parse_options(
             arguments, variables, load
         )

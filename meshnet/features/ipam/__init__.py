@@ -53,13 +53,6 @@ DEFAULT_SUBNET: Setting[Network | None] = Setting(
     metavar="CIDR",
     default_text="the range",
 )
-DEFER_INIT = Setting(
-    "ipalloc-defer-init",
-    False,
-    "do not initialise the mesh's range on this host, unless the Kubernetes add-on finds no other "
-    "host to join",
-    is_live=False,
-)
 
 
 def _validate_settings(settings: Settings) -> None:
@@ -98,7 +91,7 @@ def _commands() -> Sequence[click.Command]:
 FEATURE = Feature(
     "ipam",
     _run,
-    settings=(RANGE, DEFAULT_SUBNET, DEFER_INIT),
+    settings=(RANGE, DEFAULT_SUBNET),
     metrics=[
         Metric(
             "meshnet_ipam_addresses",

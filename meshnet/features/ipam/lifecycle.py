@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.errors import MeshError
 from meshnet.feature import Node, Parts
-from meshnet.features.ipam import BOOK, DEFER_INIT, OWNERS_JOURNAL, RANGE, service_of
+from meshnet.features.ipam import BOOK, OWNERS_JOURNAL, RANGE, service_of
 from meshnet.settings.core import ADDRESS, STATE_DIR
 from meshnet.settings.parsing import AUTO
 
@@ -31,7 +31,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         # Forwarding works without IPAM. `_work` hits the same error, and the node reports it.
         with contextlib.suppress(MeshError):
             service = await shared.start()
-            expects_peers = node.settings[DEFER_INIT] or bool(node.mesh.targets())
+            expects_peers = service.addresses.defers_initialisation or bool(node.mesh.targets())
             await service.host.reconcile(0.0 if expects_peers else _FIRST_ADDRESS_S)
 
     async def handle(request: Request) -> object:

@@ -17,7 +17,7 @@ from typing import NoReturn
 from meshnet.aio import clock
 from meshnet.errors import ConfigError, MeshError
 from meshnet.feature import Node
-from meshnet.features.ipam import BOOK, DEFAULT_SUBNET, DEFER_INIT, RANGE
+from meshnet.features.ipam import BOOK, DEFAULT_SUBNET, RANGE
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.ipam.allocations import Use
 from meshnet.features.ipam.host import (
@@ -37,6 +37,7 @@ from meshnet.linux.links import list_links
 from meshnet.linux.mounts import is_ephemeral
 from meshnet.settings.core import STATE_DIR
 from meshnet.settings.parsing import AUTO
+from meshnet.settings.pod import POD_DIR
 from meshnet.store.damage import list_damaged
 from meshnet.troubles import Trouble
 
@@ -150,7 +151,8 @@ async def open_service(node: Node) -> AsyncIterator[Service]:
         )
         _log.warning("the state may not last", extra={"text": str(state_dir), "reason": reason})
     addresses = Addresses(node.mesh, range_, found=found)
-    addresses.defers_initialisation = node.settings[DEFER_INIT]
+    # The add-on's pod starts without peers, and learns from the cluster whether a mesh exists.
+    addresses.defers_initialisation = node.settings[POD_DIR] is not None
     if node.mesh.state is not None:  # Opening a journal detects its damage.
         await asyncio.to_thread(node.mesh.state.journal_of, JOURNAL)
     damaged = list_damaged(state_dir)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from meshnet.errors import ConfigError
 from meshnet.feature import Feature, Metric, Node, Parts
+from meshnet.settings.pod import POD_DIR
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
@@ -63,14 +64,6 @@ CREDENTIALS = Setting(
     default_text="the service account's",
     is_live=False,
 )
-POD_DIR: Setting[Path | None] = Setting(
-    "pod-dir",
-    None,
-    "directory in which the Kubernetes pod's bootstrap has stored the key and the range",
-    kind=Path,
-    metavar="DIR",
-    is_live=False,
-)
 CNI_CONF_DIR = Setting(
     "cni-conf-dir",
     Path("/etc/cni/net.d"),
@@ -94,7 +87,7 @@ async def provide_cluster(node: Node) -> AsyncIterator[Cluster]:
 
 def _check_settings(settings: Settings) -> None:
     if not settings[NODE_NAME]:
-        dependent: tuple[Setting[Any], ...] = (API_SERVER, CREDENTIALS, CNI_CONF_DIR)
+        dependent: tuple[Setting[Any], ...] = (API_SERVER, CREDENTIALS, POD_DIR, CNI_CONF_DIR)
         for each in dependent:
             if settings[each] != each.default:
                 raise ConfigError(f"{each.option} requires {NODE_NAME.option}: set both or neither")

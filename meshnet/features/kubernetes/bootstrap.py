@@ -8,23 +8,27 @@ pod's private directory, because the previous pod's node may still be using the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import random
 import sys
 from collections.abc import Mapping, Sequence
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import Any
 
 from meshnet.backoff import compute_backoff_s
 from meshnet.errors import ConfigError, MeshError, shorten
 from meshnet.features import load
-from meshnet.features.ipam import DEFER_INIT, RANGE
-from meshnet.features.kubernetes import API_SERVER, CREDENTIALS, NODE_NAME, POD_DIR, pod_layout
+from meshnet.features.ipam import RANGE
+from meshnet.features.kubernetes import API_SERVER, CREDENTIALS, NODE_NAME, pod_layout
 from meshnet.features.kubernetes.api.client import KubernetesApi
+from meshnet.features.kubernetes.api.errors import KubernetesError
+from meshnet.features.kubernetes.event_queue import build_event
+from meshnet.features.kubernetes.membership.keyring import MeshSecret
 from meshnet.features.kubernetes.membership.rotation import sync_secret
-from meshnet.features.kubernetes.membership.secret import SECRET_NAME
+from meshnet.features.kubernetes.membership.secret import SECRET_NAME, check_storable
 from meshnet.features.kubernetes.membership.snapshot import (
     KEY_FILES,
     Snapshot,
@@ -33,13 +37,15 @@ from meshnet.features.kubernetes.membership.snapshot import (
     write_key_files,
     write_snapshot,
 )
+from meshnet.features.kubernetes.node_status import record_event
 from meshnet.features.kubernetes.objects import fetch_cluster_uid, fetch_node
-from meshnet.features.kubernetes.ranges import choose_pod_range
-from meshnet.settings.core import KEY_FILE, NETWORK, STATE_DIR
-from meshnet.settings.options import EXIT_USAGE, build_config, fail
+from meshnet.features.kubernetes.ranges import DEFAULT_RANGE, check_default_range, fetch_pod_range
+from meshnet.settings.core import KEY_FILE, NETWORK, SECRETS, STATE_DIR
+from meshnet.settings.options import EXIT_USAGE, NodeConfig, build_config, fail
 from meshnet.settings.parsing import AUTO
+from meshnet.settings.pod import POD_DIR
 from meshnet.settings.setting import Settings
-from meshnet.settings.sources import COMMAND_LINE, read_sources
+from meshnet.settings.sources import COMMAND_LINE, MergedSettings, read_sources
 
 # A host with a snapshot waits this long for an API server that hangs, while its node may be down.
 _REQUEST_TIMEOUT_S = 5.0
@@ -51,11 +57,14 @@ _PROGRAM = "meshnet.bootstrap"
 class Bootstrap:
     """Obtains the snapshot for one start of a node."""
 
-    def __init__(self, api: KubernetesApi, settings: Settings, *, has_own_secret: bool) -> None:
+    def __init__(
+        self, api: KubernetesApi, settings: Settings, own_secret: MeshSecret | None
+    ) -> None:
         self._api = api
         self._namespace = api.namespace
         self._settings = settings
-        self._has_own_secret = has_own_secret
+        self._own_secret = own_secret
+        self._has_recorded_event = False
         self._previous = read_snapshot(settings[STATE_DIR])
 
     async def obtain_snapshot(self) -> Snapshot:
@@ -77,29 +86,49 @@ class Bootstrap:
 
     def _reuse_snapshot(self) -> Snapshot | None:
         previous = self._previous
-        if previous is None or (previous.keyring is None and not self._has_own_secret):
+        if previous is None:
             return None
         if isinstance(configured := self._settings[RANGE], IPv4Network):
             previous = previous.replaced(pod_range=configured)
-        return previous.replaced(keyring=None) if self._has_own_secret else previous
+        return previous.replaced(own_secret=self._own_secret)
 
     async def _fetch_snapshot(self) -> Snapshot:
         cluster_uid = await fetch_cluster_uid(self._request)
         if self._previous is not None and self._previous.cluster_uid != cluster_uid:
             self._previous = None  # This host has been moved from another cluster.
         node = await fetch_node(self._request, self._settings[NODE_NAME])
-        pod_range, range_source = self._settings[RANGE], RANGE.option
-        if not isinstance(pod_range, IPv4Network):
-            pod_range, range_source = await choose_pod_range(self._request)
-        keyring, key_source = None, "the node's options"
-        if not self._has_own_secret:
-            local = self._previous.keyring if self._previous is not None else None
-            plan = await sync_secret(self._request, self._namespace, local)
-            keyring, key_source = plan.keyring, f"the Secret {self._namespace}/{SECRET_NAME}"
-            if keyring is None:
-                raise ConfigError(f"{key_source} is invalid: {plan.error}")
+        addresses = node.addresses if node is not None else ()
+        pod_range, range_source = await self._choose_range(addresses)
+        local = self._previous.keyring if self._previous is not None else None
+        plan = await sync_secret(self._request, self._namespace, local, proposed=self._own_secret)
+        key_source = f"the Secret {self._namespace}/{SECRET_NAME}"
+        if plan.keyring is None:
+            raise ConfigError(f"{key_source} is invalid: {plan.error}")
         _log(f"the key is from {key_source}; the range is {pod_range}, from {range_source}")
-        return Snapshot(cluster_uid, pod_range, node.addresses if node else (), keyring)
+        snapshot = Snapshot(cluster_uid, pod_range, addresses, plan.keyring, self._own_secret)
+        if snapshot.dissents and plan.keyring.is_automatic:
+            _log("the mesh changes to this pod's password or key once all pods have it")
+        elif snapshot.dissents:
+            _log(f"this pod's password or key is not in effect, as {key_source} specifies another")
+        return snapshot
+
+    async def _choose_range(self, addresses: Sequence[str]) -> tuple[IPv4Network, str]:
+        """Return the pod range and its source. Raises KubernetesError or ConfigError."""
+        if isinstance(configured := self._settings[RANGE], IPv4Network):
+            return configured, RANGE.option
+        if (found := await fetch_pod_range(self._request)) is not None:
+            return found
+        # A mesh keeps its first range, so a new host must not start with a default that conflicts.
+        if self._previous is None and (
+            trouble := await check_default_range(self._request, map(ip_network, addresses))
+        ):
+            if not self._has_recorded_event:
+                node_name = self._settings[NODE_NAME]
+                with contextlib.suppress(KubernetesError):  # The next attempt retries.
+                    await record_event(self._request, node_name, build_event(node_name, trouble))
+                    self._has_recorded_event = True
+            raise ConfigError(f"{trouble.text}. {trouble.advice}")
+        return DEFAULT_RANGE, "the default"
 
     async def _request(self, method: str, path: str, body: object) -> Any:
         return self._api.request(method, path, body)  # No other task runs, so it may block.
@@ -119,23 +148,36 @@ def prepare_node(arguments: Sequence[str], environment: Mapping[str, str]) -> di
         raise ConfigError(
             f"invalid {RANGE.option} for pods: expected an IPv4 range; omit it for the cluster's"
         )
+    own_secret = _find_own_secret(merged, config)
     server, credentials = settings[API_SERVER], settings[CREDENTIALS]
     with KubernetesApi(server, credentials, timeout_s=_REQUEST_TIMEOUT_S) as api:
-        bootstrap = Bootstrap(api, settings, has_own_secret=not config.mesh.is_open)
-        snapshot = asyncio.run(bootstrap.obtain_snapshot())
+        snapshot = asyncio.run(Bootstrap(api, settings, own_secret).obtain_snapshot())
     pod_dir = settings[POD_DIR] or Path(pod_layout.POD_DIR)
     pod_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_snapshot(pod_dir, snapshot)
-    variables = {
+    keys = (derive_key(secret, settings[NETWORK]) for secret in snapshot.keyring.secrets)
+    write_key_files(pod_dir, tuple(keys))
+    # An empty variable counts as unset, so the node reads only the keyring's files.
+    return {setting.variable: "" for setting in SECRETS} | {
+        KEY_FILE.variable: ",".join(str(pod_dir / name) for name in KEY_FILES),
         POD_DIR.variable: str(pod_dir),
         RANGE.variable: str(snapshot.pod_range),
-        DEFER_INIT.variable: "1",
     }
-    if snapshot.keyring is not None:
-        keys = (derive_key(secret, settings[NETWORK]) for secret in snapshot.keyring.secrets)
-        write_key_files(pod_dir, tuple(keys))
-        variables[KEY_FILE.variable] = ",".join(str(pod_dir / name) for name in KEY_FILES)
-    return variables
+
+
+def _find_own_secret(merged: MergedSettings, config: NodeConfig) -> MeshSecret | None:
+    """Return the password or key in the pod's options, or None. Raises ConfigError."""
+    for setting in SECRETS:
+        # The variable that names the keyring's files cannot override the command line.
+        if (given := merged.given.get(setting.name)) and given.source == COMMAND_LINE:
+            raise ConfigError(f"a pod cannot take {setting.option}: set {setting.variable} instead")
+    if len(config.secret_sources) > 1:
+        raise ConfigError(
+            "a pod takes one password or key: keep only the new one, and the nodes rotate to it"
+        )
+    if (secret := config.mesh.secrets[0]) is not None:
+        check_storable(secret)
+    return secret
 
 
 def _log(message: str) -> None:

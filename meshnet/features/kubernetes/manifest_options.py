@@ -38,7 +38,6 @@ _REFUSED = {
     "take-over": _SET_BY_POD,
     "pod-dir": _SET_BY_POD,
     "cni-conf-dir": _SET_BY_POD,
-    "ipalloc-defer-init": _SET_BY_POD,
     "kubernetes-node": _SET_BY_POD,
     "kubernetes-credentials": "the pod uses its service account",
 }

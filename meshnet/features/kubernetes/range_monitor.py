@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from ipaddress import ip_network
 
@@ -17,8 +17,12 @@ from meshnet.features.ipam.host import find_local_networks
 from meshnet.features.kubernetes import ranges
 from meshnet.features.kubernetes.api.errors import ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster
-from meshnet.features.kubernetes.objects import Request
-from meshnet.features.kubernetes.ranges import ClusterRanges, Networks, find_range_troubles
+from meshnet.features.kubernetes.ranges import (
+    ClusterRanges,
+    Networks,
+    RangeSource,
+    find_range_troubles,
+)
 from meshnet.ids import Network
 from meshnet.settings.parsing import AUTO
 from meshnet.troubles import Trouble
@@ -30,13 +34,9 @@ POLL_S_PER_NODE = 2.0
 ERROR_DELAY_S = 30.0
 _TROUBLE_SOURCE = "kubernetes.ranges"
 
-_SOURCES: dict[str, Callable[[Request], Awaitable[Networks]]] = {
-    "proxy": partial(ranges.fetch_ranges, field=ranges.CLUSTER_CIDR),
-    "pods": partial(ranges.fetch_ranges, field=ranges.POD_SUBNET),
-    "service subnet": partial(ranges.fetch_ranges, field=ranges.SERVICE_SUBNET),
-    "service cidrs": ranges.fetch_service_cidrs,
-    "api service": ranges.fetch_api_service_address,
-}
+_PROXY_SOURCE = partial(ranges.fetch_ranges, field=ranges.CLUSTER_CIDR)
+_POD_SOURCE = partial(ranges.fetch_ranges, field=ranges.POD_SUBNET)
+_SOURCES: tuple[RangeSource, ...] = (_PROXY_SOURCE, _POD_SOURCE, *ranges.SERVICE_SOURCES)
 
 
 async def run_range_monitor(node: Node, cluster: Cluster) -> None:
@@ -63,16 +63,16 @@ class RangeMonitor:
         self._node = node
         self._cluster = cluster
         self._addresses = addresses
-        self._found: dict[str, Networks] = dict.fromkeys(_SOURCES, ())
+        self._found: dict[RangeSource, Networks] = dict.fromkeys(_SOURCES, ())
         self._host_networks: Networks = ()
         self._error = ""
 
     async def poll(self) -> None:
         """Read the cluster's ranges, the Nodes' addresses and this host's networks."""
         error = ""
-        for name, fetch in _SOURCES.items():
+        for fetch in _SOURCES:
             try:
-                self._found[name] = await fetch(self._cluster.request)
+                self._found[fetch] = await fetch(self._cluster.request)
             except ApiUnreachableError:  # The watches report an outage.
                 return
             except MeshError as failure:
@@ -91,8 +91,8 @@ class RangeMonitor:
         """Yield the health warnings about the pod range."""
         found, own, wanted = self._found, self._cluster.own_node, self._node.settings[RANGE]
         node_ranges = (ip_network(cidr, strict=False) for cidr in (own.pod_cidrs if own else ()))
-        services = (*found["service cidrs"], *found["service subnet"], *found["api service"])
-        cluster = ClusterRanges(found["proxy"], (*found["pods"], *node_ranges), services)
+        services = tuple(each for source in ranges.SERVICE_SOURCES for each in found[source])
+        cluster = ClusterRanges(found[_PROXY_SOURCE], (*found[_POD_SOURCE], *node_ranges), services)
         if wanted is None or wanted == AUTO:
             wanted = self._addresses.range
         yield from find_range_troubles(wanted, self._addresses.ranges, cluster, self._host_networks)

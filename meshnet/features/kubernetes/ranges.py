@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from ipaddress import IPv4Network, ip_network
 
 from meshnet.errors import ConfigError
@@ -14,7 +15,9 @@ from meshnet.troubles import Trouble
 from meshnet.values import Value
 
 Networks = tuple[Network, ...]
+RangeSource = Callable[[Request], Awaitable[Networks]]
 
+DEFAULT_RANGE = DEFAULT_RANGES[0]
 _RECREATE = (
     "A mesh keeps its range: to change it, apply the clean-up manifest, and install the add-on "
     "with another --ipalloc-range."
@@ -93,13 +96,33 @@ async def fetch_api_service_address(request: Request) -> Networks:
     return (ip_network(address),) if address else ()
 
 
-async def choose_pod_range(request: Request) -> tuple[IPv4Network, str]:
-    """Return the cluster's IPv4 pod range and its source. Raises KubernetesError or ConfigError."""
+SERVICE_SOURCES: tuple[RangeSource, ...] = (
+    fetch_service_cidrs,
+    partial(fetch_ranges, field=SERVICE_SUBNET),
+    fetch_api_service_address,
+)
+"""The sources of the Service ranges, the most precise one first."""
+
+
+async def fetch_pod_range(request: Request) -> tuple[IPv4Network, str] | None:
+    """Return the published IPv4 pod range and its source. Raises KubernetesError or ConfigError."""
     for field in (CLUSTER_CIDR, POD_SUBNET):
         for found in await fetch_ranges(request, field):
             if isinstance(found, IPv4Network):
                 return found, str(field)
-    return DEFAULT_RANGES[0], "the default"
+    return None
+
+
+async def check_default_range(request: Request, host_networks: Iterable[Network]) -> Trouble | None:
+    """Return why pods cannot use `DEFAULT_RANGE`, or None. Raises KubernetesError, ConfigError."""
+    services = [found for fetch in SERVICE_SOURCES for found in await fetch(request)]
+    for trouble in _find_overlap_troubles(DEFAULT_RANGE, services, host_networks):
+        return trouble.replaced(
+            text=f"the cluster publishes no pod range, and by default {trouble.text}",
+            advice="Set MESHNET_IPALLOC_RANGE in the DaemonSet to the cluster's pod CIDR, which is "
+            "10.42.0.0/16 by default on k3s.",
+        )
+    return None
 
 
 def find_range_troubles(
@@ -126,13 +149,19 @@ def find_range_troubles(
             "may masquerade the wrong connections",
             advice=f"Set {CLUSTER_CIDR} to {range_}, and restart kube-proxy.",
         )
-    if overlap := _find_overlap(range_, cluster.services):
+    yield from _find_overlap_troubles(range_, cluster.services, host_networks)
+    yield from _find_family_troubles(cluster)
+
+
+def _find_overlap_troubles(
+    range_: Network, services: Iterable[Network], host_networks: Iterable[Network]
+) -> Iterator[Trouble]:
+    if overlap := _find_overlap(range_, services):
         text = f"the pod range {range_} overlaps the Service addresses {overlap}"
         yield Trouble("kubernetes-service-overlap", text, advice=_RECREATE)
     if overlap := _find_overlap(range_, host_networks):
         text = f"the pod range {range_} overlaps the hosts' network {overlap}"
         yield Trouble("kubernetes-host-overlap", text, advice=_RECREATE)
-    yield from _find_family_troubles(cluster)
 
 
 def _find_overlap(range_: Network, networks: Iterable[Network]) -> Network | None:

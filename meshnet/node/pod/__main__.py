@@ -19,7 +19,7 @@ signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
 from meshnet.aio.config import DEFAULT_PORT
 from meshnet.errors import ConfigError, MeshError
 from meshnet.features.cni import standalone
-from meshnet.features.kubernetes import CNI_CONF_DIR, POD_DIR
+from meshnet.features.kubernetes import CNI_CONF_DIR
 from meshnet.features.kubernetes.host import find_running_weave
 from meshnet.ids import split_host_port
 from meshnet.node.logs import start_logging
@@ -27,6 +27,7 @@ from meshnet.node.pod.environment import build_environment
 from meshnet.node.pod.launcher import Launcher, LaunchPlan
 from meshnet.node.pod.paths import build_path_parser
 from meshnet.settings.options import EXIT_FAILURE, EXIT_USAGE, fail
+from meshnet.settings.pod import POD_DIR
 
 _PROGRAM = "meshnet.node.pod"
 

@@ -115,8 +115,23 @@ def test_a_damaged_keyring_is_restored(damaged: bytes) -> None:
     assert finish(running, {"keyring": damaged}) == running
 
 
+def test_a_proposal_replaces_only_a_value_that_nodes_wrote() -> None:
+    def propose(start: SecretPlan, secret: str) -> SecretPlan:
+        revision = start.keyring.revision
+        return finish(plan_secret(start.data, start.keyring, revision, 0, os.urandom, secret), {})
+
+    generated = plan({})
+    assert plan_secret(generated.data, None, "", 0, os.urandom, "first") == generated
+    second = propose(propose(generated, "first"), "second")
+    assert second.keyring.secrets == ("second",)
+    assert second.data == {"keyring": second.data["keyring"], **encode({"password": b"second"})}
+    operators = finish(second, {"password": b"third"})
+    assert operators.keyring.secrets == ("third",)
+    assert propose(operators, "second") == operators
+
+
 def test_a_member_record_tolerates_new_keys_but_not_other_types() -> None:
-    member, key = Member("cluster", "n1", "uid", ("192.0.2.1",), "r"), str(PEERS[0])
+    member, key = Member("cluster", "n1", "uid", "r", True), str(PEERS[0])
     assert parse_member(key, pack_member(member)[:-1] + b',"later":1}') == (PEERS[0], member)
     assert parse_member(key, pack_member(member._replace(node=5))) is None
     assert parse_member("no peer", pack_member(member)) is None
@@ -136,7 +151,7 @@ def test_how_long_a_rotation_waits_for_a_laggard(
     reachable: list[PeerName], node_names: str, waits_s: float | None
 ) -> None:
     revisions = enumerate(("new", "new", "old"))
-    records = {PEERS[i]: Member("cluster", str(i), "uid", (), rev) for i, rev in revisions}
+    records = {PEERS[i]: Member("cluster", str(i), "uid", rev) for i, rev in revisions}
     roster = Roster(PEERS[0])
     roster.update(records, reachable, {n: KubernetesNode(n, "uid") for n in node_names}, 0.0)
     assert roster.find_revision_applied_by_all((waits_s or 1e6) - 1) == ""

@@ -108,14 +108,15 @@ def parse_keyring(content: Any) -> Keyring:
             "pause_after": str(pause_after),
             "is_automatic": bool(is_automatic),
         } if 0 <= target < len(packed) and revision.isalnum():
-            secrets = tuple(map(_parse_secret, packed))
+            secrets = tuple(map(unpack_secret, packed))
             return Keyring(
                 secrets, secrets[target], created_at, serial, revision, pause_after, is_automatic
             )
     raise ValueError("invalid keyring")
 
 
-def _parse_secret(packed: object) -> MeshSecret:
+def unpack_secret(packed: object) -> MeshSecret:
+    """Decode the JSON form of `format_secret`'s result. Raises ValueError."""
     match packed:
         case ["key", str(text)]:
             return psk_of_key_text(text)

@@ -27,14 +27,15 @@ _MAX_CACHED_MEMBERS = 8192
 class Member(NamedTuple):
     """What a peer publishes about itself: its cluster's UID, its Node, and its keyring's revision.
 
-    ``revision`` is empty if the peer takes its secret from its own options.
+    ``revision`` is empty if the peer does not follow the Secret. ``dissents`` is True if the peer's
+    options give another secret than that keyring's target.
     """
 
     cluster: str
     node: str
     uid: str
-    addresses: tuple[str, ...] = ()
     revision: str = ""
+    dissents: bool = False
 
 
 def pack_member(member: Member) -> bytes:
@@ -51,10 +52,10 @@ def parse_member(key: str, value: bytes) -> tuple[PeerName, Member] | None:
                 "cluster": str(cluster),
                 "node": str(node),
                 "uid": str(uid),
-                "addresses": list(addresses),
                 "revision": str(revision),
+                **optional,
             }:
-                member = Member(cluster, node, uid, tuple(map(str, addresses)), revision)
+                member = Member(cluster, node, uid, revision, optional.get("dissents") is True)
                 return PeerName.parse(key), member
     return None
 
@@ -62,7 +63,7 @@ def parse_member(key: str, value: bytes) -> tuple[PeerName, Member] | None:
 class Roster:
     """Tracks for how long each other member of this cluster has been unreachable, or orphaned.
 
-    A member is *orphaned* if its host no longer backs a Node, or now runs this peer instead. A peer
+    A member is *orphaned* if its Node does not exist, or now runs this peer instead. A peer
     without a record, or with the record of another cluster, is never a member.
     """
 
@@ -106,17 +107,14 @@ class Roster:
         self._orphaned_since = {
             peer: self._orphaned_since.get(peer, now)
             for peer, member in self.members.items()
-            if self._is_orphaned(member, nodes.get(member.node))
+            if self._is_orphaned(nodes.get(member.node))
         }
 
-    def _is_orphaned(self, member: Member, node: KubernetesNode | None) -> bool:
-        if node is None:
-            return True
-        if self._ours is not None and (node.name, node.uid) == (self._ours.node, self._ours.uid):
-            return True  # This host has lost its state, or has replaced the member's host.
-        # A host that registers again gets a new UID, and may be unable to publish it.
-        has_moved = bool(node.addresses) and set(node.addresses).isdisjoint(member.addresses)
-        return node.uid != member.uid and has_moved
+    def _is_orphaned(self, node: KubernetesNode | None) -> bool:
+        # A Node's new UID or addresses prove nothing, as a live host can register again while it is
+        # partitioned. Only the peer on that Node knows that it has replaced the member.
+        ours = self._ours
+        return node is None or (ours is not None and (node.name, node.uid) == (ours.node, ours.uid))
 
     def list_reachable(self) -> dict[PeerName, Member]:
         """Return the other members that are reachable."""
@@ -141,7 +139,7 @@ class Roster:
 
         A watch can lag without any error. If it did, the grace period starts again.
         """
-        if peer in self.members and not self._is_orphaned(self.members[peer], node):
+        if not self._is_orphaned(node):
             self._orphaned_since.pop(peer, None)
         return peer in self.list_removable(now)
 
@@ -155,6 +153,19 @@ class Roster:
             if member.revision not in ("", revision)
             and peer not in orphans
             and now - self._unreachable_since.get(peer, now) < ROTATION_GRACE_S
+        ]
+
+    def list_consenters(self, now: float) -> list[Member]:
+        """Return the members, reachable or not, whose options give no other secret than the target.
+
+        A secret from the pods' options becomes the target only if there is none, so old and new
+        pods cannot undo each other's change.
+        """
+        orphans = set(self.list_orphans(now))
+        return [
+            member
+            for peer, member in self.members.items()
+            if member.revision and not member.dissents and peer not in orphans
         ]
 
     def find_revision_applied_by_all(self, now: float) -> str:

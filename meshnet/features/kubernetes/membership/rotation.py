@@ -7,7 +7,7 @@ import logging
 import os
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from http import HTTPStatus
 from typing import NoReturn
 
@@ -17,8 +17,8 @@ from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster
-from meshnet.features.kubernetes.membership.keyring import Keyring
-from meshnet.features.kubernetes.membership.roster import Roster
+from meshnet.features.kubernetes.membership.keyring import Keyring, MeshSecret
+from meshnet.features.kubernetes.membership.roster import Member, Roster
 from meshnet.features.kubernetes.membership.secret import (
     FIELDS,
     SECRET_NAME,
@@ -39,6 +39,8 @@ _JITTER_S_PER_MEMBER = 0.02
 CHECK_INTERVAL_S = 0.5
 # Longer than `kubectl delete` followed by `kubectl apply`, and than a step of a rotation.
 TROUBLE_DELAY_S = 30.0
+# Longer than the rolling update of a few dozen Nodes.
+ROLLOUT_TROUBLE_DELAY_S = 300.0
 _MAX_ATTEMPTS = 5
 _MAX_NAMED = 5
 
@@ -46,7 +48,11 @@ _log = logging.getLogger("meshnet")
 
 
 async def sync_secret(
-    request: Request, namespace: str, local: Keyring | None, applied_by_all: str = ""
+    request: Request,
+    namespace: str,
+    local: Keyring | None,
+    applied_by_all: str = "",
+    proposed: MeshSecret | None = None,
 ) -> SecretPlan:
     """Read the Secret, update it if necessary, and return the plan that it then matches.
 
@@ -56,7 +62,7 @@ async def sync_secret(
     while True:
         secret = await request("GET", path, None)
         data = secret.get("data") or {}
-        plan = plan_secret(data, local, applied_by_all, time.time(), os.urandom)
+        plan = plan_secret(data, local, applied_by_all, time.time(), os.urandom, proposed)
         if plan.data == data:
             return plan
         if secret.get("immutable"):
@@ -112,9 +118,10 @@ class KeyRotator:
         # A host that was moved from another cluster must not bring that cluster's key.
         local = snapshot.keyring if snapshot.cluster_uid == cluster_uid else None
         applied_by_all = self._roster.find_revision_applied_by_all(clock.now())
+        proposed = None if self._roster.list_consenters(clock.now()) else snapshot.own_secret
         try:
             plan = await sync_secret(
-                self._cluster.request, self._cluster.namespace, local, applied_by_all
+                self._cluster.request, self._cluster.namespace, local, applied_by_all, proposed
             )
         except ApiUnreachableError:  # The watches report an outage.
             return MIN_POLL_INTERVAL_S
@@ -138,9 +145,8 @@ class KeyRotator:
 
     def find_applied_revision(self) -> str | None:
         """Return the revision of the keyring that the mesh uses, or None while it is changing."""
-        keyring = self._store.snapshot.keyring
         is_applied = self._mesh.config.secrets == self._store.keys
-        return keyring.revision if keyring is not None and is_applied else None
+        return self._store.snapshot.keyring.revision if is_applied else None
 
     def find_troubles(self) -> Iterator[Trouble]:
         """Yield the health warnings about the Secret and about a rotation that does not finish."""
@@ -163,10 +169,27 @@ class KeyRotator:
             advice = "Correct the password, unless all hosts use it in exactly this form."
             yield Trouble("password-doubt", "; ".join(warnings), "", advice)
         if plan.is_pending and (laggards := self._roster.list_laggards(clock.now())):
-            names = ", ".join(sorted(member.node for member in laggards)[:_MAX_NAMED])
-            text = f"the key rotation waits for the Nodes {names}"
+            text = f"the key rotation waits for the Nodes {_format_nodes(laggards)}"
             advice = "Check that their meshnet pods run and can reach the API server."
             yield Trouble("kubernetes-key-rotation-stalled", text, "", advice, "", TROUBLE_DELAY_S)
+        if self._store.snapshot.dissents:
+            yield from self._find_dissent_troubles(name)
+
+    def _find_dissent_troubles(self, secret_name: str) -> Iterator[Trouble]:
+        text = "the password or key in this pod's variables is not in effect"
+        if not self._store.snapshot.keyring.is_automatic:
+            text += f", as {secret_name} specifies another"
+            advice = "Remove the variable, or the field key or password of that Secret."
+            yield Trouble("kubernetes-password-unused", text, "", advice, "", TROUBLE_DELAY_S)
+        elif consenters := self._roster.list_consenters(clock.now()):
+            text += f" until the Nodes {_format_nodes(consenters)} have it too"
+            advice = "Complete the rollout, or restart the meshnet pods on those Nodes."
+            delay_s = ROLLOUT_TROUBLE_DELAY_S
+            yield Trouble("kubernetes-password-unused", text, "", advice, "", delay_s)
+
+
+def _format_nodes(members: Iterable[Member]) -> str:
+    return ", ".join(sorted(member.node for member in members)[:_MAX_NAMED])
 
 
 def _describe_step(keyring: Keyring) -> str:

@@ -2,6 +2,9 @@
 
 The operator sets ``key`` or ``password``, and optionally ``pause-after``. The nodes maintain
 ``keyring``. Any node may write, because the API server rejects an update of a stale version.
+
+Unless the operator has set either field, the nodes set one: to the secret in the pods' options, or
+else to a generated key.
 """
 
 from __future__ import annotations
@@ -47,11 +50,17 @@ class SecretPlan(Value, secret=("data",)):
 
 
 def plan_secret(
-    data: Mapping[str, str], local: Keyring | None, applied_by_all: str, wall_now: float, rng: Rng
+    data: Mapping[str, str],
+    local: Keyring | None,
+    applied_by_all: str,
+    wall_now: float,
+    rng: Rng,
+    proposed: MeshSecret | None = None,
 ) -> SecretPlan:
     """Decide what the Secret should hold, given its base64 ``data`` and this node's keyring.
 
     ``applied_by_all`` is the revision that all nodes have applied, or "" if there is none.
+    ``proposed`` is a secret from the pods' options, which yields to the operator's in the Secret.
     """
     stored = keyring = _read_keyring(data)
     if local is not None and (stored is None or local.supersedes(stored, wall_now)):
@@ -67,20 +76,35 @@ def plan_secret(
     except ConfigError as error:
         return SecretPlan(_write_keyring(data, keyring), keyring, str(error))
     if keyring is None:
-        keyring = create_keyring(requested[0] if requested else rng(PSK_BYTES), wall_now, rng)
+        first = requested[0] if requested else proposed or rng(PSK_BYTES)
+        keyring = create_keyring(first, wall_now, rng)
+    is_automatic = not requested or (keyring.is_automatic and requested == [keyring.target])
     target = requested[0] if requested else keyring.target
+    may_advance = keyring.revision == applied_by_all
+    if is_automatic and may_advance and proposed is not None:
+        target = proposed
     kind, text = format_secret(target)
     data = {field: value for field, value in data.items() if field not in {KEY, PASSWORD} - {kind}}
-    if not requested:
-        keyring = keyring.replaced(is_automatic=True)
+    if requested != [target]:
         data[kind] = _encode(text)
         if stored is None and not pause_after and (pause_after := keyring.pause_after):
             data[PAUSE_AFTER] = _encode(pause_after)
     keyring = keyring.replaced(pause_after=pause_after)
-    following = keyring.advance(target, rng)
-    if keyring.revision == applied_by_all:
-        keyring, following = following, following.advance(target, rng)
-    return SecretPlan(_write_keyring(data, keyring), keyring, is_pending=following != keyring)
+    if may_advance:
+        keyring = keyring.advance(target, rng)
+    if is_automatic:
+        keyring = keyring.replaced(is_automatic=True)
+    is_pending = keyring.advance(target, rng) != keyring
+    return SecretPlan(_write_keyring(data, keyring), keyring, is_pending=is_pending)
+
+
+def check_storable(secret: MeshSecret) -> None:
+    """Raise ConfigError unless a field of the Secret can hold ``secret`` unchanged."""
+    kind, text = format_secret(secret)
+    with contextlib.suppress(ConfigError, UnicodeError):
+        if _read_requested({kind: _encode(text)}) == [secret]:
+            return
+    raise ConfigError(f"invalid password: expected one line of at most {MAX_VALUE_BYTES} bytes")
 
 
 def _read_requested(data: Mapping[str, str]) -> list[MeshSecret]:

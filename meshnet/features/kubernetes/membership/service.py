@@ -10,7 +10,6 @@ from meshnet.aio import clock
 from meshnet.crdt.lww import LwwMap
 from meshnet.errors import StateError
 from meshnet.feature import Node
-from meshnet.features.kubernetes import POD_DIR
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.membership.dialler import Dialler
@@ -21,6 +20,7 @@ from meshnet.features.kubernetes.membership.snapshot import SnapshotStore
 from meshnet.features.kubernetes.objects import fetch_cluster_uid
 from meshnet.ids import PeerName
 from meshnet.settings.core import NETWORK, STATE_DIR
+from meshnet.settings.pod import POD_DIR
 from meshnet.troubles import Trouble
 
 CHANNEL = "kubernetes-members"
@@ -34,7 +34,7 @@ _TROUBLE_SOURCE = "kubernetes.membership"
 async def run_membership(node: Node, cluster: Cluster) -> None:
     """Derive the mesh's peers and key from the cluster, until cancelled.
 
-    The key follows the Secret only if `bootstrap` has prepared the pod's directory with a keyring.
+    The key follows the Secret only in a pod, whose directory `bootstrap` has prepared.
     """
     settings, store = node.settings, None
     if (pod_dir := settings[POD_DIR]) is not None:
@@ -58,9 +58,7 @@ class MembershipService:
         self._roster = Roster(mesh.name)
         self._dialler = Dialler(node, cluster, self._roster)
         self._reclaimer = Reclaimer(mesh, cluster, self._channel, self._roster)
-        self._rotator: KeyRotator | None = None
-        if store is not None and store.snapshot.keyring is not None:
-            self._rotator = KeyRotator(mesh, cluster, self._roster, store)
+        self._rotator = KeyRotator(mesh, cluster, self._roster, store) if store else None
         self._cluster_uid = ""
         self._request_error = ""
 
@@ -102,10 +100,8 @@ class MembershipService:
             await self._dialler.reconcile(addresses)
             if store is not None:
                 await store.update(addresses=addresses)
-            with contextlib.suppress(
-                StateError
-            ):  # The mesh reports it, and the next round retries.
-                await self._publish(addresses)
+            with contextlib.suppress(StateError):  # The mesh reports it; the next round retries.
+                await self._publish()
             # Until the UID is confirmed, our record may still name a former cluster.
             is_current = cluster.is_synced and self._cluster_uid
             nodes = cluster.nodes if is_current else None
@@ -115,17 +111,18 @@ class MembershipService:
     def _read_records(self) -> dict[PeerName, Member]:
         return dict(filter(None, (parse_member(*entry) for entry in self._channel.value.items())))
 
-    async def _publish(self, addresses: tuple[str, ...]) -> None:
+    async def _publish(self) -> None:
         """Write our record if it has changed. Without a Node, the last known one stays in it."""
         revision = self._rotator.find_applied_revision() if self._rotator is not None else ""
         key, own = str(self._mesh.name), self._cluster.own_node
         published = self._channel.value.get(key) or b""
         if revision is None:
             return
+        dissents = self._store is not None and self._store.snapshot.dissents
         if own is not None and self._cluster_uid:
-            member = Member(self._cluster_uid, own.name, own.uid, addresses, revision)
+            member = Member(self._cluster_uid, own.name, own.uid, revision, dissents)
         elif (previous := parse_member(key, published)) is not None:
-            member = previous[1]._replace(revision=revision)
+            member = previous[1]._replace(revision=revision, dissents=dissents)
         else:
             return
         if pack_member(member) != published:

@@ -22,6 +22,7 @@ from meshnet.features.kubernetes.membership.keyring import (
     format_secret,
     pack_keyring,
     parse_keyring,
+    unpack_secret,
 )
 from meshnet.store.files import read_file, write_durably
 from meshnet.store.record_file import parse_record_file, write_record_file
@@ -33,25 +34,36 @@ KEY_FILES = ("offered-key", "accepted-key")
 """The key files in the pod's directory. They are equal unless a rotation is in progress."""
 
 
-class Snapshot(Value):
+class Snapshot(Value, secret=("own_secret",)):
     """The cluster's UID, the pod range, this Node's addresses, and the keyring.
 
-    ``keyring`` is None if the node takes its secret from its own options.
+    ``own_secret`` is the password or key in the pod's options. The node never uses it directly, as
+    that would partition the mesh during a rollout, but proposes it as the keyring's target.
     """
 
     cluster_uid: str
     pod_range: IPv4Network
     addresses: tuple[str, ...]
-    keyring: Keyring | None
+    keyring: Keyring
+    own_secret: MeshSecret | None = None
+
+    @property
+    def dissents(self) -> bool:
+        """True if the pod's options give another secret than the keyring's target."""
+        return self.own_secret not in (None, self.keyring.target)
 
 
 def read_snapshot(directory: Path) -> Snapshot | None:
     """Return the snapshot in ``directory``, or None if it is missing, unreadable or damaged."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         stored = json.loads(parse_record_file(read_file(directory / SNAPSHOT_FILE) or b""))
-        keyring = parse_keyring(stored["keyring"]) if stored["keyring"] is not None else None
-        pod_range = IPv4Network(stored["pod_range"])
-        return Snapshot(stored["cluster_uid"], pod_range, tuple(stored["addresses"]), keyring)
+        return Snapshot(
+            stored["cluster_uid"],
+            IPv4Network(stored["pod_range"]),
+            tuple(stored["addresses"]),
+            parse_keyring(stored["keyring"]),
+            unpack_secret(stored["own_secret"]) if "own_secret" in stored else None,
+        )
     return None
 
 
@@ -61,8 +73,10 @@ def write_snapshot(directory: Path, snapshot: Snapshot) -> None:
         "cluster_uid": snapshot.cluster_uid,
         "pod_range": str(snapshot.pod_range),
         "addresses": snapshot.addresses,
-        "keyring": pack_keyring(snapshot.keyring) if snapshot.keyring is not None else None,
+        "keyring": pack_keyring(snapshot.keyring),
     }
+    if snapshot.own_secret is not None:
+        content["own_secret"] = format_secret(snapshot.own_secret)
     write_record_file(directory / SNAPSHOT_FILE, json.dumps(content).encode())
 
 
@@ -85,10 +99,9 @@ class SnapshotStore:
         if (snapshot := read_snapshot(pod_dir)) is None:
             raise StateError(f"cannot read {pod_dir / SNAPSHOT_FILE}: restart the pod")
         # Another pod's node may have advanced a rotation since this pod's bootstrap.
-        ours, last_run = snapshot.keyring, read_snapshot(state_dir)
-        theirs = last_run.keyring if last_run is not None else None
-        if ours is not None and theirs is not None and theirs.succeeds(ours):
-            snapshot = snapshot.replaced(keyring=theirs)
+        last_run = read_snapshot(state_dir)
+        if last_run is not None and last_run.keyring.succeeds(snapshot.keyring):
+            snapshot = snapshot.replaced(keyring=last_run.keyring)
         self._pod_dir = pod_dir
         self._state_dir = state_dir
         self._network = network
@@ -114,15 +127,13 @@ class SnapshotStore:
                 self.snapshot, self.keys = snapshot, saving.result()
 
     def _save(self, snapshot: Snapshot) -> tuple[bytes, ...]:
-        secrets = snapshot.keyring.secrets if snapshot.keyring is not None else ()
         self._derived = {
             secret: self._derived.get(secret) or derive_key(secret, self._network)
-            for secret in secrets
+            for secret in snapshot.keyring.secrets
         }
         keys = tuple(self._derived.values())
         try:
-            if keys:
-                write_key_files(self._pod_dir, keys)
+            write_key_files(self._pod_dir, keys)
             for directory in (self._pod_dir, self._state_dir):
                 write_snapshot(directory, snapshot)
         except OSError as error:
