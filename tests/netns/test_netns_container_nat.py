@@ -121,6 +121,14 @@ def test_published_port_is_reached_from_the_bridge_exactly_once(site, bridge_fil
         assert (receive_all(others, 5, limit=1), receive_all(own, 0.3)) == ([b"announcement"], [])
 
 
+def test_published_port_is_reached_through_a_local_route_without_br_netfilter(site):
+    set_sysctls(site.underlay.hosts[0], f"{BRIDGE_FILTERING}=0")
+    host = site.host(1, *AUTO)
+    host.namespace.ip("route add local 203.0.113.0/24 dev lo")
+    web, neighbour = publish(site, host), host.attach(site.box())
+    assert call(neighbour, web, "0.0.0.0", 80, via=("203.0.113.7", 8080)) == host.address()
+
+
 def test_forwarding_disabled_on_the_uplink_is_reported_with_a_working_command(site):
     host = site.host(1, *AUTO)
     web = host.attach(site.box())

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import ISOLATION, NAT, build_matches
-from meshnet.linux.firewall.stale_flows import ANY_ADDRESS, HOST_PORT, NatState
+from meshnet.linux.firewall.stale_flows import ANY_ADDRESS, NatState
 from meshnet.linux.firewall.tables import (
     IP_FAMILIES,
     Ruleset,
@@ -25,20 +25,19 @@ from meshnet.linux.links import build_aux_name
 
 # NAT skips packets that conntrack considers invalid, such as a FIN after the entry has expired, so
 # `no_leak` drops what still has a container's address. The MSS is clamped because a remote server
-# may never receive the ICMP errors of an uplink with a small MTU. The original destination tells
-# a published port from another program's DNAT to the same container, such as kube-proxy's.
+# may never receive the ICMP errors of an uplink with a small MTU. `service_rules` fills the chain
+# `keep_source` on a host where br_netfilter makes most of `from_near` unnecessary.
 _EGRESS = """
 chain egress {{
   type nat hook postrouting priority srcnat;
   ip saddr @masqueraded ip saddr != @routed oifname != "{bridge}" masquerade
-  ct status dnat ip daddr @targets ct original ip daddr @local jump to_host_port
-  ct status dnat ip daddr @targets ct original ip daddr 127.0.0.0/8 jump to_host_port
   ct status dnat ip saddr . ip daddr @hairpin masquerade
+  ct status dnat ip daddr @targets jump from_near
 }}
-chain to_host_port {{
-  meta l4proto {{ tcp, udp, sctp }} ct original proto-dst @host_ports goto from_near
+chain keep_source {{
 }}
 chain from_near {{
+  jump keep_source
   iifname "{bridge}" masquerade
   fib saddr type local masquerade
 }}
@@ -131,23 +130,19 @@ def build_container_ruleset(containers: Containers, host: Interfaces) -> Ruleset
     detours = list(_build_detour_tables(host, containers))
     tables = [*_build_bridge_tables(host, containers), *detours]
     if containers.nat.masqueraded:
-        tables.append(_build_nat_table(host, containers.nat, containers.routed))
+        tables.append(_build_nat_table(host.overlay.name, containers.nat, containers.routed))
     has_detours = any(table.id.family == "ip" for table in detours)
     return Ruleset(tuple(tables), is_bridging=True, nat=containers.nat, has_detours=has_detours)
 
 
-def _build_nat_table(host: Interfaces, nat: NatState, routed: Collection[bytes]) -> Table:
-    bridge = host.overlay.name
+def _build_nat_table(bridge: str, nat: NatState, routed: Collection[bytes]) -> Table:
     on_address, on_any_address, size = {}, {}, len(ANY_ADDRESS)
     for key, target in nat.published.items():
         if key.startswith(ANY_ADDRESS):
             on_any_address[key[size:]] = target
         else:
             on_address[key] = target
-    host_ports = (HOST_PORT.unpack(key)[2].to_bytes(2, "big") for key in nat.published)
     sets = (
-        Set("local", _ADDRESS, {address: b"" for address in host.local if len(address) == size}),
-        Set("host_ports", ("inet_service",), dict.fromkeys(host_ports, b"")),
         Set("masqueraded", _ADDRESS, dict.fromkeys(nat.masqueraded, b"")),
         Set("routed", _ADDRESS, dict.fromkeys(routed, b"")),
         Set("hairpin", _ADDRESS * 2, {address * 2: b"" for address in nat.masqueraded}),

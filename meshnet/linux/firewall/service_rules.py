@@ -20,13 +20,21 @@ chain remote_backends {{
   fib saddr type local {to_overlay} masquerade
 }}
 """
+# `container_rules` masquerades the host's and its neighbours' connections to a container that
+# publishes a port, including those that kube-proxy has translated. br_netfilter already shows
+# conntrack every reply, so only a loopback source, which the container cannot reach, needs that.
+_KEEP_SOURCE = """
+chain keep_source {
+  ip saddr != 127.0.0.0/8 accept
+}
+"""
 
 
 def build_service_ruleset(host: Interfaces) -> Ruleset:
     """Build the firewall state that lets the host proxy services, even if it has no container."""
     tables = []
     if host.list_networks(4):
-        chains = _REMOTE_BACKENDS.format(**build_matches(host, 4, ()))
+        chains = _REMOTE_BACKENDS.format(**build_matches(host, 4, ())) + _KEEP_SOURCE
         sets = (Set("masqueraded", ("ipv4_addr",), {}),)
         tables.append(Table(build_table_id("ip", NAT, host.overlay.name), chains, sets))
     return Ruleset(tuple(tables), is_bridging=True, routes_services=True, needs_br_netfilter=True)
