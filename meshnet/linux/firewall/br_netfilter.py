@@ -7,6 +7,8 @@ bridges and belong to the administrator, so the node sets only its own bridge's 
 
 from __future__ import annotations
 
+import contextlib
+import socket
 import time
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from meshnet.errors import TapError, reason_of
 from meshnet.linux.commands import run_program
 from meshnet.linux.links import Link, enable_bridge_netfilter
 
+_MODULE = "br_netfilter"
 _SYSCTL = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 # A failure of modprobe is rarely transient, and the firewall is applied every few seconds.
 _LOAD_INTERVAL_S = 30.0
@@ -43,8 +46,14 @@ class BridgeNetfilter:
         if time.monotonic() < self._load_at:
             return
         self._load_at, self._load_error = time.monotonic() + _LOAD_INTERVAL_S, ""
+        # For a process with CAP_SYS_MODULE, the kernel passes an unknown interface name to the
+        # host's modprobe (`dev_load`). A container's own modprobe may not find the host's modules,
+        # or not support their compression, but only its failure comes with a reason.
+        with contextlib.suppress(OSError):
+            socket.if_nametoindex(_MODULE)
         try:
-            run_program("modprobe", "br_netfilter")
+            if not _SYSCTL.exists():
+                run_program("modprobe", _MODULE)
         except FileNotFoundError:
             self._load_error = " (modprobe is missing)"
         except (TapError, OSError) as error:
