@@ -92,7 +92,7 @@ class FirewallService:
             if not self._firewall.is_current():
                 watcher.wake()
 
-        with watcher, _watch_ruleset(wake_unless_own_change):
+        with watcher, _watch_ruleset(wake_unless_own_change, self._firewall.ignore_generation):
             self._has_new_uplinks = True
             while True:
                 await self.apply()
@@ -188,10 +188,12 @@ class FirewallService:
 
 
 @contextlib.contextmanager
-def _watch_ruleset(wake: Callable[[], None]) -> Iterator[None]:
-    """Call ``wake`` after each change to the host's nftables ruleset."""
+def _watch_ruleset(
+    wake: Callable[[], None], ignore_generation: Callable[[int], None]
+) -> Iterator[None]:
+    """Call ``wake`` after each change to the host's nftables ruleset, except kube-proxy's."""
     try:
-        notifications = nftables.NotificationSocket()
+        notifications = nftables.NotificationSocket(ignore_generation)
     except OSError:  # Writing a table reports the cause, and the periodic check remains.
         yield
         return

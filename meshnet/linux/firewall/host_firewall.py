@@ -99,6 +99,10 @@ class HostFirewall:
         """Return True if no other process has changed the nftables ruleset since `apply`."""
         return self._writer.is_current()
 
+    def ignore_generation(self, generation: int) -> None:
+        """Do not survey the firewall because of the transaction that created ``generation``."""
+        self._writer.ignore_generation(generation)
+
     def remove(self, interface: str) -> None:
         """Remove all rules for ``interface``, and ignore any later `apply`. Raises TapError."""
         with self._lock:

@@ -12,8 +12,8 @@ import errno
 import socket
 import struct
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import islice, starmap
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import NamedTuple
 
 from meshnet.errors import FastPathError
@@ -35,7 +35,9 @@ from meshnet.linux.netlink import (
 _SUBSYSTEM = 10
 _BATCH_BEGIN = 0x10
 _BATCH_END = 0x11
+_NEWTABLE = _SUBSYSTEM << 8 | 0
 _GETTABLE = _SUBSYSTEM << 8 | 1
+_DELTABLE = _SUBSYSTEM << 8 | 2
 _GETCHAIN = _SUBSYSTEM << 8 | 4
 _GETRULE = _SUBSYSTEM << 8 | 7
 _NEWSETELEM = _SUBSYSTEM << 8 | 12
@@ -101,12 +103,19 @@ class ElementChange(NamedTuple):
 
 
 class NotificationSocket:
-    """A socket that is readable after any change to the host's nftables ruleset. Raises OSError."""
+    """A socket that is readable after any change to the host's nftables ruleset. Raises OSError.
 
-    def __init__(self) -> None:
+    It calls ``ignore_generation`` with the generation id of each transaction that has changed only
+    kube-proxy's objects. kube-proxy does that up to once a second, and it affects no other rule.
+    """
+
+    def __init__(self, ignore_generation: Callable[[int], None] = lambda _: None) -> None:
         kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
+        self._ignore_generation = ignore_generation
         self._has_overflowed = False
+        # The socket may have missed the beginning of the first transaction.
+        self._is_transaction_ignorable = False
         try:
             self._socket.bind((0, _NOTIFICATIONS))
         except OSError:
@@ -117,10 +126,7 @@ class NotificationSocket:
         return self._socket.fileno()
 
     def drain(self) -> bool:
-        """Read a bounded batch of notifications; return True unless all are from kube-proxy.
-
-        kube-proxy changes its own table or chains up to once a second, which affects no other rule.
-        """
+        """Read a bounded batch of notifications; return True unless all are from kube-proxy."""
         is_relevant, deadline = self._has_overflowed, time.monotonic() + _MAX_DRAIN_S
         while time.monotonic() < deadline:
             try:
@@ -133,8 +139,15 @@ class NotificationSocket:
                     raise
                 # The kernel reports this once, and discards notifications until the queue is empty.
                 is_relevant = self._has_overflowed = True
+                self._is_transaction_ignorable = False
             else:
-                is_relevant = is_relevant or not all(starmap(_is_ignorable, parse_messages(data)))
+                for kind, body in parse_messages(data):
+                    if kind == _NEWGEN:  # This message ends a transaction.
+                        if self._is_transaction_ignorable:
+                            self._ignore_generation(_parse_generation(body))
+                        self._is_transaction_ignorable = not self._has_overflowed
+                    elif not _is_ignorable(kind, body):
+                        is_relevant, self._is_transaction_ignorable = True, False
         return is_relevant
 
     def close(self) -> None:
@@ -142,9 +155,9 @@ class NotificationSocket:
 
 
 def _is_ignorable(kind: int, body: bytes) -> bool:
-    """Return True for the end of a transaction, and for a change to an object of kube-proxy."""
-    if kind == _NEWGEN:
-        return True
+    """Return True for a change within kube-proxy's table or chains."""
+    if kind in (_NEWTABLE, _DELTABLE):
+        return False
     # Every object's first attribute is its table, and its chain is among the next two.
     values = dict(islice(parse_attrs(body[_HEADER.size :]), 3))
     chain = values.get(_CHAIN_ATTRIBUTES.get(kind, 0), b"")
@@ -248,7 +261,7 @@ def read_elements(table: TableId, name: str) -> dict[bytes, bytes]:
 def read_generation() -> int:
     """Return the nftables generation id, which each transaction increments. Raises OSError."""
     [response] = exchange(_GETGEN, Flags.ACK, _HEADER.pack(0, 0, 0), NETLINK_NETFILTER)
-    return int.from_bytes(dict(parse_attrs(response[_HEADER.size :]))[_GEN_ID], "big")
+    return _parse_generation(response)
 
 
 def read_counters(table: TableId) -> dict[str, int]:
@@ -259,6 +272,10 @@ def read_counters(table: TableId) -> dict[str, int]:
         packets = dict(parse_attrs(values[_OBJ_DATA])).get(_COUNTER_PACKETS, b"")
         counts[parse_str(values[_OBJ_NAME])] = int.from_bytes(packets, "big")
     return counts
+
+
+def _parse_generation(body: bytes) -> int:
+    return int.from_bytes(dict(parse_attrs(body[_HEADER.size :]))[_GEN_ID], "big")
 
 
 def _parse_objects(responses: Iterable[bytes]) -> Iterator[tuple[str, dict[int, bytes]]]:

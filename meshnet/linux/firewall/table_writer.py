@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Iterable, Mapping
 
 from meshnet.errors import MeshError, reason_of
@@ -16,6 +17,9 @@ from meshnet.linux.firewall.tables import (
     has_same_rules,
 )
 
+# Forgetting an ignored generation costs only one unnecessary check of the tables.
+_MAX_IGNORED_GENERATIONS = 256
+
 
 class TableWriter:
     """Writes only what has changed in its tables, and detects changes by other processes."""
@@ -28,7 +32,14 @@ class TableWriter:
         self._rules: dict[TableId, list[bytes]] = {}
         """The rules as the kernel returned them after the write."""
         self._generation = 0
-        """The ruleset's generation id, as long as only this writer has changed the ruleset."""
+        """The ruleset's generation id when the tables were last checked."""
+        self._own_transactions = 0
+        """The number of this writer's transactions since that check."""
+        self._ignored: deque[int] = deque(maxlen=_MAX_IGNORED_GENERATIONS)
+
+    def ignore_generation(self, generation: int) -> None:
+        """Do not count the transaction that created ``generation`` as a change. Thread-safe."""
+        self._ignored.append(generation)
 
     def adopt(self, tables: Iterable[TableId]) -> None:
         """Take over an earlier run's tables, which the next `write` replaces or removes."""
@@ -37,7 +48,7 @@ class TableWriter:
     def is_current(self) -> bool:
         """Return True if only this writer has changed the ruleset since it last checked."""
         with contextlib.suppress(OSError):
-            return nftables.read_generation() == self._generation
+            return self._is_explained(nftables.read_generation())
         return False
 
     def has_foreign_changes(self) -> bool:
@@ -46,12 +57,12 @@ class TableWriter:
         The next `write` then restores the tables that the change has damaged. Raises OSError.
         """
         generation = nftables.read_generation()
-        if generation == self._generation:
+        if self._is_explained(generation):
             return False
         for id_, table in self._written.items():
             if table is not None and not self._is_intact(table):
                 self._written[id_] = None
-        self._generation = generation
+        self._generation, self._own_transactions = generation, 0
         return True
 
     @property
@@ -87,9 +98,14 @@ class TableWriter:
         """
         name = " ".join(table.id)
         nftables.load(f"flush table {name}\ntable {name} {{\n{table.chains}\n}}\n")
-        self._generation += 1
+        self._own_transactions += 1
         self._written[table.id] = table
         self._rules[table.id] = nftables.read_rules(table.id)
+
+    def _is_explained(self, generation: int) -> bool:
+        """Return True if all transactions since the last check are this writer's, or ignored."""
+        ignored = sum(self._generation < each <= generation for each in self._ignored.copy())
+        return generation == self._generation + self._own_transactions + ignored
 
     def _change_elements(self, changed: Mapping[TableId, Table]) -> bool:
         """Update the tables through netlink if only their elements differ; return True if so."""
@@ -103,14 +119,14 @@ class TableWriter:
             nftables.change_elements(changes)
         except OSError:
             return False  # Another process has just removed a table or an element.
-        self._generation += 1
+        self._own_transactions += 1
         self._written |= changed
         return True
 
     def _replace(self, tables: Iterable[Table], removed: set[TableId]) -> None:
         tables = list(tables)
         nftables.load(build_script(tables, removed))
-        self._generation += 1
+        self._own_transactions += 1
         for id_ in removed:
             del self._written[id_]
             self._rules.pop(id_, None)
