@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import fcntl
 import os
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -95,6 +95,10 @@ class NetworkNamespace:
                 original._enter()
 
     def _enter(self) -> None:
-        # `os.setns` requires Python 3.12.
-        if ctypes.CDLL(None, use_errno=True).setns(self.descriptor, _CLONE_NEWNET) != 0:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        if sys.version_info >= (3, 12):
+            os.setns(self.descriptor, _CLONE_NEWNET)
+        else:
+            import ctypes
+
+            if ctypes.CDLL(None, use_errno=True).setns(self.descriptor, _CLONE_NEWNET) != 0:
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -53,8 +53,6 @@ _MAX_ROUTES = 1_000_000
 # Linux notifies bridges of a carrier change within a second (net/core/link_watch.c).
 _CARRIER_TIMEOUT_S = 2.0
 _POLL_S = 0.005
-# Announcements are repeated because they may be lost.
-_ANNOUNCEMENTS = 3
 # A node of an older release rejects these fields, and does not list the fields that it accepts.
 _NEWER_FIELDS = frozenset(
     (
@@ -252,9 +250,7 @@ def announce_addresses(
     _wait_until_running(port)
     with inside or contextlib.nullcontext():
         _wait_until_running(inner)
-        for number in range(_ANNOUNCEMENTS):
-            time.sleep(interval_s if number else 0.0)
-            announce(get_link(inner), (address.ip for address in addresses))
+        announce(get_link(inner), [address.ip for address in addresses], interval_s)
 
 
 def remove_port(name: str) -> None:
