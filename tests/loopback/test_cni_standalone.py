@@ -16,6 +16,7 @@ import pytest
 
 from meshnet.errors import ConfigError
 from meshnet.features.cni import interpreter, standalone
+from meshnet.features.cni.conflist import build_conflist
 from meshnet.features.kubernetes.host import find_conflicts
 
 
@@ -113,6 +114,24 @@ def test_remains_of_a_crashed_installer_are_removed(host):
     assert host.list_copies() == {"a"}
     assert host.uninstall()
     assert [*host.bin.iterdir(), *host.conf.iterdir(), *host.uninstall()] == []
+
+
+def test_upgrade_keeps_the_plugins_that_others_have_chained(host):
+    host.install("a")
+    path = host.conf / "10-meshnet.conflist"
+    ours = json.loads(path.read_text())
+    chained = ours | {"cniVersions": ["1.0.0"], "plugins": [*ours["plugins"], {"type": "istio"}]}
+    path.write_text(json.dumps(chained))
+    assert not host.install("a")
+    path.write_text(json.dumps(chained).replace('"ips": true', '"ips": false'))
+    assert host.install("a")
+    assert json.loads(path.read_text()) == chained
+    # `meshnet cni install` chains portmap, which the add-on does not need.
+    plain = json.dumps(build_conflist("mesh", {}, ["1.0.0"]))
+    for text in (plain, "", "[]", '{"plugins": []}', '{"plugins": "ab"}', '{"plugins": [{}, {}]}'):
+        path.write_text(text)
+        host.install("a")
+        assert json.loads(path.read_text()) == ours
 
 
 def test_loopback_plugin_of_the_host_is_neither_replaced_nor_removed(host):

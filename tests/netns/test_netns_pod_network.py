@@ -15,10 +15,19 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.features.kubernetes.host import find_running_weave
 from meshnet.linux.firewall.nftables import NotificationSocket
+from meshnet.linux.firewall.table_writer import TableWriter
 from netns import tools
 from netns.pods import PodPlugin, start_node
-from netns.routing import BRIDGE_FILTERING, FORWARDING, call, delivers, get_ruleset, set_sysctls
-from netns.tools import devices, in_namespace, tcp_listener, wait_until
+from netns.routing import (
+    BRIDGE_FILTERING,
+    FORWARDING,
+    call,
+    delivers,
+    get_ruleset,
+    receive_all,
+    set_sysctls,
+)
+from netns.tools import devices, in_namespace, tcp_listener, udp_socket, wait_until
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
 
@@ -85,12 +94,57 @@ def test_every_command_and_error_works_in_an_empty_root(site, plugin):
     assert plugin.run(host, "DEL", other) is None
 
 
+def test_reboot_fails_status_and_frees_the_old_sandboxes_addresses_and_ports(site, plugin):
+    host = start_node(site, 1)
+    old = plugin.add(host, site.box(), 8080)
+    bridge = old.result["interfaces"][0]["name"]
+    assert plugin.run(host, "STATUS") is None
+    host.kill()
+    old.ip("link delete eth0")
+    host.namespace.ip(f"link delete {bridge}")
+    host.namespace.nft("flush ruleset")
+    for path in host.api.parent.glob(f"{host.api.name}*"):
+        path.unlink()
+    assert plugin.run(host, "STATUS")["code"] == 51
+    assert plugin.run(host, "GC") is plugin.run(host, "DEL", old) is None
+    host.start()
+    assert plugin.run(host, "STATUS") is None
+    new = plugin.add(host, site.box(), 8080)
+    assert call(site.underlay.hosts[2], new, "0.0.0.0", 80, via=(NODE, 8080)) == OUTSIDE
+    assert set(host.get_allocations()) == {host.address(), new.address}
+
+
+def test_host_ports_differ_by_host_address_and_protocol(site, plugin):
+    host, outside, second_address = start_node(site, 1), site.underlay.hosts[2], "203.0.113.1"
+    host.namespace.ip(f"addr add {second_address}/32 dev lo")
+    outside.ip(f"route add {second_address} via {NODE}")
+    pods = {}
+    for address, protocols in ((NODE, "tcp"), (second_address, "tcp"), ("0.0.0.0", "udp sctp")):
+        mapping = {"HostPort": 8080, "ContainerPort": 80, "HostIP": address}
+        mappings = [mapping | {"Protocol": each} for each in protocols.split()]
+        pods[address] = site.box()
+        # containerd 1.7 and older ignore `cniVersions`.
+        config = {"cniVersion": "1.0.0", "runtimeConfig": {"portMappings": mappings}}
+        assert plugin.run(host, "ADD", pods[address], **config)["cniVersion"] == "1.0.0"
+    for address in (NODE, second_address):
+        assert call(outside, pods[address], "0.0.0.0", 80, via=(address, 8080)) == OUTSIDE
+    with udp_socket(pods["0.0.0.0"], port=80) as inbox, udp_socket(outside) as sender:
+
+        def is_delivered():
+            sender.sendto(b"datagram", (NODE, 8080))
+            return receive_all(inbox, 0.5, limit=1)
+
+        wait_until(is_delivered, 30, "the datagram")
+
+
 def test_restart_fails_no_command_and_a_long_outage_fails_status(site, plugin):
     host = start_node(site, 1)
-    old, new = plugin.add(host, site.box()), site.box()
+    old, new, record = plugin.add(host, site.box()), site.box(), Path(f"{host.api}.seen")
+    assert plugin.run(host, "STATUS") is None
     host.kill()
+    assert plugin.run(host, "CHECK", old, prevResult=old.result) is None
     assert plugin.run(host, "STATUS") is plugin.run(host, "DEL", old) is None
-    Path(f"{host.api}.missing").write_text(str(time.monotonic() - 61))
+    record.write_text(str(time.monotonic() - 61))
     assert plugin.run(host, "STATUS")["code"] == 51
     host.start()
     assert plugin.run(host, "STATUS") is None
@@ -142,7 +196,7 @@ def test_services_and_host_ports_work_with_any_forward_policy(site, plugin, ipta
         (outside, (NODE, 30001), local, OUTSIDE),
         (outside, (NODE, 30002), remote, one.address()),
         (outside, (NODE, 8080), local, OUTSIDE),
-        (first, (NODE, 8080), local, one.address()),
+        (first, (NODE, 8080), local, NODE),
         (first, ("127.0.0.1", 8080), local, one.address()),
         (client, (NODE, 8080), local, client.address),
         (local, (NODE, 8080), local, one.address()),
@@ -203,21 +257,30 @@ def test_node_starts_beside_weaves_leftovers_and_its_command_removes_them(site, 
     assert plugin.add(host, site.box()).reaches(host.address())
 
 
-def test_only_changes_by_others_than_kube_proxy_wake_the_firewall(site):
+def test_only_changes_by_others_than_kube_proxy_wake_the_firewall_or_need_a_survey(site):
     namespace = site.underlay.hosts[0]
     namespace.nft("add table ip filter\nadd chain ip filter FORWARD\n")
     flood = "".join(f"add chain ip kube-proxy service-{n}\n" for n in range(10_000))
-    with contextlib.closing(in_namespace(namespace, NotificationSocket)) as notifications:
+    writer = TableWriter()
+    notifications = in_namespace(namespace, lambda: NotificationSocket(writer.ignore_generation))
+    with contextlib.closing(notifications):
         for script, is_relevant in (
+            ("add table ip kube-proxy\n", True),
             (PROXY.format(node=NODE, local=NODE, remote=NODE), False),
             ("add chain ip filter KUBE-SERVICES\nadd rule ip filter KUBE-SERVICES drop\n", False),
             ("flush chain ip filter KUBE-SERVICES\n", False),
             ("add rule ip filter FORWARD jump KUBE-SERVICES\n", True),
             # The last change is lost when the socket's buffer overflows.
             (f"{flood}delete table ip filter\n", True),
+            (
+                "add table ip other\nadd chain ip kube-proxy late\n",
+                True,
+            ),
+            ("add table ip kube-proxy\ndelete chain ip kube-proxy late\n", False),
         ):
             namespace.nft(script)
             assert any([notifications.drain() for _ in range(200)]) == is_relevant, script[:80]  # noqa: C419
+            assert in_namespace(namespace, writer.has_foreign_changes) == is_relevant, script[:80]
 
 
 def test_crash_of_nft_is_reported_with_the_signal(site, monkeypatch):

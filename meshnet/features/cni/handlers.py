@@ -23,7 +23,7 @@ from meshnet.features.attach.plugin_common import (
 from meshnet.features.attach.veth import get_link, open_veth, translate_errors
 from meshnet.features.cni import protocol as cni
 from meshnet.features.cni.options import NetworkOptions
-from meshnet.features.cni.outage import clear_outage, record_outage
+from meshnet.features.cni.outage import record_outage, record_presence
 from meshnet.features.cni.protocol import CniError, Invocation
 from meshnet.linux.attachments import find_attachments
 from meshnet.linux.links import list_links
@@ -32,6 +32,7 @@ _PROGRAM = "meshnet-cni"
 # containerd calls STATUS every 5 s, without a timeout of its own.
 _STATUS_TIMEOUT_S = 0.7
 # A failed STATUS makes a Kubernetes node NotReady, which a restart of meshnet's pod must not do.
+# After a reboot there is no grace period, so the kubelet starts no sandbox before the node runs.
 _POD_NETWORK_GRACE_S = 60.0
 # Longer than a pod takes to restart, and well below the kubelet's timeout of 2 minutes.
 _POD_NETWORK_WAIT_S = 30.0
@@ -126,7 +127,9 @@ def _delete(_call: Invocation, key: InterfaceKey, client: Client) -> None:
 
 
 def _check(call: Invocation, key: InterfaceKey, client: Client) -> None:
-    added, node = cni.get_added_addresses(call), wait_for_node(client)
+    added = cni.get_added_addresses(call)
+    # CRI-O gets a pod's address through CHECK, so CHECK must succeed while the node restarts.
+    node = None if cni.is_pod_network(call) else wait_for_node(client)
     with (
         translate_errors(f"check {call.container[:12]}", call.interface),
         open_veth(_find_namespace(call), node, key.port, call.interface) as veth,
@@ -136,7 +139,8 @@ def _check(call: Invocation, key: InterfaceKey, client: Client) -> None:
         if lost := set(added).difference(map(str, veth.addresses())):
             raise CniError(cni.CHECK_FAILED, f"{call.interface} has lost {', '.join(sorted(lost))}")
         port = get_link(key.port)
-        if not (port.is_up and port.has_carrier and port.master == get_link(node["bridge"]).index):
+        is_bridged = port.master == get_link(node["bridge"]).index if node else bool(port.master)
+        if not (port.is_up and port.has_carrier and is_bridged):
             raise CniError(cni.CHECK_FAILED, f"{call.interface} is down: see meshnet status")
 
 
@@ -146,15 +150,17 @@ def _status(call: Invocation, _key: InterfaceKey, client: Client) -> None:
         node = wait_for_node(client, _STATUS_TIMEOUT_S)
     except ApiError as error:
         if error.code == "no_answer":
-            return
-        if not cni.is_pod_network(call):
+            node = {}
+        elif not cni.is_pod_network(call):
             raise CniError(cni.LIMITED_CONNECTIVITY, str(error)) from None
-        if record_outage(client.path) >= _POD_NETWORK_GRACE_S:
+        elif record_outage(client.path) >= _POD_NETWORK_GRACE_S:
             raise CniError(cni.LIMITED_CONNECTIVITY, _explain_missing_pod(client)) from None
-        return
+        else:
+            return
     except ConfigError as error:
         raise CniError(cni.NOT_AVAILABLE, str(error)) from None
-    clear_outage(client.path)
+    if cni.is_pod_network(call):
+        record_presence(client.path)
     if reason := node.get("unready"):
         raise CniError(cni.LIMITED_CONNECTIVITY, reason)
 

@@ -14,8 +14,9 @@ import re
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from meshnet.errors import ConfigError, reason_of
 from meshnet.features.cni import interpreter
@@ -27,7 +28,7 @@ from meshnet.features.cni.conflist import (
     build_conflist,
     get_conflist_name,
 )
-from meshnet.features.cni.outage import clear_outage
+from meshnet.features.cni.outage import remove_record
 from meshnet.features.cni.protocol import KUBERNETES
 from meshnet.linux.lock_file import lock_descriptor
 from meshnet.settings.paths import SERVICE_API
@@ -43,7 +44,7 @@ _MODULES = {PROGRAM: "meshnet.features.cni.plugin", LOOPBACK: "meshnet.features.
 _PRELOADED = (
     *_MODULES.values(),
     *("meshnet.features.cni.handlers", "encodings.ascii", "encodings.latin_1"),
-    *("meshnet.features.attach.labels", "meshnet.features.attach.host_ports"),
+    *("meshnet.features.attach.labels", "meshnet.features.attach.host_ports", "ctypes"),
 )
 _MARK = "# Installed by meshnet's Kubernetes add-on."
 _SCRIPT = """{shebang}
@@ -58,6 +59,8 @@ fcntl.flock(os.open(os.path.dirname(sys.executable), os.O_RDONLY), fcntl.LOCK_SH
 from {module} import main
 
 main()
+sys.stdout.flush()
+os._exit(0)  # Finalising the interpreter would only delay the runtime.
 """
 _INCOMPLETE = "incomplete"
 # A `#!` line ends its path at whitespace, and the loader interprets the other characters.
@@ -86,8 +89,7 @@ def install(bin_dir: Path = BIN_DIR, conf_dir: Path = CONF_DIR, *, api: Path = S
                 if name == PROGRAM or _may_replace(bin_dir / name):
                     has_changed |= _write_if_different(bin_dir / name, _build_script(copy, name))
             options = {KUBERNETES: True} | ({} if api == SERVICE_API else {"api": str(api)})
-            text = json.dumps(build_conflist(DEFAULT_NETWORK, options), indent=2) + "\n"
-            has_changed |= _write_if_different(conf_dir / get_conflist_name(), text.encode(), 0o644)
+            has_changed |= _write_conflist(conf_dir / get_conflist_name(), options)
             os.utime(copy)
             _remove_old_copies(copy)
     return has_changed
@@ -111,7 +113,7 @@ def uninstall(
                 _remove_copy(copy, _LOCK_TIMEOUT_S)
             copies.rmdir()
             removed.append(copies)
-        clear_outage(api)
+        remove_record(api)
     return removed
 
 
@@ -212,6 +214,23 @@ def _may_replace(script: Path) -> bool:
             return _MARK.encode() in file.read(2 * _MAX_SHEBANG_BYTES)
     except FileNotFoundError:
         return not script.is_symlink()  # The link's target may exist only on the host.
+
+
+def _write_conflist(path: Path, options: Mapping[str, object]) -> bool:
+    """Write the pod network's conflist; return True if it has changed.
+
+    Service meshes and operators append plugins to the file, and no pod may start without those. In
+    such a chain, only meshnet's entry is replaced, as the other plugins also limit `cniVersions`.
+    """
+    conflist: dict[str, Any] = build_conflist(DEFAULT_NETWORK, options)
+    with contextlib.suppress(ValueError, LookupError, TypeError):  # It is missing or malformed.
+        installed = json.loads(read_file(path) or b"")
+        first, *chained = installed["plugins"]
+        if chained and first["type"] == PROGRAM and first[KUBERNETES]:
+            conflist = installed | {"plugins": [*conflist["plugins"], *chained]}
+            if conflist == installed:
+                return False
+    return _write_if_different(path, (json.dumps(conflist, indent=2) + "\n").encode(), 0o644)
 
 
 def _write_if_different(path: Path, content: bytes, mode: int = 0o755) -> bool:
