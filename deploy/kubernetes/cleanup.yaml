@@ -5,6 +5,9 @@
 #   kubectl apply -f cleanup.yaml
 #   kubectl -n kube-system rollout status daemonset/meshnet-cleanup
 #   kubectl delete -f cleanup.yaml
+#
+# Then install the next pod network, and delete those pods, including CoreDNS, so that they are recreated.
+# Until a pod network is installed, the container runtime cannot finish deleting them.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

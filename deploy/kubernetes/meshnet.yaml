@@ -84,11 +84,12 @@ metadata:
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: meshnet}
-  # The new pod takes over from the running old one, which resumes if the new one fails within minReadySeconds.
+  # The new pod takes over from the running old one, which resumes if the new one fails before it is ready.
+  # The percentage is rounded up, so a cluster of up to 10 Nodes updates one Node at a time.
+  # Set no minReadySeconds: with several new pods at once, the DaemonSet controller can miss its expiry.
   # Declare no ports: on the host network, they would keep the new pod from being scheduled.
   updateStrategy:
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
-  minReadySeconds: 5
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   template:
     metadata:
       labels: {app.kubernetes.io/name: meshnet}
@@ -115,7 +116,7 @@ spec:
             - --cni-conf-dir=/etc/cni/net.d
           env:
             - name: MESHNET_KUBERNETES_NODE
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+              valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
           # A CPU limit would throttle the traffic of all pods on the host.
           resources:
             requests: {cpu: 100m, memory: 200Mi}

@@ -1,4 +1,4 @@
-"""The add-on's pod on a real cluster: a failed update, its deletion, and the clean-up."""
+"""The add-on's pod on a real cluster: failed updates, its deletion, and the clean-up."""
 
 from __future__ import annotations
 
@@ -12,6 +12,10 @@ from kubernetes.workloads import PLACEMENT, ensure_standard_pods, wait_for_respo
 CLEANUP = MANIFEST.with_name("cleanup.yaml")
 CLEANUP_PODS = ("-nkube-system", "pods", "--selector=app.kubernetes.io/name=meshnet-cleanup")
 DIRECTORIES = "/var/lib/meshnet /run/meshnet /etc/cni/net.d"
+IPTABLES = [
+    f"{family}-{backend}" for family in ("iptables", "ip6tables") for backend in ("nft", "legacy")
+]
+SYSCTLS = "bridge ipv4/conf/all ipv4/conf/default ipv4/conf/lo ipv6/conf/all ipv6/conf/default"
 
 
 def list_pods(cluster):
@@ -32,29 +36,39 @@ def read_log(cluster, pod):
     return cluster.kubectl("logs", "-nmeshnet", pod)
 
 
-def test_a_failed_update_stalls_while_the_old_pod_resumes(add_on, pods):
+@pytest.mark.parametrize(
+    ("variable", "message"),
+    [
+        # No host has this address, which the node finds out only after it has taken over.
+        ("WEAVE_METRICS_ADDR=192.0.2.1:6782", "node not restarted"),
+        ("MESHNET_NETWORK=another", "pod waiting"),
+    ],
+    ids=["crash", "partition"],
+)
+def test_a_failed_update_stalls_while_the_old_pod_resumes(add_on, pods, variable, message):
     cluster = add_on.cluster
     old, conditions = list_pods(cluster), get_ready_conditions(cluster)
     with Stream(pods["a"], pods["c"]) as first, Stream(pods["c"], pods["d"]) as second:
-        # No host has this address, which the node finds out only after it has taken over.
-        variables = ("WEAVE_METRICS_ADDR=192.0.2.1:6782", "HAIRPIN_MODE=false")
-        cluster.kubectl("set", "env", *DAEMON_SET, *variables)
-        (failed,) = wait_until(
-            lambda: [
-                pod
-                for name, pod in list_pods(cluster).items()
-                if name not in old and count_restarts(pod)
-            ],
-            "the new pod to be restarted",
-        )
-        name, node = failed["metadata"]["name"], failed["spec"]["nodeName"]
-        (resumed,) = (name for name, pod in old.items() if pod["spec"]["nodeName"] == node)
-        wait_until(lambda: "pod resuming" in read_log(cluster, resumed), "the old pod to resume")
+        cluster.kubectl("set", "env", *DAEMON_SET, variable, "HAIRPIN_MODE=false")
+        (name,) = wait_until(lambda: list_pods(cluster).keys() - old.keys(), "the new pod")
+        wait_until(lambda: message in read_log(cluster, name), "the new pod to fail")
         wait_until(lambda: "HAIRPIN_MODE" in read_log(cluster, name), "the obsolete variable")
+        node = list_pods(cluster)[name]["spec"]["nodeName"]
+        (resumed,) = (each for each, pod in old.items() if pod["spec"]["nodeName"] == node)
+        wait_until(
+            lambda: (
+                "pod ready" in read_log(cluster, resumed).rpartition("successor takes")[2]
+                and "pod resuming" in read_log(cluster, resumed)
+            ),
+            "the old pod to resume",
+        )
+        if message == "pod waiting":
+            events = ("-ndefault", "events", "--field-selector=reason=MeshnetUpdateStalled")
+            wait_until(lambda: cluster.get(*events), "the Event")
         for stream in (first, second):
             stream.wait_until_flowing()
-        assert not is_ready(failed)
-        assert list_pods(cluster).keys() == {*old, name}
+        readiness = {each: is_ready(pod) for each, pod in list_pods(cluster).items()}
+        assert readiness == {**dict.fromkeys(old, True), name: False}
 
         cluster.kubectl("rollout", "undo", *DAEMON_SET)
         add_on.wait_for_rollout()
@@ -63,6 +77,13 @@ def test_a_failed_update_stalls_while_the_old_pod_resumes(add_on, pods):
     restarts = {name: count_restarts(pod) for name, pod in list_pods(cluster).items()}
     assert restarts == {name: count_restarts(pod) for name, pod in old.items()}
     assert get_ready_conditions(cluster) == conditions
+
+
+def test_the_manifest_is_valid_for_server_side_apply(add_on):
+    options = ("--server-side", "--dry-run=server", "--validate=strict")
+    add_on.cluster.kubectl("apply", *options, f"--filename={CLEANUP}")
+    # A field conflicts if the manifest differs from its value with the API server's defaults.
+    add_on.cluster.kubectl("apply", *options, f"--filename={MANIFEST}")
 
 
 def test_a_deleted_pod_hands_over_to_its_replacement(add_on, pods):
@@ -84,12 +105,19 @@ def list_remains(node):
     """Return the add-on's files, devices and rules on a host."""
     files = node.shell(f"find {DIRECTORIES} -mindepth 1; find /opt/cni/bin -name '*meshnet*'")
     devices = [line.split()[1] for line in node.run("ip", "-o", "link").splitlines()]
-    rules = node.shell("nft list ruleset; iptables-save; ip rule; ip route show table all")
+    saves = (f"{program}-save" for program in IPTABLES)
+    rules = node.shell(" && ".join(["nft list ruleset", *saves, "ip route show table all"]))
+    priorities = node.shell("ip -4 rule && ip -6 rule").splitlines()
     return [
         *files.split(),
         *(name for name in devices if not name.startswith(("lo:", "eth0"))),
         *(line for line in rules.splitlines() if "mesh" in line),
+        *(line for line in priorities if not line.startswith(("0:", "32766:", "32767:"))),
     ]
+
+
+def read_sysctls(host):
+    return set(host.shell(f"cd /proc/sys/net; grep -rs . {SYSCTLS} || :").splitlines())
 
 
 def run_cleanup(cluster):
@@ -102,6 +130,12 @@ def run_cleanup(cluster):
 def test_the_cleanup_removes_everything_and_a_fresh_install_works(add_on, pods):
     cluster = add_on.cluster
     peer = add_on.call("n1", "/v1/report")["name"]
+    # This host has never run a node, and forwards packets as the Nodes do.
+    sysctls = read_sysctls(cluster.hub)
+    assert "ipv4/conf/all/forwarding:1" in sysctls
+    for node, program in zip(cluster.nodes, ("iptables-nft", "iptables-legacy"), strict=False):
+        node.run(program, "-P", "FORWARD", "DROP")
+        wait_until(lambda n=node, p=program: "mesh" in n.run(p, "-S"), "the ACCEPT rules")
     assert all(map(list_remains, cluster.nodes))
 
     cluster.kubectl("apply", f"--filename={CLEANUP}")
@@ -119,7 +153,12 @@ def test_the_cleanup_removes_everything_and_a_fresh_install_works(add_on, pods):
     assert {node.name: list_remains(node) for node in cluster.nodes} == {
         node.name: [] for node in cluster.nodes
     }
+    for node in cluster.nodes:
+        assert read_sysctls(node) == sysctls
     assert "eth0" not in pods["a"].run("ip", "link"), "a running pod has lost only its device"
+
+    # The runtime completes this deletion once a pod network is installed again.
+    cluster.kubectl("delete", "pods", *PLACEMENT, "--wait=false")
 
     cluster.kubectl("delete", *CLEANUP_PODS)  # Their replacements find clean hosts.
     wait_until(
@@ -131,7 +170,7 @@ def test_the_cleanup_removes_everything_and_a_fresh_install_works(add_on, pods):
     add_on.install()
     add_on.wait_until_connected()
     assert add_on.call("n1", "/v1/report")["name"] != peer
-    cluster.kubectl("delete", "pods", *PLACEMENT)
+    cluster.kubectl("delete", "pods", *PLACEMENT, "--ignore-not-found")
     cluster.kubectl("delete", "pods", "-nkube-system", "--selector=k8s-app=kube-dns")
     fresh = ensure_standard_pods(cluster)
     assert wait_for_response(fresh["a"], "10.96.1.3") == ("c", fresh["a"].address)

@@ -1,7 +1,6 @@
 """The launcher of the add-on's pod: readiness, restarts, and the hand-over between pods."""
 
 import contextlib
-import fcntl
 import json
 import os
 import signal
@@ -92,6 +91,7 @@ def test_the_plugin_is_installed_only_once_pods_can_get_addresses(host):
     files = dict.fromkeys(("blocked", "no-address", "read-only"), "")
     container = host.start("a", files, check_interval_s=0.3)
     assert "waiting" in container.stderr.readline()
+    wait_until(lambda: host.read("a/trouble") == "blocked")
     assert host.starts == []
     (host.path / "a/blocked").unlink()
     wait_until(lambda: len(host.read("a/requests")) >= 2)
@@ -162,6 +162,58 @@ def test_aborted_takeovers_are_no_crash_loop_of_the_old_pod(host):
         assert host.is_ready("old")
 
 
+def test_only_a_successor_is_on_probation(host):
+    host.start_ready("old", probation_s=3600)
+    new = host.start("new", probation_s=3600, check_interval_s=0.3)
+    wait_until(lambda: len(host.read("new/requests")) >= 3)
+    assert (host.is_ready("new"), host.read("plugin")) == (False, "old")
+    os.kill(host.node_pid, signal.SIGKILL)
+    assert new.wait(TIMEOUT_S) == 1
+    wait_until(lambda: host.starts == ["old", "new", "old"])
+
+
+def test_a_new_node_that_loses_the_peers_yields_until_the_old_pod_is_deleted(host):
+    old = host.start_ready("old", files={"peers": "a b c d"})
+    # The peers a, x and y have received the same bad update.
+    host.start("bad", {"peers": "a x y"}, rejoin_timeout_s=0.1)
+    wait_until(lambda: host.read("bad/trouble") == "kubernetes-update-stalled")
+    wait_until(lambda: host.starts == ["old", "bad", "old"])
+    assert (host.is_ready("old"), host.is_ready("bad"), host.read("plugin")) == (True, False, "old")
+    old.send_signal(signal.SIGINT)
+    wait_until(lambda: host.is_ready("bad"))
+    assert host.starts == ["old", "bad", "old", "bad"]
+
+
+def test_a_stalled_update_is_retried_and_needs_only_half_of_the_peers(host):
+    host.start_ready("old", files={"peers": "a b"})
+    new = host.start("new", rejoin_timeout_s=0.1, retry_delay_s=0.1)
+    wait_until(lambda: host.read("new/trouble"))
+    (host.path / "new/peers").write_text("b")
+    wait_until(lambda: host.is_ready("new"))
+    assert new.poll() is None
+
+
+def test_the_old_pod_resumes_although_a_killed_pods_node_is_slow_to_exit(host):
+    old = host.start_ready("old")
+    new = host.start_ready("new")
+    orphan = host.node_pid
+    new.kill()  # Outside a PID namespace, its node survives, and keeps the state directory locked.
+    try:
+        wait_until(lambda: host.read("plugin") == "old" or old.poll() is not None)
+        assert old.poll() is None
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(orphan, signal.SIGKILL)
+
+
+def test_a_pod_that_is_deleted_while_blocked_changes_nothing(host):
+    container = host.start("a", {"blocked": ""})
+    wait_until(lambda: host.read("a/trouble"))
+    container.terminate()
+    assert container.wait(TIMEOUT_S) == 0
+    assert not (host.path / "state").exists()
+
+
 def test_a_deleted_pod_forwards_until_its_successor_takes_over(host):
     old = host.start_ready("old", successor_timeout_s=TIMEOUT_S)
     old.terminate()
@@ -189,12 +241,11 @@ def test_pods_without_a_successor_stop(host):
 def test_a_node_outside_kubernetes_is_left_alone(host):
     state = host.path / "state"
     state.mkdir()
-    with (state / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        container = host.start("a")
-        assert container.wait(TIMEOUT_S) == 1
+    (state / "identity").touch()
+    container = host.start("a")
+    assert container.wait(TIMEOUT_S) == 1
     assert "meshnet uninstall" in container.stderr.read()
-    assert [path.name for path in state.iterdir()] == ["lock"]
+    assert [path.name for path in state.iterdir()] == ["identity"]
 
 
 def test_a_new_pod_outranks_a_running_one_after_the_clock_was_stepped_back(tmp_path):

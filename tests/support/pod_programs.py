@@ -4,7 +4,8 @@
 JSON. Files in the pod's directory control the programs: ``blocked`` blocks the launcher,
 ``no-api-server`` the bootstrap, ``invalid`` fails it, ``read-only`` fails the plugin's
 installation, ``no-address`` withholds the host's address, ``hang`` makes the node unresponsive, and
-``crash`` makes the node exit with the status in it after it has taken over.
+``crash`` makes the node exit with the status in it after it has taken over. ``peers`` lists the
+peers that the node reaches. The launcher writes the id of a trouble to ``trouble``.
 """
 
 import contextlib
@@ -37,6 +38,9 @@ def run_launcher(host, pod, options):
     def find_blocker():
         return Trouble("blocked", "the port is in use") if (pod / "blocked").exists() else None
 
+    def report_trouble(trouble):
+        (pod / "trouble").write_text(trouble.id)
+
     plan = LaunchPlan(
         bootstrap=("/bin/sh", "-c", BOOTSTRAP, str(pod)),
         node=(sys.executable, "-IS", __file__, "node", str(host), str(pod)),
@@ -46,9 +50,9 @@ def run_launcher(host, pod, options):
         pod_dir=pod,
         ready_file=pod / "ready",
         needs_address=True,
-        **json.loads(options),
+        **{"probation_s": 0.0, **json.loads(options)},
     )
-    sys.exit(Launcher(plan, install_plugin, find_blocker).run())
+    sys.exit(Launcher(plan, install_plugin, find_blocker, report_trouble).run())
 
 
 def run_node(host, pod):
@@ -88,8 +92,10 @@ def run_node(host, pod):
                 connection.close()
                 signal.pause()
             addresses = [] if (pod / "no-address").exists() else ["10.32.0.1"]
+            peers = (pod / "peers").read_text().split() if (pod / "peers").exists() else []
+            body = {"addresses": addresses, "routes": [{"peer": p, "udp": True} for p in peers]}
             head = "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n"
-            connection.sendall((head + json.dumps({"addresses": addresses})).encode())
+            connection.sendall((head + json.dumps(body)).encode())
             with (pod / "requests").open("a") as requests:
                 requests.write(".")
 

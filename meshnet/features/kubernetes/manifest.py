@@ -36,6 +36,9 @@ _DNS_LABEL = r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?"
 _IMAGE = r"[\w\[][-\w.:/@\[\]]{0,511}"
 # The plugin's path is part of a `#!` line, which cannot contain whitespace.
 _DIRECTORY = r"(/[-\w.+@]+)+/?"
+_MODULES_DIR = PurePosixPath("/lib/modules")
+# The pod's other mounts, and the image's installation, which a mount would hide.
+_POD_PATHS = (STATE_DIR, RUN_DIR, POD_DIR, _MODULES_DIR, PurePosixPath("/opt/meshnet"))
 
 
 @frozen
@@ -64,8 +67,11 @@ class Deployment:
         for path in paths:
             if ".." in path.parts:
                 raise ConfigError(f"invalid CNI directory {path}: Kubernetes rejects '..'")
-            if paths[0] == paths[1] or any(map(path.is_relative_to, (STATE_DIR, RUN_DIR, POD_DIR))):
-                raise ConfigError(f"invalid CNI directory {path}: the pod already mounts it")
+            for used in _POD_PATHS:
+                if path.is_relative_to(used) or used.is_relative_to(path):
+                    raise ConfigError(f"invalid CNI directory {path}: it overlaps the pod's {used}")
+        if paths[0] == paths[1]:
+            raise ConfigError("--cni-bin-dir and --cni-conf-dir must be different directories")
 
 
 def render_add_on(deployment: Deployment, settings: ContainerSettings) -> str:
@@ -126,11 +132,12 @@ metadata:
 spec:
   selector:
     matchLabels: {{app.kubernetes.io/name: meshnet}}
-  # The new pod takes over from the running old one, which resumes if the new one fails within minReadySeconds.
+  # The new pod takes over from the running old one, which resumes if the new one fails before it is ready.
+  # The percentage is rounded up, so a cluster of up to 10 Nodes updates one Node at a time.
+  # Set no minReadySeconds: with several new pods at once, the DaemonSet controller can miss its expiry.
   # Declare no ports: on the host network, they would keep the new pod from being scheduled.
   updateStrategy:
-    rollingUpdate: {{maxSurge: 1, maxUnavailable: 0}}
-  minReadySeconds: 5
+    rollingUpdate: {{maxSurge: 10%, maxUnavailable: 0}}
   template:
     metadata:
       labels: {{app.kubernetes.io/name: meshnet}}
@@ -141,7 +148,7 @@ spec:
 {_render_pod(deployment, "meshnet", "meshnet.node.pod")}{arguments}
           env:
             - name: {NODE_NAME.variable}
-              valueFrom: {{fieldRef: {{fieldPath: spec.nodeName}}}}{variables}
+              valueFrom: {{fieldRef: {{apiVersion: v1, fieldPath: spec.nodeName}}}}{variables}
           # A CPU limit would throttle the traffic of all pods on the host.
           resources:
             requests: {{cpu: 100m, memory: 200Mi}}
@@ -161,6 +168,9 @@ def render_cleanup(deployment: Deployment) -> str:
 #   kubectl apply -f cleanup.yaml
 #   kubectl -n {deployment.namespace} rollout status daemonset/meshnet-cleanup
 #   kubectl delete -f cleanup.yaml
+#
+# Then install the next pod network, and delete those pods, including CoreDNS, so that they are recreated.
+# Until a pod network is installed, the container runtime cannot finish deleting them.
 {_render_namespace(deployment)}\
 apiVersion: apps/v1
 kind: DaemonSet
@@ -285,10 +295,13 @@ def _render_volumes(deployment: Deployment) -> str:
         for name, path, kind in host_paths
     ]
     mounts += [
-        "{name: modules, mountPath: /lib/modules, readOnly: true}",
+        f"{{name: modules, mountPath: {_MODULES_DIR}, readOnly: true}}",
         f"{{name: pod, mountPath: {POD_DIR}}}",
     ]
-    volumes += ["{name: modules, hostPath: {path: /lib/modules}}", "{name: pod, emptyDir: {}}"]
+    volumes += [
+        f"{{name: modules, hostPath: {{path: {_MODULES_DIR}}}}}",
+        "{name: pod, emptyDir: {}}",
+    ]
     lines = ["          volumeMounts:", *(f"            - {each}" for each in mounts)]
     lines += ["      volumes:", *(f"        - {each}" for each in volumes)]
     return "".join(f"{line}\n" for line in lines)

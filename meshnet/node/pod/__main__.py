@@ -24,6 +24,7 @@ from meshnet.features.kubernetes.host import find_running_weave
 from meshnet.ids import split_host_port
 from meshnet.node.logs import start_logging
 from meshnet.node.pod.environment import build_environment
+from meshnet.node.pod.events import EventRecorder
 from meshnet.node.pod.launcher import Launcher, LaunchPlan
 from meshnet.node.pod.paths import build_path_parser
 from meshnet.settings.options import EXIT_FAILURE, EXIT_USAGE, fail
@@ -61,7 +62,8 @@ def main() -> None:
             standalone.install, paths.cni_bin_dir, paths.cni_conf_dir, api=config.api
         )
         port = split_host_port(config.mesh.listen, DEFAULT_PORT)[1]
-        status = Launcher(plan, install_plugin, partial(find_running_weave, port)).run()
+        find_blocker, recorder = partial(find_running_weave, port), EventRecorder(config.settings)
+        status = Launcher(plan, install_plugin, find_blocker, recorder.report).run()
     except MeshError as error:
         is_usage = isinstance(error, ConfigError)
         fail(str(error), EXIT_USAGE if is_usage else EXIT_FAILURE, program=_PROGRAM)

@@ -44,7 +44,8 @@ def clean_up_host(state_dir: Path, api: Path, bin_dir: Path, conf_dir: Path) -> 
     removed = clean_up_peer(state_dir, api, keep_state=True)
     removed += map(str, standalone.uninstall(bin_dir, conf_dir, api=api))
     if ports:
-        text = f"{ports} pods have lost their network; recreate them under the next pod network"
+        # Without a CNI configuration, containerd refuses to tear down a pod's sandbox.
+        text = f"{ports} on this host; install the next pod network, then delete them"
         _log.warning("pods disconnected", extra={"text": text})
     _empty_directory(api.parent)
     _empty_directory(state_dir, keep=[marker])

@@ -22,12 +22,13 @@ _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD)
 class Child:
     """A child process. ``status`` is its exit status once reaped, or the negated fatal signal.
 
-    ``has_notified`` is True once it has sent ``READY=1``, and ``is_stopping`` after ``STOPPING=1``.
+    ``notified_at`` is the monotonic time of its first ``READY=1``. ``is_stopping`` is True once it
+    has sent ``STOPPING=1``.
     """
 
     pid: int
     status: int | None = None
-    has_notified: bool = False
+    notified_at: float | None = None
     is_stopping: bool = False
 
     def send_signal(self, number: int) -> None:
@@ -102,7 +103,7 @@ class Init:
             self.terminated_at = time.monotonic()
         elif number in (signal.SIGTERM, signal.SIGINT):
             self.is_interrupted = True
-        elif number == signal.SIGHUP and self._child is not None and self._child.has_notified:
+        elif number == signal.SIGHUP and self._child and self._child.notified_at is not None:
             # Earlier, the child may have no handler, and the signal would kill it.
             self._child.send_signal(number)
 
@@ -111,7 +112,8 @@ class Init:
             while True:
                 lines = self._notifications.recv(_MAX_MESSAGE_BYTES).splitlines()
                 if self._child is not None:
-                    self._child.has_notified |= b"READY=1" in lines
+                    if b"READY=1" in lines and self._child.notified_at is None:
+                        self._child.notified_at = time.monotonic()
                     self._child.is_stopping |= b"STOPPING=1" in lines
 
     def _reap(self) -> None:

@@ -2,7 +2,8 @@
 
 The DaemonSet starts a new pod before it deletes the old one. The new pod's node takes over from
 the old one's, whose launcher then stands by, and resumes if the new pod fails. A pod that stands by
-reports ready, because the DaemonSet controller deletes an unready old pod immediately.
+reports ready, because the DaemonSet controller deletes an unready old pod immediately. A new node
+that cannot reach the old one's peers counts as failed, or a bad setting would partition the mesh.
 
 The kubelet's restart takes seconds, so the launcher restarts a crashed node itself. It exits only
 if that cannot help, so that the failure shows in the pod's status and stalls a rollout.
@@ -10,7 +11,6 @@ if that cannot help, so that the failure shows in the pod's status and stalls a 
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import os
@@ -20,14 +20,14 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from meshnet.client import Client
-from meshnet.errors import ApiError, MeshError, StateError
-from meshnet.features.ipam.reserved_ids import HOST
+from meshnet.errors import MeshError, StateError
 from meshnet.features.kubernetes.pod_layout import GRACE_PERIOD_S
 from meshnet.node.pod.init import Child, Init
 from meshnet.node.pod.paths import get_marker_path
-from meshnet.node.pod.roster import Roster, is_state_locked
+from meshnet.node.pod.probe import NodeProbe
+from meshnet.node.pod.roster import Roster
 from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE
+from meshnet.store.identity import IDENTITY_FILE
 from meshnet.troubles import Trouble
 from meshnet.values import Value
 
@@ -36,14 +36,25 @@ MAX_CRASHES = 5
 _CRASH_WINDOW_S = 300.0
 # The node is killed after this many consecutive health checks without a response.
 _MAX_MISSED_CHECKS = 6
-_CHECK_TIMEOUT_S = 2.0
 # Locks cannot be watched, so they are polled. This adds to the outage when an older pod resumes.
 _POLL_INTERVAL_S = 0.1
-_BLOCKER_INTERVAL_S = 0.5
+# The interval for checks that are more expensive than a lock's.
+_SLOW_POLL_INTERVAL_S = 0.5
 # The part of the grace period that is reserved for the node's own shutdown.
 _STOP_TIMEOUT_S = 5.0
 
+_PARTITION = Trouble(
+    "kubernetes-update-stalled",
+    "the new pod's node could not reach the previous node's peers, so the previous pod has resumed",
+    advice="Check the port and the network name, or undo the rollout. If the change is "
+    "deliberate, delete all meshnet pods at once.",
+)
+
 _log = logging.getLogger("meshnet")
+
+
+class _PartitionError(Exception):
+    """The node has not reached the peers of the node that it has replaced."""
 
 
 class LaunchPlan(Value, secret=("bootstrap", "node", "variables")):
@@ -55,6 +66,10 @@ class LaunchPlan(Value, secret=("bootstrap", "node", "variables")):
     ``successor_timeout_s`` is how long a deleted pod keeps forwarding while no successor has
     started. The DaemonSet controller creates one immediately, so it covers the start of a sandbox
     and a container. It is also the delay of an uninstallation.
+
+    A node that has replaced an older pod's must run for ``probation_s``, and reach that node's
+    peers within ``rejoin_timeout_s``. An attempt that times out is an outage for the host's pods,
+    so the next one follows ``retry_delay_s`` later.
     """
 
     bootstrap: tuple[str, ...]
@@ -67,6 +82,9 @@ class LaunchPlan(Value, secret=("bootstrap", "node", "variables")):
     needs_address: bool
     successor_timeout_s: float = 10.0
     check_interval_s: float = 5.0
+    probation_s: float = 3.0
+    rejoin_timeout_s: float = 20.0
+    retry_delay_s: float = 600.0
 
 
 class Launcher:
@@ -77,23 +95,36 @@ class Launcher:
         plan: LaunchPlan,
         install_plugin: Callable[[], object],
         find_blocker: Callable[[], Trouble | None],
+        report_trouble: Callable[[Trouble], None],
     ) -> None:
         """Register the pod on its host. Raises OSError.
 
-        The launcher starts nothing for as long as ``find_blocker`` returns a trouble.
+        The launcher starts nothing for as long as ``find_blocker`` returns a trouble. It calls
+        ``report_trouble`` repeatedly while a trouble keeps it from starting the node.
         """
         self._find_blocker = find_blocker
+        self._report_trouble = report_trouble
         self._plan = plan
         self._install_plugin = install_plugin
         self._init = Init(plan.pod_dir / "notify")
         self._roster = Roster(plan.api, plan.pod_dir)
-        self._client = Client(plan.api)
+        self._probe = NodeProbe(plan.api)
         self._crash_times: deque[float] = deque(maxlen=MAX_CRASHES)
 
     def run(self) -> int:
         """Run until the container is to exit; return its status. Raises MeshError or OSError."""
         self._check_for_foreign_node()
-        self._wait_until_unblocked()
+        if (blocker := self._find_blocker()) is not None:
+            self._wait_during(blocker, lambda: self._find_blocker() is not None)
+        while not self._init.is_stopping:
+            try:
+                return self._launch()
+            except _PartitionError:
+                self._yield_to_predecessor()
+        return 0
+
+    def _launch(self) -> int:
+        """Run the bootstrap, then the node whenever no newer pod does. Return an exit status."""
         self._plan.state_dir.mkdir(parents=True, exist_ok=True)
         self._plan.state_dir.chmod(0o700)  # The kubelet creates a host path with mode 0755.
         get_marker_path(self._plan.state_dir).touch()
@@ -101,33 +132,42 @@ class Launcher:
         if status:
             return status
         while self._stand_by(was_replaced=status == EXIT_REPLACED):
-            self._check_for_foreign_node()
+            peers = self._probe.list_reachable_peers() if self._roster.has_predecessor else set()
             self._roster.claim()
-            status = self._run_until_replaced(variables)
+            status = self._run_until_replaced(variables, peers)
             if status != EXIT_REPLACED:
                 return status
             self._roster.release()
         return 0
 
     def _check_for_foreign_node(self) -> None:
-        """Raise StateError if a node that no pod has started uses the state directory."""
-        # A dead launcher loses its claim a moment before the kernel has killed its node.
-        deadline = time.monotonic() + 1.0
-        while not self._roster.has_other_claim and is_state_locked(self._plan.state_dir):
-            if time.monotonic() > deadline:
-                raise StateError(
-                    f"a meshnet node outside Kubernetes is using {self._plan.state_dir} on this "
-                    "host; remove it with `meshnet uninstall`, or keep the DaemonSet off this host"
-                )
-            self._init.wait(_POLL_INTERVAL_S)
+        """Raise StateError if the state directory belongs to a node that no pod has started.
 
-    def _wait_until_unblocked(self) -> None:
-        """Wait for the blocker to go. Exiting would add the kubelet's backoff to the outage."""
-        if (trouble := self._find_blocker()) is not None:
-            remedy = f"{trouble.advice} Run: {trouble.command}"
-            _log.error("pod waiting", extra={"reason": trouble.text, "text": remedy})
-            while self._find_blocker() is not None and not self._init.is_stopping:
-                self._init.wait(_BLOCKER_INTERVAL_S)
+        That node may be stopped only for now, and the clean-up would wipe its state.
+        """
+        directory = self._plan.state_dir
+        if (directory / IDENTITY_FILE).exists() and not get_marker_path(directory).exists():
+            raise StateError(
+                f"{directory} belongs to a meshnet node outside Kubernetes; remove that node and "
+                "its state with `meshnet uninstall`, or keep the DaemonSet off this host"
+            )
+
+    def _yield_to_predecessor(self) -> None:
+        """Let the older pod resume, and wait until it has gone or the next attempt is due."""
+        self._set_ready(False)
+        self._roster.release()
+        retry_at = time.monotonic() + self._plan.retry_delay_s
+        self._wait_during(
+            _PARTITION, lambda: self._roster.has_predecessor and time.monotonic() < retry_at
+        )
+
+    def _wait_during(self, trouble: Trouble, is_lasting: Callable[[], bool]) -> None:
+        """Report a trouble until it ends. Exiting would add the kubelet's backoff."""
+        remedy = f"{trouble.advice} Run: {trouble.command}" if trouble.command else trouble.advice
+        _log.error("pod waiting", extra={"reason": trouble.text, "text": remedy})
+        while is_lasting() and not self._init.is_stopping:
+            self._report_trouble(trouble)
+            self._init.wait(_SLOW_POLL_INTERVAL_S)
 
     def _run_bootstrap(self) -> tuple[int, Mapping[str, str]]:
         """Run the bootstrap, and return the container's exit status and the node's variables."""
@@ -158,12 +198,15 @@ class Launcher:
             _log.warning("pod resuming", extra={"reason": "the newer pod's node is down"})
         return not self._init.is_stopping
 
-    def _run_until_replaced(self, variables: Mapping[str, str]) -> int:
-        """Run the node, restarting it after crashes. Return EXIT_REPLACED or an exit status."""
+    def _run_until_replaced(self, variables: Mapping[str, str], peers: set[str]) -> int:
+        """Run the node, restarting it after crashes. Return EXIT_REPLACED or an exit status.
+
+        Raises _PartitionError, after stopping the node, if it does not reach ``peers``.
+        """
         while True:
             node = self._init.spawn(self._plan.node, variables)
             try:
-                self._monitor(node)
+                self._monitor(node, peers)
                 self._linger(node)
             finally:
                 self._init.stop(node, _STOP_TIMEOUT_S)
@@ -195,23 +238,45 @@ class Launcher:
             return f"it has exited {MAX_CRASHES} times in {_CRASH_WINDOW_S / 60:g} minutes"
         return ""
 
-    def _monitor(self, node: Child) -> None:
+    def _monitor(self, node: Child, peers: set[str]) -> None:
         """Track the node's readiness and health, until it exits or the container is to stop."""
-        is_ready, install_at, missed_checks = False, 0.0, 0
+        is_ready, ready_check_at, missed_checks = False, 0.0, 0
         check_at = time.monotonic() + self._plan.check_interval_s
         while node.status is None and not self._init.is_stopping:
             # Before the notification, the node behind the shared socket may be the old pod's.
-            is_pending = node.has_notified and not is_ready
-            if is_pending and time.monotonic() >= install_at and self._can_allocate():
-                is_ready = self._enable_pod_network()
-                install_at = time.monotonic() + self._plan.check_interval_s
+            is_pending = node.notified_at is not None and not is_ready
+            if is_pending and time.monotonic() >= ready_check_at:
+                if not self._has_passed_probation(node, peers):
+                    ready_check_at = time.monotonic() + _SLOW_POLL_INTERVAL_S
+                elif not self._plan.needs_address or self._probe.has_host_address():
+                    is_ready = self._enable_pod_network()
+                    ready_check_at = time.monotonic() + self._plan.check_interval_s
             if time.monotonic() >= check_at:
-                missed_checks = 0 if self._is_responsive(node) else missed_checks + 1
+                is_responsive = self._probe.is_responsive(is_starting=node.notified_at is None)
+                missed_checks = 0 if is_responsive else missed_checks + 1
                 check_at = time.monotonic() + self._plan.check_interval_s
                 if missed_checks == _MAX_MISSED_CHECKS:
                     _log.error("node unresponsive", extra={"text": "killing it"})
                     node.send_signal(signal.SIGKILL)
             self._init.wait(_POLL_INTERVAL_S if is_pending else max(check_at - time.monotonic(), 0))
+
+    def _has_passed_probation(self, node: Child, peers: set[str]) -> bool:
+        """Return True if the node can replace the older pod for good. Raises _PartitionError.
+
+        It must reach half of ``peers``. One is not enough, because that peer may have received the
+        same bad update. All are too many, because some may be restarting.
+        """
+        assert node.notified_at is not None, "the node behind the socket is this pod's"
+        if not self._roster.has_predecessor:
+            return True
+        uptime_s = time.monotonic() - node.notified_at
+        if uptime_s < self._plan.probation_s:
+            return False
+        if 2 * len(peers & self._probe.list_reachable_peers()) >= len(peers):
+            return True
+        if uptime_s > self._plan.rejoin_timeout_s:
+            raise _PartitionError
+        return False
 
     def _enable_pod_network(self) -> bool:
         """Install the CNI plugin, which makes the Node ready, and return True on success."""
@@ -226,7 +291,9 @@ class Launcher:
 
     def _linger(self, node: Child) -> None:
         """Keep the node of a deleted pod running until a successor takes over, or none comes."""
-        while node.status is None and node.has_notified and not self._init.is_interrupted:
+        while (
+            node.status is None and node.notified_at is not None and not self._init.is_interrupted
+        ):
             assert self._init.terminated_at is not None, "only SIGTERM leaves the node running"
             if self._roster.has_successor:
                 timeout_s = GRACE_PERIOD_S - _STOP_TIMEOUT_S
@@ -236,25 +303,6 @@ class Launcher:
             if time.monotonic() - self._init.terminated_at >= timeout_s:
                 return
             self._init.wait(_POLL_INTERVAL_S)
-
-    def _can_allocate(self) -> bool:
-        """Return True if the node has joined the mesh's IPAM, so that pods can get addresses."""
-        with contextlib.suppress(ApiError):
-            return not self._plan.needs_address or bool(self._look_up_host_addresses())
-        return False
-
-    def _is_responsive(self, node: Child) -> bool:
-        try:
-            self._look_up_host_addresses()
-        except ApiError as error:
-            if error.code == "no_node":
-                return not node.has_notified  # On an overloaded host, the imports alone take long.
-            return error.code != "no_answer"
-        return True
-
-    def _look_up_host_addresses(self) -> object:
-        path = "/v1/ipam/lookup"
-        return self._client.call("GET", path, {"id": HOST}, timeout_s=_CHECK_TIMEOUT_S)["addresses"]
 
     def _set_ready(self, is_ready: bool) -> None:
         if is_ready:

@@ -78,11 +78,6 @@ class Roster:
         """True if a newer pod claims the node."""
         return self._claiming.find_other(self._rank + 1) is not None
 
-    @property
-    def has_other_claim(self) -> bool:
-        """True if any other pod claims the node."""
-        return self._claiming.find_other() is not None
-
     def close(self) -> None:
         """Remove the pod from the roster."""
         self._claiming.close()
@@ -107,18 +102,6 @@ def is_any_pod_running(api: Path) -> bool:
         return False
     with contextlib.closing(_RankSet(path)) as running:
         return running.find_other() is not None
-
-
-def is_state_locked(state_dir: Path) -> bool:
-    """Return True if a node is using the state directory. Raises OSError."""
-    try:
-        with (state_dir / "lock").open("rb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except FileNotFoundError:
-        return False
-    except BlockingIOError:
-        return True
-    return False
 
 
 def _get_running_path(api: Path) -> Path:

@@ -98,6 +98,13 @@ def test_an_option_that_cannot_work_is_refused_by_name(argument):
     assert "hidden" not in result.stderr
 
 
+@pytest.mark.parametrize("path", ["/opt", "/run", "/lib/modules", "/run/meshnet/a", "/a/../b"])
+def test_a_cni_directory_that_would_break_the_pod_is_refused(path):
+    result = invoke(f"--cni-bin-dir={path}")
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert path in result.stderr
+
+
 @pytest.mark.parametrize("cleanup", [[], ["--cleanup"]])
 def test_the_deployment_options_reach_both_manifests(cleanup):
     objects = render(

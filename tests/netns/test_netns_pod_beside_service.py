@@ -1,0 +1,34 @@
+"""The add-on's pod on a host whose node was set up by `meshnet install`, under a real systemd."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from contextlib import closing
+
+import pytest
+
+from meshnet.cli.lab.hosts import Underlay
+from netns.systemd import SystemdHost, find_skip_reason
+from netns.test_netns_install import COMMAND
+
+LAUNCHER = (
+    f"timeout 60 {sys.executable} -m meshnet.node.pod --pod-dir=/run/pod --kubernetes-node=n1 "
+    "--api-server=https://127.0.0.1:1 --kubernetes-credentials=/run/pod"
+)
+
+
+def test_the_pod_leaves_a_running_or_stopped_service_alone() -> None:
+    if reason := find_skip_reason():
+        pytest.skip(f"not on this machine: {reason}")
+    with (
+        tempfile.TemporaryDirectory(prefix="netns-") as name,
+        Underlay(1) as underlay,
+        closing(SystemdHost(underlay.hosts[0], name)) as host,
+    ):
+        host.check_output(f"{COMMAND} install && mkdir /run/pod")
+        for action in ("is-active", "stop"):
+            host.check_output(f"systemctl {action} meshnet")
+            result = host.run(LAUNCHER)
+            assert (result.returncode, "meshnet uninstall" in result.stderr) == (1, True)
+            assert "kubernetes" not in host.check_output("ls /var/lib/meshnet")
