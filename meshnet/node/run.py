@@ -166,7 +166,8 @@ async def _serve(
         reloader.is_ready = lambda: features.is_ready
         await api.start()
         clear_error(config.api)
-        await successor.confirm()
+        if not stop.is_set():  # Otherwise the fast path may not have been adopted.
+            await successor.confirm()
         if has_service_manager():
             crashes = stack.enter_context(track_crashes(config.api))
             mesh.troubles.follow("node.crashes", partial(find_crash_troubles, crashes))

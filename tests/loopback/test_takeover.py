@@ -8,19 +8,21 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from meshnet.client import Client
-from meshnet.errors import ApiError, StateError
+from meshnet.errors import ApiError, ListenError, StateError
+from meshnet.features import load
 from meshnet.node.takeover import successor
-from meshnet.node.takeover.predecessor import _find_refusal
-from meshnet.node.takeover.protocol import Connection
+from meshnet.node.takeover.predecessor import MAX_UNAUTHENTICATED
+from meshnet.node.takeover.protocol import Connection, Credentials
 from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE, parse_options
-from meshnet.store.state import FileState
+from meshnet.store.state import LOCK_FILE, FileState
 from support.node_process import environment, node_command
 
 TIMEOUT_S = 60.0
@@ -35,13 +37,15 @@ class Nodes(contextlib.ExitStack):
         self.client = Client(directory / "api.sock")
 
     def start(self, nickname: str, *options: str, **variables: str) -> subprocess.Popen[bytes]:
-        command = node_command(self.directory, "--take-over", "--nickname", nickname, *options)
+        command = node_command(self.directory, "--nickname", nickname, *options)
         process = self.enter_context(subprocess.Popen(command, env=environment() | variables))
         self.callback(process.kill)
         return process
 
-    def start_serving(self, nickname: str, **variables: str) -> subprocess.Popen[bytes]:
-        process = self.start(nickname, **variables)
+    def start_serving(
+        self, nickname: str, *options: str, **variables: str
+    ) -> subprocess.Popen[bytes]:
+        process = self.start(nickname, *options, **variables)
         wait_until(lambda: self.find_nickname() == nickname)
         return process
 
@@ -50,12 +54,14 @@ class Nodes(contextlib.ExitStack):
             return self.client.report()["nickname"]
         return None
 
-    def take_over_in_process(self) -> successor.Successor:
-        options = node_command(self.directory)[3:]
-        starting = successor.Successor(parse_options(options, {}))
-        self.callback(starting.close)
+    def take_over_in_process(self, *options: str) -> successor.Successor:
+        starting = self.create_successor(*options)
         asyncio.run(starting.take_over())
         return starting
+
+    def create_successor(self, *options: str) -> successor.Successor:
+        config = parse_options(node_command(self.directory, *options)[3:], {}, load)
+        return self.enter_context(contextlib.closing(successor.Successor(config)))
 
 
 def wait_until(condition: Callable[[], object]) -> None:
@@ -72,9 +78,10 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 
 def test_of_two_concurrent_successors_exactly_one_remains_as_the_same_peer(nodes: Nodes) -> None:
-    old = nodes.start_serving("old")
+    """The first node has a supervisor that expects both notifications and takeovers."""
+    old = nodes.start_serving("old", "--take-over", NOTIFY_SOCKET=str(nodes.directory / "notify"))
     name = nodes.client.report()["name"]
-    new = {nickname: nodes.start(nickname) for nickname in ("one", "two")}
+    new = {nickname: nodes.start(nickname, "--take-over") for nickname in ("one", "two")}
     assert old.wait(TIMEOUT_S) == EXIT_REPLACED
     wait_until(lambda: any(process.poll() is not None for process in new.values()))
     statuses = {process.poll(): nickname for nickname, process in new.items()}
@@ -86,11 +93,14 @@ def test_of_two_concurrent_successors_exactly_one_remains_as_the_same_peer(nodes
 def test_node_survives_unusable_successors_and_fails_if_one_exits_midway(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = nodes.start_serving("old")
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        served = f"127.0.0.1:{probe.getsockname()[1]}"
+    old = nodes.start_serving("old", "--status-addr", served)
+    assert nodes.start("invalid", "--take-over", "--mtu", "1").wait(TIMEOUT_S) == EXIT_USAGE
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        invalid = nodes.start("invalid", "--mtu", "1")
-        blocked = nodes.start("blocked", "--listen", f"127.0.0.1:{taken.getsockname()[1]}")
-        assert (invalid.wait(TIMEOUT_S), blocked.wait(TIMEOUT_S)) == (EXIT_USAGE, EXIT_FAILURE)
+        for option in ("--listen", "--status-addr", "--metrics"):
+            with pytest.raises(ListenError, match=option):
+                nodes.take_over_in_process(option, f"127.0.0.1:{taken.getsockname()[1]}")
 
     # A node that hangs must not stop later for a successor that has given up.
     old.send_signal(signal.SIGSTOP)
@@ -100,7 +110,7 @@ def test_node_survives_unusable_successors_and_fails_if_one_exits_midway(
     old.send_signal(signal.SIGCONT)
     assert nodes.find_nickname() == "old"
 
-    starting = nodes.take_over_in_process()
+    starting = nodes.take_over_in_process("--metrics", served)
     assert starting.has_predecessor
     assert starting.lock is not None
     os.close(starting.lock)
@@ -115,10 +125,43 @@ def test_node_under_systemd_refuses(nodes: Nodes) -> None:
     assert nodes.find_nickname() == "service"
 
 
-def test_only_root_and_the_own_user_may_take_over() -> None:
-    assert not _find_refusal(0)
-    assert not _find_refusal(os.geteuid())
-    assert _find_refusal(os.geteuid() + 1)
+def test_client_without_the_token_gets_nothing_and_blocks_no_successor(nodes: Nodes) -> None:
+    """The client runs as the node's user, and knows only the name that /proc/net/unix lists."""
+    old = nodes.start_serving("old")
+    credentials = Credentials.parse((nodes.directory / "state" / LOCK_FILE).read_bytes())
+    assert credentials is not None
+
+    def connect() -> socket.socket:
+        client = nodes.enter_context(socket.socket(socket.AF_UNIX))
+        client.settimeout(TIMEOUT_S)
+        client.connect(credentials.address)
+        return client
+
+    guessing = connect()
+    guessing.sendall(credentials.name)
+    assert guessing.recv(1) == b""
+    silent = [connect() for _ in range(2 * MAX_UNAUTHENTICATED)]
+    assert {client.recv(1) for client in silent[:MAX_UNAUTHENTICATED]} == {b""}
+    assert nodes.find_nickname() == "old"
+    nodes.start("new", "--take-over")
+    assert old.wait(TIMEOUT_S) == EXIT_REPLACED
+
+
+def test_node_fails_if_its_successor_is_stopped_while_starting(nodes: Nodes) -> None:
+    """The successor may not have adopted the fast path yet, so the node must remove it."""
+    feature = nodes.directory / "stopping.py"
+    feature.write_text(
+        "import asyncio, contextlib, signal\n"
+        "from meshnet.feature import Feature\n"
+        "@contextlib.asynccontextmanager\n"
+        "async def run(node):\n"
+        "    signal.raise_signal(signal.SIGTERM)\n"
+        "    yield await asyncio.Event().wait()\n"
+        "FEATURE = Feature('stopping', run)\n"
+    )
+    old = nodes.start_serving("old")
+    new = nodes.start("new", "--take-over", "--feature", str(feature))
+    assert (new.wait(TIMEOUT_S), old.wait(TIMEOUT_S)) == (0, EXIT_FAILURE)
 
 
 def test_lock_holder_without_a_takeover_socket_is_reported(
@@ -130,27 +173,53 @@ def test_lock_holder_without_a_takeover_socket_is_reported(
         nodes.take_over_in_process()
 
 
-def test_successor_starts_afresh_if_the_node_dies_after_the_request(nodes: Nodes) -> None:
-    name = f"meshnet-takeover-{os.urandom(8).hex()}".encode()
-    starting = successor.Successor(parse_options(node_command(nodes.directory)[3:], {}))
+def take_over_from_mock(
+    nodes: Nodes, respond: Callable[[Connection, Credentials], Awaitable[None]]
+) -> successor.Successor:
+    """Take over from a lock holder that exits after it has called ``respond`` for one client."""
+    credentials, starting = Credentials.generate(), nodes.create_successor()
 
-    async def accept_and_die() -> None:
+    async def serve() -> None:
         with (
             FileState(nodes.directory / "state") as state,
             socket.socket(socket.AF_UNIX) as listener,
         ):
-            listener.bind(b"\0" + name)
+            listener.bind(credentials.address)
             listener.listen()
             listener.setblocking(False)
-            os.write(state.lock_descriptor, name)
+            os.write(state.lock_descriptor, credentials.pack())
             taking_over = asyncio.create_task(starting.take_over())
             connected, _ = await asyncio.get_running_loop().sock_accept(listener)
             with contextlib.closing(Connection(connected)) as connection:
-                await connection.send({"modules": ["meshnet.removed"], "ports": [], "tap": None})
-                await connection.receive()
+                await connection.verify_token(credentials.successor_token)
+                await respond(connection, credentials)
         await taking_over
 
-    asyncio.run(accept_and_die())
-    assert not starting.has_predecessor
+    asyncio.run(serve())
     assert starting.lock is not None
     os.close(starting.lock)
+    return starting
+
+
+def test_successor_starts_afresh_if_a_node_of_another_release_dies(nodes: Nodes) -> None:
+    unknown = ["meshnet.removed", "meshnet.removed.module", "meshnet.ids.module"]
+    unwanted = ["this", "meshnet.node.pod.__main__"]
+
+    async def die_after_request(connection: Connection, credentials: Credentials) -> None:
+        connection.send_token(credentials.predecessor_token)
+        await connection.send({"modules": unknown + unwanted, "ports": [], "tap": None, "new": 1})
+        await connection.receive()
+
+    loaded = sys.modules.keys() & unwanted
+    assert not take_over_from_mock(nodes, die_after_request).has_predecessor
+    assert sys.modules.keys() & unwanted == loaded
+
+
+def test_successor_sends_no_request_to_a_listener_without_the_token(nodes: Nodes) -> None:
+    async def echo_token(connection: Connection, credentials: Credentials) -> None:
+        connection.send_token(credentials.successor_token)
+        await connection.send({"ports": [], "tap": None})
+        with pytest.raises(ConnectionResetError):
+            await connection.receive()
+
+    assert not take_over_from_mock(nodes, echo_token).has_predecessor

@@ -1,7 +1,7 @@
 """Replaces a running node with a successor that uses the same state directory (``--take-over``).
 
 The two processes need a common network namespace and state directory, and nothing else. They
-exchange four messages (docs/internals/takeover.md):
+authenticate each other, and then exchange four messages (docs/internals/takeover.md):
 
 1. The predecessor sends a greeting, with which the successor completes its preparation.
 2. The successor requests the takeover, and the predecessor stops.

@@ -13,20 +13,28 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.aio.mesh import Mesh
-from meshnet.aio.tasks import Tasks
+from meshnet.aio.tasks import Tasks, wait_readable
 from meshnet.errors import StateError, reason_of
 from meshnet.features.fastpath import FASTPATH_PORT
 from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.features.workers import WORKERS
 from meshnet.ids import PeerName, split_host_port
 from meshnet.node.sd_notify import has_service_manager
-from meshnet.node.takeover.protocol import SOCKET_PREFIX, Connection, describe_data_path
+from meshnet.node.takeover.protocol import (
+    SERVER_SETTINGS,
+    Connection,
+    Credentials,
+    describe_data_path,
+)
 from meshnet.ports import OffloadPort
+from meshnet.settings.core import TAKE_OVER
 from meshnet.settings.setting import Settings
 from meshnet.store.state import FileState, lock_directory
 
 # A successor that takes longer to start keeps the lock, and so remains responsible for the host.
 CONFIRM_TIMEOUT_S = 60.0
+# Beyond this, the oldest unauthenticated connection is closed. A successor sends its token at once.
+MAX_UNAUTHENTICATED = 8
 # The kernel closes a killed successor's descriptors one by one, so its lock may outlast its socket.
 _LOCK_RELEASE_S = 1.0
 _POLL_S = 0.02
@@ -45,6 +53,8 @@ class Predecessor:
     def __init__(self) -> None:
         self._stack = contextlib.ExitStack()
         self._listener: socket.socket | None = None
+        self._credentials = Credentials.generate()
+        self._unauthenticated: list[Connection] = []
         self._lock = -1
         self._successor: Connection | None = None
         self._shares_data_path = False
@@ -57,15 +67,17 @@ class Predecessor:
         return self._successor is not None
 
     def listen(self, state: FileState) -> None:
-        """Open the takeover socket, on which successors queue until the node has started."""
+        """Open the takeover socket, on which successors queue until the node has started.
+
+        The socket stays open until `close`, so that no other process can bind its name meanwhile.
+        """
         self._lock = state.lock_descriptor
-        name = SOCKET_PREFIX + os.urandom(16).hex().encode()
         try:
             listener = self._stack.enter_context(socket.socket(socket.AF_UNIX))
             listener.setblocking(False)
-            listener.bind(b"\0" + name)
+            listener.bind(self._credentials.address)
             listener.listen()
-            os.pwrite(self._lock, name + b"\n", 0)
+            os.pwrite(self._lock, self._credentials.pack(), 0)
         except OSError as error:  # For example, a full disk. The node itself can run.
             _log.warning("takeover is not available", extra={"reason": reason_of(error)})
         else:
@@ -77,7 +89,7 @@ class Predecessor:
 
         async def negotiate(connection: Connection) -> None:
             try:
-                with contextlib.suppress(OSError):  # The successor has failed its own checks.
+                with contextlib.suppress(OSError):  # The successor is invalid, or has given up.
                     await self._negotiate(connection, mesh, get_settings)
             finally:
                 if connection is self._successor:
@@ -87,8 +99,9 @@ class Predecessor:
 
         async def accept(listener: socket.socket) -> None:
             while True:
+                await wait_readable([listener.fileno()])
                 try:
-                    connected, _ = await asyncio.get_running_loop().sock_accept(listener)
+                    connected, _ = listener.accept()
                 except OSError:  # The process has run out of descriptors.
                     await asyncio.sleep(_ACCEPT_RETRY_S)
                 else:
@@ -100,13 +113,24 @@ class Predecessor:
             await requested.wait()
         finally:
             await tasks.cancel_all()
-            if self._listener is not None:
-                self._listener.close()
+
+    async def _authenticate(self, connection: Connection) -> None:
+        """Exchange tokens with a successor. Raises OSError for any other process."""
+        for oldest in self._unauthenticated[: 1 - MAX_UNAUTHENTICATED]:
+            oldest.abort()
+        self._unauthenticated.append(connection)
+        try:
+            await connection.verify_token(self._credentials.successor_token)
+        finally:
+            self._unauthenticated.remove(connection)
+        connection.send_token(self._credentials.predecessor_token)
 
     async def _negotiate(
         self, connection: Connection, mesh: Mesh, get_settings: Callable[[], Settings]
     ) -> None:
-        if refusal := _find_refusal(connection.peer_uid):
+        await self._authenticate(connection)
+        if _is_restarted_after_takeover(get_settings()):
+            refusal = "systemd manages it and would restart it; use systemctl to restart or stop it"
             await connection.send({"refusal": refusal})
             return
         await connection.send(_build_greeting(mesh, get_settings()))
@@ -162,22 +186,21 @@ class Predecessor:
 def _build_greeting(mesh: Mesh, settings: Settings) -> dict[str, Any]:
     """Describe what a successor should import, and the names that this node will release."""
     port = split_host_port(mesh.address, None)[1]
+    ports = [*range(port, port + settings[WORKERS] + 1), settings[FASTPATH_PORT]]
+    ports += [address[1] for each in SERVER_SETTINGS if (address := settings[each]) is not None]
     return {
         "modules": [name for name in list(sys.modules) if name.startswith("meshnet.")],
-        "ports": [*range(port, port + settings[WORKERS] + 1), settings[FASTPATH_PORT]],
+        "ports": ports,
         "tap": mesh.port.name if mesh.port is not None else None,
     }
 
 
-def _find_refusal(uid: int) -> str:
-    """Return why a process of the user ``uid`` may not replace this node, or "" if it may."""
-    if uid not in (0, os.geteuid()):
-        return "only root and the node's own user may replace it"
-    # The launcher of the Kubernetes pod also receives notifications, but expects takeovers.
-    is_service = has_service_manager() and "MESHNET_POD_DIR" not in os.environ
-    if is_service or os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
-        return "systemd manages it and would restart it; use systemctl to restart or stop it"
-    return ""
+def _is_restarted_after_takeover(settings: Settings) -> bool:
+    """Return True if a service manager would restart this node, and so undo a takeover."""
+    if os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
+        return True
+    # Any other supervisor that passes --take-over knows the exit status of a replaced node.
+    return has_service_manager() and not settings[TAKE_OVER]
 
 
 async def _reacquire_lock(state_dir: Path) -> int | None:

@@ -1,32 +1,36 @@
 """The connection between a node and its successor: JSON objects and file descriptors.
 
-A node listens on an abstract Unix socket with a random name, which it writes into the lock file of
-its state directory. The name thus identifies the holder of the lock in any PID or mount namespace.
+A node listens on an abstract Unix socket, which any process in the network namespace can find and
+connect to, even one that is root only in its container. Both ends therefore prove with a token from
+the lock file that they can read the state directory.
 The two ends may run different releases, so a receiver ignores the keys that it does not know.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import json
 import os
 import socket
 import struct
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
+from meshnet.aio.tasks import wait_readable
+from meshnet.features import metrics, status
 from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT
 from meshnet.features.workers import WORKERS
 from meshnet.settings import core
 from meshnet.settings.setting import Setting, Settings
 
-SOCKET_PREFIX = b"meshnet-takeover-"
+SERVER_SETTINGS = (status.ADDRESS, metrics.ADDRESS)
+"""The addresses of the HTTP servers, without which a node does not start."""
 # Enough for the fast path's flows to a million MAC addresses.
 MAX_MESSAGE_BYTES = 32 * 2**20
 
 _LENGTH = struct.Struct("=I")
-# struct ucred: pid, uid, gid
-_CREDENTIALS = struct.Struct("=iII")
+_TOKEN_BYTES = 16
 # The lock and the TAP device, and room for later releases.
 _MAX_DESCRIPTORS = 8
 # Increment this when a release cannot adopt the previous release's devices, flows or nftables sets.
@@ -43,6 +47,35 @@ def describe_data_path(settings: Settings) -> dict[str, str]:
     return {"layout": _LAYOUT, **values}
 
 
+class Credentials(NamedTuple):
+    """The content of the lock file: the random name of a node's socket, and each end's token.
+
+    The tokens differ, so a process that binds the name of an exited node cannot echo the token
+    that it receives.
+    """
+
+    name: bytes
+    successor_token: bytes
+    predecessor_token: bytes
+
+    @staticmethod
+    def generate() -> Credentials:
+        return Credentials(*(os.urandom(_TOKEN_BYTES).hex().encode() for _ in Credentials._fields))
+
+    @staticmethod
+    def parse(content: bytes) -> Credentials | None:
+        """Decode a lock file; return None if no node has written it."""
+        fields = content.partition(b"\n")[0].split()
+        return Credentials(*fields) if len(fields) == len(Credentials._fields) else None
+
+    def pack(self) -> bytes:
+        return b" ".join(self) + b"\n"
+
+    @property
+    def address(self) -> bytes:
+        return b"\0meshnet-takeover-" + self.name
+
+
 class Connection:
     """One end of a takeover connection. Its methods raise OSError, also if the other end closes."""
 
@@ -51,10 +84,14 @@ class Connection:
         self._socket = connected
         self._descriptors: list[int] = []
 
-    @property
-    def peer_uid(self) -> int:
-        raw = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        return int(_CREDENTIALS.unpack(raw)[1])
+    def send_token(self, token: bytes) -> None:
+        self._socket.send(token)
+
+    async def verify_token(self, token: bytes) -> None:
+        """Raise PermissionError unless the other end starts by sending ``token``."""
+        await wait_readable([self._socket.fileno()])
+        if not hmac.compare_digest(self._socket.recv(len(token)), token):
+            raise PermissionError("invalid takeover token")
 
     async def send(self, message: dict[str, Any], descriptors: Sequence[int] = ()) -> None:
         """Send a message, with duplicates of ``descriptors``."""
@@ -82,7 +119,7 @@ class Connection:
     async def _read(self, size: int) -> bytes:
         data = bytearray()
         while len(data) < size:
-            await self._wait_readable()
+            await wait_readable([self._socket.fileno()])
             chunk, descriptors, *_ = socket.recv_fds(
                 self._socket, size - len(data), _MAX_DESCRIPTORS
             )
@@ -94,13 +131,9 @@ class Connection:
             data += chunk
         return bytes(data)
 
-    async def _wait_readable(self) -> None:
-        loop, readable = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_reader(self._socket.fileno(), readable.set)
-        try:
-            await readable.wait()
-        finally:
-            loop.remove_reader(self._socket.fileno())
+    def abort(self) -> None:
+        """Make a pending read fail. The connection must still be closed."""
+        self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         for descriptor in self.take_descriptors():

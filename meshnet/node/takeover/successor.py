@@ -14,19 +14,24 @@ from typing import Any
 
 from meshnet.aio import clock
 from meshnet.aio.engine_config import PskCache
-from meshnet.aio.net.sockets import listen
+from meshnet.aio.net.sockets import listen, listen_tcp
 from meshnet.core.fastpath.handover import FastPathHandover
 from meshnet.errors import StateError, TapError
 from meshnet.linux.links import find_link
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.devices import InheritedTap
-from meshnet.node.takeover.protocol import SOCKET_PREFIX, Connection, describe_data_path
+from meshnet.node.takeover.protocol import (
+    SERVER_SETTINGS,
+    Connection,
+    Credentials,
+    describe_data_path,
+)
 from meshnet.ports import Offload
 from meshnet.settings.options import NodeConfig
 from meshnet.store.files import read_file
 from meshnet.store.state import LOCK_FILE, lock_directory
 
-# A node opens its takeover socket right after it has taken the lock, and closes it when it stops.
+# A node opens its takeover socket right after it has taken the lock.
 LISTEN_TIMEOUT_S = 10.0
 # A starting node responds once its features have started, which may take 20 s.
 GREETING_TIMEOUT_S = 30.0
@@ -60,7 +65,7 @@ class Successor:
         """
         await self.psk_cache.derive(self._config.mesh)
         directory = self._config.state_dir
-        deadline = clock.now() + LISTEN_TIMEOUT_S
+        previous, deadline = None, clock.now() + LISTEN_TIMEOUT_S
         while (directory / LOCK_FILE).exists():
             try:
                 self.lock = lock_directory(directory)
@@ -68,24 +73,29 @@ class Successor:
             except StateError as error:
                 if not isinstance(error.__cause__, BlockingIOError):
                     raise
-            if (connection := _connect(directory)) is not None:
-                if await self._try_takeover(connection):
-                    return
-                # The node has exited, or has accepted another successor, which is next to replace.
-                deadline = clock.now() + HANDOVER_TIMEOUT_S
+            credentials = _read_credentials(directory)
+            if credentials is not None and await self._try_takeover(credentials):
+                return
+            if credentials != previous:  # For example, the node has accepted another successor.
+                previous, deadline = credentials, clock.now() + LISTEN_TIMEOUT_S
             elif clock.now() > deadline:
                 reason = "it runs an older release, or in another network namespace; stop it first"
                 raise self._build_error(reason)
             await asyncio.sleep(_POLL_S)
 
-    async def _try_takeover(self, connection: Connection) -> bool:
-        """Return True once the node has handed over, or False if it closes the connection."""
+    async def _try_takeover(self, credentials: Credentials) -> bool:
+        """Return True once the node has handed over, or False if it is absent or disconnects."""
+        client = socket.socket(socket.AF_UNIX)
+        connection = Connection(client)
         try:
+            client.connect(credentials.address)
             async with asyncio.timeout(GREETING_TIMEOUT_S):
+                connection.send_token(credentials.successor_token)
+                await connection.verify_token(credentials.predecessor_token)
                 greeting = await connection.receive()
             if refusal := greeting.get("refusal"):
                 raise self._build_error(refusal)
-            _import_modules(greeting["modules"])
+            self._import_modules(greeting.get("modules", ()))
             _check_host(self._config, greeting)
             _log.info("taking over from the running node")
             async with asyncio.timeout(HANDOVER_TIMEOUT_S):
@@ -101,6 +111,19 @@ class Successor:
             if self._predecessor is None:
                 connection.close()
         return True
+
+    def _import_modules(self, names: Iterable[str]) -> None:
+        """Import now what a starting node imports lazily, which would prolong the pause.
+
+        The names are a hint from any release. Raises StateError if a dependency is missing.
+        """
+        for name in names:
+            if name.startswith("meshnet.") and not name.endswith(".__main__"):
+                try:
+                    import_module(name)
+                except ImportError as error:
+                    if not f"{name}.".startswith(f"{error.name}."):  # Else this release lacks it.
+                        raise self._build_error(f"{error}; reinstall meshnet") from error
 
     def _accept(self, handover: Mapping[str, Any], descriptors: list[int]) -> None:
         self.lock = descriptors.pop(0)
@@ -128,36 +151,22 @@ class Successor:
         return StateError(f"cannot take over from the node of {self._config.state_dir}: {reason}")
 
 
-def _connect(state_dir: Path) -> Connection | None:
-    """Connect to the takeover socket that the lock file names; return None if none listens."""
-    with contextlib.suppress(OSError), contextlib.ExitStack() as on_failure:
-        name = (read_file(state_dir / LOCK_FILE) or b"").partition(b"\n")[0]
-        if name.startswith(SOCKET_PREFIX):
-            client = on_failure.enter_context(socket.socket(socket.AF_UNIX))
-            connection = Connection(client)
-            client.connect(b"\0" + name)
-            # Any user can bind the name that an earlier node has left in the file.
-            if connection.peer_uid in (0, os.geteuid(), (state_dir / LOCK_FILE).stat().st_uid):
-                on_failure.pop_all()
-                return connection
+def _read_credentials(state_dir: Path) -> Credentials | None:
+    with contextlib.suppress(OSError):  # The next attempt to lock the file reports the error.
+        return Credentials.parse(read_file(state_dir / LOCK_FILE) or b"")
     return None
-
-
-def _import_modules(names: Iterable[str]) -> None:
-    """Import the modules that the predecessor has loaded, most of which a node imports lazily."""
-    for name in names:
-        try:
-            import_module(name)
-        except ModuleNotFoundError as error:
-            if not (error.name or "").startswith("meshnet."):  # Otherwise this release lacks it.
-                raise
 
 
 def _check_host(config: NodeConfig, greeting: Mapping[str, Any]) -> None:
     """Raise MeshError if a changed address or device name is unusable on this host."""
+    released = greeting["ports"]
     host, port = config.mesh.listen_address()
-    for each in listen(host, 0 if port in greeting["ports"] else port):
+    for each in listen(host, 0 if port in released else port):
         each.close()
+    for setting in SERVER_SETTINGS:
+        if (address := config.settings[setting]) is not None:
+            host, port = address
+            listen_tcp(host, 0 if port in released else port, setting.option).close()
     if config.tap is not None and config.tap != greeting["tap"] and find_link(config.tap):
         raise TapError(f"cannot open TAP {config.tap}: the interface exists; choose another --tap")
     name = select_bridge(config)
