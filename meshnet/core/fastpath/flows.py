@@ -17,8 +17,12 @@ from collections.abc import Container, Iterable, Mapping
 import attrs
 
 from meshnet.core.fastpath.handover import HeldTunnel
+from meshnet.core.switch.switch import MAX_MACS
 from meshnet.ids import Endpoint, PeerName
 from meshnet.ports import Flow, FlowDiff, Seal
+
+# A peer could otherwise accumulate flows, by announcing other addresses before each hold request.
+MAX_HELD_MACS = MAX_MACS
 
 
 class Totals:
@@ -86,6 +90,8 @@ class FlowTable:
         """Record that ``mac`` belongs to the peer ``owner``, or is local if that is None."""
         self.forget(mac)
         self._owners[mac] = owner
+        if self._held_macs.get(mac, owner) != owner:
+            del self._held_macs[mac]
         if owner is not None:
             self._macs_by_peer.setdefault(owner, set()).add(mac)
 
@@ -141,6 +147,8 @@ class FlowTable:
         """Keep using the tunnel to ``at`` for ``macs`` and the peer's addresses until `release`."""
         hold = self._holds.setdefault(peer, _Hold(at))
         for mac in (*macs, *self._macs_by_peer.get(peer, ())):
+            if len(hold.macs) >= MAX_HELD_MACS:
+                break
             hold.macs.add(mac)
             self._held_macs[mac] = peer
             self._changed[mac] = None
@@ -159,8 +167,6 @@ class FlowTable:
             if owner is not None and owner in self._holds:
                 self._holds[owner].macs.add(mac)
                 self._held_macs[mac] = owner
-            else:
-                self._held_macs.pop(mac, None)
             self.forget(mac)
         return tuple(
             HeldTunnel(

@@ -62,6 +62,8 @@ MAX_ADVERTISE_BACKOFF_S = 60.0
 ADVERTISE_INTERVAL_S = 0.1
 # The time for a successor to start and advertise its tunnel, even on an overloaded host.
 HOLD_S = 20.0
+# Overlapping takeovers extend a hold, but a peer must not evade the heartbeats indefinitely.
+MAX_HOLD_S = 60.0
 # The remaining time once the tunnel is open again, for heartbeats and MAC announcements.
 RENEGOTIATE_S = 5.0
 # A hold request is retransmitted every `GAP_S` until it is acknowledged, for at most this long.
@@ -143,6 +145,7 @@ class _Hold:
 
     at: Endpoint
     is_sealed: bool
+    started_at: float
     until: float
     old_session: Session | None = None
     """The session with the node that is stopping, over which no new tunnel is negotiated."""
@@ -252,7 +255,8 @@ class FastPaths:
         """Hold the tunnels that a predecessor has left in the kernel, before any other input."""
         self.flows.adopt(tunnels)
         for tunnel in tunnels:
-            self._holds[tunnel.peer] = _Hold(tunnel.at, tunnel.seal is not None, now + HOLD_S)
+            is_sealed = tunnel.seal is not None
+            self._holds[tunnel.peer] = _Hold(tunnel.at, is_sealed, now, now + HOLD_S)
             self._by_host[tunnel.at.host] = tunnel.peer
 
     def receive(self, peer: PeerName, body: bytes, now: float) -> DropReason | None:
@@ -366,14 +370,19 @@ class FastPaths:
         self._poll_at = now + GAP_S if self._unacknowledged else math.inf
 
     def _hold(self, peer: PeerName, now: float) -> None:
-        """Turn an open tunnel into a held one, or extend its hold."""
+        """Turn an open tunnel into a held one, or extend its hold once per session."""
         path, hold = self._paths.get(peer), self._holds.get(peer)
+        session = self._sessions.by_peer.get(peer)
         if hold is None:
             if path is None or path.theirs is None:
                 return
+            if path.host != path.session_host and not path.health.is_healthy:
+                return  # Nothing shows that the peer still has the address of an earlier hold.
             at = Endpoint(path.host, path.theirs.port)
-            hold = self._holds[peer] = _Hold(at, path.is_sealed, now)
-        hold.until, hold.old_session = now + HOLD_S, self._sessions.by_peer.get(peer)
+            hold = self._holds[peer] = _Hold(at, path.is_sealed, now, now)
+        elif session is hold.old_session:
+            return
+        hold.until, hold.old_session = min(now + HOLD_S, hold.started_at + MAX_HOLD_S), session
         self.flows.hold(peer, hold.at, [compute_heartbeat_mac(peer)])
         if path is not None:
             self._remove(peer, now, _HELD)
@@ -513,10 +522,8 @@ class FastPaths:
                 self._remove(peer, now, "")
             return None
         host = session.remote.host
-        if path is not None and (path.session_host, path.ours.key is None) != (
-            host,
-            session.is_clear,
-        ):
+        desired = host, session.is_clear
+        if path is not None and (path.session_host, path.ours.key is None) != desired:
             self._remove(peer, now, "the peer's address or encryption has changed")
             path = None
         if peer in self._holds and self._holds[peer].is_sealed == session.is_clear:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import random
 from collections.abc import Iterator
@@ -10,7 +11,8 @@ import pytest
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.datapath import DataPath
-from meshnet.core.fastpath.manager import FastPaths
+from meshnet.core.fastpath.flows import FlowTable
+from meshnet.core.fastpath.manager import HOLD_S, MAX_HOLD_S, FastPaths
 from meshnet.core.switch.mac_owners import MacOwners
 from meshnet.core.switch.switch import Switch
 from meshnet.errors import DropReason
@@ -477,3 +479,54 @@ def test_hold_requests_an_on_demand_session(two: PeerPair) -> None:
     sessions.stop_using(two.sessions[0])
     two.run_for(1.0)
     assert BOB.name in sessions.requested
+
+
+def request_hold(two: PeerPair) -> None:
+    """Send Bob's hold request to Alice, although Bob does not stop."""
+    request = FastPathEnd(5, 0, NO_COOKIE, NO_COOKIE, is_hold=True)
+    assert two.a.paths.receive(BOB.name, request.pack(), two.now) is None
+
+
+def test_repeated_hold_request_neither_extends_the_hold_nor_causes_work(two: PeerPair) -> None:
+    two.run_for(2.0)
+    two.b.paths.hand_over(two.now)
+    two.run_for(HOLD_S - 1)
+    request_hold(two)
+    assert not two.a.paths.flows.has_pending
+    two.run_for(2.0)
+    assert not two.is_offloaded()
+
+
+def test_hold_ends_although_each_new_session_requests_it(two: PeerPair) -> None:
+    two.run_for(2.0)
+    two.b.paths.hand_over(two.now)
+    for _ in range(round(MAX_HOLD_S / 10)):
+        two.run_for(9.0)
+        assert two.is_offloaded()
+        sessions = two.a.data_path.sessions.by_peer
+        sessions[BOB.name] = copy.copy(sessions[BOB.name])
+        request_hold(two)
+        two.run_for(1.0)
+    two.run_for(1.0)
+    assert not two.is_offloaded()
+
+
+def test_held_tunnel_does_not_regain_a_mac_address_that_has_moved() -> None:
+    flows = FlowTable()
+    flows.set_owner(BOB_MAC, BOB.name)
+    flows.hold(BOB.name, endpoint(2), ())
+    flows.set_owner(BOB_MAC, CAROL.name)
+    flows.forget(BOB_MAC)
+    flows.take_diff()
+    assert not flows.installed
+
+
+def test_repeated_holds_do_not_accumulate_mac_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshnet.core.fastpath.flows.MAX_HELD_MACS", 4)
+    flows = FlowTable()
+    for number in range(1, 10):
+        flows.set_owner(mac(number), BOB.name)
+        flows.hold(BOB.name, endpoint(2), ())
+        flows.forget(mac(number))
+    flows.take_diff()
+    assert len(flows) == 4
