@@ -239,12 +239,17 @@ class FastPath(Protocol):
         """
         ...
 
-    def abandon(self) -> None:
-        """Leave the kernel's state in place for a successor. Only `close` may be called later."""
-        ...
-
     def close(self) -> None:
         """Release all of the fast path's kernel resources. This is idempotent."""
+        ...
+
+
+@runtime_checkable
+class InheritableFastPath(Protocol):
+    """The optional capability of a `FastPath` to keep forwarding during a takeover."""
+
+    def abandon(self) -> None:
+        """Leave the kernel's state in place for a successor. Only `close` may be called later."""
         ...
 
 

@@ -17,7 +17,7 @@ from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
 from meshnet.core.fastpath.manager import FastPaths
 from meshnet.core.switch.mac_owners import UNKNOWN_OWNER
 from meshnet.errors import FastPathError
-from meshnet.ports import FastPath
+from meshnet.ports import FastPath, InheritableFastPath
 from meshnet.report import FastPathReport
 
 # After a failure, retry with exponential backoff. The node forwards all frames in the meantime.
@@ -127,9 +127,9 @@ class FastPathIO:
 
     async def hand_over(self) -> FastPathHandover | None:
         """Leave the working tunnels in the kernel for a successor; return them, or None."""
-        if self._failure:
+        paths, port = self._paths, self._port
+        if self._failure or not isinstance(port, InheritableFastPath):
             return None
-        paths = self._paths
         tunnels = paths.hand_over(clock.now())
         self._drain()
         while not self._failure and (paths.is_awaiting_peers or paths.flows.has_pending):  # noqa: ASYNC110
@@ -137,7 +137,7 @@ class FastPathIO:
         await self._stop_task()
         if self._failure or self._port.lost or not tunnels:
             return None
-        self._port.abandon()
+        port.abandon()
         return FastPathHandover(self._port.driver, tunnels)
 
     async def _stop_task(self) -> None:
@@ -175,12 +175,14 @@ class FastPathIO:
                 refresh_at = clock.now() + MAC_REFRESH_INTERVAL_S
                 await self._refresh_local_macs()
             diff = self._paths.flows.take_diff(_FLOW_BATCH_SIZE)
-            if diff is None:
-                await self._wait(refresh_at - clock.now())
-            elif reason := await self._call_in_thread(partial(self._port.apply, diff)):
-                return reason
-            else:
+            if diff is not None:
+                if reason := await self._call_in_thread(partial(self._port.apply, diff)):
+                    return reason
                 await asyncio.sleep(_BATCH_PAUSE_S)
+            elif self._paths.flows.has_pending:  # This batch has changed no flow.
+                await asyncio.sleep(0)
+            else:
+                await self._wait(refresh_at - clock.now())
         return ""
 
     async def _refresh_local_macs(self) -> None:
