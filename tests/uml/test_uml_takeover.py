@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import Path
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from netns.takeover import TakeoverContract
@@ -16,7 +17,7 @@ def list_outbound_spis(host: LabHost) -> list[str]:
 
 
 class TestEsp(TakeoverContract):
-    """The default of an encrypted mesh: the kernel datapath of Open vSwitch, inside ESP."""
+    """The default of an encrypted mesh if the kernel has the datapath of Open vSwitch."""
 
     settings = {"fastpath": "odp", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
 
@@ -30,6 +31,16 @@ class TestEsp(TakeoverContract):
         for host, [old] in zip(fast.hosts, before, strict=True):
             [new] = list_outbound_spis(host)
             assert new != old
+
+
+class TestVxlanInEsp(TestEsp):
+    """The default of an encrypted mesh if the kernel lacks Open vSwitch."""
+
+    settings = {  # noqa: RUF012  (a ClassVar of the base)
+        "fastpath": "vxlan",
+        "sealed": True,
+        "options": ("--feature", str(Path(__file__).with_name("no_ingress_filter.py"))),
+    }
 
 
 class TestOpenVSwitchInEsp(TakeoverContract):
