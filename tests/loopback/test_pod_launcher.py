@@ -184,13 +184,18 @@ def test_a_new_node_that_loses_the_peers_yields_until_the_old_pod_is_deleted(hos
     assert host.starts == ["old", "bad", "old", "bad"]
 
 
-def test_a_stalled_update_is_retried_and_needs_only_half_of_the_peers(host):
+def test_half_of_the_old_nodes_peers_suffice(host):
     host.start_ready("old", files={"peers": "a b"})
+    host.start_ready("new", files={"peers": "b"})
+    assert host.starts == ["old", "new"]
+
+
+def test_a_stalled_update_is_retried(host):
+    host.start_ready("old", files={"peers": "a"})
     new = host.start("new", rejoin_timeout_s=0.1, retry_delay_s=0.1)
-    wait_until(lambda: host.read("new/trouble"))
-    (host.path / "new/peers").write_text("b")
+    assert "waiting" in new.stderr.readline()
+    (host.path / "new/peers").write_text("a")
     wait_until(lambda: host.is_ready("new"))
-    assert new.poll() is None
 
 
 def test_the_old_pod_resumes_although_a_killed_pods_node_is_slow_to_exit(host):
@@ -246,6 +251,15 @@ def test_a_node_outside_kubernetes_is_left_alone(host):
     assert container.wait(TIMEOUT_S) == 1
     assert "meshnet uninstall" in container.stderr.read()
     assert [path.name for path in state.iterdir()] == ["identity"]
+
+
+def test_state_that_is_recreated_after_its_loss_belongs_to_the_add_on(host):
+    host.start_ready("a")
+    marker = get_marker_path(host.path / "state")
+    marker.unlink()
+    os.kill(host.node_pid, signal.SIGKILL)
+    wait_until(lambda: host.starts == ["a", "a"])
+    assert marker.exists()
 
 
 def test_a_new_pod_outranks_a_running_one_after_the_clock_was_stepped_back(tmp_path):

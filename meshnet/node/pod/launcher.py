@@ -127,7 +127,6 @@ class Launcher:
         """Run the bootstrap, then the node whenever no newer pod does. Return an exit status."""
         self._plan.state_dir.mkdir(parents=True, exist_ok=True)
         self._plan.state_dir.chmod(0o700)  # The kubelet creates a host path with mode 0755.
-        get_marker_path(self._plan.state_dir).touch()
         status, variables = self._run_bootstrap()
         if status:
             return status
@@ -204,6 +203,8 @@ class Launcher:
         Raises _PartitionError, after stopping the node, if it does not reach ``peers``.
         """
         while True:
+            # The state may have been deleted, and the node must not create an unmarked identity.
+            get_marker_path(self._plan.state_dir).touch()
             node = self._init.spawn(self._plan.node, variables)
             try:
                 self._monitor(node, peers)
