@@ -65,6 +65,12 @@ def test_status_server_is_read_only(tmp_path: Path) -> None:
             connection.close()
 
 
+def test_metrics_server_has_the_health_check_but_not_the_report(tmp_path: Path) -> None:
+    with node(tmp_path, "--metrics", LOCAL) as served:
+        assert get(served["metrics"], "/healthz")[0] == 200
+        assert get(served["metrics"], "/v1/report")[0] == 404
+
+
 def test_status_and_metrics_can_share_an_address(tmp_path: Path) -> None:
     options = ["--status-addr", LOCAL, "--metrics", LOCAL]
     with node(tmp_path, *options) as served:

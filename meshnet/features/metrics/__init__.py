@@ -7,13 +7,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from meshnet.feature import Feature, Node, Parts
+from meshnet.features import status
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting
 
 ADDRESS: Setting[tuple[str, int] | None] = Setting(
     "metrics",
     None,
-    "serve Prometheus metrics at /metrics (unauthenticated); may be the same as --status-addr",
+    "serve Prometheus metrics at /metrics, and /healthz (unauthenticated); may equal --status-addr",
     parse=parse_listen_address,
     metavar="[HOST]:PORT",
     default_text="off",
@@ -30,8 +31,12 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
         yield Parts()
         return
     from meshnet.features.metrics.exposition import build_metrics_routes
+    from meshnet.features.status.pages import build_health_routes
 
     routes = build_metrics_routes(node.report, node.features, lambda: node.is_ready)
+    # A monitor on another host can thus check the health without access to the sensitive report.
+    if address != node.settings[status.ADDRESS]:
+        routes = {**routes, **build_health_routes(node.mesh, lambda: node.is_ready)}
     async with node.serve(ADDRESS, address, routes) as served_at:
         _log.info("metrics served", extra={"addr": served_at})
         yield Parts()

@@ -11,6 +11,17 @@ from meshnet.http.messages import Answer, Request, Routes, as_json
 from meshnet.report import Report
 
 
+def build_health_routes(mesh: Mesh, is_ready: Callable[[], bool]) -> Routes:
+    """Build the route of the readiness check."""
+
+    async def healthz(_request: Request) -> Answer:
+        if mesh.is_ready and is_ready():
+            return Answer(b"ok\n")
+        return Answer(b"not ready\n", status=HTTPStatus.SERVICE_UNAVAILABLE)
+
+    return {("GET", "/healthz"): healthz}
+
+
 def build_status_routes(
     mesh: Mesh, get_report: Callable[[], Report], is_ready: Callable[[], bool] = lambda: True
 ) -> Routes:
@@ -19,15 +30,11 @@ def build_status_routes(
     async def report(_request: Request) -> Answer:
         return as_json(get_report())
 
-    async def healthz(_request: Request) -> Answer:
-        if mesh.is_ready and is_ready():
-            return Answer(b"ok\n")
-        return Answer(b"not ready\n", status=HTTPStatus.SERVICE_UNAVAILABLE)
-
     async def status(_request: Request) -> Answer:
         return Answer(format_status(get_report()).encode())
 
-    return {("GET", "/v1/report"): report, ("GET", "/healthz"): healthz, ("GET", "/"): status}
+    health = build_health_routes(mesh, is_ready)
+    return {("GET", "/v1/report"): report, ("GET", "/"): status, **health}
 
 
 def format_status(report: Report) -> str:
