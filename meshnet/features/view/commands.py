@@ -18,6 +18,7 @@ import click
 from meshnet.cli.options import node_options
 from meshnet.client import Client
 from meshnet.errors import ApiError, ListenError
+from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.view.auth import build_url, generate_token
 
 _DEFAULT_PORT = 4040
@@ -54,7 +55,7 @@ def view(port: int | None, no_browser: bool, lasting: bool, client: Client, as_j
         has_display = bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
         click.echo(json.dumps({"address": address}) if as_json else address)
         if not has_display and not as_json:
-            tunnel = f"ssh -L {port}:{_LOOPBACK}:{port} {socket.gethostname()}"
+            tunnel = _format_tunnel_command(port)
             click.echo(f"To open it from another machine, first run there: {tunnel}", err=True)
         if not as_json:
             click.echo("Press Ctrl-C to stop.", err=True)
@@ -72,6 +73,13 @@ def _fetch_view_info(client: Client) -> dict[str, str]:
             message = f"the node at {client.path} runs an older release: restart it"
             raise ApiError(message, "older_release") from None
         raise
+
+
+def _format_tunnel_command(port: int) -> str:
+    """Return the command that forwards ``port`` from another machine to this host or pod."""
+    if os.environ.get(NODE_NAME.variable):
+        return f"kubectl port-forward --namespace NAMESPACE POD {port}"
+    return f"ssh -L {port}:{_LOOPBACK}:{port} {socket.gethostname()}"
 
 
 def _listen(requested_port: int | None) -> socket.socket:
