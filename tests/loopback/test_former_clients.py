@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import socket
 import subprocess
@@ -10,6 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from meshnet import Addresses, Mesh, MeshConfig
+from meshnet.client import Client
+from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.kubernetes.api.records import KubernetesPod
+from meshnet.features.kubernetes.pods import describe_pod
 from support.former_release import (
     FORMER_RELEASES,
     SECOND_RELEASE,
@@ -58,6 +65,35 @@ def test_node_accepts_the_requests_of_another_release(release: str, tmp_path: Pa
         for node, client in (releases, releases[::-1]):
             with run_node(node, tmp_path):
                 run_python(client, *arguments)
+
+
+def test_second_release_lists_the_pods_of_a_kubernetes_node(tmp_path: Path) -> None:
+    former = environment_of(unpack(SECOND_RELEASE, tmp_path / "former"))
+    labels = tuple((f"example.com/label-{number}", "x" * 63) for number in range(40))
+    pod = KubernetesPod("shop", "web-0", "uid", labels=labels, image="web:2", workload="Job/web")
+
+    async def test(client: Client) -> None:
+        async with (
+            Mesh(MeshConfig(listen="127.0.0.1:0")) as mesh,
+            Addresses(mesh, "10.99.0.0/24") as addresses,
+            Endpoints(addresses) as endpoints,
+        ):
+            address = await addresses.allocate("pod")
+            entry = describe_pod(Entry("pod", "container", b"", (address,), ("web-0.shop",)), pod)
+            await endpoints.put(entry)
+            await asyncio.to_thread(client.connect, [mesh.address])
+            while not (rows := await asyncio.to_thread(list_containers, client)):
+                await asyncio.sleep(0.05)
+            assert (rows[0]["image"], rows[0]["labels"]) == (pod.image, dict(entry.labels))
+            arguments = "-m", "meshnet", "ps", "--api", tmp_path / "api.sock"
+            await asyncio.to_thread(run_python, former, *arguments)
+
+    def list_containers(client: Client) -> list[dict[str, object]]:
+        return [row for row in client.call("GET", "/v1/endpoints") if row["kind"] == "container"]
+
+    configure(tmp_path)
+    with run_node(former, tmp_path) as (client, _):
+        asyncio.run(asyncio.wait_for(test(client), 60))
 
 
 def test_reset_after_a_rollback_leaves_neither_the_key_nor_forgotten_peers(tmp_path: Path) -> None:

@@ -148,13 +148,14 @@ class Dialler:
         found: list[str] = []
         while hosts and len(found) < MAX_LISTENERS:
             batch, hosts = hosts[:MAX_CONCURRENT_PROBES], hosts[MAX_CONCURRENT_PROBES:]
-            results = await asyncio.gather(*(_is_listening(host, self._port) for host in batch))
+            results = await asyncio.gather(*(is_listening(host, self._port) for host in batch))
             found += [host for host, is_open in zip(batch, results, strict=True) if is_open]
         self._listening = set(found[:MAX_LISTENERS])
         await self.reconcile(self._own_addresses)
 
 
-async def _is_listening(host: str, port: int) -> bool:
+async def is_listening(host: str, port: int) -> bool:
+    """Return True if a TCP port accepts connections, without completing the handshake."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.setblocking(False)
