@@ -19,7 +19,7 @@ BUILDER ?= $(shell command -v podman || command -v docker)
 IMAGE ?= localhost/meshnet:$(VERSION)
 
 # podman's default format would omit the health check.
-image: ## Build the container image: make image [IMAGE=localhost/meshnet:VERSION] [BASE=python:3.13-slim-trixie] [BUILDER=docker] [BUILD_OPTIONS=...]
+image: ## Build the container image: make image [IMAGE=localhost/meshnet:VERSION] [BASE=debian:trixie-slim] [BUILDER=docker] [BUILD_OPTIONS=...]
 	@[ -n '$(BUILDER)' ] || { echo 'make image needs podman or docker: please install one of them' >&2; exit 1; }
 	BUILDAH_FORMAT=docker $(BUILDER) build $(BUILD_OPTIONS) $(if $(BASE),--build-arg 'BASE=$(BASE)') -t '$(IMAGE)' -f deploy/Containerfile .
 

@@ -2,7 +2,7 @@
 # Prepares one part of the test cluster in .venv/engines/kubernetes: tools/kubernetes.sh programs|host-root|image-base
 #   programs    Kubernetes and CoreDNS, from the PATH or else from conda-forge through micromamba
 #   host-root   the root file system of the cluster's hosts, which has no Python
-#   image-base  the root file system that replaces python:3.13-slim-trixie as the base of deploy/Containerfile
+#   image-base  the root file system that replaces debian:trixie-slim as the base of deploy/Containerfile
 # tools/engines.sh calls it. A part appears only when it is complete, and a part that exists is kept.
 
 # shellcheck source=tools/lib.sh
@@ -72,10 +72,10 @@ build_host_root() {
   cp "$root"/usr/lib/cni/{loopback,portmap} "$root/opt/cni/bin"
 }
 
-# Like the official image, this base has Python's headers but no compiler.
+# The base already has Python, with which the harness compiles the work tree's bytecode.
 build_image_base() {
   local name
-  bootstrap trixie --variant=apt --include=ca-certificates,libpython3-dev,python-is-python3,python3-venv \
+  bootstrap trixie --variant=apt --include=ca-certificates,python3 \
     --dpkgopt='path-exclude=/usr/share/'{doc,locale}'/*' --dpkgopt='path-exclude=*/libpython*.a' \
     --dpkgopt=force-unsafe-io
   lend_network "$root"

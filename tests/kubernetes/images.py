@@ -178,7 +178,7 @@ def _run_builder(build: Path, scratch: Path) -> None:
 
 def _add_work_tree(image: Image, scratch: Path) -> Image:
     """Add the package as a layer, with bytecode that the image's Python has compiled."""
-    script = 'mount --bind "$1" "$0/mnt" && chroot "$0" /usr/bin/python -m compileall -q /mnt'
+    script = 'mount --bind "$1" "$0/mnt" && chroot "$0" /usr/bin/python3 -m compileall -q /mnt'
     _run_confined("sh", "-c", script, _BASE, ROOT / "meshnet")
     python = (_BASE / "usr/bin/python3").readlink().name
     files = {f"opt/meshnet/lib/{python}/site-packages/meshnet": ROOT / "meshnet"}
