@@ -374,8 +374,10 @@ class FastPaths:
         path, hold = self._paths.get(peer), self._holds.get(peer)
         session = self._sessions.by_peer.get(peer)
         if hold is None:
-            if path is None or path.theirs is None:
+            if path is None or path.theirs is None or session is None:
                 return
+            if session.is_clear == path.is_sealed:
+                return  # The trusted subnets have changed since the last poll.
             if path.host != path.session_host and not path.health.is_healthy:
                 return  # Nothing shows that the peer still has the address of an earlier hold.
             at = Endpoint(path.host, path.theirs.port)

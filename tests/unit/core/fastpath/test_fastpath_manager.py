@@ -530,3 +530,13 @@ def test_repeated_holds_do_not_accumulate_mac_addresses(monkeypatch: pytest.Monk
         flows.forget(mac(number))
     flows.take_diff()
     assert len(flows) == 4
+
+
+def test_unencrypted_tunnel_is_not_held_once_the_session_requires_encryption(two: PeerPair) -> None:
+    """The request arrives after a reload of the trusted subnets, but before the next poll."""
+    two.run_for(2.0)
+    two.sessions[0].clear_with = None
+    two.a.paths.schedule_check(two.now)
+    request_hold(two)
+    two.run_for(0.0)
+    assert not two.a.kernel.send(ethernet(BOB_MAC, mac(1)))
