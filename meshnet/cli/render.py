@@ -83,6 +83,8 @@ def render_status(report: Report) -> Table:
         add_row(table, "Isolation", exposure)
     if cluster := cast("Mapping[str, Any]", report).get("kubernetes"):
         add_row(table, "Kubernetes", _format_kubernetes(cluster))
+        if change := cluster.get("key_change"):
+            add_row(table, "Key change", _format_key_change(change))
     gone = sum(peer["gone"] is not None for peer in report["peers"])
     known = f"{len(report['peers'])} known, including this node"
     add_row(table, "Peers", known + (f"; {gone} unreachable" if gone else ""))
@@ -127,6 +129,12 @@ def _format_kubernetes(part: Mapping[str, Any]) -> str:
     else:
         state = f"connecting to {part['server']}"
     return f"Node {part['node']}; {state}"
+
+
+def _format_key_change(change: Mapping[str, Any]) -> str:
+    """Describe the progress of a Kubernetes cluster's key rotation."""
+    text = f"{change['applied']} of {change['nodes']} Nodes {change['step']} the new key"
+    return f"{text}; paused by pause-after" if change["paused"] else text
 
 
 def _format_exposure(part: Mapping[str, Any]) -> str:

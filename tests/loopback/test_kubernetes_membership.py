@@ -51,6 +51,7 @@ def _shorten_timers(monkeypatch: pytest.MonkeyPatch) -> None:
         (rotation, "CHECK_INTERVAL_S", 0.02),
         (rotation, "TROUBLE_DELAY_S", 0.0),
         (rotation, "ROLLOUT_TROUBLE_DELAY_S", 0.0),
+        (rotation, "PAUSE_TROUBLE_DELAY_S", 0.0),
         (dialler, "MIN_PROBE_INTERVAL_S", 0.1),
         (dialler, "MISSING_TROUBLE_DELAY_S", 0.0),
         (reclaimer, "MIN_INTERVAL_S", 0.05),
@@ -131,11 +132,18 @@ def test_a_rotation_waits_for_a_node_without_api_access(
             await late.start()
             await late.mesh.wait_connected(2, timeout_s=TIMEOUT_S)
             assert one.mesh.config.secrets == late.mesh.config.secrets == (old, NEW_KEY)
+            report = one.reporters["key_change"]
+            progress = {"step": "accept", "paused": False, "applied": 2, "nodes": 3}
+            await wait_until(lambda: report() == progress)
 
             two.is_synced, hosts = True, (one, two, late)
             await wait_until(lambda: {h.mesh.config.secrets for h in hosts} == {(NEW_KEY, old)})
+            progress |= {"step": "offer", "paused": True, "applied": 3}
+            await wait_until(lambda: report() == progress)
+            assert "kubernetes-key-rotation-paused" in one.troubles
             patch_secret(server, {"pause-after": None})
             await wait_until(lambda: {h.mesh.config.secrets for h in hosts} == {(NEW_KEY,)})
+            assert report() is None
             assert one.read_config().mesh.secrets == (NEW_KEY,), "a reload must keep the new key"
             async with Mesh(
                 MeshConfig(listen="127.0.0.1:0", peers=[one.mesh.address], psk=old)

@@ -76,6 +76,7 @@ class Host:
         self.node_name, self.address, self.port = f"n{number}", f"127.0.39.{number}", port
         self.is_synced = True
         """Set to False to cut this host off from the API server."""
+        self.reporters: dict[str, Callable[[], Any]] = {}
         self._stack = contextlib.AsyncExitStack()
         self.register()
 

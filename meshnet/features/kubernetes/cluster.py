@@ -9,7 +9,7 @@ import json
 import socket
 import sys
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +46,8 @@ class Cluster:
         self.server = server
         self.helper = helper
         self.watches = {resource: WatchStatus(resource) for resource in RESOURCES}
+        self.reporters: dict[str, Callable[[], object]] = {}
+        """The functions that provide further keys of the feature's report section."""
         self._writer = writer
         self._records: dict[str, dict[str, Any]] = {resource: {} for resource in RESOURCES}
         self._changed = {resource: asyncio.Event() for resource in RESOURCES}

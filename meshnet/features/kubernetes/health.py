@@ -71,4 +71,5 @@ def build_report(cluster: Cluster) -> dict[str, object]:
             }
             for resource, watch in cluster.watches.items()
         },
+        **{key: report() for key, report in cluster.reporters.items()},
     }

@@ -42,6 +42,18 @@ class Keyring(Value, secret=("secrets", "target")):
     pause_after: str = ""
     is_automatic: bool = False
 
+    @property
+    def step(self) -> str:
+        """The rotation's step: ``accept`` or ``offer`` the target, or "" once it is complete."""
+        if len(self.secrets) == 1:
+            return ""
+        return PAUSE_AFTER_OFFER if self.secrets[0] == self.target else PAUSE_AFTER_ACCEPT
+
+    @property
+    def is_paused(self) -> bool:
+        """True if the rotation has reached the step at which the operator holds it."""
+        return bool(self.pause_after) and self.step in (self.pause_after, PAUSE_AFTER_OFFER)
+
     def succeeds(self, other: Keyring) -> bool:
         """Return True if this keyring is a later step of the lineage of ``other``."""
         return self.created_at == other.created_at and self.serial > other.serial

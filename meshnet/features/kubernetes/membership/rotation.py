@@ -21,6 +21,7 @@ from meshnet.features.kubernetes.membership.keyring import Keyring, MeshSecret
 from meshnet.features.kubernetes.membership.roster import Member, Roster
 from meshnet.features.kubernetes.membership.secret import (
     FIELDS,
+    PAUSE_AFTER,
     SECRET_NAME,
     SecretPlan,
     plan_secret,
@@ -41,6 +42,8 @@ CHECK_INTERVAL_S = 0.5
 TROUBLE_DELAY_S = 30.0
 # Longer than the rolling update of a few dozen Nodes.
 ROLLOUT_TROUBLE_DELAY_S = 300.0
+# Long enough to update the hosts outside the cluster.
+PAUSE_TROUBLE_DELAY_S = 3600.0
 _MAX_ATTEMPTS = 5
 _MAX_NAMED = 5
 
@@ -148,6 +151,20 @@ class KeyRotator:
         is_applied = self._mesh.config.secrets == self._store.keys
         return self._store.snapshot.keyring.revision if is_applied else None
 
+    def report(self) -> dict[str, object] | None:
+        """Return the progress of the key rotation, or None if there is none."""
+        keyring = self._store.snapshot.keyring
+        if not keyring.step:
+            return None
+        revisions = [member.revision for member in self._roster.members.values() if member.revision]
+        revisions.append(self.find_applied_revision() or "")
+        return {
+            "step": keyring.step,
+            "paused": keyring.is_paused,
+            "applied": revisions.count(keyring.revision),
+            "nodes": len(revisions),
+        }
+
     def find_troubles(self) -> Iterator[Trouble]:
         """Yield the health warnings about the Secret and about a rotation that does not finish."""
         plan, name = self._plan, f"the Secret {self._cluster.namespace}/{SECRET_NAME}"
@@ -172,6 +189,11 @@ class KeyRotator:
             text = f"the key rotation waits for the Nodes {_format_nodes(laggards)}"
             advice = "Check that their meshnet pods run and can reach the API server."
             yield Trouble("kubernetes-key-rotation-stalled", text, "", advice, "", TROUBLE_DELAY_S)
+        if self._store.snapshot.keyring.is_paused:
+            text = "the key rotation is paused, so the old key is still accepted"
+            advice = f"Remove the field {PAUSE_AFTER} from {name}."
+            delay_s = PAUSE_TROUBLE_DELAY_S
+            yield Trouble("kubernetes-key-rotation-paused", text, "", advice, "", delay_s)
         if self._store.snapshot.dissents:
             yield from self._find_dissent_troubles(name)
 

@@ -59,6 +59,8 @@ class MembershipService:
         self._dialler = Dialler(node, cluster, self._roster)
         self._reclaimer = Reclaimer(mesh, cluster, self._channel, self._roster)
         self._rotator = KeyRotator(mesh, cluster, self._roster, store) if store else None
+        if self._rotator is not None:
+            cluster.reporters["key_change"] = self._rotator.report
         self._cluster_uid = ""
         self._request_error = ""
 
