@@ -174,9 +174,12 @@ def test_records_outlast_an_outage_and_a_restart_of_the_helper(server, tmp_path)
             (objects,) = (each for each in families if each.name == "meshnet_kubernetes_objects")
             counts = {each.labels["resource"]: each.value for each in objects.samples}
             assert counts == {"nodes": 1, "pods": 0, "namespaces": 1}
+            change = {"step": "offer", "paused": True, "applied": 17, "nodes": 19}
+            cluster.reporters["key_change"] = lambda: change
             with (console := create_console()).capture() as status:
                 console.print(render_status(node.report()))
             assert server.url in status.get()
+            assert "17 of 19" in status.get()
 
     asyncio.run(asyncio.wait_for(test(), 100))
 
@@ -214,6 +217,23 @@ def test_refreshed_event_has_the_current_text_of_its_trouble(server, tmp_path, m
             for text in ("the disk is full", "the disk is read-only"):
                 node.mesh.troubles.tell("test", [Trouble("disk", text)])
                 await until(lambda text=text: "Warning" in list_events(server, text))
+
+    asyncio.run(test())
+
+
+def test_trouble_that_a_restart_has_ended_is_resolved(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(event_queue, "REDETECTION_S", 0.0)
+    trouble = Trouble("typo", "a variable is misspelt")
+    (tmp_path / "state").mkdir()
+    stored = tmp_path / "state" / node_status.WARNINGS_FILE
+
+    async def test():
+        async with run_node(server, tmp_path) as (node, _):
+            node.mesh.troubles.tell("test", [trouble])
+            await until(lambda: stored.exists() and b"typo" in stored.read_bytes())
+        assert list_events(server, trouble.text) == {"Warning": 1}
+        async with run_node(server, tmp_path):
+            await until(lambda: "Normal" in list_events(server, trouble.text))
 
     asyncio.run(test())
 

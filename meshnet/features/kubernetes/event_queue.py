@@ -6,7 +6,7 @@ import hashlib
 import math
 import re
 from collections import Counter, deque
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple
 
 import attrs
@@ -20,6 +20,8 @@ CONNECTIVITY_HOLD_DOWN_S = 30.0
 _CONNECTIVITY_TROUBLES = frozenset(
     ("cut-off", "link-refused", "no-answer", "no-frames", "packets-lost", "peer-lost", "relayed")
 )
+# A restarted node detects a trouble again within this time, plus the trouble's own delay.
+REDETECTION_S = 30.0
 # The API server deletes an Event an hour after its last update.
 REFRESH_INTERVAL_S = 1800.0
 # A sliding-window rate limit, with the burst of client-go's spam filter.
@@ -52,6 +54,8 @@ class _Tracked:
     trouble: Trouble
     warn_at: float
     """When the next Warning is due."""
+    resolve_at: float = -math.inf
+    """The earliest time for the Normal Event."""
     is_active: bool = True
     is_warned: bool = False
     """True if the latest recorded Event is a Warning."""
@@ -65,9 +69,11 @@ class _Tracked:
 
     @property
     def due_at(self) -> float:
-        if self.is_owed or (self.is_warned and not self.is_active):
+        if self.is_owed:
             return -math.inf
-        return self.warn_at if self.is_active else math.inf
+        if self.is_active:
+            return self.warn_at
+        return self.resolve_at if self.is_warned else math.inf
 
 
 class EventQueue:
@@ -81,6 +87,17 @@ class EventQueue:
         self._node_name = node_name
         self._tracked: dict[_Key, _Tracked] = {}
         self._recorded_at = deque([-math.inf] * MAX_EVENTS_PER_WINDOW, MAX_EVENTS_PER_WINDOW)
+
+    def restore(self, warned: Sequence[Trouble], now: float) -> None:
+        """Resolve the Warnings of an earlier process, unless their troubles begin again soon."""
+        for trouble in warned[:MAX_TRACKED]:
+            resolve_at = now + trouble.lasts_s + REDETECTION_S
+            tracked = _Tracked(trouble, now, resolve_at, is_active=False, is_warned=True)
+            self._tracked[trouble.id, trouble.about] = tracked
+
+    def list_warned(self) -> list[Trouble]:
+        """Return the troubles whose latest recorded Event is a Warning."""
+        return [tracked.trouble for tracked in self._tracked.values() if tracked.is_warned]
 
     def handle_begin(self, trouble: Trouble, now: float) -> None:
         """Schedule the Warning for a trouble, unless that trouble is already active."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import random
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from http import HTTPStatus
+from pathlib import Path
 
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
@@ -21,7 +23,13 @@ from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.event_queue import EventQueue, NodeEvent
 from meshnet.features.kubernetes.health import build_forbidden_trouble
 from meshnet.features.kubernetes.objects import Request
+from meshnet.settings.core import STATE_DIR
+from meshnet.store.files import read_file
+from meshnet.store.record_file import parse_record_file, write_record_file
+from meshnet.troubles import Trouble
 
+WARNINGS_FILE = "kubernetes-warnings/snapshot"
+"""The unresolved Warning Events. A rollout ends most troubles, so the next pod resolves them."""
 # The API server accepts Events about a cluster-scoped object only in this namespace.
 _EVENTS_PATH = "/api/v1/namespaces/default/events"
 _INVALID_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_ENTITY)
@@ -94,6 +102,8 @@ async def _clear_network_condition(cluster: Cluster) -> None:
 async def run_events(node: Node, cluster: Cluster) -> None:
     """Record a Warning Event on the Node for each trouble, and a Normal one when it ends."""
     queue, has_changed = EventQueue(cluster.node_name), asyncio.Event()
+    path = node.settings[STATE_DIR] / WARNINGS_FILE
+    queue.restore(await asyncio.to_thread(_read_warnings, path), clock.now())
     permission = "create and patch events in the namespace default"
     writer = _Writer(node.mesh, "events", permission)
     record = partial(record_event, cluster.request, cluster.node_name)
@@ -123,6 +133,23 @@ async def run_events(node: Node, cluster: Cluster) -> None:
                             await has_changed.wait()
                 elif await writer.attempt(partial(record, event)):
                     queue.acknowledge(event, clock.now())
+                    await asyncio.to_thread(_write_warnings, path, queue.list_warned())
+
+
+def _read_warnings(path: Path) -> list[Trouble]:
+    """Return the stored troubles, or none if the file is missing or damaged."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return [
+            Trouble(str(id_), str(text), str(about), lasts_s=float(lasts_s))
+            for id_, text, about, lasts_s in json.loads(parse_record_file(read_file(path) or b""))
+        ]
+    return []
+
+
+def _write_warnings(path: Path, troubles: list[Trouble]) -> None:
+    rows = [(each.id, each.text, each.about, each.lasts_s) for each in troubles]
+    with contextlib.suppress(OSError):  # A full disk costs only the Normal Events after a restart.
+        write_record_file(path, json.dumps(rows).encode())
 
 
 async def record_event(request: Request, node: str, event: NodeEvent) -> None:

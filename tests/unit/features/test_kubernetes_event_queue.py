@@ -55,6 +55,17 @@ def test_trouble_during_an_outage_is_recorded_afterwards():
     assert [event.type for _, event in drain(queue, 3600, 10**6)] == ["Warning", "Normal"]
 
 
+def test_warning_of_an_earlier_process_is_resolved_unless_its_trouble_returns():
+    slow = Trouble("slow", "it is reported late", lasts_s=300)
+    queue = EventQueue("n1")
+    queue.restore([DISK, slow], 0)
+    queue.resync([], 0)
+    assert [(event.key[0], event.type) for _, event in drain(queue, 0, 300)] == [("disk", "Normal")]
+    queue.handle_begin(slow, 301)
+    assert [event.type for _, event in drain(queue, 301, 1000)] == ["Warning"]
+    assert queue.list_warned() == [slow]
+
+
 def test_partition_of_a_large_cluster_does_not_hide_a_local_trouble():
     queue = EventQueue("n1")
     queue.resync([*map(lost, range(1000)), DISK], 0)
