@@ -138,12 +138,13 @@ async def run_events(node: Node, cluster: Cluster) -> None:
 
 def _read_warnings(path: Path) -> list[Trouble]:
     """Return the stored troubles, or none if the file is missing or damaged."""
+    troubles = []
     with contextlib.suppress(OSError, ValueError, TypeError):
-        return [
-            Trouble(str(id_), str(text), str(about), lasts_s=float(lasts_s))
-            for id_, text, about, lasts_s in json.loads(parse_record_file(read_file(path) or b""))
-        ]
-    return []
+        for row in json.loads(parse_record_file(read_file(path) or b"")):
+            match row:
+                case [str(id_), str(text), str(about), float(lasts_s) | int(lasts_s)]:
+                    troubles.append(Trouble(id_, text, about, lasts_s=lasts_s))
+    return troubles
 
 
 def _write_warnings(path: Path, troubles: list[Trouble]) -> None:
