@@ -21,7 +21,7 @@ from meshnet.features import endpoints, ipam, kubernetes
 from meshnet.features.attach.commands import ps
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints.entry import Entry
-from meshnet.features.kubernetes import event_queue, health, lifecycle, node_status
+from meshnet.features.kubernetes import event_queue, health, lifecycle, node_status, pods
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.pods import run_pod_metadata
@@ -140,6 +140,32 @@ def test_pod_is_listed_with_its_metadata_and_label_changes_follow(server, tmp_pa
             )
             assert (row["pod"], row["namespace"], row["workload"]) == ("web-x", *listed[:2])
             assert "app" not in row["labels"]
+
+    asyncio.run(test())
+
+
+def test_only_a_running_pod_without_an_interface_is_a_trouble(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(pods, "UNATTACHED_DELAY_S", 0.0)
+    phases = {"attached": "Running", "stale": "Running", "new": "Pending", "done": "Succeeded"}
+    for name, phase in phases.items():
+        server.put(make_pod(name, "n1", namespace="shop", uid=name) | {"status": {"phase": phase}})
+    leaving = make_pod("leaving", "n1", deletionTimestamp="2026-01-01T00:00:00Z")
+    server.put(leaving | {"status": {"phase": "Running"}})
+    entry = Entry("port/cni/1", "container", labels=((POD_UID, "attached"),))
+
+    async def test():
+        async with run_node(server, tmp_path) as (node, _):
+
+            def list_commands() -> list[str]:
+                troubles = node.mesh.troubles.current()
+                return [
+                    each.command for each in troubles if each.id == "kubernetes-pods-unattached"
+                ]
+
+            await (await node.shared(endpoints.endpoints_of).start()).put(entry)
+            await until(lambda: list_commands() == ["kubectl -n shop delete pod stale"])
+            server.delete("pods", "stale", "shop")
+            await until(lambda: not list_commands())
 
     asyncio.run(test())
 

@@ -1,15 +1,19 @@
 """Copies the labels, image and workload of this Node's pods into their endpoint records.
 
 CNI passes only a pod's name, namespace and UID. The records are replicated, so every host of the
-mesh can describe the pods, also one without access to the API server.
+mesh can describe the pods, also one without access to the API server. A running pod that has no
+record is a trouble.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable
+import shlex
+from collections.abc import Iterable, Iterator
+from itertools import groupby
 
+from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively, watch_events
 from meshnet.errors import StateError
@@ -30,10 +34,15 @@ from meshnet.features.endpoints.entry import Entry
 from meshnet.features.kubernetes.api.messages import PODS
 from meshnet.features.kubernetes.api.records import KubernetesPod
 from meshnet.features.kubernetes.cluster import Cluster
+from meshnet.troubles import Trouble
 
 # A pass decodes all local records, so a burst of changes is debounced into one.
 _DEBOUNCE_S = 0.2
 _RETRY_DELAY_S = 5.0
+# Longer than the kubelet takes to report a pod's exit, or to recreate the sandboxes after a reboot.
+UNATTACHED_DELAY_S = 90.0
+_MAX_NAMED = 8
+_TROUBLE_SOURCE = "kubernetes.pods"
 
 
 class PodIndex:
@@ -56,6 +65,34 @@ class PodIndex:
         return pod if pod and any(str(each) in pod.addresses for each in entry.addresses) else None
 
 
+class UnattachedPods:
+    """Tracks the running pods without a mesh interface, such as those that predate the add-on."""
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[str, str, str], float] = {}
+
+    def update(self, unattached: Iterable[KubernetesPod], now: float) -> None:
+        """Replace the set of pods that have no endpoint record."""
+        keys = ((pod.namespace, pod.name, pod.uid) for pod in unattached if pod.is_running)
+        self._since = {key: self._since.get(key, now) for key in keys}
+
+    def find_troubles(self, now: float) -> Iterator[Trouble]:
+        """Yield one trouble for the pods that have been unattached for `UNATTACHED_DELAY_S`."""
+        due = sorted(key for key, since in self._since.items() if now - since >= UNATTACHED_DELAY_S)
+        if not (named := due[:_MAX_NAMED]):
+            return
+        text = "these running pods have no meshnet interface: "
+        text += ", ".join(f"{namespace}/{name}" for namespace, name, _ in named)
+        if len(due) > len(named):
+            text += f" and {len(due) - len(named)} more"
+        advice = "Recreate them. A pod without a controller does not return after its deletion."
+        commands = (
+            shlex.join(["kubectl", "-n", namespace, "delete", "pod", *(key[1] for key in keys)])
+            for namespace, keys in groupby(named, lambda key: key[0])
+        )
+        yield Trouble("kubernetes-pods-unattached", text, "", advice, " && ".join(commands))
+
+
 def describe_pod(entry: Entry, pod: KubernetesPod) -> Entry:
     """Return an endpoint record with the metadata of its pod."""
     # These keys override the pod's own labels, so that no pod can pose as another, or enter the DNS
@@ -76,6 +113,8 @@ def describe_pod(entry: Entry, pod: KubernetesPod) -> Entry:
 async def run_pod_metadata(node: Node, cluster: Cluster) -> None:
     """Update the local endpoint records whenever they or the pods change."""
     endpoints, is_stale = await node.shared(endpoints_of).started(), asyncio.Event()
+    unattached = UnattachedPods()
+    node.mesh.troubles.follow(_TROUBLE_SOURCE, lambda: unattached.find_troubles(clock.now()))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(_watch_pods(cluster, is_stale))
         tasks.create_task(_watch_endpoints(node.mesh, is_stale))
@@ -84,18 +123,28 @@ async def run_pod_metadata(node: Node, cluster: Cluster) -> None:
             await asyncio.sleep(_DEBOUNCE_S)
             is_stale.clear()
             try:
-                await _update_endpoints(endpoints, PodIndex(cluster.pods.values()))
+                pods = list(cluster.pods.values())
+                attached = await _update_endpoints(endpoints, PodIndex(pods))
             except StateError:  # Already reported as a trouble.
                 await asyncio.sleep(_RETRY_DELAY_S)
                 is_stale.set()
+            else:
+                current = pods if cluster.watches[PODS].is_synced else []
+                unattached.update((pod for pod in current if pod.uid not in attached), clock.now())
 
 
-async def _update_endpoints(endpoints: Endpoints, pods: PodIndex) -> None:
+async def _update_endpoints(endpoints: Endpoints, pods: PodIndex) -> set[str]:
+    """Describe the pods in their endpoint records, and return the UIDs of those that have one."""
+    attached = set()
     async for id_ in iter_cooperatively(endpoints.ids()):
         entry = endpoints.get(id_)
-        if entry and (pod := pods.find(entry)) and (described := describe_pod(entry, pod)) != entry:
+        if entry is None or (pod := pods.find(entry)) is None:
+            continue
+        attached.add(pod.uid)
+        if (described := describe_pod(entry, pod)) != entry:
             with contextlib.suppress(ValueError):  # The record's names leave no room for labels.
                 await endpoints.put(described)
+    return attached
 
 
 async def _watch_pods(cluster: Cluster, is_stale: asyncio.Event) -> None:

@@ -23,7 +23,12 @@ from meshnet.features.kubernetes import API_SERVER, FEATURE, NODE_NAME
 from meshnet.features.kubernetes.api import messages
 from meshnet.features.kubernetes.api.config import find_server_url, read_credential
 from meshnet.features.kubernetes.api.records import KubernetesPod, parse_node, parse_pod
-from meshnet.features.kubernetes.pods import PodIndex, describe_pod
+from meshnet.features.kubernetes.pods import (
+    UNATTACHED_DELAY_S,
+    PodIndex,
+    UnattachedPods,
+    describe_pod,
+)
 from meshnet.features.view.facts import EndpointFact
 from meshnet.features.view.model.entities import get_service_name
 from meshnet.settings.setting import Settings
@@ -151,6 +156,14 @@ def test_option_of_the_add_on_is_refused_without_a_node_name(setting):
     FEATURE.check(Settings({setting.name: value, NODE_NAME.name: "n1"}))
     with pytest.raises(ConfigError, match=setting.option):
         FEATURE.check(Settings({setting.name: value}))
+
+
+def test_each_unattached_pod_has_its_own_delay():
+    unattached, pod = UnattachedPods(), WEB._replace(is_running=True)
+    unattached.update([pod], 0)
+    unattached.update([pod._replace(uid="successor")], 1)
+    assert not list(unattached.find_troubles(UNATTACHED_DELAY_S))
+    assert list(unattached.find_troubles(UNATTACHED_DELAY_S + 1))
 
 
 def test_in_cluster_address_is_the_default(monkeypatch):

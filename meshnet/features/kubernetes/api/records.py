@@ -44,6 +44,8 @@ class KubernetesPod(NamedTuple):
     image: str = ""
     workload: str = ""
     has_host_network: bool = False
+    is_running: bool = False
+    """True in the phase Running, until the pod's deletion is requested."""
 
 
 class KubernetesNamespace(NamedTuple):
@@ -70,6 +72,7 @@ class _Metadata(TypedDict, total=False):
     name: str
     namespace: str
     uid: str
+    deletionTimestamp: str | None
     labels: dict[str, str] | None
     annotations: _Annotations | None
     ownerReferences: list[_Owner] | None
@@ -118,6 +121,7 @@ class _PodAddress(TypedDict):
 
 
 class _PodStatus(TypedDict, total=False):
+    phase: str
     podIPs: list[_PodAddress] | None
 
 
@@ -168,6 +172,7 @@ def parse_pod(pod: PodObject) -> KubernetesPod:
         sys.intern(main.get("image", "")),
         sys.intern(_find_workload(metadata)),
         spec.get("hostNetwork", False),
+        pod.get("status", {}).get("phase") == "Running" and not metadata.get("deletionTimestamp"),
     )
 
 
