@@ -340,7 +340,8 @@ def _format_access(report: Report) -> Text:
         return Text("OPEN: no password, anyone may join (traffic is encrypted)", "bold red")
     text = f"password or key ({report['secrets']} accepted)"
     if sources := report.get("secret_sources"):
-        offered, *others = sources
+        # The Kubernetes add-on drops a key without a reload of its files.
+        offered, *others = sources[: max(report["secrets"], 1)]
         text += f"; offers {offered}" + (f", also accepts {', '.join(others)}" if others else "")
     return Text(text)
 

@@ -340,6 +340,7 @@ def test_conflicting_ranges_are_troubles(
             await wait_until(
                 lambda: {"kubernetes-mesh-range", "kubernetes-range-mismatch"} <= one.troubles
             )
+            assert "range-differs" not in one.troubles
             server.fail(403, "get", "configmaps")
             await wait_until(lambda: "kubernetes-request-failed" in one.troubles)
             assert "kubernetes-range-mismatch" in one.troubles

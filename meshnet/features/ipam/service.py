@@ -127,7 +127,8 @@ class Service:
         yield from self.addresses.troubles()
         yield from self.host.troubles()
         configured, used = self._node.settings[RANGE], self.addresses.range
-        if configured not in (AUTO, used):
+        # In its pod, the Kubernetes add-on sets the range, and reports a difference itself.
+        if configured not in (AUTO, used) and self._node.settings[POD_DIR] is None:
             text = (
                 f"this host is configured with the range {configured}, but uses the mesh's, {used}"
             )

@@ -14,9 +14,10 @@ import attrs
 from meshnet.troubles import Trouble
 
 # A trouble is recorded only if it lasts for a hold-down time. A rolling update interrupts the
-# connections between peers, so their troubles wait longer.
+# connections between peers, and the peer of a deleted Node is removed after 40 s, so their
+# troubles wait longer.
 HOLD_DOWN_S = 2.0
-CONNECTIVITY_HOLD_DOWN_S = 30.0
+CONNECTIVITY_HOLD_DOWN_S = 60.0
 _CONNECTIVITY_TROUBLES = frozenset(
     ("cut-off", "link-refused", "no-answer", "no-frames", "packets-lost", "peer-lost", "relayed")
 )

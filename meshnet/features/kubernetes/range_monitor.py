@@ -33,6 +33,8 @@ POLL_S_PER_NODE = 2.0
 # Longer than a restart of the API server, during which it may reject requests.
 ERROR_DELAY_S = 30.0
 _TROUBLE_SOURCE = "kubernetes.ranges"
+# The remedy for this overlap is to delete the bridge, which `host` reports, and not another range.
+_WEAVE_BRIDGE = "weave"
 
 _PROXY_SOURCE = partial(ranges.fetch_ranges, field=ranges.CLUSTER_CIDR)
 _POD_SOURCE = partial(ranges.fetch_ranges, field=ranges.POD_SUBNET)
@@ -79,7 +81,8 @@ class RangeMonitor:
                 error = error or str(failure)
         self._error = error
         with contextlib.suppress(OSError):  # The next poll retries.
-            local = [each.network for each in await find_local_networks(self._node)]
+            networks = await find_local_networks(self._node)
+            local = [each.network for each in networks if each.device != _WEAVE_BRIDGE]
             hosts = [host for each in self._cluster.nodes.values() for host in each.addresses]
             self._host_networks = await asyncio.to_thread(self._select_overlapping, local, hosts)
 

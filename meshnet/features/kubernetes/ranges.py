@@ -142,14 +142,16 @@ def find_range_troubles(
             advice=f"Set kube-proxy's clusterCIDR and --ipalloc-range to {range_}. {_RECREATE}",
         )
     proxy = [each for each in cluster.proxy if each.version == 4]
-    if proxy and range_ not in proxy:
+    overlaps = list(_find_overlap_troubles(range_, cluster.services, host_networks))
+    yield from overlaps
+    # kube-proxy must not adopt a range that has to be replaced.
+    if proxy and range_ not in proxy and not overlaps:
         yield Trouble(
             "kubernetes-range-mismatch",
             f"the pod range is {range_}, but kube-proxy's clusterCIDR is {proxy[0]}, so kube-proxy "
             "may masquerade the wrong connections",
             advice=f"Set {CLUSTER_CIDR} to {range_}, and restart kube-proxy.",
         )
-    yield from _find_overlap_troubles(range_, cluster.services, host_networks)
     yield from _find_family_troubles(cluster)
 
 

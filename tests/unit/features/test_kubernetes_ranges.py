@@ -50,6 +50,7 @@ def test_an_invalid_range_is_not_an_absent_one(document: str) -> None:
         (ClusterRanges(), (), set()),
         (ClusterRanges(parse("10.0.0.0/16")), (), {"range-mismatch"}),
         (ClusterRanges(services=parse("10.244.0.1/32")), (), {"service-overlap"}),
+        (ClusterRanges(parse("10.0.0.0/16"), (), (PODS,)), (), {"service-overlap"}),
         (ClusterRanges(), parse("fd00::/64", "10.0.0.0/8"), {"host-overlap"}),
         (ClusterRanges((*parse("fd00::/56"), PODS)), (), {"dual-stack"}),
         (ClusterRanges(parse("fd00::/56"), (), parse("fd01::1/128")), (), {"ipv6-only"}),
