@@ -181,7 +181,7 @@ async def _serve(
             names = ", ".join(config.ignored_variables)
             _log.warning("variables ignored", extra={"text": names})
             text = f"ignoring unknown environment variables: {names}"
-            advice = "Correct or unset them, then restart the node."
+            advice = "Correct or unset them, then restart meshnet."
             mesh.troubles.tell("node.variables", [Trouble("ignored-variables", text, "", advice)])
         for warning in get_security_warnings(config.mesh):
             _log.warning(warning)

@@ -85,7 +85,7 @@ class UnattachedPods:
         text += ", ".join(f"{namespace}/{name}" for namespace, name, _ in named)
         if len(due) > len(named):
             text += f" and {len(due) - len(named)} more"
-        advice = "Recreate them. A pod without a controller does not return after its deletion."
+        advice = "Only a pod with a controller returns by itself. Delete and recreate them."
         commands = (
             shlex.join(["kubectl", "-n", namespace, "delete", "pod", *(key[1] for key in keys)])
             for namespace, keys in groupby(named, lambda key: key[0])
