@@ -36,14 +36,26 @@ def read_log(cluster, pod):
     return cluster.kubectl("logs", "-nmeshnet", pod)
 
 
+@pytest.fixture
+def closed_port(add_on):
+    """Make the hosts' firewalls drop UDP port 7001."""
+    chain = "chain input { type filter hook input priority 0; udp dport 7001 drop; }"
+    for node in add_on.cluster.nodes:
+        node.run("nft", f"table inet closed {{ {chain}; }}")
+    yield
+    for node in add_on.cluster.nodes:
+        node.run("nft", "delete table inet closed")
+
+
+@pytest.mark.usefixtures("closed_port")
 @pytest.mark.parametrize(
     ("variable", "message"),
     [
-        # No host has this address, which the node finds out only after it has taken over.
-        ("WEAVE_METRICS_ADDR=192.0.2.1:6782", "node not restarted"),
-        ("MESHNET_NETWORK=another", "pod waiting"),
+        ("MESHNET_LISTEN=:7001", "pod waiting"),
+        # The state is that of another network, which the node finds out only after the takeover.
+        ("MESHNET_NETWORK=another", "node not restarted"),
     ],
-    ids=["crash", "partition"],
+    ids=["partition", "crash"],
 )
 def test_a_failed_update_stalls_while_the_old_pod_resumes(add_on, pods, variable, message):
     cluster = add_on.cluster

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from ipaddress import ip_address
+from ipaddress import IPv6Network, ip_address
 from typing import Any
 
 from meshnet.errors import ConfigError
@@ -88,7 +88,10 @@ def convert_node_options(arguments: Sequence[str]) -> ContainerSettings:
     for name in values:
         if name in _REFUSED:
             raise ConfigError(f"--{name} cannot be used in the manifest: {_REFUSED[name]}")
-    _check_listen_addresses(_validate(arguments))
+    settings = _validate(arguments)
+    _check_listen_addresses(settings)
+    if isinstance(settings[RANGE], IPv6Network):
+        raise ConfigError(f"invalid {RANGE.option}: pods get only IPv4 addresses")
     variables: dict[str, str] = {}
     remaining: list[str] = []
     for setting in (each for each in table if each.name in values):

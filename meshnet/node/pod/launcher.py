@@ -46,7 +46,7 @@ _STOP_TIMEOUT_S = 5.0
 _PARTITION = Trouble(
     "kubernetes-update-stalled",
     "the new pod's node could not reach the previous node's peers, so the previous pod has resumed",
-    advice="Check the port and the network name, or undo the rollout. If the change is "
+    advice="Check the port and the firewalls, or undo the rollout. If the change is "
     "deliberate, delete all meshnet pods at once.",
 )
 

@@ -80,6 +80,7 @@ def test_the_node_in_the_pod_gets_exactly_the_options(arguments, monkeypatch):
         "--status-addr=:6782",
         "--metrics=192.0.2.1:6782",
         "--ipalloc-range=",
+        "--ipalloc-range=fd00::/64",
         "--mtu=12",
         "--mut=1300",
         "--api-server=ftp://a",
