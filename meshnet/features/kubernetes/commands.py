@@ -10,13 +10,14 @@ import click
 from meshnet.errors import ConfigError
 from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes import manifest as manifests
-from meshnet.features.kubernetes.manifest_options import convert_node_options, list_node_settings
 
 
 class _ManifestCommand(click.Command):
     """A command whose help also lists the node options that it accepts."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        from meshnet.features.kubernetes.manifest_options import list_node_settings
+
         super().format_options(ctx, formatter)
         with formatter.section("Node options"):
             formatter.write_dl(list_node_settings())
@@ -66,6 +67,8 @@ def manifest(
     To uninstall, delete the add-on, then apply the output of --cleanup with the same image and CNI
     directories.
     """
+    from meshnet.features.kubernetes.manifest_options import convert_node_options
+
     if cleanup and arguments:
         raise click.UsageError("--cleanup takes no node options")
     if namespace is None:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import json
 import re
 from pathlib import PurePosixPath
+from typing import TYPE_CHECKING
 
 from attrs import frozen
 
 from meshnet.errors import ConfigError
 from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes import NODE_NAME
-from meshnet.features.kubernetes.manifest_options import ContainerSettings
 from meshnet.features.kubernetes.pod_layout import (
     GRACE_PERIOD_S,
     POD_DIR,
@@ -25,6 +25,9 @@ from meshnet.features.kubernetes.pod_layout import (
     STATE_DIR,
 )
 from meshnet.version import __version__
+
+if TYPE_CHECKING:
+    from meshnet.features.kubernetes.manifest_options import ContainerSettings
 
 DEFAULT_IMAGE = f"localhost/meshnet:{__version__}"
 NAMESPACE = "meshnet"

@@ -71,6 +71,7 @@ def _check_invocation(call: cni.Invocation) -> None:
     # No label may make an ADD fail.
     pack_entry(Entry("web", labels=tuple(cni.get_labels(call).items())))
     for read in (
+        cni.is_pod_network,
         cni.get_mac,
         cni.get_hostname,
         cni.get_port_mappings,
@@ -130,6 +131,7 @@ def seeds() -> Iterator[bytes]:
         {"runtimeConfig": {"ips": [7], "portMappings": "80"}},
         {"args": {"cni": {"labels": [{"key": "app", "value": "shop"}, {"key": 7}, "tier"]}}},
         {"multicastRoute": False},
+        {"kubernetes": True, "runtimeConfig": runtime_config},
         {"ipam": ipam, "ipMasq": False, "mtu": "1300", "dns": {"search": ["svc"], "domain": "svc"}},
         {"ipam": ipam, "ipMasq": 0, "subnet": "10.33.5.0/24", "runtimeConfig": {"aliases": ["db"]}},
         {"name": "a/b"},
