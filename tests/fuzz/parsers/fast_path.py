@@ -93,6 +93,7 @@ def seeds() -> Iterator[bytes]:
     ]
     ends += [
         b"short",
+        FastPathEnd(5, 53, bytes(8), bytes(8)).pack(),
         ends[3][:-1],
         b"\1" + bytes(30),
         ends[3][:23] + bytes(40),
