@@ -97,6 +97,14 @@ spec:
       serviceAccountName: meshnet
       priorityClassName: system-node-critical
       terminationGracePeriodSeconds: 30
+      # The pod preempts one that remains from a clean-up.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              namespaceSelector: {}
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: meshnet-cleanup}
       hostNetwork: true
       enableServiceLinks: false
       nodeSelector: {kubernetes.io/os: linux}

@@ -64,7 +64,9 @@ class AddOn:
         if not cluster.hub.is_started("kube-apiserver"):
             cluster.start_api_server()
         registered = {node["metadata"]["name"] for node in cluster.get("nodes")}
-        for name in (registered | {node.name for node in cluster.nodes}) - set(DEFAULT_NODES):
+        used = {pod["spec"].get("nodeName") for pod in cluster.get("--namespace=meshnet", "pods")}
+        known = registered | {node.name for node in cluster.nodes} | used
+        for name in known - {None, *DEFAULT_NODES}:
             cluster.power_off(name, erase=True)
             cluster.kubectl("delete", "node", name, "--ignore-not-found")
             self._delete_pods_of(name)

@@ -122,15 +122,15 @@ def test_live_view_shows_the_pods_and_their_traffic(add_on, pods):
         return next((each for each in endpoints if f'"{pod.address}"' in json.dumps(each)), {})
 
     def is_complete(state):
-        client, server = (find_by_address(state, pods[name]) for name in "ac")
-        flow = (client.get("name"), server.get("name"), "udp")
+        # Both ports of the stream are ephemeral, so the view may take either end for the server.
+        ends = {find_by_address(state, pods[name]).get("name") for name in "ac"}
         text = json.dumps(state.items["things"])
         is_described = all(word in text for word in (BUSYBOX_IMAGE, "kube-system", "Deployment/"))
-        return is_described and flow in {key[:3] for key in state.flows()}
+        return is_described and ends in [set(key[:2]) for key in state.flows() if key[2] == "udp"]
 
     api = add_on.cluster.host("n3").path("/run/meshnet/meshnet.sock")
     with run_view(api) as view, Stream(pods["a"], pods["c"]):
-        view.wait_for(is_complete, "the flow from a to c", 120)
+        view.wait_for(is_complete, "the flow between a and c", 120)
 
 
 def test_health_is_served_locally_and_metrics_to_the_cluster(add_on):

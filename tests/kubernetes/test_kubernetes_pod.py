@@ -129,7 +129,9 @@ def list_remains(node):
 
 
 def read_sysctls(host):
-    return set(host.shell(f"cd /proc/sys/net; grep -rs . {SYSCTLS} || :").splitlines())
+    lines = host.shell(f"cd /proc/sys/net; grep -rs . {SYSCTLS} || :").splitlines()
+    # kube-proxy sets this one in iptables mode, which another test uses.
+    return {line for line in lines if not line.startswith("ipv4/conf/all/route_localnet:")}
 
 
 def run_cleanup(cluster):
@@ -177,9 +179,9 @@ def test_the_cleanup_removes_everything_and_a_fresh_install_works(add_on, pods):
         lambda: [*map(is_ready, cluster.get(*CLEANUP_PODS))] == [True] * len(cluster.nodes),
         "the second clean-up",
     )
-    cluster.kubectl("delete", f"--filename={CLEANUP}")
 
-    add_on.install()
+    add_on.install()  # It has to preempt the pods of a forgotten clean-up.
+    cluster.kubectl("delete", f"--filename={CLEANUP}")
     add_on.wait_until_connected()
     assert add_on.call("n1", "/v1/report")["name"] != peer
     cluster.kubectl("delete", "pods", *PLACEMENT, "--ignore-not-found")

@@ -148,6 +148,8 @@ spec:
       serviceAccountName: meshnet
       priorityClassName: system-node-critical
       terminationGracePeriodSeconds: {GRACE_PERIOD_S}
+      # The pod preempts one that remains from a clean-up.
+{_render_anti_affinity("meshnet-cleanup")}
 {_render_pod(deployment, "meshnet", "meshnet.node.pod")}{arguments}
           env:
             - name: {NODE_NAME.variable}
@@ -191,13 +193,7 @@ spec:
       automountServiceAccountToken: false
       # The pod stays Pending while its host has a pod of the add-on, which has the higher priority.
       priorityClassName: system-cluster-critical
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              namespaceSelector: {{}}
-              labelSelector:
-                matchLabels: {{app.kubernetes.io/name: meshnet}}
+{_render_anti_affinity("meshnet")}
 {_render_pod(deployment, "cleanup", "meshnet.node.pod.cleanup")}
           # The pod is ready once its host is clean.
 {_render_probes()}\
@@ -240,6 +236,19 @@ metadata: {{name: {name}, namespace: {namespace}}}
 roleRef: {{apiGroup: rbac.authorization.k8s.io, kind: Role, name: {name}}}
 {subjects}
 """
+
+
+def _render_anti_affinity(name: str) -> str:
+    # One rule would keep both kinds of pod apart. But the scheduler of Kubernetes 1.34 retries a
+    # pod after a deletion only if the pod has the rule itself, and otherwise after five minutes.
+    return f"""\
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              namespaceSelector: {{}}
+              labelSelector:
+                matchLabels: {{app.kubernetes.io/name: {name}}}"""
 
 
 def _render_pod(deployment: Deployment, container: str, module: str) -> str:
