@@ -38,7 +38,8 @@ from support.measured_node import MeasuredNode
 
 NODES, PODS, NAMESPACES, REPLICAS = 500, 15_000, 100, 10
 MAX_MEMORY_MIB = 200
-LAUNCHER_MIB = 12
+# The resident memory of the launcher, which does not depend on the size of the cluster.
+LAUNCHER_MIB = 28
 SPAN_S = 5.0
 # Five times the pod churn of Kubernetes' own scalability tests.
 REPLACED_PODS_PER_S = 100

@@ -131,6 +131,7 @@ def test_image_and_labels_come_from_the_podman_api_or_cni_arguments(two):
     )
     assert get_metadata("podman-2") == get_metadata("k8s.io-ctr-1") == [("", {})]
     pod = {"io.kubernetes.pod.name": "pod-1", "io.kubernetes.pod.namespace": "default"}
+    pod["io.kubernetes.pod.uid"] = "pod-1"
     assert get_metadata("pod-1") == [("", pod)]
 
 
