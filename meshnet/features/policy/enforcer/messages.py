@@ -1,0 +1,147 @@
+"""The messages between the node and its enforcer process.
+
+The node sends facts, and the enforcer applies them in batches. After `Started`, the node sends
+`Reset`, all facts, and a `Request`. Until that request, an earlier run's rules stay in force.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from meshnet.aio.process.messages import MessageCodec
+
+# The kinds of `Fact`, each with its key and its value.
+HOST = "host"
+"""Peer name: nickname."""
+ENDPOINT = "endpoint"
+"""``PEER/SLOT``: the slot of the channel ``endpoints``, in hexadecimal."""
+PORT = "port"
+"""The id of a local container's endpoint record: `PortFact`."""
+NATIVE = "native"
+"""A key of the channel ``policies``: its value, decoded as Latin-1."""
+SETTINGS = "settings"
+"""An empty key: `SettingsFact`."""
+POD = "pod"
+"""The UID that the kubelet passes to CNI: `PodFact`. A finished or hostNetwork pod has none."""
+NAMESPACE = "namespace"
+"""Name: the labels, as pairs."""
+NODE = "node"
+"""Peer name: the IP addresses of that peer's Node."""
+NETWORK_POLICY = "network-policy"
+"""``NAMESPACE/NAME``: the object's ``spec``, as JSON text."""
+
+
+class PortFact(NamedTuple):
+    """A container's bridge port. ``is_undescribed`` is True while its labels are unknown."""
+
+    interface_index: int
+    mac: str
+    addresses: tuple[str, ...]
+    group_fwd_mask: int
+    is_undescribed: bool
+
+
+class SettingsFact(NamedTuple):
+    """The node's settings, and the state of its host.
+
+    ``networks`` are the overlay's IP networks. Unless the overlay ``interface`` ``is_dedicated``,
+    it also carries others. ``pod_prefix`` starts the ids of pods' endpoint records; it is empty
+    unless the node belongs to a Kubernetes cluster. ``br_netfilter_error`` is empty if bridged
+    packets pass the IP hooks.
+    """
+
+    interface: str
+    is_dedicated: bool = True
+    networks: tuple[str, ...] = ()
+    br_netfilter_error: str = ""
+    has_guards: bool = False
+    pod_prefix: str = ""
+    unguarded_namespaces: tuple[str, ...] = ()
+
+
+class PodFact(NamedTuple):
+    """A pod. Each of its named ``ports`` is a name, a protocol in lower case, and a number."""
+
+    namespace: str
+    name: str
+    labels: tuple[tuple[str, str], ...] = ()
+    ports: tuple[tuple[str, str, int], ...] = ()
+    addresses: tuple[str, ...] = ()
+
+
+class Fact(NamedTuple):
+    """Something that the rules depend on has a new ``value``, or is deleted if that is None."""
+
+    kind: str
+    key: str
+    value: Any
+
+
+class Started(NamedTuple):
+    """The enforcer has started, and ignores all messages until `Reset`."""
+
+
+class Reset(NamedTuple):
+    """All facts follow. ``peer`` is the name of the node's peer."""
+
+    peer: str
+
+
+class Request(NamedTuple):
+    """Puts all earlier facts in force, and then calls a method of the enforcer."""
+
+    id: int
+    method: str
+    arguments: tuple[Any, ...] = ()
+
+
+class Response(NamedTuple):
+    """The result of a `Request`."""
+
+    id: int
+    result: Any
+
+
+class Status(NamedTuple):
+    """The state of the enforcement on this host, which the enforcer sends whenever it changes.
+
+    ``isolated`` counts the local workloads that an enforced policy selects. They are cut off
+    altogether if there is a ``blocking_error``. ``error`` says why the rules are not in force.
+    ``pending`` names the local workloads that are isolated for lack of their labels, and
+    ``invalid`` the policies that this release cannot fully interpret.
+    """
+
+    policies: int = 0
+    isolated: int = 0
+    guarded: int = 0
+    blocking_error: str = ""
+    error: str = ""
+    pending: tuple[str, ...] = ()
+    invalid: tuple[str, ...] = ()
+
+
+class Refusal(NamedTuple):
+    """A flow that this host has refused, or would have refused if ``is_audit``.
+
+    ``direction`` is ``ingress`` or ``egress``; for the frames that a port guard has dropped it is
+    ``guard``, and only the source is set. Each end has its address, its name, and the selector
+    that best describes it in a policy file; the last two are empty for an unknown address.
+    ``policies`` selected the local end. ``last_seen`` is Unix time.
+    """
+
+    direction: str
+    is_audit: bool
+    source: str
+    source_name: str
+    source_selector: str
+    destination: str
+    destination_name: str
+    destination_selector: str
+    protocol: str
+    port: int
+    policies: tuple[str, ...]
+    packets: int
+    last_seen: float
+
+
+CODEC = MessageCodec(Fact, Started, Reset, Request, Response, Status)

@@ -1,0 +1,203 @@
+"""The terms in which both front ends describe policies, and the workloads that they select.
+
+The semantics are those of Kubernetes' NetworkPolicy. A workload is open in a direction until a
+policy for that direction selects it. It then allows only what some rule of those policies allows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from ipaddress import ip_address
+from typing import Literal, NamedTuple
+
+from meshnet.ids import Network
+
+Direction = Literal["ingress", "egress"]
+DIRECTIONS: tuple[Direction, ...] = ("ingress", "egress")
+PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
+"""The IP protocol numbers of the protocols that have ports."""
+MAX_PORT = 65535
+
+# The keys of `Workload.attributes`.
+KIND = "kind"
+"""``host`` or ``container``."""
+HOST, NAME, NETWORK, PROJECT, SERVICE = "host", "name", "network", "project", "service"
+"""The values of the first two are in lower case."""
+LABEL_PREFIX = "label:"
+"""Precedes the key of a replicated container label, so that no label can pose as another key."""
+IS_POD = "pod"
+"""``yes`` or ``no``. Only NetworkPolicy selects pods, and only native policies select the rest."""
+NAMESPACE = "namespace"
+POD_LABEL_PREFIX, NAMESPACE_LABEL_PREFIX = "pod:", "namespace:"
+"""Precede the keys of the labels that the Kubernetes API has for a pod and for its namespace."""
+
+
+class BridgePort(NamedTuple):
+    """The host end of a local container's veth pair. ``mac`` belongs to the container's end."""
+
+    interface_index: int
+    mac: bytes
+
+
+class Workload(NamedTuple):
+    """A container, pod or host. All addresses are packed.
+
+    While it ``is_pending``, its runtime has not described it, so that an absent attribute is
+    unknown. ``secondary`` are a local container's addresses on its runtime's own bridges, and
+    ``undescribed_bridges`` name those on which it may have an address that is not known yet.
+    ``underlay`` are the addresses of a host's Kubernetes Node.
+    """
+
+    name: str
+    attributes: Mapping[str, tuple[str, ...]]
+    addresses: tuple[bytes, ...]
+    is_local: bool = False
+    is_pending: bool = False
+    port: BridgePort | None = None
+    secondary: tuple[bytes, ...] = ()
+    undescribed_bridges: tuple[str, ...] = ()
+    underlay: tuple[bytes, ...] = ()
+
+    @property
+    def is_host(self) -> bool:
+        return self.attributes.get(KIND) == ("host",)
+
+    @property
+    def is_pod(self) -> bool:
+        return self.attributes.get(IS_POD) == ("yes",)
+
+
+class Requirement(NamedTuple):
+    """Requires an attribute to have one of ``values``, or to exist if ``values`` is None."""
+
+    key: str
+    values: frozenset[str] | None = None
+    is_negated: bool = False
+
+
+class Selector(NamedTuple):
+    """Selects the workloads that meet all ``requirements``."""
+
+    requirements: frozenset[Requirement]
+
+    def evaluate(self, workload: Workload) -> bool | None:
+        """Return whether a workload is selected, or None if that depends on unknown attributes."""
+        result: bool | None = True
+        for key, values, is_negated in self.requirements:
+            own = workload.attributes.get(key)
+            if own is None and workload.is_pending:
+                result = None
+            elif is_negated == (own is not None and (values is None or not values.isdisjoint(own))):
+                return False
+        return result
+
+
+class Block(NamedTuple):
+    """The addresses that are in ``network`` and in none of the ``excepted`` networks."""
+
+    network: Network
+    excepted: tuple[Network, ...] = ()
+
+    def covers(self, packed: bytes) -> bool:
+        address = ip_address(packed)
+        return address in self.network and not any(address in each for each in self.excepted)
+
+
+class NodeSelector(NamedTuple):
+    """Selects the hosts whose Kubernetes Node has an address in ``block``.
+
+    A host reaches remote pods from its overlay address, which the author of an ipBlock cannot know.
+    """
+
+    block: Block
+
+    def evaluate(self, workload: Workload) -> bool:
+        """Return whether a workload is such a host."""
+        return any(map(self.block.covers, workload.underlay))
+
+
+Peer = Selector | NodeSelector | Block
+
+
+class PortRange(NamedTuple):
+    """The ports from ``first`` to ``last`` inclusive, of one of the `PROTOCOLS`."""
+
+    protocol: str
+    first: int = 0
+    last: int = MAX_PORT
+
+
+class NamedPort(NamedTuple):
+    """The port to which the accepting pod gives ``name``."""
+
+    protocol: str
+    name: str
+
+    @property
+    def key(self) -> str:
+        """The attribute whose values are a pod's decimal port numbers for this name."""
+        return f"port:{self.protocol}/{self.name}"
+
+
+class Rule(NamedTuple):
+    """Allows any of ``peers`` on any of ``ports``. None stands for all, and () for none.
+
+    ``text`` quotes the rule in its author's terms, to explain a verdict.
+    """
+
+    peers: tuple[Peer, ...] | None
+    ports: tuple[PortRange | NamedPort, ...] | None
+    text: str = ""
+
+
+class Policy(NamedTuple):
+    """One direction of a policy. The name of a NetworkPolicy is ``NAMESPACE/NAME``.
+
+    With ``is_audit``, it refuses nothing, and what it would refuse is recorded.
+    """
+
+    name: str
+    direction: Direction
+    subjects: Selector
+    rules: tuple[Rule, ...]
+    is_audit: bool = False
+
+
+class Guards(NamedTuple):
+    """Whether the port guards apply even without an enforced policy, and whom they exempt."""
+
+    is_forced: bool = False
+    exempt: tuple[Selector, ...] = ()
+
+
+Reason = Literal[
+    "open", "rule", "itself", "own-host", "dns", "audited", "isolated", "pending", "blocked"
+]
+"""The cause of a `Verdict`. The last three refuse the connection.
+
+- ``open``: no policy selects the workload in this direction.
+- ``rule``: the rule ``rule`` of the policy in ``policies`` allows the connection.
+- ``itself``, ``own-host``, ``dns``: a container always reaches itself, is always reached by its own
+  host, and always reaches that host's DNS server.
+- ``audited``, ``isolated``: no rule of ``policies`` allows it, and they are audited or enforced.
+- ``pending``: ``policies`` may select the workload, whose labels are still unknown.
+- ``blocked``: ``policies`` select the workload, but its host cannot filter bridged traffic.
+"""
+
+
+class Verdict(NamedTuple):
+    """What one end's host does with a new connection, and why."""
+
+    reason: Reason
+    policies: tuple[str, ...] = ()
+    rule: str = ""
+
+    @property
+    def is_allowed(self) -> bool:
+        return self.reason not in ("isolated", "pending", "blocked")
+
+
+def build_selector(*requirements: Requirement, **equal: str) -> Selector:
+    """Build a selector from requirements, and from attributes that must have a given value."""
+    exact = (Requirement(key, frozenset([value])) for key, value in equal.items())
+    return Selector(frozenset((*requirements, *exact)))

@@ -1,0 +1,1 @@
+"""Native policies: their file format, their replication, and the library class `Policies`."""
