@@ -1,0 +1,1 @@
+"""The NetworkPolicy oracle, its truth table, and a generator of random clusters."""
