@@ -1,0 +1,94 @@
+"""Native policies as their authors write them, and their translation into the engine's model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from meshnet.features.policy.engine import model
+from meshnet.features.policy.engine.model import Direction, PortRange
+from meshnet.features.policy.native.syntax import Terms, format_peer, format_ports, quote
+from meshnet.ids import Network
+
+RULES_KEYS: dict[Direction, str] = {"ingress": "accept", "egress": "connect"}
+"""The key of a policy's rules for each direction."""
+PEER_KEYS: dict[Direction, str] = {"ingress": "from", "egress": "to"}
+"""The key of a rule's peer for each direction."""
+# An image can carry any label, including those that set a container's service and project.
+TRUSTED_KEYS = (model.NAME, model.HOST, model.NETWORK)
+"""The selector keys whose values only the operator of a container controls."""
+
+
+class RuleSpec(NamedTuple):
+    """A rule that allows ``peer`` on ``ports``. None stands for all."""
+
+    peer: Terms | Network | None = None
+    ports: tuple[PortRange, ...] | None = None
+
+
+class PolicySpec(NamedTuple):
+    """A policy. A direction that ``rules`` omits stays open."""
+
+    select: Terms
+    rules: dict[Direction, tuple[RuleSpec, ...]]
+    is_audit: bool = False
+
+    def iter_peer_selectors(self) -> Iterator[tuple[Direction, Terms]]:
+        """Yield the direction and the selector of each rule that has a selector."""
+        for direction, rules in self.rules.items():
+            yield from ((direction, rule.peer) for rule in rules if isinstance(rule.peer, tuple))
+
+
+class GuardsSpec(NamedTuple):
+    """The top-level keys ``guards`` and ``unguarded``."""
+
+    is_forced: bool = False
+    unguarded: tuple[Terms, ...] = ()
+
+
+def is_trusted(terms: Terms) -> bool:
+    """Return True if no image can make its containers match a selector through labels alone."""
+    return any(key in TRUSTED_KEYS for key, _ in terms)
+
+
+def compile_selector(terms: Terms, *, is_subject: bool = False) -> model.Selector:
+    """Translate a selector for the engine. A subject is never a pod."""
+    required = [*({model.KIND: "container"} | dict(terms)).items()]
+    if is_subject:
+        required.append((model.IS_POD, "no"))
+    return model.build_selector(*(model.Requirement(k, frozenset([v])) for k, v in required))
+
+
+def compile_policy(name: str, spec: PolicySpec) -> tuple[model.Policy, ...]:
+    """Translate a policy into one of the engine's policies for each direction that it closes."""
+    subjects = compile_selector(spec.select, is_subject=True)
+    return tuple(
+        model.Policy(
+            name, direction, subjects, _compile_rules(direction, rules), is_audit=spec.is_audit
+        )
+        for direction, rules in spec.rules.items()
+    )
+
+
+def _compile_rules(direction: Direction, rules: tuple[RuleSpec, ...]) -> tuple[model.Rule, ...]:
+    return tuple(
+        model.Rule(_compile_peers(rule.peer), rule.ports, format_rule(direction, rule))
+        for rule in rules
+    )
+
+
+def _compile_peers(peer: Terms | Network | None) -> tuple[model.Peer, ...] | None:
+    if peer is None:
+        return None
+    return (compile_selector(peer) if isinstance(peer, tuple) else model.Block(peer),)
+
+
+def format_rule(direction: Direction, rule: RuleSpec) -> str:
+    """Format a rule as a TOML inline table."""
+    fields = []
+    if rule.peer is not None:
+        fields.append(f"{PEER_KEYS[direction]} = {quote(format_peer(rule.peer))}")
+    if rule.ports is not None:
+        ports = (text if text.isdigit() else quote(text) for text in map(format_ports, rule.ports))
+        fields.append(f"ports = [{', '.join(ports)}]")
+    return f"{{ {', '.join(fields)} }}" if fields else "{}"

@@ -1,0 +1,185 @@
+"""Parses and formats the strings in a native policy: selectors, CIDR blocks and ports.
+
+The parsers raise ValueError with the cause and the remedy. Formatting a result and parsing it again
+gives an equal result.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from ipaddress import ip_interface
+
+from meshnet.features.attach.labels import is_publishable
+from meshnet.features.policy.engine import model
+from meshnet.features.policy.engine.model import LABEL_PREFIX, MAX_PORT, PROTOCOLS, PortRange
+from meshnet.ids import Network
+
+Terms = tuple[tuple[str, str], ...]
+"""A selector, as pairs of an attribute's key and value. It omits the default ``kind=container``."""
+
+BUILT_IN_KEYS = (
+    *(model.KIND, model.SERVICE, model.PROJECT, model.NAME),
+    *(model.NETWORK, model.HOST, model.IS_POD),
+)
+"""The keys that do not name a label, in the order in which a selector is printed."""
+ALL_CONTAINERS = "kind=container"
+
+_CHOICES = {model.KIND: ("container", "host"), model.IS_POD: ("yes", "no")}
+_CASELESS_KEYS = (model.KIND, model.IS_POD, model.HOST, model.NAME)
+_QUOTED = r'"(?:[^"\\]|\\.)*+"'
+_TERM = re.compile(
+    rf'\s*+(?P<prefix>(?i:{LABEL_PREFIX}))?\s*+(?P<key>{_QUOTED}|[^=,"]*+)\s*+='
+    rf'\s*+(?P<value>{_QUOTED}|[^,"]*+)\s*+(?P<comma>,|\Z)'
+)
+# Text without these characters needs no quotes. Other selector languages use them as operators.
+_SPECIAL = re.compile(r"""[\s,="'\\!*|&<>~()]""")
+_ADDRESS_LIKE = re.compile(r"[0-9][0-9./\s-]*|[0-9a-fA-F.]*:[^=]*")
+_PORTS = re.compile(r"([0-9]{1,9})(?:\s*-\s*([0-9]{1,9}))?(?:\s*/\s*(\w+))?")
+_PORT_EXAMPLES = '5432, "8000-8002", "53/udp" or "sctp"'
+
+
+def parse_selector(text: str) -> Terms:
+    """Parse a selector such as ``service=db,tier=back``."""
+    pairs, position = [], 0
+    while (found := _TERM.match(text, position)) is not None:
+        key = _parse_word(found["key"])
+        is_built_in = not found["prefix"] and key.lower() in BUILT_IN_KEYS
+        pairs.append(
+            (key.lower() if is_built_in else LABEL_PREFIX + key, _parse_word(found["value"]))
+        )
+        if not found["comma"]:
+            return build_terms(pairs)
+        position = found.end()
+    if position:
+        raise ValueError("expected KEY=VALUE after each comma; commas mean 'and'")
+    raise ValueError(f"expected KEY=VALUE, such as service=db; {ALL_CONTAINERS} selects them all")
+
+
+def _parse_word(text: str) -> str:
+    if text.startswith('"'):
+        try:
+            return str(json.loads(text))
+        except ValueError:
+            raise ValueError(f"{text!r} is not a valid JSON string") from None
+    if not (text := text.strip()):
+        raise ValueError('a key or value is missing; write "" for a label\'s empty value')
+    if special := _SPECIAL.search(text):
+        raise ValueError(
+            f"unexpected {special[0]!r}: a selector has only KEY=VALUE terms and commas, and no "
+            "wildcards or negation; put a literal key or value in double quotes"
+        )
+    return text
+
+
+def build_terms(pairs: Iterable[tuple[str, str]]) -> Terms:
+    """Validate pairs of an attribute's key and value, and return them in canonical form."""
+    terms: dict[str, str] = {}
+    for key, given in pairs:
+        value = given.lower() if key in _CASELESS_KEYS else given
+        _check_term(key, value)
+        if key in terms:
+            raise ValueError(
+                f"the key {_format_key(key)} is repeated, but commas mean 'and'; "
+                "use one rule or policy for each value"
+            )
+        terms[key] = value
+    if terms.get(model.KIND) == "container":
+        del terms[model.KIND]
+    built_in = [(key, terms.pop(key)) for key in BUILT_IN_KEYS if key in terms]
+    return (*built_in, *sorted(terms.items()))
+
+
+def _check_term(key: str, value: str) -> None:
+    name = key.removeprefix(LABEL_PREFIX)
+    if not name or (name == key and key not in BUILT_IN_KEYS):
+        raise ValueError(f"invalid key {name!r}")
+    if not (is_publishable(name) and is_publishable(value)):
+        raise ValueError("a key or value is at most 255 bytes long, and has no control characters")
+    if key in _CHOICES and value not in _CHOICES[key]:
+        choices = " or ".join(_CHOICES[key])
+        raise ValueError(f"{key} must be {choices}; write {LABEL_PREFIX}{key}= for a label")
+    if name == key and not value:
+        raise ValueError(f"{key} cannot be empty")
+
+
+def format_selector(terms: Terms) -> str:
+    """Format a selector, quoting the keys and values that need it."""
+    return ",".join(f"{_format_key(k)}={_format_word(v)}" for k, v in terms) or ALL_CONTAINERS
+
+
+def _format_key(key: str) -> str:
+    name = key.removeprefix(LABEL_PREFIX)
+    is_ambiguous = name.lower() in BUILT_IN_KEYS or name.lower().startswith(LABEL_PREFIX)
+    return (LABEL_PREFIX if name != key and is_ambiguous else "") + _format_word(name)
+
+
+def _format_word(text: str) -> str:
+    return text if text and not _SPECIAL.search(text) else json.dumps(text, ensure_ascii=False)
+
+
+def parse_network(text: str) -> Network:
+    """Parse an IP address or a CIDR block that has no host bits."""
+    try:
+        interface = ip_interface(text.strip())
+    except ValueError:
+        raise ValueError("expected an address or a CIDR block, such as 192.0.2.0/24") from None
+    if "%" in text or getattr(interface, "ipv4_mapped", None):
+        raise ValueError("write the address without a zone, and an IPv4 address in IPv4 notation")
+    if interface.ip != interface.network.network_address:
+        raise ValueError(f"it has host bits set; write {interface.network} or {interface.ip}")
+    return interface.network
+
+
+def parse_peer(text: str) -> Terms | Network:
+    """Parse the ``from`` or ``to`` of a rule: a selector, an IP address or a CIDR block."""
+    return parse_network(text) if _ADDRESS_LIKE.fullmatch(text.strip()) else parse_selector(text)
+
+
+def format_peer(peer: Terms | Network) -> str:
+    """Format a selector or a CIDR block. A single address has no prefix length."""
+    if isinstance(peer, tuple):
+        return format_selector(peer)
+    return str(peer.network_address if peer.num_addresses == 1 else peer)
+
+
+def parse_ports(text: str) -> PortRange:
+    """Parse ``PORT[-PORT][/PROTOCOL]``, or a protocol alone for all its ports."""
+    text = text.strip().lower()
+    if text in PROTOCOLS:
+        return PortRange(text)
+    if text.startswith(("icmp", "ping")):
+        raise ValueError("ping always passes, and needs no rule")
+    if (found := _PORTS.fullmatch(text)) is None:
+        raise ValueError(f"expected a port, a range or a protocol, such as {_PORT_EXAMPLES}")
+    first, last, protocol = int(found[1]), int(found[2] or found[1]), found[3] or "tcp"
+    if protocol not in PROTOCOLS:
+        raise ValueError(f"the protocol must be one of {', '.join(PROTOCOLS)}")
+    if not (1 <= first <= MAX_PORT and 1 <= last <= MAX_PORT):
+        raise ValueError(f"a port is a number from 1 to {MAX_PORT}")
+    if first > last:
+        raise ValueError(f"the range is reversed; write {last}-{first}")
+    return PortRange(protocol, first, last)
+
+
+def format_ports(ports: PortRange) -> str:
+    """Format a port range, omitting the default protocol TCP."""
+    protocol, first, last = ports
+    if ports == PortRange(protocol):
+        return protocol
+    numbers = str(first) if first == last else f"{first}-{last}"
+    return numbers if protocol == "tcp" else f"{numbers}/{protocol}"
+
+
+def quote(text: str) -> str:
+    """Format text as a TOML string, with escapes for characters that a terminal would interpret."""
+    if '"' in text and "'" not in text and text.isprintable():
+        return f"'{text}'"
+    return '"' + "".join(map(_escape, text)) + '"'
+
+
+def _escape(character: str) -> str:
+    if character in '"\\':
+        return "\\" + character
+    return character if character.isprintable() else f"\\U{ord(character):08X}"
