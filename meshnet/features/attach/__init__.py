@@ -7,7 +7,7 @@ allocates the addresses (`api`), and then tracks the bridge ports (`ports`, `rec
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,33 @@ if TYPE_CHECKING:
     from meshnet.http.messages import Request
 
 _ROUTES = (("GET", "/v1/attach"), ("POST", "/v1/attach"), ("POST", "/v1/detach"))
+
+
+class Admission:
+    """The interface through which network policy controls and observes attachments."""
+
+    def __init__(self) -> None:
+        self.hooks: list[Callable[[Ports, str], Awaitable[None]]] = []
+        """Awaited in order with a port's name, before the port comes up. An exception fails the
+        attach. A runtime describes a container only after the hooks have returned."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called after each sync of the ports, and after a runtime has changed a local record."""
+        self.label_keys: frozenset[str] = frozenset()
+        """The label keys that policies name. These labels are replicated before all others."""
+        self.on_keys_added: list[Callable[[], None]] = []
+
+    def set_label_keys(self, keys: Iterable[str]) -> None:
+        """Replace `label_keys`. A new key causes truncated label sets to be selected again."""
+        previous, self.label_keys = self.label_keys, frozenset(keys)
+        if not self.label_keys <= previous:
+            for callback in self.on_keys_added:
+                callback()
+
+
+@asynccontextmanager
+async def provide_admission(_node: Node) -> AsyncIterator[Admission]:
+    """Create the node's `Admission`, as a resource shared between features."""
+    yield Admission()
 
 
 @asynccontextmanager
@@ -47,9 +74,11 @@ async def _provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
     watcher = RuntimeWatcher(ports, tasks)
     node.mesh.troubles.follow("attach.runtimes", watcher.iter_troubles)
     tasks.spawn(watcher.resume())
+    ports.admission.on_keys_added.append(watcher.reselect_labels)
     try:
         yield watcher
     finally:
+        ports.admission.on_keys_added.remove(watcher.reselect_labels)
         await tasks.cancel_all()
 
 

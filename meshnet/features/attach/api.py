@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import Literal
 
-from meshnet.errors import ConfigError, TapError
+from meshnet.errors import ConfigError, MeshError, TapError
 from meshnet.feature import Node, Shared
+from meshnet.features.attach import provide_admission
 from meshnet.features.attach.address_spec import (
     AddressSpec,
     InterfaceConfig,
@@ -125,6 +127,14 @@ class _NodeQuery(Value):
     port: str = ""
 
 
+class _Snapshot(Value):
+    """The state of a port before an attach."""
+
+    attachment: Attachment
+    entry: Entry | None
+    request: AttachRequest
+
+
 async def handle_request(
     node: Node, shared: Shared[Ports], watcher: Shared[RuntimeWatcher], request: Request
 ) -> object:
@@ -134,7 +144,8 @@ async def handle_request(
         if port := request.read(_NodeQuery).port:
             await watcher.start()  # Its start applies the detaches that the node has missed.
             members["members"] = await _list_targets(port, await shared.start())
-        return _describe_node(node, shared.running) | members
+        label_keys = sorted((await node.shared(provide_admission).start()).label_keys)
+        return _describe_node(node, shared.running) | members | {"label_keys": label_keys}
     try:
         with translate_ipam_errors():
             body: AttachBody | _DetachBody
@@ -209,13 +220,13 @@ async def attach(body: AttachBody, node: Node, ports: Ports) -> InterfaceConfig:
             if paired is not None and body.has_ipv6 and (body.wants_ipv6 or spec == AddressSpec()):
                 addresses[paired.ip] = paired
         attachment = found.replaced(mac=mac, addresses=tuple(addresses.values()), gateway=None)
-        stored = _merge_request(body, found, previous)
+        stored, keys = _merge_request(body, found, previous), ports.admission.label_keys
         if body.sharers or previous.members:
             published = ports.endpoints.get(id_) or Entry(id_, body.kind)
-            stored, entry = _share(body, found, published, previous, stored)
+            stored, entry = _share(body, found, published, previous, stored, keys)
             attachment = attachment.replaced(target=stored.members[0].target, is_shared=True)
         else:
-            entry = _build_entry(body, id_, ports.endpoints.get(id_), previous)
+            entry = _build_entry(body, id_, ports.endpoints.get(id_), previous, keys)
             if body.target and found.target and not body.member:  # Its predecessor has exited.
                 attachment = attachment.replaced(target=body.target)
         wants_dns = not (stored.has_no_dns or node.settings[NO_DNS])
@@ -233,8 +244,17 @@ async def attach(body: AttachBody, node: Node, ports: Ports) -> InterfaceConfig:
         )
         _check_dns_port(stored.published, server)
         ports.check_port_conflicts(stored.published, found.id)
+        before = _Snapshot(found, ports.endpoints.get(id_), ports.store.get(found.id))
+        is_new = body.port not in ports.attached
         await ports.write(body.port, attachment, entry)
         await ports.store.put(found.id, stored, ports.ids())
+    try:
+        for hook in tuple(ports.admission.hooks):
+            await hook(ports, body.port)
+    except Exception:
+        with contextlib.suppress(MeshError, OSError):  # The container has exited meanwhile.
+            await _roll_back(body.port, before, ports, is_new=is_new)
+        raise
     if len(ports.attached) == 1:  # The firewall is not checked while no container is attached.
         await ports.mesh.troubles.look_anew()
     warnings += _collect_warnings(body, attachment, ports)
@@ -243,6 +263,13 @@ async def attach(body: AttachBody, node: Node, ports: Ports) -> InterfaceConfig:
             "no DNS server listens in the container's subnet: check meshnet status, then reattach"
         )
     return _build_config(attachment.replaced(name_server=server), node, ports, warnings)
+
+
+async def _roll_back(port: str, before: _Snapshot, ports: Ports, *, is_new: bool) -> None:
+    """Undo an attach that was not admitted. The closing sync releases its addresses and record."""
+    async with ports.updating(port, before.attachment):
+        await (ports.remove(port) if is_new else ports.write(port, before.attachment, before.entry))
+        await ports.store.put(before.attachment.id, before.request, ports.ids())
 
 
 async def _apply_pools(body: AttachBody, service: Service, warnings: list[str]) -> AttachBody:
@@ -266,6 +293,7 @@ def _share(
     entry: Entry,
     previous: AttachRequest,
     merged: AttachRequest,
+    label_keys: Collection[str],
 ) -> tuple[AttachRequest, Entry]:
     """Add a target to a port that others use too; return the port's stored request and record."""
     before = list_members(found, previous, entry)
@@ -278,7 +306,7 @@ def _share(
     if stored.container != previous.container:
         entry = entry.replaced(health="")
     if body.container == stored.container and (body.container or new.target == members[0].target):
-        entry = _add_metadata(entry, body)
+        entry = _add_metadata(entry, body, label_keys)
     return stored, entry.replaced(names=merge_names(entry.names, before, members))
 
 
@@ -355,6 +383,7 @@ def _merge_request(body: AttachBody, before: Attachment, previous: AttachRequest
         has_no_dns=has_no_dns,
         published=(),
         container=body.container or (previous.container if body.member else ""),
+        is_record_lost=previous.is_record_lost and body.target != before.target,
     )
     if body.multicast_route is None:
         return merged
@@ -392,21 +421,25 @@ async def _assign_address(
 
 
 def _build_entry(
-    body: AttachBody, id_: str, previous: Entry | None, stored: AttachRequest
+    body: AttachBody,
+    id_: str,
+    previous: Entry | None,
+    stored: AttachRequest,
+    label_keys: Collection[str],
 ) -> Entry:
     """Build a container's registry record, keeping metadata that a pid or plugin reattach lacks."""
     entry, own = previous or Entry(id_, body.kind), select_names(body.own_names)
     added = (name for name in entry.names if name not in (stored.names or own))  # From `dns add`.
     names = tuple(dict.fromkeys((*body.names, *added))) if body.names else entry.names or own
-    return _add_metadata(entry.replaced(names=names), body)
+    return _add_metadata(entry.replaced(names=names), body, label_keys)
 
 
-def _add_metadata(entry: Entry, body: AttachBody) -> Entry:
+def _add_metadata(entry: Entry, body: AttachBody, label_keys: Collection[str]) -> Entry:
     """Copy a request's metadata into a container's record, keeping what the request lacks."""
     labels = tuple((body.labels or {}).items())
     is_less_informed = bool(entry.image and not body.image)  # The runtime has described it.
     if is_less_informed:
-        labels = select_labels(dict(entry.labels + labels))
+        labels = select_labels(dict(entry.labels + labels), label_keys, entry.labels)
     network, hostname = (t if is_publishable(t) else "" for t in (body.network, body.hostname))
     local = (ip_address(text) for text in body.local_addresses[:_MAX_ADDRESS_SPECS])
     project = body.project or find_project(body.labels or {}) or entry.project

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Any
 
@@ -53,15 +53,17 @@ class ContainerDescription(Value):
     health: str = ""
 
 
-def describe_container(inspected: Mapping[str, Any]) -> ContainerDescription:
+def describe_container(
+    inspected: Mapping[str, Any], label_keys: Collection[str] = (), current: Labels = ()
+) -> ContainerDescription:
     """Extract a container's metadata from the inspect document of Docker or podman.
 
     The host name includes the domain name, if the container has one. It is empty if the container
-    shares the host's UTS namespace. Raises LookupError, TypeError or AttributeError if the document
-    is malformed.
+    shares the host's UTS namespace. The other arguments are those of `select_labels`. Raises
+    LookupError, TypeError or AttributeError if the document is malformed.
     """
     config, state = inspected["Config"], inspected.get("State") or {}
-    image, labels = extract_image_and_labels(config)
+    image, labels = extract_image_and_labels(config, label_keys, current)
     hostname = config.get("Hostname") or ""
     if (inspected.get("HostConfig") or {}).get("UTSMode") == "host":
         hostname = ""
@@ -126,24 +128,44 @@ def is_publishable(text: str) -> bool:
         return False
 
 
-def extract_image_and_labels(config: Mapping[str, Any]) -> tuple[str, Labels]:
+def extract_image_and_labels(
+    config: Mapping[str, Any], label_keys: Collection[str] = (), current: Labels = ()
+) -> tuple[str, Labels]:
     """Extract the image name and selected labels from a container's ``Config`` object."""
-    return config["Image"][:_MAX_LABEL_BYTES], select_labels(config.get("Labels") or {})
+    labels = select_labels(config.get("Labels") or {}, label_keys, current)
+    return config["Image"][:_MAX_LABEL_BYTES], labels
 
 
-def select_labels(labels: Mapping[str, str]) -> Labels:
-    """Select container labels up to the size limit: service and pod labels, then the shortest."""
+def select_labels(
+    labels: Mapping[str, str], label_keys: Collection[str] = (), current: Labels = ()
+) -> Labels:
+    """Select container labels up to the size limit.
 
-    def rank(label: tuple[str, str]) -> tuple[bool, int]:
-        return label[0] not in _PRIORITY_LABELS, len("".join(label))
+    The ``label_keys`` that policies name come first, then service and pod labels, then the
+    ``current`` selection, and then the shortest. A node that has not loaded its policies yet
+    therefore withdraws no label.
+    """
+    tiers = label_keys, _PRIORITY_LABELS, dict(current)
+
+    def rank(label: tuple[str, str]) -> tuple[int, ...]:
+        return *(label[0] not in tier for tier in tiers), len("".join(label))
 
     selected, remaining_bytes = [], _MAX_LABELS_BYTES
     for key, value in sorted(labels.items(), key=rank):
         try:
-            size_bytes = len(f"{key}={value}, ".encode())
+            size_bytes = _measure_label(key, value)
         except UnicodeEncodeError:  # JSON and environment variables can hold lone surrogates.
             continue
         if is_clean(key + value) and size_bytes <= min(_MAX_LABEL_BYTES, remaining_bytes):
             selected.append((key, value))
             remaining_bytes -= size_bytes
     return tuple(sorted(selected))
+
+
+def may_be_truncated(selected: Labels) -> bool:
+    """Return True if `select_labels` may have omitted a label for lack of space."""
+    return sum(_measure_label(*each) for each in selected) > _MAX_LABELS_BYTES - _MAX_LABEL_BYTES
+
+
+def _measure_label(key: str, value: str) -> int:
+    return len(f"{key}={value}, ".encode())

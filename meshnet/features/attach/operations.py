@@ -182,6 +182,7 @@ def _describe_target(target: Target) -> dict[str, object]:
         "project": description.project,
         "hostname": description.hostname,
         "health": description.health,
+        "local_addresses": target.local_addresses,
     }
 
 
@@ -190,6 +191,6 @@ def _open_target(
     text: str, node: Mapping[str, Any] | None, verb: str
 ) -> Iterator[tuple[Target, VethPair]]:
     with translate_errors(f"{verb} {text}"):
-        target = find_target(text)
+        target = find_target(text, node.get("label_keys", ()) if node else ())
         with open_veth(target.namespace, node, description=text) as veth:
             yield target, veth

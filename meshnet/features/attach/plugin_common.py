@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -118,11 +118,13 @@ def attach_interface(
     mac: str = "",
     host_ports: Sequence[Mapping[str, Any]] = (),
     options: LinkOptions = DEFAULT_LINK_OPTIONS,
+    get_labels: Callable[[Sequence[str]], Mapping[str, str]] | None = None,
 ) -> AttachResult:
     """Attach a container interface to the mesh. ``params`` go into ``POST /v1/attach``.
 
     ``host_ports`` are the port mappings that the node or a chained plugin will publish, in the
-    format of that request. Raises MeshError on failure, after removing anything newly created.
+    format of that request. ``get_labels`` receives the label keys that policies name. Raises
+    MeshError on failure, after removing anything newly created.
     """
     node = wait_for_node(client)
     if reason := node.get("unready"):
@@ -138,6 +140,8 @@ def attach_interface(
         if veth.exists and not veth.has_expected_peer:  # Stale: the runtime never tore it down.
             veth.remove()
         body = {"id": key.id, "target": "", "takes_dns": True, "network": key.network, **params}
+        if get_labels is not None:
+            body["labels"] = get_labels(node.get("label_keys", ()))
         is_new, config = not veth.exists, veth.connect(client, body, _parse_mac(mac), options)
         if host_ports and is_new and config["name_server"]:
             try:  # The node's DNS server may have started for this container.

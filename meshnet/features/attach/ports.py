@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterator, KeysView
 from itertools import chain, count
@@ -18,15 +19,18 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import ConfigError, StateError
 from meshnet.feature import Node
+from meshnet.features.attach import Admission, provide_admission
 from meshnet.features.attach.firewall import ContainerFirewall
+from meshnet.features.attach.labels import POD_NAME, POD_UID
 from meshnet.features.attach.store import AttachmentStore, AttachRequest
+from meshnet.features.attach.targets import NETNS_DIR
 from meshnet.features.dns.hostnames import is_valid_name
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import service_of
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
+from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PLUGIN_PREFIXES, PORT_ID_PREFIX
 from meshnet.features.ipam.service import Service
 from meshnet.ids import Address, Interface
 from meshnet.linux import links
@@ -44,6 +48,10 @@ NO_BRIDGE = "this node has no bridge: start the node with --address auto or --br
 
 # Longer than a mesh takes to initialise its range.
 _HOST_ADDRESS_TIMEOUT_S = 5.0
+# Matches a podman container id as shortened by `plugin_common.InterfaceKey.id`. The ids of ctr,
+# nerdctl and Nomad have another form.
+_PODMAN_ID = re.compile(r"/([0-9a-f]{12})-[0-9a-f]+/[^/]+$")
+_CNI_PREFIX, _NETAVARK_PREFIX = PLUGIN_PREFIXES
 
 
 class Port(NamedTuple):
@@ -59,13 +67,19 @@ async def open_ports(node: Node) -> Ports:
     endpoints = await node.shared(endpoints_of).start()
     store = await asyncio.to_thread(AttachmentStore, node.mesh.state)
     firewall = ContainerFirewall(await node.shared(provide_firewall).start(), store, endpoints)
-    return Ports(service, endpoints, store, firewall)
+    return Ports(service, endpoints, store, firewall, await node.shared(provide_admission).start())
 
 
 def find_bridge(mesh: Mesh) -> Link | None:
     """Return the node's bridge, or None if it has none. Raises OSError on a netlink error."""
     device = links.find_link(mesh.interface) if mesh.interface else None
     return device if device is not None and device.kind == "bridge" else None
+
+
+def find_podman_id(id_: str, entry: Entry | None) -> str:
+    """Return the short container id in a plugin's attachment id if it may be podman's, or ""."""
+    is_pod = entry is not None and POD_UID in dict(entry.labels)
+    return found[1] if not is_pod and (found := _PODMAN_ID.search(id_)) else ""
 
 
 class Ports:
@@ -77,6 +91,7 @@ class Ports:
         endpoints: Endpoints,
         store: AttachmentStore,
         firewall: ContainerFirewall,
+        admission: Admission,
     ) -> None:
         self.mesh = endpoints.mesh
         self.service = service
@@ -84,6 +99,7 @@ class Ports:
         self.store = store
         service.addresses.given_last = store.static_addresses
         self.firewall = firewall
+        self.admission = admission
         self.bridge: Link | None = None
         self.attached: dict[str, Port] = {}
         """The ports by name, as of the last sync."""
@@ -91,6 +107,8 @@ class Ports:
         """Addresses lost in a conflict, by attachment id, until the container is reattached."""
         self.needs_full_sync = True
         """True if the next sync must scan all ports."""
+        self.has_synced = False
+        """True once a full sync has completed."""
         self._lock = asyncio.Lock()
         self._updating: dict[str, str] = {}
         """Maps ports being updated to their ids. They may have addresses not yet in the alias."""
@@ -116,6 +134,34 @@ class Ports:
         """Return a human-readable name for an attached container."""
         entry = self.endpoints.get(PORT_ID_PREFIX + id_)
         return entry.names[0] if entry is not None and entry.names else id_
+
+    def is_undescribed(self, id_: str) -> bool:
+        """Return True if a container may have labels, names or addresses that its record lacks.
+
+        The result depends only on persistent state, so a restart of the node does not change it.
+        """
+        record_id = PORT_ID_PREFIX + id_
+        if (entry := self.endpoints.get(record_id)) is None:
+            return True
+        if entry.image:  # A runtime's description sets it together with all other metadata.
+            return False
+        if record_id.startswith((DOCKER_PREFIX, _NETAVARK_PREFIX)):
+            return True
+        # Through CNI, podman always passes a name, and never a pod.
+        is_named = bool(entry.names) and POD_NAME not in dict(entry.labels)
+        is_podman = record_id.startswith(_CNI_PREFIX) and is_named and find_podman_id(id_, entry)
+        return bool(is_podman) or self.store.get(id_).is_record_lost
+
+    async def update_record(self, entry: Entry) -> None:
+        """Publish a runtime's metadata for an attached container. Raises StateError."""
+        if (previous := self.endpoints.get(entry.id)) is None or entry == previous:
+            return
+        try:
+            await self.endpoints.put(entry)
+        finally:
+            self.admission.on_change()
+        if entry.local_addresses != previous.local_addresses:  # The firewall depends on them.
+            await self.sync(self.find_names(entry.id.removeprefix(PORT_ID_PREFIX)))
 
     def list_egress_pairs(self, attachment: Attachment) -> list[tuple[Address, Address]]:
         """Return the (host address, container address) pairs that can serve for egress.
@@ -197,6 +243,8 @@ class Ports:
                 except BaseException:
                     self.needs_full_sync = True
                     raise
+                finally:
+                    self.admission.on_change()
         await self.firewall.reconcile()
 
     async def _sync(self, names: Collection[str], ids_before: set[str]) -> None:
@@ -219,6 +267,7 @@ class Ports:
         await self._release({id_ for id_ in ids_before if id_ not in self._ids})
         if self.bridge is not None:
             await self.firewall.update(self.attached, None if is_full else {*names, *ours})
+        self.has_synced |= is_full
 
     def _remember(self, port: Port) -> None:
         name, attachment = port.link.name, port.attachment
@@ -300,6 +349,9 @@ class Ports:
     async def _publish_endpoint(self, attachment: Attachment, entry: Entry | None = None) -> None:
         id_ = PORT_ID_PREFIX + attachment.id
         published = self.endpoints.get(id_)
+        if entry is None and published is None and _is_container(attachment):
+            lost = self.store.get(attachment.id)._replace(is_record_lost=True)
+            await self.store.put(attachment.id, lost, self.ids())
         entry = (entry or published or _build_fallback_entry(id_, attachment.target)).replaced(
             mac=attachment.mac,
             addresses=tuple(each.ip for each in attachment.addresses),
@@ -326,6 +378,12 @@ class Ports:
             yield
         except StateError:  # Already reported as a trouble.
             self.needs_full_sync = True
+
+
+def _is_container(attachment: Attachment) -> bool:
+    """Return True if a runtime's container is attached, and not a namespace or a process."""
+    target = attachment.target
+    return not target or not (target.isdecimal() or "/" in target or (NETNS_DIR / target).exists())
 
 
 def _build_fallback_entry(id_: str, target: str) -> Entry:

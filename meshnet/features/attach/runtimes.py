@@ -24,15 +24,15 @@ from meshnet.errors import MeshError
 from meshnet.features.attach.docker_client import API_ERRORS, DockerApi
 from meshnet.features.attach.labels import (
     HEALTH_STATES,
-    POD_UID,
     describe_container,
     find_project,
     find_user_network,
     infer_project,
     map_runtime_addresses,
+    may_be_truncated,
     select_labels,
 )
-from meshnet.features.attach.ports import Ports
+from meshnet.features.attach.ports import Ports, find_podman_id
 from meshnet.features.dns.hostnames import select_names
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
@@ -51,7 +51,8 @@ _REMEDIES = {
 # Grace period of `health-unknown`: a runtime takes several seconds to restart.
 _API_GRACE_S = 20.0
 # Delay before each attempt. podman locks a container until it runs, for seconds on a busy host.
-_RETRY_DELAYS_S = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
+# Network policy may isolate the container until an attempt succeeds, so the first is immediate.
+_RETRY_DELAYS_S = (0.0, 0.1, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
 # A starting node queries all of its containers, and some responses wait for a lock.
 _MAX_CONCURRENT_REQUESTS = 4
 # Without an event stream, one container is polled per interval, in round-robin order.
@@ -63,8 +64,6 @@ _SETTLE_S = 1.0
 # Docker marks a paused container as unhealthy without a `health_status` event.
 _EVENTS = ["health_status", "pause", "connect", "disconnect"]
 _SHORT_ID_CHARACTERS = 12
-# Matches a podman container id as shortened by `plugin_common.InterfaceKey.id`.
-_SHORT_ID = re.compile(r"/([0-9a-f]{12})-[0-9a-f]+/[^/]+$")
 _SHORTENED_NETWORK = re.compile(r".{12}-[0-9a-f]{10}")
 _ERRORS = (*API_ERRORS, MeshError)
 
@@ -96,6 +95,13 @@ class RuntimeWatcher:
         runtime, container = _find_container(self._ports, id_)
         if runtime in self._runtimes:
             self._runtimes[runtime].track(id_, container)
+
+    def reselect_labels(self) -> None:
+        """Describe the containers again whose records may lack a label that a policy names."""
+        for id_ in self._ports.ids():
+            entry = self._ports.endpoints.get(PORT_ID_PREFIX + id_)
+            if entry is not None and may_be_truncated(entry.labels):
+                self.track(id_)
 
     def explain_missing_api(self, id_: str) -> str:
         """Return a warning if the runtime of an attachment has no API socket, or else ""."""
@@ -236,7 +242,7 @@ class _Runtime:
             self._watch(id_, container).networks = map_runtime_addresses(inspected)
         elif watched is not None and watched.networks is None and is_running:
             self._unwatch(id_, container)
-        await self._publish(id_, entry, updated)
+        await self._ports.update_record(updated)
         return is_running
 
     async def _handle_missing_api(self, id_: str, container: str) -> None:
@@ -245,13 +251,7 @@ class _Runtime:
             watched = self._watch(id_, container)
             watched.is_unreachable = True
             watched.has_health_check |= bool(entry.health)
-            await self._publish(id_, entry, entry.replaced(health=""))
-
-    async def _publish(self, id_: str, entry: Entry, updated: Entry) -> None:
-        if updated != entry:
-            await self._ports.endpoints.put(updated)
-        if updated.local_addresses != entry.local_addresses:  # The firewall depends on them.
-            await self._ports.sync(self._ports.find_names(id_))
+            await self._ports.update_record(entry.replaced(health=""))
 
     def _get_entry(self, id_: str, container: str) -> Entry | None:
         """Return the record of an attachment, unless it now belongs to another container."""
@@ -259,7 +259,8 @@ class _Runtime:
         return self._ports.endpoints.get(PORT_ID_PREFIX + id_) if is_current else None
 
     def _add_metadata(self, entry: Entry, inspected: Mapping[str, Any]) -> Entry:
-        described = describe_container(inspected)
+        label_keys = self._ports.admission.label_keys
+        described = describe_container(inspected, label_keys, entry.labels)
         others = (each for each in map_runtime_addresses(inspected) if each not in entry.addresses)
         entry = entry.replaced(
             image=described.image,
@@ -273,7 +274,7 @@ class _Runtime:
         return entry.replaced(
             names=entry.names or select_names([inspected["Name"].lstrip("/")]),
             project=described.project or find_project(dict(entry.labels)),
-            labels=select_labels(dict(described.labels + entry.labels)),
+            labels=select_labels(dict(described.labels + entry.labels), label_keys, entry.labels),
         )
 
     def _watch(self, id_: str, container: str) -> _Watched:
@@ -372,7 +373,7 @@ class _Runtime:
                 networks = self._watched[id_].networks or {}
                 kept = (a for a in entry.local_addresses if health or networks.get(a) != network)
                 updated = entry.replaced(health=health or entry.health, local_addresses=tuple(kept))
-                await self._publish(id_, entry, updated)
+                await self._ports.update_record(updated)
 
     def _read_start_time(self) -> int | None:
         """Return the time at which the daemon wrote its pid file, or None if it has none."""
@@ -398,9 +399,7 @@ def select_local_addresses(addresses: Iterable[Address], service: Service) -> tu
 def _find_container(ports: Ports, id_: str) -> tuple[str, str]:
     """Return the runtime and the short container id of an attachment, or two empty strings."""
     if (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES):
-        entry = ports.endpoints.get(PORT_ID_PREFIX + id_)
-        if entry is not None and POD_UID in dict(entry.labels):  # Kubernetes describes its pods.
-            return "", ""
-        return ("podman", found[1]) if (found := _SHORT_ID.search(id_)) else ("", "")
+        container = find_podman_id(id_, ports.endpoints.get(PORT_ID_PREFIX + id_))
+        return "podman" if container else "", container
     runtime, _, container = ports.store.get(id_).container.partition("/")
     return runtime, container

@@ -48,6 +48,8 @@ class AttachRequest(NamedTuple):
     """The container whose metadata the endpoint record has, as ``RUNTIME/SHORT_ID``."""
     members: tuple[Member, ...] = ()
     has_no_masquerade: bool = False
+    is_record_lost: bool = False
+    """True if the node has rebuilt a container's endpoint record from its port, without labels."""
 
     def to_args(self) -> list[str]:
         names = [f"--name={name}" for name in self.names]
@@ -147,6 +149,7 @@ def _parse_request(
     container: str = "",
     members: Sequence[Any] = (),
     has_no_masquerade: bool = False,
+    is_record_lost: bool = False,
     *_: object,
 ) -> AttachRequest:
     ports = tuple(PortMapping(*fields) for fields in published)
@@ -155,6 +158,7 @@ def _parse_request(
         container,
         tuple(Member(each[0], tuple(each[1]), each[2]) for each in members),
         has_no_masquerade,
+        is_record_lost,
     )
 
 

@@ -7,7 +7,7 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from meshnet.features.attach.labels import (
     describe_container,
     find_user_network,
     is_publishable,
+    map_runtime_addresses,
 )
 from meshnet.linux.containers.hostname import read_hostname
 from meshnet.linux.netns import get_netns_path
@@ -51,6 +52,8 @@ class Target(Value):
     network: str = ""
     hosts: Path | None = None
     """The container's hosts file, unless the user has taken control of its host name's entry."""
+    local_addresses: tuple[str, ...] = ()
+    """The container's addresses on the networks of its runtime."""
 
     @classmethod
     def named(cls, name: str) -> Target:
@@ -81,8 +84,11 @@ def _read_valid_hostname(pid: int) -> str:
     return hostname if is_publishable(hostname) else ""
 
 
-def find_target(text: str) -> Target:
-    """Resolve a namespace name or path, process id or container. Raises ConfigError or OSError."""
+def find_target(text: str, label_keys: Collection[str] = ()) -> Target:
+    """Resolve a namespace name or path, process id or container. Raises ConfigError or OSError.
+
+    A container's labels with ``label_keys`` take priority over its others.
+    """
     if not text or not is_clean(text):
         raise ConfigError(f"invalid target {text!r}: expected a container, namespace or process id")
     if found := re.fullmatch(r"/proc/(\d+)/ns/net", text):
@@ -95,7 +101,7 @@ def find_target(text: str) -> Target:
         return Target.named(text)
     if text.isdecimal() and Path("/proc", text).exists():
         return Target.process(text)
-    return _find_container(text)
+    return _find_container(text, label_keys)
 
 
 def filter_running(containers: list[str]) -> list[str]:
@@ -107,12 +113,12 @@ def filter_running(containers: list[str]) -> list[str]:
     return [container for container in containers if container in running]
 
 
-def _find_container(text: str) -> Target:
+def _find_container(text: str, label_keys: Collection[str]) -> Target:
     reasons = []
     for runtime in filter(shutil.which, _RUNTIMES):
         try:
             [found] = json.loads(run_runtime_cli(runtime, "container", "inspect", "--", text))
-            return _build_target(runtime, found)
+            return _build_target(runtime, found, label_keys)
         except ConfigError as error:
             reasons.append(f"{runtime}: {error}")
         except (ValueError, LookupError, TypeError):
@@ -140,7 +146,7 @@ def run_runtime_cli(runtime: str, *args: str) -> str:
     return result.stdout
 
 
-def _build_target(runtime: str, found: Mapping[str, Any]) -> Target:
+def _build_target(runtime: str, found: Mapping[str, Any], label_keys: Collection[str]) -> Target:
     pid, name = int(found["State"]["Pid"]), found["Name"].lstrip("/")
     if not pid:
         raise ConfigError("the container is not running, so start it first")
@@ -148,7 +154,7 @@ def _build_target(runtime: str, found: Mapping[str, Any]) -> Target:
         raise ConfigError("the container runs on another host, so attach it there")
     is_ambiguous = name.isdecimal() or (NETNS_DIR / name).exists()
     id_ = found["Id"][:_SHORT_ID] if len(name) > _MAX_ID_CHARACTERS or is_ambiguous else name
-    description, host_config = describe_container(found), found.get("HostConfig") or {}
+    description, host_config = describe_container(found, label_keys), found.get("HostConfig") or {}
     # The runtime's own paths are writable even if the container's mounts are read-only.
     hosts = Path(found.get("HostsPath") or _get_etc_path(pid, "hosts"))
     extra_hosts = {re.split("[:=]", each)[0] for each in host_config.get("ExtraHosts") or ()}
@@ -162,6 +168,7 @@ def _build_target(runtime: str, found: Mapping[str, Any]) -> Target:
         container=f"{runtime}/{found['Id'][:_SHORT_ID]}",
         network=find_user_network(found),
         hosts=None if is_mounted or is_pinned else hosts,
+        local_addresses=tuple(map(str, map_runtime_addresses(found))),
     )
 
 

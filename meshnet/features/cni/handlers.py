@@ -7,6 +7,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from meshnet.client import Client
@@ -75,7 +76,6 @@ def _add(call: Invocation, key: InterfaceKey, client: Client) -> object:
         "pools": options.pools,
         "subnets": cni.get_subnets(call),
         "own_names": cni.get_names(call),
-        "labels": cni.get_labels(call),
         "hostname": cni.get_hostname(call),
         "local_addresses": cni.get_other_addresses(call),
         "published": [] if cni.is_disabled(call, cni.PUBLISH_PORTS) else mappings,
@@ -88,7 +88,8 @@ def _add(call: Invocation, key: InterfaceKey, client: Client) -> object:
     namespace, mac = _find_namespace(call), cni.get_mac(call)
 
     def attach() -> AttachResult:
-        return attach_interface(client, key, namespace, params, mac, mappings, options.link)
+        labels = partial(cni.get_labels, call)
+        return attach_interface(client, key, namespace, params, mac, mappings, options.link, labels)
 
     result = _retry_during_restart(attach, client) if cni.is_pod_network(call) else attach()
     print_warnings(_PROGRAM, result.config["warnings"])

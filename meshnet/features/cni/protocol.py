@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from ipaddress import ip_interface
 from typing import TYPE_CHECKING, Any
 
@@ -207,7 +207,7 @@ def get_other_addresses(call: Invocation) -> list[str]:
     return addresses
 
 
-def get_labels(call: Invocation) -> dict[str, str]:
+def get_labels(call: Invocation, label_keys: Sequence[str] = ()) -> dict[str, str]:
     """Return the pod's labels and those in ``args``, ignoring invalid ones (CONVENTIONS.md)."""
     from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, select_labels
 
@@ -224,7 +224,7 @@ def get_labels(call: Invocation) -> dict[str, str]:
         labels |= {POD_NAME: name, POD_NAMESPACE: namespace}
         if uid := call.arguments.get("K8S_POD_UID"):
             labels[POD_UID] = uid
-    return dict(select_labels(labels))
+    return dict(select_labels(labels, label_keys))
 
 
 def get_port_mappings(call: Invocation) -> list[dict[str, object]]:

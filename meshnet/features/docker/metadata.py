@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import quote
 
 from meshnet.features.attach.docker_client import DockerApi
-from meshnet.features.attach.labels import describe_container, is_publishable
+from meshnet.features.attach.labels import describe_container, is_publishable, select_labels
 from meshnet.features.attach.ports import Ports
 from meshnet.features.dns.hostnames import explain_unserved_names, select_names
 from meshnet.features.docker.network_driver import get_port_name
@@ -46,17 +46,18 @@ class MetadataUpdater:
         others = [settings for port, _, settings in endpoints if port not in self._ports.attached]
         local_addresses = await self._read_local_addresses(inspected["Id"], others)
         description = describe_container(inspected)
+        label_keys, labels = self._ports.admission.label_keys, inspected["Config"].get("Labels")
         new = [n for port, n, _ in endpoints if (e := self.find_entry(port)) and not e.image]
         if new and description.project:
             # The container's queries wait for its description, so the reservations precede that.
             await self._reserve_siblings(inspected["Id"], description.project, new)
         for port, network, settings in endpoints:
             if (entry := self.find_entry(port)) is not None:
-                await self._ports.endpoints.put(
+                await self._ports.update_record(
                     entry.replaced(
                         names=self._merge_names(entry, inspected, settings, description.hostname),
                         image=description.image,
-                        labels=description.labels,
+                        labels=select_labels(labels or {}, label_keys, entry.labels),
                         health=description.health,
                         network=network if is_publishable(network) else "",
                         project=description.project,
@@ -64,8 +65,6 @@ class MetadataUpdater:
                         local_addresses=local_addresses,
                     )
                 )
-                if local_addresses != entry.local_addresses:
-                    await self._ports.sync([port])  # The firewall admits these addresses.
 
     async def set_health(self, container: str, health: str) -> None:
         """Update the health of a described container that has a health check. Raises StateError."""
@@ -86,8 +85,7 @@ class MetadataUpdater:
         if entry is None or entry.image:
             return True
         if addresses:
-            await self._ports.endpoints.put(entry.replaced(local_addresses=addresses))
-            await self._ports.sync([port])
+            await self._ports.update_record(entry.replaced(local_addresses=addresses))
         return bool(addresses)
 
     def is_attached(self, container: str) -> bool:

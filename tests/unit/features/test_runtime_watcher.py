@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.aio.tasks import Tasks
-from meshnet.features.attach import runtimes
+from meshnet.features.attach import Admission, runtimes
 from meshnet.features.attach.store import AttachmentStore, AttachRequest
 from meshnet.features.endpoints.entry import Entry
 
@@ -60,6 +60,7 @@ class FakePorts:
     def __init__(self, id_, **fields):
         self.id, self.entry, self.polls = id_, Entry(f"port/{id_}", **fields), 0
         self.endpoints, self.store = self, AttachmentStore(None)
+        self.admission = Admission()
         twins = SimpleNamespace(original=lambda address: address)
         ipam = SimpleNamespace(twins=twins, range_with=lambda _: None)
         self.service = SimpleNamespace(addresses=ipam)
@@ -74,11 +75,7 @@ class FakePorts:
     async def put(self, entry):
         self.entry = entry
 
-    async def sync(self, _):
-        pass
-
-    def find_names(self, _):
-        return []
+    update_record = put
 
     def get_display_name(self, id_):
         return id_
