@@ -4,8 +4,9 @@
         server.put(make_node("n1", "192.0.2.1"))
         run_node(*server.node_options("n1"))
 
-It serves any resource of the core API group. Objects are plain JSON; `kubernetes_objects` builds
-them. A test changes them with `put`, `patch` and `delete`, which bypass authorisation and faults.
+It serves any resource of the core API group, and NetworkPolicies. Objects are plain JSON;
+`kubernetes_objects` builds them. A test changes them with `put`, `patch` and `delete`, which bypass
+authorisation and faults.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ import trustme
 
 Json = dict[str, Any]
 _VERBS = {"POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}
+_NETWORKING = "networking.k8s.io/v1"
 
 
 class ApiCall(NamedTuple):
@@ -112,7 +114,9 @@ class MockApiServer:
 
     def put(self, body: Json) -> Json:
         """Create or replace an object regardless of its resourceVersion, and return it."""
-        resource, metadata = body["kind"].lower() + "s", body["metadata"]
+        resource, version, metadata = body["kind"].lower() + "s", "v1", body["metadata"]
+        if body["kind"] == "NetworkPolicy":
+            resource, version = "networkpolicies", _NETWORKING
         key = metadata.get("namespace", ""), metadata["name"]
         with self.changed:
             objects = self._objects.setdefault(resource, {})
@@ -120,7 +124,7 @@ class MockApiServer:
                 json.loads(objects[key])["metadata"]["uid"] if key in objects else str(uuid.uuid4())
             )
             assigned = {"uid": uid, "resourceVersion": str(self._version + 1)}
-            body = body | {"apiVersion": "v1", "metadata": metadata | assigned}
+            body = body | {"apiVersion": version, "metadata": metadata | assigned}
             kind, objects[key] = "MODIFIED" if key in objects else "ADDED", _encode(body)
             self.inject(resource, _encode_event(kind, objects[key]))
         return body
@@ -373,7 +377,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _parse_call(self) -> ApiCall:
         url, namespace = urlsplit(self.path), ""
-        query, parts = dict(parse_qsl(url.query)), url.path.removeprefix("/api/v1/").split("/")
+        prefix = f"/apis/{_NETWORKING}/" if "/networkpolicies" in url.path else "/api/v1/"
+        query, parts = dict(parse_qsl(url.query)), url.path.removeprefix(prefix).split("/")
         if parts[0] == "namespaces" and len(parts) > 2:
             _, namespace, *parts = parts
         resource, name = "/".join([parts[0], *parts[2:]]), "".join(parts[1:2])

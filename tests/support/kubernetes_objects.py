@@ -48,6 +48,11 @@ def make_namespace(name: str, **metadata: Any) -> Json:
     return {"kind": "Namespace", "metadata": {"name": name, **metadata}}
 
 
+def make_network_policy(name: str, spec: object, namespace: str = "default") -> Json:
+    metadata = {"name": name, "namespace": namespace}
+    return {"kind": "NetworkPolicy", "metadata": metadata, "spec": spec}
+
+
 def make_config_map(name: str, namespace: str, data: dict[str, str]) -> Json:
     return {"kind": "ConfigMap", "metadata": {"name": name, "namespace": namespace}, "data": data}
 
