@@ -6,8 +6,9 @@ import errno
 import os
 import socket
 import struct
+import sys
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from meshnet.linux.netlink import (
@@ -45,10 +46,11 @@ _IFLA_EVENT = 44
 _IFLA_EVENT_FEATURES = 2
 _IFLA_INFO_KIND = 1
 _IFLA_INFO_DATA = 2
+_IFLA_INFO_SLAVE_KIND = 4
 _IFLA_INFO_SLAVE_DATA = 5
 _IFLA_BR_STP_STATE = 5
 _IFLA_BR_MCAST_SNOOPING = 23
-_IFLA_BR_NF_CALL_IPTABLES = 36
+_IFLA_BR_NF_CALL = {4: 36, 6: 37}  # IFLA_BR_NF_CALL_IPTABLES, IFLA_BR_NF_CALL_IP6TABLES
 _IFLA_INET6_ADDR_GEN_MODE = 8
 _IFLA_PROTINFO = 12
 _NLA_F_NESTED = 0x8000
@@ -65,6 +67,7 @@ _IFLA_BRPORT_LEARNING = 8
 _IFLA_BRPORT_UNICAST_FLOOD = 9
 _IFLA_BRPORT_MCAST_FLOOD = 27
 _IFLA_BRPORT_BCAST_FLOOD = 30
+_IFLA_BRPORT_GROUP_FWD_MASK = 31
 _IFLA_BRPORT_ISOLATED = 33
 _IN6_ADDR_GEN_MODE_NONE = 1
 _VETH_INFO_PEER = 1
@@ -121,8 +124,10 @@ class Link(Value):
     """For a veth, the interface index of its peer, in whichever namespace the peer is."""
     is_hairpin: bool = False
     """True for a bridge port that may receive the frames that it has sent."""
-    calls_iptables: bool = False
-    """True for a bridge whose IPv4 traffic br_netfilter handles, whatever the sysctl says."""
+    filtered_versions: frozenset[int] = frozenset()
+    """For a bridge, the IP versions that br_netfilter handles whatever its sysctls say."""
+    group_fwd_mask: int = 0
+    """For a bridge port, the link-local group addresses that it forwards like other multicast."""
 
     @property
     def is_open_tap(self) -> bool:
@@ -176,9 +181,9 @@ def create_bridge(name: str, mac: bytes, mtu: int) -> None:
     )
 
 
-def enable_bridge_netfilter(index: int) -> None:
-    """Set a bridge's nf_call_iptables option, which needs br_netfilter. Raises OSError."""
-    options = pack_attr(_IFLA_BR_NF_CALL_IPTABLES, b"\x01")
+def set_bridge_netfilter(index: int, versions: Iterable[int], *, is_enabled: bool) -> None:
+    """Set a bridge's options nf_call_iptables (4) and nf_call_ip6tables (6). Raises OSError."""
+    options = b"".join(pack_attr(_IFLA_BR_NF_CALL[v], bytes((is_enabled,))) for v in versions)
     info = pack_attr(_IFLA_INFO_KIND, b"bridge") + pack_attr(_IFLA_INFO_DATA, options)
     request(
         _RTM_NEWLINK, Flags.ACK, _LINK.pack(0, 0, index, 0, 0) + pack_attr(_IFLA_LINKINFO, info)
@@ -301,8 +306,16 @@ def enable_hairpin(index: int) -> None:
     _set_port_flags(index, {_IFLA_BRPORT_MODE: True})
 
 
-def _set_port_flags(index: int, options: dict[int, bool]) -> None:
-    data = b"".join(pack_attr(kind, bytes((on,))) for kind, on in options.items())
+def set_group_fwd_mask(index: int, mask: int) -> None:
+    """Make a bridge port forward 01:80:c2:00:00:0N if bit N of ``mask`` is set. Raises OSError."""
+    _set_port_options(index, pack_attr(_IFLA_BRPORT_GROUP_FWD_MASK, struct.pack("=H", mask)))
+
+
+def _set_port_flags(index: int, flags: dict[int, bool]) -> None:
+    _set_port_options(index, b"".join(pack_attr(kind, bytes((on,))) for kind, on in flags.items()))
+
+
+def _set_port_options(index: int, data: bytes) -> None:
     change = pack_attr(_IFLA_PROTINFO | _NLA_F_NESTED, data)
     request(_RTM_SETLINK, Flags.ACK, _LINK.pack(socket.AF_BRIDGE, 0, index, 0, 0) + change)
 
@@ -410,6 +423,8 @@ def _parse_link(body: bytes) -> Link:
     has_lower = kind != VETH and _IFLA_LINK_NETNSID not in values
     lower = parse_u32(values.get(_IFLA_LINK, b"")) if has_lower else 0
     bridge = dict(parse_attrs(info.get(_IFLA_INFO_DATA, b""))) if kind == "bridge" else {}
+    is_port = parse_str(info.get(_IFLA_INFO_SLAVE_KIND, b"")) == "bridge"
+    port = dict(parse_attrs(info.get(_IFLA_INFO_SLAVE_DATA, b""))) if is_port else {}
     return Link(
         index,
         parse_str(values.get(_IFLA_IFNAME, b"")),
@@ -425,8 +440,9 @@ def _parse_link(body: bytes) -> Link:
         bool(flags & _IFF_LOOPBACK),
         bool(flags & _IFF_RUNNING),
         parse_u32(values.get(_IFLA_LINK, b"")) if kind == VETH else 0,
-        any(dict(parse_attrs(info.get(_IFLA_INFO_SLAVE_DATA, b""))).get(_IFLA_BRPORT_MODE, b"")),
-        any(bridge.get(_IFLA_BR_NF_CALL_IPTABLES, b"")),
+        any(port.get(_IFLA_BRPORT_MODE, b"")),
+        frozenset(v for v, option in _IFLA_BR_NF_CALL.items() if any(bridge.get(option, b""))),
+        int.from_bytes(port.get(_IFLA_BRPORT_GROUP_FWD_MASK, b""), sys.byteorder),
     )
 
 

@@ -15,8 +15,10 @@ def test_module_is_loaded_by_a_process_that_has_no_modprobe(monkeypatch):
     try:
         with monkeypatch.context() as patch:
             patch.setenv("PATH", "/nonexistent")
-            assert BridgeNetfilter().enable(find_link("pods")) == ""
-        assert find_link("pods").calls_iptables
+            netfilter = BridgeNetfilter()
+            netfilter.prepare(find_link("pods"), [4], is_kubernetes=True)
+            assert netfilter.enable(find_link("pods")) == ""
+        assert find_link("pods").filtered_versions == {4}
     finally:
         delete_link(find_link("pods").index)
         # The module would filter the bridges of all later tests in this guest.

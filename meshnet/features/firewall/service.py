@@ -12,11 +12,11 @@ from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.ids import Network
 from meshnet.linux.bridge import list_foreign_ports
-from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall import br_netfilter, nftables
 from meshnet.linux.firewall.host_firewall import HostFirewall, Outcome, list_own_kinds
 from meshnet.linux.firewall.interfaces import Interfaces, Uplinks, read_interfaces, read_uplinks
 from meshnet.linux.firewall.isolation_rules import COUNTERS, ISOLATION, NAT, Policy
-from meshnet.linux.firewall.tables import IP_FAMILIES, Ruleset, build_table_id
+from meshnet.linux.firewall.tables import IP_FAMILIES, POLICY, Ruleset, build_table_id
 from meshnet.linux.links import list_links
 from meshnet.linux.monitor import Changes
 from meshnet.linux.watcher import DEBOUNCE_S, ChangeWatcher
@@ -28,6 +28,8 @@ RulesetBuilder = Callable[[Interfaces, Sequence[Network]], Ruleset]
 
 # Grace period for a feature to load its state and declare its rules.
 _START_GRACE_S = 10.0
+# The kernel sends no rtnetlink notification when a module is loaded or unloaded.
+_MODULE_POLL_INTERVAL_S = 0.4
 _NFTABLES_ADVICE = "Install nftables, and run the node with CAP_NET_ADMIN. The node keeps retrying."
 
 
@@ -42,6 +44,7 @@ class FirewallService:
         self._firewall = HostFirewall()
         self._builders: dict[str, RulesetBuilder | None] = {}
         self._lock = asyncio.Lock()
+        self._needs_module = asyncio.Event()
         self._uplinks: Uplinks | None = None
         self._has_new_uplinks = True
         self._error = ""
@@ -50,6 +53,8 @@ class FirewallService:
         """The host's interfaces as of the last `apply`."""
         self.outcome: Outcome | None = None
         """The result of the last `apply`."""
+        self.on_applied: list[Callable[[], None]] = []
+        """Called on the event loop after each `apply` that has run, even if nothing has changed."""
 
     @property
     def br_netfilter_error(self) -> str:
@@ -82,6 +87,10 @@ class FirewallService:
                 self._has_new_uplinks, self._error = True, reason_of(error)
             else:
                 self._error = ""
+        if self.outcome is not None and self.outcome.has_br_netfilter is not None:
+            self._needs_module.set()
+        for callback in list(self.on_applied):
+            callback()
 
     async def run(self) -> NoReturn:
         """Reapply the firewall state whenever the host's network or ruleset changes."""
@@ -94,10 +103,13 @@ class FirewallService:
 
         with watcher, _watch_ruleset(wake_unless_own_change, self._firewall.ignore_generation):
             self._has_new_uplinks = True
-            while True:
-                await self.apply()
-                await watcher.wait()
-                self._has_new_uplinks |= not watcher.is_subscribed
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._watch_module(watcher.wake))
+                while True:
+                    await self.apply()
+                    await watcher.wait()
+                    self._has_new_uplinks |= not watcher.is_subscribed
+        raise AssertionError("the loop never ends")
 
     def report(self) -> object:
         """Return the firewall's section of the node's report."""
@@ -119,6 +131,16 @@ class FirewallService:
             if not any(list_foreign_ports(link, links) for link in links if link.name == name):
                 self._firewall.remove(name)
 
+    async def _watch_module(self, wake: Callable[[], None]) -> NoReturn:
+        """Call ``wake`` when br_netfilter is loaded or unloaded while a feature needs it."""
+        while True:
+            await self._needs_module.wait()
+            await asyncio.sleep(_MODULE_POLL_INTERVAL_S)
+            if self.outcome is None or self.outcome.has_br_netfilter is None:
+                self._needs_module.clear()
+            elif self.outcome.has_br_netfilter != br_netfilter.is_loaded():
+                wake()
+
     async def _must_keep_earlier_rules(self) -> bool:
         """Return True if a feature has not declared its rules yet, and earlier ones exist."""
         self._is_isolation_delayed = False
@@ -127,12 +149,12 @@ class FirewallService:
         kinds: set[str] = set()
         with contextlib.suppress(OSError):  # Writing a table reports the cause.
             kinds = await asyncio.to_thread(list_own_kinds, self._mesh.interface)
-        if not kinds:
+        if not kinds - {POLICY}:
             # Release 3f6db9c may have left no table, but only its iptables rule for the bridge.
             for name in [name for name, build in self._builders.items() if build is None]:
                 self._builders[name] = lambda *_: Ruleset(is_bridging=True)
-        self._is_isolation_delayed = kinds == {NAT} and self._get_policy().is_isolated
-        return bool(kinds)
+        self._is_isolation_delayed = kinds - {POLICY} == {NAT} and self._get_policy().is_isolated
+        return bool(kinds - {POLICY})
 
     def _apply(
         self, host: Interfaces, builders: Sequence[RulesetBuilder], policy: Policy
@@ -152,7 +174,7 @@ class FirewallService:
     def _record_changes(self, changes: Changes) -> bool:
         has_new_default = changes.rules or any(route.prefixlen <= 1 for route in changes.routes)
         self._has_new_uplinks |= changes.missed or changes.may_stack or has_new_default
-        return self._has_new_uplinks or changes.addresses
+        return self._has_new_uplinks or changes.addresses or self._mesh.interface in changes.devices
 
     def _find_troubles(self) -> Iterator[Trouble]:
         outcome, interface = self.outcome, self._mesh.interface

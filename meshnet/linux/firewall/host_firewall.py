@@ -11,6 +11,7 @@ from functools import reduce
 
 from meshnet.errors import MeshError, TapError, reason_of
 from meshnet.linux.firewall import (
+    br_netfilter,
     conntrack,
     forwarding,
     gateway_bridge,
@@ -18,7 +19,6 @@ from meshnet.linux.firewall import (
     iptables,
     nftables,
 )
-from meshnet.linux.firewall.br_netfilter import BridgeNetfilter
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import (
     ISOLATION,
@@ -35,11 +35,13 @@ from meshnet.linux.firewall.survey import Survey, survey_firewall
 from meshnet.linux.firewall.table_writer import TableWriter
 from meshnet.linux.firewall.tables import (
     IP_FAMILIES,
+    POLICY,
     Ruleset,
     Table,
     build_script,
     build_table_id,
     escape_interface,
+    is_policy_table,
     merge_tables,
     parse_table_interface,
 )
@@ -56,12 +58,14 @@ class Outcome(Value):
     ``table_errors`` says why a table could not be written, and ``error`` why any other step failed.
     ``not_forwarding`` names the interfaces that need IPv4 forwarding and have it disabled
     individually. ``br_netfilter_error`` says why br_netfilter is needed but not in force.
+    ``has_br_netfilter`` says whether that module was loaded, and is None if no feature needs it.
     """
 
     table_errors: dict[TableId, str]
     error: str
     not_forwarding: tuple[str, ...]
     br_netfilter_error: str
+    has_br_netfilter: bool | None = None
 
 
 class HostFirewall:
@@ -74,7 +78,7 @@ class HostFirewall:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._writer = TableWriter()
-        self._br_netfilter = BridgeNetfilter()
+        self._br_netfilter = br_netfilter.BridgeNetfilter()
         self._survey: Survey | None = None
         self._interface = ""
         self._nat: NatState | None = None
@@ -107,6 +111,8 @@ class HostFirewall:
         """Remove all rules for ``interface``, and ignore any later `apply`. Raises TapError."""
         with self._lock:
             self._is_removed = True
+            with contextlib.suppress(OSError):  # A flush may have deleted the kernel's record.
+                self._br_netfilter.release(self._interface)
             remove_rules({interface, self._interface or interface})
 
     def _apply(self, host: Interfaces, rulesets: Sequence[Ruleset], policy: Policy) -> Outcome:
@@ -128,9 +134,16 @@ class HostFirewall:
         self._close_unneeded(
             interface, nat, is_routing=is_routing[4], replaces_rp_filter=replaces_rp_filter
         )
+        filters_bridge = any(each.filters_bridge for each in rulesets) or _is_policy_active(host)
+        is_kubernetes = any(each.needs_br_netfilter for each in rulesets)
+        filtered = IP_FAMILIES if filters_bridge else (4,) if is_kubernetes else ()
+        self._br_netfilter.prepare(host.overlay, filtered, is_kubernetes=is_kubernetes)
         tables = [table for each in rulesets for table in each.tables]
+        tables += self._br_netfilter.build_record(interface)
         tables += self._build_own_tables(
-            host, policy, survey, is_routing, exempting, routes_services=routes_services
+            *(host, policy, survey, is_routing, exempting),
+            routes_services=routes_services,
+            filters_bridge=filters_bridge,
         )
         if replaces_rp_filter:
             tables.append(gateway_bridge.build_filter_table(interface))
@@ -153,7 +166,10 @@ class HostFirewall:
                     is_exposed=bool(policy.list_exposed(host, version)),
                 )
                 desired = matches if backend in exempting else ()
-                iptables.reconcile_accepts(backend, chain, desired, interface.__eq__)
+                is_diverted = filters_bridge and self._br_netfilter.is_diverting(version)
+                needs_bypass = is_diverted and iptables.has_foreign_rules(chain)
+                leading = [iptables.build_bridged_match(interface)] if needs_bypass else []
+                iptables.reconcile_accepts(backend, chain, desired, interface.__eq__, leading)
             if is_routing[4]:
                 forwarding.enable()
             if is_routing[4] and nat.published:
@@ -164,9 +180,11 @@ class HostFirewall:
             error = reason_of(failure)
         needed = dict.fromkeys((interface, *host.egress)) if is_routing[4] and not error else {}
         disabled = tuple(forwarding.find_disabled(needed))
-        needs_br_netfilter = any(each.needs_br_netfilter for each in rulesets)
-        br_netfilter_error = self._br_netfilter.enable(host.overlay) if needs_br_netfilter else ""
-        return Outcome(self._writer.errors, error, disabled, br_netfilter_error)
+        # The exemptions come first, so that the other firewall drops no bridged packet meanwhile.
+        br_netfilter_error = self._br_netfilter.enable(host.overlay)
+        return Outcome(
+            self._writer.errors, error, disabled, br_netfilter_error, self._br_netfilter.has_module
+        )
 
     def _close_unneeded(
         self, interface: str, nat: NatState, *, is_routing: bool, replaces_rp_filter: bool
@@ -190,6 +208,7 @@ class HostFirewall:
         exempting: Collection[iptables.Backend],
         *,
         routes_services: bool,
+        filters_bridge: bool,
     ) -> Iterator[Table]:
         """Yield the tables that isolate the overlay, and confine the forwarding opened for it."""
         for version, is_needed in is_routing.items():
@@ -199,9 +218,8 @@ class HostFirewall:
                 yield build_forwarding_table(
                     host, self._list_forwarding_devices(), others, routes_services=routes_services
                 )
-            routing = Routing(
-                is_needed, is_by_node, any(each.version == version for each in exempting)
-            )
+            is_exempted = any(each.version == version for each in exempting)
+            routing = Routing(is_needed, is_by_node, is_exempted, filters_bridge)
             yield from build_isolation_tables(
                 host, plan_boundary(version, host, policy, survey, routing)
             )
@@ -225,9 +243,10 @@ class HostFirewall:
     def _adopt(self, interface: str, survey: Survey) -> None:
         """Take over the rules for ``interface``, and those for interfaces that no longer exist."""
         is_ours = _select_interfaces({interface})
-        self._writer.adopt(
-            table for table in survey.tables if is_ours(parse_table_interface(table))
-        )
+        # The enforcer writes the policy's tables, but knows only those of its own interface.
+        own = (table for table in survey.tables if is_ours(parse_table_interface(table)))
+        self._writer.adopt(table for table in own if not is_policy_table(table, interface))
+        self._br_netfilter.adopt(interface)
         for backend, chain in survey.forward_chains.items():
             with contextlib.suppress(MeshError):  # A rule for a missing interface matches nothing.
                 iptables.reconcile_accepts(
@@ -252,9 +271,21 @@ class HostFirewall:
 
 
 def list_own_kinds(interface: str) -> set[str]:
-    """Return the kinds of IPv4 table that exist for ``interface``. Raises OSError."""
+    """Return which of `ISOLATION`, `NAT` and `POLICY` have a table for ``interface``.
+
+    Raises OSError.
+    """
     tables = nftables.list_tables()
-    return {kind for kind in (ISOLATION, NAT) if build_table_id("ip", kind, interface) in tables}
+    kinds = {kind for kind in (ISOLATION, NAT) if build_table_id("ip", kind, interface) in tables}
+    return kinds | {POLICY for table in tables if is_policy_table(table, interface)}
+
+
+def _is_policy_active(host: Interfaces) -> bool:
+    """Return True if the policy's rules see the bridge's traffic, and so must keep seeing it."""
+    if host.overlay.filtered_versions == IP_FAMILIES.keys():
+        with contextlib.suppress(OSError):  # Without nftables, there are no such rules.
+            return build_table_id("inet", POLICY, host.overlay.name) in nftables.list_tables()
+    return False
 
 
 def remove_rules(interfaces: Collection[str]) -> None:
@@ -271,6 +302,7 @@ def remove_rules(interfaces: Collection[str]) -> None:
         for interface in interfaces:
             if build_table_id("ip", NAT, interface) in tables:
                 set_device_sysctl(interface, "ipv4", "route_localnet", 0)
+            br_netfilter.restore_options(interface)
         for backend, chain in survey.forward_chains.items():
             iptables.reconcile_accepts(backend, chain, (), is_ours)
         if tables:

@@ -44,7 +44,12 @@ def has_foreign_rules() -> bool:
 def is_bridge_filtered(bridge: Link, version: int) -> bool:
     """Return True if br_netfilter sends bridged packets of an IP version through the IP hooks."""
     value = _read_sysctl(_BRIDGE_SYSCTLS[version])
-    return bool(value) and (value != b"0" or (version == 4 and bridge.calls_iptables))
+    return bool(value) and (value != b"0" or version in bridge.filtered_versions)
+
+
+def are_all_bridges_filtered(version: int) -> bool:
+    """Return True if the sysctl ``bridge-nf-call-*`` of an IP version exists and is enabled."""
+    return _read_sysctl(_BRIDGE_SYSCTLS[version]) not in (b"", b"0")
 
 
 def is_forwarding(interface: str) -> bool:

@@ -2,7 +2,8 @@
 
 Docker sets that chain's policy to DROP, which no other table can override. The rules are appended,
 so Docker's and the operator's rules take precedence. They accept broadly, and `isolation_rules`
-confines what they let through.
+confines what they let through. Only bridged traffic that would bypass the chain but for the node's
+use of br_netfilter is accepted ahead of the other rules, which were not written for it.
 
 A packet traverses the chains of both backends, and in a container, `iptables` may not be the
 backend that the host uses. The node therefore treats each backend that has a filter table.
@@ -76,11 +77,21 @@ def read_forward_chain(backend: Backend) -> tuple[str, ...] | None:
         return None
 
 
+def has_foreign_rules(chain: Sequence[str]) -> bool:
+    """Return True if a FORWARD chain has more than meshnet's rules and the policy ACCEPT."""
+    return any(line != "-P FORWARD ACCEPT" and not line.endswith(_ACCEPT) for line in chain)
+
+
+def build_bridged_match(bridge: str) -> str:
+    """Return the match, in `iptables -S` syntax, for the traffic between a bridge's ports."""
+    return f"-i {bridge} -o {bridge}"
+
+
 def build_accept_matches(
     bridge: str, routed: Collection[Network], *, is_bridging: bool, is_exposed: bool
 ) -> list[str]:
     """Return the matches, in `iptables -S` syntax, for a bridge and its ``routed`` networks."""
-    matches = [f"-i {bridge} -o {bridge}"] if is_bridging else []
+    matches = [build_bridged_match(bridge)] if is_bridging else []
     if routed:
         matches.append(f"-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT")
     for network in routed:
@@ -90,17 +101,24 @@ def build_accept_matches(
 
 
 def reconcile_accepts(
-    backend: Backend, chain: Sequence[str], matches: Collection[str], is_ours: Callable[[str], bool]
+    backend: Backend,
+    chain: Sequence[str],
+    matches: Collection[str],
+    is_ours: Callable[[str], bool],
+    leading: Collection[str] = (),
 ) -> bool:
     """Accept exactly ``matches`` for the interfaces that ``is_ours`` selects; True if changed.
 
-    ``chain`` is the current FORWARD chain. Raises TapError or OSError.
+    ``chain`` is the current FORWARD chain. The ``leading`` matches are accepted too, and a missing
+    one is inserted ahead of the chain's other rules. Raises TapError or OSError.
     """
     rules = [line.removeprefix("-A ") for line in chain if line.endswith(_ACCEPT)]
     existing = {rule for rule in rules if is_ours(_parse_bridge(rule))}
-    desired = {f"FORWARD {match} {_ACCEPT}" for match in matches}
+    first, last = ({f"FORWARD {match} {_ACCEPT}" for match in each} for each in (leading, matches))
+    desired = first | last
     # Adding comes first, so that replacing a rule interrupts no connection.
-    for change, changed in (("-A", desired - existing), ("-D", existing - desired)):
+    changes = {"-I": first - existing, "-A": last - first - existing, "-D": existing - desired}
+    for change, changed in changes.items():
         for rule in sorted(changed):
             backend.run(f"{change} {rule}")
     return desired != existing

@@ -152,11 +152,13 @@ class Routing(NamedTuple):
     """Whether the node needs forwarding of one IP version, and whether only it has enabled that.
 
     ``is_exempted`` means that the node exempts the bridge from an iptables FORWARD policy of DROP.
+    ``filters_bridge`` means that a feature filters the bridge's own traffic.
     """
 
     is_needed: bool
     is_by_node: bool
     is_exempted: bool
+    filters_bridge: bool = False
 
 
 def plan_boundary(
@@ -179,7 +181,7 @@ def plan_boundary(
         guards_inbound=is_isolated or routing.is_by_node or (is_exempted and bool(exposed)),
         guards_outbound=is_managed or routing.is_by_node or is_exempted or is_suggested,
         covers_transit=is_managed and is_node_device(host.overlay),
-        tracks_fragments=routing.is_needed or survey.has_foreign_rules,
+        tracks_fragments=routing.is_needed or routing.filters_bridge or survey.has_foreign_rules,
     )
 
 

@@ -12,9 +12,11 @@ from meshnet.values import Value
 
 IP_FAMILIES = {4: "ip", 6: "ip6"}
 """The nftables family of each IP version. Not all kernels have the inet family."""
+POLICY = "policy"
+"""The kind of table that the policy's enforcer writes, and that `HostFirewall` only removes."""
 
 # Only these kinds of table are meshnet's, because an operator may use similar names.
-_TABLE_NAME = re.compile(r"meshnet_(?:in|out|probe|dns)_(\w+)")
+_TABLE_NAME = re.compile(r"meshnet_(?:in|out|probe|dns|policy)_(\w+)")
 # `nft` cannot escape a quote, and treats a final asterisk as a wildcard.
 _QUOTABLE_NAME = re.compile(r"[\w.:@+=,-]+", re.ASCII)
 _CHAIN_BODY = re.compile(r"^ *chain \w+ \{$(.*?)^ *\}$", re.MULTILINE | re.DOTALL)
@@ -62,6 +64,9 @@ class Ruleset(Value):
     With ``routes_services``, the host forwards IPv4 traffic for the overlay even without a
     container, and despite any iptables FORWARD policy, not only Docker's. ``needs_br_netfilter``
     asks that the bridge's IPv4 traffic pass conntrack and the IP hooks (see `br_netfilter`).
+
+    ``filters_bridge`` asks that for both IP versions, and that conntrack see bridged IP fragments.
+    The traffic that thereby enters iptables' FORWARD chain is exempted from that chain.
     """
 
     tables: tuple[Table, ...] = ()
@@ -70,6 +75,7 @@ class Ruleset(Value):
     has_detours: bool = False
     routes_services: bool = False
     needs_br_netfilter: bool = False
+    filters_bridge: bool = False
 
 
 def build_table_id(family: str, kind: str, interface: str) -> TableId:
@@ -86,6 +92,11 @@ def parse_table_interface(table: TableId) -> str:
     """Return the escaped interface name in the name of one of meshnet's tables, or else ""."""
     match = _TABLE_NAME.fullmatch(table.name)
     return match[1] if match else ""
+
+
+def is_policy_table(table: TableId, interface: str) -> bool:
+    """Return True if ``table`` is one of the policy's tables for ``interface``."""
+    return table == build_table_id(table.family, POLICY, interface)
 
 
 def is_quotable(interface: str) -> bool:
