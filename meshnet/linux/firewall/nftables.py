@@ -56,7 +56,9 @@ _HOOK_NUMBER = 1
 _HOOKS = {1: "input", 2: "forward"}
 _TABLE_FLAGS, _DORMANT = 2, 0x1
 _GEN_ID = 1
-_LIST_ELEM, _ELEM_KEY, _ELEM_DATA, _DATA_VALUE = 1, 1, 2, 1
+_LIST_ELEM, _ELEM_KEY, _ELEM_DATA, _ELEM_EXPIRATION, _ELEM_EXPR = 1, 1, 2, 5, 7
+_DATA_VALUE, _DATA_VERDICT, _EXPR_DATA = 1, 2, 2
+_VERDICT_CODE, _VERDICT_CHAIN, _GOTO = 1, 2, -4
 _OBJ_TABLE, _OBJ_NAME, _OBJ_DATA = 1, 2, 4
 _COUNTER_PACKETS = 2
 
@@ -67,7 +69,7 @@ _MAX_ELEMENTS_PER_MESSAGE = 500
 # Limit per event-loop iteration; any remaining notification keeps the socket readable.
 _MAX_DRAIN_S = 0.001
 # NLMSG_GOODSIZE, the largest datagram of notifications.
-_MAX_DATAGRAM_BYTES = 8192
+MAX_NOTIFICATION_BYTES = 8192
 # The attribute that names the chain, in the messages that create or delete a chain or a rule.
 _CHAIN_ATTRIBUTES = {
     _SUBSYSTEM << 8 | 3: 3,
@@ -94,11 +96,14 @@ class FilterChain(NamedTuple):
 
 
 class ElementChange(NamedTuple):
-    """Keys to remove from a set, then elements to add: keys with map data, or with ``b""``."""
+    """Keys to remove from a set, then elements to add.
+
+    Each added key has its map data, the name of the chain that a verdict map goes to, or nothing.
+    """
 
     table: TableId
     set_name: str
-    add: Mapping[bytes, bytes]
+    add: Mapping[bytes, bytes | str]
     remove: Iterable[bytes]
 
 
@@ -106,31 +111,26 @@ class NotificationSocket:
     """A socket that is readable after any change to the host's nftables ruleset. Raises OSError.
 
     It calls ``ignore_generation`` with the generation id of each transaction that has changed only
-    kube-proxy's objects. kube-proxy does that up to once a second, and it affects no other rule.
+    the objects of kube-proxy or of the policy enforcer. Both do that with every container in the
+    cluster, and it affects no other rule.
     """
 
     def __init__(self, ignore_generation: Callable[[int], None] = lambda _: None) -> None:
-        kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-        self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
+        self._socket = open_notification_socket()
         self._ignore_generation = ignore_generation
         self._has_overflowed = False
         # The socket may have missed the beginning of the first transaction.
         self._is_transaction_ignorable = False
-        try:
-            self._socket.bind((0, _NOTIFICATIONS))
-        except OSError:
-            self.close()
-            raise
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
     def drain(self) -> bool:
-        """Read a bounded batch of notifications; return True unless all are from kube-proxy."""
+        """Read a bounded batch of notifications; return True unless all are ignorable."""
         is_relevant, deadline = self._has_overflowed, time.monotonic() + _MAX_DRAIN_S
         while time.monotonic() < deadline:
             try:
-                data = self._socket.recv(_MAX_DATAGRAM_BYTES)
+                data = self._socket.recv(MAX_NOTIFICATION_BYTES)
             except BlockingIOError:
                 self._has_overflowed = False
                 break
@@ -154,14 +154,37 @@ class NotificationSocket:
         self._socket.close()
 
 
+def open_notification_socket() -> socket.socket:
+    """Open a non-blocking socket that receives all nftables notifications. Raises OSError."""
+    kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
+    notifications = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
+    try:
+        notifications.bind((0, _NOTIFICATIONS))
+    except OSError:
+        notifications.close()
+        raise
+    return notifications
+
+
+def build_table_mark(table: TableId) -> bytes:
+    """Return the bytes that occur in every notification about a table or its content."""
+    return pack_attr(_TABLE_NAME, pack_str(table.name))
+
+
+def ends_transaction(datagram: bytes) -> bool:
+    """Return True for the datagram that follows all other notifications of a transaction."""
+    return next(parse_messages(datagram))[0] == _NEWGEN
+
+
 def _is_ignorable(kind: int, body: bytes) -> bool:
-    """Return True for a change within kube-proxy's table or chains."""
+    """Return True for a change within a policy table, or within kube-proxy's table or chains."""
     if kind in (_NEWTABLE, _DELTABLE):
         return False
     # Every object's first attribute is its table, and its chain is among the next two.
     values = dict(islice(parse_attrs(body[_HEADER.size :]), 3))
     chain = values.get(_CHAIN_ATTRIBUTES.get(kind, 0), b"")
-    return values.get(_TABLE_NAME) == b"kube-proxy\0" or chain.startswith(b"KUBE-")
+    table = values.get(_TABLE_NAME, b"")
+    return table.startswith((b"kube-proxy\0", b"meshnet_policy_")) or chain.startswith(b"KUBE-")
 
 
 def load(rules: str) -> None:
@@ -245,16 +268,23 @@ def read_rules(table: TableId) -> list[bytes]:
 
 def read_elements(table: TableId, name: str) -> dict[bytes, bytes]:
     """Return the keys of an nftables set, each with its map data or ``b""``. Raises OSError."""
+    return {
+        _parse_value(each[_ELEM_KEY]): _parse_value(each.get(_ELEM_DATA, b""))
+        for each in _dump_elements(table, name)
+    }
+
+
+def read_element_counters(table: TableId, name: str) -> dict[bytes, tuple[int, float]]:
+    """Return each key of a dynamic set with its packet count and its remaining lifetime in seconds.
+
+    Raises OSError.
+    """
     found = {}
-    for response in exchange(_GETSETELEM, Flags.DUMP, _pack_set_id(table, name), NETLINK_NETFILTER):
-        listed = dict(parse_attrs(response[_HEADER.size :])).get(_LIST_ELEMENTS, b"")
-        for _, element in parse_attrs(listed):
-            values = dict(parse_attrs(element))
-            key, data = (
-                dict(parse_attrs(values.get(kind, b""))).get(_DATA_VALUE, b"")
-                for kind in (_ELEM_KEY, _ELEM_DATA)
-            )
-            found[key] = data
+    for each in _dump_elements(table, name):
+        counter = dict(parse_attrs(dict(parse_attrs(each[_ELEM_EXPR]))[_EXPR_DATA]))
+        packets = int.from_bytes(counter[_COUNTER_PACKETS], "big")
+        lifetime_s = int.from_bytes(each[_ELEM_EXPIRATION], "big") / 1000
+        found[_parse_value(each[_ELEM_KEY])] = packets, lifetime_s
     return found
 
 
@@ -272,6 +302,16 @@ def read_counters(table: TableId) -> dict[str, int]:
         packets = dict(parse_attrs(values[_OBJ_DATA])).get(_COUNTER_PACKETS, b"")
         counts[parse_str(values[_OBJ_NAME])] = int.from_bytes(packets, "big")
     return counts
+
+
+def _dump_elements(table: TableId, name: str) -> Iterator[dict[int, bytes]]:
+    for response in exchange(_GETSETELEM, Flags.DUMP, _pack_set_id(table, name), NETLINK_NETFILTER):
+        listed = dict(parse_attrs(response[_HEADER.size :])).get(_LIST_ELEMENTS, b"")
+        yield from (dict(parse_attrs(element)) for _, element in parse_attrs(listed))
+
+
+def _parse_value(data: bytes) -> bytes:
+    return dict(parse_attrs(data)).get(_DATA_VALUE, b"")
 
 
 def _parse_generation(body: bytes) -> int:
@@ -293,9 +333,13 @@ def _pack_set_id(table: TableId, name: str) -> bytes:
     )
 
 
-def _pack_element(key: bytes, data: bytes) -> bytes:
+def _pack_element(key: bytes, data: bytes | str) -> bytes:
     packed = _pack_nested(_ELEM_KEY, pack_attr(_DATA_VALUE, key))
-    if data:
+    if data and isinstance(data, str):
+        verdict = pack_attr(_VERDICT_CODE, _GOTO.to_bytes(4, "big", signed=True))
+        verdict += pack_attr(_VERDICT_CHAIN, pack_str(data))
+        packed += _pack_nested(_ELEM_DATA, _pack_nested(_DATA_VERDICT, verdict))
+    elif data and isinstance(data, bytes):
         packed += _pack_nested(_ELEM_DATA, pack_attr(_DATA_VALUE, data))
     return _pack_nested(_LIST_ELEM, packed)
 

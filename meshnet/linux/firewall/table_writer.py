@@ -136,7 +136,7 @@ class TableWriter:
     def _is_intact(self, table: Table) -> bool:
         rules = nftables.read_rules(table.id)
         # A flush between the write and its read-back is missing from the recorded rules too.
-        if rules == self._rules.get(table.id) and len(rules) >= count_rules(table):
+        if rules == self._rules.get(table.id) and len(rules) >= count_rules(table.chains):
             with contextlib.suppress(FileNotFoundError):
                 return nftables.is_dormant(table.id) == table.is_dormant and all(
                     nftables.read_elements(table.id, each.name) == each.elements

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 
@@ -26,6 +27,9 @@ _IFNAMSIZ = 16
 _TYPES: dict[str, tuple[int, Callable[[bytes], object]]] = {
     "ipv4_addr": (4, IPv4Address),
     "ipv6_addr": (16, IPv6Address),
+    "ether_addr": (8, lambda field: field[:6].hex(":")),
+    "iface_index": (4, lambda field: int.from_bytes(field, sys.byteorder)),
+    "raw128": (16, lambda field: f"0x{field.hex()}"),
     "inet_proto": (4, lambda field: field[0]),
     "inet_service": (4, lambda field: int.from_bytes(field[:2], "big")),
     "ifname": (_IFNAMSIZ, lambda field: '"' + field.rstrip(b"\0").decode() + '"'),
@@ -128,9 +132,9 @@ def merge_tables(tables: Iterable[Table]) -> dict[TableId, Table]:
     return merged
 
 
-def count_rules(table: Table) -> int:
+def count_rules(chains: str) -> int:
     """Return the number of rules in a table's chains, which have one statement per line."""
-    bodies = _CHAIN_BODY.findall(table.chains)
+    bodies = _CHAIN_BODY.findall(chains)
     lines = (line.strip() for body in bodies for line in body.splitlines())
     return sum(1 for line in lines if line and not line.startswith(("type ", "#")))
 
@@ -173,14 +177,15 @@ def build_script(replace: Iterable[Table], remove: Iterable[TableId] = ()) -> st
 def _format_set(set_: Set) -> str:
     types = " : ".join(" . ".join(each) for each in (set_.key, set_.data) if each)
     elements = [
-        _format_fields(set_.key, key) + (f" : {_format_fields(set_.data, data)}" if data else "")
+        format_fields(set_.key, key) + (f" : {format_fields(set_.data, data)}" if data else "")
         for key, data in set_.elements.items()
     ]
     content = f"elements = {format_list(elements)}; " if elements else ""
     return f"{'map' if set_.data else 'set'} {set_.name} {{ type {types}; {content}}}"
 
 
-def _format_fields(types: Sequence[str], packed: bytes) -> str:
+def format_fields(types: Sequence[str], packed: bytes) -> str:
+    """Format a set element's key or data, which has these `nft` types, in `nft` syntax."""
     fields = []
     for name in types:
         size, decode = _TYPES[name]

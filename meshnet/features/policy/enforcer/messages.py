@@ -14,7 +14,7 @@ from meshnet.aio.process.messages import MessageCodec
 HOST = "host"
 """Peer name: nickname."""
 ENDPOINT = "endpoint"
-"""``PEER/SLOT``: the slot of the channel ``endpoints``, in hexadecimal."""
+"""``PEER/SLOT``: the slot of the channel ``endpoints``, in hexadecimal; None if empty."""
 PORT = "port"
 """The id of a local container's endpoint record: `PortFact`."""
 NATIVE = "native"
@@ -32,7 +32,10 @@ NETWORK_POLICY = "network-policy"
 
 
 class PortFact(NamedTuple):
-    """A container's bridge port. ``is_undescribed`` is True while its labels are unknown."""
+    """A container's bridge port. ``is_undescribed`` is True while its labels are unknown.
+
+    ``mac`` is in hexadecimal without separators, and ``addresses`` have no prefix length.
+    """
 
     interface_index: int
     mac: str
@@ -85,6 +88,7 @@ class Reset(NamedTuple):
     """All facts follow. ``peer`` is the name of the node's peer."""
 
     peer: str
+    settings: SettingsFact
 
 
 class Request(NamedTuple):

@@ -1,0 +1,217 @@
+"""Compiles policies and workloads into two nftables tables, incrementally.
+
+A host holds only the policies that select its own workloads, and the sets that those need.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import product
+from typing import NamedTuple
+
+from meshnet.features.policy.engine import guards, rules
+from meshnet.features.policy.engine.address_sets import VERSIONS, AddressSets
+from meshnet.features.policy.engine.chains import Chains, Group, PolicyKey
+from meshnet.features.policy.engine.guards import Element
+from meshnet.features.policy.engine.index import AnySelector, SelectorIndex, WorkloadIndex
+from meshnet.features.policy.engine.model import DIRECTIONS, Direction, Guards, Policy, Workload
+from meshnet.linux.firewall.incremental.model import TableModel
+from meshnet.linux.firewall.tables import build_table_id, pack_ifname
+
+TABLE_KIND = "policy"
+
+
+class Subject(NamedTuple):
+    """A local workload, its group in each direction in which it is selected, and its elements.
+
+    It ``is_blocked`` if a policy isolates it on a host that cannot filter bridged packets.
+    """
+
+    workload: Workload
+    groups: Mapping[Direction, Group]
+    is_blocked: bool
+    is_guarded: bool
+    filter_elements: tuple[Element, ...]
+    guard_elements: tuple[Element, ...]
+
+    @property
+    def is_isolated(self) -> bool:
+        return any(group.is_enforced for group in self.groups.values())
+
+    @property
+    def is_undecided(self) -> bool:
+        return any(group.undecided for group in self.groups.values())
+
+
+class _Conditions(NamedTuple):
+    """What affects the elements of all subjects."""
+
+    has_guards: bool = False
+    exempt: tuple[AnySelector, ...] = ()
+    can_filter: bool = True
+
+
+class Compiler:
+    """Keeps the tables ``filter`` and ``guards`` equal to what the policies and workloads need.
+
+    The tables are consistent after `compile`, whose cost depends only on what has changed.
+    """
+
+    def __init__(self, interface: str) -> None:
+        self.filter = TableModel(build_table_id("inet", TABLE_KIND, interface), rules.SETS)
+        self.guards = TableModel(build_table_id("bridge", TABLE_KIND, interface), guards.SETS)
+        self.policies: dict[PolicyKey, Policy] = {}
+        self.subjects: dict[str, Subject] = {}
+        self.index = WorkloadIndex()
+        self.sets = AddressSets(self.filter, self.index)
+        self._chains = Chains(self.filter, self.sets, self.policies)
+        self._selectors = SelectorIndex()
+        self._policies_by_selector: dict[AnySelector, set[PolicyKey]] = {}
+        self._enforced: set[PolicyKey] = set()
+        self._conditions = _Conditions()
+        self._changed_policies: set[PolicyKey] = set()
+        self._outdated: set[str] = set()
+        """The keys of the local workloads whose subjects must be rebuilt."""
+        self._link_host({})
+
+    def put_workload(self, key: str, workload: Workload | None) -> None:
+        """Add, change or, for None, remove a workload."""
+        if workload != self.index.workloads.get(key):
+            self.sets.replace_workload(self.index.replace(key, workload), workload)
+            if key in self.subjects or (workload is not None and workload.is_local):
+                self._outdated.add(key)
+
+    def put_policies(self, name: str, policies: Iterable[Policy]) -> None:
+        """Replace the policies, one for each direction at most, that have this name."""
+        by_direction = {policy.direction: policy for policy in policies}
+        for direction in DIRECTIONS:
+            key, new = (name, direction), by_direction.get(direction)
+            if (old := self.policies.get(key)) == new:
+                continue
+            if old is not None:
+                self._forget_policy(key, old)
+            if new is not None:
+                self._remember_policy(key, new)
+            self._changed_policies.add(key)
+            for selector in {each.subjects for each in (old, new) if each is not None}:
+                for local in self.subjects.keys() - self._outdated:
+                    if selector.evaluate(self.subjects[local].workload) is not False:
+                        self._outdated.add(local)
+
+    def compile(self, skeleton: str, settings: Guards, *, can_filter: bool) -> None:
+        """Bring the tables up to date. ``skeleton`` is the result of `rules.build_skeleton`.
+
+        Unless the host ``can_filter`` bridged packets, isolated containers are blocked entirely.
+        """
+        has_guards = settings.is_forced or bool(self._enforced)
+        conditions = _Conditions(has_guards, settings.exempt, can_filter)
+        if conditions != self._conditions:
+            self._conditions = conditions
+            self._outdated.update(self.subjects)
+        self.filter.skeleton = skeleton if self.policies else ""
+        self.guards.skeleton = guards.SKELETON if has_guards else ""
+        # Releasing comes last, so that the chains and sets that stay in use are not rebuilt.
+        replaced = [self.subjects.pop(key) for key in self._outdated & self.subjects.keys()]
+        for key in sorted(self._outdated & self.index.workloads.keys()):
+            self.subjects[key] = self._add_subject(self.index.workloads[key])
+        if any(subject.workload.is_host for subject in replaced) and not any(
+            subject.workload.is_host for subject in self.subjects.values()
+        ):
+            self._link_host({})
+        self._chains.refresh(self._changed_policies & self.policies.keys())
+        for subject in replaced:
+            self._remove_subject(subject)
+        self._outdated, self._changed_policies = set(), set()
+
+    def _remember_policy(self, key: PolicyKey, policy: Policy) -> None:
+        self.policies[key] = policy
+        self._policies_by_selector.setdefault(policy.subjects, set()).add(key)
+        self._selectors.add(policy.subjects)
+        if not policy.is_audit:
+            self._enforced.add(key)
+
+    def _forget_policy(self, key: PolicyKey, policy: Policy) -> None:
+        del self.policies[key]
+        self._enforced.discard(key)
+        self._policies_by_selector[policy.subjects].remove(key)
+        if not self._policies_by_selector[policy.subjects]:
+            del self._policies_by_selector[policy.subjects]
+            self._selectors.remove(policy.subjects)
+
+    def _find_groups(self, workload: Workload) -> Iterator[Group]:
+        by_selector = self._policies_by_selector
+        selecting = [key for each in self._selectors.select(workload) for key in by_selector[each]]
+        unknown = (s for s in by_selector if s.evaluate(workload) is None)
+        undecided = {key for each in unknown for key in by_selector[each]} if workload.is_pending else ()
+        for direction in DIRECTIONS:
+            names = sorted(name for name, own in selecting if own == direction)
+            enforced = tuple(name for name in names if (name, direction) in self._enforced)
+            possible = (key for key in undecided if key[1] == direction and key in self._enforced)
+            if waiting := tuple(sorted(name for name, _ in possible)):
+                yield Group(direction, enforced, "pending", waiting)
+            elif enforced:  # The rules of an audited policy must not widen an enforced one.
+                yield Group(direction, enforced, "isolated")
+            elif names:
+                yield Group(direction, tuple(names), "audited")
+
+    def _add_subject(self, workload: Workload) -> Subject:
+        groups = {group.direction: group for group in self._find_groups(workload)}
+        for group in groups.values():
+            self._chains.acquire(group)
+        isolated = {direction for direction, group in groups.items() if group.is_enforced}
+        port, (has_guards, exempt, can_filter) = workload.port, self._conditions
+        is_exempt = any(selector.evaluate(workload) for selector in exempt)
+        is_blocked = port is not None and bool(isolated) and not can_filter
+        guard_elements: Iterable[Element] = ()
+        if port is not None and is_blocked:
+            guard_elements = guards.list_blocking_elements(port)
+        elif port is not None and has_guards:
+            guard_elements = guards.list_guard_elements(
+                workload, port, is_exempt=is_exempt, is_isolated="ingress" in isolated
+            )
+        if workload.is_host:
+            self._link_host(groups)
+        subject = Subject(
+            *(workload, groups, is_blocked),
+            is_blocked or (port is not None and has_guards and not is_exempt),
+            () if workload.is_host else tuple(self._list_filter_elements(workload, groups)),
+            tuple(guard_elements),
+        )
+        for table, element in self._list_elements(subject):
+            table.add_element(*element)
+        return subject
+
+    def _remove_subject(self, subject: Subject) -> None:
+        for table, element in self._list_elements(subject):
+            table.remove_element(*element)
+        for group in subject.groups.values():
+            self._chains.release(group)
+
+    def _link_host(self, groups: Mapping[Direction, Group]) -> None:
+        for direction in DIRECTIONS:
+            group = groups.get(direction)
+            chain = [f"goto {self._chains.get_name(group)}"] if group else []
+            self.filter.put_chain(f"host_{direction}", chain)
+
+    def _list_elements(self, subject: Subject) -> Iterator[tuple[TableModel, Element]]:
+        yield from ((self.filter, element) for element in subject.filter_elements)
+        yield from ((self.guards, element) for element in subject.guard_elements)
+
+    def _list_filter_elements(
+        self, workload: Workload, groups: Mapping[Direction, Group]
+    ) -> Iterator[Element]:
+        addresses = workload.addresses + workload.secondary
+        link_local = (guards.derive_link_local(workload.port.mac),) if workload.port else ()
+        for address in addresses + link_local:
+            version = VERSIONS[len(address)]
+            yield f"containers{version}", address, ""
+            if not workload.is_pod:  # NetworkPolicy makes no exception for DNS.
+                yield f"dns_clients{version}", address, ""
+            for direction, group in groups.items():
+                yield f"{direction}{version}", address, self._chains.get_name(group)
+        for source, destination in product(addresses if groups else (), repeat=2):
+            if len(source) == len(destination):
+                yield f"itself{VERSIONS[len(source)]}", source + destination, ""
+        for direction, bridge in product(groups, workload.undescribed_bridges):
+            if groups[direction].is_enforced:
+                yield f"undescribed_{direction}", pack_ifname(bridge), ""

@@ -1,0 +1,110 @@
+"""`PolicyEngine`: turns a stream of facts into firewall state, and explains the result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import ip_network
+from typing import Any
+
+from meshnet.features.policy.enforcer import messages
+from meshnet.features.policy.enforcer.messages import SettingsFact, Status
+from meshnet.features.policy.engine import guards, model, rules
+from meshnet.features.policy.engine.compiler import Compiler
+from meshnet.features.policy.engine.inventory import Inventory
+from meshnet.features.policy.engine.model import Direction, Guards, Policy, Requirement, Verdict
+from meshnet.features.policy.engine.network_policy import translate_policy
+from meshnet.features.policy.engine.verdicts import judge_connection
+from meshnet.features.policy.native.records import GUARDS_KEY, parse_guards, parse_policies
+
+
+class PolicyEngine:
+    """The policy state of the host ``peer``, whose interface and pod prefix never change."""
+
+    def __init__(self, peer: str, settings: SettingsFact) -> None:
+        self.compiler = Compiler(settings.interface)
+        self.inventory = Inventory(peer, settings.pod_prefix)
+        self.table_error = ""
+        """Why the filter table cannot be written. The next `compile` then blocks its subjects."""
+        self._guards = Guards()
+        self._policies: dict[str, bool] = {}
+        """Whether each policy is fully understood, by name."""
+        self._put_settings(settings)
+
+    @property
+    def blocking_error(self) -> str:
+        """Why this host cannot filter its containers' packets, or an empty string."""
+        return self.table_error or self._settings.br_netfilter_error
+
+    def handle_fact(self, kind: str, key: str, value: Any) -> None:
+        """Record a fact, which takes effect with `compile`; see `messages` for the kinds."""
+        if kind == messages.SETTINGS:
+            self._put_settings(SettingsFact(*value))
+        elif kind == messages.NATIVE and key == GUARDS_KEY:
+            self._guards = Guards() if value is None else parse_guards(value.encode("latin-1"))
+        elif kind in (messages.NATIVE, messages.NETWORK_POLICY) and value is None:
+            self._policies.pop(key, None)
+            self.compiler.put_policies(key, ())
+        elif kind == messages.NATIVE:
+            self._put_policies(key, *parse_policies(key, value.encode("latin-1")))
+        elif kind == messages.NETWORK_POLICY:
+            self._put_policies(key, *translate_policy(key, value))
+        else:
+            self.inventory.handle_fact(kind, key, value)
+
+    def compile(self) -> None:
+        """Bring the compiler's tables up to date with the facts."""
+        for key, workload in self.inventory.take_changes():
+            self.compiler.put_workload(key, workload)
+        settings, (is_forced, exempt) = self._settings, self._guards
+        if namespaces := frozenset(settings.unguarded_namespaces):
+            exempt += (model.build_selector(Requirement(model.NAMESPACE, namespaces)),)
+        self.compiler.compile(
+            self._skeleton,
+            Guards(is_forced or settings.has_guards, exempt),
+            can_filter=not self.blocking_error,
+        )
+
+    def judge(
+        self, direction: Direction, source: bytes, destination: bytes, protocol: str, port: int
+    ) -> Verdict:
+        """Return this host's verdict on a new connection between two packed addresses."""
+        return judge_connection(self.compiler, direction, source, destination, protocol, port)
+
+    def list_subjects(self) -> dict[str, list[str]]:
+        """Return the names of the local workloads that each policy selects."""
+        found: dict[str, list[str]] = {name: [] for name in self._policies}
+        for name, selector in {(p.name, p.subjects) for p in self.compiler.policies.values()}:
+            selected = self.compiler.index.select(selector)
+            found[name] = sorted(each.name for each in selected if each.is_local)
+        return found
+
+    def list_mask_changes(self) -> Iterator[tuple[str, int]]:
+        """Yield the key of each port whose group_fwd_mask must change, and the new mask."""
+        for key, port in self.inventory.ports.items():
+            is_guarded = self.compiler.subjects[key].is_guarded
+            if is_guarded != (port.group_fwd_mask == guards.GROUP_FWD_MASK):
+                yield key, guards.GROUP_FWD_MASK if is_guarded else 0
+
+    def build_status(self) -> Status:
+        """Summarise the compiled state."""
+        subjects = self.compiler.subjects.values()
+        isolated = [each for each in subjects if each.groups and each.is_isolated]
+        pending = (s for s in isolated if s.workload.is_pending and s.is_undecided)
+        return Status(
+            len(self._policies),
+            len(isolated),
+            sum(each.is_guarded for each in subjects),
+            self.blocking_error if self._policies else "",
+            pending=tuple(sorted(each.workload.name for each in pending)),
+            invalid=tuple(sorted(name for name, is_ok in self._policies.items() if not is_ok)),
+        )
+
+    def _put_policies(self, name: str, policies: tuple[Policy, ...], is_understood: bool) -> None:
+        self._policies[name] = is_understood
+        self.compiler.put_policies(name, policies)
+
+    def _put_settings(self, settings: SettingsFact) -> None:
+        self._settings, networks = settings, list(map(ip_network, settings.networks))
+        self._skeleton = rules.build_skeleton(
+            settings.interface, networks, is_dedicated=settings.is_dedicated
+        )

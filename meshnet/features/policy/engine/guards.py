@@ -1,0 +1,124 @@
+"""The port guards: stateless rules that bind each container's bridge port to its own addresses.
+
+Policies identify workloads by IP address, and see only untagged IP packets. The guards have a table
+of their own, so that no conntrack rule precedes them.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+
+from meshnet.features.policy.engine.address_sets import VERSIONS
+from meshnet.features.policy.engine.model import BridgePort, Workload
+from meshnet.features.policy.engine.rules import LOG_OPTIONS
+from meshnet.linux.firewall.incremental.model import SetType
+
+Element = tuple[str, bytes, str]
+"""The name of a set, a key and, in a verdict map, a chain."""
+
+FORGED = "forged"
+"""The counter of the frames that the guards have dropped, and the set of their ports."""
+GROUP_FWD_MASK = 0xFFFD
+"""Makes a bridge port pass frames for 01:80:c2:00:00:0X through the hooks, except PAUSE frames.
+
+Otherwise the bridge learns their source address unfiltered (br_handle_frame in Linux).
+"""
+
+_PORT = "iface_index"
+SETS = {
+    "senders": SetType((_PORT,), is_verdict_map=True),
+    "receivers": SetType((_PORT,), is_verdict_map=True),
+    "macs": SetType((_PORT, "ether_addr")),
+    "own4": SetType((_PORT, "ipv4_addr")),
+    "own6": SetType((_PORT, "ipv6_addr")),
+    # The target of a neighbour advertisement has no name before nftables 1.0.9.
+    "targets6": SetType((_PORT, "raw128"), typeof="iif . @th,64,128"),
+}
+
+# br_netfilter skips frames with VLAN 0 or with two tags, yet Linux delivers them to sockets.
+# Broadcast and multicast packets match no isolated address, yet reach its sockets too. Duplicate
+# address detection uses the unspecified address; it needs no delivery, and is not a forgery.
+SKELETON = f"""
+counter {FORGED} {{ }}
+set {FORGED} {{ type {_PORT}; {LOG_OPTIONS} }}
+chain forgery {{
+  ether type ip6 ip6 saddr :: drop
+  ether type arp arp saddr ip 0.0.0.0 drop
+  counter name {FORGED}
+  update @{FORGED} {{ iif }}
+  drop
+}}
+chain from_ipv4 {{
+  udp sport 67 goto forgery
+  iif . ip saddr @own4 accept
+  goto forgery
+}}
+chain from_ipv6 {{
+  icmpv6 type {{ nd-router-advert, nd-redirect }} goto forgery
+  icmpv6 type nd-neighbor-advert iif . @th,64,128 != @targets6 goto forgery
+  udp sport 547 goto forgery
+  iif . ip6 saddr @own6 accept
+  goto forgery
+}}
+chain from_guarded {{
+  iif . ether saddr != @macs goto forgery
+  ether type ip goto from_ipv4
+  ether type ip6 goto from_ipv6
+  ether type arp iif . arp saddr ether @macs iif . arp saddr ip @own4 accept
+  goto forgery
+}}
+chain to_guarded {{
+  ether type ip oif . ip daddr @own4 accept
+  ether type ip6 oif . ip6 daddr @own6 accept
+  ether type ip6 icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
+  ether type arp accept
+  drop
+}}
+chain to_exempt {{
+  ether type {{ ip, ip6, arp }} accept
+  drop
+}}
+chain blocked {{
+  drop
+}}
+chain prerouting {{
+  type filter hook prerouting priority -300;
+  iif vmap @senders
+}}
+chain postrouting {{
+  type filter hook postrouting priority -300;
+  oif vmap @receivers
+}}
+"""
+
+
+def derive_link_local(mac: bytes) -> bytes:
+    """Return the IPv6 link-local address that Linux derives from a MAC address (RFC 4291)."""
+    return b"\xfe\x80" + bytes(6) + bytes((mac[0] ^ 2,)) + mac[1:3] + b"\xff\xfe" + mac[3:]
+
+
+def list_blocking_elements(port: BridgePort) -> Iterator[Element]:
+    """Yield the elements that drop all frames from and to a port."""
+    return ((name, _pack_index(port), "blocked") for name in ("senders", "receivers"))
+
+
+def list_guard_elements(
+    workload: Workload, port: BridgePort, *, is_exempt: bool, is_isolated: bool
+) -> Iterator[Element]:
+    """Yield the elements that guard a port. ``is_isolated`` refers to the workload's ingress."""
+    index = _pack_index(port)
+    if is_isolated:
+        yield "receivers", index, "to_exempt" if is_exempt else "to_guarded"
+    if is_exempt:
+        return
+    yield "senders", index, "from_guarded"
+    yield "macs", index + port.mac + bytes(2), ""
+    for address in (*workload.addresses, derive_link_local(port.mac)):
+        yield f"own{VERSIONS[len(address)]}", index + address, ""
+        if VERSIONS[len(address)] == 6:
+            yield "targets6", index + address, ""
+
+
+def _pack_index(port: BridgePort) -> bytes:
+    return port.interface_index.to_bytes(4, sys.byteorder)

@@ -1,0 +1,209 @@
+"""Joins endpoint records, local bridge ports and Kubernetes objects into workloads.
+
+A pod has an address only while both its endpoint record and its API object exist. The record is
+published before the pod starts, and is withdrawn even while the API server is unreachable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_address
+from typing import Any
+
+from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.table import decode_slot
+from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
+from meshnet.features.policy.enforcer import messages
+from meshnet.features.policy.enforcer.messages import PodFact, PortFact
+from meshnet.features.policy.engine import model
+from meshnet.features.policy.engine.attributes import build_attribute, build_attributes, share_values
+from meshnet.features.policy.engine.model import BridgePort, NamedPort, Workload
+from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
+
+_Attributes = dict[str, tuple[str, ...]]
+
+
+class Inventory:
+    """All workloads of the mesh, as seen by the host ``peer``.
+
+    The key of a local workload is the id of its record, and that of a remote one is its slot.
+    """
+
+    def __init__(self, peer: str, pod_prefix: str) -> None:
+        self.ports: dict[str, PortFact] = {}
+        self.holders: dict[bytes, str] = {}
+        """The key of the workload that has most recently listed each address."""
+        self.released: set[bytes] = set()
+        """The addresses that have left their workload. The caller clears this set."""
+        self._peer = peer
+        self._pod_prefix = pod_prefix
+        self._slots: dict[str, tuple[str, bytes]] = {}
+        """The host and the encoded record of each workload; decoded ones need far more memory."""
+        self._local_keys: dict[str, str] = {}
+        self._nicknames: dict[str, str] = {}
+        self._underlay: dict[str, tuple[bytes, ...]] = {}
+        self._pods: dict[str, PodFact] = {}
+        self._namespaces: dict[str, _Attributes] = {}
+        self._uids_by_address: dict[bytes, str] = {}
+        self._keys_by_uid: dict[str, tuple[str, ...]] = {}
+        self._identities: dict[str, tuple[int, str, tuple[bytes, ...]]] = {}
+        """What `take_changes` last saw of each workload: its interface, pod UID and addresses."""
+        self._changed: set[str] = set()
+        self._changed_hosts: set[str] = set()
+        self._changed_namespaces: set[str] = set()
+
+    def handle_fact(self, kind: str, key: str, value: Any) -> None:
+        """Record a fact about a workload; see `messages` for the kinds."""
+        match kind:
+            case messages.ENDPOINT:
+                self._put_endpoint(key, bytes.fromhex(value or ""))
+            case messages.PORT:
+                _store(self.ports, key, value and PortFact(*value))
+                self._changed.add(key)
+            case messages.HOST:
+                _store(self._nicknames, key, value)
+                self._changed_hosts.add(key)
+            case messages.NODE:
+                _store(self._underlay, key, value and _pack_addresses(value))
+                self._changed_hosts.add(key)
+            case messages.POD:
+                self._put_pod(key, value and PodFact(*value))
+            case messages.NAMESPACE:
+                prefix = model.NAMESPACE_LABEL_PREFIX
+                labels = dict(build_attribute(prefix, *label) for label in value or ())
+                _store(self._namespaces, key, None if value is None else labels)
+                self._changed_namespaces.add(key)
+
+    def take_changes(self) -> Iterator[tuple[str, Workload | None]]:
+        """Yield each workload that may have changed since the last call; None if it is gone."""
+        if hosts := self._changed_hosts:
+            self._changed.update(key for key, (host, _) in self._slots.items() if host in hosts)
+        if namespaces := self._changed_namespaces:
+            for uid in [uid for uid, pod in self._pods.items() if pod.namespace in namespaces]:
+                self._touch_pod(uid)
+        changed, self._changed = self._changed, set()
+        self._changed_hosts, self._changed_namespaces = set(), set()
+        for key in changed:
+            host, slot = self._slots.get(key, (self._peer, b""))
+            entry, port = decode_slot(slot), self.ports.get(key)
+            if entry is None and port is None:
+                self._reindex(key, None)
+                yield key, None
+                continue
+            entry = entry or Entry(key)
+            workload = self._build_workload(entry, host, port, has_record=bool(slot))
+            uid = dict(entry.labels).get(POD_UID, "") if workload.is_pod else ""
+            interface = port.interface_index if port else hash((entry.id, entry.since))
+            self._reindex(key, (interface, uid, workload.addresses + workload.secondary))
+            yield key, workload
+
+    def _put_endpoint(self, slot_key: str, slot: bytes) -> None:
+        host, key = slot_key.partition("/")[0], slot_key
+        entry = decode_slot(slot) if host == self._peer else None
+        previous = self._local_keys.pop(slot_key, slot_key)
+        if entry is not None:
+            key = self._local_keys[slot_key] = entry.id
+        if previous not in self._local_keys.values():  # An id can move to another slot.
+            self._slots.pop(previous, None)
+        if slot and (entry is not None or host != self._peer):
+            self._slots[key] = share_values(host)[0], slot
+        self._changed.update((previous, key))
+
+    def _put_pod(self, uid: str, pod: PodFact | None) -> None:
+        if (previous := self._pods.get(uid)) is not None:
+            self._touch_pod(uid)
+            for address in _pack_addresses(previous.addresses):
+                if self._uids_by_address.get(address) == uid:
+                    del self._uids_by_address[address]
+        if pod is not None:
+            pod = pod._replace(labels=tuple(_share_label(*label) for label in pod.labels))
+        _store(self._pods, uid, pod)
+        if pod is not None:
+            self._uids_by_address |= dict.fromkeys(_pack_addresses(pod.addresses), uid)
+            self._touch_pod(uid)
+
+    def _touch_pod(self, uid: str) -> None:
+        self._changed.update(self._keys_by_uid.get(uid, ()))
+        addresses = _pack_addresses(self._pods[uid].addresses)
+        self._changed.update(self.holders[each] for each in addresses if each in self.holders)
+
+    def _reindex(self, key: str, new: tuple[int, str, tuple[bytes, ...]] | None) -> None:
+        old = self._identities.get(key)
+        if old == new:
+            return
+        _store(self._identities, key, new)
+        if old is not None:
+            _, uid, addresses = old
+            kept = new[2] if new is not None and new[0] == old[0] else ()
+            self.released.update(each for each in addresses if each not in kept)
+            for address in addresses:
+                if self.holders.get(address) == key:
+                    del self.holders[address]
+            others = tuple(each for each in self._keys_by_uid.get(uid, ()) if each != key)
+            _store(self._keys_by_uid, uid, others or None)
+        if new is not None:
+            _, uid, addresses = new
+            self.holders |= dict.fromkeys(addresses, key)
+            if uid:
+                self._keys_by_uid[uid] = (*self._keys_by_uid.get(uid, ()), key)
+
+    def _build_workload(
+        self, entry: Entry, host: str, port: PortFact | None, *, has_record: bool
+    ) -> Workload:
+        is_local, nickname = host == self._peer, self._nicknames.get(host, "")
+        is_pod = bool(self._pod_prefix) and entry.id.startswith(self._pod_prefix)
+        # A local container's record is published before its port is read.
+        is_unread = is_local and port is None and entry.id.startswith(PORT_ID_PREFIX)
+        is_pending = port.is_undescribed or not has_record if port else is_unread
+        workload = Workload(
+            entry.names[0] if entry.names else entry.id,
+            build_attributes(entry, nickname, is_pod=is_pod),
+            _pack_addresses(port.addresses) if port else tuple(a.packed for a in entry.addresses),
+            is_local,
+            is_pending,
+            BridgePort(port.interface_index, bytes.fromhex(port.mac)) if port else None,
+            tuple(each.packed for each in entry.local_addresses) if is_local else (),
+            (GATEWAY_BRIDGE,) if is_pending and entry.id.startswith(DOCKER_PREFIX) else (),
+            self._underlay.get(host, ()) if entry.kind == "host" else (),
+        )
+        return self._describe_pod(workload, dict(entry.labels)) if is_pod else workload
+
+    def _describe_pod(self, workload: Workload, labels: dict[str, str]) -> Workload:
+        """Add what the API knows. A pod is pending until the API shows it and its namespace."""
+        by_address = (self._uids_by_address.get(each) for each in workload.addresses)
+        uid = labels.get(POD_UID) or next(filter(None, by_address), "")
+        attributes = dict(workload.attributes)
+        if (pod := self._pods.get(uid)) is None:
+            # Only the local runtime is trusted with the namespace; an image can carry any label.
+            if workload.is_local and (namespace := labels.get(POD_NAMESPACE)):
+                attributes[model.NAMESPACE] = share_values(namespace)
+                workload = workload._replace(name=f"{namespace}/{labels.get(POD_NAME, '')}")
+            return workload._replace(attributes=attributes, is_pending=True)
+        attributes[model.NAMESPACE] = share_values(pod.namespace)
+        attributes.update(build_attribute(model.POD_LABEL_PREFIX, *label) for label in pod.labels)
+        attributes |= self._namespaces.get(pod.namespace, {})
+        for name, protocol, number in pod.ports:
+            key, values = build_attribute("", NamedPort(protocol, name).key, str(number))
+            attributes[key] = share_values(*attributes.get(key, ()), *values)
+        return workload._replace(
+            name=f"{pod.namespace}/{pod.name}",
+            attributes=attributes,
+            is_pending=pod.namespace not in self._namespaces,
+        )
+
+
+def _share_label(key: str, value: str) -> tuple[str, str]:
+    shared_key, (shared_value,) = build_attribute("", key, value)
+    return shared_key, shared_value
+
+
+def _pack_addresses(texts: Iterable[str]) -> tuple[bytes, ...]:
+    return tuple(ip_address(text).packed for text in texts)
+
+
+def _store(mapping: dict[str, Any], key: str, value: object) -> None:
+    if value is None:
+        mapping.pop(key, None)
+    else:
+        mapping[key] = value

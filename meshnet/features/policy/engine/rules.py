@@ -1,0 +1,237 @@
+"""The text of the policy table's rules.
+
+A new connection passes an egress and an ingress base chain, as ``accept`` ends only its own base
+chain and both ends must allow. A verdict map leads from an isolated address to the chain of its
+group, which jumps to the chain of each of its policies, and then refuses.
+
+The hooks follow DNAT and precede SNAT, so a policy judges a service's backend and the real client.
+br_netfilter sends bridged packets through the same hooks as routed ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import collapse_addresses
+from itertools import groupby, product
+from operator import attrgetter
+
+from meshnet.features.dns import PORT as DNS_PORT
+from meshnet.features.dns import WELL_KNOWN_ADDRESS
+from meshnet.features.policy.engine.address_sets import AddressSets, Source
+from meshnet.features.policy.engine.model import (
+    DIRECTIONS,
+    MAX_PORT,
+    Block,
+    Direction,
+    NamedPort,
+    Peer,
+    Policy,
+    PortRange,
+    Rule,
+)
+from meshnet.ids import Network
+from meshnet.linux.firewall.incremental.model import SetType
+from meshnet.linux.firewall.tables import IP_FAMILIES, format_list
+
+REFUSED, AUDITED = "refused", "audited"
+LOG_TIMEOUT_S = 24 * 3600
+"""How long the kernel remembers a refused flow."""
+MAX_LOGGED_FLOWS = 4096
+"""The size of each set of refused flows."""
+
+SETS = {
+    name: type_
+    for version in IP_FAMILIES
+    for address in [f"ipv{version}_addr"]
+    for name, type_ in {
+        f"ingress{version}": SetType((address,), is_verdict_map=True),
+        f"egress{version}": SetType((address,), is_verdict_map=True),
+        f"itself{version}": SetType((address, address)),
+        f"containers{version}": SetType((address,)),
+        f"dns_clients{version}": SetType((address,)),
+    }.items()
+} | {f"undescribed_{direction}": SetType(("ifname",)) for direction in DIRECTIONS}
+"""The skeleton's sets. ``containers`` has all addresses of the local containers and pods."""
+
+# A line with {ip} or {v} is repeated for each IP version. The chains `host_ingress` and
+# `host_egress` lead to the groups of the host itself.
+#
+# A container's interface on its runtime's bridge could inject packets with another's overlay
+# address. While the container's own address there is unknown, all unknown addresses are refused.
+#
+# IPVS sends the packets that it balances through the output hook, with the client's address.
+_SKELETON = """
+chain always {{
+  icmp type echo-request accept
+  icmpv6 type {{ echo-request, nd-neighbor-solicit, nd-neighbor-advert }} accept
+  {ip} saddr . {ip} daddr @itself{v} accept
+}}
+chain always_to_host {{
+  iif lo accept
+  jump always
+  {ip} saddr @dns_clients{v} meta l4proto {{ tcp, udp }} th dport {dns_port} accept
+  ip saddr @dns_clients4 ct status dnat ct original ip daddr {dns_address} accept
+}}
+chain egress {{
+  iifname @undescribed_egress {ip} saddr != @containers{v} drop
+  {ip} saddr vmap @egress{v}
+}}
+chain ingress {{
+  oifname @undescribed_ingress {ip} daddr != @containers{v} drop
+  {ip} daddr vmap @ingress{v}
+}}
+chain forward_egress {{
+  type filter hook forward priority filter - 10;
+  ct state established,related accept
+  iifname != "{interface}" {ip} saddr {overlay} oifname "{interface}" drop
+  iifname != "{interface}" {ip} saddr {overlay} {ip} daddr @containers{v} drop
+  jump always
+  goto egress
+}}
+chain forward_ingress {{
+  type filter hook forward priority filter - 9;
+  ct state established,related accept
+  jump always
+  goto ingress
+}}
+chain input_egress {{
+  type filter hook input priority filter - 10;
+  ct state established,related accept
+  jump always_to_host
+  goto egress
+}}
+chain input_ingress {{
+  type filter hook input priority filter - 9;
+  ct state established,related accept
+  jump always_to_host
+  {ip} saddr @containers{v} goto host_ingress
+  iifname "{interface}" {ip} saddr {on_interface} goto host_ingress
+}}
+chain output {{
+  type filter hook output priority filter - 10;
+  ct state established,related accept
+  jump always
+  fib saddr type != local goto ingress
+  {ip} daddr @containers{v} accept
+  oifname "{interface}" {ip} daddr {on_interface} goto host_egress
+}}
+"""
+# Only attempts to connect are logged, not multicast reports or the late segments of a forgotten
+# connection. The verdict is a rule of its own, because a full set ends the rule that updates it.
+_LOG = """
+counter {name} {{ }}
+set {name}{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto . inet_service; {log_options} }}
+chain {name} {{
+  meta l4proto {{ igmp, ipv6-icmp }} {verdict}
+  tcp flags & (syn | ack) != syn {verdict}
+  counter name {name}
+  meta l4proto {{ tcp, udp, sctp }} update @{name}{v} {{ {ip} saddr . {ip} daddr . meta l4proto . th dport }}
+  {verdict}
+}}
+"""  # noqa: E501  # An nftables rule is one line.
+LOG_OPTIONS = (
+    f"flags dynamic, timeout; timeout {LOG_TIMEOUT_S}s; size {MAX_LOGGED_FLOWS}; counter;"
+)
+_ANY_NETWORK = {4: "0.0.0.0/0", 6: "::/0"}
+
+
+def get_log_name(outcome: str, direction: Direction) -> str:
+    """Name the chain and counter for `REFUSED` or `AUDITED` flows. Its sets append the version."""
+    return f"{outcome}_{direction}"
+
+
+def build_skeleton(interface: str, networks: Collection[Network], *, is_dedicated: bool) -> str:
+    """Build the fixed chains for the overlay ``interface``.
+
+    Unless the interface ``is_dedicated``, it may carry the underlay, which is never filtered.
+    """
+    fields = {"interface": interface, "dns_port": DNS_PORT, "dns_address": WELL_KNOWN_ADDRESS}
+    by_version = {}
+    for version, ip in IP_FAMILIES.items():
+        overlay = _format_networks(each for each in networks if each.version == version)
+        on_interface = _ANY_NETWORK[version] if is_dedicated else overlay
+        by_version[version] = {"ip": ip, "v": version, "overlay": overlay}
+        by_version[version] |= {"on_interface": on_interface, "log_options": LOG_OPTIONS}
+
+    def fill(template: str, **more: object) -> Iterator[str]:
+        for line in template.splitlines():
+            usable = (
+                each
+                for each in by_version.values()
+                if all(value or f"{{{key}}}" not in line for key, value in each.items())
+            )
+            yield from dict.fromkeys(line.format(**fields, **each, **more) for each in usable)
+
+    lines: list[str] = []
+    for direction, (outcome, verdict) in product(DIRECTIONS, ((REFUSED, "drop"), (AUDITED, "accept"))):
+        lines += fill(_LOG, name=get_log_name(outcome, direction), verdict=verdict)
+    return "\n".join((*lines, *fill(_SKELETON)))
+
+
+def list_sources(policy: Policy) -> list[Source]:
+    """Return what the rules of a policy need sets for."""
+    terms = (each for rule in policy.rules for each in (*(rule.peers or ()), *(rule.ports or ())))
+    return [each for each in terms if not isinstance(each, Block | PortRange)]
+
+
+def build_policy_rules(policy: Policy, sets: AddressSets) -> list[str]:
+    """Build the rules of a policy's chain. All its sources must have been acquired."""
+    field = "saddr" if policy.direction == "ingress" else "daddr"
+    lines = (
+        " ".join(filter(None, (peer, ports, "accept")))
+        for rule in policy.rules
+        for version in IP_FAMILIES
+        for peer in _match_peers(rule.peers, field, version, sets)
+        for ports in _match_ports(rule, version, sets)
+    )
+    return list(dict.fromkeys(lines))
+
+
+def _match_peers(
+    peers: Iterable[Peer] | None, field: str, version: int, sets: AddressSets
+) -> Iterator[str]:
+    address = f"{IP_FAMILIES[version]} {field}"
+    if peers is None:
+        yield ""
+    for peer in peers or ():
+        if not isinstance(peer, Block):
+            yield f"{address} @{sets.get_name(peer, version)}"
+        elif peer.network.version == version:
+            excepted = _format_networks(each for each in peer.excepted if each.version == version)
+            yield f"{address} {peer.network}" + (excepted and f" {address} != {excepted}")
+
+
+def _match_ports(rule: Rule, version: int, sets: AddressSets) -> Iterator[str]:
+    if rule.ports is None:
+        yield ""
+        return
+    ranges = sorted(each for each in rule.ports if isinstance(each, PortRange))
+    for protocol, own in groupby(ranges, attrgetter("protocol")):
+        spans = _merge_ranges(own)
+        texts = [f"{first}-{last}" if first < last else str(first) for first, last in spans]
+        ports = "" if spans == [(0, MAX_PORT)] else f" th dport {_format_choices(texts)}"
+        yield f"meta l4proto {protocol}{ports}"
+    for named in (each for each in rule.ports if isinstance(each, NamedPort)):
+        service = f"{IP_FAMILIES[version]} daddr . meta l4proto . th dport"
+        yield f"{service} @{sets.get_name(named, version)}"
+
+
+def _merge_ranges(ranges: Iterable[PortRange]) -> list[tuple[int, int]]:
+    """Merge sorted port ranges, as old versions of `nft` reject overlapping intervals."""
+    merged: list[tuple[int, int]] = []
+    for _, first, last in ranges:
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = merged[-1][0], max(merged[-1][1], last)
+        else:
+            merged.append((first, last))
+    return merged
+
+
+def _format_networks(networks: Iterable[Network]) -> str:
+    merged = collapse_addresses(networks)  # type: ignore[type-var]  # They have one version.
+    return _format_choices(list(map(str, merged)))
+
+
+def _format_choices(texts: list[str]) -> str:
+    """Format the alternatives of a match, without an anonymous set if there is at most one."""
+    return format_list(texts) if len(texts) > 1 else "".join(texts)

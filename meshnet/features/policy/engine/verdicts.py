@@ -1,0 +1,82 @@
+"""Predicts what the compiled rules do with a new connection, and explains why."""
+
+from __future__ import annotations
+
+from meshnet.features.dns import PORT as DNS_PORT
+from meshnet.features.policy.engine.address_sets import AddressSets, pack_service
+from meshnet.features.policy.engine.compiler import Compiler, Subject
+from meshnet.features.policy.engine.model import (
+    Block,
+    Direction,
+    NamedPort,
+    Peer,
+    PortRange,
+    Reason,
+    Verdict,
+    Workload,
+)
+
+
+def judge_connection(
+    compiler: Compiler,
+    direction: Direction,
+    source: bytes,
+    destination: bytes,
+    protocol: str,
+    port: int,
+) -> Verdict:
+    """Return the verdict for this host's end: the destination's ingress or the source's egress."""
+    own, peer = (destination, source) if direction == "ingress" else (source, destination)
+    subject, other = find_subject(compiler, own), find_subject(compiler, peer)
+    if subject is not None and subject.is_blocked:
+        names = (n for group in subject.groups.values() for n in group.policies + group.undecided)
+        return Verdict("blocked", tuple(sorted(set(names))))
+    if subject is None or (group := subject.groups.get(direction)) is None:
+        return Verdict("open")
+    if other is not None:
+        client, server = (other, subject) if direction == "ingress" else (subject, other)
+        if reason := _find_exemption(client.workload, server.workload, protocol, port):
+            return Verdict(reason)
+    for key in group.keys:
+        for rule in compiler.policies[key].rules:
+            has_peer = rule.peers is None or any(
+                _matches_peer(compiler.sets, each, peer) for each in rule.peers
+            )
+            has_port = rule.ports is None or any(
+                _matches_port(compiler.sets, each, destination, protocol, port)
+                for each in rule.ports
+            )
+            if has_peer and has_port:
+                return Verdict("rule", key[:1], rule.text)
+    return Verdict(group.mode, group.policies + group.undecided)
+
+
+def find_subject(compiler: Compiler, address: bytes) -> Subject | None:
+    """Return the local workload that has an address, or None."""
+    for subject in reversed(compiler.subjects.values()):
+        workload = subject.workload
+        if address in workload.addresses + workload.secondary + workload.underlay:
+            return subject
+    return None
+
+
+def _find_exemption(client: Workload, server: Workload, protocol: str, port: int) -> Reason | None:
+    """Return why a connection between two local workloads needs no rule, or None."""
+    if client is server:
+        return "itself"
+    if client.is_host:
+        return "own-host"
+    is_dns = port == DNS_PORT and protocol in ("tcp", "udp")
+    return "dns" if is_dns and server.is_host and not client.is_pod else None
+
+
+def _matches_peer(sets: AddressSets, peer: Peer, address: bytes) -> bool:
+    return peer.covers(address) if isinstance(peer, Block) else sets.contains(peer, address)
+
+
+def _matches_port(
+    sets: AddressSets, ports: PortRange | NamedPort, address: bytes, protocol: str, port: int
+) -> bool:
+    if isinstance(ports, NamedPort):
+        return sets.contains(ports, address, pack_service(address, protocol, port))
+    return ports.protocol == protocol and ports.first <= port <= ports.last

@@ -1,0 +1,163 @@
+"""The desired state of a large nftables table, which tracks what has changed in it. Sans-IO."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from meshnet.linux.firewall.nftables import ElementChange, TableId
+from meshnet.linux.firewall.tables import build_script, format_fields, format_list
+
+# One tuple serves all set elements that have a single reference, which most have.
+_ONE_REFERENCE = ("",)
+
+
+class SetType(NamedTuple):
+    """The data types of a set's keys. In a verdict map, each key leads to a chain by ``goto``.
+
+    ``typeof`` declares the keys by an expression, for a field that has no type in `nft`.
+    """
+
+    key: tuple[str, ...]
+    is_verdict_map: bool = False
+    typeof: str = ""
+
+    def declare(self, name: str) -> str:
+        """Return the set's declaration in `nft` syntax."""
+        key = f"typeof {self.typeof}" if self.typeof else f"type {' . '.join(self.key)}"
+        kind, data = ("map", " : verdict") if self.is_verdict_map else ("set", "")
+        return f"{kind} {name} {{ {key}{data}; }}"
+
+
+class Changes(NamedTuple):
+    """The changes of a table: `nft` commands that precede and follow those of its elements."""
+
+    before: list[str]
+    elements: list[ElementChange]
+    after: list[str]
+
+
+class TableModel:
+    """A table with a fixed skeleton, and with chains, sets and elements that come and go.
+
+    Elements are reference-counted. If the references to a map key differ, the latest one wins.
+    """
+
+    def __init__(self, id_: TableId, sets: Mapping[str, SetType]) -> None:
+        self.id = id_
+        self.skeleton = ""
+        """The fixed chains and objects in `nft` syntax. The table exists unless this is empty."""
+        self.chains: dict[str, tuple[str, ...]] = {}
+        self.sets = dict(sets)
+        self._elements: dict[str, dict[bytes, tuple[str, ...]]] = {name: {} for name in sets}
+        # The previous state of all that has changed since `take_changes`; None if it was absent.
+        self._old_chains: dict[str, tuple[str, ...] | None] = {}
+        self._old_sets: dict[str, SetType | None] = {}
+        self._old_elements: dict[str, dict[bytes, str | None]] = {}
+
+    def put_chain(self, name: str, rules: Iterable[str]) -> None:
+        """Create a regular chain, or replace its rules."""
+        self._old_chains.setdefault(name, self.chains.get(name))
+        self.chains[name] = tuple(rules)
+
+    def remove_chain(self, name: str) -> None:
+        self._old_chains.setdefault(name, self.chains.pop(name))
+
+    def add_set(self, name: str, type_: SetType) -> None:
+        """Create an empty set, under a name that has never been used."""
+        self._old_sets[name], self.sets[name], self._elements[name] = None, type_, {}
+
+    def remove_set(self, name: str) -> None:
+        """Remove a set together with its elements."""
+        self._old_sets.setdefault(name, self.sets.pop(name))
+        self._old_elements.pop(name, None)
+        del self._elements[name]
+
+    def add_element(self, name: str, key: bytes, chain: str = "") -> None:
+        """Add a reference to an element of a set or, with the ``chain``, of a verdict map."""
+        references = self._track(name, key)
+        self._elements[name][key] = (*references, chain) if references or chain else _ONE_REFERENCE
+
+    def remove_element(self, name: str, key: bytes, chain: str = "") -> None:
+        """Remove a reference that `add_element` has added."""
+        references = list(self._track(name, key))
+        references.remove(chain)
+        if references:
+            self._elements[name][key] = tuple(references)
+        else:
+            del self._elements[name][key]
+
+    def has_element(self, name: str, key: bytes) -> bool:
+        return key in self._elements[name]
+
+    def list_elements(self, name: str) -> dict[bytes, str]:
+        """Return the keys of a set, each with its chain or an empty string."""
+        return {key: references[-1] for key, references in self._elements[name].items()}
+
+    def take_changes(self) -> Changes:
+        """Return the net changes since the last call, except those of the skeleton."""
+        table = " ".join(self.id)
+        chains = {n: old for n, old in self._old_chains.items() if old != self.chains.get(n)}
+        written = [name for name in chains if name in self.chains]
+        new_sets = (n for n in self._old_sets if n in self.sets)
+        before = [f"table {table} {{ {self.sets[n].declare(n)}; }}" for n in new_sets]
+        before += (f"add chain {table} {n}" for n, old in chains.items() if old is None)
+        before += (f"flush chain {table} {n}" for n, old in chains.items() if old)
+        before += self._format_rules(written)
+        after = [f"delete chain {table} {n}" for n in chains if n not in self.chains]
+        after += (f"delete set {table} {n}" for n, old in self._old_sets.items() if old)
+        changes = Changes(before, list(self._diff_elements()), after)
+        self._old_chains, self._old_sets, self._old_elements = {}, {}, {}
+        return changes
+
+    def format_changes(self, changes: Changes) -> str:
+        """Return the `nft` script for the result of `take_changes`."""
+        elements = (line for each in changes.elements for line in self._format_elements(each))
+        return "".join(f"{line}\n" for line in (*changes.before, *elements, *changes.after))
+
+    def format_table(self) -> str:
+        """Return the `nft` script that replaces or removes the table, whether or not it exists."""
+        lines = [build_script((), [self.id])]
+        if self.skeleton:
+            lines += [f"table {' '.join(self.id)} {{"]
+            lines += (type_.declare(name) for name, type_ in self.sets.items())
+            lines += (f"chain {name} {{ }}" for name in self.chains)
+            lines += [self.skeleton, "}", *self._format_rules(self.chains)]
+            for name in self.sets:
+                lines += self._format_elements(
+                    ElementChange(self.id, name, self.list_elements(name), ())
+                )
+        return "\n".join(lines) + "\n"
+
+    def _track(self, name: str, key: bytes) -> tuple[str, ...]:
+        """Remember the previous state of an element, and return its references."""
+        references = self._elements[name].get(key, ())
+        previous = references[-1] if references else None
+        self._old_elements.setdefault(name, {}).setdefault(key, previous)
+        return references
+
+    def _diff_elements(self) -> Iterator[ElementChange]:
+        for name, previous in self._old_elements.items():
+            add, remove, current = {}, [], self._elements[name]
+            for key, old in previous.items():
+                new = current[key][-1] if key in current else None
+                if old is not None and old != new:
+                    remove.append(key)
+                if new is not None and old != new:
+                    add[key] = new
+            if add or remove:
+                yield ElementChange(self.id, name, add, remove)
+
+    def _format_rules(self, chains: Iterable[str]) -> Iterator[str]:
+        table = " ".join(self.id)
+        return (f"add rule {table} {name} {rule}" for name in chains for rule in self.chains[name])
+
+    def _format_elements(self, change: ElementChange) -> Iterator[str]:
+        name, types = f"{' '.join(self.id)} {change.set_name}", self.sets[change.set_name].key
+        if removed := [format_fields(types, key) for key in change.remove]:
+            yield f"delete element {name} {format_list(removed)}"
+        if added := [
+            format_fields(types, key) + (f" : goto {chain!s}" if chain else "")
+            for key, chain in change.add.items()
+        ]:
+            yield f"add element {name} {format_list(added)}"

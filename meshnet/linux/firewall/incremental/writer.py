@@ -1,0 +1,129 @@
+"""Keeps nftables tables in the kernel equal to their models."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Collection, Sequence
+
+from meshnet.errors import MeshError, reason_of
+from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.incremental.model import TableModel
+from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.tables import count_rules
+
+
+class ModelWriter:
+    """Writes the changes of its tables atomically, and detects changes by other processes.
+
+    It is readable, for `select`, after any nftables transaction on the host. Raises OSError.
+    """
+
+    def __init__(self, tables: Sequence[TableModel]) -> None:
+        self.errors: dict[TableId, str] = {}
+        """Why each table that the last `write` left outdated could not be written."""
+        self.replacements = 0
+        """How often a whole table has been written, which resets its counters and dynamic sets."""
+        self._tables = tables
+        self._skeletons: dict[TableId, str] = {}
+        """The skeleton of each table that is known to match its model."""
+        self._notifications = nftables.open_notification_socket()
+        self._marks = [nftables.build_table_mark(table.id) for table in tables]
+        self._own_transactions = 0
+        self._is_transaction_relevant = False
+
+    def fileno(self) -> int:
+        return self._notifications.fileno()
+
+    def close(self) -> None:
+        self._notifications.close()
+
+    def write(self) -> None:
+        """Apply the models' changes in one transaction, through netlink if only elements differ.
+
+        If the kernel rejects that, the tables are replaced one by one, so that a missing kernel
+        module disables only the table that needs it.
+        """
+        self.errors = {}
+        changes = {table: table.take_changes() for table in self._tables}
+        outdated = [t for t in self._tables if self._skeletons.get(t.id) != t.skeleton]
+        changes = {t: c for t, c in changes.items() if t.skeleton and any(c) and t not in outdated}
+        try:
+            if outdated or any(each.before or each.after for each in changes.values()):
+                script = [table.format_changes(each) for table, each in changes.items()]
+                self._load("".join(script), outdated)
+            elif changes:
+                nftables.change_elements(e for each in changes.values() for e in each.elements)
+                self._own_transactions += 1
+        except (MeshError, OSError):
+            for table in (*changes, *outdated):
+                try:
+                    self._load("", [table])
+                except (MeshError, OSError) as error:
+                    self._skeletons.pop(table.id, None)
+                    self.errors[table.id] = reason_of(error)
+
+    def flush_set(self, table: TableId, name: str) -> None:
+        """Empty a dynamic set that has elements. Raises MeshError or OSError."""
+        self._load(f"flush set {' '.join(table)} {name}\n", ())
+
+    def check(self) -> bool:
+        """Return True if another process has changed a table, which the next `write` restores.
+
+        The models must not have changed since the last `write`.
+        """
+        transactions = self._count_transactions()
+        if transactions is None:
+            is_damaged = not all(self._is_intact(t) for t in self._tables if t.id in self._skeletons)
+        else:
+            is_damaged = transactions > self._own_transactions
+        self._own_transactions = 0
+        if is_damaged:
+            self._skeletons.clear()
+        return is_damaged
+
+    def _load(self, script: str, replaced: Collection[TableModel]) -> None:
+        existing = nftables.list_tables() if not all(t.skeleton for t in replaced) else ()
+        # Removing a table that does not exist would need its family's kernel module.
+        script += "".join(t.format_table() for t in replaced if t.skeleton or t.id in existing)
+        if script:
+            nftables.load(script)
+            self._own_transactions += 1
+        self._skeletons |= {table.id: table.skeleton for table in replaced}
+        self.replacements += len(replaced)
+
+    def _count_transactions(self) -> int | None:
+        """Count the notified transactions that touch the tables; None if notifications are lost."""
+        count, has_overflowed = 0, False
+        while True:
+            try:
+                data = self._notifications.recv(nftables.MAX_NOTIFICATION_BYTES)
+            except BlockingIOError:
+                return None if has_overflowed else count
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:
+                    raise
+                has_overflowed = True
+            else:
+                # Searching is far cheaper than parsing the thousands of messages of a large change.
+                if any(mark in data for mark in self._marks):
+                    self._is_transaction_relevant = True
+                elif nftables.ends_transaction(data):
+                    count += self._is_transaction_relevant
+                    self._is_transaction_relevant = False
+            self._is_transaction_relevant &= not has_overflowed
+
+    def _is_intact(self, table: TableModel) -> bool:
+        if not table.skeleton:
+            return True
+        expected = count_rules(table.skeleton) + sum(map(len, table.chains.values()))
+        with contextlib.suppress(FileNotFoundError):
+            return (
+                len(nftables.read_rules(table.id)) == expected
+                and not nftables.is_dormant(table.id)
+                and all(
+                    nftables.read_elements(table.id, n).keys() == table.list_elements(n).keys()
+                    for n in table.sets
+                )
+            )
+        return False
