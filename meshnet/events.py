@@ -181,6 +181,22 @@ class ChannelReady(Value):
     channel: ChannelId
 
 
+class ChannelMerged(Value):
+    """A replicated channel's value has caught up with all the writes that were received."""
+
+    channel: ChannelId
+
+
+class ChannelFound(Value):
+    """The first fragment of a replicated channel that a caller waits for was stored."""
+
+    channel: ChannelId
+
+
+class StateSynced(Value):
+    """The first anti-entropy exchange with any neighbour in this process is complete."""
+
+
 class UpdatesKept(Value):
     """A CRDT channel's updates up to the number ``ticket`` are durable and being replicated."""
 
@@ -268,6 +284,8 @@ class TroubleEnded(Value):
     trouble: Trouble
 
 
+ChannelEvent = ChannelChanged | ChannelReady | ChannelMerged | UpdatesKept | UpdatesLost
+
 Event = (
     LinkEstablished
     | LinkLost
@@ -288,10 +306,9 @@ Event = (
     | ProbeAnswered
     | MessageReceived
     | MessageAnswered
-    | ChannelChanged
-    | ChannelReady
-    | UpdatesKept
-    | UpdatesLost
+    | ChannelEvent
+    | ChannelFound
+    | StateSynced
     | AddressConflict
     | FloodLimited
     | LoopSuspected

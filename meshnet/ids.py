@@ -10,6 +10,9 @@ from typing import NamedTuple, Self
 PEER_NAME_BYTES = 16
 NETWORK_ID_BYTES = 8
 
+ENFORCES_POLICY = 1 << 1
+"""The capability of a peer whose host enforces network policy (wire.md section 6.4)."""
+
 # The characters of RFC 1123 section 2.1, plus the underscore, which is common in practice.
 _LABEL_CHARS = ascii_letters + digits + "_-"
 _MAX_LABEL_BYTES = 63
@@ -65,6 +68,10 @@ class ChannelId(NamedTuple):
 
     name: str
     type: str
+
+
+POLICIES = ChannelId("policies", "policy-map")
+"""The channel of the native network policies (wire.md section 6.13)."""
 
 
 class Endpoint(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol
@@ -15,7 +16,7 @@ from meshnet.core.gossip.channels.manager import LatticeT, OpenChannel
 from meshnet.crdt.base import ChangeT, Lattice, ignore_bad_entry
 from meshnet.crdt.dots import Origin
 from meshnet.errors import LocalProtocolError, StateError
-from meshnet.events import ChannelChanged, ChannelReady, UpdatesKept, UpdatesLost
+from meshnet.events import ChannelChanged, ChannelEvent, ChannelReady, UpdatesKept, UpdatesLost
 from meshnet.ids import PeerName
 
 P = ParamSpec("P")
@@ -44,6 +45,7 @@ class Channel(Generic[LatticeT]):
         self._uncommitted: deque[tuple[int, asyncio.Future[None]]] = deque()
         # Weak references, so that an abandoned stream unsubscribes itself.
         self._streams: WeakSet[Stream[Any]] = WeakSet()
+        self._observers: list[tuple[Callable[[LatticeT], object], Callable[[], object]]] = []
 
     @property
     def name(self) -> str:
@@ -58,6 +60,36 @@ class Channel(Generic[LatticeT]):
     def is_behind(self) -> bool:
         """True while received writes are still being merged into the CRDT, as after opening."""
         return self._opened.is_behind
+
+    @property
+    def is_consistent(self) -> bool:
+        """True if `value` has neither a partly merged update nor a local one that may be undone."""
+        return not self._opened.is_behind and self._opened.ticket <= self._opened.kept
+
+    async def wait_consistent(self) -> None:
+        """Wait until `is_consistent` is true. Raises LocalProtocolError if the mesh stops."""
+        woken = asyncio.Event()
+        with self.observe(lambda _: woken.set(), woken.set):
+            while not self.is_consistent:
+                if self._engine is None:
+                    raise LocalProtocolError(f"channel {self.name!r}: the mesh has stopped")
+                woken.clear()
+                await woken.wait()
+
+    @contextlib.contextmanager
+    def observe(
+        self, on_value: Callable[[LatticeT], object], on_end: Callable[[], object]
+    ) -> Iterator[None]:
+        """Call ``on_value`` whenever `value` may have changed and `is_consistent` is true.
+
+        ``on_end`` is called when the mesh stops. Both run synchronously, and must neither raise
+        nor update the channel.
+        """
+        self._observers.append((on_value, on_end))
+        try:
+            yield
+        finally:
+            self._observers.remove((on_value, on_end))
 
     def parts(self) -> dict[PeerName, LatticeT]:
         """Return each peer's contribution to the replicated CRDT; the merged value is their join.
@@ -175,7 +207,7 @@ class Channel(Generic[LatticeT]):
             self._streams.add(stream)
         return stream
 
-    def receive(self, event: ChannelChanged | ChannelReady | UpdatesKept | UpdatesLost) -> None:
+    def receive(self, event: ChannelEvent) -> None:
         """Handle a protocol engine event for this replicated CRDT. Called by `Mesh`."""
         if isinstance(event, ChannelChanged):
             for stream in list(self._streams):
@@ -190,6 +222,9 @@ class Channel(Generic[LatticeT]):
                     committed.set_result(None)
         elif isinstance(event, UpdatesLost):
             self._fail(StateError(event.reason))
+        if self._observers and self.is_consistent:
+            for on_value, _ in self._observers:
+                on_value(self.value)
 
     def end(self) -> None:
         """Fail pending CRDT updates and end all change streams when the mesh stops."""
@@ -202,6 +237,8 @@ class Channel(Generic[LatticeT]):
         self._queued.clear()
         for stream in list(self._streams):
             stream.end()
+        for _, on_end in self._observers:
+            on_end()
 
     def _fail(self, error: Exception) -> None:
         while self._uncommitted:

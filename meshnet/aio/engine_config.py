@@ -46,7 +46,11 @@ class PskCache:
 
 
 def build_engine_config(
-    config: MeshConfig, state: StatePort | None, psks: tuple[bytes, ...], listen: tuple[str, int]
+    config: MeshConfig,
+    state: StatePort | None,
+    psks: tuple[bytes, ...],
+    listen: tuple[str, int],
+    capabilities: int = 0,
 ) -> EngineConfig:
     """Build the engine's configuration for one start. Without ``state``, generate an identity."""
     absent_s = state.absent_s if state is not None else {}
@@ -64,6 +68,7 @@ def build_engine_config(
         overlay_mtu=config.mtu,
         ciphers=config.ciphers or preference_here(),
         discovery=config.discovery,
+        capabilities=capabilities,
         durable=state is not None,
         key_life=KeyLifetime(config.rekey_after_s),
         conn_limit=config.conn_limit,

@@ -15,6 +15,8 @@ from meshnet.errors import CloseCode
 from meshnet.events import (
     AddressConflict,
     ChannelChanged,
+    ChannelFound,
+    ChannelMerged,
     ChannelReady,
     ContentIgnored,
     DialFailed,
@@ -39,6 +41,7 @@ from meshnet.events import (
     SessionMoved,
     SessionRenewed,
     SessionRested,
+    StateSynced,
     UpdatesKept,
     UpdatesLost,
 )
@@ -120,6 +123,9 @@ class EventLog:
                 | MessageAnswered()
                 | ChannelChanged()
                 | ChannelReady()
+                | ChannelMerged()
+                | ChannelFound()
+                | StateSynced()
                 | UpdatesKept()
                 | UpdatesLost()
                 | SessionAnswered()

@@ -27,6 +27,7 @@ from meshnet.aio.pings import PendingPings
 from meshnet.aio.removal_hooks import RemovalHooks
 from meshnet.aio.reports import build_control_report, build_data_path_report, build_fast_path_report
 from meshnet.aio.shield import wait_shielded
+from meshnet.aio.state_waits import StateWaits
 from meshnet.aio.troubles import Troubles
 from meshnet.core.engine.engine import Engine
 from meshnet.core.engine.event_counters import EventCounts
@@ -34,17 +35,16 @@ from meshnet.core.gossip.channels.manager import LatticeT
 from meshnet.crdt.base import Lattice
 from meshnet.errors import ConfigError, LocalProtocolError
 from meshnet.events import (
-    ChannelChanged,
-    ChannelReady,
+    ChannelEvent,
+    ChannelFound,
     Event,
     MeshEvent,
     MessageAnswered,
     MessageReceived,
     ProbeAnswered,
+    StateSynced,
     TroubleBegan,
     TroubleEnded,
-    UpdatesKept,
-    UpdatesLost,
 )
 from meshnet.ids import Address, ChannelId, Endpoint, PeerName, join_host_port
 from meshnet.ports import FastPath, FramePort, Offload, StatePort
@@ -116,6 +116,8 @@ class Mesh:
         """The result of a predecessor's `hand_over_fast_path`, until a fast path adopts it."""
         self.socket_mark = 0
         """The fwmark (SO_MARK) on underlay packets, for policy routing. Set it before starting."""
+        self.capabilities = 0
+        """The capability bits that this peer announces in its record. Set them before starting."""
         self.route_notes: list[RouteNote] = []
         """Notes on the host's routes, included in `report` and `explain`."""
         self.overlay_hosts: Collection[str] = ()
@@ -124,6 +126,7 @@ class Mesh:
         self._interface = ""
         self._own_addresses: tuple[Address, ...] = ()
         self._changed = asyncio.Event()
+        self._waits = StateWaits(lambda: self._running_engine)
         self._log = EventLog(clock.now)
         self._counts = EventCounts()
         self.troubles = Troubles(self._on_trouble)
@@ -160,7 +163,7 @@ class Mesh:
         try:
             psks = await self.psk_cache.derive(config)
             self._listen = listener.getsockname()[:2]
-            settings = build_engine_config(config, self._state, psks, self._listen)
+            settings = build_engine_config(config, state, psks, self._listen, self.capabilities)
             journal, records = await read_journal(self._state)
             self._engine = Engine(settings, os.urandom, clock.now())
             self._router = MessageRouter(self._engine.unicast, self._drain)
@@ -225,6 +228,7 @@ class Mesh:
         if not driver.failure.done():
             driver.failure.set_result(LocalProtocolError(_NOT_STARTED))
         self._changed.set()
+        self._waits.wake()
         self.troubles.stop()
         if self._events is not None:
             self._events.close()
@@ -384,6 +388,23 @@ class Mesh:
     def has_channel(self, name: str, kind: str) -> bool:
         """Return True if any peer has written to the replicated CRDT with this name and type."""
         return self._running_engine.views.has_channel(ChannelId(name, kind))
+
+    async def wait_for_channel(self, name: str, kind: str) -> None:
+        """Wait until `has_channel` is true. Raises LocalProtocolError if the mesh stops."""
+        await self._waits.wait_for_channel(ChannelId(name, kind))
+
+    @property
+    def has_synced(self) -> bool:
+        """True once this peer has fetched all that any one neighbour had when its link came up."""
+        return self._running_engine.gossip.has_synced
+
+    async def wait_synced(self) -> None:
+        """Wait until `has_synced` is true. Raises LocalProtocolError if the mesh stops."""
+        await self._waits.wait_synced()
+
+    def get_capabilities(self) -> dict[PeerName, int]:
+        """Return the `capabilities` of every known peer, reachable or not, including this one."""
+        return self._running_engine.views.get_capabilities()
 
     def forget(self, peer: str) -> bool:
         """Stop dialling an address, and close its link unless the link is otherwise needed.
@@ -597,9 +618,9 @@ class Mesh:
     def remove_peer(self, peer: PeerName, *, data: bool = False) -> int:
         """Remove an unreachable peer mesh-wide, and return the number of entries deleted.
 
-        This deletes its record and, with ``data``, all its channel writes. If the peer comes back,
-        it joins as a new one. `before_removal` hooks run first; await `steps_done` for them. Raises
-        LocalProtocolError if the peer is reachable, and ConfigError if it is not a PeerName.
+        This deletes its record and, with ``data``, its channel writes except network policies. If
+        the peer returns, it joins as a new one. `before_removal` hooks run first; see `steps_done`.
+        Raises LocalProtocolError if the peer is reachable, and ConfigError if it is not a PeerName.
         """
         _check_peer_name(peer)
         if self._removal_hooks is not None:
@@ -740,7 +761,7 @@ class Mesh:
     def _on_event(self, event: Event) -> None:
         if self._events is not None:
             self._events.receive(event)
-        if isinstance(event, ChannelChanged | ChannelReady | UpdatesKept | UpdatesLost):
+        if isinstance(event, ChannelEvent):
             channel = self._channels.get(event.channel)
             if channel is not None:
                 channel.receive(event)
@@ -748,6 +769,8 @@ class Mesh:
         if isinstance(event, MessageReceived | MessageAnswered):
             self._running_router.receive(event)
             return
+        if isinstance(event, ChannelFound | StateSynced):
+            self._waits.wake()
         self._changed.set()
         self._counts.count(event)
         self.troubles.receive(event)

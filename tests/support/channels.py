@@ -8,9 +8,9 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from meshnet.core.gossip.channels.fold import ignore_bad_entry
 from meshnet.core.gossip.channels.manager import (
     BadEntry,
-    ChannelEvent,
     ChannelManager,
     LatticeT,
+    ManagerEvent,
     OpenChannel,
 )
 from meshnet.core.gossip.state.events import Changed
@@ -88,7 +88,7 @@ class Member:
             is_alive=lambda _peer: False,
         )
         self.channels = ChannelManager(self.gossip, Origin(who.name, generation), durable=durable)
-        self.events: list[ChannelEvent] = []
+        self.events: list[ManagerEvent] = []
 
     def receive_fragment(self, channel: ChannelId, fragment: Fragment) -> None:
         """Deliver another peer's fragment and process the resulting events."""

@@ -31,6 +31,7 @@ from meshnet.core.switch.switch import Switch
 from meshnet.core.topology.cost import LinkCosts
 from meshnet.crdt.dots import Origin
 from meshnet.events import Event
+from meshnet.ids import ChannelId
 from meshnet.ports import Rng
 
 # Each incarnation reserves as many handshake counters as fragment sequence numbers, and 2^24
@@ -74,7 +75,7 @@ class Components:
             self._network_id,
             config.psks,
             ciphers=config.ciphers,
-            capabilities=config.capabilities,
+            capabilities=0,
             first_stamp=first_sequence,
             data_path=self.data_path,
             known_peers=known_peers,
@@ -135,6 +136,8 @@ class Components:
         self.route_updates = RouteUpdates(
             self.router, self.gossip, self.membership, self.macs, self.events
         )
+        self.awaited_channels: set[ChannelId] = set()
+        """The channels whose first fragment is reported with `ChannelFound`."""
         self.is_loading = False
         """True while state changes are being replayed from the journal."""
         self.is_stopping = False

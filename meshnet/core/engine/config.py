@@ -24,7 +24,8 @@ class EngineConfig(Value, secret=("psk", "other_psks")):
     wall-clock time of this start. With ``durable``, channel updates are acknowledged only after the
     driver has persisted them. ``psk`` is offered; it and ``other_psks`` are accepted.
     ``peer_lease_s`` is how long an unreachable peer is remembered (None: for ever), and
-    ``absent_s`` is how long each peer was absent during earlier incarnations.
+    ``absent_s`` is how long each peer was absent during earlier incarnations. ``capabilities`` go
+    into the peer record only; the handshakes have their own.
     """
 
     identity: Identity
@@ -78,7 +79,7 @@ class EngineConfig(Value, secret=("psk", "other_psks")):
             self.network_id,
             self.psks,
             self.life,
-            self.capabilities,
+            0,
             self.key_life,
             psk_of_open_network(self.network),
         )

@@ -63,6 +63,11 @@ class Queries:
         """Return the nickname of every peer whose gossiped peer record is known."""
         return {peer: record.nickname for peer, record in self._components.records.items()}
 
+    def get_capabilities(self) -> dict[PeerName, int]:
+        """Return the capability bits of every peer whose gossiped peer record is known."""
+        records = self._components.records
+        return {peer: record.description.capabilities for peer, record in records.items()}
+
     def has_channel(self, channel: ChannelId) -> bool:
         """Return True if this node holds any peer's state for the replicated ``channel``."""
         return bool(self._components.gossip.replica.channel(channel))

@@ -9,6 +9,7 @@ from meshnet.core.gossip.state.events import (
     Ignored,
     Malformed,
     Removed,
+    Synced,
     WrittenElsewhere,
 )
 from meshnet.core.links.link import Link
@@ -17,11 +18,13 @@ from meshnet.core.switch.mac_owners import MACS
 from meshnet.core.topology.records import TOPOLOGY
 from meshnet.errors import AuthenticationError, CloseCode, DropReason
 from meshnet.events import (
+    ChannelFound,
     ContentIgnored,
     IdentityConflict,
     MtuDiffered,
     PeerDiscovered,
     PeerRemoved,
+    StateSynced,
 )
 from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.cursor import MalformedError
@@ -46,6 +49,11 @@ class StateHandler:
                     components.route_updates.schedule(now)
                 elif event.channel == MACS:
                     components.macs.apply_change(event)
+                if event.channel in components.awaited_channels:
+                    components.awaited_channels.remove(event.channel)
+                    components.events.append(ChannelFound(event.channel))
+            elif isinstance(event, Synced):
+                components.events.append(StateSynced())
             elif isinstance(event, Removed):
                 self._apply_removal(event, now)
             elif isinstance(event, Ignored):

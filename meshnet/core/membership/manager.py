@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
+from meshnet.core.gossip.state.removals import PERMANENT_CHANNELS
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.membership.leases import Leases
 from meshnet.core.switch.mac_owners import MACS
@@ -73,7 +74,8 @@ class Membership:
             raise LocalProtocolError(
                 f"cannot remove peer {peer.short}: it is still reachable; stop it first"
             )
-        fragments = (self._gossip.replica.get(channel, peer) for channel in channels)
+        removable = (channel for channel in channels if channel not in PERMANENT_CHANNELS)
+        fragments = (self._gossip.replica.get(channel, peer) for channel in removable)
         return sum(len(fragment.tree) for fragment in fragments if fragment is not None)
 
     def remove(self, peer: PeerName, channels: Collection[ChannelId], now: float) -> int:

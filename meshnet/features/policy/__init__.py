@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from meshnet.ids import ChannelId
+from meshnet.ids import POLICIES
 
-CHANNEL = ChannelId("policies", "or-map")
+CHANNEL = POLICIES
 """The channel that replicates the native policies."""
 TOPIC = "meshnet.policy"
 """The RPC topic on which a node reports what it enforces."""

@@ -32,7 +32,14 @@ from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.timers import earliest
 from meshnet.crdt.dots import Origin
 from meshnet.errors import ConfigError, StateError
-from meshnet.events import ChannelChanged, ChannelReady, UpdatesKept, UpdatesLost
+from meshnet.events import (
+    ChannelChanged,
+    ChannelEvent,
+    ChannelMerged,
+    ChannelReady,
+    UpdatesKept,
+    UpdatesLost,
+)
 from meshnet.ids import ChannelId, PeerName
 from meshnet.values import Value
 from meshnet.wire.cursor import MalformedError, pack_text
@@ -40,7 +47,7 @@ from meshnet.wire.cursor import MalformedError, pack_text
 if TYPE_CHECKING:
     from meshnet.core.gossip.channels.validation import UpdateValidator
 
-__all__ = ["BadEntry", "ChannelEvent", "ChannelManager", "LatticeT", "OpenChannel"]
+__all__ = ["BadEntry", "ChannelManager", "LatticeT", "ManagerEvent", "OpenChannel"]
 
 # About a millisecond of work.
 BATCH_ENTRIES = 100
@@ -60,7 +67,7 @@ class BadEntry(Value):
     text: str
 
 
-ChannelEvent = ChannelChanged | ChannelReady | UpdatesKept | UpdatesLost | BadEntry
+ManagerEvent = ChannelEvent | BadEntry
 
 
 class ChannelManager:
@@ -91,7 +98,7 @@ class ChannelManager:
         self._to_pack: dict[ChannelId, Fragment] = {}
         # Fragments that are being serialised ahead of the next write.
         self._to_prepare: dict[FragmentId, None] = {}
-        self._events: deque[ChannelEvent] = deque()
+        self._events: deque[ManagerEvent] = deque()
         self.write_error = ""
         """The reason why the last journal write failed, or an empty string if it succeeded."""
 
@@ -408,13 +415,15 @@ class ChannelManager:
             work_at = opened.next_work_at(now)
             if work_at is not None and work_at <= now:
                 self._open[channel] = self._open.pop(channel)
-                was_recovering = opened.is_taking_up
+                was_recovering, was_behind = opened.is_taking_up, opened.is_behind
                 self._emit_changes(opened, opened.work(now, BATCH_ENTRIES))
                 if was_recovering and not opened.is_taking_up and channel in self._recovering:
                     self._finish_recovery(opened)
+                if was_behind and not opened.is_behind:
+                    self._events.append(ChannelMerged(channel))
                 return
 
-    def next_event(self) -> ChannelEvent | None:
+    def next_event(self) -> ManagerEvent | None:
         return self._events.popleft() if self._events else None
 
     def _emit_changes(self, opened: OpenChannel[Any], changes: list[Any]) -> None:

@@ -56,4 +56,8 @@ class Removed(Value):
     before: MerkleTree
 
 
-GossipEvent = Changed | Removed | Ignored | Malformed | Equivocated | WrittenElsewhere
+class Synced(Value):
+    """Event for the completion of the first anti-entropy exchange with any neighbour."""
+
+
+GossipEvent = Changed | Removed | Synced | Ignored | Malformed | Equivocated | WrittenElsewhere

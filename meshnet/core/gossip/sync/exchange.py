@@ -7,14 +7,15 @@ A peer that receives a different digest walks the neighbour's index for newer he
 
 Each module calls only those below it in this list:
 
-sender      selects the next message for a neighbour
-responses   processes received nodes of fragments and of the index
-receiver    validates announced heads and decides whether they are new
-fetcher     selects the neighbour from which to fetch a fragment
-remover     removes the fragments of departed peers
-applier     stores a fragment and marks it as due for other neighbours
-plumtree    chooses between eager and lazy push for each neighbour
-signer      signs local heads
+sender        selects the next message for a neighbour
+responses     processes received nodes of fragments and of the index
+initial_sync  detects the first complete exchange with a neighbour
+receiver      validates announced heads and decides whether they are new
+fetcher       selects the neighbour from which to fetch a fragment
+remover       removes the fragments of departed peers
+applier       stores a fragment and marks it as due for other neighbours
+plumtree      chooses between eager and lazy push for each neighbour
+signer        signs local heads
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from meshnet.core.gossip.sync.applier import Applier
 from meshnet.core.gossip.sync.context import SyncContext
 from meshnet.core.gossip.sync.debounce import SyncDebouncer
 from meshnet.core.gossip.sync.fetcher import Fetcher
+from meshnet.core.gossip.sync.initial_sync import InitialSync
 from meshnet.core.gossip.sync.neighbour import MAX_FETCHES, Neighbour
 from meshnet.core.gossip.sync.plumtree import Plumtree
 from meshnet.core.gossip.sync.receiver import Receiver
@@ -106,7 +108,10 @@ class Gossip:
             plumtree=self._plumtree,
             debouncer=self._debouncer,
         )
-        self._response_reader = ResponseReader(context, self._fetcher, self._receiver)
+        self._initial_sync = InitialSync(context)
+        self._response_reader = ResponseReader(
+            context, self._fetcher, self._receiver, self._initial_sync
+        )
         self._sender = Sender(context, self._response_reader, self._fetcher)
         self._may_have_output = False
         """True if there may be gossip to send. Most input is not gossip and leaves this unset."""
@@ -118,6 +123,11 @@ class Gossip:
     def neighbours(self) -> Collection[Neighbour]:
         """The gossip state of every neighbour, which the caller must not modify."""
         return self._neighbours.values()
+
+    @property
+    def has_synced(self) -> bool:
+        """True once this peer has fetched all that any one neighbour had when its link came up."""
+        return self._initial_sync.is_complete
 
     # Local fragments.
 
@@ -169,6 +179,8 @@ class Gossip:
         self._debouncer.forget(peer)
         if self._fetcher.handle_source_lost(peer, self._now):
             self._may_have_output = True
+        if self._initial_sync.handle_neighbour_down(peer):
+            self._may_have_output = True
 
     def set_writable(self, peer: PeerName, writable: bool) -> None:
         """Record whether the link to ``peer`` is writable; deltas coalesce while it is not."""
@@ -197,6 +209,7 @@ class Gossip:
                 self._receiver.receive_delta(neighbour, parse_delta(body), now)
         elif kind is MessageType.DIGEST:
             self._receiver.receive_digest(neighbour, body, now)
+            self._initial_sync.handle_digest(neighbour, matches=body == self.replica.index.digest)
         elif kind is MessageType.WANT:
             if len(neighbour.requests) > 2 * MAX_FETCHES:
                 raise MalformedError("too many outstanding requests")
@@ -241,6 +254,7 @@ class Gossip:
         messages: list[tuple[PeerName, MessageType, bytes]] = []
         if not self._may_have_output:
             return messages
+        self._initial_sync.check_progress()
         self._plumtree.relay_updates(self._now)
         ready = (n for n in self._neighbours.values() if n.writable and n.has_work)
         waiting = deque(sorted(ready, key=attrgetter("served")))
@@ -260,5 +274,6 @@ class Gossip:
                 budget_bytes -= EMPTY_STEP_BYTES
             if neighbour.has_work:
                 waiting.append(neighbour)
+        self._initial_sync.check_progress()  # Building a message may have completed a fetch.
         self._may_have_output = self.has_more_to_send
         return messages

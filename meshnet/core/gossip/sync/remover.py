@@ -6,7 +6,12 @@ from collections.abc import Callable
 
 from meshnet.core.gossip.state.events import Removed, WrittenElsewhere
 from meshnet.core.gossip.state.fragments import Head, verify_head
-from meshnet.core.gossip.state.removals import MAX_REMOVALS, Removal, verify_removal
+from meshnet.core.gossip.state.removals import (
+    MAX_REMOVALS,
+    PERMANENT_CHANNELS,
+    Removal,
+    verify_removal,
+)
 from meshnet.core.gossip.state.signer import HeadSigner
 from meshnet.core.gossip.sync.context import SyncContext
 from meshnet.core.gossip.sync.neighbour import Neighbour, pop_first
@@ -29,7 +34,7 @@ class Remover:
     def remove(self, channel: ChannelId, writer: PeerName, now: float) -> None:
         """Remove a writer's stored state fragment, and queue the removal for all neighbours."""
         fragment = self._replica.get(channel, writer)
-        if fragment is not None:
+        if fragment is not None and channel not in PERMANENT_CHANNELS:
             self._apply(self._signer.sign_removal(channel, fragment.head), None, now)
 
     def revive(self) -> bool:
@@ -54,6 +59,8 @@ class Remover:
     def receive(self, neighbour: Neighbour, removal: Removal, now: float) -> None:
         """Validate and apply a neighbour's signed removal of a writer's state fragment."""
         channel, head, key = removal.channel, removal.head, removal.key
+        if channel in PERMANENT_CHANNELS:
+            return  # Release 3f6db9c issues such removals in good faith, so they are not counted.
         stored, active = self._replica.get(*key), self._context.fetches.get(key)
         if stored is None and active is None:
             return  # Peers that have the fragment receive the removal from others.

@@ -13,6 +13,7 @@ from meshnet.core.gossip.state.codec import (
 from meshnet.core.gossip.state.events import Malformed
 from meshnet.core.gossip.sync.context import SyncContext
 from meshnet.core.gossip.sync.fetcher import Fetcher
+from meshnet.core.gossip.sync.initial_sync import InitialSync
 from meshnet.core.gossip.sync.neighbour import MAX_WALK_PATHS, Neighbour, PartialResponse
 from meshnet.core.gossip.sync.receiver import Receiver
 from meshnet.wire.cursor import MalformedError
@@ -21,10 +22,13 @@ from meshnet.wire.cursor import MalformedError
 class ResponseReader:
     """Dispatches received Merkle nodes to state fragment fetches or to the anti-entropy walk."""
 
-    def __init__(self, context: SyncContext, fetcher: Fetcher, receiver: Receiver) -> None:
+    def __init__(
+        self, context: SyncContext, fetcher: Fetcher, receiver: Receiver, initial_sync: InitialSync
+    ) -> None:
         self._context = context
         self._fetcher = fetcher
         self._receiver = receiver
+        self._initial_sync = initial_sync
 
     def receive(self, neighbour: Neighbour, nodes: Nodes, now: float) -> None:
         """Process a small gossip response of Merkle nodes now, or queue it if it is large."""
@@ -83,12 +87,15 @@ class ResponseReader:
                 for entry in wire_node.entries:
                     channel, head = parse_index_entry(entry)
                     self._receiver.process_head(neighbour, Delta(channel, head, None), now)
+                    self._initial_sync.handle_head(neighbour, (channel, head.writer), head)
         if len(neighbour.walk) > MAX_WALK_PATHS:
             raise MalformedError("too many unvisited index nodes")
         if response.remaining:
             neighbour.unread[None] = response
         else:
             neighbour.walk_requested = False
+            if not neighbour.walk:
+                self._initial_sync.handle_walk_finished(neighbour)
 
 
 def _retry_requests(neighbour: Neighbour, lost: list[TreeId]) -> None:

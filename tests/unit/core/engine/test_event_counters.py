@@ -8,6 +8,8 @@ from meshnet.core.engine.event_counters import _COUNTED, EventCounts
 from meshnet.errors import CloseCode
 from meshnet.events import (
     ChannelChanged,
+    ChannelFound,
+    ChannelMerged,
     ChannelReady,
     ContentIgnored,
     Event,
@@ -20,6 +22,7 @@ from meshnet.events import (
     RoutesChanged,
     SessionAnswered,
     SessionMoved,
+    StateSynced,
     UpdatesKept,
     UpdatesLost,
 )
@@ -37,6 +40,9 @@ NOT_COUNTED = {
     MessageAnswered,
     ChannelChanged,
     ChannelReady,
+    ChannelMerged,
+    ChannelFound,
+    StateSynced,
     UpdatesKept,
     UpdatesLost,
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.core.gossip.state.events import Changed
+from meshnet.core.gossip.state.events import Changed, Synced
 from meshnet.core.gossip.state.fragments import SEQUENCES_PER_START
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.gossip.sync import remover
@@ -55,7 +55,7 @@ def test_thousand_restarts_do_not_leak_state() -> None:
         )
         exchange(restarted, a, stable, b)
         while (event := stable.next_event()) is not None:
-            assert isinstance(event, Changed)
+            assert isinstance(event, Changed | Synced)
         fragment = stable.replica.get(ONE, a)
         assert fragment is not None
         assert fragment.head.sequence // SEQUENCES_PER_START == number

@@ -1,0 +1,159 @@
+"""The CRDT of the channel `policies`: an add-wins map with a version vector per key.
+
+An absent policy opens its subjects, so a key must never be absent merely because fragments arrive
+out of order. `OrMap` does not guarantee that: its compaction and its coalesced tombstones let a
+fragment remove a write whose replacement is in another fragment. Here, a fragment supersedes a
+write only together with the put or the removal that replaces it. wire.md section 6.13 specifies
+the entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple, Self
+
+from meshnet.crdt.base import (
+    MAX_COUNTER,
+    MAX_KEY_BYTES,
+    CounterExhausted,
+    KeyChange,
+    KeyedLattice,
+    check_value,
+    pack_u64,
+    read_counter,
+    read_value,
+)
+from meshnet.crdt.dots import Origin
+from meshnet.ids import PEER_NAME_BYTES, POLICIES, PeerName
+from meshnet.wire.cursor import Cursor, MalformedError, pack_text
+
+# An entry's key also holds the author's name.
+MAX_NAME_BYTES = MAX_KEY_BYTES - PEER_NAME_BYTES
+
+
+class _Version(NamedTuple):
+    """One author's latest put of a key. Of two versions, the greater tuple is their join."""
+
+    counter: int
+    is_superseded: bool
+    value: bytes = b""
+
+
+class PolicyMap(KeyedLattice[KeyChange]):
+    """A CRDT map in which a put wins over a concurrent removal, and over every put it has seen."""
+
+    __slots__ = ("_versions", "records")
+    name = POLICIES.type
+
+    def __init__(self) -> None:
+        self._versions: dict[str, dict[PeerName, _Version]] = {}
+        self.records: dict[str, bytes] = {}
+        """The visible value of each key. Callers must not modify it."""
+
+    def write(self, origin: Origin, put: Mapping[str, bytes], remove: Collection[str]) -> Self:
+        """Return a delta that removes the keys ``remove``, and then sets the keys of ``put``.
+
+        Raises ValueError for an invalid key or value, or CounterExhausted at the counter's limit.
+        """
+        delta = type(self)()
+        for key in (*filter(self.records.__contains__, remove), *put):
+            for author, version in self._versions.get(key, {}).items():
+                delta._join(key, author, _Version(version.counter, is_superseded=True))
+        for key, value in put.items():
+            pack_text(key, MAX_NAME_BYTES)
+            own = self._versions.get(key, {}).get(origin.peer)
+            # The incarnation exceeds the counters of writes that a restored backup lacks.
+            counter = 1 + max(own.counter if own is not None else 0, origin.incarnation)
+            if counter >= MAX_COUNTER:
+                raise CounterExhausted(f"cannot write {key!r}: its version counter is exhausted")
+            delta._join(key, origin.peer, _Version(counter, False, check_value(value)))
+        delta._resolve(delta._versions)
+        return delta
+
+    def _join(self, key: str, author: PeerName, version: _Version) -> None:
+        versions = self._versions.setdefault(key, {})
+        versions[author] = max(version, versions.get(author, version))
+
+    def _resolve(self, keys: Iterable[str]) -> list[KeyChange]:
+        """Update the visible values of ``keys`` from their versions, and return the changes."""
+        changes = []
+        for key in keys:
+            live = [
+                (version.counter, author, version.value)
+                for author, version in self._versions[key].items()
+                if not version.is_superseded
+            ]
+            before, after = self.records.get(key), max(live)[-1] if live else None
+            if before == after:
+                continue
+            changes.append(KeyChange(key, before, after))
+            if after is None:
+                del self.records[key]
+            else:
+                self.records[key] = after
+        return changes
+
+    def _iter_versions(self, keys: Iterable[str]) -> Iterator[tuple[str, PeerName, _Version]]:
+        for key in keys:
+            for author, version in self._versions.get(key, {}).items():
+                yield key, author, version
+
+    def apply(self, delta: Self) -> list[KeyChange]:
+        for key, author, version in delta._iter_versions(delta._versions):
+            self._join(key, author, version)
+        return self._resolve(delta._versions)
+
+    def known_keys(self) -> Iterable[str]:
+        return self.records.keys()
+
+    def change_at(self, key: str, before: Self) -> KeyChange | None:
+        old, new = before.records.get(key), self.records.get(key)
+        return KeyChange(key, old, new) if old != new else None
+
+    @staticmethod
+    def key_of(change: KeyChange) -> str:
+        return change.key
+
+    def copy(self) -> Self:
+        clone = type(self)()
+        clone._versions = {key: versions.copy() for key, versions in self._versions.items()}
+        clone.records = self.records.copy()
+        return clone
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, type(self)) and self._versions == other._versions
+
+    def __repr__(self) -> str:
+        return f"PolicyMap({self._versions})"
+
+    def to_entries(self, writer: PeerName, about: Self | None = None) -> dict[bytes, bytes]:
+        keys = (self if about is None else about)._versions
+        return {
+            author + pack_text(key, MAX_NAME_BYTES): (
+                pack_u64(version.counter) + bytes((version.is_superseded,)) + version.value
+            )
+            for key, author, version in self._iter_versions(keys)
+            if version.is_superseded or author == writer
+        }
+
+    def join_entry(self, writer: PeerName, key: bytes, value: bytes | None) -> None:
+        cursor = Cursor(key)
+        author = PeerName(cursor.read_bytes(PEER_NAME_BYTES))
+        name = cursor.read_text(MAX_NAME_BYTES)
+        cursor.finish()
+        if value is not None:
+            self._join(name, author, _parse_version(value, is_own=author == writer))
+            self._resolve((name,))
+
+
+def _parse_version(raw: bytes, *, is_own: bool) -> _Version:
+    cursor = Cursor(raw)
+    counter, state = read_counter(cursor), cursor.read_u8()
+    if state == 1:
+        cursor.finish()
+        return _Version(counter, is_superseded=True)
+    if state != 0:
+        raise MalformedError(f"invalid state {state}: expected 0 or 1")
+    if not is_own:
+        raise MalformedError("a put in the name of another peer")
+    return _Version(counter, False, read_value(cursor))

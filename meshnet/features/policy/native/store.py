@@ -1,0 +1,120 @@
+"""`PolicyStore`: the records of the native policies, replicated in the channel `policies`.
+
+The channel is permanent (wire.md section 6.7): the removal of a host deletes neither its puts nor
+its tombstones, so it cannot delete a policy or resurrect one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections.abc import AsyncIterator, Collection, Mapping
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Self
+
+from meshnet.errors import LocalProtocolError
+from meshnet.features.policy.native.policy_map import PolicyMap
+from meshnet.ids import POLICIES
+
+if TYPE_CHECKING:
+    from meshnet.aio.channel import Channel
+    from meshnet.aio.mesh import Mesh
+
+_DIGEST_BYTES = 16
+
+
+class PolicyStore:
+    """A consistent view of the mesh's policy records, and the means to change them.
+
+    Use it as an async context manager, which is entered once the channel is loaded. Opening the
+    store writes nothing, and several stores may share one mesh.
+    """
+
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh = mesh
+        self._channel: Channel[PolicyMap] | None = None
+        self._records: dict[str, bytes] = {}
+        self._digest: str | None = None
+        self._changed = asyncio.Event()
+        self._stack = contextlib.ExitStack()
+
+    async def __aenter__(self) -> Self:
+        channel = self._mesh.channel(POLICIES.name, PolicyMap)
+        await channel.wait_consistent()
+        self._channel = channel
+        self._stack.enter_context(channel.observe(self._take_snapshot, self._close))
+        self._take_snapshot(channel.value)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._stack.close()
+        self._close()
+
+    @property
+    def records(self) -> Mapping[str, bytes]:
+        """An immutable snapshot of the records by name, which holds each write whole or not at all.
+
+        It never holds a local write that is not yet on disk.
+        """
+        return MappingProxyType(self._records)
+
+    @property
+    def digest(self) -> str:
+        """A hexadecimal hash of `records`, which is equal on hosts that have equal records."""
+        if self._digest is None:
+            digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
+            for name, value in sorted(self._records.items()):
+                key = name.encode()
+                digest.update(b"%d %d %b%b" % (len(key), len(value), key, value))
+            self._digest = digest.hexdigest()
+        return self._digest
+
+    async def write(self, put: Mapping[str, bytes], remove: Collection[str] = ()) -> None:
+        """Set the records ``put`` and delete the records ``remove``, in one signed update.
+
+        On return, the update is on disk and in `records`. Raises ValueError for an oversized name
+        or value, StateError if the disk write fails, and LocalProtocolError if the replicated state
+        is full or the store is closed. A failed write changes nothing.
+        """
+        await self._open_channel.update(PolicyMap.write, put, remove)
+        await self.wait_merged()
+
+    async def wait_merged(self) -> None:
+        """Wait until `records` includes all updates that this host has received.
+
+        A large update is merged in batches, so call this after `Mesh.wait_synced`.
+        """
+        channel = self._open_channel
+        await channel.wait_consistent()
+        self._take_snapshot(channel.value)
+
+    async def changes(self) -> AsyncIterator[Mapping[str, bytes]]:
+        """Yield `records` immediately, and after each change, until the store or the mesh closes.
+
+        Changes that occur while the caller is busy are coalesced.
+        """
+        while self._channel is not None:
+            changed = self._changed
+            yield self.records
+            await changed.wait()
+
+    @property
+    def _open_channel(self) -> Channel[PolicyMap]:
+        if self._channel is None:
+            raise LocalProtocolError("the policy store is closed; use it in `async with`")
+        return self._channel
+
+    def _take_snapshot(self, value: PolicyMap) -> None:
+        # Unchanged values are identical objects, so 1,000 records are compared in microseconds.
+        if value.records != self._records:
+            self._records, self._digest = value.records.copy(), None
+            self._wake_readers()
+
+    def _close(self) -> None:
+        self._channel = None
+        self._wake_readers()
+
+    def _wake_readers(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
