@@ -13,6 +13,7 @@ import os
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import quote
@@ -137,14 +138,16 @@ class RuntimeWatcher:
                 await self._ports.endpoints.put(restored)
 
     async def _identify(self, id_: str) -> None:
-        """Find and track the container of an older release's `attach`, which stored no id."""
+        """Find and track a container whose id was lost, or not stored by an older release."""
         ports = self._ports
         for name, runtime in self._runtimes.items():  # `meshnet attach` uses the same order.
             entry, stored = ports.endpoints.get(PORT_ID_PREFIX + id_), ports.store.get(id_)
-            if entry is None or not stored.from_runtime or stored.container:
+            if entry is None or stored.container or "/" in id_:
+                return
+            if not (stored.from_runtime or stored.is_record_lost):
                 return
             with contextlib.suppress(*_ERRORS):
-                container = await runtime.find_running(id_, entry.image)
+                container = await runtime.find_running(id_, entry)
                 if container and ports.store.get(id_) == stored:
                     identified = stored._replace(container=f"{name}/{container}")
                     await ports.store.put(id_, identified, ports.ids())
@@ -190,12 +193,18 @@ class _Runtime:
     def track(self, id_: str, container: str) -> None:
         self._tasks.spawn(self._describe(id_, container))
 
-    async def find_running(self, name: str, image: str) -> str:
-        """Return the short id of the running container with this name and image, or ""."""
+    async def find_running(self, name: str, entry: Entry) -> str:
+        """Return the short id of the running container that has this name and record, or ""."""
         if self._pid_file is not None and self._read_start_time() is None:
             return ""
         found = await self.api.read(f"/containers/{quote(name, safe='')}/json")
-        is_match = found and found["State"]["Running"] and describe_container(found).image == image
+        if not found or not found["State"]["Running"]:
+            return ""
+        if entry.image:
+            is_match = describe_container(found).image == entry.image
+        else:  # A namesake that has started after the attach is another container.
+            started_at = datetime.fromisoformat(found["State"]["StartedAt"])
+            is_match = int(started_at.timestamp()) <= entry.since
         return found["Id"][:_SHORT_ID_CHARACTERS] if is_match else ""
 
     def list_unknown_health(self) -> list[str]:
@@ -216,6 +225,8 @@ class _Runtime:
                 async with self._semaphore:
                     if await self._refresh(id_, container):
                         return
+        if self._get_entry(id_, container) is not None and self._ports.is_undescribed(id_):
+            self._watch(id_, container)  # Network policy may isolate it, so the polls go on.
 
     async def _refresh(self, id_: str, container: str) -> bool:
         """Update a container's record once. Return False if the container is still starting."""

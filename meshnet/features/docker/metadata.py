@@ -8,7 +8,12 @@ from typing import Any
 from urllib.parse import quote
 
 from meshnet.features.attach.docker_client import DockerApi
-from meshnet.features.attach.labels import describe_container, is_publishable, select_labels
+from meshnet.features.attach.labels import (
+    describe_container,
+    is_publishable,
+    may_be_truncated,
+    select_labels,
+)
 from meshnet.features.attach.ports import Ports
 from meshnet.features.dns.hostnames import explain_unserved_names, select_names
 from meshnet.features.docker.network_driver import get_port_name
@@ -87,6 +92,14 @@ class MetadataUpdater:
         if addresses:
             await self._ports.update_record(entry.replaced(local_addresses=addresses))
         return bool(addresses)
+
+    def list_truncated(self) -> list[str]:
+        """Return the described containers whose labels may not all fit into their records."""
+        return [
+            container
+            for container, ports in self._ports_by_container.items()
+            if any(e and may_be_truncated(e.labels) for e in map(self.find_entry, ports))
+        ]
 
     def is_attached(self, container: str) -> bool:
         """Return True if a container that has been described still has a bridge port."""

@@ -66,8 +66,19 @@ class DockerWatcher:
         async with self._tasks as tasks:
             tasks.create_task(self._watch_events())
             tasks.create_task(self._poll())
-            while True:
-                tasks.create_task(self._admit_early(*await self._joined.get()))
+            self._ports.admission.on_keys_added.append(self._reselect_labels)
+            try:
+                while True:
+                    tasks.create_task(self._admit_early(*await self._joined.get()))
+            finally:
+                self._ports.admission.on_keys_added.remove(self._reselect_labels)
+
+    def _reselect_labels(self) -> None:
+        """Inspect the containers again whose records may lack a label that a policy names."""
+
+        # An inspect that is in flight may have selected its labels already.
+        for container in {*self._metadata.list_truncated(), *self._updating}:
+            self._schedule_update(container)
 
     async def _admit_early(self, network_id: str, port: str) -> None:
         """Let a container on a subnet pass the firewall before its process sends a packet."""
