@@ -35,6 +35,8 @@ class Admission:
         attach. A runtime describes a container only after the hooks have returned."""
         self.on_change: Callable[[], None] = lambda: None
         """Called after each sync of the ports, and after a runtime has changed a local record."""
+        self.is_enforcing = False
+        """True while there are policies, which justifies extra requests to a runtime."""
         self.label_keys: frozenset[str] = frozenset()
         """The label keys that policies name. These labels are replicated before all others."""
         self.on_keys_added: list[Callable[[], None]] = []

@@ -249,8 +249,7 @@ async def attach(body: AttachBody, node: Node, ports: Ports) -> InterfaceConfig:
         await ports.write(body.port, attachment, entry)
         await ports.store.put(found.id, stored, ports.ids())
     try:
-        for hook in tuple(ports.admission.hooks):
-            await hook(ports, body.port)
+        await ports.admit(body.port)
     except Exception:
         with contextlib.suppress(MeshError, OSError):  # The container has exited meanwhile.
             await _roll_back(body.port, before, ports, is_new=is_new)

@@ -258,8 +258,11 @@ class ChangeFeed:
 
     def _track_description(self, key: bytes, entry: Entry | None) -> None:
         self._undescribed.pop(key, None)
-        has_runtime = entry is not None and entry.id.startswith((DOCKER_PREFIX, *PLUGIN_PREFIXES))
-        if entry is not None and has_runtime and not (entry.image or entry.project):
+        if entry is None or entry.image:
+            return
+        # A Docker container's project may be published before its names.
+        is_docker = entry.id.startswith(DOCKER_PREFIX)
+        if is_docker or (entry.id.startswith(PLUGIN_PREFIXES) and not entry.project):
             self._undescribed[key] = entry
 
     def _list_undescribed_addresses(self) -> list[str]:

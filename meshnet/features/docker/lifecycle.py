@@ -72,8 +72,9 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
                 addresses.docker_running,
             )
             tasks.create_task(LeaseCollector(ports, docker_running, addresses.started_at).run())
-            joined = networks.joined_subnets
-            await DockerWatcher(ports, docker_running, joined, node.settings[DOMAIN]).run()
+            await DockerWatcher(
+                ports, docker_running, networks.starting, node.settings[DOMAIN]
+            ).run()
 
     server = HttpServer(
         {

@@ -17,6 +17,7 @@ from meshnet.features.attach.labels import (
 from meshnet.features.attach.ports import Ports
 from meshnet.features.dns.hostnames import explain_unserved_names, select_names
 from meshnet.features.docker.network_driver import get_port_name
+from meshnet.features.docker.preview import list_member_addresses
 from meshnet.features.docker.reservations import list_unnamed_services
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
@@ -77,22 +78,6 @@ class MetadataUpdater:
             if (entry := self.find_entry(port)) and entry.health not in ("", health):
                 await self._ports.endpoints.put(entry.replaced(health=health))
 
-    async def admit_early(self, network_id: str, port: str) -> bool:
-        """Record a starting container's address on the gateway bridge; False if it has none yet.
-
-        Docker blocks an inspect of the container until it runs, but not one of a network. Raises
-        one of `API_ERRORS`, or StateError.
-        """
-        members = await self._read_members(network_id)
-        ids = (id_ for id_, each in members.items() if get_port_name(each["EndpointID"]) == port)
-        addresses = await self._read_local_addresses(next(ids, ""), [])
-        entry = self.find_entry(port)
-        if entry is None or entry.image:
-            return True
-        if addresses:
-            await self._ports.update_record(entry.replaced(local_addresses=addresses))
-        return bool(addresses)
-
     def list_truncated(self) -> list[str]:
         """Return the described containers whose labels may not all fit into their records."""
         return [
@@ -148,17 +133,17 @@ class MetadataUpdater:
         self, container: str, other_networks: list[Mapping[str, Any]]
     ) -> tuple[Address, ...]:
         # A container's inspect document omits the gateway bridge.
-        on_gateway = (await self._read_members(GATEWAY_BRIDGE)).get(container) or {}
-        texts = [on_gateway.get("IPv4Address"), on_gateway.get("IPv6Address")]
-        texts += (
+        members = (await self._api.read(f"/networks/{GATEWAY_BRIDGE}") or {}).get(
+            "Containers"
+        ) or {}
+        texts = (
             each.get(key) for each in other_networks for key in ("IPAddress", "GlobalIPv6Address")
         )
-        return tuple(ip_interface(text).ip for text in texts if text)[:_MAX_LOCAL_ADDRESSES]
-
-    async def _read_members(self, network: str) -> Mapping[str, Any]:
-        """Return the endpoints of a Docker network by container id."""
-        found = await self._api.read(f"/networks/{quote(network, safe='')}") or {}
-        return found.get("Containers") or {}
+        addresses = (
+            *list_member_addresses(members.get(container) or {}),
+            *(ip_interface(text).ip for text in texts if text),
+        )
+        return addresses[:_MAX_LOCAL_ADDRESSES]
 
 
 def iter_endpoints(container: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, Any]]]:

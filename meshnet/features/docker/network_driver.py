@@ -15,10 +15,16 @@ from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.attach.address_spec import MULTICAST_OPTION
 from meshnet.features.attach.api import AttachBody, attach
+from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.veth import INTERFACE, announce_addresses, get_link, remove_port
 from meshnet.features.docker.ipam_driver import IpamDriver, format_create_hint
 from meshnet.features.docker.leases import find_lease_id, generate_lease_id
-from meshnet.features.docker.networks import GENERIC_OPTIONS, NetworkStore, parse_create_request
+from meshnet.features.docker.networks import (
+    GENERIC_OPTIONS,
+    NetworkStore,
+    create_docker_api,
+    parse_create_request,
+)
 from meshnet.features.docker.options import (
     MTU_OPTION,
     format_options,
@@ -27,6 +33,7 @@ from meshnet.features.docker.options import (
     iter_unsupported_ipam,
     iter_unsupported_options,
 )
+from meshnet.features.docker.preview import ContainerPreviewer
 from meshnet.features.docker.routes import Route, claim_routes
 from meshnet.features.docker.standby import ADDRESS_SPACE
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
@@ -60,9 +67,8 @@ class NetworkDriver:
         self._ipam = ipam
         self._ignored_by_port: dict[str, str] = {}
         """Endpoint options without effect. A refusal would keep existing containers down."""
-        self.joined_subnets: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
-        """The network id and port of each new endpoint that reaches a part of the mesh's range
-        through `docker_gwbridge`."""
+        self.starting: asyncio.Queue[ContainerPreviewer] = asyncio.Queue()
+        """The new endpoints whose traffic is dropped until their host-local addresses are known."""
 
     def iter_troubles(self) -> Iterator[Trouble]:
         """Report the networks and the containers that have an option without effect."""
@@ -142,17 +148,28 @@ class NetworkDriver:
         ports, port = await self._ports.start(), get_port_name(request["EndpointID"])
         sandbox_key = request.get("SandboxKey", "")
         routes = await claim_routes(ports, port, sandbox_key, network, networks.values())
-        if (
+        # Such a container reaches the rest of the range through the gateway bridge.
+        has_detour = (
             network
             and not network.is_internal
             and ports.service.addresses.range not in network.subnets
-        ):
-            self.joined_subnets.put_nowait((request["NetworkID"], port))
+        )
+        if has_detour or ports.admission.is_enforcing:
+            await self._start_preview(ports, request["NetworkID"], request["EndpointID"])
         # With no gateway, Docker adds its own bridge for egress and published ports.
         return {
             "InterfaceName": {"SrcName": inner.name, "DstPrefix": INTERFACE},
             "StaticRoutes": list(map(_format_route, routes)),
         }
+
+    async def _start_preview(self, ports: Ports, network_id: str, endpoint: str) -> None:
+        """Queue a starting container for the watcher. Network policy needs a first result now."""
+        port = get_port_name(endpoint)
+        previewer = ContainerPreviewer(ports, create_docker_api(), network_id, port, endpoint)
+        if ports.admission.is_enforcing:
+            await previewer.poll_before_start()
+            await ports.admit(port)
+        self.starting.put_nowait(previewer)
 
     async def delete_endpoint(self, request: Mapping[str, Any]) -> object:
         port = get_port_name(request["EndpointID"])

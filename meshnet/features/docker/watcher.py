@@ -16,6 +16,7 @@ from meshnet.features.attach.ports import Ports
 from meshnet.features.docker.metadata import MetadataUpdater, iter_endpoints
 from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
 from meshnet.features.docker.networks import create_docker_api
+from meshnet.features.docker.preview import ContainerPreviewer
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import decode_slot
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
@@ -42,11 +43,11 @@ class DockerWatcher:
         self,
         ports: Ports,
         docker_running: asyncio.Event,
-        joined: asyncio.Queue[tuple[str, str]],
+        starting: asyncio.Queue[ContainerPreviewer],
         domain: str,
     ) -> None:
-        """``joined`` is `NetworkDriver.joined_subnets`."""
-        self._joined = joined
+        """``starting`` is `NetworkDriver.starting`."""
+        self._starting = starting
         self._ports = ports
         self._api = create_docker_api()
         self._docker_running = docker_running
@@ -69,7 +70,7 @@ class DockerWatcher:
             self._ports.admission.on_keys_added.append(self._reselect_labels)
             try:
                 while True:
-                    tasks.create_task(self._admit_early(*await self._joined.get()))
+                    tasks.create_task(self._preview(await self._starting.get()))
             finally:
                 self._ports.admission.on_keys_added.remove(self._reselect_labels)
 
@@ -80,8 +81,8 @@ class DockerWatcher:
         for container in {*self._metadata.list_truncated(), *self._updating}:
             self._schedule_update(container)
 
-    async def _admit_early(self, network_id: str, port: str) -> None:
-        """Let a container on a subnet pass the firewall before its process sends a packet."""
+    async def _preview(self, previewer: ContainerPreviewer) -> None:
+        """Let a starting container pass the firewall before its process sends a packet."""
         with contextlib.suppress(*_ERRORS):  # The container's update admits it too.
             async with asyncio.timeout(_ADMIT_TIMEOUT_S):
                 for retries in itertools.count():
@@ -91,7 +92,7 @@ class DockerWatcher:
                         )
                     )
                     async with self._request_slots:
-                        if await self._metadata.admit_early(network_id, port):
+                        if await previewer.poll():
                             return
 
     async def _watch_events(self) -> NoReturn:

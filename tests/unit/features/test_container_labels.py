@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from meshnet.features.attach.labels import extract_image_and_labels
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshnet.features.attach.labels import extract_image_and_labels, may_be_truncated, select_labels
 
 NEEDED = (
     "com.docker.compose.service",
@@ -29,3 +32,16 @@ def test_oversized_and_invalid_labels_are_dropped() -> None:
         "nginx",
         (("tier", "back"),),
     )
+
+
+@given(
+    st.dictionaries(st.text("abc", min_size=1, max_size=60), st.text("xyz", max_size=190)),
+    st.integers(1, 200),
+)
+def test_label_that_a_policy_names_is_selected_and_outlasts_a_restart(others, size) -> None:
+    labels = others | {f"k{n}": "v" for n in range(200)} | {"tier": "t" * size}
+    selected = select_labels(labels, ["tier"])
+    assert dict(selected)["tier"] == labels["tier"]
+    assert may_be_truncated(selected)
+    assert may_be_truncated(select_labels(labels))
+    assert select_labels(labels, (), selected) == selected
