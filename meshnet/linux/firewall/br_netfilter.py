@@ -11,6 +11,7 @@ disable those, and leave the administrator's alone.
 from __future__ import annotations
 
 import contextlib
+import logging
 import socket
 import time
 from collections.abc import Collection
@@ -18,7 +19,7 @@ from pathlib import Path
 
 from meshnet.errors import TapError, reason_of
 from meshnet.linux.commands import run_program
-from meshnet.linux.firewall import inspection, nftables
+from meshnet.linux.firewall import bridge_sysctls, inspection, nftables
 from meshnet.linux.firewall.isolation_rules import ISOLATION
 from meshnet.linux.firewall.tables import Set, Table, build_table_id
 from meshnet.linux.links import Link, find_link, set_bridge_netfilter
@@ -28,6 +29,8 @@ _SYSCTL = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 # A failure of modprobe is rarely transient, and the firewall is applied every few seconds.
 _LOAD_INTERVAL_S = 30.0
 _RECORD = "br_netfilter_versions"
+
+_log = logging.getLogger("meshnet")
 
 
 class BridgeNetfilter:
@@ -57,7 +60,7 @@ class BridgeNetfilter:
         self._owned = self._needed - (bridge.filtered_versions - self._owned)
         self.has_module = None
         if self._needed or is_kubernetes:
-            self.has_module = is_loaded() or self._load()
+            self.has_module = is_loaded() or self._load(is_kubernetes=is_kubernetes)
 
     def build_record(self, interface: str) -> list[Table]:
         """Build the part of the isolation table that lists the options enabled by the node."""
@@ -86,10 +89,10 @@ class BridgeNetfilter:
         _disable(interface, self._owned)
         self._owned = frozenset()
 
-    def _load(self) -> bool:
+    def _load(self, *, is_kubernetes: bool) -> bool:
         if time.monotonic() < self._load_at:
             return False
-        self._load_error = load_module()
+        self._load_error = load_module(is_kubernetes=is_kubernetes)
         if not (has_module := is_loaded()):
             self._load_at = time.monotonic() + _LOAD_INTERVAL_S
         return has_module
@@ -100,8 +103,15 @@ def is_loaded() -> bool:
     return _SYSCTL.exists()
 
 
-def load_module() -> str:
-    """Load the missing module; return the cause of a failure in parentheses, or ""."""
+def load_module(*, is_kubernetes: bool) -> str:
+    """Load the module if it is missing; return the cause of a failure in parentheses, or "".
+
+    The host's other bridges keep their behaviour, unless the node ``is_kubernetes``.
+    """
+    # The values are chosen first, because all bridges are filtered until they are written.
+    values = {} if is_kubernetes else bridge_sysctls.choose_values()
+    if is_loaded():
+        return ""
     # For a process with CAP_SYS_MODULE, the kernel passes an unknown interface name to the
     # host's modprobe (`dev_load`). A container's own modprobe may not find the host's modules,
     # or not support their compression, but only its failure comes with a reason.
@@ -114,6 +124,12 @@ def load_module() -> str:
         return " (modprobe is missing)"
     except (TapError, OSError) as error:
         return f" ({reason_of(error)})"
+    for name, value in values.items():
+        try:
+            _SYSCTL.with_name(name).write_text(value, encoding="utf-8")
+        except OSError as error:
+            extra = {"reason": reason_of(error), "text": name}
+            _log.warning("br_netfilter now filters all bridges", extra=extra)
     return ""
 
 
