@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from meshnet.feature import Node
 from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT
@@ -58,8 +58,10 @@ class DropDetector:
     Its methods block. Only one thread at a time may call `find_troubles`.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, read_revision: Callable[[], int]) -> None:
         self._node = node
+        self._read_revision = read_revision
+        self._has_policy = False
         self._dns = node.shared(provide_dns_usage).running or DnsUsage()
         self._ipam = node.shared(service_of)
         self._mesh_port = split_host_port(node.mesh.address, None)[1]
@@ -74,6 +76,7 @@ class DropDetector:
     def build_ruleset(self, host: Interfaces, exposed: Sequence[Network]) -> Ruleset:
         """Build the tables of counters for the host's current addresses."""
         self._declared = host, exposed
+        self._has_policy = inspection.has_policy_rules(host.overlay.name)
         return Ruleset(tuple(map(build_counter_table, self._list_targets(host))))
 
     def find_troubles(self) -> list[Trouble]:
@@ -102,7 +105,8 @@ class DropDetector:
 
     def _update_verdicts(self, host: Interfaces) -> None:
         targets, verdicts = list(self._list_targets(host)), self._verdicts
-        token = inspection.read_change_token(host.overlay), targets, host.uplinks
+        state = self._read_revision(), inspection.read_change_token(host.overlay)
+        token = state, targets, host.uplinks
         before, self._counts = self._counts, _read_counts(targets)
         increases = _subtract(self._counts, before)
         if token != self._token:
@@ -142,7 +146,8 @@ class DropDetector:
         for version in IP_FAMILIES:
             address = next((each for each in host.addresses if each.version == version), None)
             if address is not None or version == 4:
-                yield Target(version, host.overlay.name, host.overlay.mac, address, *ports)
+                name, mac = host.overlay.name, host.overlay.mac
+                yield Target(version, name, mac, address, *ports, self._has_policy)
 
     def _list_dns_ports(self, host: Interfaces) -> list[int]:
         """Return the ports on which the DNS server listens for the bridge's containers."""

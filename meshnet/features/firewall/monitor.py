@@ -14,7 +14,6 @@ from meshnet.features.firewall.service import FirewallService
 from meshnet.ids import Network
 from meshnet.linux.firewall.inspection import has_foreign_rules
 from meshnet.linux.firewall.interfaces import Interfaces
-from meshnet.linux.firewall.nftables import read_generation
 from meshnet.linux.firewall.tables import Ruleset
 from meshnet.troubles import Trouble
 
@@ -37,7 +36,7 @@ class FirewallMonitor:
         self._service = service
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
-        self._generation = 0
+        self._revision = 0
         self._lock = threading.Lock()
         self._detector: DropDetector | None = None
         self._troubles: list[Trouble] = []
@@ -77,10 +76,10 @@ class FirewallMonitor:
             return Ruleset()
         from meshnet.features.firewall.drop_detector import DropDetector
 
-        self._detector = self._detector or DropDetector(self._node)
+        self._detector = self._detector or DropDetector(self._node, self._service.read_revision)
         # Writing the counters is a change too, so the service calls this again afterwards.
-        before, self._generation = self._generation, read_generation()
-        if self._generation != before:
+        before, self._revision = self._revision, self._service.read_revision()
+        if self._revision != before:
             self._loop.call_soon_threadsafe(self._changed.set)
         return self._detector.build_ruleset(host, exposed)
 

@@ -111,6 +111,13 @@ class FirewallService:
                     self._has_new_uplinks |= not watcher.is_subscribed
         raise AssertionError("the loop never ends")
 
+    def read_revision(self) -> int:
+        """Return a number that changes with nftables, except for routine updates. Raises OSError.
+
+        The routine updates are those of kube-proxy and of the policy's enforcer.
+        """
+        return self._firewall.read_revision()
+
     def report(self) -> object:
         """Return the firewall's section of the node's report."""
         dropped = dict.fromkeys(COUNTERS, 0)

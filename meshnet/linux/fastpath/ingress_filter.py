@@ -106,6 +106,10 @@ class IngressFilter:
         if self._writer.has_foreign_changes() and self._writer.is_damaged:
             raise FastPathError(_REMOVED)
 
+    def ignore_generation(self, generation: int) -> None:
+        """Do not let `check` reread the rules because of the transaction ``generation``."""
+        self._writer.ignore_generation(generation)
+
     def read_drop_counts(self) -> Mapping[str, int]:
         """Return the tunnel filter's drop counts by reason. Raises OSError or FastPathError."""
         if counts := nftables.read_counters(self._table):

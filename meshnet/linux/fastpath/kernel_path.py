@@ -170,7 +170,8 @@ class KernelPath:
     def _watch_rules(self) -> None:
         self._rule_changes = None
         with contextlib.suppress(OSError):  # A kernel without nftables has no rules to lose.
-            self._rule_changes = self._stack.enter_context(contextlib.closing(NotificationSocket()))
+            changes = NotificationSocket(self._tunnels.ignore_generation)
+            self._rule_changes = self._stack.enter_context(contextlib.closing(changes))
 
     def _check_rules(self) -> None:
         """Respond to a change of the host's nftables rules. Raises OSError or FastPathError."""
@@ -367,6 +368,7 @@ class KernelPath:
 
     def frames_sent(self) -> int:
         try:
+            self._check_rules()
             self._tunnels.check()
             if self._ipsec is not None:
                 self._ipsec.check()

@@ -106,6 +106,10 @@ class Tunnels(Protocol):
         """Raise an error if another process has removed any of the tunnel driver's kernel state."""
         ...
 
+    def ignore_generation(self, generation: int) -> None:
+        """Do not let `check` reread any rule because of the nftables transaction ``generation``."""
+        ...
+
     def read_drop_counts(self) -> Mapping[str, int]:
         """Return the counts of dropped tunnel frames: ``untrusted`` and ``source_guard``."""
         ...

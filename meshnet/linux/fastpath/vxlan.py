@@ -119,6 +119,9 @@ class VxlanTunnels:
     def check(self) -> None:
         self._filter.check()
 
+    def ignore_generation(self, generation: int) -> None:
+        self._filter.ignore_generation(generation)
+
     def read_drop_counts(self) -> Mapping[str, int]:
         return self._filter.read_drop_counts()
 

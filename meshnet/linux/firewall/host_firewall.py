@@ -50,6 +50,8 @@ from meshnet.values import Value
 
 # Listing the interfaces is slow with many containers, so not every `apply` repeats it.
 _FORWARDING_DEVICES_TTL_S = 4.0
+# The event loop reads the notifications of a transaction a moment after its generation has begun.
+_NOTIFICATION_DELAY_S = 0.05
 
 
 class Outcome(Value):
@@ -77,7 +79,7 @@ class HostFirewall:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._writer = TableWriter()
+        self._writer = TableWriter(_NOTIFICATION_DELAY_S)
         self._br_netfilter = br_netfilter.BridgeNetfilter()
         self._survey: Survey | None = None
         self._interface = ""
@@ -106,6 +108,10 @@ class HostFirewall:
     def ignore_generation(self, generation: int) -> None:
         """Do not survey the firewall because of the transaction that created ``generation``."""
         self._writer.ignore_generation(generation)
+
+    def read_revision(self) -> int:
+        """Return a number that changes with all but the ignored transactions. Raises OSError."""
+        return nftables.read_generation() - self._writer.ignored_transactions
 
     def remove(self, interface: str) -> None:
         """Remove all rules for ``interface``, and ignore any later `apply`. Raises TapError."""
@@ -282,10 +288,8 @@ def list_own_kinds(interface: str) -> set[str]:
 
 def _is_policy_active(host: Interfaces) -> bool:
     """Return True if the policy's rules see the bridge's traffic, and so must keep seeing it."""
-    if host.overlay.filtered_versions == IP_FAMILIES.keys():
-        with contextlib.suppress(OSError):  # Without nftables, there are no such rules.
-            return build_table_id("inet", POLICY, host.overlay.name) in nftables.list_tables()
-    return False
+    is_filtered = host.overlay.filtered_versions == IP_FAMILIES.keys()
+    return is_filtered and inspection.has_policy_rules(host.overlay.name)
 
 
 def remove_rules(interfaces: Collection[str]) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from meshnet.linux.firewall import iptables, nftables
 from meshnet.linux.firewall.nftables import FilterChain, TableId
-from meshnet.linux.firewall.tables import IP_FAMILIES
+from meshnet.linux.firewall.tables import IP_FAMILIES, POLICY, build_table_id
 from meshnet.linux.links import Link
 
 _OWN_PREFIX = "meshnet_"
@@ -41,6 +41,13 @@ def has_foreign_rules() -> bool:
     return False
 
 
+def has_policy_rules(interface: str) -> bool:
+    """Return True if the policy of an overlay interface has rules on the IP hooks."""
+    with contextlib.suppress(OSError):  # The kernel has no nftables.
+        return build_table_id("inet", POLICY, interface) in nftables.list_tables()
+    return False
+
+
 def is_bridge_filtered(bridge: Link, version: int) -> bool:
     """Return True if br_netfilter sends bridged packets of an IP version through the IP hooks."""
     value = _read_sysctl(_BRIDGE_SYSCTLS[version])
@@ -58,15 +65,15 @@ def is_forwarding(interface: str) -> bool:
 
 
 def read_change_token(interface: Link) -> object:
-    """Return a value that changes with the host's firewall rules. Raises OSError.
+    """Return a value that changes with the firewall's state outside nftables. Raises OSError.
 
-    It also covers the sysctls that decide which hooks a packet from ``interface`` passes.
+    It covers iptables-legacy, and the settings that decide which hooks a packet passes.
     """
     sysctls = (
         is_forwarding(interface.name),
         *(is_bridge_filtered(interface, v) for v in IP_FAMILIES),
     )
-    return nftables.read_generation(), *sysctls, digest_legacy_tables()
+    return *sysctls, digest_legacy_tables()
 
 
 def digest_legacy_tables() -> object:

@@ -68,6 +68,19 @@ chain fragments {{
   iifname "{interface}" ip frag-off & 0x3fff != 0 {from_overlay} {to_overlay} notrack
 }}
 """
+# The policy needs bridged fragments reassembled. The exception covers only the pairs of addresses
+# whose packets the bridge would then drop; the policy still judges their fragments, one by one.
+_OVERSIZED_FRAGMENTS = """
+set oversized {{ type ipv4_addr . ipv4_addr; flags dynamic, timeout; timeout 10s; size 4096; }}
+chain bridged_fragments {{
+  ip length > {mtu} update @oversized {{ ip saddr . ip daddr }}
+  ip saddr . ip daddr @oversized notrack
+}}
+chain fragments {{
+  type filter hook prerouting priority -450;
+  iifname "{interface}" ip frag-off & 0x3fff != 0 {from_overlay} {to_overlay} goto bridged_fragments
+}}
+"""
 # The chain runs after source NAT, so that it also accepts what the operator's own rules translate.
 # A wide exposed network, such as 172.16.0.0/12, does not open the container bridges inside it.
 _OUTBOUND = """
@@ -136,7 +149,7 @@ class Boundary(Value):
 
     With ``covers_transit``, they guard all that is routed through the overlay interface, and not
     only the packets from or to overlay addresses. ``tracks_fragments`` is False if no rule on the
-    host needs conntrack for the bridge's own traffic.
+    host needs conntrack for the bridge's own traffic; ``filters_bridge`` overrides that.
     """
 
     version: int
@@ -146,6 +159,7 @@ class Boundary(Value):
     guards_outbound: bool
     covers_transit: bool
     tracks_fragments: bool
+    filters_bridge: bool = False
 
 
 class Routing(NamedTuple):
@@ -181,7 +195,8 @@ def plan_boundary(
         guards_inbound=is_isolated or routing.is_by_node or (is_exempted and bool(exposed)),
         guards_outbound=is_managed or routing.is_by_node or is_exempted or is_suggested,
         covers_transit=is_managed and is_node_device(host.overlay),
-        tracks_fragments=routing.is_needed or routing.filters_bridge or survey.has_foreign_rules,
+        tracks_fragments=routing.is_needed or survey.has_foreign_rules,
+        filters_bridge=routing.filters_bridge,
     )
 
 
@@ -195,12 +210,15 @@ def build_isolation_tables(host: Interfaces, boundary: Boundary) -> Iterator[Tab
         template += _OUTBOUND * boundary.guards_outbound
         # The DNS server's rules enable conntrack even if no other rule of this table does.
         if version == 4 and host.overlay.kind == "bridge":
-            template += _BRIDGED_FRAGMENTS * (not boundary.tracks_fragments)
+            if boundary.filters_bridge:
+                template += _OVERSIZED_FRAGMENTS
+            elif not boundary.tracks_fragments:
+                template += _BRIDGED_FRAGMENTS
         scopes = {"inbound_scope": fields["to_overlay"], "outbound_scope": fields["from_overlay"]}
         if boundary.covers_transit:
             scopes = dict.fromkeys(scopes, "")
         if template:
-            chains = _fill(_COUNTERS + template, **fields, **scopes)
+            chains = _fill(_COUNTERS + template, **fields, **scopes, mtu=str(host.overlay.mtu))
             yield Table(build_table_id(ip, ISOLATION, interface), chains)
     if boundary.exposed:
         local = "ip daddr @masqueraded" if version == 4 else _OMITTED

@@ -3,6 +3,9 @@
 An early and a late chain enclose all other chains on the input and forward hooks, those of
 iptables-legacy included. Both count the first packets of connections, so a packet that only the
 early chain has counted was dropped in between. The late chain drops the probes.
+
+The policy's drops are not another firewall's. While the policy has rules, the early chains
+therefore count whatever it may refuse only after it.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import struct
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network
 
-from meshnet.ids import Address, Interface
+from meshnet.ids import Address, Interface, Network
 from meshnet.linux.firewall.tables import IP_FAMILIES, Table, build_table_id
 from meshnet.values import Value
 from meshnet.wire.offload.segmentation import internet_checksum
@@ -22,6 +25,8 @@ COUNTER_TABLE = "probe"
 """The kind of table that holds the counters."""
 STAGES = {"early": -1000, "late": 1000}
 """The priorities of the counting chains. Those of iptables range from -150 to 50 on these hooks."""
+# The policy's base chains have the priorities -10 and -9.
+_AFTER_POLICY = -8
 
 # Locally administered addresses. No port has the second, so the bridge floods frames to it.
 _SOURCE_MAC, _UNKNOWN_MAC = bytes.fromhex("026d65736800"), bytes.fromhex("026d65736801")
@@ -57,19 +62,32 @@ class Target(Value):
     address: Interface | None
     dns_port: int
     mesh_port: int
+    has_policy: bool = False
 
     @property
     def source(self) -> Address:
         """A source address for probes, which passes rp_filter and which IPAM never allocates."""
-        network = self.address.network if self.address is not None else _FALLBACK_NETWORK
         # With forwarding enabled, the host owns the first IPv6 address (RFC 4291 section 2.6.1).
-        return network[0] if self.version == 4 else network[-1]
+        return self._network[0 if self.version == 4 else -1]
+
+    @property
+    def neighbour(self) -> Address:
+        """The destination of the bridged probe, which no container has and so no policy selects."""
+        return self._network[-1 if self.version == 4 else 0]
+
+    @property
+    def _network(self) -> Network:
+        return self.address.network if self.address is not None else _FALLBACK_NETWORK
 
 
 _FORWARD = """
 chain {stage}_forward {{
   type filter hook forward priority {priority};
   ether saddr {mac} iifname "{interface}" goto {stage}_probe
+}}
+chain {stage}_forward_traffic {{
+  type filter hook forward priority {traffic_priority};
+  ether saddr {mac} iifname "{interface}" accept
   tcp flags & syn == syn goto {stage}_syn
   meta l4proto udp ct state new ct status dnat goto {stage}_dnat
 }}
@@ -97,7 +115,7 @@ chain {stage}_dnat {{
 _LIMIT = 'oifname "{interface}" limit rate over 100/second burst 3 packets drop'
 _INPUT = """
 chain {stage}_input {{
-  type filter hook input priority {priority};
+  type filter hook input priority {traffic_priority};
   iifname "{interface}" goto {stage}_from_overlay
   tcp dport {mesh_port} tcp flags & syn == syn iifname != "lo" counter name {stage}_peers
   {datagrams}
@@ -130,6 +148,7 @@ def build_counter_table(target: Target) -> Table:
         fields = {
             "stage": stage,
             "priority": priority,
+            "traffic_priority": max(priority, _AFTER_POLICY) if target.has_policy else priority,
             "ip": ip,
             "interface": target.interface,
             "mac": _SOURCE_MAC.hex(":"),
@@ -160,8 +179,7 @@ def build_probes(target: Target) -> Iterator[tuple[Traffic, bytes]]:
     The other classes arrive on an uplink, where a process cannot inject packets.
     """
     source, tcp, udp = target.source, socket.IPPROTO_TCP, socket.IPPROTO_UDP
-    neighbour = type(source)(int(source) ^ 1)
-    yield Traffic.BRIDGED, _pack_frame(_UNKNOWN_MAC, source, neighbour, tcp, _BRIDGED_PORT)
+    yield Traffic.BRIDGED, _pack_frame(_UNKNOWN_MAC, source, target.neighbour, tcp, _BRIDGED_PORT)
     if target.address is None or target.address.ip == source:
         return
     if target.dns_port:

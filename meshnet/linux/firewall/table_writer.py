@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections import deque
 from collections.abc import Iterable, Mapping
 
@@ -18,13 +19,18 @@ from meshnet.linux.firewall.tables import (
 )
 
 # Forgetting an ignored generation costs only one unnecessary check of the tables.
-_MAX_IGNORED_GENERATIONS = 256
+_MAX_IGNORED_GENERATIONS = 4096
+_GRACE_POLL_S = 0.005
 
 
 class TableWriter:
-    """Writes only what has changed in its tables, and detects changes by other processes."""
+    """Writes only what has changed in its tables, and detects changes by other processes.
 
-    def __init__(self) -> None:
+    If another thread calls `ignore_generation`, a check waits up to ``grace_s`` for that call.
+    """
+
+    def __init__(self, grace_s: float = 0.0) -> None:
+        self._grace_s = grace_s
         self.errors: dict[TableId, str] = {}
         """Why each table that the last `write` left outdated could not be written."""
         self._written: dict[TableId, Table | None] = {}
@@ -36,10 +42,13 @@ class TableWriter:
         self._own_transactions = 0
         """The number of this writer's transactions since that check."""
         self._ignored: deque[int] = deque(maxlen=_MAX_IGNORED_GENERATIONS)
+        self.ignored_transactions = 0
+        """The number of calls of `ignore_generation`."""
 
     def ignore_generation(self, generation: int) -> None:
         """Do not count the transaction that created ``generation`` as a change. Thread-safe."""
         self._ignored.append(generation)
+        self.ignored_transactions += 1
 
     def adopt(self, tables: Iterable[TableId]) -> None:
         """Take over an earlier run's tables, which the next `write` replaces or removes."""
@@ -57,13 +66,16 @@ class TableWriter:
         The next `write` then restores the tables that the change has damaged. Raises OSError.
         """
         generation = nftables.read_generation()
-        if self._is_explained(generation):
-            return False
-        for id_, table in self._written.items():
+        deadline = time.monotonic() + (self._grace_s if self.ignored_transactions else 0.0)
+        while (has_changes := not self._is_explained(generation)) and time.monotonic() < deadline:
+            time.sleep(_GRACE_POLL_S)
+        for id_, table in self._written.items() if has_changes else ():
             if table is not None and not self._is_intact(table):
                 self._written[id_] = None
         self._generation, self._own_transactions = generation, 0
-        return True
+        while self._ignored and self._ignored[0] <= generation:
+            self._ignored.popleft()
+        return has_changes
 
     @property
     def is_damaged(self) -> bool:

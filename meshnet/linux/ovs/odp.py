@@ -331,6 +331,9 @@ class OdpTunnels:
             self._send_upcalls_to(self._our_socket_id)
         self._remove_drop_flows([flow for flow in self._drop_flows if flow.until < now])
 
+    def ignore_generation(self, generation: int) -> None:
+        """Do nothing, because the datapath filters the tunnels without nftables."""
+
     def read_drop_counts(self) -> Mapping[str, int]:
         self.handle_upcalls()
         dropped = self._dropped.copy()

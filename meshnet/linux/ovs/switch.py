@@ -223,6 +223,9 @@ class SwitchTunnels:
     def check(self) -> None:
         self._require_switch().check()
 
+    def ignore_generation(self, generation: int) -> None:
+        """Do nothing, because Open vSwitch filters the tunnels without nftables."""
+
     def read_drop_counts(self) -> Mapping[str, int]:
         switch = self._require_switch()
         return {
