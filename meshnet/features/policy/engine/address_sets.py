@@ -14,6 +14,7 @@ from meshnet.features.policy.engine.model import (
     PROTOCOLS,
     NamedPort,
     Requirement,
+    Selector,
     Workload,
     build_selector,
 )
@@ -90,11 +91,11 @@ class AddressSets:
     def _list_elements(self, source: Source, workload: Workload) -> Iterator[tuple[str, bytes]]:
         prefix = self._names[source]
         for address in workload.addresses + workload.secondary:
-            name = f"{prefix}_v{VERSIONS[len(address)]}"
+            name = f"{prefix}_v{(version := VERSIONS[len(address)])}"
             if isinstance(source, NamedPort):
                 for number in workload.attributes[source.key]:
                     yield name, pack_service(address, source.protocol, int(number))
-            else:
+            elif isinstance(source, Selector) or source.blocks[0].network.version == version:
                 yield name, address
 
 

@@ -93,27 +93,33 @@ class Selector(NamedTuple):
 
 
 class Block(NamedTuple):
-    """The addresses that are in ``network`` and in none of the ``excepted`` networks."""
+    """The addresses that are in ``network`` and in none of the ``excepted`` networks.
+
+    It also excludes the addresses of the hosts that ``excepted_nodes`` selects.
+    """
 
     network: Network
     excepted: tuple[Network, ...] = ()
+    excepted_nodes: NodeSelector | None = None
 
     def covers(self, packed: bytes) -> bool:
+        """Return True if the networks include an address, regardless of ``excepted_nodes``."""
         address = ip_address(packed)
         return address in self.network and not any(address in each for each in self.excepted)
 
 
 class NodeSelector(NamedTuple):
-    """Selects the hosts whose Kubernetes Node has an address in ``block``.
+    """Selects the hosts whose Kubernetes Node has an address in one of ``blocks``.
 
     A host reaches remote pods from its overlay address, which the author of an ipBlock cannot know.
+    As a peer, it matches only the overlay addresses of the blocks' IP version.
     """
 
-    block: Block
+    blocks: tuple[Block, ...]
 
     def evaluate(self, workload: Workload) -> bool:
         """Return whether a workload is such a host."""
-        return any(map(self.block.covers, workload.underlay))
+        return any(block.covers(each) for block in self.blocks for each in workload.underlay)
 
 
 Peer = Selector | NodeSelector | Block

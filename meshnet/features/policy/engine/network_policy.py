@@ -80,13 +80,21 @@ def _translate_peers(
         if (listed := peer.get("ipBlock")) is not None:
             _check_fields(listed, ("cidr", "except"))
             excepted = tuple(map(_parse_cidr, listed.get("except") or ()))
-            yield (block := Block(_parse_cidr(listed["cidr"]), excepted))
-            if direction == "ingress":
-                yield NodeSelector(block)
+            block = Block(_parse_cidr(listed["cidr"]), excepted)
+            yield from _add_nodes(block) if direction == "ingress" else (block,)
         elif all(value is None for value in peer.values()):
             raise ValueError("the API server has omitted a kind of peer that it does not serve")
         else:
             yield _translate_pods(peer, namespace)
+
+
+def _add_nodes(block: Block) -> tuple[Peer, Peer]:
+    """Apply both the ``cidr`` and the ``except`` of an ingress ipBlock to Nodes' addresses."""
+    excepted = tuple(
+        Block(each) for each in block.excepted if each.version == block.network.version
+    )
+    by_address = block._replace(excepted_nodes=NodeSelector(excepted)) if excepted else block
+    return by_address, NodeSelector((block,))
 
 
 def _translate_pods(peer: _Object, namespace: str) -> Selector:

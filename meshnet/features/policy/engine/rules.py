@@ -129,9 +129,7 @@ chain {name} {{
   {verdict}
 }}
 """  # noqa: E501  # An nftables rule is one line.
-LOG_OPTIONS = (
-    f"flags dynamic, timeout; timeout {LOG_TIMEOUT_S}s; size {MAX_LOGGED_FLOWS}; counter;"
-)
+LOG_OPTIONS = f"flags dynamic, timeout; timeout {LOG_TIMEOUT_S}s; size {MAX_LOGGED_FLOWS}; counter;"
 _ANY_NETWORK = {4: "0.0.0.0/0", 6: "::/0"}
 
 
@@ -163,7 +161,9 @@ def build_skeleton(interface: str, networks: Collection[Network], *, is_dedicate
             yield from dict.fromkeys(line.format(**fields, **each, **more) for each in usable)
 
     lines: list[str] = []
-    for direction, (outcome, verdict) in product(DIRECTIONS, ((REFUSED, "drop"), (AUDITED, "accept"))):
+    for direction, (outcome, verdict) in product(
+        DIRECTIONS, ((REFUSED, "drop"), (AUDITED, "accept"))
+    ):
         lines += fill(_LOG, name=get_log_name(outcome, direction), verdict=verdict)
     return "\n".join((*lines, *fill(_SKELETON)))
 
@@ -171,7 +171,8 @@ def build_skeleton(interface: str, networks: Collection[Network], *, is_dedicate
 def list_sources(policy: Policy) -> list[Source]:
     """Return what the rules of a policy need sets for."""
     terms = (each for rule in policy.rules for each in (*(rule.peers or ()), *(rule.ports or ())))
-    return [each for each in terms if not isinstance(each, Block | PortRange)]
+    sources = (each.excepted_nodes if isinstance(each, Block) else each for each in terms)
+    return [each for each in sources if each is not None and not isinstance(each, PortRange)]
 
 
 def build_policy_rules(policy: Policy, sets: AddressSets) -> list[str]:
@@ -198,7 +199,9 @@ def _match_peers(
             yield f"{address} @{sets.get_name(peer, version)}"
         elif peer.network.version == version:
             excepted = _format_networks(each for each in peer.excepted if each.version == version)
-            yield f"{address} {peer.network}" + (excepted and f" {address} != {excepted}")
+            nodes = f"@{sets.get_name(peer.excepted_nodes, version)}" if peer.excepted_nodes else ""
+            exclusions = (f" {address} != {each}" for each in (excepted, nodes) if each)
+            yield f"{address} {peer.network}{''.join(exclusions)}"
 
 
 def _match_ports(rule: Rule, version: int, sets: AddressSets) -> Iterator[str]:

@@ -71,7 +71,10 @@ def _find_exemption(client: Workload, server: Workload, protocol: str, port: int
 
 
 def _matches_peer(sets: AddressSets, peer: Peer, address: bytes) -> bool:
-    return peer.covers(address) if isinstance(peer, Block) else sets.contains(peer, address)
+    if not isinstance(peer, Block):
+        return sets.contains(peer, address)
+    nodes = peer.excepted_nodes
+    return peer.covers(address) and not (nodes is not None and sets.contains(nodes, address))
 
 
 def _matches_port(
