@@ -128,6 +128,8 @@ class Link(Value):
     """For a bridge, the IP versions that br_netfilter handles whatever its sysctls say."""
     group_fwd_mask: int = 0
     """For a bridge port, the link-local group addresses that it forwards like other multicast."""
+    peer_netns_id: int | None = None
+    """For a veth, this namespace's id for the other network namespace that has its peer."""
 
     @property
     def is_open_tap(self) -> bool:
@@ -443,6 +445,9 @@ def _parse_link(body: bytes) -> Link:
         any(port.get(_IFLA_BRPORT_MODE, b"")),
         frozenset(v for v, option in _IFLA_BR_NF_CALL.items() if any(bridge.get(option, b""))),
         int.from_bytes(port.get(_IFLA_BRPORT_GROUP_FWD_MASK, b""), sys.byteorder),
+        parse_u32(values[_IFLA_LINK_NETNSID])
+        if kind == VETH and _IFLA_LINK_NETNSID in values
+        else None,
     )
 
 
