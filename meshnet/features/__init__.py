@@ -21,11 +21,12 @@ BUILT_IN = (
     "ipam",
     "endpoints",
     "dns",
+    "kubernetes",
+    "policy",  # After the sources of its policies, and before anything is attached.
     "attach",
     "docker",
     "cni",
     "netavark",
-    "kubernetes",
     "status",
     "metrics",
     "view",

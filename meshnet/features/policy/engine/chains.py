@@ -63,7 +63,9 @@ class Chains:
                 self._write_policy(key)
         outcome = rules.AUDITED if group.mode == "audited" else rules.REFUSED
         # A workload's first packets may precede its labels. A retransmission then succeeds.
-        ending = "drop" if group.undecided else f"goto {rules.get_log_name(outcome, group.direction)}"
+        ending = (
+            "drop" if group.undecided else f"goto {rules.get_log_name(outcome, group.direction)}"
+        )
         jumps = (f"jump {self._names[key]}" for key in group.keys)
         self._table.put_chain(self._names[group], (*jumps, ending))
 

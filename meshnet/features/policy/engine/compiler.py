@@ -16,9 +16,7 @@ from meshnet.features.policy.engine.guards import Element
 from meshnet.features.policy.engine.index import AnySelector, SelectorIndex, WorkloadIndex
 from meshnet.features.policy.engine.model import DIRECTIONS, Direction, Guards, Policy, Workload
 from meshnet.linux.firewall.incremental.model import TableModel
-from meshnet.linux.firewall.tables import build_table_id, pack_ifname
-
-TABLE_KIND = "policy"
+from meshnet.linux.firewall.tables import POLICY, build_table_id, pack_ifname
 
 
 class Subject(NamedTuple):
@@ -58,8 +56,8 @@ class Compiler:
     """
 
     def __init__(self, interface: str) -> None:
-        self.filter = TableModel(build_table_id("inet", TABLE_KIND, interface), rules.SETS)
-        self.guards = TableModel(build_table_id("bridge", TABLE_KIND, interface), guards.SETS)
+        self.filter = TableModel(build_table_id("inet", POLICY, interface), rules.SETS)
+        self.guards = TableModel(build_table_id("bridge", POLICY, interface), guards.SETS)
         self.policies: dict[PolicyKey, Policy] = {}
         self.subjects: dict[str, Subject] = {}
         self.index = WorkloadIndex()
@@ -142,7 +140,9 @@ class Compiler:
         by_selector = self._policies_by_selector
         selecting = [key for each in self._selectors.select(workload) for key in by_selector[each]]
         unknown = (s for s in by_selector if s.evaluate(workload) is None)
-        undecided = {key for each in unknown for key in by_selector[each]} if workload.is_pending else ()
+        undecided = (
+            {key for each in unknown for key in by_selector[each]} if workload.is_pending else ()
+        )
         for direction in DIRECTIONS:
             names = sorted(name for name, own in selecting if own == direction)
             enforced = tuple(name for name in names if (name, direction) in self._enforced)

@@ -17,7 +17,11 @@ from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
 from meshnet.features.policy.enforcer import messages
 from meshnet.features.policy.enforcer.messages import PodFact, PortFact
 from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.attributes import build_attribute, build_attributes, share_values
+from meshnet.features.policy.engine.attributes import (
+    build_attribute,
+    build_attributes,
+    share_values,
+)
 from meshnet.features.policy.engine.model import BridgePort, NamedPort, Workload
 from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
 

@@ -74,7 +74,9 @@ class ModelWriter:
         """
         transactions = self._count_transactions()
         if transactions is None:
-            is_damaged = not all(self._is_intact(t) for t in self._tables if t.id in self._skeletons)
+            is_damaged = not all(
+                self._is_intact(t) for t in self._tables if t.id in self._skeletons
+            )
         else:
             is_damaged = transactions > self._own_transactions
         self._own_transactions = 0

@@ -1,0 +1,113 @@
+"""The enforcer's process, which serves the node at a socket until the node closes it.
+
+Usage: python -m meshnet.features.policy.enforcer FD
+"""
+
+from __future__ import annotations
+
+import selectors
+import socket
+import sys
+import time
+from collections.abc import Callable
+
+from meshnet.features.policy.enforcer.enforcer import MAINTENANCE_INTERVAL_S, Enforcer
+from meshnet.features.policy.enforcer.messages import (
+    CODEC,
+    Fact,
+    Request,
+    Reset,
+    Response,
+    SettingsFact,
+    Started,
+    Status,
+)
+from meshnet.features.policy.enforcer.refusals import RefusalLog
+from meshnet.features.policy.engine.engine import PolicyEngine
+
+_RECEIVE_BYTES = 256 * 1024
+
+
+class Server:
+    """Applies the node's facts in whole batches, each of which ends with a request."""
+
+    def __init__(self, node: socket.socket) -> None:
+        self._node = node
+        self._selector = selectors.DefaultSelector()
+        self._partial_line = b""
+        self._refusals = RefusalLog()
+        self._enforcer: Enforcer | None = None
+        self._loading: PolicyEngine | None = None
+        """The engine that receives the facts after a reset. The previous one stays in force."""
+        self._batch: list[Fact] = []
+        self._requests: list[Request] = []
+        self._sent_status: Status | None = None
+
+    def run(self) -> None:
+        """Serve the node, and restore the tables whenever another process changes them."""
+        self._selector.register(self._node, selectors.EVENT_READ)
+        self._node.sendall(CODEC.pack(Started()))
+        maintain_at = time.monotonic()
+        while True:
+            ready = self._selector.select(MAINTENANCE_INTERVAL_S)
+            if self._enforcer is not None:
+                self._enforcer.restore()
+            if any(key.fileobj is self._node for key, _ in ready) and not self._receive():
+                return
+            if self._enforcer is None:
+                continue
+            self._respond(self._enforcer)
+            if time.monotonic() >= maintain_at:
+                self._enforcer.maintain()
+                maintain_at = time.monotonic() + MAINTENANCE_INTERVAL_S
+
+    def _receive(self) -> bool:
+        """Handle the messages that have arrived. Return False if the node has closed the socket."""
+        data = self._node.recv(_RECEIVE_BYTES)
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        for line in filter(None, lines):
+            match CODEC.parse(line):
+                case Reset(peer, settings):
+                    self._loading, self._batch = PolicyEngine(peer, SettingsFact(*settings)), []
+                case Fact() as fact if self._loading is not None:
+                    self._loading.handle_fact(*fact)
+                case Fact() as fact:
+                    self._batch.append(fact)
+                case Request() as request:
+                    self._end_batch(request)
+        return bool(data)
+
+    def _end_batch(self, request: Request) -> None:
+        if self._loading is not None:
+            if self._enforcer is not None:
+                self._refusals.collect(self._enforcer.engine, self._enforcer.writer)
+                self._selector.unregister(self._enforcer.writer)
+                self._enforcer.writer.close()
+            self._enforcer, self._loading = Enforcer(self._loading, self._refusals), None
+            self._selector.register(self._enforcer.writer, selectors.EVENT_READ)
+        if self._enforcer is not None:  # Otherwise the batch was meant for an earlier process.
+            for fact in self._batch:
+                self._enforcer.engine.handle_fact(*fact)
+            self._requests.append(request)
+        self._batch = []
+
+    def _respond(self, enforcer: Enforcer) -> None:
+        """Commit once for all the requests that have arrived, and respond to them."""
+        methods: dict[str, Callable[..., object]] = {
+            "commit": lambda: enforcer.status,
+            "judge": enforcer.judge,
+            "list_refusals": enforcer.list_refusals,
+            "list_subjects": enforcer.engine.list_subjects,
+        }
+        if self._requests:
+            enforcer.commit()
+        if enforcer.status != self._sent_status:
+            self._sent_status = enforcer.status
+            self._node.sendall(CODEC.pack(enforcer.status))
+        requests, self._requests = self._requests, []
+        for id_, method, arguments in requests:
+            self._node.sendall(CODEC.pack(Response(id_, methods[method](*arguments))))
+
+
+if __name__ == "__main__":
+    Server(socket.socket(fileno=int(sys.argv[1]))).run()

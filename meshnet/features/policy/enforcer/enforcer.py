@@ -1,0 +1,102 @@
+"""Keeps the kernel in line with a policy engine: tables, bridge ports and conntrack entries."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import time
+from ipaddress import ip_address
+
+from meshnet.features.policy.enforcer.messages import Refusal, Status
+from meshnet.features.policy.enforcer.refusals import RefusalLog
+from meshnet.features.policy.engine.engine import PolicyEngine
+from meshnet.features.policy.engine.model import Direction, Verdict
+from meshnet.linux import links
+from meshnet.linux.firewall import conntrack
+from meshnet.linux.firewall.incremental.writer import ModelWriter
+
+MAINTENANCE_INTERVAL_S = 2.0
+"""How often `Enforcer.maintain` should run. Dumping conntrack is too slow for every change."""
+# A rejected table is rarely accepted later, and each attempt runs `nft`.
+_RETRY_INTERVAL_S = 5.0
+
+
+class Enforcer:
+    """Puts one engine's state in force. Its methods block, and raise OSError on netlink errors."""
+
+    def __init__(self, engine: PolicyEngine, refusals: RefusalLog) -> None:
+        self.engine = engine
+        self.status = Status()
+        self.writer = ModelWriter([engine.compiler.filter, engine.compiler.guards])
+        self._refusals = refusals
+        self._retry_at = 0.0
+
+    def commit(self) -> Status:
+        """Put the engine's facts in force, or block the subjects if that is not possible."""
+        engine, writer, replacements = self.engine, self.writer, self.writer.replacements
+        engine.compile()
+        if not replacements:
+            self._refusals.collect(engine, writer)  # An earlier run's logs are about to go.
+        writer.write()
+        if (error := writer.errors.get(engine.compiler.filter.id, "")) != engine.table_error:
+            engine.table_error = error
+            engine.compile()
+            writer.write()
+        if writer.replacements != replacements:
+            self._refusals.restart_counting()
+        errors = [writer.errors.get(engine.compiler.guards.id, ""), self._set_masks()]
+        # A new holder of an address must not inherit the connections of the previous one.
+        if any(address in engine.inventory.holders for address in engine.inventory.released):
+            self._delete_released_flows()
+        self.status = engine.build_status()._replace(error=next(filter(None, errors), ""))
+        self._retry_at = time.monotonic() + _RETRY_INTERVAL_S
+        return self.status
+
+    def restore(self) -> None:
+        """Restore the tables if another process has changed them."""
+        if self.writer.check():
+            self.commit()
+
+    def maintain(self) -> None:
+        """Collect refused flows, delete obsolete conntrack entries, and retry what has failed."""
+        self._refusals.collect(self.engine, self.writer)
+        self._delete_released_flows()
+        if (self.writer.errors or self.status.error) and time.monotonic() >= self._retry_at:
+            self.commit()
+
+    def judge(
+        self, direction: Direction, source: str, destination: str, protocol: str, port: int
+    ) -> Verdict:
+        """Return this host's verdict on a new connection."""
+        ends = ip_address(source).packed, ip_address(destination).packed
+        return self.engine.judge(direction, *ends, protocol, port)
+
+    def list_refusals(self) -> list[Refusal]:
+        self._refusals.collect(self.engine, self.writer)
+        return self._refusals.list_refusals()
+
+    def _set_masks(self) -> str:
+        """Update the ports' group_fwd_mask; return the reason for a failure, or ""."""
+        ports, reason = self.engine.inventory.ports, ""
+        for key, mask in list(self.engine.list_mask_changes()):
+            try:
+                links.set_group_fwd_mask(ports[key].interface_index, mask)
+            except OSError as error:
+                # The port has left the bridge. The node reports its mask again if it returns.
+                if error.errno not in (errno.ENODEV, errno.EOPNOTSUPP):
+                    reason = f"cannot set a bridge port's group_fwd_mask: {error.strerror}"
+                    continue
+            ports[key] = ports[key]._replace(group_fwd_mask=mask)
+        return reason
+
+    def _delete_released_flows(self) -> None:
+        released = self.engine.inventory.released
+
+        def is_released(flow: conntrack.Flow) -> bool:
+            ends = flow.original.source, flow.original.destination, flow.reply.source
+            return not released.isdisjoint(ends)
+
+        if released and self.engine.compiler.filter.skeleton:
+            with contextlib.suppress(OSError):  # The kernel lacks ctnetlink; the entries expire.
+                conntrack.delete_flows(is_released, released)
+        released.clear()

@@ -1,0 +1,92 @@
+"""Reads the node's state as facts for one enforcer, each time only what has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TypeVar
+
+from meshnet.aio.mesh import Mesh
+from meshnet.features.attach.ports import Port, Ports
+from meshnet.features.endpoints.table import EndpointTable, decode_slot
+from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.policy.enforcer import messages
+from meshnet.features.policy.enforcer.messages import Fact, PortFact, SettingsFact
+from meshnet.ids import PeerName
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def _diff(before: Mapping[K, V], after: Mapping[K, V]) -> list[tuple[K, V | None]]:
+    """Return the changed items, with None for a removed one. Identity is tried first, for speed."""
+    changed: list[tuple[K, V | None]] = [(key, None) for key in before.keys() - after.keys()]
+    return changed + [
+        (key, new)
+        for key, new in after.items()
+        if (old := before.get(key)) is not new and old != new
+    ]
+
+
+class FactReader:
+    """Remembers what one enforcer has been sent, so that no change is missed and none queues up."""
+
+    def __init__(self, mesh: Mesh, settings: SettingsFact) -> None:
+        self._mesh = mesh
+        self._settings = settings
+        self._records: Mapping[str, bytes] = {}
+        self._nicknames: dict[PeerName, str] = {}
+        self._slots: dict[PeerName, dict[bytes, bytes]] = {}
+        self._ports: dict[str, Port] = {}
+
+    def read_settings(self, settings: SettingsFact) -> Iterator[Fact]:
+        if settings != self._settings:
+            self._settings = settings
+            yield Fact(messages.SETTINGS, "", settings)
+
+    def read_policies(self, records: Mapping[str, bytes]) -> Iterator[Fact]:
+        """Yield the changes of the native policies. ``records`` must be immutable."""
+        previous, self._records = self._records, records
+        for name, value in _diff(previous, records):
+            yield Fact(messages.NATIVE, name, None if value is None else value.decode("latin-1"))
+
+    def read_nicknames(self) -> Iterator[Fact]:
+        previous, self._nicknames = self._nicknames, self._mesh.nicknames()
+        for peer, nickname in _diff(previous, self._nicknames):
+            yield Fact(messages.HOST, str(peer), nickname)
+
+    def read_endpoints(self, table: EndpointTable, host: PeerName) -> Iterator[Fact]:
+        """Yield the changes of one host's endpoint records, which the node need not decode."""
+        previous, slots = self._slots.pop(host, {}), table.slots_of(host)
+        if slots:
+            self._slots[host] = slots
+        for key, slot in _diff(previous, slots):
+            yield Fact(messages.ENDPOINT, f"{host}/{key.hex()}", slot and slot.hex())
+
+    def read_local(self, table: EndpointTable, ports: Ports | None) -> list[Fact]:
+        """Return the changes of this host's records and ports, as of one instant.
+
+        A container that counted as described before its labels were sent would not be isolated.
+        """
+        facts = list(self.read_endpoints(table, self._mesh.name))
+        if ports is None:
+            return facts
+        current = {PORT_ID_PREFIX + port.attachment.id: port for port in ports.attached.values()}
+        entries = (decode_slot(bytes.fromhex(fact.value or "")) for fact in facts)
+        changed = {entry.id for entry in entries if entry is not None and entry.id in current}
+        changed.update(id_ for id_, _ in _diff(self._ports, current))
+        self._ports = current
+        for id_ in changed:
+            port = current.get(id_)
+            facts.append(Fact(messages.PORT, id_, port and _build_port_fact(port, ports)))
+        return facts
+
+
+def _build_port_fact(port: Port, ports: Ports) -> PortFact:
+    link, attachment = port
+    return PortFact(
+        link.index,
+        attachment.mac.hex(),
+        tuple(str(each.ip) for each in attachment.addresses),
+        link.group_fwd_mask,
+        ports.is_undescribed(attachment.id),
+    )

@@ -1,0 +1,86 @@
+"""The troubles and the report section of the policy on this host."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from meshnet.aio.mesh import Mesh
+from meshnet.features.policy.engine import guards, rules
+from meshnet.features.policy.engine.model import DIRECTIONS
+from meshnet.features.policy.service import PolicyService
+from meshnet.ids import ENFORCES_POLICY
+from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.tables import POLICY, build_table_id
+from meshnet.troubles import Trouble
+
+# Longer than a start of the enforcer, and than a runtime takes to describe a container.
+_GRACE_S = 10.0
+_MAX_NAMED = 4
+
+
+def build_report(service: PolicyService, mesh: Mesh) -> dict[str, Any]:
+    """Return the fields of the feature's report section that differ from those of an idle node."""
+    if (enforcer := service.enforcer) is None:
+        return {}
+    counters: dict[str, int] = {}
+    for family in ("inet", "bridge"):
+        with contextlib.suppress(OSError):  # A trouble reports why nftables is unusable.
+            counters |= nftables.read_counters(build_table_id(family, POLICY, mesh.interface))
+    return {
+        "policies": enforcer.status.policies,
+        "isolated": enforcer.status.isolated,
+        "guarded": enforcer.status.guarded,
+        "pid": enforcer.helper.report()["pid"],
+        "forged": counters.get(guards.FORGED, 0),
+    } | {
+        outcome: {each: counters.get(rules.get_log_name(outcome, each), 0) for each in DIRECTIONS}
+        for outcome in (rules.REFUSED, rules.AUDITED)
+    }
+
+
+def iter_troubles(service: PolicyService, mesh: Mesh) -> Iterator[Trouble]:
+    """Yield the reasons why this host, or an older one, does not enforce the policy as written."""
+    if (enforcer := service.enforcer) is None:
+        return
+    status, nickname = enforcer.status, mesh.nicknames()[mesh.name]
+    yield from enforcer.helper.troubles()
+    if status.error:
+        text = f"{nickname} cannot write its policy rules, and attaches nothing: {status.error}"
+        advice = "Install nftables 1.0.4 or later, on a kernel with nftables' bridge family."
+        yield Trouble("policy-not-enforced", text, "", advice)
+    elif service.waiting_for:
+        text = f"{nickname} keeps its earlier policy rules, as it waits for {service.waiting_for}"
+        advice = "Resolve the other troubles. No container can be attached until then."
+        yield Trouble("policy-not-enforced", text, "", advice, "", _GRACE_S)
+    if status.blocking_error:
+        text = f"{nickname} blocks all containers that a policy selects ({status.isolated} now), "
+        text += f"as it cannot filter their traffic: {status.blocking_error}"
+        if "br_netfilter" in status.blocking_error:
+            remedy = "Load the module, and list it in /etc/modules-load.d.", "modprobe br_netfilter"
+        else:
+            remedy = "Use a kernel with nftables' inet family, conntrack and fib.", ""
+        yield Trouble("policy-containers-blocked", text, "", *remedy)
+    if status.pending:
+        text = f"a policy may select {_join(status.pending)}, whose labels are unknown, and "
+        text += "isolates them meanwhile"
+        advice = "Let the node read the runtime's API; for podman, enable podman.socket."
+        yield Trouble("policy-labels-unknown", text, "", advice, "", _GRACE_S)
+    if status.invalid:
+        text = f"parts of the policy {_join(status.invalid)} are not understood, and allow nothing"
+        yield Trouble(
+            "policy-not-understood", text, "", "Upgrade this host, or correct the policy."
+        )
+    if service.has_policies or service.store.records:
+        capabilities, nicknames = mesh.get_capabilities(), mesh.nicknames()
+        for peer in filter(service.endpoints.value.has_host, mesh.connected_peers()):
+            if not capabilities.get(peer, ENFORCES_POLICY) & ENFORCES_POLICY:
+                text = f"{nicknames.get(peer, peer.short)} runs an older release, which neither "
+                text += "enforces policies on its containers nor guards their ports"
+                yield Trouble("policy-host-too-old", text, str(peer), "Upgrade that host.")
+
+
+def _join(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
+    return ", ".join(names[:_MAX_NAMED]) + more

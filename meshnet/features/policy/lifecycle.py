@@ -1,0 +1,139 @@
+"""Lifecycle of the policy feature, which stays unloaded and idle until there is a policy."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+from meshnet.aio.mesh import Mesh
+from meshnet.errors import MeshError
+from meshnet.feature import Node, Parts
+from meshnet.features.attach import provide_admission
+from meshnet.features.policy import CHANNEL, PORT_GUARDS, TOPIC, provide_policy
+from meshnet.features.policy.sources import Sources, provide_sources
+from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.tables import is_policy_table
+
+if TYPE_CHECKING:
+    from meshnet.aio.rpc import Question
+    from meshnet.features.attach.ports import Ports
+    from meshnet.http.messages import Request
+
+_PATHS = {
+    "": "GET",
+    "/test": "GET",
+    "/refused": "GET",
+    "/suggest": "GET",
+    "/apply": "POST",
+    "/remove": "POST",
+}
+# Shorter than the timeouts of the container runtimes.
+_FIRST_EXCHANGE_TIMEOUT_S = 8.0
+
+
+@contextlib.asynccontextmanager
+async def run_feature(node: Node) -> AsyncIterator[Parts]:
+    """Run the policy feature in a node, providing its API routes, RPC topic, report and task."""
+    shared, sources = node.shared(provide_policy), await node.shared(provide_sources).start()
+    await node.shared(_install_gate).start()
+    if _is_used(node, sources) or has_earlier_rules(node.mesh):
+        await shared.start()  # The runtimes' watchers need the label keys from their start.
+
+    async def handle(request: Request) -> object:
+        from meshnet.features.policy.api import handle_request
+
+        return await handle_request(node, request)
+
+    async def answer(question: Question) -> bytes:
+        from meshnet.features.policy.api import handle_rpc
+
+        return await handle_rpc(node, question)
+
+    def report() -> object:
+        counts = {"ingress": 0, "egress": 0}
+        idle = dict.fromkeys(("policies", "isolated", "guarded", "pid", "forged"), 0)
+        section = idle | {"refused": counts, "audited": counts}
+        if shared.running is None:
+            return section
+        from meshnet.features.policy.health import build_report
+
+        return section | build_report(shared.running, node.mesh)
+
+    async def reloaded() -> None:
+        sources.notify()
+
+    routes = {(method, f"/v1/policy{path}"): handle for path, method in _PATHS.items()}
+    async with node.mesh.answer(TOPIC, answer):
+        yield Parts(report=report, routes=routes, work=_work(node, sources), reloaded=reloaded)
+
+
+def has_earlier_rules(mesh: Mesh) -> bool:
+    """Return True if the kernel has policy tables for the mesh's interface."""
+    with contextlib.suppress(OSError):  # Without nftables, there are none.
+        tables = nftables.list_tables() if mesh.interface else []
+        return any(is_policy_table(table, mesh.interface) for table in tables)
+    return False
+
+
+def _is_used(node: Node, sources: Sources) -> bool:
+    return node.mesh.has_channel(*CHANNEL) or sources.has_policies or node.settings[PORT_GUARDS]
+
+
+async def _work(node: Node, sources: Sources) -> None:
+    shared, changed = node.shared(provide_policy), asyncio.Event()
+
+    async def wait_for_source() -> None:
+        while not _is_used(node, sources):
+            await changed.wait()
+            changed.clear()
+
+    sources.on_change.append(changed.set)
+    waits = node.mesh.wait_for_channel(*CHANNEL), wait_for_source(), shared.started()
+    tasks = [asyncio.ensure_future(wait) for wait in waits]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        sources.on_change.remove(changed.set)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    from meshnet.features.policy.health import iter_troubles
+
+    service = await shared.start()
+    node.mesh.troubles.follow("policy", partial(iter_troubles, service, node.mesh))
+    await service.run()
+
+
+@contextlib.asynccontextmanager
+async def _install_gate(node: Node) -> AsyncIterator[None]:
+    """Keep each new port down until the policy covers it, even while this feature is failing."""
+    shared, sources = node.shared(provide_policy), await node.shared(provide_sources).start()
+
+    async def admit(_ports: Ports, _port: str) -> None:
+        await _wait_for_first_exchange(node.mesh)
+        if shared.running is None and not _is_used(node, sources):
+            return
+        if error := (await (await shared.start()).commit()).error:
+            raise MeshError(f"this host cannot apply the network policy: {error}")
+
+    (await node.shared(provide_admission).start()).hooks.append(admit)
+    yield
+
+
+async def _wait_for_first_exchange(mesh: Mesh) -> None:
+    """Wait until a host that is joining a mesh has its policies. Raises MeshError on a timeout.
+
+    A host that reaches no peer, or that already has policies, goes by what it knows.
+    """
+    if mesh.has_synced or mesh.has_channel(*CHANNEL) or not mesh.connected_peers():
+        return
+    try:
+        async with asyncio.timeout(_FIRST_EXCHANGE_TIMEOUT_S):
+            await mesh.wait_synced()
+    except TimeoutError:
+        raise MeshError(
+            "this host is still fetching the mesh's state, which may have policies: try again"
+        ) from None

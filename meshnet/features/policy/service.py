@@ -1,0 +1,282 @@
+"""`PolicyService`: runs the enforcer while this host has something to enforce, and feeds it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from ipaddress import ip_address
+from typing import Any, NamedTuple, NoReturn
+
+from meshnet.aio.tasks import watch_events
+from meshnet.errors import MeshError
+from meshnet.events import ChannelChanged, PeerDiscovered, PeerReachable, PeerRemoved
+from meshnet.feature import Node
+from meshnet.features.attach import Admission, provide_admission, provide_ports
+from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.policy import PORT_GUARDS
+from meshnet.features.policy.connection import EnforcerConnection, run_enforcer
+from meshnet.features.policy.enforcer.messages import Refusal, Reset, SettingsFact, Status
+from meshnet.features.policy.engine.model import Direction, Verdict
+from meshnet.features.policy.facts import FactReader
+from meshnet.features.policy.host import PolicyHost, open_host
+from meshnet.features.policy.native.records import GUARDS_KEY, list_label_keys
+from meshnet.features.policy.native.store import PolicyStore
+from meshnet.features.policy.sources import Source, Sources, provide_sources
+from meshnet.ids import PeerName
+
+# Shorter than the timeouts of the container runtimes and of the local API's client.
+CALL_TIMEOUT_S = 8.0
+
+
+class _Call(NamedTuple):
+    """A request for the enforcer, and its result on a host that needs no enforcer."""
+
+    method: str
+    arguments: tuple[object, ...]
+    default: object
+    result: asyncio.Future[Any]
+
+
+@contextlib.asynccontextmanager
+async def open_service(node: Node) -> AsyncIterator[PolicyService]:
+    """Create the policy service of ``node``, which does nothing until it runs."""
+    sources = await node.shared(provide_sources).start()
+    admission = await node.shared(provide_admission).start()
+    async with PolicyStore(node.mesh) as store:
+        yield PolicyService(node, store, sources, admission, await open_host(node, sources))
+
+
+class PolicyService:
+    """This host's enforcement of all policies. Its queries raise MeshError after a timeout."""
+
+    def __init__(
+        self,
+        node: Node,
+        store: PolicyStore,
+        sources: Sources,
+        admission: Admission,
+        host: PolicyHost,
+    ) -> None:
+        self.store = store
+        self.endpoints = node.mesh.channel(ENDPOINTS.name, EndpointTable)
+        self.enforcer: EnforcerConnection | None = None
+        self.waiting_for = ""
+        """What the rules wait for before they can change, or an empty string."""
+        self._node = node
+        self._mesh = node.mesh
+        self._sources = sources
+        self._admission = admission
+        self._host = host
+        self._calls: deque[_Call] = deque()
+        self._changed = asyncio.Event()
+        self._changed_hosts: set[PeerName] = set()
+        self._label_keys: dict[bytes, set[str]] = {}
+        admission.on_change = host.on_change = self.wake
+        sources.on_change.append(self.wake)
+        self._update_label_keys()
+
+    @property
+    def has_policies(self) -> bool:
+        records = self.store.records
+        return len(records) > (GUARDS_KEY in records) or self._sources.has_policies
+
+    @property
+    def wants_rules(self) -> bool:
+        """True if the mesh has policies, or this host has port guards."""
+        is_wanted = self.store.records or self.has_policies or self._node.settings[PORT_GUARDS]
+        return bool(is_wanted and self._mesh.interface)
+
+    def wake(self) -> None:
+        """Note that something on which the rules depend may have changed."""
+        self._changed.set()
+
+    async def commit(self) -> Status:
+        """Put all that this node knows in force."""
+        return Status(*await self._call("commit", default=Status()))
+
+    async def judge(
+        self, direction: Direction, source: str, destination: str, protocol: str, port: int
+    ) -> Verdict:
+        """Return the verdict for this host's end of a new connection. Raises ValueError."""
+        ends = (str(ip_address(each)) for each in (source, destination))
+        return Verdict(
+            *await self._call("judge", direction, *ends, protocol, port, default=Verdict("open"))
+        )
+
+    async def list_refusals(self) -> list[Refusal]:
+        """Return the flows that this host has refused or audited."""
+        return [Refusal(*each) for each in await self._call("list_refusals", default=())]
+
+    async def list_subjects(self) -> dict[str, list[str]]:
+        """Return the names of the local workloads that each policy selects."""
+        subjects: dict[str, list[str]] = await self._call("list_subjects", default={})
+        return subjects
+
+    async def run(self) -> NoReturn:
+        """Enforce the policies, and respond to the queries."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._watch_store())
+            while True:
+                if self.wants_rules or self._host.has_rules:
+                    await self._enforce()
+                    continue
+                self._changed.clear()
+                while self._calls:
+                    _finish(call := self._calls.popleft(), call.default)
+                await self._changed.wait()
+        raise AssertionError("the loop never ends")
+
+    async def _call(self, method: str, *arguments: object, default: object) -> Any:
+        call = _Call(method, arguments, default, asyncio.get_running_loop().create_future())
+        try:
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                await self.store.wait_merged()
+                self._calls.append(call)
+                self.wake()
+                return await call.result
+        except TimeoutError:
+            reason = f"it waits for {self.waiting_for or 'its enforcer process'}"
+            raise MeshError(
+                f"this host cannot apply the network policy, as {reason}: see meshnet status"
+            ) from None
+        finally:
+            with contextlib.suppress(ValueError):
+                self._calls.remove(call)
+
+    async def _enforce(self) -> None:
+        """Run the enforcer until it has removed all rules. Start over whenever it restarts."""
+        self.waiting_for = "its enforcer process"
+        try:
+            async with run_enforcer() as self.enforcer:
+                await self.enforcer.started.wait()
+                is_finished = False
+                while not is_finished:
+                    self.enforcer.started.clear()
+                    is_finished = await self._run_session(self.enforcer)
+        finally:
+            self.enforcer, self.waiting_for = None, ""
+        await self._host.stop_filtering()
+
+    async def _run_session(self, enforcer: EnforcerConnection) -> bool:
+        """Send the enforcer all facts and then their changes. Return True once none is needed."""
+        settings = self._host.build_settings()
+        await enforcer.send([Reset(str(self._mesh.name), settings)])
+        loading = list(self._sources.all)
+        async with asyncio.TaskGroup() as group:
+            works: list[Coroutine[Any, Any, object]] = [
+                self._feed(enforcer, settings, loading),
+                self._watch_mesh(),
+                enforcer.started.wait(),
+                *(self._relay(enforcer, source, loading) for source in loading),
+            ]
+            tasks = [group.create_task(work) for work in works]
+            done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in pending:
+                task.cancel()
+        return tasks[0] in done
+
+    async def _feed(
+        self, enforcer: EnforcerConnection, settings: SettingsFact, loading: list[Source]
+    ) -> None:
+        """Send a batch after each change, with one request in flight, until no rule remains."""
+        reader = FactReader(self._mesh, settings)
+        with self._waiting("the policies of the other hosts"):
+            await self._host.wait_for_policies()
+            await self.store.wait_merged()
+            await self.endpoints.wait_consistent()
+        await self._wait_until(lambda: not loading, "the Kubernetes API server")
+        await self._wait_until(await self._host.watch_ports(), "the list of its containers")
+        while True:
+            self._changed.clear()
+            if self.has_policies and not self._host.is_filtering:
+                await self._host.start_filtering()
+                await self._wait_until(lambda: self._host.is_filtering, "its firewall rules")
+                continue
+            call = self._calls[0] if self._calls else None
+            wants_rules, has_policies = self.wants_rules, self.has_policies
+            self._host.has_rules = True
+            await self._send_changes(enforcer, reader)
+            with self._waiting("its enforcer process"):
+                result = await enforcer.request(
+                    *(call.method, *call.arguments) if call else ["commit"]
+                )
+            if call is not None:
+                _finish(call, result)
+                if call in self._calls:
+                    self._calls.remove(call)
+            if not (wants_rules or self.wants_rules or enforcer.status.error):
+                self._host.has_rules = False
+                return
+            if not (has_policies or self.has_policies):
+                await self._host.stop_filtering()
+            if not self._calls:
+                await self._changed.wait()
+
+    async def _send_changes(self, enforcer: EnforcerConnection, reader: FactReader) -> None:
+        hosts, self._changed_hosts = self._changed_hosts, set()
+        await enforcer.send(reader.read_policies(self.store.records))
+        await enforcer.send(reader.read_settings(self._host.build_settings()))
+        if hosts:
+            await enforcer.send(reader.read_nicknames())
+        for host in hosts - {self._mesh.name}:
+            await enforcer.send(reader.read_endpoints(self.endpoints.value, host))
+        ports = self._node.shared(provide_ports).running
+        await enforcer.send(reader.read_local(self.endpoints.value, ports))
+
+    async def _relay(
+        self, enforcer: EnforcerConnection, source: Source, loading: list[Source]
+    ) -> None:
+        async with contextlib.aclosing(source.stream()) as facts:
+            async for fact in facts:
+                if fact is not None:
+                    await enforcer.send([fact])
+                elif source in loading:
+                    loading.remove(source)
+                self.wake()
+
+    async def _watch_mesh(self) -> None:
+        kinds = ChannelChanged, PeerDiscovered, PeerReachable, PeerRemoved
+        listed: set[PeerName] = set()
+        async for event in watch_events(self._mesh, *kinds):
+            match event:
+                case None:
+                    hosts = {self._mesh.name, *listed, *self.endpoints.value.hosts()}
+                case ChannelChanged(channel, changes):
+                    hosts = {change.host for change in changes} if channel == ENDPOINTS else set()
+                case PeerDiscovered() | PeerReachable() | PeerRemoved():
+                    hosts = {event.peer}
+            if hosts:
+                listed |= hosts
+                self._changed_hosts |= hosts
+                self.wake()
+        await asyncio.Event().wait()  # The mesh has stopped, and the feature is about to.
+
+    async def _watch_store(self) -> None:
+        async for _ in self.store.changes():
+            self._update_label_keys()
+            self.wake()
+
+    def _update_label_keys(self) -> None:
+        known, values = self._label_keys, self.store.records.values()
+        self._label_keys = {v: known[v] if v in known else list_label_keys(v) for v in values}
+        self._admission.set_label_keys(set().union(*self._label_keys.values()))
+
+    async def _wait_until(self, condition: Callable[[], bool], what: str) -> None:
+        with self._waiting(what):
+            while not condition():
+                self._changed.clear()
+                await self._changed.wait()
+
+    @contextlib.contextmanager
+    def _waiting(self, what: str) -> Iterator[None]:
+        self.waiting_for = what
+        yield
+        self.waiting_for = ""
+
+
+def _finish(call: _Call, result: object) -> None:
+    if not call.result.done():
+        call.result.set_result(result)
