@@ -96,5 +96,4 @@ FEATURE = Feature(
         ),
     ],
     check=_check_settings,
-    commands=_commands,
 )

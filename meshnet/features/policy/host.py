@@ -76,7 +76,7 @@ class PolicyHost:
     async def wait_for_policies(self) -> None:
         """Wait for another host's policies if this host has rules, but has lost its state."""
         mesh = self._node.mesh
-        has_other_cause = self._sources.all or self._node.settings[PORT_GUARDS]
+        has_other_cause = bool(self._sources.all) or self._node.settings[PORT_GUARDS]
         if self.has_rules and not mesh.has_channel(*CHANNEL) and not has_other_cause:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if mesh.targets() else _REDIAL_TIMEOUT_S):

@@ -144,8 +144,8 @@ class Refusal(NamedTuple):
     protocol: str
     port: int
     policies: tuple[str, ...]
-    packets: int
-    last_seen: float
+    packets: int = 0
+    last_seen: float = 0.0
 
 
 CODEC = MessageCodec(Fact, Started, Reset, Request, Response, Status)

@@ -115,7 +115,7 @@ def _describe_flow(engine: PolicyEngine, log: _Log, element: bytes) -> Refusal |
         for workload in (each.workload for each in engine.compiler.subjects.values()):
             if workload.port and workload.port.interface_index == index and workload.addresses:
                 sender = _describe_end(engine, workload.addresses[0])
-                return Refusal("guard", False, *sender, "", "", "", "", 0, (), 0, 0.0)
+                return Refusal("guard", False, *sender, "", "", "", "", 0, ())
         return None
     size = (len(element) - 8) // 2  # The protocol and the port are padded to four bytes each.
     source, destination = element[:size], element[size : 2 * size]
@@ -124,10 +124,13 @@ def _describe_flow(engine: PolicyEngine, log: _Log, element: bytes) -> Refusal |
     subject = engine.compiler.subjects.get(key)
     group = subject.groups.get(log.direction) if subject else None
     return Refusal(
-        *(log.direction, log.is_audit),
+        log.direction,
+        log.is_audit,
         *_describe_end(engine, source),
         *_describe_end(engine, destination),
-        *(protocol, port, group.policies if group else (), 0, 0.0),
+        protocol,
+        port,
+        group.policies if group else (),
     )
 
 
