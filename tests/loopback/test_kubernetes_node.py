@@ -199,7 +199,7 @@ def test_records_outlast_an_outage_and_a_restart_of_the_helper(server, tmp_path)
             families = MeshCollector(node.report, node.features).collect()
             (objects,) = (each for each in families if each.name == "meshnet_kubernetes_objects")
             counts = {each.labels["resource"]: each.value for each in objects.samples}
-            assert counts == {"nodes": 1, "pods": 0, "namespaces": 1}
+            assert counts == {"nodes": 1, "pods": 0, "namespaces": 1, "networkpolicies": 0}
             change = {"step": "offer", "paused": True, "applied": 17, "nodes": 19}
             cluster.reporters["key_change"] = lambda: change
             with (console := create_console()).capture() as status:

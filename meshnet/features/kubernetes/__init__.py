@@ -38,6 +38,12 @@ def _parse_server_url(text: str) -> str:
     return parse_server_url(text)
 
 
+def _parse_namespace(text: str) -> tuple[str, ...]:
+    from meshnet.features.kubernetes.api.config import parse_namespace_name
+
+    return (parse_namespace_name(text),)
+
+
 NODE_NAME = Setting(
     "kubernetes-node",
     "",
@@ -71,24 +77,47 @@ CNI_CONF_DIR = Setting(
     metavar="DIR",
     is_live=False,
 )
+NO_NETWORK_POLICY = Setting(
+    "no-network-policy",
+    False,
+    "do not enforce the Kubernetes cluster's NetworkPolicies",
+    is_live=False,
+)
+UNGUARDED_NAMESPACES: Setting[tuple[str, ...]] = Setting(
+    "unguarded-namespace",
+    (),
+    "exempt the pods of this Kubernetes namespace from the port guards",
+    parse=_parse_namespace,
+    metavar="NAME",
+    is_live=False,
+)
+_DEPENDENT_SETTINGS: tuple[Setting[Any], ...] = (
+    API_SERVER,
+    CREDENTIALS,
+    POD_DIR,
+    CNI_CONF_DIR,
+    NO_NETWORK_POLICY,
+    UNGUARDED_NAMESPACES,
+)
 
 
 @asynccontextmanager
 async def provide_cluster(node: Node) -> AsyncIterator[Cluster]:
     """Start the API helper process, and share the node's view of the cluster between features."""
+    from meshnet.features.kubernetes.api.messages import list_resources
     from meshnet.features.kubernetes.cluster import open_cluster
 
     settings = node.settings
+    resources = list_resources(has_network_policy=not settings[NO_NETWORK_POLICY])
     async with open_cluster(
-        settings[NODE_NAME], settings[API_SERVER], settings[CREDENTIALS]
+        settings[NODE_NAME], settings[API_SERVER], settings[CREDENTIALS], resources
     ) as cluster:
         yield cluster
 
 
 def _check_settings(settings: Settings) -> None:
     if not settings[NODE_NAME]:
-        dependent: tuple[Setting[Any], ...] = (API_SERVER, CREDENTIALS, POD_DIR, CNI_CONF_DIR)
-        for each in dependent:
+        for each in _DEPENDENT_SETTINGS:
             if settings[each] != each.default:
                 raise ConfigError(f"{each.option} requires {NODE_NAME.option}: set both or neither")
     elif not all(map(find_spec, _EXTRA_MODULES)):
@@ -160,7 +189,7 @@ _METRICS = (
 FEATURE = Feature(
     "kubernetes",
     _run,
-    settings=(NODE_NAME, API_SERVER, CREDENTIALS, POD_DIR, CNI_CONF_DIR),
+    settings=(NODE_NAME, *_DEPENDENT_SETTINGS),
     metrics=_METRICS,
     check=_check_settings,
     commands=_commands,

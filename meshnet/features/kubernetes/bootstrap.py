@@ -22,7 +22,13 @@ from meshnet.backoff import compute_backoff_s
 from meshnet.errors import ConfigError, MeshError, shorten
 from meshnet.features import load
 from meshnet.features.ipam import RANGE
-from meshnet.features.kubernetes import API_SERVER, CREDENTIALS, NODE_NAME, pod_layout
+from meshnet.features.kubernetes import (
+    API_SERVER,
+    CREDENTIALS,
+    NO_NETWORK_POLICY,
+    NODE_NAME,
+    pod_layout,
+)
 from meshnet.features.kubernetes.api.client import KubernetesApi
 from meshnet.features.kubernetes.api.errors import KubernetesError
 from meshnet.features.kubernetes.event_queue import build_event
@@ -38,7 +44,12 @@ from meshnet.features.kubernetes.membership.snapshot import (
     write_snapshot,
 )
 from meshnet.features.kubernetes.node_status import record_event
-from meshnet.features.kubernetes.objects import fetch_cluster_uid, fetch_node
+from meshnet.features.kubernetes.objects import (
+    check_for_network_policies,
+    fetch_cluster_uid,
+    fetch_node,
+)
+from meshnet.features.kubernetes.policy.marker import write_marker
 from meshnet.features.kubernetes.ranges import DEFAULT_RANGE, check_default_range, fetch_pod_range
 from meshnet.settings.core import KEY_FILE, NETWORK, SECRETS, STATE_DIR
 from meshnet.settings.options import EXIT_USAGE, NodeConfig, build_config, fail
@@ -99,6 +110,11 @@ class Bootstrap:
         node = await fetch_node(self._request, self._settings[NODE_NAME])
         addresses = node.addresses if node is not None else ()
         pod_range, range_source = await self._choose_range(addresses)
+        # The API server may become unreachable before the node has listed the policies itself.
+        if not self._settings[NO_NETWORK_POLICY] and await check_for_network_policies(
+            self._request
+        ):
+            write_marker(self._settings[STATE_DIR], has_policies=True)
         local = self._previous.keyring if self._previous is not None else None
         plan = await sync_secret(self._request, self._namespace, local, proposed=self._own_secret)
         key_source = f"the Secret {self._namespace}/{SECRET_NAME}"

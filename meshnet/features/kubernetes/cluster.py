@@ -9,7 +9,7 @@ import json
 import socket
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from meshnet.aio.tasks import Tasks
 from meshnet.features.kubernetes.api import messages
 from meshnet.features.kubernetes.api.config import find_server_url, read_credential
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
-from meshnet.features.kubernetes.api.messages import NODES, PODS, RESOURCES, WatchStatus
+from meshnet.features.kubernetes.api.messages import CODEC, NODES, PODS, WatchStatus
 from meshnet.features.kubernetes.api.records import KubernetesNode, KubernetesPod
 
 # Longer than the helper's own timeouts, so it expires only if the helper has exited or stalled.
@@ -37,6 +37,7 @@ class Cluster:
         node_name: str,
         namespace: str,
         server: str,
+        resources: Sequence[str],
         helper: HelperProcess,
         writer: asyncio.StreamWriter,
     ) -> None:
@@ -45,12 +46,14 @@ class Cluster:
         """The namespace of the add-on's service account."""
         self.server = server
         self.helper = helper
-        self.watches = {resource: WatchStatus(resource) for resource in RESOURCES}
+        self.watches = {resource: WatchStatus(resource) for resource in resources}
         self.reporters: dict[str, Callable[[], object]] = {}
         """The functions that provide further keys of the feature's report section."""
+        self.listeners: list[Callable[[tuple[Any, ...]], None]] = []
+        """The functions that receive each message of the helper, after it has been applied."""
         self._writer = writer
-        self._records: dict[str, dict[str, Any]] = {resource: {} for resource in RESOURCES}
-        self._changed = {resource: asyncio.Event() for resource in RESOURCES}
+        self._records: dict[str, dict[str, Any]] = {resource: {} for resource in resources}
+        self._changed = {resource: asyncio.Event() for resource in resources}
         self._request_ids = itertools.count()
         self._pending: dict[int, asyncio.Future[messages.Response]] = {}
 
@@ -72,7 +75,11 @@ class Cluster:
     @property
     def is_synced(self) -> bool:
         """True while `nodes` is complete and watched. Only then does a missing Node not exist."""
-        return self.watches[NODES].is_synced and bool(self.helper.report()["pid"])
+        return self.is_watching(NODES)
+
+    def is_watching(self, resource: str) -> bool:
+        """Return True while the helper has listed ``resource`` and watches it."""
+        return self.watches[resource].is_synced and bool(self.helper.report()["pid"])
 
     async def changes(
         self, resource: str = NODES, *, interval_s: float | None = None
@@ -100,7 +107,7 @@ class Cluster:
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 await self._writer.drain()
-                self._writer.write(messages.pack_message(request))
+                self.send(request)
                 response = await self._pending[id_]
         except TimeoutError:
             raise ApiUnreachableError(
@@ -114,11 +121,16 @@ class Cluster:
             raise ApiUnreachableError(response.error)
         return json.loads(response.body)
 
-    def handle_message(self, message: messages.Message) -> None:
+    def send(self, message: tuple[Any, ...]) -> None:
+        """Queue a message for the helper process."""
+        if not self._writer.is_closing():
+            self._writer.write(CODEC.pack(message))
+
+    def handle_message(self, message: tuple[Any, ...]) -> None:
         """Apply a message from the helper process."""
         match message:
             case messages.Started():
-                for resource in RESOURCES:
+                for resource in self.watches:
                     self._set_status(WatchStatus(resource))
             case WatchStatus():
                 self._set_status(message)
@@ -135,6 +147,8 @@ class Cluster:
                 self._notify(resource)
             case messages.Response(id_) if id_ in self._pending and not self._pending[id_].done():
                 self._pending[id_].set_result(message)
+        for listener in self.listeners:
+            listener(message)
 
     def _set_status(self, status: WatchStatus) -> None:
         previous, self.watches[status.resource] = self.watches[status.resource], status
@@ -147,11 +161,13 @@ class Cluster:
 
 
 @contextlib.asynccontextmanager
-async def open_cluster(node_name: str, server: str, credentials: Path) -> AsyncIterator[Cluster]:
+async def open_cluster(
+    node_name: str, server: str, credentials: Path, resources: Sequence[str]
+) -> AsyncIterator[Cluster]:
     """Run the API helper process, without waiting for the API server. Raises ConfigError."""
     server, namespace = find_server_url(server), read_credential(credentials, "namespace")
     ours, theirs = socket.socketpair()
-    arguments = [str(theirs.fileno()), node_name, server, str(credentials)]
+    arguments = [str(theirs.fileno()), node_name, server, str(credentials), *resources]
     command = [sys.executable, "-m", "meshnet.features.kubernetes.api.helper", *arguments]
     helper = HelperProcess(command, name="kubernetes", fds=[theirs.fileno()])
     async with contextlib.AsyncExitStack() as stack:
@@ -161,7 +177,8 @@ async def open_cluster(node_name: str, server: str, credentials: Path) -> AsyncI
         )
         stack.callback(writer.transport.abort)
         await stack.enter_async_context(helper)
-        cluster, tasks = Cluster(node_name, namespace, server, helper, writer), Tasks("kubernetes")
+        cluster = Cluster(node_name, namespace, server, resources, helper, writer)
+        tasks = Tasks("kubernetes")
         stack.push_async_callback(tasks.cancel_all)
         tasks.spawn(_receive_messages(reader, cluster))
         yield cluster
@@ -169,6 +186,6 @@ async def open_cluster(node_name: str, server: str, credentials: Path) -> AsyncI
 
 async def _receive_messages(reader: asyncio.StreamReader, cluster: Cluster) -> None:
     async for line in reader:
-        if line != b"\n" and (message := messages.parse_message(line)) is not None:
+        if line != b"\n" and (message := CODEC.parse(line)) is not None:
             cluster.handle_message(message)
             await asyncio.sleep(0)  # Buffered lines are read without yielding to the data path.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from http import HTTPStatus
 
+from meshnet.features.kubernetes.api.messages import NETWORK_POLICIES
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.troubles import Trouble
 
@@ -22,7 +23,10 @@ def iter_troubles(cluster: Cluster) -> Iterator[Trouble]:
     failed = [watch for watch in cluster.watches.values() if watch.error]
     denied = [watch.resource for watch in failed if watch.status == HTTPStatus.FORBIDDEN]
     if denied:
-        yield build_forbidden_trouble(f"list and watch {', '.join(denied)}", "watches")
+        permission = f"list and watch {', '.join(denied)}"
+        if NETWORK_POLICIES in denied:
+            permission += ", so it cannot enforce the current NetworkPolicies"
+        yield build_forbidden_trouble(permission, "watches")
     others = [watch for watch in failed if watch.resource not in denied]
     if any(watch.status == HTTPStatus.UNAUTHORIZED for watch in others):
         yield Trouble(
@@ -36,7 +40,7 @@ def iter_troubles(cluster: Cluster) -> Iterator[Trouble]:
         yield Trouble(
             "kubernetes-api-unavailable",
             f"cannot watch {worst.resource}: {worst.error}",
-            advice="Pods keep their network, but changes of Nodes go unnoticed. "
+            advice="Pods keep their network, but changes of Nodes and policies go unnoticed. "
             "Check the API server and kube-proxy, or set --api-server.",
             lasts_s=_RELIST_GRACE_S if worst.status == HTTPStatus.GONE else _OUTAGE_GRACE_S,
         )

@@ -16,6 +16,7 @@ from meshnet.features.kubernetes.host import prepare_host
 from meshnet.features.kubernetes.membership.service import run_membership
 from meshnet.features.kubernetes.node_status import run_events, run_network_condition
 from meshnet.features.kubernetes.pods import run_pod_metadata
+from meshnet.features.kubernetes.policy.lifecycle import provide_source
 from meshnet.features.kubernetes.range_monitor import run_range_monitor
 
 _TASKS: tuple[Callable[[Node, Cluster], Coroutine[Any, Any, object]], ...] = (
@@ -30,8 +31,9 @@ _TASKS: tuple[Callable[[Node, Cluster], Coroutine[Any, Any, object]], ...] = (
 @contextlib.asynccontextmanager
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Start the API helper and the add-on's tasks. The node's readiness waits for none of them."""
-    await prepare_host(node)
     cluster = await node.shared(provide_cluster).start()
+    await node.shared(provide_source).start()
+    await prepare_host(node)
     node.mesh.troubles.follow("kubernetes", partial(iter_troubles, cluster))
 
     async def work() -> None:

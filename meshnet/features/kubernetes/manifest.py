@@ -109,6 +109,7 @@ rules:
   - {{apiGroups: [""], resources: [nodes/status], verbs: [patch]}}
   # The UID of kube-system identifies the cluster.
   - {{apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [get]}}
+  - {{apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}}
   # To detect an overlap with the Service range.
   - {{apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list]}}
 ---

@@ -8,6 +8,7 @@ from typing import Any
 from urllib.parse import quote
 
 from meshnet.features.kubernetes.api.errors import ApiStatusError
+from meshnet.features.kubernetes.api.messages import NETWORK_POLICIES, NETWORKING_PREFIX
 from meshnet.features.kubernetes.api.records import KubernetesNode, parse_node
 
 Request = Callable[[str, str, object], Awaitable[Any]]
@@ -28,6 +29,17 @@ async def fetch_node(request: Request, name: str) -> KubernetesNode | None:
     """Return the Node ``name`` from a consistent read, or None. Raises KubernetesError."""
     found = await fetch_optional(request, f"/api/v1/nodes/{quote(name, safe='')}")
     return parse_node(found) if found is not None else None
+
+
+async def check_for_network_policies(request: Request) -> bool:
+    """Return True if the service account can see any NetworkPolicy. Raises KubernetesError."""
+    try:
+        page = await request("GET", f"{NETWORKING_PREFIX}/{NETWORK_POLICIES}?limit=1", None)
+    except ApiStatusError as error:
+        if error.status == HTTPStatus.FORBIDDEN:  # The node reports the missing permission.
+            return False
+        raise
+    return bool(page.get("items"))
 
 
 async def fetch_cluster_uid(request: Request) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshnet.errors import ConfigError
-from meshnet.features import fastpath, ipam, load, metrics, status
+from meshnet.features import fastpath, ipam, kubernetes, load, metrics, status
 from meshnet.settings import core
 from meshnet.settings.options import build_config
 from meshnet.settings.setting import Setting
@@ -15,6 +15,7 @@ from meshnet.values import Value
 
 EQUIVALENTS: Mapping[str, Setting[Any]] = {
     "CONN_LIMIT": core.CONN_LIMIT,
+    "EXPECT_NPC": kubernetes.NO_NETWORK_POLICY,
     "IPALLOC_RANGE": ipam.RANGE,
     "KUBE_PEERS": core.PEERS,
     "WEAVE_EXPOSE_IP": core.ADDRESS,
@@ -28,7 +29,6 @@ EQUIVALENTS: Mapping[str, Setting[Any]] = {
 
 OBSOLETE: Mapping[str, str] = {
     "CHECKPOINT_DISABLE": "meshnet never checks for new versions",
-    "EXPECT_NPC": "meshnet has no separate policy controller, and does not enforce NetworkPolicy",
     "EXTRA_ARGS": "set the MESHNET_* variable of each option instead",
     "HAIRPIN_MODE": "hairpin mode is always on, so that a pod can reach itself through a Service",
     "IPALLOC_INIT": "the nodes initialise IPAM automatically, and need no quorum",
@@ -71,6 +71,8 @@ def _translate_value(name: str, text: str) -> str:
     text = text.strip()  # A value from a ConfigMap may end in a newline.
     if name == "WEAVE_NO_FASTDP":
         return "off"  # Weave Net tests only whether the variable is empty.
+    if name == "EXPECT_NPC":
+        return "1" if text == "0" else "0"  # For Weave Net, any other value enables the policies.
     if name == "CONN_LIMIT" and text == "0":
         return _UNLIMITED_CONNECTIONS
     if name == "WEAVE_EXPOSE_IP":
@@ -81,7 +83,8 @@ def _translate_value(name: str, text: str) -> str:
 def _validate(name: str, setting: Setting[Any], value: str) -> MergedSettings:
     """Validate one value in isolation, so that an error can be attributed to its variable."""
     try:
-        alone = read_sources((), {setting.variable: value}, load)
+        in_pod = {kubernetes.NODE_NAME.variable: "node", setting.variable: value}
+        alone = read_sources((), in_pod, load)
         build_config(alone, {})
     except ConfigError as error:
         text = str(error)

@@ -125,10 +125,10 @@ def test_live_view_groups_pods_by_workload_and_namespace(namespace, labels, serv
 @given(st.text(), st.lists(st.tuples(st.text(), st.text()), max_size=3))
 def test_message_survives_but_no_part_of_it_is_taken_for_one(key, labels):
     message = messages.Updated("pods", key, WEB._replace(labels=tuple(labels)))
-    (line,) = filter(None, messages.pack_message(message).split(b"\n"))
-    assert messages.parse_message(line) == message
+    (line,) = filter(None, messages.CODEC.pack(message).split(b"\n"))
+    assert messages.CODEC.parse(line) == message
     for cut in range(1, len(line)):
-        assert messages.parse_message(line[:cut]) is messages.parse_message(line[cut:]) is None
+        assert messages.CODEC.parse(line[:cut]) is messages.CODEC.parse(line[cut:]) is None
 
 
 @pytest.mark.parametrize(

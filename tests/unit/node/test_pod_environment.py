@@ -5,7 +5,7 @@ from ipaddress import ip_interface, ip_network
 import pytest
 
 from meshnet.errors import ConfigError
-from meshnet.features import dns, fastpath, ipam, metrics, status
+from meshnet.features import dns, fastpath, ipam, kubernetes, metrics, status
 from meshnet.node.pod.environment import build_environment
 from meshnet.settings import core
 
@@ -38,6 +38,8 @@ def test_the_defaults_override_no_source(tmp_path):
     [
         ("CONN_LIMIT", "100", core.CONN_LIMIT, 100),
         ("CONN_LIMIT", "0", core.CONN_LIMIT, 65535),
+        ("EXPECT_NPC", "0\n", kubernetes.NO_NETWORK_POLICY, True),
+        ("EXPECT_NPC", "1", kubernetes.NO_NETWORK_POLICY, False),
         ("IPALLOC_RANGE", "10.40.0.0/16\r\n", ipam.RANGE, ip_network("10.40.0.0/16")),
         ("KUBE_PEERS", "192.0.2.1 192.0.2.2", core.PEERS, ("192.0.2.1", "192.0.2.2")),
         ("WEAVE_EXPOSE_IP", "ip:10.32.0.9/12", core.ADDRESS, (ip_interface("10.32.0.9/12"),)),
@@ -58,7 +60,7 @@ def test_weave_variables_work(name, text, setting, value):
 
 
 def test_the_other_weave_variables_are_named():
-    names = {"CHECKPOINT_DISABLE", "EXPECT_NPC", "HAIRPIN_MODE", "IPALLOC_INIT"}
+    names = {"CHECKPOINT_DISABLE", "HAIRPIN_MODE", "IPALLOC_INIT"}
     names |= {"IPTABLES_BACKEND", "NO_MASQ_LOCAL", "EXTRA_ARGS"}
     assert build(**dict.fromkeys(names, "1")).obsolete.keys() == names
 

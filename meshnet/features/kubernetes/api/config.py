@@ -11,6 +11,7 @@ from meshnet.errors import ConfigError
 
 # An RFC 1123 subdomain, which Kubernetes requires of a Node's name. It is safe in a URL path.
 _OBJECT_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
+_NAMESPACE_NAME = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 _VISIBLE_ASCII = re.compile(r"[!-~]+")
 
 
@@ -18,6 +19,13 @@ def parse_node_name(text: str) -> str:
     """Validate the name of a Node, or "" for none. Raises ValueError."""
     if text and not _OBJECT_NAME.fullmatch(text):
         raise ValueError("expected the name of a Node, as `kubectl get nodes` prints it")
+    return text
+
+
+def parse_namespace_name(text: str) -> str:
+    """Validate the name of a namespace. Raises ValueError."""
+    if not _NAMESPACE_NAME.fullmatch(text):
+        raise ValueError("expected the name of a namespace, as `kubectl get namespaces` prints it")
     return text
 
 

@@ -1,9 +1,10 @@
 """The API helper process, which mirrors the cluster and executes the node's API requests.
 
-Usage: python -m meshnet.features.kubernetes.api.helper FD NODE_NAME SERVER CREDENTIALS
+Usage: python -m meshnet.features.kubernetes.api.helper FD NODE_NAME SERVER CREDENTIALS RESOURCE...
 
 TLS and the decoding of every pod in the cluster would delay frames in the node's process. The node
-receives only the Nodes and its own pods, and only when one of their relevant fields changes.
+receives only the Nodes and its own pods, and only when one of their relevant fields changes. The
+other objects reach it through the `feed`, while it enforces policies.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Generic, NoReturn, TypeVar
 
@@ -23,7 +25,8 @@ from meshnet.errors import MeshError
 from meshnet.features.kubernetes.api import messages, records
 from meshnet.features.kubernetes.api.client import KubernetesApi
 from meshnet.features.kubernetes.api.errors import ApiStatusError
-from meshnet.features.kubernetes.api.messages import Request, Response, WatchStatus
+from meshnet.features.kubernetes.api.feed import FactFeed
+from meshnet.features.kubernetes.api.messages import CODEC, Request, Response, WatchStatus
 from meshnet.features.kubernetes.api.reflector import Reflector, Resource
 
 R = TypeVar("R", bound=tuple[Any, ...])
@@ -31,6 +34,13 @@ R = TypeVar("R", bound=tuple[Any, ...])
 NODES = Resource(messages.NODES, records.NodeObject, records.parse_node)
 PODS = Resource(messages.PODS, records.PodObject, records.parse_pod)
 NAMESPACES = Resource(messages.NAMESPACES, records.NamespaceObject, records.parse_namespace)
+NETWORK_POLICIES = Resource(
+    messages.NETWORK_POLICIES,
+    records.NetworkPolicyObject,
+    records.parse_network_policy,
+    messages.NETWORKING_PREFIX,
+    is_strict=True,
+)
 
 # Each of the node's tasks has at most one request in flight.
 _MAX_CONCURRENT_REQUESTS = 8
@@ -46,16 +56,19 @@ class _NodeConnection:
         self._lock = threading.Lock()
         self.lines = self._socket.makefile("rb")
 
-    def send(self, message: messages.Message) -> None:
+    def send(self, message: tuple[Any, ...]) -> None:
         with self._lock:
-            self._socket.sendall(messages.pack_message(message))
+            self._socket.sendall(CODEC.pack(message))
 
 
 class _Forwarder(Generic[R]):
     """The observer of a reflector, which sends the node the records that ``select`` accepts."""
 
-    def __init__(self, node: _NodeConnection, resource: str, select: Callable[[R], bool]) -> None:
+    def __init__(
+        self, node: _NodeConnection, feed: FactFeed, resource: str, select: Callable[[R], bool]
+    ) -> None:
         self._node = node
+        self._feed = feed
         self._resource = resource
         self._select = select
         self._keys: set[str] = set()
@@ -63,6 +76,8 @@ class _Forwarder(Generic[R]):
         self._status = self._sent_status = WatchStatus(resource)
 
     def handle_change(self, key: str, record: R | None) -> None:
+        # The feed comes first, so a barrier that the node sends in response follows the fact.
+        self._feed.handle_change(self._resource, key, record)
         if record is not None and self._select(record):
             self._keys.add(key)
             self._node.send(messages.Updated(self._resource, key, record))
@@ -75,7 +90,7 @@ class _Forwarder(Generic[R]):
 
     def handle_status(self, status: WatchStatus) -> None:
         previous, self._status = self._status, status
-        if (status.is_synced, status.error) != (previous.is_synced, previous.error):
+        if _summarise(status) != _summarise(previous):
             self.flush_status()
 
     def flush_status(self) -> None:
@@ -85,9 +100,19 @@ class _Forwarder(Generic[R]):
                 self._node.send(self._sent_status)
 
 
-def _reflect(reflector: Reflector[Any]) -> NoReturn:
+def _summarise(status: WatchStatus) -> object:
+    """Return the parts of a watch's status that the node needs without delay."""
+    return status.is_synced, status.error, status.failures, status.lists, status.objects > 0
+
+
+def _reflect(reflector: Reflector[Any], retry: threading.Event) -> NoReturn:
     while True:
-        time.sleep(reflector.run_once())
+        retry.clear()
+        delay_s = reflector.run_once()
+        if reflector.status.status == HTTPStatus.TOO_MANY_REQUESTS:
+            time.sleep(delay_s)
+        else:
+            retry.wait(delay_s)
 
 
 def _flush_counters(forwarders: list[_Forwarder[Any]]) -> NoReturn:
@@ -116,7 +141,7 @@ def _exit_after_crash(crash: threading.ExceptHookArgs) -> NoReturn:
     os._exit(1)
 
 
-def main(fd: str, node_name: str, server: str, credentials: str) -> None:
+def main(fd: str, node_name: str, server: str, credentials: str, *resources: str) -> None:
     """Serve the node at the socket ``fd`` until the node closes it."""
     threading.excepthook = _exit_after_crash
     node, api = _NodeConnection(int(fd)), KubernetesApi(server, Path(credentials))
@@ -125,18 +150,29 @@ def main(fd: str, node_name: str, server: str, credentials: str) -> None:
         (NODES, lambda _: True),
         (PODS, lambda pod: pod.node == node_name and not pod.has_host_network),
         (NAMESPACES, lambda _: False),
+        (NETWORK_POLICIES, lambda _: False),
     ]
-    forwarders = []
+    feed, forwarders, retries = FactFeed(node.send), [], []
     for resource, select in selections:
-        forwarders.append(forwarder := _Forwarder(node, resource.name, select))
-        reflector = Reflector(api, resource, forwarder)
-        threading.Thread(target=_reflect, args=[reflector], daemon=True).start()
+        if resource.name in resources:
+            forwarders.append(forwarder := _Forwarder(node, feed, resource.name, select))
+            retries.append(retry := threading.Event())
+            reflector = Reflector(api, resource, forwarder)
+            threading.Thread(target=_reflect, args=[reflector, retry], daemon=True).start()
     threading.Thread(target=_flush_counters, args=[forwarders], daemon=True).start()
     with ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS) as pool:
         for line in node.lines:
-            if isinstance(request := messages.parse_message(line), Request):
-                # The callback logs an unexpected exception, which the future would hide.
-                pool.submit(_execute, api, request, node).add_done_callback(Future.result)
+            match CODEC.parse(line):
+                case Request() as request:
+                    # The callback logs an unexpected exception, which the future would hide.
+                    pool.submit(_execute, api, request, node).add_done_callback(Future.result)
+                case messages.Pull(subscription):
+                    feed.handle_pull(subscription)
+                case messages.Barrier() as barrier:
+                    feed.handle_barrier(barrier)
+                case messages.Retry():
+                    for retry in retries:
+                        retry.set()
 
 
 if __name__ == "__main__":

@@ -1,15 +1,13 @@
-"""The messages between the node and its API helper process, one line of JSON each.
-
-Both ends are of the same release. Their socket pair outlives the helper, so a helper that is killed
-may leave part of a line behind in either direction; the reader skips it.
-"""
+"""The messages between the node and its API helper process."""
 
 from __future__ import annotations
 
-import json
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple
 
-NODES, PODS, NAMESPACES = RESOURCES = ("nodes", "pods", "namespaces")
+from meshnet.aio.process.messages import MessageCodec
+
+NODES, PODS, NAMESPACES, NETWORK_POLICIES = "nodes", "pods", "namespaces", "networkpolicies"
+NETWORKING_PREFIX = "/apis/networking.k8s.io/v1"
 # The largest message is a response with one API object.
 MAX_MESSAGE_BYTES = 16 * 2**20
 
@@ -70,24 +68,43 @@ class Response(NamedTuple):
     retry_after_s: float = 0.0
 
 
-Message = Started | Updated | Listed | WatchStatus | Request | Response
-_TYPES = {kind.__name__: kind for kind in get_args(Message)}
+class Retry(NamedTuple):
+    """A pod is waiting for the watches, so those that are in backoff retry immediately."""
 
 
-def pack_message(message: Message) -> bytes:
-    """Encode a message. The leading newline terminates a line that a killed helper truncated."""
-    return b"\n%s\n" % json.dumps({type(message).__name__: message}).encode()
+class Pull(NamedTuple):
+    """Requests the next `Facts` of a subscription, as soon as there are any.
+
+    A new ``subscription`` replaces the previous one and starts with a snapshot; 0 only ends it.
+    """
+
+    subscription: int
 
 
-def parse_message(line: bytes) -> Message | None:
-    """Decode a message. Return None for an empty or truncated line."""
-    try:
-        ((name, fields),) = json.loads(line).items()
-    except ValueError:
-        return None
-    message: Message = _TYPES[name](*_freeze(fields))
-    return message
+class Barrier(NamedTuple):
+    """Marks the current end of the subscription's queue. The ids increase."""
+
+    id: int
 
 
-def _freeze(value: Any) -> Any:
-    return tuple(map(_freeze, value)) if isinstance(value, list) else value
+class Facts(NamedTuple):
+    """The response to `Pull`: facts for the policy engine, each as a kind, a key and a value.
+
+    ``barrier`` is the id of a `Barrier` that follows these facts, or 0. If the queue
+    ``has_overflowed``, the subscription has ended.
+    """
+
+    subscription: int
+    facts: tuple[tuple[str, str, Any], ...] = ()
+    barrier: int = 0
+    has_overflowed: bool = False
+
+
+CODEC = MessageCodec(
+    Started, Updated, Listed, WatchStatus, Request, Response, Retry, Pull, Barrier, Facts
+)
+
+
+def list_resources(*, has_network_policy: bool) -> tuple[str, ...]:
+    """Return the resources that the helper watches."""
+    return (NODES, PODS, NAMESPACES, *([NETWORK_POLICIES] if has_network_policy else []))

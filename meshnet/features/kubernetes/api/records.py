@@ -1,21 +1,25 @@
-"""Compact records of Nodes, Pods and Namespaces, and their extraction from API objects.
+"""Compact records of the watched API objects, and their extraction from those objects.
 
 Each ``…Object`` type lists the fields that are read. The helper's decoder skips all others, such as
 ``managedFields``, without allocating memory for them.
 """
 
 import contextlib
+import json
 import re
 import sys
 from collections.abc import Mapping
+from functools import lru_cache
 from ipaddress import ip_address
-from typing import NamedTuple, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 Labels = tuple[tuple[str, str], ...]
 
 # The CronJob controller appends the scheduled time, in minutes since 1970, to the name of a Job.
 # The pattern covers the years 2021 to 2065, and so excludes a date such as 20260131.
 _SCHEDULED_JOB = re.compile(r"(.+)-(2[7-9]|[34][0-9])[0-9]{6}")
+# The pods of a workload share their named ports, and the helper holds all pods of the cluster.
+_MAX_SHARED_PORTS = 1024
 
 
 class KubernetesNode(NamedTuple):
@@ -46,6 +50,10 @@ class KubernetesPod(NamedTuple):
     has_host_network: bool = False
     is_running: bool = False
     """True in the phase Running, until the pod's deletion is requested."""
+    is_finished: bool = False
+    """True in the phases Succeeded and Failed, in which another pod may have ``addresses``."""
+    ports: tuple[tuple[str, str, int], ...] = ()
+    """The name, the protocol in lower case, and the number of each named container port."""
 
 
 class KubernetesNamespace(NamedTuple):
@@ -53,6 +61,12 @@ class KubernetesNamespace(NamedTuple):
 
     name: str
     labels: Labels = ()
+
+
+class KubernetesNetworkPolicy(NamedTuple):
+    """A NetworkPolicy. Its ``spec`` is JSON text, which only the policy engine interprets."""
+
+    spec: str
 
 
 class _Owner(TypedDict, total=False):
@@ -105,15 +119,23 @@ class NodeObject(TypedDict, total=False):
     status: _NodeStatus
 
 
+class _ContainerPort(TypedDict, total=False):
+    name: str
+    protocol: str
+    containerPort: int
+
+
 class _Container(TypedDict, total=False):
     name: str
     image: str
+    ports: list[_ContainerPort] | None
 
 
 class _PodSpec(TypedDict, total=False):
     nodeName: str
     hostNetwork: bool
     containers: list[_Container] | None
+    initContainers: list[_Container] | None
 
 
 class _PodAddress(TypedDict):
@@ -139,6 +161,12 @@ class NamespaceObject(TypedDict, total=False):
     metadata: _Metadata
 
 
+class NetworkPolicyObject(TypedDict, total=False):
+    """The relevant field of a NetworkPolicy. It is untyped, so that no policy is discarded here."""
+
+    spec: Any
+
+
 def parse_node(node: NodeObject) -> KubernetesNode:
     """Extract the record of a Node. Raises KeyError if it has no name or UID."""
     metadata, status = node["metadata"], node.get("status", {})
@@ -161,18 +189,21 @@ def parse_pod(pod: PodObject) -> KubernetesPod:
     containers = spec.get("containers") or [{}]
     default = annotations.get("kubectl.kubernetes.io/default-container")
     main = next((each for each in containers if each.get("name") == default), containers[0])
+    phase = pod.get("status", {}).get("phase")
     # The pods of a workload share most of their strings, so those are interned.
     return KubernetesPod(
         sys.intern(metadata["namespace"]),
         metadata["name"],
-        annotations.get("kubernetes.io/config.mirror") or metadata["uid"],
+        _find_static_uid(annotations) or metadata["uid"],
         sys.intern(node),
         tuple(each["ip"] for each in pod.get("status", {}).get("podIPs") or ()),
         _intern_labels(metadata.get("labels") or {}),
         sys.intern(main.get("image", "")),
         sys.intern(_find_workload(metadata)),
         spec.get("hostNetwork", False),
-        pod.get("status", {}).get("phase") == "Running" and not metadata.get("deletionTimestamp"),
+        phase == "Running" and not metadata.get("deletionTimestamp"),
+        phase in ("Succeeded", "Failed"),
+        _list_named_ports([*containers, *(spec.get("initContainers") or ())]),
     )
 
 
@@ -180,6 +211,36 @@ def parse_namespace(namespace: NamespaceObject) -> KubernetesNamespace:
     """Extract the record of a Namespace. Raises KeyError if it has no name."""
     metadata = namespace["metadata"]
     return KubernetesNamespace(metadata["name"], _intern_labels(metadata.get("labels") or {}))
+
+
+def parse_network_policy(policy: NetworkPolicyObject) -> KubernetesNetworkPolicy:
+    """Extract the record of a NetworkPolicy. An absent ``spec`` is an empty one."""
+    spec = policy.get("spec")
+    return KubernetesNetworkPolicy(json.dumps({} if spec is None else spec, separators=(",", ":")))
+
+
+def _find_static_uid(annotations: _Annotations) -> str:
+    """Return the UID of the static pod that a pod mirrors, or "".
+
+    A pod's author can set the annotation, and could so replace another pod's labels. The kubelet's
+    hash has no hyphen, unlike every UID that the API server assigns.
+    """
+    uid = annotations.get("kubernetes.io/config.mirror", "")
+    return "" if "-" in uid else uid
+
+
+def _list_named_ports(containers: list[_Container]) -> tuple[tuple[str, str, int], ...]:
+    return tuple(
+        _share_port(port["name"], port.get("protocol") or "TCP", port["containerPort"])
+        for container in containers
+        for port in container.get("ports") or ()
+        if port.get("name")
+    )
+
+
+@lru_cache(maxsize=_MAX_SHARED_PORTS)
+def _share_port(name: str, protocol: str, number: int) -> tuple[str, str, int]:
+    return name, protocol.lower(), number
 
 
 def _select_addresses(status: _NodeStatus, kind: str) -> tuple[str, ...]:

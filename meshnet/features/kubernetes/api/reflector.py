@@ -39,11 +39,18 @@ _RELIST_STATUSES = (HTTPStatus.GONE, HTTPStatus.GATEWAY_TIMEOUT)
 
 
 class Resource(NamedTuple, Generic[R]):
-    """A core API resource: its plural name, the fields to decode, and the parser of its records."""
+    """An API resource: its plural name, the fields to decode, and the parser of its records.
+
+    If it ``is_strict``, a synced watch implies that no object is missing. A malformed object then
+    fails the list, and a failed watch is followed by a list, since a resumed watch does not
+    indicate when it has caught up.
+    """
 
     name: str
     schema: type
     parse: Callable[[Any], R]
+    prefix: str = "/api/v1"
+    is_strict: bool = False
 
 
 class Observer(Protocol[R_contra]):
@@ -111,12 +118,14 @@ class Reflector(Generic[R]):
         self.status = WatchStatus(resource.name)
         self._api = api
         self._resource = resource
-        self._path = f"/api/v1/{resource.name}"
+        self._path = f"{resource.prefix}/{resource.name}"
         self._observer = observer
         self._idle_timeout_s = idle_timeout_s
         self._version = ""
         """The resourceVersion from which to resume the watch; empty if a list is needed."""
         self._retries = 0
+        self._is_stable = False
+        """True if the last watch lasted for `_STABLE_AFTER_S`."""
 
     def run_once(self) -> float:
         """List if necessary, and watch until the watch ends. Return the delay before the next."""
@@ -135,22 +144,39 @@ class Reflector(Generic[R]):
             self._record_failure(error, error.status)
         except MeshError as error:
             self._record_failure(error)
+        else:
+            if self._is_stable:  # Changes go unnoticed until the next watch.
+                return 0.0
         backoff_s = compute_backoff_s(self._retries, min_s=MIN_BACKOFF_S, max_s=MAX_BACKOFF_S)
         self._retries += 1
         return retry_after_s + backoff_s * random.uniform(0.5, 1.0)
 
     def _list(self) -> None:
+        """Deliver additions, then modifications, then deletions.
+
+        The order of the missed changes is unknown. In this one, a policy that replaces another is
+        in force before the other is narrowed or deleted.
+        """
         missing, query = set(self.records), {"limit": str(PAGE_OBJECTS)}
+        modified: dict[str, R] = {}
         while True:
             content = self._api.read_page(self._path, query, _PAGE_TIMEOUT_S)
             page = msgspec.json.decode(content, type=_Page)
             for item in page.items or ():
-                if (metadata := self._decode_metadata(item)) is not None:
-                    missing.discard(metadata.key)
-                    self._store(metadata.key, item)
+                if (metadata := self._decode_metadata(item)) is None:
+                    continue
+                missing.discard(key := metadata.key)
+                if (record := self._decode_record(item)) is None:
+                    continue
+                if key not in self.records:
+                    self._replace(key, record)
+                elif record != self.records[key]:
+                    modified[key] = record
             if not page.metadata.continue_token:
                 break
             query["continue"] = page.metadata.continue_token
+        for key, record in modified.items():
+            self._replace(key, record)
         for key in missing:
             self._replace(key, None)
         self._version = page.metadata.resource_version
@@ -170,7 +196,8 @@ class Reflector(Generic[R]):
                 for line in lines:
                     self._handle_event(msgspec.json.decode(line, type=_Event))
             finally:
-                if time.monotonic() - opened_at >= _STABLE_AFTER_S:
+                self._is_stable = time.monotonic() - opened_at >= _STABLE_AFTER_S
+                if self._is_stable:
                     self._retries = 0
 
     def _handle_event(self, event: _Event) -> None:
@@ -182,26 +209,30 @@ class Reflector(Generic[R]):
         metadata = msgspec.json.decode(event.object, type=_Object).metadata
         if event.type == "DELETED":
             self._replace(metadata.key, None)
-        elif event.type in ("ADDED", "MODIFIED"):
-            self._store(metadata.key, event.object)
+        elif event.type in ("ADDED", "MODIFIED") and (record := self._decode_record(event.object)):
+            self._replace(metadata.key, record)
         self._version = metadata.resource_version or self._version  # All that a BOOKMARK does.
         self._update_status()
 
     def _decode_metadata(self, item: msgspec.Raw) -> _Metadata | None:
         try:
             return msgspec.json.decode(item, type=_Object).metadata
-        except (msgspec.DecodeError, UnicodeError):
-            self._update_status(malformed=self.status.malformed + 1)
+        except (msgspec.DecodeError, UnicodeError) as error:
+            self._record_malformed(error)
             return None
 
-    def _store(self, key: str, item: msgspec.Raw) -> None:
-        """Store an object's record. A malformed object still exists, so it keeps its old record."""
+    def _decode_record(self, item: msgspec.Raw) -> R | None:
+        """Return None for a malformed object. It still exists, so it keeps its old record."""
         try:
-            record = self._resource.parse(msgspec.json.decode(item, type=self._resource.schema))
-        except (msgspec.DecodeError, UnicodeError, KeyError):
-            self._update_status(malformed=self.status.malformed + 1)
-        else:
-            self._replace(key, record)
+            return self._resource.parse(msgspec.json.decode(item, type=self._resource.schema))
+        except (msgspec.DecodeError, UnicodeError, KeyError) as error:
+            self._record_malformed(error)
+            return None
+
+    def _record_malformed(self, error: Exception) -> None:
+        self._update_status(malformed=self.status.malformed + 1)
+        if self._resource.is_strict:
+            raise msgspec.DecodeError(f"one of the {self._resource.name} is malformed: {error}")
 
     def _replace(self, key: str, record: R | None) -> None:
         if record == self.records.get(key):
@@ -213,6 +244,8 @@ class Reflector(Generic[R]):
         self._observer.handle_change(key, record)
 
     def _record_failure(self, error: MeshError, status: int = 0) -> None:
+        if self._resource.is_strict:
+            self._version = ""
         failures = self.status.failures + 1
         self._update_status(is_synced=False, error=str(error), status=status, failures=failures)
 

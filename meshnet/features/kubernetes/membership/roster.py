@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -58,6 +58,28 @@ def parse_member(key: str, value: bytes) -> tuple[PeerName, Member] | None:
                 member = Member(cluster, node, uid, revision, optional.get("dissents") is True)
                 return PeerName.parse(key), member
     return None
+
+
+def parse_members(entries: Iterable[tuple[str, bytes]]) -> dict[PeerName, Member]:
+    """Decode the valid entries of the members' channel."""
+    return dict(filter(None, (parse_member(*entry) for entry in entries)))
+
+
+def map_node_addresses(
+    records: Mapping[PeerName, Member],
+    our_name: PeerName,
+    our_node: str,
+    nodes: Mapping[str, KubernetesNode],
+) -> dict[str, tuple[str, ...]]:
+    """Return the addresses of the Node of each member of our cluster, by the member's peer name."""
+    ours = records.get(our_name)
+    names = {
+        peer: member.node
+        for peer, member in records.items()
+        if ours is not None and member.cluster == ours.cluster
+    }
+    names[our_name] = our_node
+    return {str(peer): nodes[name].addresses for peer, name in names.items() if name in nodes}
 
 
 class Roster:

@@ -14,11 +14,16 @@ from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachabl
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.membership.dialler import Dialler
 from meshnet.features.kubernetes.membership.reclaimer import Reclaimer
-from meshnet.features.kubernetes.membership.roster import Member, Roster, pack_member, parse_member
+from meshnet.features.kubernetes.membership.roster import (
+    Member,
+    Roster,
+    pack_member,
+    parse_member,
+    parse_members,
+)
 from meshnet.features.kubernetes.membership.rotation import TROUBLE_DELAY_S, KeyRotator
 from meshnet.features.kubernetes.membership.snapshot import SnapshotStore
 from meshnet.features.kubernetes.objects import fetch_cluster_uid
-from meshnet.ids import PeerName
 from meshnet.settings.core import NETWORK, STATE_DIR
 from meshnet.settings.pod import POD_DIR
 from meshnet.troubles import Trouble
@@ -108,10 +113,8 @@ class MembershipService:
             is_current = cluster.is_synced and self._cluster_uid
             nodes = cluster.nodes if is_current else None
             reachable = set(self._mesh.connected_peers())
-            self._roster.update(self._read_records(), reachable, nodes, clock.now())
-
-    def _read_records(self) -> dict[PeerName, Member]:
-        return dict(filter(None, (parse_member(*entry) for entry in self._channel.value.items())))
+            records = parse_members(self._channel.value.items())
+            self._roster.update(records, reachable, nodes, clock.now())
 
     async def _publish(self) -> None:
         """Write our record if it has changed. Without a Node, the last known one stays in it."""
