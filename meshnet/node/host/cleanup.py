@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from meshnet.errors import MeshError
 from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.ids import PeerName
-from meshnet.linux.links import build_aux_name, delete_link, list_links
+from meshnet.linux.bridge import find_node_tap, is_node_device
+from meshnet.linux.links import Link, build_aux_name, delete_link, list_links
 from meshnet.linux.orphan_bridges import StartingNode, clean_up_bridges, find_device_owners
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.network_state import HostNetwork
@@ -65,12 +66,26 @@ def remove_host_state(peer: PeerName) -> list[str]:
     from meshnet.linux.attachments import find_attachments
     from meshnet.linux.firewall.host_firewall import remove_rules
 
-    removed, ports = remove_tunnels(peer), find_attachments(list_links())
-    for orphan in clean_up_bridges(peer, {peer}, None):
-        for port in ports:
-            if port.master == orphan.bridge.index:
-                delete_link(port.index)
-        removed.append(orphan.bridge.name)
+    removed, links = remove_tunnels(peer), list_links()
+    ports = find_attachments(links)
+    bridges = {each.bridge.index: each.bridge.name for each in clean_up_bridges(peer, {peer}, None)}
+    bridges |= {bridge.index: bridge.name for bridge in _find_bridges_with_policy(links)}
+    for port in ports:
+        if port.master in bridges:
+            delete_link(port.index)
+    removed += bridges.values()
     HostNetwork().close()  # Removes the underlay bypass routes.
     remove_rules(removed)
     return removed
+
+
+def _find_bridges_with_policy(links: Sequence[Link]) -> list[Link]:
+    """Return the external bridges that have a stopped node's policy, but perhaps no address."""
+    from meshnet.linux.firewall.host_firewall import list_own_kinds
+    from meshnet.linux.firewall.tables import POLICY
+
+    external = (link for link in links if link.kind == "bridge" and not is_node_device(link))
+    with contextlib.suppress(OSError):  # The kernel has no nftables.
+        unserved = (bridge for bridge in external if not find_node_tap(bridge, links))
+        return [bridge for bridge in unserved if POLICY in list_own_kinds(bridge.name)]
+    return []
