@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from meshnet.aio.process.helper import HelperProcess as HelperProcess
     from meshnet.features.dns.names import Names as Names
     from meshnet.features.ipam.addresses import Addresses as Addresses
+    from meshnet.features.policy.native.policies import Policies as Policies
     from meshnet.ids import Endpoint as Endpoint
     from meshnet.ids import PeerName as PeerName
     from meshnet.store.state import FileState as FileState
@@ -32,6 +33,7 @@ _MODULE_BY_NAME = {
     "MeshConfig": "meshnet.aio.config",
     "Names": "meshnet.features.dns.names",
     "PeerName": "meshnet.ids",
+    "Policies": "meshnet.features.policy.native.policies",
     "__version__": "meshnet.version",
     "errors": "meshnet.errors",
     "events": "meshnet.events",
@@ -47,6 +49,7 @@ __all__ = [
     "MeshConfig",
     "Names",
     "PeerName",
+    "Policies",
     "__version__",
     "errors",
     "events",

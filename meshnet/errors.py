@@ -51,6 +51,19 @@ class ConfigError(MeshError):
         super().__init__(shorten(text.replace("\n", "\\n").replace("\r", "\\r")))
 
 
+class PolicyError(ConfigError):
+    """A request about network policies was refused, and nothing was changed.
+
+    ``code`` is ``invalid_policy``, ``host_too_old``, ``not_found`` or ``bad_request``. ``line`` is
+    the number of the faulty line of a policy file, or 0.
+    """
+
+    def __init__(self, text: str, code: str = "bad_request", line: int = 0) -> None:
+        super().__init__(text)
+        self.code = code
+        self.line = line
+
+
 class LocalProtocolError(MeshError):
     """The caller misused the API, such as by using a closed link or sending an oversized record."""
 

@@ -26,10 +26,12 @@ from meshnet.errors import (
     ListenError,
     LocalProtocolError,
     MeshError,
+    PolicyError,
     RemoteProtocolError,
     StateError,
     TapError,
 )
+from meshnet.features.policy.native.policy_file import parse_file
 from meshnet.linux.fastpath.kernel_path import KernelPath
 from meshnet.linux.fastpath.vxlan import VxlanTunnels
 from meshnet.store.state import FileState
@@ -47,6 +49,10 @@ def parse_invalid_setting(directory: Path) -> None:
     file = directory / "meshnet.toml"
     file.write_bytes(b"mtu = 1\n")
     parse_options(["--config", str(file)], {})
+
+
+def parse_faulty_policy_file(_tmp: Path) -> None:
+    parse_file('[db]\nselect = """a\nb"""\n')
 
 
 def send_oversized_record(_directory: Path) -> None:
@@ -119,6 +125,7 @@ def send_to_topic_without_reader(_directory: Path) -> None:
 
 CASES: list[tuple[type[MeshError], Callable[[Path], None]]] = [
     (ConfigError, parse_invalid_setting),
+    (PolicyError, parse_faulty_policy_file),
     (LocalProtocolError, send_oversized_record),
     (RemoteProtocolError, receive_foreign_protocol),
     (AuthenticationError, open_tampered_datagram),

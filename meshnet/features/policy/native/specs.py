@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from meshnet.features.policy.engine import model
 from meshnet.features.policy.engine.model import Direction, PortRange
-from meshnet.features.policy.native.syntax import Terms, format_peer, format_ports, quote
+from meshnet.features.policy.native.syntax import Terms, format_peer, format_ports, format_selector
+from meshnet.features.policy.native.toml_writer import format_value
 from meshnet.ids import Network
 
 RULES_KEYS: dict[Direction, str] = {"ingress": "accept", "egress": "connect"}
 """The key of a policy's rules for each direction."""
 PEER_KEYS: dict[Direction, str] = {"ingress": "from", "egress": "to"}
 """The key of a rule's peer for each direction."""
+GUARDS, UNGUARDED = "guards", "unguarded"
+"""The top-level keys of a policy file that are not policies."""
 # An image can carry any label, including those that set a container's service and project.
 TRUSTED_KEYS = (model.NAME, model.HOST, model.NETWORK)
 """The selector keys whose values only the operator of a container controls."""
@@ -45,6 +48,11 @@ class GuardsSpec(NamedTuple):
     is_forced: bool = False
     unguarded: tuple[Terms, ...] = ()
 
+    def build_table(self) -> dict[str, Any]:
+        """Return the keys that differ from their defaults, as a policy file has them."""
+        table = {GUARDS: self.is_forced, UNGUARDED: list(map(format_selector, self.unguarded))}
+        return {key: value for key, value in table.items() if value}
+
 
 def is_trusted(terms: Terms) -> bool:
     """Return True if no image can make its containers match a selector through labels alone."""
@@ -72,8 +80,8 @@ def compile_policy(name: str, spec: PolicySpec) -> tuple[model.Policy, ...]:
 
 def _compile_rules(direction: Direction, rules: tuple[RuleSpec, ...]) -> tuple[model.Rule, ...]:
     return tuple(
-        model.Rule(_compile_peers(rule.peer), rule.ports, format_rule(direction, rule))
-        for rule in rules
+        model.Rule(_compile_peers(r.peer), r.ports, format_value(_build_rule_table(direction, r)))
+        for r in rules
     )
 
 
@@ -83,12 +91,19 @@ def _compile_peers(peer: Terms | Network | None) -> tuple[model.Peer, ...] | Non
     return (compile_selector(peer) if isinstance(peer, tuple) else model.Block(peer),)
 
 
-def format_rule(direction: Direction, rule: RuleSpec) -> str:
-    """Format a rule as a TOML inline table."""
-    fields = []
+def build_table(spec: PolicySpec) -> dict[str, Any]:
+    """Return a policy as the table that a policy file has for it."""
+    table: dict[str, Any] = {"select": format_selector(spec.select)}
+    for direction, key in RULES_KEYS.items():
+        if direction in spec.rules:
+            table[key] = [_build_rule_table(direction, rule) for rule in spec.rules[direction]]
+    return table | {"audit": True} if spec.is_audit else table
+
+
+def _build_rule_table(direction: Direction, rule: RuleSpec) -> dict[str, Any]:
+    table: dict[str, Any] = {}
     if rule.peer is not None:
-        fields.append(f"{PEER_KEYS[direction]} = {quote(format_peer(rule.peer))}")
+        table[PEER_KEYS[direction]] = format_peer(rule.peer)
     if rule.ports is not None:
-        ports = (text if text.isdigit() else quote(text) for text in map(format_ports, rule.ports))
-        fields.append(f"ports = [{', '.join(ports)}]")
-    return f"{{ {', '.join(fields)} }}" if fields else "{}"
+        table["ports"] = [int(t) if t.isdigit() else t for t in map(format_ports, rule.ports)]
+    return table

@@ -170,16 +170,3 @@ def format_ports(ports: PortRange) -> str:
         return protocol
     numbers = str(first) if first == last else f"{first}-{last}"
     return numbers if protocol == "tcp" else f"{numbers}/{protocol}"
-
-
-def quote(text: str) -> str:
-    """Format text as a TOML string, with escapes for characters that a terminal would interpret."""
-    if '"' in text and "'" not in text and text.isprintable():
-        return f"'{text}'"
-    return '"' + "".join(map(_escape, text)) + '"'
-
-
-def _escape(character: str) -> str:
-    if character in '"\\':
-        return "\\" + character
-    return character if character.isprintable() else f"\\U{ord(character):08X}"

@@ -1,0 +1,191 @@
+"""``meshnet policy``: apply, show, remove, test and audit network policies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from meshnet.cli.options import Amount, node_options, reading_options, watch_option
+from meshnet.cli.output import show
+from meshnet.client import Client
+from meshnet.errors import ApiError, PolicyError
+from meshnet.features.policy.native import rendering
+from meshnet.settings.parsing import build_duration_parser
+from meshnet.wire.cursor import sanitise
+
+if TYPE_CHECKING:
+    from meshnet.features.policy.native.reports import UpdateReport, VerdictReport
+
+# The statuses 1 and 2 are those of an error and of a usage error.
+_EXIT_NEGATIVE = 3
+_parse_duration = build_duration_parser("30s, 5m or 1h")
+
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Show the changes, but make none.")
+_timeout_option = click.option(
+    "--timeout",
+    "timeout_s",
+    type=Amount(0.1, 45.0, "s"),
+    default=20.0,
+    metavar="SECONDS",
+    help="Wait this long for the hosts to enforce the change (default: 20).",
+)
+
+
+def _print_warnings(warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        click.echo(f"warning: {sanitise(warning)}", err=True)
+
+
+def _print(report: Any, as_json: bool, format_text: Callable[[Any], str]) -> None:
+    if as_json:
+        show(lambda: report, as_json)
+    else:
+        click.echo(format_text(report), nl=False)
+        _print_warnings(report.get("warnings", ()))
+
+
+@click.group()
+def policy() -> None:
+    """Apply, show, test and audit network policies."""
+
+
+@policy.command()
+@click.argument("file")
+@_dry_run_option
+@click.option("--prune", is_flag=True, help="Remove the policies and keys that FILE omits.")
+@click.option("--force", is_flag=True, help="Apply it even if a host cannot enforce policies.")
+@_timeout_option
+@node_options
+def apply(file: str, client: Client, as_json: bool, **options: Any) -> None:
+    """Apply the policies in FILE to the whole mesh, and wait until they are in force.
+
+    FILE is TOML, or - for standard input. The exit status is 3 if the policies were stored, but a
+    reachable host has not confirmed them.
+    """
+    from meshnet.features.policy.native.policy_file import MAX_FILE_BYTES, decode_file
+
+    filename = "standard input" if file == "-" else sanitise(click.format_filename(file))
+    try:
+        with click.open_file(file, "rb") as stream:
+            content = decode_file(stream.read(MAX_FILE_BYTES + 1), filename)
+    except OSError as error:
+        raise PolicyError(f"cannot read {filename}: {error.strerror}") from None
+    body = {"content": content, "filename": filename} | options
+    _finish_update(client.call("POST", "/v1/policy/apply", body), as_json, options["dry_run"])
+
+
+@policy.command("rm")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@_dry_run_option
+@_timeout_option
+@node_options
+def remove(client: Client, as_json: bool, **options: Any) -> None:
+    """Remove policies from the whole mesh, and wait until that is in force.
+
+    The names `guards` and `unguarded` reset those top-level keys.
+    """
+    _finish_update(client.call("POST", "/v1/policy/remove", options), as_json, options["dry_run"])
+
+
+def _finish_update(report: UpdateReport, as_json: bool, is_dry_run: bool) -> None:
+    _print(report, as_json, lambda each: rendering.format_update(each, is_dry_run=is_dry_run))
+    if not as_json:
+        _print_warnings(rendering.describe_hosts(report["hosts"]))
+    if report["needs_force"]:
+        raise PolicyError("without --force, this file would be refused: a host cannot enforce it")
+    if not (report["is_in_force"] or is_dry_run):
+        raise SystemExit(_EXIT_NEGATIVE)
+
+
+@policy.command("show")
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@reading_options
+def show_policies(names: Sequence[str], client: Client, as_json: bool) -> None:
+    """Print the policies as a file that `apply` accepts, with what they select in comments."""
+    from meshnet.features.policy.native.listing import format_listing
+
+    report = client.call("GET", "/v1/policy", {"names": names})
+    # The client replaces the line breaks in another host's text.
+    report["toml"] = format_listing(report)
+    _print(report, as_json, lambda each: each["toml"])
+
+
+@policy.command()
+@click.argument("source", metavar="FROM")
+@click.argument("destination", metavar="TO")
+@click.argument("port", metavar="PORT[/PROTOCOL]")
+@reading_options
+def test(client: Client, as_json: bool, **flow: str) -> None:
+    """Explain whether FROM may connect to TO, by asking the hosts of both.
+
+    An end is a container, NAMESPACE/POD, a service, a host, an address or a selector. The exit
+    status is 0 if every flow is allowed, and 3 if one is refused.
+    """
+    report: VerdictReport = client.call("GET", "/v1/policy/test", flow)
+    _print(report, as_json, rendering.format_verdict)
+    if report["verdict"] == "refused":
+        raise SystemExit(_EXIT_NEGATIVE)
+    if report["verdict"] != "allowed":
+        raise ApiError("the verdict is unknown, because a host gave none", "no_answer")
+
+
+def _convert_duration(_context: object, _option: object, text: str | None) -> float | None:
+    try:
+        return None if text is None else _parse_duration(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{error}.") from None
+
+
+def _filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the filters of `refused` and `suggest`, which the command receives as API parameters."""
+    ends = "container, pod, service, host, selector, address or CIDR block"
+    options = (
+        click.option("--from", "source", metavar="END", help=f"Only flows from this {ends}."),
+        click.option("--to", "destination", metavar="END", help="Only flows to this end."),
+        click.option("--port", metavar="PORT", help="Only this port or range: 80, 53/udp, sctp."),
+        click.option("--policy", metavar="NAME", help="Only flows of this policy's subjects."),
+        click.option("--host", "recorded_by", metavar="PEER", help="Only what this host recorded."),
+        click.option(
+            "--action",
+            type=click.Choice(["refused", "audited", "guard"], case_sensitive=False),
+            help="Only refused flows, audited flows, or frames that a port guard dropped.",
+        ),
+        click.option(
+            "--since",
+            "since_s",
+            metavar="DURATION",
+            callback=_convert_duration,
+            help="Only flows seen within this time, such as 5m.",
+        ),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+@policy.command()
+@_filter_options
+@watch_option
+@node_options
+def refused(client: Client, as_json: bool, watch_s: float | None, **filters: object) -> None:
+    """List the flows that all hosts have recently refused or audited."""
+
+    def fetch() -> object:
+        report = client.call("GET", "/v1/policy/refused", filters)
+        if as_json:
+            return report
+        _print_warnings(report["warnings"])
+        return rendering.render_refusals(report["flows"])
+
+    show(fetch, as_json, watch_s)
+
+
+@policy.command()
+@_filter_options
+@click.option("--enforce", is_flag=True, help="End the audit: omit `audit` from the policies.")
+@node_options
+def suggest(client: Client, as_json: bool, **filters: object) -> None:
+    """Print the policies with rules that allow the refused and audited flows, for `apply`."""
+    _print(client.call("GET", "/v1/policy/suggest", filters), as_json, lambda each: each["toml"])

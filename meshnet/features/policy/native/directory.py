@@ -1,0 +1,113 @@
+"""A snapshot of the mesh's workloads, which resolves selectors and the names that users type."""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Collection
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from meshnet.errors import PolicyError
+from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
+from meshnet.features.policy.engine import model
+from meshnet.features.policy.engine.attributes import build_attributes
+from meshnet.features.policy.native.reports import MatchReport
+from meshnet.features.policy.native.specs import compile_selector
+from meshnet.features.policy.native.syntax import Terms, parse_selector
+from meshnet.ids import Address, PeerName
+
+# Enough to recognise a group, on one line.
+_MAX_EXAMPLES = 5
+
+
+class Member(NamedTuple):
+    """A container, pod or host. An address that no workload has is a member without a ``peer``."""
+
+    name: str
+    peer: PeerName | None
+    addresses: tuple[Address, ...]
+
+
+def summarise_names(names: Collection[str]) -> MatchReport:
+    """Return the number of ``names``, and the first few in alphabetical order."""
+    return {"count": len(names), "examples": heapq.nsmallest(_MAX_EXAMPLES, names)}
+
+
+class Directory:
+    """An inverted index from attributes to workloads, so that a selector costs one intersection."""
+
+    def __init__(self) -> None:
+        self._members: list[Member] = []
+        self._index: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
+        self._unlisted: defaultdict[str, set[int]] = defaultdict(set)
+
+    def add(self, peer: PeerName, nickname: str, entry: Entry) -> None:
+        """Index an endpoint record of the host ``peer``."""
+        labels = dict(entry.labels)
+        is_pod = POD_UID in labels and entry.id.startswith(PLUGIN_PREFIXES)
+        name = next(iter(entry.names), entry.id.removeprefix(PORT_ID_PREFIX))
+        if is_pod:
+            name = f"{labels.get(POD_NAMESPACE)}/{labels.get(POD_NAME)}"
+        for key, values in build_attributes(entry, nickname, is_pod=is_pod).items():
+            for value in values:
+                self._index[key, value].add(len(self._members))
+        self._members.append(Member(name, peer, entry.addresses))
+
+    def add_unlisted_host(
+        self, peer: PeerName, nickname: str, addresses: tuple[Address, ...]
+    ) -> None:
+        """Add a host that publishes no record. It has a name, but no selector matches it."""
+        self._unlisted[nickname.lower()].add(len(self._members))
+        self._members.append(Member(nickname, peer, addresses))
+
+    def _match(self, terms: Terms, *, is_subject: bool = False) -> set[int]:
+        required = compile_selector(terms, is_subject=is_subject).requirements
+        found = [self._index.get((k, v), set()) for k, values, _ in required for v in values or ()]
+        return set.intersection(*sorted(found, key=len))
+
+    def count_subjects(self, terms: Terms) -> int:
+        """Return the number of workloads that a policy with this ``select`` applies to."""
+        return len(self._match(terms, is_subject=True))
+
+    def summarise(self, terms: Terms, *, is_subject: bool) -> MatchReport:
+        """Return what a selector matches."""
+        numbers = self._match(terms, is_subject=is_subject)
+        return summarise_names([self._members[number].name for number in numbers])
+
+    def resolve(self, text: str) -> list[Member]:
+        """Return the workloads that an address, a selector or a name stands for.
+
+        A name is that of a container, else of a service, or that of a host, or ``NAMESPACE/POD``.
+        Raises PolicyError for an invalid selector and for an ambiguous name.
+        """
+        text = text.strip()
+        with suppress(ValueError):
+            return self._resolve_address(ip_address(text))
+        if "=" in text:
+            try:
+                numbers = self._match(parse_selector(text))
+            except ValueError as error:
+                raise PolicyError(f"invalid selector {text!r}: {error}") from None
+        else:
+            numbers = self._match_name(text)
+        return sorted((self._members[number] for number in numbers), key=lambda each: each.name)
+
+    def _resolve_address(self, address: Address) -> list[Member]:
+        owners = [m._replace(addresses=(address,)) for m in self._members if address in m.addresses]
+        return owners or [Member(str(address), None, (address,))]
+
+    def _match_name(self, name: str) -> set[int]:
+        if "/" in name:
+            keys = (model.LABEL_PREFIX + POD_NAMESPACE, model.LABEL_PREFIX + POD_NAME)
+            return self._match(tuple(zip(keys, name.lower().split("/", 1), strict=True)))
+        hosts = self._match(((model.KIND, "host"), (model.HOST, name.lower())))
+        named = self._match(((model.NAME, name.lower()),))
+        containers = named or self._match(((model.SERVICE, name),))
+        if hosts and containers:
+            remedy = f"write kind=host,host={name} or {'name' if named else 'service'}={name}"
+            raise PolicyError(f"{name!r} names both a host and a container: {remedy}")
+        return hosts or containers or self._unlisted.get(name.lower(), set())

@@ -1,0 +1,143 @@
+"""The client side of the policy RPC, which queries many hosts with bounded concurrency and time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from typing import NamedTuple, TypeVar
+
+from meshnet.aio.mesh import Mesh
+from meshnet.errors import DeliveryError, MeshError
+from meshnet.features.policy import TOPIC
+from meshnet.features.policy.native import rpc
+from meshnet.features.policy.native.reports import HostReport, HostState
+from meshnet.features.policy.native.rpc import ConfirmRequest, ConfirmResponse, ValueT
+from meshnet.features.policy.native.store import PolicyStore
+from meshnet.ids import ENFORCES_POLICY, PeerName
+from meshnet.values import Value
+from meshnet.wire.cursor import sanitise
+
+T = TypeVar("T")
+LocalHandler = Callable[[bytes], Awaitable[bytes]]
+"""Serves a request for the peer itself, which cannot send one to itself."""
+
+# Bounds the memory of the responses in flight.
+_MAX_CONCURRENT_CALLS = 32
+# A host may first have to start its enforcer. This is below the timeout of a proxied API request.
+_QUERY_TIMEOUT_S = 8.0
+# A host waits for the records itself, so this delay only follows a response that came early.
+_RETRY_DELAY_S = 0.1
+
+
+class Failure(NamedTuple):
+    """The reason why a host gave no response."""
+
+    state: HostState
+    detail: str
+
+
+_UNREACHABLE = Failure("unreachable", "it is unreachable")
+_TOO_OLD = Failure("too-old", "it runs a release that cannot enforce policies")
+_TIMED_OUT = Failure("pending", "it did not respond in time")
+
+
+class Hosts:
+    """The hosts that can enforce policies, and those that publish endpoints."""
+
+    def __init__(
+        self, mesh: Mesh, publishers: Collection[PeerName], serve_locally: LocalHandler | None
+    ) -> None:
+        self._mesh = mesh
+        self._serve_locally = serve_locally
+        self._capable = {p for p, bits in mesh.get_capabilities().items() if bits & ENFORCES_POLICY}
+        self._reachable = {mesh.name, *mesh.connected_peers()}
+        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
+        self.nicknames = mesh.nicknames()
+        concerned = self.nicknames.keys() & {*self._capable, *publishers}
+        self.peers = sorted(concerned, key=lambda peer: (self.nicknames[peer], str(peer)))
+
+    def list_too_old(self) -> list[PeerName]:
+        """Return the hosts that publish endpoints, but cannot enforce policies."""
+        return [peer for peer in self.peers if peer not in self._capable]
+
+    def find_obstacle(self, peer: PeerName) -> Failure | None:
+        """Return why a host cannot be queried, or None."""
+        if peer not in self._capable:
+            return _TOO_OLD
+        return None if peer in self._reachable else _UNREACHABLE
+
+    def build_report(self, peer: PeerName, state: HostState, detail: str = "") -> HostReport:
+        """Return the report of a host's state."""
+        return {"host": self.nicknames[peer], "peer": str(peer), "state": state, "detail": detail}
+
+    async def call(self, peer: PeerName, method: str, request: Value, kind: type[ValueT]) -> ValueT:
+        """Send one request, and return the response as ``kind``. Raises MeshError."""
+        payload = rpc.pack_message(request, method=method)
+        async with self._slots:
+            if peer != self._mesh.name:
+                response = await self._mesh.ask(peer, TOPIC, payload, timeout_s=_QUERY_TIMEOUT_S)
+            elif self._serve_locally is not None:
+                response = await self._serve_locally(payload)
+            else:
+                raise DeliveryError("a peer cannot query its own node; use the node's API")
+        return rpc.read_message(kind, rpc.load_message(response))
+
+    async def gather(
+        self,
+        peers: Iterable[PeerName],
+        query: Callable[[PeerName], Awaitable[T]],
+        timeout_s: float = _QUERY_TIMEOUT_S,
+    ) -> dict[PeerName, T | Failure]:
+        """Run ``query`` for each host concurrently, all within ``timeout_s``."""
+
+        async def run(peer: PeerName) -> tuple[PeerName, T | Failure]:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    return peer, self.find_obstacle(peer) or await query(peer)
+            except TimeoutError:
+                return peer, _TIMED_OUT
+            except MeshError as error:
+                return peer, Failure("failed", sanitise(str(error)))
+
+        return dict(await asyncio.gather(*map(run, peers)))
+
+    async def confirm(self, store: PolicyStore, timeout_s: float) -> list[HostReport]:
+        """Wait until the reachable hosts have the records of ``store`` in force; report each."""
+        last_failures: dict[PeerName, Failure] = {}
+
+        async def poll(peer: PeerName) -> ConfirmResponse:
+            while True:
+                # A concurrent edit changes the digest, and the later records include this update.
+                request = ConfirmRequest(store.digest)
+                try:
+                    response = await self.call(peer, "confirm", request, ConfirmResponse)
+                    if response.digest == request.digest:
+                        return response
+                    last_failures[peer] = Failure("pending", "it has not received the update yet")
+                except DeliveryError as error:  # The node may be restarting.
+                    last_failures[peer] = Failure("pending", sanitise(str(error)))
+                if peer != self._mesh.name and peer not in self._mesh.connected_peers():
+                    self._reachable.discard(peer)
+                    raise DeliveryError(_UNREACHABLE.detail)
+                await asyncio.sleep(_RETRY_DELAY_S)
+
+        reports = []
+        for peer, result in (await self.gather(self.peers, poll, timeout_s)).items():
+            if isinstance(result, ConfirmResponse):
+                reports.append(self.build_report(peer, *_assess(result)))
+            else:
+                failure = last_failures.get(peer, result) if result is _TIMED_OUT else result
+                reports.append(self.build_report(peer, *(self.find_obstacle(peer) or failure)))
+        return reports
+
+
+def _assess(response: ConfirmResponse) -> tuple[HostState, str]:
+    if response.error:
+        return "failed", f"it cannot enforce the policies: {response.error}"
+    if response.blocking_error and response.isolated:
+        return "blocked", f"it blocks the selected containers: {response.blocking_error}"
+    if response.blocking_error:
+        return "in-force", f"it will block any selected container: {response.blocking_error}"
+    if response.invalid:
+        return "in-force", f"it does not fully understand {', '.join(response.invalid)}"
+    return "in-force", ""

@@ -1,0 +1,327 @@
+"""The library interface for the network policies of a mesh.
+
+async with Mesh(config) as mesh, Policies(mesh) as policies:
+    await policies.apply(Path("policy.toml").read_bytes())
+    print((await policies.test("api", "db", 5432))["verdict"])
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from ipaddress import ip_address
+from typing import Self
+
+from meshnet.aio.mesh import Mesh
+from meshnet.aio.tasks import iter_cooperatively
+from meshnet.errors import PolicyError
+from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.policy.native import plan, refusals
+from meshnet.features.policy.native.directory import Directory, Member, summarise_names
+from meshnet.features.policy.native.hosts import Failure, Hosts, LocalHandler
+from meshnet.features.policy.native.judging import judge_flows, parse_port
+from meshnet.features.policy.native.listing import format_listing
+from meshnet.features.policy.native.policy_file import PolicyFile, parse_file
+from meshnet.features.policy.native.reports import (
+    ListingReport,
+    MatchReport,
+    NetworkPolicyReport,
+    PolicyReport,
+    RefusalsReport,
+    SelectorReport,
+    SuggestionReport,
+    UpdateReport,
+    VerdictReport,
+)
+from meshnet.features.policy.native.rpc import Call, SubjectsResponse
+from meshnet.features.policy.native.specs import GUARDS, UNGUARDED, build_table
+from meshnet.features.policy.native.store import PolicyStore
+from meshnet.features.policy.native.suggestions import Suggester
+from meshnet.features.policy.native.syntax import Terms, format_selector
+from meshnet.ids import PeerName
+
+DEFAULT_TIMEOUT_S = 20.0
+"""How long `Policies.apply` and `Policies.remove` wait for the hosts."""
+# Enough for the first anti-entropy exchange. The limit keeps a continuous writer from blocking.
+_LOAD_TIMEOUT_S = 5.0
+# Limits the length of an error.
+_MAX_NAMED_HOSTS = 8
+_NO_MATCH: MatchReport = {"count": 0, "examples": []}
+
+
+class Policies:
+    """Manages, tests and audits the network policies of a mesh, as an async context manager.
+
+    It needs no root, and enforces nothing itself: the nodes do. Its methods return the JSON of the
+    `meshnet policy` commands, and raise PolicyError for an invalid argument. Only a node passes
+    ``serve_locally``, which serves the requests for its own host.
+    """
+
+    def __init__(self, mesh: Mesh, *, serve_locally: LocalHandler | None = None) -> None:
+        self.mesh = mesh
+        self._serve_locally = serve_locally
+        self._store = PolicyStore(mesh)
+
+    async def __aenter__(self) -> Self:
+        self._endpoints = self.mesh.channel(ENDPOINTS.name, EndpointTable)
+        await self._store.__aenter__()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._store.__aexit__(*error)
+
+    async def apply(
+        self,
+        content: str | bytes,
+        *,
+        filename: str = "",
+        dry_run: bool = False,
+        prune: bool = False,
+        force: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+    ) -> UpdateReport:
+        """Store the ``content`` of a policy file, and wait until the reachable hosts enforce it.
+
+        ``prune`` removes whatever the file omits. Without ``force``, it raises PolicyError if a
+        host cannot enforce policies, or if it would prune with an empty file. Raises StateError on
+        a disk error.
+        """
+        file = await asyncio.to_thread(parse_file, content, filename)
+        hosts = await self._load_hosts()
+        update = await asyncio.to_thread(plan.plan_apply, self._store.records, file, prune=prune)
+        if file == PolicyFile({}) and update.remove and not (force or dry_run):
+            raise PolicyError("the file is empty: to remove all policies with --prune, add --force")
+        too_old = [hosts.nicknames[peer] for peer in hosts.list_too_old()]
+        needs_force = bool(too_old and (file.policies or file.guards) and not force)
+        if needs_force and not dry_run:
+            more = len(too_old) - _MAX_NAMED_HOSTS
+            names = ", ".join(too_old[:_MAX_NAMED_HOSTS]) + (
+                f" and {more} more" if more > 0 else ""
+            )
+            raise PolicyError(
+                f"nothing was changed, because {names} cannot enforce policies: upgrade meshnet "
+                "there, or use --force to leave the containers there unprotected",
+                "host_too_old",
+            )
+        selectors, warnings = await self._match_selectors(file)
+        report = await self._commit(update, hosts, dry_run, timeout_s)
+        report["warnings"] += warnings
+        return report | {"selectors": selectors, "needs_force": needs_force}
+
+    async def remove(
+        self, *names: str, dry_run: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
+    ) -> UpdateReport:
+        """Remove policies, or reset ``guards`` or ``unguarded``, and wait as `apply` does.
+
+        If a name does not exist, it raises PolicyError and removes nothing.
+        """
+        if not names:
+            raise PolicyError("specify the names of the policies to remove")
+        hosts = await self._load_hosts()
+        update = await asyncio.to_thread(plan.plan_removal, self._store.records, names)
+        return await self._commit(update, hosts, dry_run, timeout_s)
+
+    async def show(self, *names: str) -> ListingReport:
+        """Return the policies with these ``names`` (all by default), and what they select."""
+        hosts = await self._load_hosts()
+        stored = await asyncio.to_thread(plan.decode_records, self._store.records)
+        network_policies, warnings = await self._list_network_policies(hosts)
+        known = [GUARDS, UNGUARDED, *stored.names, *(row["name"] for row in network_policies)]
+        plan.check_names(names, known)
+        shown, directory = set(names or known), await self._load_directory()
+        policies: list[PolicyReport] = []
+        for name in filter(shown.__contains__, stored.names):
+            spec = stored.specs.get(name)
+            subjects = directory.summarise(spec.select, is_subject=True) if spec else _NO_MATCH
+            policies.append(
+                {
+                    "name": name,
+                    "table": spec and build_table(spec),
+                    "is_understood": name not in stored.not_understood,
+                    "subjects": subjects,
+                }
+            )
+            await asyncio.sleep(0)
+        settings = {k: v for k, v in stored.guards.build_table().items() if k in shown}
+        report: ListingReport = {
+            "guards": settings.get(GUARDS, False),
+            "unguarded": settings.get(UNGUARDED, []),
+            "policies": policies,
+            "network_policies": [row for row in network_policies if row["name"] in shown],
+            "warnings": warnings,
+            "toml": "",
+        }
+        return report | {"toml": await asyncio.to_thread(format_listing, report)}
+
+    async def test(self, source: str, destination: str, port: int | str) -> VerdictReport:
+        """Ask the hosts of both ends whether they allow a new connection to ``port``.
+
+        An end is a container, ``NAMESPACE/POD``, a service, a host, an address or a selector.
+        """
+        protocol, number = parse_port(port)
+        hosts, directory = await self._load_hosts(), await self._load_directory()
+        sources, destinations = (_resolve(directory, end) for end in (source, destination))
+        return await judge_flows(hosts, sources, destinations, protocol, number)
+
+    async def list_refused(
+        self,
+        *,
+        source: str = "",
+        destination: str = "",
+        port: int | str = "",
+        policy: str = "",
+        host: str = "",
+        action: str = "",
+        since_s: float = 0.0,
+    ) -> RefusalsReport:
+        """Return the flows that the hosts have recently refused or audited.
+
+        Each argument is a filter. The ends are as for `test`, or CIDR blocks. ``host`` has recorded
+        the flow, and ``action`` is ``refused``, ``audited`` or ``guard``.
+        """
+        request = refusals.build_request(policy, action, port, since_s)
+        hosts = await self._load_hosts()
+        directory = await self._load_directory() if source or destination else Directory()
+        ends = [refusals.build_end_filter(directory, end) for end in (source, destination)]
+        report = await refusals.gather_refusals(
+            hosts, self._find_peers(hosts, host), request, *ends
+        )
+        if policy and "/" not in policy and policy not in self._store.records:
+            report["warnings"].append(f"there is no policy {policy!r}: see `meshnet policy show`")
+        return report
+
+    async def suggest(
+        self,
+        *,
+        source: str = "",
+        destination: str = "",
+        port: int | str = "",
+        policy: str = "",
+        host: str = "",
+        action: str = "",
+        since_s: float = 0.0,
+        enforce: bool = False,
+    ) -> SuggestionReport:
+        """Return a policy file that also allows the flows of `list_refused`, for `apply`.
+
+        With ``enforce``, the file ends the audit of all policies, or of ``policy``.
+        """
+        refused = await self.list_refused(
+            source=source,
+            destination=destination,
+            port=port,
+            policy=policy,
+            host=host,
+            action=action,
+            since_s=since_s,
+        )
+        stored = await asyncio.to_thread(plan.decode_records, self._store.records)
+        suggester = Suggester(stored, (await self._load_directory()).count_subjects)
+        async for flow in iter_cooperatively(refused["flows"]):
+            suggester.add_flow(flow)
+        enforced = ([policy] if policy else stored.names) if enforce else []
+        report = await asyncio.to_thread(suggester.build_report, enforced)
+        return report | {"warnings": refused["warnings"] + report["warnings"]}
+
+    async def _commit(
+        self, update: plan.Plan, hosts: Hosts, dry_run: bool, timeout_s: float
+    ) -> UpdateReport:
+        """Write an update unless this is a dry run, and report the state of each host."""
+        warnings = list(update.warnings)
+        if dry_run:
+            obstacles = ((peer, hosts.find_obstacle(peer)) for peer in hosts.peers)
+            states = [hosts.build_report(peer, *found) for peer, found in obstacles if found]
+        else:
+            if update.put or update.remove:
+                await self._store.write(update.put, update.remove)
+            states = await hosts.confirm(self._store, timeout_s)
+            written = dict.fromkeys(update.remove) | update.put
+            if lost := [name for name, v in written.items() if self._store.records.get(name) != v]:
+                warnings.append(f"a concurrent edit has replaced {', '.join(lost)}")
+        is_in_force = all(row["state"] in ("in-force", "unreachable", "too-old") for row in states)
+        return {
+            "changes": update.changes,
+            "selectors": [],
+            "hosts": states,
+            "warnings": warnings,
+            "is_in_force": is_in_force and not dry_run,
+            "needs_force": False,
+        }
+
+    async def _load_hosts(self) -> Hosts:
+        """Wait briefly for the replicated state of a peer that has just joined, and list hosts."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_LOAD_TIMEOUT_S):
+                if self.mesh.connected_peers():
+                    await self.mesh.wait_synced()
+                await self._store.wait_merged()
+                await self._endpoints.wait_consistent()
+        table = self._endpoints.value
+        publishers = [peer for peer in table.hosts() if next(table.of(peer), None)]
+        return Hosts(self.mesh, publishers, self._serve_locally)
+
+    async def _load_directory(self) -> Directory:
+        """Index all workloads, in batches so as not to delay frames."""
+        directory, table = Directory(), self._endpoints.value
+        nicknames, unlisted = self.mesh.nicknames(), self.mesh.addresses_of_hosts()
+        entries = ((peer, e) for peer in table.hosts() if peer in nicknames for e in table.of(peer))
+        async for peer, entry in iter_cooperatively(entries):
+            directory.add(peer, nicknames[peer], entry)
+            if entry.kind == "host":
+                unlisted.pop(peer, None)
+        for peer, texts in unlisted.items():
+            addresses = tuple(a for a in map(ip_address, texts) if not a.is_link_local)
+            if addresses and peer in nicknames:
+                directory.add_unlisted_host(peer, nicknames[peer], addresses)
+        return directory
+
+    async def _match_selectors(self, file: PolicyFile) -> tuple[list[SelectorReport], list[str]]:
+        """Return what each selector of a file matches, and a warning if that is nothing."""
+        directory = await self._load_directory()
+        reports: list[SelectorReport] = []
+        warnings: list[str] = []
+        known: dict[tuple[Terms, bool], MatchReport] = {}
+        async for policy, key, terms in iter_cooperatively(plan.iter_selectors(file)):
+            is_subject = key in ("select", UNGUARDED)
+            if (matches := known.get((terms, is_subject))) is None:
+                matches = known[terms, is_subject] = directory.summarise(
+                    terms, is_subject=is_subject
+                )
+                await asyncio.sleep(0)
+            selector = format_selector(terms)
+            reports.append({"policy": policy, "key": key, "selector": selector, "matches": matches})
+            if not matches["count"]:
+                warnings.append(plan.describe_unmatched(policy, key, terms))
+        return reports, warnings
+
+    async def _list_network_policies(
+        self, hosts: Hosts
+    ) -> tuple[list[NetworkPolicyReport], list[str]]:
+        """Return the NetworkPolicies of this node, or a warning if its enforcer fails."""
+        if self._serve_locally is None:
+            return [], []
+
+        async def query(peer: PeerName) -> SubjectsResponse:
+            return await hosts.call(peer, "subjects", Call("subjects"), SubjectsResponse)
+
+        [result] = (await hosts.gather([self.mesh.name], query)).values()
+        if isinstance(result, Failure):
+            return [], [f"cannot query the enforcer of this node: {result.detail}"]
+        found = sorted(each for each in result.subjects.items() if "/" in each[0])
+        return [{"name": name, "subjects": summarise_names(pods)} for name, pods in found], []
+
+    def _find_peers(self, hosts: Hosts, host: str) -> list[PeerName]:
+        if not host:
+            return hosts.peers
+        if not (found := self.mesh.find_peers(host)):
+            raise PolicyError(f"no host {host!r}: see `meshnet peers`", "not_found")
+        return [peer for peer in found if peer in hosts.nicknames]
+
+
+def _resolve(directory: Directory, end: str) -> list[Member]:
+    if members := directory.resolve(end):
+        return members
+    kinds = "a container, NAMESPACE/POD, service, host or address"
+    problem = f"{end} matches nothing" if "=" in end else f"{end!r} is not {kinds}"
+    raise PolicyError(f"{problem}: see `meshnet ps`", "not_found")

@@ -1,0 +1,143 @@
+"""The RPC on which a node reports what it enforces. Requests and responses are JSON objects.
+
+A request names its ``method``. Each side ignores the fields that it does not know.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Literal, TypeVar
+
+from meshnet.errors import DeliveryError
+from meshnet.features.policy.engine.model import Direction
+from meshnet.http.bodies import parse_known_fields
+from meshnet.values import Value
+from meshnet.wire.cursor import sanitise_json
+
+ValueT = TypeVar("ValueT", bound=Value)
+
+# Both ends of that many IPv6 flows fit in one request.
+MAX_FLOWS = 256
+# About 1 MiB of JSON. A host sends its latest refusals.
+MAX_REFUSALS = 4096
+
+
+class Call(Value):
+    """The field that all requests have."""
+
+    method: Literal["confirm", "judge", "refusals", "subjects"]
+
+
+class ConfirmRequest(Value):
+    """Asks a host to put the records with this digest in force, waiting briefly for them."""
+
+    digest: str
+
+
+class ConfirmResponse(Value):
+    """The digest of a host's records, and the fields of its `Status` if that is the wanted one."""
+
+    digest: str
+    error: str = ""
+    blocking_error: str = ""
+    isolated: int = 0
+    invalid: tuple[str, ...] = ()
+
+
+class JudgeRequest(Value):
+    """Asks for a host's verdicts on flows, each of which is a source and a destination address."""
+
+    protocol: str
+    port: int
+    ingress: tuple[tuple[str, ...], ...] = ()
+    egress: tuple[tuple[str, ...], ...] = ()
+
+
+class Judgement(Value):
+    """A `Verdict`. With ``is_allowed``, a client need not know the reasons of a later release."""
+
+    is_allowed: bool
+    reason: str
+    policies: tuple[str, ...] = ()
+    rule: str = ""
+
+
+class JudgeResponse(Value):
+    """The verdicts, in the order of the request."""
+
+    ingress: tuple[Judgement, ...] = ()
+    egress: tuple[Judgement, ...] = ()
+
+    def get_verdicts(self, direction: Direction) -> tuple[Judgement, ...]:
+        """Return the verdicts for one direction."""
+        return self.ingress if direction == "ingress" else self.egress
+
+
+class RefusalsRequest(Value):
+    """Asks for a host's refusals. An empty or zero filter admits all."""
+
+    policy: str = ""
+    action: str = ""
+    protocol: str = ""
+    first_port: int = 0
+    last_port: int = 0
+    since_s: float = 0.0
+
+
+class RefusalRow(Value):
+    """A `Refusal`. Its time is relative, because the clocks of hosts differ."""
+
+    action: Literal["refused", "audited", "guard"]
+    direction: str
+    source: str
+    source_name: str
+    source_selector: str
+    destination: str
+    destination_name: str
+    destination_selector: str
+    protocol: str
+    port: int
+    policies: tuple[str, ...]
+    packets: int
+    age_s: float
+
+
+class RefusalsResponse(Value):
+    """The fields of each `RefusalRow`, and the number of older ones that were ``omitted``."""
+
+    rows: tuple[object, ...]
+    omitted: int = 0
+
+
+class SubjectsResponse(Value):
+    """The names of the local workloads that each policy selects."""
+
+    subjects: dict[str, tuple[str, ...]]
+
+
+def pack_message(message: Value, **more: str) -> bytes:
+    """Encode a message, with ``more`` fields."""
+    return json.dumps(list_fields(message) | more, default=list_fields).encode()
+
+
+def list_fields(message: Value) -> dict[str, object]:
+    """Return the fields of a message by name."""
+    return {name: getattr(message, name) for name in message.__match_args__}
+
+
+def load_message(payload: bytes) -> object:
+    """Decode another peer's JSON. Raises DeliveryError."""
+    try:
+        return json.loads(payload)
+    except (ValueError, RecursionError):
+        raise DeliveryError("malformed message: it is not JSON") from None
+
+
+def read_message(kind: type[ValueT], fields: object) -> ValueT:
+    """Validate decoded JSON as ``kind``, without control characters. Raises DeliveryError."""
+    try:
+        return parse_known_fields(
+            kind, fields if kind is RefusalsResponse else sanitise_json(fields)
+        )
+    except (ValueError, RecursionError) as error:
+        raise DeliveryError(f"malformed message: {error}") from None

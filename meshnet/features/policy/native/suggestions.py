@@ -1,0 +1,190 @@
+"""Turns refused and audited flows into the rules that would allow them.
+
+A rule goes into the policy that refused the flow if that policy is about one service. Added to a
+broader policy, the rule would open all its subjects, so it goes into a narrower policy instead.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import count, groupby
+
+from meshnet.features.policy.engine import model
+from meshnet.features.policy.engine.model import DIRECTIONS, PROTOCOLS, Direction, PortRange
+from meshnet.features.policy.native import syntax
+from meshnet.features.policy.native.listing import join_blocks
+from meshnet.features.policy.native.plan import Stored
+from meshnet.features.policy.native.policy_file import MAX_POLICIES, is_valid_name
+from meshnet.features.policy.native.records import MAX_RECORD_BYTES, pack_policy
+from meshnet.features.policy.native.reports import RefusalReport, SuggestionReport
+from meshnet.features.policy.native.specs import PolicySpec, RuleSpec, build_table
+from meshnet.features.policy.native.syntax import Terms
+from meshnet.features.policy.native.toml_writer import format_comment, format_entry
+from meshnet.ids import Network
+
+# More ranges than this from one peer are a port scan or ephemeral ports, which need a decision.
+MAX_RANGES_PER_RULE = 32
+# Leaves room for a numeric suffix in a policy's name.
+_MAX_STEM_CHARACTERS = 56
+
+_Peer = Terms | Network
+
+
+class Suggester:
+    """Extends a copy of the stored policies. ``count_subjects`` evaluates a ``select``."""
+
+    def __init__(self, stored: Stored, count_subjects: Callable[[Terms], int]) -> None:
+        self._stored = stored
+        self._count_subjects = count_subjects
+        self._specs = {n: s for n, s in stored.specs.items() if n not in stored.not_understood}
+        self._concerned: set[str] = set()
+        self._ports: defaultdict[tuple[str, Direction, _Peer], set[tuple[str, int]]]
+        self._ports = defaultdict(set)
+        self._warnings: dict[str, None] = {}
+
+    def add_flow(self, flow: RefusalReport) -> None:
+        """Note a flow for the next `build_report`, or a warning if no native rule can allow it."""
+        if (direction := flow["direction"]) not in DIRECTIONS:
+            return
+        source = flow["source_selector"], flow["source"]
+        destination = flow["destination_selector"], flow["destination"]
+        subject, peer = (destination, source) if direction == "ingress" else (source, destination)
+        try:
+            self._add(flow, direction, subject[0], syntax.parse_peer(peer[0] or peer[1]))
+        except ValueError as error:
+            ends = " -> ".join(selector or address for selector, address in (source, destination))
+            self._warnings[f"no rule for {ends}: {error}"] = None
+
+    def _add(self, flow: RefusalReport, direction: Direction, subject: str, peer: _Peer) -> None:
+        if foreign := [name for name in flow["policies"] if "/" in name]:
+            raise ValueError(f"edit the NetworkPolicy {foreign[0]}")
+        if unknown := self._stored.not_understood.intersection(flow["policies"]):
+            raise ValueError(f"this release does not fully understand the policy {min(unknown)}")
+        names = [
+            n for n in flow["policies"] if n in self._specs and direction in self._specs[n].rules
+        ]
+        self._concerned.update(names)
+        # An audited policy is ignored for a subject that another policy enforces.
+        names = [name for name in names if not self._specs[name].is_audit] or names
+        port = flow["protocol"], flow["port"]
+        if not names or any(
+            _allows(r, peer, *port) for n in names for r in self._specs[n].rules[direction]
+        ):
+            return  # The policies have changed since the flow was recorded.
+        if port[0] not in PROTOCOLS or not 0 < port[1] <= model.MAX_PORT:
+            raise ValueError(f"only a rule without ports allows the protocol {port[0]}")
+        target = self._choose_policy(names, syntax.parse_selector(subject) if subject else ())
+        self._concerned.add(target)
+        self._ports[target, direction, peer].add(port)
+
+    def _choose_policy(self, names: list[str], subject: Terms) -> str:
+        """Return the policy to extend for ``subject``, creating one if ``names`` are too broad."""
+        for name in names:
+            if self._is_specific(self._specs[name].select, subject):
+                return name
+        if not subject:
+            raise ValueError("the selected container has neither a service nor a name")
+        base = self._specs[names[0]]
+        # The broad policy's terms remain, so that the new one isolates no further workload.
+        select = _narrow(base.select, subject)
+        for name, spec in self._specs.items():
+            if (spec.select, spec.is_audit) == (select, base.is_audit):
+                return name
+        taken = {*self._stored.names, *self._specs}
+        if len(taken) >= MAX_POLICIES:
+            raise ValueError(f"it needs another policy, but the limit is {MAX_POLICIES}")
+        name = next(each for each in _generate_names(subject) if each not in taken)
+        self._specs[name] = PolicySpec(select, {}, base.is_audit)
+        return name
+
+    def _is_specific(self, select: Terms, subject: Terms) -> bool:
+        keys = dict(select).keys()
+        if model.SERVICE in keys or model.NAME in keys or keys >= {model.KIND, model.HOST}:
+            return True
+        has_label = bool(keys - set(syntax.BUILT_IN_KEYS))
+        count_subjects = self._count_subjects
+        return has_label and count_subjects(select) == count_subjects(_narrow(select, subject))
+
+    def build_report(self, enforced: Collection[str]) -> SuggestionReport:
+        """Return the concerned policies with their new rules.
+
+        The audited policies in ``enforced``, and with them all concerned ones, lose ``audit``.
+        """
+        keys = sorted(self._ports, key=lambda key: (*key[:2], syntax.format_peer(key[2])))
+        added = sum(self._add_rule(*key) for key in keys)
+        audited = {n for n in enforced if n in self._specs and self._specs[n].is_audit}
+        specs = {name: self._specs[name] for name in sorted(self._concerned | audited)}
+        tables = {
+            name: build_table(spec._replace(is_audit=False) if enforced else spec)
+            for name, spec in specs.items()
+            if spec.rules
+        }
+        header = [f"New rules: {added}. Review them: they allow whatever was attempted."]
+        if not added:
+            header = ["No recorded flow needs a new rule."]
+        if any("audit" in table for table in tables.values()):
+            header.append("To enforce the policies, remove `audit`, or use `suggest --enforce`.")
+        blocks = [list(map(format_comment, header)), *(format_entry(*t) for t in tables.items())]
+        return {
+            "toml": join_blocks(blocks),
+            "policies": tables,
+            "added_rules": added,
+            "warnings": list(self._warnings),
+        }
+
+    def _add_rule(self, name: str, direction: Direction, peer: _Peer) -> bool:
+        spec = self._specs[name]
+        rules = spec.rules.get(direction, ())
+        missing = (
+            p
+            for p in self._ports[name, direction, peer]
+            if not any(_allows(r, peer, *p) for r in rules)
+        )
+        if not (ports := tuple(_merge_ports(missing))):
+            return False
+        extended = spec._replace(rules=spec.rules | {direction: (*rules, RuleSpec(peer, ports))})
+        if len(ports) > MAX_RANGES_PER_RULE:
+            peer_text = syntax.format_peer(peer)
+            warning = f"no rule for {peer_text}, which used {len(ports)} port ranges; write one"
+        elif len(pack_policy(extended)) > MAX_RECORD_BYTES:
+            warning = "some rules were omitted, because the policy has reached its maximum size"
+        else:
+            self._specs[name] = extended
+            return True
+        self._warnings[f"{name}: {warning}"] = None
+        return False
+
+
+def _narrow(select: Terms, subject: Terms) -> Terms:
+    return syntax.build_terms((dict(subject) | dict(select)).items())
+
+
+def _allows(rule: RuleSpec, peer: _Peer, protocol: str, port: int) -> bool:
+    """Return True if a rule evidently allows ``peer`` on a port."""
+    if rule.ports and not any(p == protocol and low <= port <= high for p, low, high in rule.ports):
+        return False
+    if isinstance(rule.peer, tuple) and isinstance(peer, tuple):
+        is_same_kind = dict(rule.peer).get(model.KIND) == dict(peer).get(model.KIND)
+        return is_same_kind and set(rule.peer) <= set(peer)
+    if isinstance(rule.peer, tuple) or isinstance(peer, tuple):
+        return rule.peer is None
+    return rule.peer is None or peer.network_address in rule.peer
+
+
+def _merge_ports(ports: Iterable[tuple[str, int]]) -> Iterator[PortRange]:
+    """Yield the runs of consecutive ports."""
+    runs = groupby(enumerate(sorted(ports)), lambda each: (each[1][0], each[1][1] - each[0]))
+    for (protocol, _), run in runs:
+        numbers = [number for _, (_, number) in run]
+        yield PortRange(protocol, numbers[0], numbers[-1])
+
+
+def _generate_names(subject: Terms) -> Iterator[str]:
+    """Yield names for a policy about ``subject``, such as ``shop-db`` and then ``shop-db-2``."""
+    words = re.findall(r"[A-Za-z0-9_]+", " ".join(value for _, value in reversed(subject)))
+    stem = "-".join(words)[:_MAX_STEM_CHARACTERS] or "policy"
+    if is_valid_name(stem):
+        yield stem
+    yield from (f"{stem}-{number}" for number in count(2))
