@@ -96,4 +96,5 @@ FEATURE = Feature(
         ),
     ],
     check=_check_settings,
+    commands=_commands,
 )
