@@ -48,7 +48,7 @@ def iter_troubles(service: PolicyService, mesh: Mesh) -> Iterator[Trouble]:
     yield from enforcer.helper.troubles()
     if status.error:
         text = f"{nickname} cannot write its policy rules, and attaches nothing: {status.error}"
-        advice = "Install nftables 1.0.4 or later, on a kernel with nftables' bridge family."
+        advice = "Install nftables 1.0.6 or later, on a kernel with nftables' bridge family."
         yield Trouble("policy-not-enforced", text, "", advice)
     elif service.waiting_for:
         text = f"{nickname} keeps its earlier policy rules, as it waits for {service.waiting_for}"

@@ -1,0 +1,146 @@
+"""`ModelWriter` keeps a real kernel equal to a table's model, whatever other processes do."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import socket
+
+import pytest
+
+from meshnet.cli.lab.hosts import Namespace
+from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.incremental.model import SetType, TableModel
+from meshnet.linux.firewall.incremental.writer import ModelWriter
+from meshnet.linux.firewall.nftables import TableId
+from netns.tools import in_namespace
+
+TABLE, OTHER = TableId("inet", "meshnet_policy_a"), TableId("bridge", "meshnet_policy_a")
+NAME = " ".join(TABLE)
+ADDRESS = SetType(("ipv4_addr",))
+SKELETON = """
+chain base {
+  type filter hook input priority 0;
+  ip saddr vmap @verdicts
+}
+"""
+
+
+@pytest.fixture
+def host():
+    with contextlib.closing(Namespace()) as namespace:
+        yield namespace
+
+
+def create_table(id_=TABLE):
+    table = TableModel(id_, {"verdicts": ADDRESS._replace(is_verdict_map=True)})
+    table.skeleton = SKELETON
+    table.add_set("one", ADDRESS)
+    table.add_element("one", bytes(4))
+    table.put_chain("one", ["ip saddr @one drop"])
+    table.add_element("verdicts", bytes(4), "one")
+    return table
+
+
+def read_table(host):
+    """Return the lines of the table's listing, whose order depends on its history."""
+    text = host.run("nft", "list", "table", *TABLE).stdout
+    return sorted(
+        word.strip() for line in text.replace("elements = {", "").splitlines()
+        for word in line.replace("}", "").split(",") if word.strip()
+    )  # fmt: skip
+
+
+def run_with_writer(host, tables, scenario):
+    def run():
+        with contextlib.closing(ModelWriter(tables)) as writer:
+            writer.write()
+            scenario(writer)
+
+    in_namespace(host, run)
+
+
+def test_incremental_changes_give_the_same_table_as_a_replacement(host):
+    table, rng = create_table(), random.Random(1)
+
+    def scenario(writer):
+        names, references = ["one"], []
+        for step in range(120):
+            name, key = rng.choice(names), bytes((10, 0, 0, rng.randrange(6)))
+            match rng.randrange(6):
+                case 0:
+                    names.append(name := f"n{step}")
+                    table.add_set(name, ADDRESS)
+                    table.put_chain(name, [f"ip saddr @{name} drop"])
+                case 1 if name != "one":
+                    for each in [each for each in references if name in (each[0], each[2])]:
+                        references.remove(each)
+                        table.remove_element(*each)
+                    names.remove(name)
+                    table.remove_chain(name)
+                    table.remove_set(name)
+                case 2:
+                    table.put_chain(name, [f"ip saddr @{name} tcp dport {step} drop"] * (step % 3))
+                case 3 if references:
+                    table.remove_element(*references.pop(rng.randrange(len(references))))
+                case _:
+                    references.append(rng.choice([(name, key, ""), ("verdicts", key, name)]))
+                    table.add_element(*references[-1])
+            if rng.random() < 0.5:
+                writer.write()
+        writer.write()
+        assert (writer.errors, writer.replacements) == ({}, 1)
+        assert not writer.check()
+
+    run_with_writer(host, [table], scenario)
+    incremental = read_table(host)
+    in_namespace(host, lambda: nftables.load(table.format_table()))
+    assert incremental == read_table(host)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "flush ruleset",
+        f"flush chain {NAME} one",
+        f"flush map {NAME} verdicts",
+        f"add table {NAME} {{ flags dormant; }}",
+    ],
+)
+@pytest.mark.parametrize("loses_notifications", [False, True])
+def test_only_a_change_of_its_own_tables_causes_a_replacement(host, damage, loses_notifications):
+    def scenario(writer):
+        def run_foreign(script):
+            if loses_notifications:
+                nftables.load("add table ip other\n" + "add chain ip other c\n" + flood)
+            nftables.load(script)
+
+        flood = "add rule ip other c accept\n" * 500
+        with socket.fromfd(writer.fileno(), socket.AF_NETLINK, socket.SOCK_RAW) as notifications:
+            if loses_notifications:
+                notifications.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+        expected = read_table(host)
+        run_foreign("add table ip unrelated")
+        assert not writer.check()
+        run_foreign(damage)
+        assert writer.check()
+        writer.write()
+        assert read_table(host) == expected
+        assert not writer.check()
+
+    run_with_writer(host, [create_table()], scenario)
+
+
+def test_a_rejected_table_does_not_hold_up_the_other(host):
+    good, bad = create_table(), create_table(OTHER)
+    bad.put_chain("one", ["ip saddr @missing drop"])
+
+    def scenario(writer):
+        assert writer.errors.keys() == {OTHER}
+        assert nftables.list_tables() == [TABLE]
+        bad.put_chain("one", [])
+        good.skeleton = ""
+        writer.write()
+        assert (writer.errors, nftables.list_tables()) == ({}, [OTHER])
+
+    run_with_writer(host, [good, bad], scenario)
