@@ -208,8 +208,8 @@ class Gossip:
             if not self._receiver.handle_if_duplicate(neighbour, body, now):
                 self._receiver.receive_delta(neighbour, parse_delta(body), now)
         elif kind is MessageType.DIGEST:
-            self._receiver.receive_digest(neighbour, body, now)
             self._initial_sync.handle_digest(neighbour, matches=body == self.replica.index.digest)
+            self._receiver.receive_digest(neighbour, body, now)
         elif kind is MessageType.WANT:
             if len(neighbour.requests) > 2 * MAX_FETCHES:
                 raise MalformedError("too many outstanding requests")

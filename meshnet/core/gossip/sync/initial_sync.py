@@ -89,7 +89,7 @@ class InitialSync:
         if neighbour.peer in self._walked and (neighbour.walk or neighbour.walk_requested):
             return  # The running walk may have passed the missing heads already.
         self._walked.discard(neighbour.peer)
-        self._missing.setdefault(neighbour.peer, {})
+        self._missing[neighbour.peer] = {}
         neighbour.start_walk()
 
     def _complete(self) -> None:

@@ -77,6 +77,7 @@ class PolicyStore:
         or value, StateError if the disk write fails, and LocalProtocolError if the replicated state
         is full or the store is closed. A failed write changes nothing.
         """
+        await self.wait_merged()  # The channel rejects updates while it rolls a failed one back.
         await self._open_channel.update(PolicyMap.write, put, remove)
         await self.wait_merged()
 

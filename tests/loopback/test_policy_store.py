@@ -1,0 +1,229 @@
+"""`PolicyStore` and the waits of `Mesh` on real sockets, also in a mesh with release 3f6db9c."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import shutil
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+
+import pytest
+
+from meshnet import FileState, Mesh, MeshConfig
+from meshnet.client import Client
+from meshnet.crdt import LwwMap
+from meshnet.errors import ApiError, LocalProtocolError, StateError
+from meshnet.features.policy.native import records
+from meshnet.features.policy.native.policy_map import PolicyMap
+from meshnet.features.policy.native.store import PolicyStore
+from meshnet.ids import ENFORCES_POLICY, POLICIES
+from meshnet.testing import MemoryState
+from support.former_release import SECOND_RELEASE, environment_of, run_node, unpack
+from support.tree import ROOT
+from support.two_meshes import two
+
+STORED = Path(__file__).parent / "state_with_policies"
+
+
+def async_test(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    @functools.wraps(test)
+    def run(*args: object, **kwargs: object) -> None:
+        asyncio.run(asyncio.wait_for(test(*args, **kwargs), 60))
+
+    return run
+
+
+def create_mesh(*peers: str, state: MemoryState | FileState | None = None) -> Mesh:
+    return Mesh(MeshConfig(listen="127.0.0.1:0", peers=list(peers)), state=state)
+
+
+def build_records(count: int, value: bytes) -> dict[str, bytes]:
+    return {f"policy-{number}": value for number in range(count)}
+
+
+async def collect_until(store: PolicyStore, last: Mapping[str, bytes]) -> list[Mapping[str, bytes]]:
+    """Return the snapshots that ``store`` yields, up to the one that equals ``last``."""
+    snapshots = []
+    async for snapshot in store.changes():
+        snapshots.append(snapshot)
+        if snapshot == last:
+            break
+    return snapshots
+
+
+async def wait_until(condition: Callable[[], object]) -> None:
+    while not condition():  # noqa: ASYNC110 -- no event reports these conditions
+        await asyncio.sleep(0.01)
+
+
+@async_test
+async def test_no_host_shows_half_of_a_large_write() -> None:
+    old, new = build_records(1000, b"old"), build_records(900, b"new")
+    async with two() as (one, other), PolicyStore(one) as writer, PolicyStore(other) as reader:
+        before: Mapping[str, bytes] = {}
+        for after in old, new:
+            seen = asyncio.create_task(collect_until(reader, after))
+            await writer.write(after, before.keys() - after.keys())
+            assert writer.records == after
+            assert reader.digest != writer.digest or reader.records == after
+            assert all(snapshot in (before, after) for snapshot in await seen)
+            assert reader.digest == writer.digest
+            before = after
+
+
+@async_test
+async def test_a_store_is_entered_only_when_a_large_channel_is_loaded() -> None:
+    state, written = MemoryState(), build_records(1200, b"value")
+    async with create_mesh(state=state) as mesh, PolicyStore(mesh) as store:
+        appends = state.journal.sequence
+        await store.write(written)
+        assert state.journal.sequence == appends + 1
+    state.next_life()
+    async with create_mesh(state=state) as mesh, PolicyStore(mesh) as store:
+        assert store.records == written
+
+
+@pytest.mark.parametrize("count", [1, 1100])
+@async_test
+async def test_a_failed_write_is_never_visible(count: int) -> None:
+    state, old = MemoryState(), build_records(count, b"old")
+    async with create_mesh(state=state) as mesh, PolicyStore(mesh) as store:
+        await store.write(old)
+        async with PolicyStore(mesh) as observer:
+            seen = asyncio.create_task(collect_until(observer, old | {"last": b""}))
+            for invalid in {"n" * 240: b""}, {"name": bytes(16385)}:
+                with pytest.raises(ValueError, match="bytes"):
+                    await store.write({"valid": b""} | invalid, old)
+            state.journal.disk_full = True
+            with pytest.raises(StateError):
+                await store.write({"lost": b""}, ["policy-0"])
+            assert store.records == old
+            state.journal.disk_full = False
+            await store.write({"last": b""})
+            assert await seen == [old, old | {"last": b""}]
+
+
+@async_test
+async def test_changes_and_waits_end_with_the_mesh() -> None:
+    async with create_mesh() as mesh:
+        store = await PolicyStore(mesh).__aenter__()
+        changes = store.changes()
+        assert await anext(changes) == {}
+        waits = [mesh.wait_synced(), mesh.wait_for_channel(*POLICIES), anext(changes)]
+        waiting = asyncio.gather(*waits, return_exceptions=True)
+        await asyncio.sleep(0)
+        assert not mesh.has_synced
+    errors = [type(error) for error in await waiting]
+    assert errors == [LocalProtocolError, LocalProtocolError, StopAsyncIteration]
+    with pytest.raises(LocalProtocolError):
+        await store.write({"late": b""})
+
+
+@async_test
+async def test_wait_for_channel_ends_with_the_first_write_to_that_channel() -> None:
+    async with two() as (one, other), PolicyStore(one) as store:
+        local, remote = (asyncio.create_task(m.wait_for_channel(*POLICIES)) for m in (one, other))
+        await store.write({}, ["absent"])
+        await one.channel(POLICIES.name, LwwMap).update(LwwMap.put, "key", b"value")
+        await other.wait_for_channel(POLICIES.name, LwwMap.name)
+        assert not local.done()
+        assert not remote.done()
+        await store.write({"db": b"value"})
+        await asyncio.gather(local, remote)
+
+
+@async_test
+async def test_a_fresh_host_has_all_policies_once_it_has_synced() -> None:
+    written = build_records(1000, b"value")
+    async with create_mesh() as first, PolicyStore(first) as store:
+        await store.write(written)
+        async with create_mesh(first.address) as fresh, PolicyStore(fresh) as copy:
+            await fresh.wait_synced()
+            await copy.wait_merged()
+            assert copy.records == written
+
+
+def write_configuration(directory: Path) -> None:
+    (directory / "meshnet.toml").write_text(
+        f'no-tap = true\nlisten = "127.0.0.1:0"\n'
+        f'state-dir = "{directory}/state"\napi = "{directory}/api.sock"\n'
+    )
+
+
+def test_a_node_announces_that_it_enforces_policy(tmp_path: Path) -> None:
+    @async_test
+    async def check(address: str, name: str) -> None:
+        async with create_mesh(address) as mesh:
+            await mesh.wait_synced()
+            await mesh.wait_connected()
+            announced = {str(peer): bits for peer, bits in mesh.get_capabilities().items()}
+            assert announced == {name: ENFORCES_POLICY, str(mesh.name): 0}
+
+    write_configuration(tmp_path)
+    with run_node(environment_of(ROOT), tmp_path) as (_, report):
+        check(report["listen"], report["name"])
+
+
+def try_removal(client: Client, peer: str) -> bool:
+    """Run ``rmpeer --data``, and return False if the node still regards the peer as reachable."""
+    try:
+        return bool(client.rmpeer([peer], data=True))
+    except ApiError:
+        return False
+
+
+def test_policies_survive_a_removal_by_the_former_release(tmp_path: Path) -> None:
+    expected = {"added": b"new", "replaced": b"new"}
+
+    @async_test
+    async def check(address: str, client: Client) -> None:
+        async with create_mesh(address) as survivor, PolicyStore(survivor) as store:
+            await store.write({"replaced": b"old", "deleted": b"old"})
+            author = create_mesh(address)
+            author.capabilities = ENFORCES_POLICY
+            async with author, PolicyStore(author) as its_store:
+                await collect_until(its_store, store.records)
+                await its_store.write(expected, ["deleted"])
+                await author.channel("ordinary", LwwMap).update(LwwMap.put, "key", b"value")
+                await collect_until(store, expected)
+                await survivor.wait_for_channel("ordinary", LwwMap.name)
+                assert sorted(survivor.get_capabilities().values()) == [0, 0, ENFORCES_POLICY]
+                name = author.name
+            seen = asyncio.create_task(collect_until(store, expected | {"last": b""}))
+            # Until then, this peer would ignore the removals, and apply them only 10 s later.
+            await wait_until(lambda: not survivor._engine.attendance.is_alive(name))
+            await wait_until(lambda: try_removal(client, str(name)))
+            await wait_until(lambda: not survivor.has_channel("ordinary", LwwMap.name))
+            await wait_until(lambda: name not in survivor.nicknames())
+            await store.write({"last": b""})
+            assert await seen == [expected, expected | {"last": b""}]
+            async with create_mesh(address) as fresh, PolicyStore(fresh) as copy:
+                await fresh.wait_synced()
+                await collect_until(copy, store.records)
+
+    write_configuration(tmp_path)
+    former = environment_of(unpack(SECOND_RELEASE, tmp_path / "former"))
+    with run_node(former, tmp_path) as (client, report):
+        check(report["listen"], client)
+
+
+def test_policies_that_commit_55b930d3_stored_stay_readable(tmp_path: Path) -> None:
+    directory = shutil.copytree(STORED, tmp_path / "state")
+    (directory / "identity").chmod(0o600)  # git does not preserve the original mode.
+
+    @async_test
+    async def check(state: FileState) -> None:
+        async with create_mesh(state=state) as mesh, PolicyStore(mesh) as store:
+            assert store.records.keys() == {"db", "web", records.GUARDS_KEY}
+            assert len(mesh.channel(POLICIES.name, PolicyMap).parts()) == 2
+            for name in "db", "web":
+                spec, is_understood = records.parse_policy_spec(store.records[name])
+                assert is_understood
+                assert (spec.select, spec.is_audit) == ((("service", name),), name == "db")
+                assert records.pack_policy(spec) == store.records[name]
+            guards = records.parse_guards_spec(store.records[records.GUARDS_KEY])
+            assert tuple(guards) == (True, ((("name", "router"),),))
+
+    with FileState(directory) as state:
+        check(state)
