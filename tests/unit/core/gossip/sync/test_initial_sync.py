@@ -136,3 +136,16 @@ def test_a_fragment_that_disappears_does_not_block_the_sync(is_announced: bool) 
         network.nodes[first].send_digest(fresh)
         network.write(fresh, CHANNELS[1], b"key", b"the digests differ")
     step_until(network, lambda: network.nodes[fresh].has_synced)
+
+
+def test_an_outdated_copy_does_not_stand_in_for_an_abandoned_fetch() -> None:
+    network, fresh, first, _, writer = build_network()
+    network.nodes[fresh].publish(CHANNELS[0], network.get_fragment(first, writer))
+    network.publish(writer, LARGE.updated((key, b"new" * 70) for key, _ in LARGE))
+    network.run()
+    network.link(fresh, first)
+    step_until(network, lambda: network.get_fragment(fresh, writer, MANY_CHANNELS[0]))
+    network.remove(first, CHANNELS[0], writer)
+    network.run()
+    assert network.get_fragment(fresh, writer).tree.digest == LARGE.digest
+    assert not network.nodes[fresh].has_synced
