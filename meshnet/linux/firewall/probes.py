@@ -28,8 +28,10 @@ STAGES = {"early": -1000, "late": 1000}
 # The policy's base chains have the priorities -10 and -9.
 _AFTER_POLICY = -8
 
-# Locally administered addresses. No port has the second, so the bridge floods frames to it.
-_SOURCE_MAC, _UNKNOWN_MAC = bytes.fromhex("026d65736800"), bytes.fromhex("026d65736801")
+PROBE_MAC = bytes.fromhex("026d65736800")
+"""The source of all probes, a locally administered address."""
+# No port has this address, so the bridge floods frames to it.
+_UNKNOWN_MAC = bytes.fromhex("026d65736801")
 _SOURCE_PORT, _BRIDGED_PORT, _EGRESS_PORT = 61783, 50000, 443
 # An address that only the default route covers (RFC 5737).
 _EGRESS_DESTINATION = IPv4Address("203.0.113.255")
@@ -151,7 +153,7 @@ def build_counter_table(target: Target) -> Table:
             "traffic_priority": max(priority, _AFTER_POLICY) if target.has_policy else priority,
             "ip": ip,
             "interface": target.interface,
-            "mac": _SOURCE_MAC.hex(":"),
+            "mac": PROBE_MAC.hex(":"),
             "address": target.address and target.address.ip,
             "dns_port": target.dns_port,
             "mesh_port": target.mesh_port,
@@ -209,7 +211,7 @@ def _pack_frame(
     else:
         packet = b"\x86\xdd" + struct.pack(">IHBB", 6 << 28, len(segment), protocol, _TTL)
         packet += addresses
-    return mac + _SOURCE_MAC + packet + segment
+    return mac + PROBE_MAC + packet + segment
 
 
 def _insert_checksum(data: bytes, offset: int, pseudo_header: bytes = b"") -> bytes:

@@ -33,7 +33,9 @@ class PolicyEngine:
     @property
     def blocking_error(self) -> str:
         """Why this host cannot filter its containers' packets, or an empty string."""
-        return self.table_error or self._settings.br_netfilter_error
+        if self.table_error:  # Loading br_netfilter would not help then.
+            return f"nftables rejects its table of the inet family: {self.table_error}"
+        return self._settings.br_netfilter_error
 
     def handle_fact(self, kind: str, key: str, value: Any) -> None:
         """Record a fact, which takes effect with `compile`; see `messages` for the kinds."""

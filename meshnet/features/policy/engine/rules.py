@@ -31,6 +31,7 @@ from meshnet.features.policy.engine.model import (
 )
 from meshnet.ids import Network
 from meshnet.linux.firewall.incremental.model import SetType
+from meshnet.linux.firewall.probes import PROBE_MAC
 from meshnet.linux.firewall.tables import IP_FAMILIES, format_list
 
 REFUSED, AUDITED = "refused", "audited"
@@ -116,14 +117,16 @@ chain output {{
   oifname "{interface}" {ip} daddr {on_interface} goto host_egress
 }}
 """
-# Only attempts to connect are logged, not multicast reports or the late segments of a forgotten
-# connection. The verdict is a rule of its own, because a full set ends the rule that updates it.
+# Only attempts to connect are logged, not multicast reports, the late segments of a forgotten
+# connection, or the node's probes of another firewall. The verdict is a rule of its own, because a
+# full set ends the rule that updates it.
 _LOG = """
 counter {name} {{ }}
 set {name}{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto . inet_service; {log_options} }}
 chain {name} {{
   meta l4proto {{ igmp, ipv6-icmp }} {verdict}
   tcp flags & (syn | ack) != syn {verdict}
+  ether saddr {probe_mac} {verdict}
   counter name {name}
   meta l4proto {{ tcp, udp, sctp }} update @{name}{v} {{ {ip} saddr . {ip} daddr . meta l4proto . th dport }}
   {verdict}
@@ -144,6 +147,7 @@ def build_skeleton(interface: str, networks: Collection[Network], *, is_dedicate
     Unless the interface ``is_dedicated``, it may carry the underlay, which is never filtered.
     """
     fields = {"interface": interface, "dns_port": DNS_PORT, "dns_address": WELL_KNOWN_ADDRESS}
+    fields["probe_mac"] = PROBE_MAC.hex(":")
     by_version = {}
     for version, ip in IP_FAMILIES.items():
         overlay = _format_networks(each for each in networks if each.version == version)
