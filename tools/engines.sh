@@ -2,7 +2,7 @@
 # Unpacks the large programs that a test suite needs into .venv/engines: tools/engines.sh test|system
 #   test    Open vSwitch, promtool, systemd-analyze
 #   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
-#           and the Kubernetes test cluster (tools/kubernetes.sh)
+#           keepalived, and the Kubernetes test cluster (tools/kubernetes.sh)
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
 
@@ -75,6 +75,7 @@ get linux.uml user-mode-linux
 get podman podman conmon netavark
 get cni-portmap containernetworking-plugins
 get busybox-static busybox-static
+get keepalived keepalived
 get dockerd docker.io containerd runc iptables
 # Since Debian 13 the client has a package of its own.
 if [ -n "$(apt-cache --names-only search '^docker-cli$' 2>/dev/null)" ]; then get docker docker-cli; fi

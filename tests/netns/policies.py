@@ -67,6 +67,33 @@ def apply_policy(host, text, *options):
     return result.stdout
 
 
+def post_policy(host, text):
+    """Replace all native policies through the API, which saves the command's startup time."""
+    return host.call_api("POST", "policy/apply", content=text, prune=True, force=True)
+
+
+def wait_in_force(hosts):
+    """Wait until each host has confirmed to the first that it enforces the same native policies."""
+    first, *_ = hosts
+
+    def is_confirmed():
+        rows = first.call_api("POST", "policy/apply", content="")["hosts"]
+        return [row["state"] for row in rows] == ["in-force"] * len(hosts)
+
+    wait_until(is_confirmed, TIMEOUT_S, "all hosts enforce the policies")
+
+
+def count_subjects(host):
+    """Map each NetworkPolicy in force on ``host`` to the number of local pods that it selects."""
+    rows = host.call_api("GET", "policy")["network_policies"]
+    return {row["name"]: row["subjects"]["count"] for row in rows}
+
+
+def find_enforcer(host):
+    """Return the PID of the node's enforcer process, or None while it has none."""
+    return host.report()["policy"]["pid"] or None
+
+
 def start_api_server(site):
     """Start a mock Kubernetes API server on the underlay's hub, where all hosts reach it."""
     site.underlay.hub.ip(f"addr add {_API_ADDRESS}/{UNDERLAY_IPV4.prefixlen} dev wire")

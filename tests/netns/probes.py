@@ -34,6 +34,8 @@ _KINDS = {
     "udp": (socket.SOCK_DGRAM, 0),
     "sctp": (socket.SOCK_RAW, socket.IPPROTO_SCTP),
 }
+# The client has no route or address at the moment, or an output hook drops the packet.
+_NOT_SENT = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EPERM)
 _SCTP_INIT, _SCTP_INIT_ACK = 1, 2
 # A probe that reused a port could match the conntrack entry of an earlier, allowed one. The range
 # lies below the kernel's ephemeral ports.
@@ -210,8 +212,8 @@ class Prober(contextlib.ExitStack):
             else:
                 client.connect((destination[0], 0))
                 client.send(_build_sctp(_SCTP_INIT, port, destination[1], 0, token))
-        except OSError as error:  # The client may have no address or route at the moment.
-            if error.errno not in (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL):
+        except OSError as error:
+            if error.errno not in _NOT_SENT:
                 raise
             return
         event = selectors.EVENT_WRITE if probe.protocol == "tcp" else selectors.EVENT_READ

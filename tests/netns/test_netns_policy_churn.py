@@ -1,0 +1,282 @@
+"""A connection that is forbidden throughout never succeeds, while everything around it changes.
+
+Each host has one workload of each role. A replacement keeps the role and the addresses, so the
+prober already targets it while it is being attached. Every version of the policies isolates the
+servers and the jailed clients, whichever tier they are in.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import os
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from random import Random
+
+import attrs
+import pytest
+
+from meshnet.cli.lab.hosts import Underlay
+from meshnet.client import Client
+from meshnet.features.attach.operations import detach
+from netns.attaching import Box, Host
+from netns.policies import (
+    DATA_PATHS,
+    attach_labelled,
+    find_enforcer,
+    post_policy,
+    run_cni,
+    start_api_server,
+    start_hosts,
+    start_kubernetes_host,
+    wait_in_force,
+)
+from netns.probes import TIMEOUT_S, Prober, list_probes
+from netns.tools import wait_until
+from support.kubernetes_objects import make_namespace, make_node, make_pod
+from support.matrix import IS_DEEP, sample
+from support.networkpolicy.cases import build_object, egress, ingress
+
+pytestmark = [pytest.mark.usefixtures("podman_socket"), pytest.mark.timeout(900)]
+
+ROLES = ("server", "friend", "stranger", "jailed")
+TIERS = ("a", "b")
+STEPS = 150 if IS_DEEP else 20
+PROBE_INTERVAL_S = 0.005
+# A probe counts if it arrives while this many later rounds are sent.
+OPEN_ROUNDS = 12
+
+
+@attrs.define(eq=False)
+class Workload:
+    host: Host
+    role: str
+    tier: str
+    box: Box
+    pod: dict | None = None
+
+
+class Churn:
+    """The random changes that both kinds of policy share. Subclasses attach and write policies."""
+
+    def __init__(self, site, hosts, rng):
+        self.site, self.hosts, self.rng = site, hosts, rng
+        self.history = []
+        self.allowed_tier, self.generations = "a", itertools.count()
+        self.write_policies()
+        wait_in_force(hosts)
+        self.workloads = [Workload(h, role, "a", site.box()) for h in hosts for role in ROLES]
+        for workload in self.workloads:
+            self.attach(workload)
+
+    def list_probes(self, client_role, server_role, port, tiers=TIERS):
+        return [
+            probe
+            for client, server in itertools.product(self.workloads, repeat=2)
+            if (client.role, server.role) == (client_role, server_role) and client.tier in tiers
+            for probe in list_probes(client.box, server.box, port, name=client_role)
+        ]
+
+    def list_forbidden_probes(self):
+        return self.list_probes("stranger", "server", 80) + self.list_probes("jailed", "friend", 80)
+
+    def list_actions(self):
+        changes = [self.replace, self.replace, self.replace, self.relabel, self.change_policies]
+        return [*changes, self.relabel, self.change_policies, self.kill_enforcer, self.kill_node]
+
+    def run(self, steps):
+        """Shuffle the actions instead of drawing them, so that a short run includes each."""
+        while len(self.history) < steps:
+            actions = self.list_actions()
+            for action in self.rng.sample(actions, len(actions)):
+                self.history.append(action.__name__)
+                action()
+        for host in self.hosts:
+            self.revive(host)
+
+    def revive(self, host):
+        if host.process.poll() is not None:
+            host.start()
+        return host
+
+    def replace(self):
+        role = self.rng.choice(("server", "jailed", self.rng.choice(ROLES)))
+        workload = self.rng.choice([each for each in self.workloads if each.role == role])
+        self.revive(workload.host)
+        self.detach(workload)
+        box = self.site.box()
+        box.addresses = workload.box.addresses
+        workload.box, workload.tier = box, self.rng.choice(TIERS)
+        self.attach(workload)
+
+    def relabel(self):
+        workload = self.rng.choice(self.workloads)
+        workload.tier = TIERS[workload.tier == TIERS[0]]
+        self.write_labels(workload)
+
+    def change_policies(self):
+        self.allowed_tier = self.rng.choice(TIERS)
+        self.write_policies()
+
+    def kill_enforcer(self):
+        host = self.revive(self.rng.choice(self.hosts))
+        os.kill(wait_until(lambda: find_enforcer(host), TIMEOUT_S, "an enforcer"), signal.SIGKILL)
+
+    def kill_node(self):
+        """Stop a node until a later action needs it."""
+        host = self.revive(self.rng.choice(self.hosts))
+        host.stop(self.rng.choice((signal.SIGKILL, signal.SIGKILL, signal.SIGTERM)))
+
+
+class NativeChurn(Churn):
+    def __init__(self, site, data_path, rng):
+        super().__init__(site, start_hosts(site, data_path), rng)
+
+    def attach(self, workload):
+        addresses = workload.box.addresses[:1]
+        labels = {"role": workload.role, "tier": workload.tier}
+        attach_labelled(self.revive(workload.host), workload.box, *addresses, **labels)
+
+    write_labels = attach
+
+    def detach(self, workload):
+        detach(Client(workload.host.api), str(workload.box.pid), ())
+
+    def write_policies(self):
+        """Rename, regroup and rewrite the policies in one `apply`."""
+        number = next(self.generations)
+        friends = f'{{ from = "role=friend,tier={self.allowed_tier}", ports = [80, "80/udp"] }}'
+        others = f'{{ from = "role=stranger", ports = [{1000 + number}] }}'
+        text = ""
+        for tier in self.rng.choice((TIERS, [""])):
+            name, term = f"{tier}{self.rng.randrange(2)}", f",tier={tier}" if tier else ""
+            text += f'[in-{name}]\nselect = "role=server{term}"\naccept = [{friends}, {others}]\n'
+            text += f'[out-{name}]\nselect = "role=jailed{term}"\nconnect = []\n'
+        # Only one host writes, because the merge of concurrent renames may keep a stale policy.
+        post_policy(self.revive(self.hosts[0]), text)
+
+
+class KubernetesChurn(Churn):
+    def __init__(self, site, data_path, rng):
+        self._server, self._policy_names = start_api_server(site), set()
+        self._server.put(make_namespace("default"))
+        for number in (1, 2):
+            self._server.put(make_node(f"n{number}", Underlay.ipv4(number)))
+        options = DATA_PATHS[data_path]
+        hosts = [start_kubernetes_host(site, self._server, number, *options) for number in (1, 2)]
+        super().__init__(site, hosts, rng)
+
+    def list_actions(self):
+        return [*super().list_actions(), self.interrupt_api_server]
+
+    def interrupt_api_server(self):
+        """Change the policies during an outage, after which the nodes must list again."""
+        self._server.interrupt()
+        self.change_policies()
+        self._server.compact()
+        self._server.start()
+
+    def attach(self, workload):
+        """Follow the kubelet, which reports a pod's address only after ADD."""
+        box, node = workload.box, f"n{self.hosts.index(workload.host) + 1}"
+        labels = {"role": workload.role, "tier": workload.tier}
+        workload.pod = self._server.put(make_pod(f"pod-{box.pid}", node, labels=labels))
+        run_cni(workload.host, "ADD", box, workload.pod, runtimeConfig={"ips": [*box.addresses]})
+        self._patch(workload, {"status": {"podIPs": [{"ip": box.address}]}})
+
+    def write_labels(self, workload):
+        self._patch(workload, {"metadata": {"labels": {"tier": workload.tier}}})
+
+    def _patch(self, workload, patch):
+        self._server.patch("pods", workload.pod["metadata"]["name"], patch, "default")
+
+    def detach(self, workload):
+        """Delete the pod after its sandbox or, as a forced deletion does, before it."""
+        steps = [
+            lambda: run_cni(workload.host, "DEL", workload.box, workload.pod),
+            lambda: self._server.delete("pods", workload.pod["metadata"]["name"], "default"),
+        ]
+        for step in self.rng.sample(steps, 2):
+            step()
+
+    def write_policies(self):
+        """Write the new policies, and then delete the obsolete ones."""
+
+        def select(**labels):
+            return {"matchLabels": {key: value for key, value in labels.items() if value}}
+
+        friends = {
+            "from": [{"podSelector": select(role="friend", tier=self.allowed_tier)}],
+            "ports": [{"port": 80}, {"port": 80, "protocol": "UDP"}],
+        }
+        others = {"ports": [{"port": 1000 + next(self.generations)}]}
+        specs = {}
+        for tier in self.rng.choice((TIERS, [""])):
+            name = f"{tier}{self.rng.randrange(2)}"
+            specs[f"in-{name}"] = ingress(select(role="server", tier=tier), friends, others)
+            specs[f"out-{name}"] = egress(select(role="jailed", tier=tier))
+        for name, spec in specs.items():
+            metadata = {"name": name, "namespace": "default"}
+            self._server.put(build_object("NetworkPolicy", metadata, spec=spec))
+        for name in self._policy_names - specs.keys():
+            self._server.delete("networkpolicies", name, "default")
+        self._policy_names = set(specs)
+
+
+@contextlib.contextmanager
+def probe_continuously(churn):
+    """Send the forbidden probes from a thread. Yields a list of those that have arrived."""
+    leaks, is_stopped = [], threading.Event()
+
+    def retire(attempt, step):
+        attempt.close()
+        leaks.extend((probe, step, churn.history[:step][-3:]) for probe in attempt.arrived)
+
+    def run():
+        rounds = collections.deque()
+        with Prober() as prober:
+            while not is_stopped.is_set():
+                rounds.append((prober.start(churn.list_forbidden_probes()), len(churn.history)))
+                prober.poll(PROBE_INTERVAL_S)
+                if len(rounds) > OPEN_ROUNDS:
+                    retire(*rounds.popleft())
+            for each in rounds:
+                retire(*each)
+
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(run)
+        try:
+            yield leaks
+        finally:
+            is_stopped.set()
+            running.result()
+
+
+@pytest.mark.parametrize("seed", sample(range(4), 1))
+@pytest.mark.parametrize("kind", [NativeChurn, KubernetesChurn])
+def test_a_forbidden_connection_never_succeeds_during_churn(site, kind, seed):
+    data_path = list(DATA_PATHS)[(seed + (kind is NativeChurn)) % 2]
+    churn = kind(site, data_path, Random(seed))
+    with probe_continuously(churn) as leaks:
+        churn.run(STEPS)
+        wait_in_force(churn.hosts)
+    assert leaks == []
+
+    other_tiers = set(TIERS) - {churn.allowed_tier}
+    with Prober() as prober:
+        prober.expect(
+            allowed=churn.list_probes("friend", "server", 80, [churn.allowed_tier])
+            + churn.list_probes("stranger", "friend", 80)
+            + churn.list_probes("server", "jailed", 80),
+            refused=churn.list_probes("friend", "server", 80, other_tiers)
+            + churn.list_forbidden_probes(),
+        )
+
+    # The control: without rules, the same prober reports a leak.
+    with probe_continuously(churn) as leaks:
+        churn.hosts[0].stop()
+        churn.hosts[0].namespace.nft("flush ruleset")
+        wait_until(lambda: leaks, TIMEOUT_S, "a leak")
