@@ -81,6 +81,8 @@ def render_status(report: Report) -> Table:
         add_row(table, "DNS", _format_dns(names))
     if exposure := _format_exposure(cast("Mapping[str, Any]", report).get("firewall") or {}):
         add_row(table, "Isolation", exposure)
+    if policy := _format_policy(cast("Mapping[str, Any]", report).get("policy") or {}):
+        add_row(table, "Policy", policy)
     if cluster := cast("Mapping[str, Any]", report).get("kubernetes"):
         add_row(table, "Kubernetes", _format_kubernetes(cluster))
         if change := cluster.get("key_change"):
@@ -116,6 +118,18 @@ def _format_dns(part: Mapping[str, Any]) -> str:
         return f"not served: {part['reason']}"
     host = "used by this host too" if part["is_on_host"] else "not used by this host's resolver"
     return f"{part['domain']} at {part['listen'][0]}, {host}"
+
+
+def _format_policy(part: Mapping[str, Any]) -> str:
+    """Summarise what this host enforces; "" without policies and guards, or for an older node."""
+    if not (part.get("policies") or part.get("guarded")):
+        return ""
+    text = (
+        f"{part['policies']} in force; here {part['isolated']} isolated, {part['guarded']} guarded"
+    )
+    packets = {key: sum(part[key].values()) for key in ("refused", "audited")}
+    counts = [f"{n} {key}" for key, n in (packets | {"forged": part["forged"]}).items() if n]
+    return f"{text}; packets: {', '.join(counts)} (meshnet policy refused)" if counts else text
 
 
 def _format_kubernetes(part: Mapping[str, Any]) -> str:

@@ -22,6 +22,7 @@ from meshnet import Mesh
 from meshnet.cli.commands import cli
 from support.docs_examples import COMMANDS, LAB, examples, first_words, sections
 from support.served import environment, run_meshnet, served_mesh
+from support.tree import ROOT
 
 NAMES = ["host-1", "host-2", "host-3"]
 
@@ -232,7 +233,11 @@ def test_invalid_interval_is_a_usage_error(command: list[str], seconds: str) -> 
 SECTIONS = sections(COMMANDS) | sections(LAB)
 
 
-def test_documented_examples_match_the_output(tmp_path: Path) -> None:
+def test_documented_examples_match_the_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(ROOT)  # An example names a file of the repository.
+
     async def test(api: Path, meshes: list[Mesh]) -> None:
         meshes[0].connect("127.0.0.9")
         while not [row for row in meshes[0].targets() if row["given"] and row["reason"]]:

@@ -20,6 +20,11 @@ from support.pages import page, python_blocks
 # For each example: text in its last line of output, and a mutation that must make it fail.
 EXPECTATIONS = {
     "shared_names.py": ("web was withdrawn", 'there.add("web"', 'there.add("web db"'),
+    "shared_policies.py": (
+        "the policy outlived",
+        "await there.apply(POLICY)",
+        "await there.apply(POLICY, dry_run=True)",
+    ),
     "shared_addresses.py": ("new web has 10.32.0.", 'await here.release("web")', "pass"),
     "two_peers.py": ("both encrypted with", "right.send(answer)", "right.send(answer + b'!')"),
     "replicated_set.py": (

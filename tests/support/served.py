@@ -11,7 +11,8 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
 
 from meshnet import Mesh, MeshConfig
-from meshnet.features import attach, dns, docker, endpoints, ipam
+from meshnet.features import attach, dns, docker, endpoints, ipam, policy
+from meshnet.ids import ENFORCES_POLICY
 from meshnet.node.api.server import ApiServer
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.report import Reloaded, ResetReport
@@ -20,7 +21,7 @@ from meshnet.settings.setting import Settings
 from meshnet.wire.ciphers import CipherId
 
 _PSK = bytes(32)
-_FEATURES = [ipam.FEATURE, endpoints.FEATURE, dns.FEATURE, attach.FEATURE, docker.FEATURE]
+_FEATURES = [each.FEATURE for each in (ipam, endpoints, dns, policy, attach, docker)]
 
 
 async def reload_stub() -> Reloaded:
@@ -44,7 +45,9 @@ async def served_mesh(api: Path, names: list[str]) -> AsyncIterator[list[Mesh]]:
                 peers=[mesh.address for mesh in meshes],
                 ciphers=(CipherId.CHACHA20_POLY1305,),
             )
-            meshes.append(await stack.enter_async_context(Mesh(config)))
+            mesh = Mesh(config)
+            mesh.capabilities = ENFORCES_POLICY
+            meshes.append(await stack.enter_async_context(mesh))
         for number, mesh in enumerate(meshes):
             path = api if not number else api.with_suffix(f".{number}")
             settings = Settings({STATE_DIR.name: api.parent / f"state-{number}"})

@@ -9,8 +9,8 @@ from typing import Any
 from meshnet.aio.mesh import Mesh
 from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.model import DIRECTIONS
+from meshnet.features.policy.native.hosts import list_older_hosts
 from meshnet.features.policy.service import PolicyService
-from meshnet.ids import ENFORCES_POLICY
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.tables import POLICY, build_table_id
 from meshnet.troubles import Trouble
@@ -73,9 +73,9 @@ def iter_troubles(service: PolicyService, mesh: Mesh) -> Iterator[Trouble]:
             "policy-not-understood", text, "", "Upgrade this host, or correct the policy."
         )
     if service.has_policies or service.store.records:
-        capabilities, nicknames = mesh.get_capabilities(), mesh.nicknames()
-        for peer in filter(service.endpoints.value.has_host, mesh.connected_peers()):
-            if not capabilities.get(peer, ENFORCES_POLICY) & ENFORCES_POLICY:
+        reachable, nicknames = set(mesh.connected_peers()), mesh.nicknames()
+        for peer in list_older_hosts(mesh, service.endpoints.value):
+            if peer in reachable:
                 text = f"{nicknames.get(peer, peer.short)} runs an older release, which neither "
                 text += "enforces policies on its containers nor guards their ports"
                 yield Trouble("policy-host-too-old", text, str(peer), "Upgrade that host.")

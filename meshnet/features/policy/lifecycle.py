@@ -48,7 +48,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         return await handle_request(node, request)
 
     async def answer(question: Question) -> bytes:
-        from meshnet.features.policy.api import handle_rpc
+        from meshnet.features.policy.responder import handle_rpc
 
         return await handle_rpc(node, question)
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, TypeVar
 
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError, MeshError
+from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.policy import TOPIC
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import HostReport, HostState
@@ -41,11 +42,20 @@ _TOO_OLD = Failure("too-old", "it runs a release that cannot enforce policies")
 _TIMED_OUT = Failure("pending", "it did not respond in time")
 
 
+def list_older_hosts(mesh: Mesh, endpoints: EndpointTable) -> list[PeerName]:
+    """Return the peers, reachable or not, that publish endpoints but cannot enforce policies."""
+    return [
+        peer
+        for peer, capabilities in mesh.get_capabilities().items()
+        if not capabilities & ENFORCES_POLICY and next(endpoints.of(peer), None)
+    ]
+
+
 class Hosts:
     """The hosts that can enforce policies, and those that publish endpoints."""
 
     def __init__(
-        self, mesh: Mesh, publishers: Collection[PeerName], serve_locally: LocalHandler | None
+        self, mesh: Mesh, endpoints: EndpointTable, serve_locally: LocalHandler | None
     ) -> None:
         self._mesh = mesh
         self._serve_locally = serve_locally
@@ -53,7 +63,7 @@ class Hosts:
         self._reachable = {mesh.name, *mesh.connected_peers()}
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
         self.nicknames = mesh.nicknames()
-        concerned = self.nicknames.keys() & {*self._capable, *publishers}
+        concerned = self.nicknames.keys() & {*self._capable, *list_older_hosts(mesh, endpoints)}
         self.peers = sorted(concerned, key=lambda peer: (self.nicknames[peer], str(peer)))
 
     def list_too_old(self) -> list[PeerName]:

@@ -162,6 +162,9 @@ class Policies:
         protocol, number = parse_port(port)
         hosts, directory = await self._load_hosts(), await self._load_directory()
         sources, destinations = (_resolve(directory, end) for end in (source, destination))
+        if sources[0].peer is None and destinations[0].peer is None:
+            problem = f"neither {source} nor {destination} belongs to the mesh"
+            raise PolicyError(f"{problem}: see `meshnet ps`", "not_found")
         return await judge_flows(hosts, sources, destinations, protocol, number)
 
     async def list_refused(
@@ -257,9 +260,7 @@ class Policies:
                     await self.mesh.wait_synced()
                 await self._store.wait_merged()
                 await self._endpoints.wait_consistent()
-        table = self._endpoints.value
-        publishers = [peer for peer in table.hosts() if next(table.of(peer), None)]
-        return Hosts(self.mesh, publishers, self._serve_locally)
+        return Hosts(self.mesh, self._endpoints.value, self._serve_locally)
 
     async def _load_directory(self) -> Directory:
         """Index all workloads, in batches so as not to delay frames."""

@@ -1,0 +1,130 @@
+"""The server side of the policy RPC, on which a node reports what it enforces."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import time
+from ipaddress import ip_address
+from typing import TYPE_CHECKING
+
+from meshnet.aio.rpc import Question
+from meshnet.aio.tasks import iter_cooperatively
+from meshnet.errors import DeliveryError
+from meshnet.feature import Node
+from meshnet.features.policy import provide_policy
+from meshnet.features.policy.engine.model import MAX_PORT, PROTOCOLS, Direction
+from meshnet.features.policy.native import rpc
+from meshnet.features.policy.native.reports import Action
+from meshnet.features.policy.native.store import PolicyStore
+from meshnet.ids import Address
+from meshnet.values import Value
+
+if TYPE_CHECKING:
+    from meshnet.features.policy.enforcer.messages import Refusal
+    from meshnet.features.policy.service import PolicyService
+
+# Gossip usually delivers an update within this time. The client then asks again.
+_DIGEST_WAIT_S = 1.0
+
+
+async def handle_rpc(node: Node, question: Question) -> bytes:
+    """Serve another peer's request on the policy topic. Raises MeshError on failure."""
+    return await serve_request(node, question.payload)
+
+
+async def serve_request(node: Node, payload: bytes) -> bytes:
+    """Return the response to an encoded request. Raises MeshError on failure."""
+    fields = rpc.load_message(payload)
+    method = rpc.read_message(rpc.Call, fields).method
+    service = await node.shared(provide_policy).start()
+    response: Value
+    match method:
+        case "confirm":
+            response = await _confirm(node, service, rpc.read_message(rpc.ConfirmRequest, fields))
+        case "judge":
+            response = await _judge(service, rpc.read_message(rpc.JudgeRequest, fields))
+        case "refusals":
+            response = await _list_refusals(service, rpc.read_message(rpc.RefusalsRequest, fields))
+        case "subjects":
+            subjects = await service.list_subjects()
+            response = rpc.SubjectsResponse({n: tuple(s) for n, s in subjects.items() if "/" in n})
+    return rpc.pack_message(response)
+
+
+async def _confirm(node: Node, service: PolicyService, request: rpc.ConfirmRequest) -> Value:
+    async with PolicyStore(node.mesh) as store:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_DIGEST_WAIT_S):
+                async for _ in store.changes():
+                    if store.digest == request.digest:
+                        break
+        if store.digest != request.digest:
+            return rpc.ConfirmResponse(store.digest)
+    status = await service.commit()
+    return rpc.ConfirmResponse(
+        request.digest, status.error, status.blocking_error, status.isolated, status.invalid
+    )
+
+
+async def _judge(service: PolicyService, request: rpc.JudgeRequest) -> Value:
+    try:
+        ingress, egress = (
+            [(ip_address(source), ip_address(destination)) for source, destination in flows]
+            for flows in (request.ingress, request.egress)
+        )
+    except ValueError:
+        raise DeliveryError("malformed message: a flow is not a pair of addresses") from None
+    is_port = request.protocol in PROTOCOLS and 0 < request.port <= MAX_PORT
+    if max(len(ingress), len(egress)) > rpc.MAX_FLOWS or not is_port:
+        raise DeliveryError("malformed message: it has too many flows, or an invalid port")
+    # A verdict describes the compiled rules, which the kernel may have refused.
+    if error := (await service.commit()).error:
+        raise DeliveryError(f"its rules are not in force: {error}")
+
+    async def judge(direction: Direction, flow: tuple[Address, Address]) -> rpc.Judgement:
+        source, destination = map(str, flow)
+        verdict = await service.judge(
+            direction, source, destination, request.protocol, request.port
+        )
+        return rpc.Judgement(verdict.is_allowed, *verdict)
+
+    return rpc.JudgeResponse(
+        tuple([await judge("ingress", flow) for flow in ingress]),
+        tuple([await judge("egress", flow) for flow in egress]),
+    )
+
+
+async def _list_refusals(service: PolicyService, request: rpc.RefusalsRequest) -> Value:
+    recorded, now = await service.list_refusals(), time.time()
+    found = [each async for each in iter_cooperatively(recorded) if _matches(each, request, now)]
+    latest = heapq.nlargest(rpc.MAX_REFUSALS, found, key=lambda each: each.last_seen)
+    rows = [_build_row(each, now) async for each in iter_cooperatively(latest)]
+    return rpc.RefusalsResponse(tuple(rows), len(found) - len(rows))
+
+
+def _matches(refusal: Refusal, request: rpc.RefusalsRequest, now: float) -> bool:
+    return (
+        request.policy in ("", *refusal.policies)
+        and request.action in ("", _get_action(refusal))
+        and request.protocol in ("", refusal.protocol)
+        and (not request.last_port or request.first_port <= refusal.port <= request.last_port)
+        and (not request.since_s or now - refusal.last_seen <= request.since_s)
+    )
+
+
+def _get_action(refusal: Refusal) -> Action:
+    if refusal.direction == "guard":
+        return "guard"
+    return "audited" if refusal.is_audit else "refused"
+
+
+def _build_row(refusal: Refusal, now: float) -> dict[str, object]:
+    """Return the fields of a `RefusalRow`."""
+    row = refusal._asdict()
+    del row["is_audit"], row["last_seen"]
+    return row | {
+        "action": _get_action(refusal),
+        "age_s": round(max(0.0, now - refusal.last_seen), 1),
+    }
