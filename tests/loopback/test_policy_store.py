@@ -53,7 +53,7 @@ async def collect_until(store: PolicyStore, last: Mapping[str, bytes]) -> list[M
 
 
 async def wait_until(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110 -- no event reports these conditions
+    while not condition():
         await asyncio.sleep(0.01)
 
 

@@ -8,7 +8,7 @@ import random
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from meshnet.core.gossip.state.events import Changed
+from meshnet.core.gossip.state.events import Changed, Synced
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.ids import PeerName
 from support.gossip_net import CHANNELS, GossipNetwork
@@ -44,7 +44,7 @@ def test_digests_converge_after_any_schedule(peers: int, seed: int) -> None:
     note(str(net.queues))
     assert len({node.replica.index.digest for node in net.nodes.values()}) == 1
     for name, node in net.nodes.items():
-        assert all(isinstance(event, Changed) for event in net.events[name])
+        assert all(isinstance(event, Changed | Synced) for event in net.events[name])
         stored = {key: dict(fragment.tree) for key, fragment in node.replica}
         assert stored == net.seen[name]
         assert len({node.replica.digest(channel) for channel in CHANNELS}) <= 2
