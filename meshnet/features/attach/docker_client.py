@@ -6,11 +6,12 @@ import asyncio
 import contextlib
 import json
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
 
+from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.values import Value
 
 API_ERRORS = (OSError, ValueError, LookupError, TypeError, AttributeError)
@@ -90,6 +91,25 @@ class DockerApi(Value):
             except (EOFError, ValueError, asyncio.LimitOverrunError):
                 raise ValueError("the response is not valid HTTP") from None
             yield status, reader
+
+
+def list_published_ports(inspected: Mapping[str, Any]) -> tuple[PortMapping, ...]:
+    """Return the published ports in a container's inspect document, merged into ranges."""
+    bindings = sorted(
+        (protocol, each.get("HostIp") or "", int(each["HostPort"]), int(port))
+        for key, own in ((inspected.get("NetworkSettings") or {}).get("Ports") or {}).items()
+        for port, _, protocol in [key.partition("/")]
+        for each in own or ()
+    )
+    merged: list[PortMapping] = []
+    for protocol, address, host_port, port in bindings:
+        count = merged[-1].count if merged else 0
+        extended = PortMapping(protocol, address, host_port - count, port - count, count)
+        if merged and merged[-1] == extended:
+            merged[-1] = extended.replaced(count=count + 1)
+        else:
+            merged.append(PortMapping(protocol, address, host_port, port))
+    return tuple(merged)
 
 
 def format_filters(**filters: list[str]) -> str:

@@ -179,6 +179,12 @@ class Ports:
             self._previews[id_] = preview
             self.admission.on_change()
 
+    async def set_proxied(self, id_: str, proxied: tuple[PortMapping, ...]) -> None:
+        """Store the ports that Docker publishes for the attachment ``id_``."""
+        if id_ in self._ids and (stored := self.store.get(id_)).proxied != proxied:
+            await self.store.put(id_, stored._replace(proxied=proxied), self.ids())
+            self.admission.on_change()
+
     async def admit(self, name: str) -> None:
         """Run the admission hooks for a port. Raises whatever a hook raises."""
         for hook in tuple(self.admission.hooks):

@@ -22,7 +22,7 @@ import attrs
 
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.errors import MeshError
-from meshnet.features.attach.docker_client import API_ERRORS, DockerApi
+from meshnet.features.attach.docker_client import API_ERRORS, DockerApi, list_published_ports
 from meshnet.features.attach.labels import (
     HEALTH_STATES,
     describe_container,
@@ -254,6 +254,8 @@ class _Runtime:
         elif watched is not None and watched.networks is None and is_running:
             self._unwatch(id_, container)
         await self._ports.update_record(updated)
+        if _find_container(self._ports, id_) == ("docker", container):  # podman has no proxy.
+            await self._ports.set_proxied(id_, list_published_ports(inspected))
         return is_running
 
     async def _handle_missing_api(self, id_: str, container: str) -> None:

@@ -50,6 +50,8 @@ class AttachRequest(NamedTuple):
     has_no_masquerade: bool = False
     is_record_lost: bool = False
     """True if the node has rebuilt a container's endpoint record from its port, without labels."""
+    proxied: tuple[PortMapping, ...] = ()
+    """The ports that Docker publishes, and on which docker-proxy therefore listens."""
 
     def to_args(self) -> list[str]:
         names = [f"--name={name}" for name in self.names]
@@ -150,6 +152,7 @@ def _parse_request(
     members: Sequence[Any] = (),
     has_no_masquerade: bool = False,
     is_record_lost: bool = False,
+    proxied: Sequence[Any] = (),
     *_: object,
 ) -> AttachRequest:
     ports = tuple(PortMapping(*fields) for fields in published)
@@ -159,6 +162,7 @@ def _parse_request(
         tuple(Member(each[0], tuple(each[1]), each[2]) for each in members),
         has_no_masquerade,
         is_record_lost,
+        tuple(PortMapping(*fields) for fields in proxied),
     )
 
 

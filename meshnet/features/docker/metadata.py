@@ -7,7 +7,7 @@ from ipaddress import ip_interface
 from typing import Any
 from urllib.parse import quote
 
-from meshnet.features.attach.docker_client import DockerApi
+from meshnet.features.attach.docker_client import DockerApi, list_published_ports
 from meshnet.features.attach.labels import (
     describe_container,
     is_publishable,
@@ -58,6 +58,8 @@ class MetadataUpdater:
             # The container's queries wait for its description, so the reservations precede that.
             await self._reserve_siblings(inspected["Id"], description.project, new)
         for port, network, settings in endpoints:
+            if (found := self._ports.attached.get(port)) is not None:
+                await self._ports.set_proxied(found.attachment.id, list_published_ports(inspected))
             if (entry := self.find_entry(port)) is not None:
                 await self._ports.update_record(
                     entry.replaced(

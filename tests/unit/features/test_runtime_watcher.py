@@ -77,6 +77,9 @@ class FakePorts:
 
     update_record = put
 
+    async def set_proxied(self, *_):
+        pass
+
     def get_display_name(self, id_):
         return id_
 
