@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
@@ -95,14 +95,18 @@ class DockerApi(Value):
 
 def list_published_ports(inspected: Mapping[str, Any]) -> tuple[PortMapping, ...]:
     """Return the published ports in a container's inspect document, merged into ranges."""
-    bindings = sorted(
+    return merge_bindings(
         (protocol, each.get("HostIp") or "", int(each["HostPort"]), int(port))
         for key, own in ((inspected.get("NetworkSettings") or {}).get("Ports") or {}).items()
         for port, _, protocol in [key.partition("/")]
         for each in own or ()
     )
+
+
+def merge_bindings(bindings: Iterable[tuple[Any, str, int, int]]) -> tuple[PortMapping, ...]:
+    """Merge bindings of a protocol, a host address, a host port and a port into ranges."""
     merged: list[PortMapping] = []
-    for protocol, address, host_port, port in bindings:
+    for protocol, address, host_port, port in sorted(bindings):
         count = merged[-1].count if merged else 0
         extended = PortMapping(protocol, address, host_port - count, port - count, count)
         if merged and merged[-1] == extended:

@@ -33,7 +33,7 @@ from meshnet.features.docker.options import (
     iter_unsupported_ipam,
     iter_unsupported_options,
 )
-from meshnet.features.docker.preview import ContainerPreviewer
+from meshnet.features.docker.preview import ContainerPreviewer, list_requested_ports
 from meshnet.features.docker.routes import Route, claim_routes
 from meshnet.features.docker.standby import ADDRESS_SPACE
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
@@ -155,18 +155,21 @@ class NetworkDriver:
             and ports.service.addresses.range not in network.subnets
         )
         if has_detour or ports.admission.is_enforcing:
-            await self._start_preview(ports, request["NetworkID"], request["EndpointID"])
+            await self._start_preview(ports, request)
         # With no gateway, Docker adds its own bridge for egress and published ports.
         return {
             "InterfaceName": {"SrcName": inner.name, "DstPrefix": INTERFACE},
             "StaticRoutes": list(map(_format_route, routes)),
         }
 
-    async def _start_preview(self, ports: Ports, network_id: str, endpoint: str) -> None:
+    async def _start_preview(self, ports: Ports, request: Mapping[str, Any]) -> None:
         """Queue a starting container for the watcher. Network policy needs a first result now."""
+        network_id, endpoint = request["NetworkID"], request["EndpointID"]
         port = get_port_name(endpoint)
         previewer = ContainerPreviewer(ports, create_docker_api(), network_id, port, endpoint)
-        if ports.admission.is_enforcing:
+        if ports.admission.is_enforcing and port in ports.attached:
+            published = list_requested_ports(request.get("Options") or {})
+            await ports.set_proxied(ports.attached[port].attachment.id, published)
             await previewer.poll_before_start()
             await ports.admit(port)
         self.starting.put_nowait(previewer)

@@ -13,7 +13,12 @@ from ipaddress import ip_interface
 from typing import Any
 from urllib.parse import quote
 
-from meshnet.features.attach.docker_client import API_ERRORS, DockerApi, format_filters
+from meshnet.features.attach.docker_client import (
+    API_ERRORS,
+    DockerApi,
+    format_filters,
+    merge_bindings,
+)
 from meshnet.features.attach.labels import find_project, is_publishable, select_labels
 from meshnet.features.attach.ports import Ports, Preview
 from meshnet.features.endpoints.entry import Entry
@@ -21,12 +26,15 @@ from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.ids import Address
 from meshnet.linux import links
 from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
+from meshnet.linux.firewall.port_mappings import PortMapping
 
 # A starting dockerd answers only after it has started all containers that have a restart policy.
 _FIRST_POLL_TIMEOUT_S = 2.0
 _BRIDGE_NAME_OPTION = "com.docker.network.bridge.name"
 _DEFAULT_BRIDGE_NAMES = re.compile(r"docker0|br-[0-9a-f]{12}")
 _SHORT_ID_CHARACTERS = 12
+_PORT_MAP_OPTION = "com.docker.network.portmap"
+_PROTOCOLS = {6: "tcp", 17: "udp", 132: "sctp"}
 
 
 class ContainerPreviewer:
@@ -119,6 +127,15 @@ class ContainerPreviewer:
 
     async def _read_network(self, network: str) -> Mapping[str, Any]:
         return await self._api.read(f"/networks/{quote(network, safe='')}") or {}
+
+
+def list_requested_ports(options: Mapping[str, Any]) -> tuple[PortMapping, ...]:
+    """Return the published ports in the options of a Join, except those that Docker chooses."""
+    return merge_bindings(
+        (_PROTOCOLS[each["Proto"]], each.get("HostIP") or "", each["HostPort"], each["Port"])
+        for each in options.get(_PORT_MAP_OPTION) or ()
+        if each["HostPort"] and each.get("HostPortEnd") in (None, 0, each["HostPort"])
+    )
 
 
 def list_member_addresses(member: Mapping[str, Any]) -> tuple[Address, ...]:
