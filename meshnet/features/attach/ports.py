@@ -41,7 +41,6 @@ from meshnet.linux.attachments import (
     pack_alias,
     parse_alias,
 )
-from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
 from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.linux.links import Link
 
@@ -66,7 +65,7 @@ class Preview(NamedTuple):
     """What is known of an undescribed container.
 
     If its record ``has_labels``, it lacks only names and addresses. The container may have an
-    unknown address on each of the runtime's ``bridges``.
+    unknown address on each of the runtime's ``bridges``, and on Docker's gateway bridge.
     """
 
     has_labels: bool = False
@@ -121,7 +120,8 @@ class Ports:
         """True if the next sync must scan all ports."""
         self.has_synced = False
         """True once a full sync has completed."""
-        self._previews: dict[str, Preview] = {}
+        self.previews: dict[str, Preview] = {}
+        """By attachment id. A preview is obsolete once its container is described."""
         self._lock = asyncio.Lock()
         self._updating: dict[str, str] = {}
         """Maps ports being updated to their ids. They may have addresses not yet in the alias."""
@@ -165,18 +165,11 @@ class Ports:
         is_podman = record_id.startswith(_CNI_PREFIX) and is_named and find_podman_id(id_, entry)
         return bool(is_podman) or self.store.get(id_).is_record_lost
 
-    def get_preview(self, id_: str) -> Preview:
-        """Return what is known of the attachment ``id_``, which `is_undescribed`."""
-        preview = self._previews.get(id_, Preview())
-        if not (PORT_ID_PREFIX + id_).startswith(DOCKER_PREFIX):
-            return preview
-        return preview._replace(bridges=tuple(dict.fromkeys((GATEWAY_BRIDGE, *preview.bridges))))
-
     def set_preview(self, record_id: str, preview: Preview) -> None:
         """Note what is known of the undescribed container that has this endpoint record."""
         id_ = record_id.removeprefix(PORT_ID_PREFIX)
-        if id_ in self._ids and self._previews.get(id_) != preview:
-            self._previews[id_] = preview
+        if id_ in self._ids and self.previews.get(id_) != preview:
+            self.previews[id_] = preview
             self.admission.on_change()
 
     async def set_proxied(self, id_: str, proxied: tuple[PortMapping, ...]) -> None:
@@ -401,7 +394,7 @@ class Ports:
     async def _release(self, ids: set[str]) -> None:
         for id_ in ids:
             self.displaced.pop(id_, None)
-            self._previews.pop(id_, None)
+            self.previews.pop(id_, None)
         if stale := [PORT_ID_PREFIX + id_ for id_ in ids]:
             ours = (id_ for id_ in stale if not id_.startswith(DOCKER_PREFIX))
             await asyncio.gather(*map(self.service.addresses.release, ours))

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import TypeVar
 
 from meshnet.aio.mesh import Mesh
-from meshnet.features.attach.ports import Port, Ports
+from meshnet.features.attach.ports import Port, Ports, Preview
 from meshnet.features.endpoints.table import EndpointTable, decode_slot
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.policy.enforcer import messages
@@ -36,7 +36,8 @@ class FactReader:
         self._records: Mapping[str, bytes] = {}
         self._nicknames: dict[PeerName, str] = {}
         self._slots: dict[PeerName, dict[bytes, bytes]] = {}
-        self._ports: dict[str, Port] = {}
+        self._ports: dict[str, tuple[Port, object, object]] = {}
+        """Each container's port, its preview, and the ports that Docker publishes for it."""
 
     def read_settings(self, settings: SettingsFact) -> Iterator[Fact]:
         if settings != self._settings:
@@ -70,23 +71,30 @@ class FactReader:
         facts = list(self.read_endpoints(table, self._mesh.name))
         if ports is None:
             return facts
-        current = {PORT_ID_PREFIX + port.attachment.id: port for port in ports.attached.values()}
+        current = {
+            PORT_ID_PREFIX + id_: (port, ports.previews.get(id_), ports.store.get(id_).proxied)
+            for port in ports.attached.values()
+            for id_ in [port.attachment.id]
+        }
         entries = (decode_slot(bytes.fromhex(fact.value or "")) for fact in facts)
         changed = {entry.id for entry in entries if entry is not None and entry.id in current}
         changed.update(id_ for id_, _ in _diff(self._ports, current))
         self._ports = current
         for id_ in changed:
-            port = current.get(id_)
+            port = current[id_][0] if id_ in current else None
             facts.append(Fact(messages.PORT, id_, port and _build_port_fact(port, ports)))
         return facts
 
 
 def _build_port_fact(port: Port, ports: Ports) -> PortFact:
     link, attachment = port
+    proxied = ports.store.get(attachment.id).proxied
     return PortFact(
         link.index,
         attachment.mac.hex(),
         tuple(str(each.ip) for each in attachment.addresses),
         link.group_fwd_mask,
         ports.is_undescribed(attachment.id),
+        *ports.previews.get(attachment.id, Preview()),
+        tuple((m.protocol, m.host_address, m.host_port, m.port, m.count) for m in proxied),
     )

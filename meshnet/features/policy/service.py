@@ -262,6 +262,7 @@ class PolicyService:
     def _update_label_keys(self) -> None:
         known, values = self._label_keys, self.store.records.values()
         self._label_keys = {v: known[v] if v in known else list_label_keys(v) for v in values}
+        self._admission.is_enforcing = bool(self.store.records.keys() - {GUARDS_KEY})
         self._admission.set_label_keys(set().union(*self._label_keys.values()))
 
     async def _wait_until(self, condition: Callable[[], bool], what: str) -> None:

@@ -23,6 +23,7 @@ from meshnet.features.policy.enforcer.messages import (
     Status,
 )
 from meshnet.features.policy.enforcer.refusals import RefusalLog
+from meshnet.features.policy.enforcer.secondary_ports import POLL_INTERVAL_S, SecondaryPortFinder
 from meshnet.features.policy.engine.engine import PolicyEngine
 
 _RECEIVE_BYTES = 256 * 1024
@@ -36,6 +37,7 @@ class Server:
         self._selector = selectors.DefaultSelector()
         self._partial_line = b""
         self._refusals = RefusalLog()
+        self._finder = SecondaryPortFinder()
         self._enforcer: Enforcer | None = None
         self._loading: PolicyEngine | None = None
         """The engine that receives the facts after a reset. The previous one stays in force."""
@@ -46,10 +48,13 @@ class Server:
     def run(self) -> None:
         """Serve the node, and restore the tables whenever another process changes them."""
         self._selector.register(self._node, selectors.EVENT_READ)
+        self._selector.register(self._finder, selectors.EVENT_READ)
         self._node.sendall(CODEC.pack(Started()))
         maintain_at = time.monotonic()
         while True:
-            ready = self._selector.select(MAINTENANCE_INTERVAL_S)
+            is_polling = self._finder.is_polling
+            ready = self._selector.select(POLL_INTERVAL_S if is_polling else MAINTENANCE_INTERVAL_S)
+            self._finder.read_changes()
             if self._enforcer is not None:
                 self._enforcer.restore()
             if any(key.fileobj is self._node for key, _ in ready) and not self._receive():
@@ -83,7 +88,8 @@ class Server:
                 self._refusals.collect(self._enforcer.engine, self._enforcer.writer)
                 self._selector.unregister(self._enforcer.writer)
                 self._enforcer.writer.close()
-            self._enforcer, self._loading = Enforcer(self._loading, self._refusals), None
+            self._enforcer = Enforcer(self._loading, self._refusals, self._finder)
+            self._loading = None
             self._selector.register(self._enforcer.writer, selectors.EVENT_READ)
         if self._enforcer is not None:  # Otherwise the batch was meant for an earlier process.
             for fact in self._batch:

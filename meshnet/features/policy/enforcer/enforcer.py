@@ -9,6 +9,7 @@ from ipaddress import ip_address
 
 from meshnet.features.policy.enforcer.messages import Refusal, Status
 from meshnet.features.policy.enforcer.refusals import RefusalLog
+from meshnet.features.policy.enforcer.secondary_ports import SecondaryPortFinder
 from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.engine.model import Direction, Verdict
 from meshnet.linux import links
@@ -24,16 +25,20 @@ _RETRY_INTERVAL_S = 5.0
 class Enforcer:
     """Puts one engine's state in force. Its methods block, and raise OSError on netlink errors."""
 
-    def __init__(self, engine: PolicyEngine, refusals: RefusalLog) -> None:
+    def __init__(
+        self, engine: PolicyEngine, refusals: RefusalLog, finder: SecondaryPortFinder
+    ) -> None:
         self.engine = engine
         self.status = Status()
         self.writer = ModelWriter([engine.compiler.filter, engine.compiler.guards])
         self._refusals = refusals
+        self._finder = finder
         self._retry_at = 0.0
 
     def commit(self) -> Status:
         """Put the engine's facts in force, or block the subjects if that is not possible."""
         engine, writer, replacements = self.engine, self.writer, self.writer.replacements
+        self._finder.update(engine.inventory, engine.networks)
         engine.compile()
         if not replacements:
             self._refusals.collect(engine, writer)  # An earlier run's logs are about to go.
@@ -45,6 +50,7 @@ class Enforcer:
         if writer.replacements != replacements:
             self._refusals.restart_counting()
         errors = [writer.errors.get(engine.compiler.guards.id, ""), self._set_masks()]
+        self._finder.set_masks(engine.compiler.subjects)
         # A new holder of an address must not inherit the connections of the previous one.
         if any(address in engine.inventory.holders for address in engine.inventory.released):
             self._delete_released_flows()
@@ -53,8 +59,9 @@ class Enforcer:
         return self.status
 
     def restore(self) -> None:
-        """Restore the tables if another process has changed them."""
-        if self.writer.check():
+        """Restore the tables if another process has changed them, and cover new interfaces."""
+        has_new_ports = self._finder.update(self.engine.inventory, self.engine.networks)
+        if self.writer.check() or has_new_ports:
             self.commit()
 
     def maintain(self) -> None:

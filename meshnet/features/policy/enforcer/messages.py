@@ -35,6 +35,8 @@ class PortFact(NamedTuple):
     """A container's bridge port. ``is_undescribed`` is True while its labels are unknown.
 
     ``mac`` is in hexadecimal without separators, and ``addresses`` have no prefix length.
+    ``has_labels`` and ``bridges`` are those of an undescribed container's `Preview`. ``proxied``
+    has the fields of a `PortMapping` for each range of ports that Docker publishes.
     """
 
     interface_index: int
@@ -42,6 +44,9 @@ class PortFact(NamedTuple):
     addresses: tuple[str, ...]
     group_fwd_mask: int
     is_undescribed: bool
+    has_labels: bool = False
+    bridges: tuple[str, ...] = ()
+    proxied: tuple[tuple[str, str, int, int, int], ...] = ()
 
 
 class SettingsFact(NamedTuple):

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 from meshnet.features.policy.engine import rules
 from meshnet.features.policy.engine.address_sets import AddressSets, Source
 from meshnet.features.policy.engine.model import Direction, Policy
+from meshnet.features.policy.engine.proxies import ProxyClients
 from meshnet.linux.firewall.incremental.model import TableModel
 
 PolicyKey = tuple[str, Direction]
@@ -36,6 +37,9 @@ class Group(NamedTuple):
         return [(name, self.direction) for name in self.policies]
 
 
+_ChainKey = Group | PolicyKey | ProxyClients
+
+
 class Chains:
     """Maintains a chain for each group that is in use, and for each policy of those groups."""
 
@@ -45,8 +49,8 @@ class Chains:
         self._table = table
         self._sets = sets
         self._policies = policies
-        self._names: dict[Group | PolicyKey, str] = {}
-        self._references: Counter[Group | PolicyKey] = Counter()
+        self._names: dict[_ChainKey, str] = {}
+        self._references: Counter[_ChainKey] = Counter()
         self._sources: dict[PolicyKey, list[Source]] = {}
         self._numbers = count(1)
 
@@ -77,6 +81,22 @@ class Chains:
                     for source in self._sources.pop(key):
                         self._sets.release(source)
 
+    def acquire_proxy(self, clients: ProxyClients) -> str:
+        """Add a reference to the chain that accepts only ``clients``, and return its name."""
+        if self._retain(clients, "proxy"):
+            for source in rules.list_sources(policy := clients.policy):
+                self._sets.acquire(source)
+            ending = f"goto {rules.get_log_name(rules.REFUSED, 'ingress')}"
+            lines = (*rules.build_policy_rules(policy, self._sets), ending)
+            self._table.put_chain(self._names[clients], lines)
+        return self._names[clients]
+
+    def release_proxy(self, clients: ProxyClients) -> None:
+        """Remove a reference that `acquire_proxy` has added."""
+        if self._discard(clients):
+            for source in rules.list_sources(clients.policy):
+                self._sets.release(source)
+
     def refresh(self, changed: Iterable[PolicyKey]) -> None:
         """Rewrite the chains of those ``changed`` policies that are in use."""
         for key in changed:
@@ -92,14 +112,14 @@ class Chains:
             self._sets.release(source)
         self._table.put_chain(self._names[key], rules.build_policy_rules(policy, self._sets))
 
-    def _retain(self, key: Group | PolicyKey, prefix: str) -> bool:
+    def _retain(self, key: _ChainKey, prefix: str) -> bool:
         """Add a reference to a chain; return True if it is the first."""
         self._references[key] += 1
         if is_new := key not in self._names:
             self._names[key] = f"{prefix}{next(self._numbers)}"
         return is_new
 
-    def _discard(self, key: Group | PolicyKey) -> bool:
+    def _discard(self, key: _ChainKey) -> bool:
         """Remove a reference to a chain; return True if it was the last."""
         self._references[key] -= 1
         if is_unused := not self._references[key]:

@@ -15,6 +15,7 @@ from meshnet.features.policy.engine.chains import Chains, Group, PolicyKey
 from meshnet.features.policy.engine.guards import Element
 from meshnet.features.policy.engine.index import AnySelector, SelectorIndex, WorkloadIndex
 from meshnet.features.policy.engine.model import DIRECTIONS, Direction, Guards, Policy, Workload
+from meshnet.features.policy.engine.proxies import ProxyClients, list_proxy_elements
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.tables import POLICY, build_table_id, pack_ifname
 
@@ -31,6 +32,7 @@ class Subject(NamedTuple):
     is_guarded: bool
     filter_elements: tuple[Element, ...]
     guard_elements: tuple[Element, ...]
+    proxies: tuple[ProxyClients, ...]
 
     @property
     def is_isolated(self) -> bool:
@@ -162,20 +164,29 @@ class Compiler:
         port, (has_guards, exempt, can_filter) = workload.port, self._conditions
         is_exempt = any(selector.evaluate(workload) for selector in exempt)
         is_blocked = port is not None and bool(isolated) and not can_filter
-        guard_elements: Iterable[Element] = ()
-        if port is not None and is_blocked:
-            guard_elements = guards.list_blocking_elements(port)
-        elif port is not None and has_guards:
-            guard_elements = guards.list_guard_elements(
-                workload, port, is_exempt=is_exempt, is_isolated="ingress" in isolated
-            )
+        guard_elements: list[Element] = []
+        for each in workload.ports:
+            if is_blocked:
+                guard_elements += guards.list_blocking_elements(each)
+            elif has_guards:
+                guard_elements += guards.list_guard_elements(
+                    workload, each, is_exempt=is_exempt, is_isolated="ingress" in isolated
+                )
         if workload.is_host:
             self._link_host(groups)
+        filter_elements = (
+            [] if workload.is_host else [*self._list_filter_elements(workload, groups)]
+        )
+        proxies = []
+        if workload.proxied and "ingress" in isolated:
+            allowed = (rule for key in groups["ingress"].keys for rule in self.policies[key].rules)
+            for name, service, clients in list_proxy_elements(workload, allowed):
+                filter_elements.append((name, service, self._chains.acquire_proxy(clients)))
+                proxies.append(clients)
         subject = Subject(
             *(workload, groups, is_blocked),
             is_blocked or (port is not None and has_guards and not is_exempt),
-            () if workload.is_host else tuple(self._list_filter_elements(workload, groups)),
-            tuple(guard_elements),
+            *(tuple(filter_elements), tuple(guard_elements), tuple(proxies)),
         )
         for table, element in self._list_elements(subject):
             table.add_element(*element)
@@ -186,6 +197,8 @@ class Compiler:
             table.remove_element(*element)
         for group in subject.groups.values():
             self._chains.release(group)
+        for clients in subject.proxies:
+            self._chains.release_proxy(clients)
 
     def _link_host(self, groups: Mapping[Direction, Group]) -> None:
         for direction in DIRECTIONS:
@@ -201,7 +214,9 @@ class Compiler:
         self, workload: Workload, groups: Mapping[Direction, Group]
     ) -> Iterator[Element]:
         addresses = workload.addresses + workload.secondary
-        link_local = (guards.derive_link_local(workload.port.mac),) if workload.port else ()
+        link_local = tuple(guards.derive_link_local(each.mac) for each in workload.ports)
+        for address in workload.secondary:
+            yield f"secondary{VERSIONS[len(address)]}", address, ""
         for address in addresses + link_local:
             version = VERSIONS[len(address)]
             yield f"containers{version}", address, ""

@@ -106,7 +106,7 @@ class PolicyEngine:
         self.compiler.put_policies(name, policies)
 
     def _put_settings(self, settings: SettingsFact) -> None:
-        self._settings, networks = settings, list(map(ip_network, settings.networks))
+        self._settings, self.networks = settings, list(map(ip_network, settings.networks))
         self._skeleton = rules.build_skeleton(
-            settings.interface, networks, is_dedicated=settings.is_dedicated
+            settings.interface, self.networks, is_dedicated=settings.is_dedicated
         )

@@ -114,7 +114,9 @@ def list_guard_elements(
         return
     yield "senders", index, "from_guarded"
     yield "macs", index + port.mac + bytes(2), ""
-    for address in (*workload.addresses, derive_link_local(port.mac)):
+    # A container replies from the address that was dialled, through whichever interface its routes
+    # select: to a client on the mesh of a published port, or to a client in another subnet.
+    for address in (*workload.addresses, *workload.secondary, derive_link_local(port.mac)):
         yield f"own{VERSIONS[len(address)]}", index + address, ""
         if VERSIONS[len(address)] == 6:
             yield "targets6", index + address, ""

@@ -6,7 +6,7 @@ published before the pod starts, and is withdrawn even while the API server is u
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Any
 
@@ -22,7 +22,13 @@ from meshnet.features.policy.engine.attributes import (
     build_attributes,
     share_values,
 )
-from meshnet.features.policy.engine.model import BridgePort, NamedPort, Workload
+from meshnet.features.policy.engine.model import (
+    BridgePort,
+    NamedPort,
+    ProxiedPorts,
+    SecondaryPort,
+    Workload,
+)
 from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
 
 _Attributes = dict[str, tuple[str, ...]]
@@ -45,6 +51,7 @@ class Inventory:
         self._slots: dict[str, tuple[str, bytes]] = {}
         """The host and the encoded record of each workload; decoded ones need far more memory."""
         self._local_keys: dict[str, str] = {}
+        self._secondary_ports: Mapping[str, tuple[SecondaryPort, ...]] = {}
         self._nicknames: dict[str, str] = {}
         self._underlay: dict[str, tuple[bytes, ...]] = {}
         self._pods: dict[str, PodFact] = {}
@@ -78,6 +85,19 @@ class Inventory:
                 labels = dict(build_attribute(prefix, *label) for label in value or ())
                 _store(self._namespaces, key, None if value is None else labels)
                 self._changed_namespaces.add(key)
+
+    def list_container_ports(self) -> Iterator[tuple[str, int]]:
+        """Yield the key and the interface index of each local port, except those of pods."""
+        for key, port in self.ports.items():
+            if not (self._pod_prefix and key.startswith(self._pod_prefix)):
+                yield key, port.interface_index
+
+    def put_secondary_ports(self, found: Mapping[str, tuple[SecondaryPort, ...]]) -> bool:
+        """Replace all containers' secondary ports; return True if any has changed."""
+        previous, self._secondary_ports = self._secondary_ports, found
+        changed = [key for key in {*previous, *found} if previous.get(key) != found.get(key)]
+        self._changed.update(changed)
+        return bool(changed)
 
     def take_changes(self) -> Iterator[tuple[str, Workload | None]]:
         """Yield each workload that may have changed since the last call; None if it is gone."""
@@ -167,11 +187,23 @@ class Inventory:
             is_local,
             is_pending,
             BridgePort(port.interface_index, bytes.fromhex(port.mac)) if port else None,
-            tuple(each.packed for each in entry.local_addresses) if is_local else (),
-            (GATEWAY_BRIDGE,) if is_pending and entry.id.startswith(DOCKER_PREFIX) else (),
-            self._underlay.get(host, ()) if entry.kind == "host" else (),
+            underlay=self._underlay.get(host, ()) if entry.kind == "host" else (),
         )
+        if is_local:
+            workload = self._add_secondary(workload, entry, port)
         return self._describe_pod(workload, dict(entry.labels)) if is_pod else workload
+
+    def _add_secondary(self, workload: Workload, entry: Entry, port: PortFact | None) -> Workload:
+        """Add a local container's presence on its runtime's own bridges."""
+        found = self._secondary_ports.get(entry.id, ())
+        is_starting = workload.is_pending and entry.id.startswith(DOCKER_PREFIX)
+        return workload._replace(
+            secondary=_merge_secondary([each.packed for each in entry.local_addresses], found),
+            secondary_ports=tuple(each.port for each in found),
+            undescribed_bridges=(GATEWAY_BRIDGE, *(port.bridges if port else ())) * is_starting,
+            has_labels=is_starting and port is not None and port.has_labels,
+            proxied=tuple(_parse_proxied(*each) for each in (port.proxied if port else ())),
+        )
 
     def _describe_pod(self, workload: Workload, labels: dict[str, str]) -> Workload:
         """Add what the API knows. A pod is pending until the API shows it and its namespace."""
@@ -195,6 +227,22 @@ class Inventory:
             attributes=attributes,
             is_pending=pod.namespace not in self._namespaces,
         )
+
+
+def _merge_secondary(reported: list[bytes], found: tuple[SecondaryPort, ...]) -> tuple[bytes, ...]:
+    """Add the addresses of the interfaces that a container's runtime has not ``reported``.
+
+    A container that has removed a reported address may have replaced it, so it gets no other.
+    """
+    if not {address for each in found for address in each.addresses}.issuperset(reported):
+        return tuple(reported)
+    unreported = (each.addresses for each in found if set(reported).isdisjoint(each.addresses))
+    return (*reported, *(address for addresses in unreported for address in addresses))
+
+
+def _parse_proxied(protocol: str, host_address: str, *ports: int) -> ProxiedPorts:
+    address = ip_address(host_address or 0)
+    return ProxiedPorts(protocol, b"" if address.is_unspecified else address.packed, *ports)
 
 
 def _share_label(key: str, value: str) -> tuple[str, str]:

@@ -39,11 +39,29 @@ class BridgePort(NamedTuple):
     mac: bytes
 
 
+class SecondaryPort(NamedTuple):
+    """A container's port on another bridge of its host, and the addresses of its interface."""
+
+    port: BridgePort
+    addresses: tuple[bytes, ...]
+
+
+class ProxiedPorts(NamedTuple):
+    """A range of ports that Docker publishes on ``host_address``, or on all if that is empty."""
+
+    protocol: str
+    host_address: bytes
+    host_port: int
+    port: int
+    size: int
+
+
 class Workload(NamedTuple):
     """A container, pod or host. All addresses are packed.
 
     While it ``is_pending``, its runtime has not described it, so that an absent attribute is
-    unknown. ``secondary`` are a local container's addresses on its runtime's own bridges, and
+    unknown; if it ``has_labels`` already, only its names are. ``secondary`` are a local container's
+    addresses on its runtime's own bridges, and ``secondary_ports`` its ports there.
     ``undescribed_bridges`` name those on which it may have an address that is not known yet.
     ``underlay`` are the addresses of a host's Kubernetes Node.
     """
@@ -57,6 +75,13 @@ class Workload(NamedTuple):
     secondary: tuple[bytes, ...] = ()
     undescribed_bridges: tuple[str, ...] = ()
     underlay: tuple[bytes, ...] = ()
+    has_labels: bool = False
+    secondary_ports: tuple[BridgePort, ...] = ()
+    proxied: tuple[ProxiedPorts, ...] = ()
+
+    @property
+    def ports(self) -> tuple[BridgePort, ...]:
+        return (self.port, *self.secondary_ports) if self.port else ()
 
     @property
     def is_host(self) -> bool:
@@ -85,7 +110,7 @@ class Selector(NamedTuple):
         result: bool | None = True
         for key, values, is_negated in self.requirements:
             own = workload.attributes.get(key)
-            if own is None and workload.is_pending:
+            if own is None and workload.is_pending and (key == NAME or not workload.has_labels):
                 result = None
             elif is_negated == (own is not None and (values is None or not values.isdisjoint(own))):
                 return False

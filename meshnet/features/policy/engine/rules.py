@@ -40,6 +40,7 @@ LOG_TIMEOUT_S = 24 * 3600
 MAX_LOGGED_FLOWS = 4096
 """The size of each set of refused flows."""
 
+_SERVICE = ("inet_proto", "inet_service")
 SETS = {
     name: type_
     for version in IP_FAMILIES
@@ -50,8 +51,13 @@ SETS = {
         f"itself{version}": SetType((address, address)),
         f"containers{version}": SetType((address,)),
         f"dns_clients{version}": SetType((address,)),
+        f"secondary{version}": SetType((address,)),
+        f"proxied{version}": SetType((address, *_SERVICE), is_verdict_map=True),
     }.items()
-} | {f"undescribed_{direction}": SetType(("ifname",)) for direction in DIRECTIONS}
+} | {
+    "proxied": SetType(_SERVICE, is_verdict_map=True),
+    **{f"undescribed_{direction}": SetType(("ifname",)) for direction in DIRECTIONS},
+}
 """The skeleton's sets. ``containers`` has all addresses of the local containers and pods."""
 
 # A line with {ip} or {v} is repeated for each IP version. The chains `host_ingress` and
@@ -59,6 +65,8 @@ SETS = {
 #
 # A container's interface on its runtime's bridge could inject packets with another's overlay
 # address. While the container's own address there is unknown, all unknown addresses are refused.
+# Conversely, a secondary address opens no connection on the overlay: on the next host, the same
+# address belongs to another container.
 #
 # IPVS sends the packets that it balances through the output hook, with the client's address.
 _SKELETON = """
@@ -72,6 +80,8 @@ chain always_to_host {{
   jump always
   {ip} saddr @dns_clients{v} meta l4proto {{ tcp, udp }} th dport {dns_port} accept
   ip saddr @dns_clients4 ct status dnat ct original ip daddr {dns_address} accept
+  iifname @undescribed_egress meta l4proto {{ tcp, udp }} th dport {dns_port} accept
+  iifname @undescribed_egress ct status dnat ct original ip daddr {dns_address} accept
 }}
 chain egress {{
   iifname @undescribed_egress {ip} saddr != @containers{v} drop
@@ -84,6 +94,7 @@ chain ingress {{
 chain forward_egress {{
   type filter hook forward priority filter - 10;
   ct state established,related accept
+  iifname "{interface}" {ip} saddr @secondary{v} drop
   iifname != "{interface}" {ip} saddr {overlay} oifname "{interface}" drop
   iifname != "{interface}" {ip} saddr {overlay} {ip} daddr @containers{v} drop
   jump always
@@ -98,8 +109,16 @@ chain forward_ingress {{
 chain input_egress {{
   type filter hook input priority filter - 10;
   ct state established,related accept
+  iifname "{interface}" {ip} saddr @secondary{v} drop
   jump always_to_host
   goto egress
+}}
+chain input_proxied {{
+  type filter hook input priority filter - 8;
+  ct state established,related accept
+  iif lo accept
+  {ip} daddr . meta l4proto . th dport vmap @proxied{v}
+  meta l4proto . th dport vmap @proxied
 }}
 chain input_ingress {{
   type filter hook input priority filter - 9;
