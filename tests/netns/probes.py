@@ -38,8 +38,8 @@ _KINDS = {
 _NOT_SENT = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EPERM)
 _SCTP_INIT, _SCTP_INIT_ACK = 1, 2
 # A probe that reused a port could match the conntrack entry of an earlier, allowed one. The range
-# lies below the kernel's ephemeral ports.
-_SOURCE_PORTS = defaultdict(lambda: itertools.cycle(range(10_000, 32_000)))
+# lies above the kubelet's ports, and below the NodePorts and the kernel's ephemeral ports.
+_SOURCE_PORTS = defaultdict(lambda: itertools.cycle(range(11_000, 30_000)))
 _TOKENS = itertools.count(1)
 
 
