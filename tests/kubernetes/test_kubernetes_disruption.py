@@ -1,4 +1,4 @@
-"""Pods keep their connections through a crash, a rolling update and an API server outage."""
+"""Connections and isolation survive a crash, a rolling update and an API server outage."""
 
 from __future__ import annotations
 
@@ -6,10 +6,19 @@ import json
 import os
 import signal
 
+import pytest
+
 from kubernetes.addon import DEFAULT_NODES, get_condition
 from kubernetes.hosts import wait_until
+from kubernetes.policies import assert_isolation
 from kubernetes.traffic import MARKER, Capture, Stream
 from kubernetes.workloads import start_pod, wait_for_response
+
+
+@pytest.fixture
+def isolation(add_on, pods):
+    with assert_isolation(add_on.cluster, pods):
+        yield
 
 
 def get_ready_transitions(cluster):
@@ -49,6 +58,7 @@ def roll_out_under_traffic(add_on, pods):
     return first.list_pauses_s() + second.list_pauses_s()
 
 
+@pytest.mark.usefixtures("isolation")
 def test_connections_survive_sigkill_of_the_node(add_on, pods):
     transitions = get_ready_transitions(add_on.cluster)
     with Stream(pods["a"], pods["b"]) as local, Stream(pods["a"], pods["c"]) as remote:
@@ -61,6 +71,7 @@ def test_connections_survive_sigkill_of_the_node(add_on, pods):
     assert get_ready_transitions(add_on.cluster) == transitions
 
 
+@pytest.mark.usefixtures("isolation")
 def test_pods_keep_their_network_during_an_api_server_outage(add_on, pods):
     cluster = add_on.cluster
     with Stream(pods["a"], pods["c"]) as restarted, Stream(pods["a"], pods["d"]) as undisturbed:
@@ -79,6 +90,7 @@ def test_pods_keep_their_network_during_an_api_server_outage(add_on, pods):
     wait_until(lambda: not any(map(add_on.list_troubles, DEFAULT_NODES)), "the troubles to end")
 
 
+@pytest.mark.usefixtures("isolation")
 def test_rolling_update_resets_no_connection_and_keeps_the_nodes_ready(add_on, pods):
     roll_out_under_traffic(add_on, pods)
     check_new_pod(add_on, "n3", pods["a"])

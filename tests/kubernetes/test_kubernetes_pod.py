@@ -6,6 +6,7 @@ import pytest
 
 from kubernetes.addon import DAEMON_SET, MANIFEST, get_condition, is_ready
 from kubernetes.hosts import wait_until
+from kubernetes.policies import STANDARD_POLICIES
 from kubernetes.traffic import Stream
 from kubernetes.workloads import PLACEMENT, ensure_standard_pods, wait_for_response
 
@@ -150,6 +151,8 @@ def test_the_cleanup_removes_everything_and_a_fresh_install_works(add_on, pods):
     for node, program in zip(cluster.nodes, ("iptables-nft", "iptables-legacy"), strict=False):
         node.run(program, "-P", "FORWARD", "DROP")
         wait_until(lambda n=node, p=program: "mesh" in n.run(p, "-S"), "the ACCEPT rules")
+    cluster.apply(*STANDARD_POLICIES)
+    wait_until(lambda: "policy" in cluster.host("n1").run("nft", "list", "tables"), "the policies")
     assert all(map(list_remains, cluster.nodes))
 
     cluster.kubectl("apply", f"--filename={CLEANUP}")

@@ -84,7 +84,7 @@ def wait_for_pods(cluster: Cluster, *names: str) -> dict[str, Pod]:
     def find() -> dict[str, Pod]:
         resources = {each["metadata"]["name"]: each for each in cluster.get("pods")}
         assert all(name in resources and is_ready(resources[name]) for name in names)
-        return {name: _locate(cluster, resources[name]) for name in names}
+        return {name: locate_pod(cluster, resources[name]) for name in names}
 
     return wait_until(find, f"the pods {', '.join(names)}")
 
@@ -111,9 +111,12 @@ def ensure_standard_pods(cluster: Cluster) -> dict[str, Pod]:
     return wait_for_pods(cluster, *PLACEMENT)
 
 
-def _locate(cluster: Cluster, resource: dict[str, Any]) -> Pod:
+def locate_pod(
+    cluster: Cluster, resource: dict[str, Any], statuses: str = "containerStatuses"
+) -> Pod:
+    """Find the process of a pod's first container, or first init container."""
     node = cluster.host(resource["spec"]["nodeName"])
-    container = resource["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
+    container = resource["status"][statuses][0].get("containerID", "none").rpartition("/")[2]
     pids = [pid for pid in node.find_pids(f"**/{container}") if _is_init(pid)]
     assert pids, "the container does not run"
     return Pod(resource["metadata"]["name"], node, resource["status"]["podIP"], pids[0])

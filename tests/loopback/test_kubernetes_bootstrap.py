@@ -17,11 +17,18 @@ from meshnet.features import load
 from meshnet.features.ipam import RANGE
 from meshnet.features.kubernetes import bootstrap
 from meshnet.features.kubernetes.membership.snapshot import read_snapshot, write_snapshot
+from meshnet.features.kubernetes.policy.marker import read_marker
 from meshnet.settings.options import EXIT_USAGE, NodeConfig, parse_options
 from meshnet.wire.identity import psk_of_password
 from support.kubernetes_api import ApiCall, MockApiServer
 from support.kubernetes_hosts import install_add_on, read_secret, write_secret
-from support.kubernetes_objects import make_config_map, make_namespace, make_node, make_secret
+from support.kubernetes_objects import (
+    make_config_map,
+    make_namespace,
+    make_network_policy,
+    make_node,
+    make_secret,
+)
 from support.node_process import environment
 
 KEY = bytes(range(32))
@@ -58,6 +65,19 @@ def put_ranges(server: MockApiServer, proxy: str, kubeadm: str) -> None:
         ("kubeadm-config", "ClusterConfiguration", f"networking:\n  podSubnet: '{kubeadm}'"),
     ):
         server.put(make_config_map(name, "kube-system", {key: text}))
+
+
+def test_a_new_host_learns_whether_to_expect_policies(
+    server: MockApiServer, tmp_path: Path
+) -> None:
+    prepare(server)
+    server.put(make_network_policy("deny", {}))
+    prepare(server, "--no-network-policy")
+    server.fail(403, resource="networkpolicies", times=1)
+    prepare(server)
+    assert not read_marker(tmp_path)
+    prepare(server)
+    assert read_marker(tmp_path)
 
 
 def test_the_program_prints_variables_and_no_secret(server: MockApiServer, tmp_path: Path) -> None:

@@ -267,12 +267,16 @@ def test_trouble_that_a_restart_has_ended_is_resolved(server, tmp_path, monkeypa
 def test_missing_permissions_and_a_rejected_token_are_named(server, tmp_path):
     for verb, resource in [("list", "pods"), ("patch", "nodes/status"), ("create", "events")]:
         server.fail(403, verb, resource)
+    server.fail(403, "list", "networkpolicies")
 
     async def test():
         async with run_node(server, tmp_path) as running:
             await until(lambda: len(running.find_troubles("kubernetes-forbidden")) == 3)
             texts = " ".join(running.find_troubles("kubernetes-forbidden"))
             assert all(resource in texts for resource in ("pods", "nodes/status", "events"))
+            await until(
+                lambda: "networkpolicies" in str(running.find_troubles("kubernetes-forbidden"))
+            )
             server.faults.clear()
             await until(lambda: not running.find_troubles("kubernetes-forbidden"))
             server.token = "another"

@@ -50,6 +50,12 @@ def test_the_shipped_manifests_are_current(name, arguments, monkeypatch):
         ["--api-server", "https://192.0.2.1:6443", "--cipher", "chacha20-poly1305,aegis-128l"],
         ["--trusted-subnets", "192.0.2.0/24,198.51.100.0/24", "--trusted-subnets", "10.0.0.0/8"],
         ["--label", "site=New York, NY", "--label", "a=$(HOME)$$", "--network", 'no: "ü" #{'],
+        [
+            "--no-network-policy",
+            "--port-guards",
+            "--unguarded-namespace=a",
+            "--unguarded-namespace=no",
+        ],
         ["--metrics", "", "--status-addr", "[::1]:7000", "--listen", ":7001"],
     ],
 )
@@ -85,6 +91,7 @@ def test_the_node_in_the_pod_gets_exactly_the_options(arguments, monkeypatch):
         "--mut=1300",
         "--api-server=ftp://a",
         "--namespace=Mesh",
+        "--unguarded-namespace=Mesh",
         "--namespace=",
         "--image=a\nb: c",
         "--image-pull-secret=a}",

@@ -30,7 +30,11 @@ if TYPE_CHECKING:
 
 @contextlib.asynccontextmanager
 async def provide_source(node: Node) -> AsyncIterator[PolicySource]:
-    """Register the source and the hook, which stay in force while the feature restarts."""
+    """Register the source and the hook, which stay in force while the feature restarts.
+
+    This must not wait for I/O, or the feature ``policy`` could start without the source, and remove
+    an earlier run's rules.
+    """
     cluster = await node.shared(provide_cluster).start()
     sources = await node.shared(provide_sources).start()
     admission = await node.shared(provide_admission).start()
@@ -45,7 +49,7 @@ async def provide_source(node: Node) -> AsyncIterator[PolicySource]:
         cluster,
         map_nodes,
         sources.notify,
-        had_policies=is_enabled and await asyncio.to_thread(read_marker, state_dir),
+        had_policies=is_enabled and read_marker(state_dir),
         unguarded_namespaces=node.settings[UNGUARDED_NAMESPACES],
     )
     cluster.listeners.append(source.handle_message)

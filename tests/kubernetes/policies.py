@@ -1,0 +1,77 @@
+"""Keeps a NetworkPolicy on the standard pods, and probes it while a test disrupts the add-on."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from kubernetes.cluster import Cluster
+from kubernetes.workloads import Pod
+from netns.probes import Probe, Prober
+
+_PORT = 81
+_ROUND_S = 0.05
+
+
+def build_policy(name: str, namespace: str, spec: object) -> dict[str, Any]:
+    return {
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": name, "namespace": namespace},
+        "spec": spec,
+    }
+
+
+def _select(*names: str) -> dict[str, Any]:
+    requirement = {"key": "pod", "operator": "In", "values": names}
+    return {"podSelector": {"matchExpressions": [requirement]}}
+
+
+STANDARD_POLICIES = (
+    build_policy("in", "default", _select("b", "c") | {"ingress": [{"from": [_select("a", "d")]}]}),
+    build_policy("out", "default", _select("b") | {"policyTypes": ["Egress"]}),
+)
+"""Only the pods a and d reach b and c, and b reaches nothing."""
+
+
+@contextlib.contextmanager
+def assert_isolation(cluster: Cluster, pods: dict[str, Pod]) -> Iterator[None]:
+    """Apply `STANDARD_POLICIES`, and assert that no forbidden packet arrives within the context."""
+
+    def list_probes(*pairs: str) -> list[Probe]:
+        return [
+            Probe(pods[client], pods[server], pods[server].address, _PORT, protocol, name=client)
+            for client, server in pairs
+            for protocol in ("tcp", "udp")
+        ]
+
+    def probe_until_stopped() -> set[Probe]:
+        leaked: set[Probe] = set()
+        while not stopped.is_set():
+            with prober.start(refused) as attempt:
+                prober.poll(_ROUND_S)
+            leaked |= attempt.arrived
+        return leaked
+
+    allowed, refused = list_probes("ab", "ac", "db"), list_probes("ba", "bd", "cb")
+    # A node reaches only its own pods, so this probe depends on n2's rules alone.
+    refused.append(Probe(cluster.host("n3"), pods["c"], pods["c"].address, _PORT, name="n3"))
+    stopped = threading.Event()
+    cluster.apply(*STANDARD_POLICIES)
+    try:
+        with Prober() as prober, ThreadPoolExecutor(1) as pool:
+            prober.expect(allowed, refused)
+            probing = pool.submit(probe_until_stopped)
+            try:
+                yield
+            finally:
+                stopped.set()
+            assert probing.result() == set()
+            prober.check(allowed, refused)
+    finally:
+        if not cluster.hub.is_started("kube-apiserver"):
+            cluster.start_api_server()
+        cluster.kubectl("delete", "networkpolicies", "--all")
