@@ -6,6 +6,7 @@ would add about 40 % to the node's memory and double its start-up time.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import errno
 import os
@@ -138,7 +139,8 @@ def request_batch(
     Returns the errno of each rejected request, by index. Raises OSError for socket errors.
     """
     errors: dict[int, int] = {}
-    with _open_batch_socket(protocol, _BATCH_BYTES) as s:
+    with open_batch_socket(protocol) as s:
+        _resize_buffers(s, _BATCH_BYTES)
         first, size_bytes = 0, 0
         # Every request may fail, and a user namespace grants a smaller buffer than requested.
         max_batch_size = s.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // _ERROR_RESPONSE_BYTES
@@ -160,35 +162,45 @@ def apply_batch(requests: Sequence[RequestMessage]) -> None:
 
 
 def request_transaction(
-    begin: RequestMessage, requests: Sequence[RequestMessage], end: RequestMessage, protocol: int
+    s: socket.socket, begin: RequestMessage, requests: Sequence[RequestMessage], end: RequestMessage
 ) -> None:
-    """Run netlink requests between ``begin`` and ``end`` as one atomic batch. Raises OSError."""
+    """Run requests between ``begin`` and ``end`` as one atomic batch. Raises OSError.
+
+    ``s`` comes from `open_batch_socket`, and may serve many transactions.
+    """
     # Not all kernels acknowledge the batch end message.
     data = _pack_batch((begin, *requests, end), 0, len(requests))
-    with _open_batch_socket(protocol, len(data)) as s:
-        s.send(data)
-        for number in _read_errors(s, len(requests)).values():
-            raise OSError(number, os.strerror(number))
+    _resize_buffers(s, len(data))
+    with contextlib.suppress(BlockingIOError):  # Discard the responses to a failed transaction.
+        while s.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT):
+            pass
+    s.send(data)
+    for number in _read_errors(s, len(requests)).values():
+        raise OSError(number, os.strerror(number))
 
 
-def _open_batch_socket(protocol: int, size_bytes: int) -> socket.socket:
-    """Open a netlink socket with buffers for a batch of this size and its error responses."""
+def open_batch_socket(protocol: int) -> socket.socket:
+    """Open a netlink socket for batches of requests. Raises OSError."""
     s = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
     try:
         s.bind((0, 0))
-        for force, plain, buffer_bytes in (
-            (_SO_SNDBUFFORCE, socket.SO_SNDBUF, 2 * size_bytes + _RECEIVE_BYTES),
-            (_SO_RCVBUFFORCE, socket.SO_RCVBUF, 8 * size_bytes + _RECEIVE_BYTES),
-        ):
-            try:
-                s.setsockopt(socket.SOL_SOCKET, force, buffer_bytes)
-            except PermissionError:  # In a user namespace, the unprivileged limit applies.
-                s.setsockopt(socket.SOL_SOCKET, plain, buffer_bytes)
         s.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)
     except OSError:
         s.close()
         raise
     return s
+
+
+def _resize_buffers(s: socket.socket, size_bytes: int) -> None:
+    """Size a socket's buffers for a batch and its error responses."""
+    for force, plain, buffer_bytes in (
+        (_SO_SNDBUFFORCE, socket.SO_SNDBUF, 2 * size_bytes + _RECEIVE_BYTES),
+        (_SO_RCVBUFFORCE, socket.SO_RCVBUF, 8 * size_bytes + _RECEIVE_BYTES),
+    ):
+        try:
+            s.setsockopt(socket.SOL_SOCKET, force, buffer_bytes)
+        except PermissionError:  # In a user namespace, the unprivileged limit applies.
+            s.setsockopt(socket.SOL_SOCKET, plain, buffer_bytes)
 
 
 def _pack_batch(requests: Sequence[RequestMessage], first: int, acknowledged: int) -> bytes:

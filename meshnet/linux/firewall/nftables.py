@@ -23,6 +23,7 @@ from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
     Flags,
     exchange,
+    open_batch_socket,
     pack_attr,
     pack_str,
     parse_attrs,
@@ -206,8 +207,12 @@ def remove_table(table: TableId) -> None:
         load(f"delete table {table.family} {table.name}\n")
 
 
-def change_elements(changes: Iterable[ElementChange]) -> None:
-    """Apply changes to the elements of nftables sets in one transaction. Raises OSError."""
+def change_elements(changes: Iterable[ElementChange], reused: socket.socket | None = None) -> None:
+    """Apply changes to the elements of nftables sets in one transaction. Raises OSError.
+
+    Closing a socket after a deletion waits for an RCU grace period (nft_rcv_nl_event in Linux), so
+    a frequent caller passes a ``reused`` one from `open_batch_socket`.
+    """
     requests = []
     for table, name, add, remove in changes:
         for message_type, flags, pending in (
@@ -221,7 +226,9 @@ def change_elements(changes: Iterable[ElementChange]) -> None:
     if requests:
         header = _HEADER.pack(0, 0, _SUBSYSTEM)
         begin, end = ((kind, int(Flags.ACK), header) for kind in (_BATCH_BEGIN, _BATCH_END))
-        request_transaction(begin, requests, end, NETLINK_NETFILTER)
+        with contextlib.ExitStack() as stack:
+            s = reused or stack.enter_context(open_batch_socket(NETLINK_NETFILTER))
+            request_transaction(s, begin, requests, end)
 
 
 def list_tables() -> list[TableId]:
