@@ -73,6 +73,11 @@ class NumberedStream(contextlib.ExitStack):
                 while True:
                     self._arrived.add(int.from_bytes(self._in.recv(4), "big"))
 
+    def count_arrived(self) -> int:
+        """Return the number of datagrams that have arrived. Asserts that some were sent."""
+        assert len(self._sent_at) > len(self._errors)
+        return len(self._arrived)
+
     def list_lost(self) -> list[int]:
         """Return the datagrams lost so far, once later ones arrive. Asserts that no send failed."""
         count = len(self._sent_at)

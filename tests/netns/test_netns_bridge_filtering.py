@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import select
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
+from meshnet.linux.firewall import host_firewall, table_writer
 from meshnet.linux.firewall.host_firewall import HostFirewall, list_own_kinds, remove_rules
 from meshnet.linux.firewall.interfaces import read_interfaces, read_uplinks
 from meshnet.linux.firewall.isolation_rules import Policy
+from meshnet.linux.firewall.nftables import NotificationSocket
 from meshnet.linux.firewall.tables import Ruleset
 from meshnet.linux.links import find_link, set_group_fwd_mask
 from netns.firewalls import set_br_netfilter
@@ -133,3 +138,43 @@ def test_group_forwarding_mask_of_a_port_is_set_and_read(host):
 
     assert in_namespace(host.namespace, set_and_read) == (0, 0xFFFD)
     assert "group_fwd_mask 0xfffd" in host.run("ip -d link show port0")
+
+
+def test_policy_updates_cause_no_survey_even_if_their_notifications_are_late(host, monkeypatch):
+    host.add_policy_tables()
+    notifications = in_namespace(
+        host.namespace, lambda: NotificationSocket(host.firewall.ignore_generation)
+    )
+
+    def update_policy(number):
+        host.run(f"nft add chain inet meshnet_policy_{BRIDGE} group{number}")
+
+    def drain():
+        while select.select([notifications], [], [], 0)[0]:
+            notifications.drain()
+
+    with contextlib.closing(notifications):
+        for number in range(2):
+            update_policy(number)
+            drain()
+        host.apply(FILTERING)
+        drain()
+        revision = in_namespace(host.namespace, host.firewall.read_revision)
+        surveys = []
+
+        def survey(previous):
+            surveys.append(previous)
+            return previous
+
+        monkeypatch.setattr(host_firewall, "survey_firewall", survey)
+        # The event loop reads the notifications while the firewall's thread waits for them.
+        sleeps = []
+        clock = SimpleNamespace(monotonic=sleeps.__len__, sleep=lambda _: sleeps.append(drain()))
+        monkeypatch.setattr(table_writer, "time", clock)
+        update_policy(2)
+        host.apply(FILTERING)
+        assert surveys == []
+        assert in_namespace(host.namespace, host.firewall.read_revision) == revision
+        host.run("nft add table ip other")
+        host.apply(FILTERING)
+        assert surveys

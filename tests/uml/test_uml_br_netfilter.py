@@ -10,6 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from meshnet.linux.firewall import bridge_sysctls
 from meshnet.linux.firewall.br_netfilter import BridgeNetfilter
 from meshnet.linux.links import create_bridge, delete_link, find_link
 from meshnet.node.install import paths
@@ -52,4 +53,27 @@ def test_module_is_loaded_by_a_process_that_has_no_modprobe(monkeypatch):
     finally:
         delete_link(find_link("pods").index)
         # The module would filter the bridges of all later tests in this guest.
+        subprocess.run(["modprobe", "-r", "br_netfilter"], check=True)
+
+
+def test_unloaded_module_is_loaded_again_or_reported(monkeypatch):
+    create_bridge("pods", bytes.fromhex("020000000001"), 1500)
+    netfilter = BridgeNetfilter()
+
+    def apply():
+        netfilter.prepare(find_link("pods"), [4, 6], is_kubernetes=False)
+        return netfilter.enable(find_link("pods"))
+
+    # The guest's root file system is an overlay that vanishes with it.
+    (blacklist := Path("/etc/modprobe.d/meshnet-test.conf")).parent.mkdir(exist_ok=True)
+    monkeypatch.setattr(bridge_sysctls, "_MIN_INDEPENDENT_DOCKER", (0, 0))
+    try:
+        for _ in range(2):
+            assert (apply(), read_sysctls()) == ("", {"0"})
+            subprocess.run(["rmmod", "br_netfilter"], check=True)  # This keeps the bridges.
+        blacklist.write_text("install br_netfilter /bin/false\n")
+        assert "br_netfilter" in apply()
+    finally:
+        blacklist.unlink(missing_ok=True)
+        delete_link(find_link("pods").index)
         subprocess.run(["modprobe", "-r", "br_netfilter"], check=True)

@@ -26,6 +26,7 @@ from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import NAT
 from meshnet.linux.firewall.probes import (
     COUNTER_TABLE,
+    POLICY_MARK,
     Target,
     Traffic,
     build_counter_table,
@@ -221,11 +222,13 @@ def _build_frames(host: Interfaces, targets: Sequence[Target]) -> dict[Path, byt
 
 
 def _read_counts(targets: Sequence[Target]) -> dict[Path, Count]:
-    """Return the counters of the targets' tables, omitting the tables that do not exist."""
+    """Return the counters of the targets' tables, omitting missing and outdated tables."""
     counts = {}
     for target in targets:
         table = build_table_id(IP_FAMILIES[target.version], COUNTER_TABLE, target.interface)
         counters = nftables.read_counters(table)
+        if POLICY_MARK not in counters and inspection.has_policy_rules(target.interface):
+            continue  # The first policy has just arrived, and the table still counts its drops.
         for traffic in Traffic if counters else ():
             early, late = (counters.get(f"{stage}_{traffic}", 0) for stage in ("early", "late"))
             counts[Path(target.version, traffic)] = Count(early, late)

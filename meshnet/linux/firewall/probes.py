@@ -23,6 +23,8 @@ from meshnet.wire.offload.segmentation import internet_checksum
 
 COUNTER_TABLE = "probe"
 """The kind of table that holds the counters."""
+POLICY_MARK = "after_policy"
+"""An unused counter that marks the tables whose counts exclude the policy's drops."""
 STAGES = {"early": -1000, "late": 1000}
 """The priorities of the counting chains. Those of iptables range from -150 to 50 on these hooks."""
 # The policy's base chains have the priorities -10 and -9.
@@ -146,6 +148,7 @@ def build_counter_table(target: Target) -> Table:
     ip = IP_FAMILIES[target.version]
     # The kernel dumps counters in this order, so a packet in flight never appears to be dropped.
     parts = [f"counter {stage}_{traffic} {{ }}\n" for stage in STAGES for traffic in Traffic]
+    parts += [f"counter {POLICY_MARK} {{ }}\n"] if target.has_policy else []
     for stage, priority in STAGES.items():
         fields = {
             "stage": stage,
