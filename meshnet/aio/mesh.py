@@ -398,6 +398,11 @@ class Mesh:
         """True once this peer has fetched all that any one neighbour had when its link came up."""
         return self._running_engine.gossip.has_synced
 
+    @property
+    def is_syncing(self) -> bool:
+        """True while this peer has a link, but `has_synced` is still false."""
+        return bool(self._running_engine.gossip.neighbours) and not self.has_synced
+
     async def wait_synced(self) -> None:
         """Wait until `has_synced` is true. Raises LocalProtocolError if the mesh stops."""
         await self._waits.wait_synced()

@@ -20,7 +20,7 @@ from meshnet.linux.bridge import is_node_device
 from meshnet.linux.firewall.tables import Ruleset
 
 # A host without targets cannot know whether it has peers. They redial it within this time.
-_REDIAL_TIMEOUT_S = 60.0
+_SYNC_TIMEOUT_S = 60.0
 
 
 async def open_host(node: Node, sources: Sources) -> PolicyHost:
@@ -74,12 +74,14 @@ class PolicyHost:
             await self._firewall.apply()
 
     async def wait_for_policies(self) -> None:
-        """Wait for another host's policies if this host has rules, but has lost its state."""
+        """Wait for another host's policies, as this host may have lost its own with its state."""
         mesh = self._node.mesh
         has_other_cause = bool(self._sources.all) or self._node.settings[PORT_GUARDS]
-        if self.has_rules and not mesh.has_channel(*CHANNEL) and not has_other_cause:
+        has_lost_state = self.has_rules and not (mesh.has_channel(*CHANNEL) or has_other_cause)
+        if has_lost_state or mesh.is_syncing:
+            timeout_s = None if has_lost_state and mesh.targets() else _SYNC_TIMEOUT_S
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if mesh.targets() else _REDIAL_TIMEOUT_S):
+                async with asyncio.timeout(timeout_s):
                     await mesh.wait_synced()
 
     async def watch_ports(self) -> Callable[[], bool]:

@@ -126,9 +126,9 @@ async def _install_gate(node: Node) -> AsyncIterator[None]:
 async def _wait_for_first_exchange(mesh: Mesh) -> None:
     """Wait until a host that is joining a mesh has its policies. Raises MeshError on a timeout.
 
-    A host that reaches no peer, or that already has policies, goes by what it knows.
+    A host that reaches no peer goes by what it knows, as IPAM does.
     """
-    if mesh.has_synced or mesh.has_channel(*CHANNEL) or not mesh.connected_peers():
+    if not mesh.is_syncing:
         return
     try:
         async with asyncio.timeout(_FIRST_EXCHANGE_TIMEOUT_S):

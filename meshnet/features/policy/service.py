@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from meshnet.aio.tasks import watch_events
 from meshnet.errors import MeshError
-from meshnet.events import ChannelChanged, PeerDiscovered, PeerReachable, PeerRemoved
+from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
 from meshnet.feature import Node
 from meshnet.features.attach import Admission, provide_admission, provide_ports
 from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
@@ -238,7 +238,7 @@ class PolicyService:
                 self.wake()
 
     async def _watch_mesh(self) -> None:
-        kinds = ChannelChanged, PeerDiscovered, PeerReachable, PeerRemoved
+        kinds = ChannelChanged, PeerReachable, PeerRemoved
         listed: set[PeerName] = set()
         async for event in watch_events(self._mesh, *kinds):
             match event:
@@ -246,7 +246,7 @@ class PolicyService:
                     hosts = {self._mesh.name, *listed, *self.endpoints.value.hosts()}
                 case ChannelChanged(channel, changes):
                     hosts = {change.host for change in changes} if channel == ENDPOINTS else set()
-                case PeerDiscovered() | PeerReachable() | PeerRemoved():
+                case PeerReachable() | PeerRemoved():
                     hosts = {event.peer}
             if hosts:
                 listed |= hosts
