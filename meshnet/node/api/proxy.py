@@ -80,8 +80,6 @@ async def respond_or_proxy(
         response = await _respond_locally(mesh, routes, request)
     else:
         response = await call_handler(partial(_proxy, mesh, send, host), request)
-    if isinstance(response, Stream):
-        return response
     # Older releases ignore ``host`` and respond for themselves; clients detect that by this header.
     return response.replaced(headers=(*response.headers, ("Meshnet-Host", quote(host))))
 
