@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import asyncio
+import json
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -11,12 +13,16 @@ from meshnet.feature import Node
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.policies import DEFAULT_TIMEOUT_S, Policies
 from meshnet.features.policy.responder import serve_request
-from meshnet.http.messages import BAD_REQUEST, CONFLICT, NOT_FOUND, Refused, Request
+from meshnet.http.messages import BAD_REQUEST, CONFLICT, JSON, NOT_FOUND, Refused, Request, Stream
 from meshnet.values import Value
 
 # Leaves time for the rest of a request within the HTTP server's limit of 60 s.
 MAX_TIMEOUT_S = 45.0
 _STATUSES = {"not_found": NOT_FOUND, "host_too_old": CONFLICT}
+# About 1 ms of work, during which frames are delayed.
+_ROWS_PER_BATCH = 50
+
+_Report = Mapping[str, object]
 
 
 class _ApplyRequest(Value):
@@ -65,14 +71,30 @@ async def handle_request(node: Node, request: Request) -> object:
     handler = _HANDLERS[request.path.removeprefix("/v1/policy")]
     try:
         async with Policies(node.mesh, serve_locally=partial(serve_request, node)) as policies:
-            return await handler(policies, request)
+            return Stream(_stream_json(await handler(policies, request)), JSON)
     except PolicyError as error:
         raise Refused(_STATUSES.get(error.code, BAD_REQUEST), str(error), error.code) from None
     except StateError as error:
         raise Refused(CONFLICT, f"cannot store the policies: {error}", "not_kept") from None
 
 
-async def _apply(policies: Policies, request: Request) -> object:
+async def _stream_json(report: _Report) -> AsyncGenerator[bytes, None]:
+    """Encode a report, whose lists can have thousands of rows, in batches."""
+    for number, (key, value) in enumerate(report.items()):
+        head = f"{', ' if number else '{'}{json.dumps(key)}: "
+        if not isinstance(value, list):
+            yield (head + json.dumps(value)).encode()
+            continue
+        yield f"{head}[".encode()
+        for start in range(0, len(value), _ROWS_PER_BATCH):
+            rows = json.dumps(value[start : start + _ROWS_PER_BATCH])[1:-1]
+            yield f"{', ' if start else ''}{rows}".encode()
+            await asyncio.sleep(0)
+        yield b"]"
+    yield b"}"
+
+
+async def _apply(policies: Policies, request: Request) -> _Report:
     body = request.read(_ApplyRequest)
     return await policies.apply(
         body.content,
@@ -84,7 +106,7 @@ async def _apply(policies: Policies, request: Request) -> object:
     )
 
 
-async def _remove(policies: Policies, request: Request) -> object:
+async def _remove(policies: Policies, request: Request) -> _Report:
     body = request.read(_RemoveRequest)
     timeout_s = _check_timeout(body.timeout_s)
     return await policies.remove(*body.names, dry_run=body.dry_run, timeout_s=timeout_s)
@@ -96,20 +118,20 @@ def _check_timeout(timeout_s: float) -> float:
     return timeout_s
 
 
-async def _show(policies: Policies, request: Request) -> object:
+async def _show(policies: Policies, request: Request) -> _Report:
     return await policies.show(*request.read(_ShowRequest).names)
 
 
-async def _test(policies: Policies, request: Request) -> object:
+async def _test(policies: Policies, request: Request) -> _Report:
     body = request.read(_TestRequest)
     return await policies.test(body.source, body.destination, body.port)
 
 
-async def _list_refused(policies: Policies, request: Request) -> object:
+async def _list_refused(policies: Policies, request: Request) -> _Report:
     return await policies.list_refused(**_read_filters(request))
 
 
-async def _suggest(policies: Policies, request: Request) -> object:
+async def _suggest(policies: Policies, request: Request) -> _Report:
     enforce = request.read(_SuggestRequest).enforce
     return await policies.suggest(**_read_filters(request), enforce=enforce)
 
@@ -120,7 +142,7 @@ def _read_filters(request: Request) -> dict[str, Any]:
     return filters
 
 
-_HANDLERS: Mapping[str, Callable[[Policies, Request], Awaitable[object]]] = {
+_HANDLERS: Mapping[str, Callable[[Policies, Request], Awaitable[_Report]]] = {
     "": _show,
     "/apply": _apply,
     "/remove": _remove,

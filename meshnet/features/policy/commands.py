@@ -133,9 +133,19 @@ def test(client: Client, as_json: bool, **flow: str) -> None:
 
 def _convert_duration(_context: object, _option: object, text: str | None) -> float | None:
     try:
-        return None if text is None else _parse_duration(text)
+        duration_s = None if text is None else _parse_duration(text)
     except ValueError as error:
         raise click.BadParameter(f"{error}.") from None
+    if duration_s == 0:
+        raise click.BadParameter("expected a duration above zero.")
+    return duration_s
+
+
+def _call_filtered(client: Client, path: str, filters: dict[str, object]) -> Any:
+    """Call a route with filters. The API would ignore an empty one, and admit all flows."""
+    if any(isinstance(value, str) and not value.strip() for value in filters.values()):
+        raise click.UsageError("A filter is empty: give it a value, or omit it.")
+    return client.call("GET", path, filters)
 
 
 def _filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -173,7 +183,7 @@ def refused(client: Client, as_json: bool, watch_s: float | None, **filters: obj
     """List the flows that all hosts have recently refused or audited."""
 
     def fetch() -> object:
-        report = client.call("GET", "/v1/policy/refused", filters)
+        report = _call_filtered(client, "/v1/policy/refused", filters)
         if as_json:
             return report
         _print_warnings(report["warnings"])
@@ -188,4 +198,6 @@ def refused(client: Client, as_json: bool, watch_s: float | None, **filters: obj
 @node_options
 def suggest(client: Client, as_json: bool, **filters: object) -> None:
     """Print the policies with rules that allow the refused and audited flows, for `apply`."""
-    _print(client.call("GET", "/v1/policy/suggest", filters), as_json, lambda each: each["toml"])
+    _print(
+        _call_filtered(client, "/v1/policy/suggest", filters), as_json, lambda each: each["toml"]
+    )

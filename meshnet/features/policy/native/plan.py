@@ -23,6 +23,17 @@ from meshnet.features.policy.native.specs import (
 from meshnet.features.policy.native.syntax import BUILT_IN_KEYS, Terms, format_selector
 from meshnet.features.policy.native.toml_writer import format_entry
 
+_GUARDS_COME_ON = (
+    "the first enforced policy switches the port guards on for all containers; "
+    f"list routers and keepalived in {UNGUARDED}"
+)
+_GUARDS_STAY_ON = (
+    f"the port guards stay on while a policy is enforced; exempt containers with {UNGUARDED}"
+)
+_GUARDS_GO_OFF = (
+    f"the port guards end with the last enforced policy; to keep them, apply {GUARDS} = true"
+)
+
 
 class Stored(NamedTuple):
     """The decoded records. ``specs`` omits those of which no part was understood."""
@@ -79,11 +90,8 @@ def plan_apply(encoded: Mapping[str, bytes], file: PolicyFile, *, prune: bool) -
         guards = guards._replace(unguarded=file.unguarded)
     removed = [name for name in stored.names if prune and name not in file.policies]
     plan = _build_plan(stored, file.policies, removed, guards)
-    if file.guards is False and _has_enforced(stored, file.policies, removed):
-        plan.warnings.append(
-            f"{GUARDS} = false has no effect while a policy is enforced; "
-            f"list the containers to exempt in {UNGUARDED}"
-        )
+    if file.guards is False and not plan.warnings and _has_enforced(stored, file.policies, removed):
+        plan.warnings.append(_GUARDS_STAY_ON)
     return plan
 
 
@@ -127,18 +135,24 @@ def _build_plan(
         _describe_change(name, before.get(name), after.get(name), is_written=name in put)
         for name in (*settings, *policies, *removed)
     ]
-    was_guarded = stored.guards.is_forced or _has_enforced(stored, {}, ())
-    warnings = []
-    if not was_guarded and not guards.is_forced and _has_enforced(stored, policies, removed):
-        warnings.append(
-            "the first enforced policy switches the port guards on for all containers; "
-            f"list routers and keepalived in {UNGUARDED}"
-        )
+    warnings = _explain_guards(stored, guards, is_enforced=_has_enforced(stored, policies, removed))
     if guards == GuardsSpec() and GUARDS_KEY in stored.records:
         removed = [*removed, GUARDS_KEY]
     elif settings:
         put[GUARDS_KEY] = records.pack_guards(guards)
     return Plan(put, removed, changes, warnings)
+
+
+def _explain_guards(stored: Stored, guards: GuardsSpec, *, is_enforced: bool) -> list[str]:
+    """Return a warning if the policies, rather than the key ``guards``, decide about the guards."""
+    was_forced, was_enforced = stored.guards.is_forced, _has_enforced(stored, {}, ())
+    if guards.is_forced:
+        return []
+    if was_forced:
+        return [_GUARDS_STAY_ON] if is_enforced else []
+    if is_enforced == was_enforced:
+        return []
+    return [_GUARDS_COME_ON if is_enforced else _GUARDS_GO_OFF]
 
 
 def _has_enforced(

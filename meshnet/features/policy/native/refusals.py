@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from ipaddress import ip_address
 from typing import cast, get_args
 
@@ -16,7 +15,7 @@ from meshnet.features.policy.native.directory import Directory
 from meshnet.features.policy.native.hosts import Failure, Hosts
 from meshnet.features.policy.native.reports import Action, RefusalReport, RefusalsReport
 from meshnet.features.policy.native.rpc import RefusalRow, RefusalsRequest, RefusalsResponse
-from meshnet.features.policy.native.syntax import parse_network, parse_ports
+from meshnet.features.policy.native.syntax import is_address_like, parse_network, parse_ports
 from meshnet.ids import Network, PeerName
 
 # About 3 MiB of JSON.
@@ -45,10 +44,12 @@ def build_end_filter(directory: Directory, text: str) -> EndFilter:
     """Return the filter for an end that is a CIDR block, or as for `Directory.resolve`."""
     if not (text := text.strip()):
         return lambda _address, _name, _selector: True
-    if text[0].isdigit() or ":" in text:
-        with suppress(ValueError):
+    if is_address_like(text):
+        try:
             network = parse_network(text)
-            return lambda address, _name, _selector: _is_within(address, network)
+        except ValueError as error:
+            raise PolicyError(f"invalid address {text!r}: {error}") from None
+        return lambda address, _name, _selector: _is_within(address, network)
     members = directory.resolve(text)
     names = {member.name.lower() for member in members} | {text.lower()}
     terms = set((text if "=" in text else f"service={text}").split(","))

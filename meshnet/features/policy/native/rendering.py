@@ -98,23 +98,15 @@ def render_refusals(flows: Sequence[reports.RefusalReport]) -> object:
     """Render refused and audited flows as a table."""
     if not flows:
         return "No refused or audited flows."
-    columns = (
-        "FROM",
-        "TO",
-        "PORT",
-        "ACTION",
-        "DIRECTION",
-        "HOST",
-        "PACKETS",
-        "LAST SEEN",
-        "POLICIES",
-    )
-    listing, now = Listing(*columns, optional=("PACKETS", "HOST", "DIRECTION")), time.time()
+    columns = "FROM", "TO", "PORT", "IP", "ACTION", "DIRECTION", "HOST", "PACKETS", "LAST SEEN"
+    listing = Listing(*columns, "POLICIES", optional=("PACKETS", "HOST", "DIRECTION"))
+    now = time.time()
     for flow in flows:
         cells = (
             flow["source_name"] or flow["source"],
             flow["destination_name"] or flow["destination"],
             f"{flow['port']}/{flow['protocol']}" if flow["port"] else flow["protocol"],
+            "" if flow["action"] == "guard" else "v6" if ":" in flow["source"] else "v4",
             flow["action"],
             "" if flow["action"] == "guard" else flow["direction"],
             flow["host"],

@@ -121,6 +121,11 @@ class Suggester:
             for name, spec in specs.items()
             if spec.rules
         }
+        if enforced and (
+            left := [n for n, s in self._specs.items() if s.is_audit and n not in specs]
+        ):
+            warning = f"the rules of {', '.join(left)} stay audited, and allow nothing for a "
+            self._warnings[warning + "subject of an enforced policy"] = None
         header = [f"New rules: {added}. Review them: they allow whatever was attempted."]
         if not added:
             header = ["No recorded flow needs a new rule."]

@@ -35,7 +35,7 @@ _TERM = re.compile(
 )
 # Text without these characters needs no quotes. Other selector languages use them as operators.
 _SPECIAL = re.compile(r"""[\s,="'\\!*|&<>~()]""")
-_ADDRESS_LIKE = re.compile(r"[0-9][0-9./\s-]*|[0-9a-fA-F.]*:[^=]*")
+_ADDRESS_LIKE = re.compile(r"[0-9]+\.[0-9./\s-]*|[0-9a-fA-F.]*:[^=]*")
 _PORTS = re.compile(r"([0-9]{1,9})(?:\s*-\s*([0-9]{1,9}))?(?:\s*/\s*(\w+))?")
 _PORT_EXAMPLES = '5432, "8000-8002", "53/udp" or "sctp"'
 
@@ -132,9 +132,14 @@ def parse_network(text: str) -> Network:
     return interface.network
 
 
+def is_address_like(text: str) -> bool:
+    """Return True if ``text`` is meant as an address or a CIDR block, even an invalid one."""
+    return _ADDRESS_LIKE.fullmatch(text.strip()) is not None
+
+
 def parse_peer(text: str) -> Terms | Network:
     """Parse the ``from`` or ``to`` of a rule: a selector, an IP address or a CIDR block."""
-    return parse_network(text) if _ADDRESS_LIKE.fullmatch(text.strip()) else parse_selector(text)
+    return parse_network(text) if is_address_like(text) else parse_selector(text)
 
 
 def format_peer(peer: Terms | Network) -> str:

@@ -1,0 +1,65 @@
+"""Any bytes are a policy file that round-trips, or are refused with one of their lines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from meshnet.errors import PolicyError
+from meshnet.features.policy.native.listing import join_blocks
+from meshnet.features.policy.native.policy_file import parse_file
+from meshnet.features.policy.native.records import pack_policy, parse_policy_spec
+from meshnet.features.policy.native.specs import build_table
+from meshnet.features.policy.native.toml_writer import format_entry
+
+COVERS = (
+    "meshnet.features.policy.native.policy_file",
+    "meshnet.features.policy.native.syntax",
+    "meshnet.features.policy.native.toml_lines",
+)
+
+_VALID = """\
+guards = true
+unguarded = ["name=r"]
+[db] # comment
+select = '''Host=H,kind=container,label:name="a,b",c=""'''
+accept = [{ from = "fd00::/8", ports = [1, "2-3/UDP", "sctp"] },
+  { from = "kind=host", ports = 7 }, {}]
+audit = true
+[[db."connect"]]
+to = "192.0.2.1"
+[[db.connect]]
+ports = [9]
+"""
+_FAULTS = {
+    "guards = true": ["guards = 1", "[guards]", "select = 1", "[[a]]", "x = 1", "apiVersion: v1"],
+    '["name=r"]': ["1", '["a=b"]', '["kind=host"]', '["pod=yes"]', "[1]", "[" * 20],
+    "[db] #": ['["a/b"] #', "[a.b]\nselect = 1\n[db]", "[a]\n[db]", '[a]\nselect = "a=b"\n[db]'],
+    "Host=H": ["", "a=b,a=c", "a=", "a!=b", "kind=x", 'name=""', '""=a', 'a="\\x"', 'a="\\n"'],
+    'c=""': ["c"],
+    "fd00::/8": ["fd00::1/8", "fd00::/x", "::ffff:1.2.3.4"],
+    '"sctp"': ["0", '"3-2"', '"1/x"', '"x"', '"icmp"'],
+    "audit = true": ["guards = true", "adit = true", "audit = ["],
+    "ports = [9]": ["ports = []", "[db.connect.x]", "[a]\nselect = 'a=b'\naccept = 1"],
+    "{}": ["1"],
+}
+
+
+def check(data: bytes) -> None:
+    try:
+        file = parse_file(data)
+    except PolicyError as error:
+        line, message = error.line, str(error)
+    else:
+        for name, spec in file.policies.items():
+            text = join_blocks([format_entry(name, build_table(spec))])
+            assert parse_file(text).policies == {name: spec}
+            assert parse_policy_spec(pack_policy(spec)) == (spec, True)
+        return
+    assert 0 < line <= data.count(b"\n") + 1
+    assert message.isprintable()
+
+
+def seeds() -> Iterator[bytes]:
+    yield from (_VALID.encode(), _VALID.encode("utf-16"), _VALID.encode("utf-16-le"), b"\xff")
+    for old, replacements in _FAULTS.items():
+        yield from (_VALID.replace(old, new).encode() for new in replacements)

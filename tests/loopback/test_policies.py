@@ -1,0 +1,367 @@
+"""`Policies`, the policy routes and the commands, against hosts with scripted enforcers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from ipaddress import ip_address
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from meshnet import Mesh, MeshConfig, Policies
+from meshnet.client import Client
+from meshnet.errors import ApiError, DeliveryError, PolicyError
+from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.policy import CHANNEL, TOPIC, api, commands, responder
+from meshnet.features.policy.enforcer.messages import Refusal, Status
+from meshnet.features.policy.engine.model import Verdict
+from meshnet.features.policy.native import rpc
+from meshnet.features.policy.native.store import PolicyStore
+from meshnet.ids import ENFORCES_POLICY
+from meshnet.node.api.server import ApiServer
+from support.kubernetes_hosts import wait_until
+from support.pages import page, python_blocks, section
+from support.served import leave_stub, reload_stub
+
+DB = '[db]\nselect = "service=db"\naccept = [{ from = "service=api", ports = [5432] }]\n'
+ROUTES = {"": "GET", "/test": "GET", "/refused": "GET", "/suggest": "GET"}
+ROUTES |= {"/apply": "POST", "/remove": "POST"}
+
+
+def make_container(name, address, id_="port/", **labels):
+    addresses = tuple(map(ip_address, address.split()))
+    return Entry(id_ + name, "container", b"", addresses, (name,), tuple(labels.items()))
+
+
+POD_LABELS = {POD_NAME: "pod", POD_NAMESPACE: "shop", POD_UID: "1", "app": "api"}
+CONTAINERS = {
+    "h1": [make_container("api-1", "10.0.0.1", service="api"), make_container("h3", "fd00::9")],
+    "h2": [
+        make_container("db-1", "10.0.0.2", service="db"),
+        make_container("pod.shop", "10.0.0.4", "port/cni/", **POD_LABELS),
+    ],
+    "h3": [make_container("db-2", "10.0.0.3", service="db"), Entry("host", "host", names=("h3",))],
+}
+
+
+class ScriptedHost:
+    """A node that serves the policy RPC from a scripted policy service."""
+
+    def __init__(self, mesh, store):
+        self.mesh, self.store = mesh, store
+        self.status, self.committed = Status(), None
+        self.verdicts, self.refusals, self.subjects = {}, [], {}
+        self.may_commit = asyncio.Event()
+        self.may_commit.set()
+
+    def shared(self, _provide):
+        return self
+
+    async def start(self):
+        return self
+
+    async def commit(self):
+        await self.may_commit.wait()
+        self.committed = set(self.store.records)
+        return self.status
+
+    async def judge(self, *flow):
+        return self.verdicts.get(flow, Verdict("open"))
+
+    async def list_refusals(self):
+        return self.refusals
+
+    async def list_subjects(self):
+        return self.subjects
+
+
+@asynccontextmanager
+async def start_site(socket_path, older=()):
+    """Run the hosts of `CONTAINERS`, of which the first serves the API, and a library peer."""
+    async with AsyncExitStack() as stack:
+        hosts = {}
+        for name in (*CONTAINERS, "library"):
+            peers = [host.mesh.address for host in hosts.values()]
+            mesh = Mesh(MeshConfig(listen="127.0.0.1:0", nickname=name, peers=peers))
+            is_capable = name in CONTAINERS and name not in older
+            mesh.capabilities = ENFORCES_POLICY * is_capable
+            await stack.enter_async_context(mesh)
+            host = hosts[name] = ScriptedHost(
+                mesh, await stack.enter_async_context(PolicyStore(mesh))
+            )
+            if is_capable:
+                await stack.enter_async_context(
+                    mesh.answer(TOPIC, partial(responder.handle_rpc, host))
+                )
+            for entry in CONTAINERS.get(name, ()):
+                await mesh.channel("endpoints", EndpointTable).update(EndpointTable.put, entry)
+        for host in hosts.values():
+            await host.mesh.wait_connected(len(CONTAINERS))
+            channel = host.mesh.channel("endpoints", EndpointTable)
+            await wait_until(
+                lambda c=channel: sum(len(c.value.ids(p)) for p in c.value.hosts()) == 6
+            )
+        handle = partial(api.handle_request, hosts["h1"])
+        routes = {(method, f"/v1/policy{path}"): handle for path, method in ROUTES.items()}
+        server = ApiServer(hosts["h1"].mesh, socket_path, reload_stub, leave_stub, routes=routes)
+        server.bind()
+        await server.start()
+        stack.push_async_callback(server.stop)
+
+        async def run(*words, stdin=None):
+            arguments = [*words, "--api", str(socket_path)]
+            return await asyncio.to_thread(CliRunner().invoke, commands.policy, arguments, stdin)
+
+        policies = await stack.enter_async_context(Policies(hosts["library"].mesh))
+        yield SimpleNamespace(**hosts, policies=policies, run=run, client=Client(socket_path))
+
+
+@pytest.fixture
+def with_site(tmp_path):
+    def run(test, **options):
+        async def main():
+            async with asyncio.timeout(60), start_site(tmp_path / "api", **options) as site:
+                await test(site)
+
+        asyncio.run(main())
+
+    return run
+
+
+def get_states(report):
+    return {row["host"]: row["state"] for row in report["hosts"]}
+
+
+async def stop_host(site, host):
+    name = host.mesh.name
+    await host.mesh.stop()
+    for other in (site.h1, site.library):
+        await wait_until(lambda mesh=other.mesh: name not in mesh.connected_peers())
+
+
+async def get_refusal(awaitable):
+    with pytest.raises((PolicyError, ApiError)) as caught:
+        await awaitable
+    return caught.value
+
+
+def test_apply_and_remove_return_once_every_host_has_committed(with_site):
+    async def test(site):
+        hosts = site.h1, site.h2, site.h3
+        report = await site.policies.apply(
+            DB + DB.replace("db", "web").replace("service=w", "servcie=w")
+        )
+        assert [host.committed for host in hosts] == [{"db", "web"}] * 3
+        assert (report["is_in_force"], set(get_states(report).values())) == (True, {"in-force"})
+        matches = [row["matches"]["examples"] for row in report["selectors"][:3]]
+        assert matches == [["db-1", "db-2"], ["api-1", "shop/pod"], []]
+        assert sum("servcie" in warning for warning in report["warnings"]) == 1
+        assert (await site.policies.remove("web"))["is_in_force"]
+        assert [host.committed for host in hosts] == [{"db"}] * 3
+
+        [block] = python_blocks(section(page("guides/library.md"), "Network policies"))
+        names, printed = {"Policies": Policies, "mesh": site.library.mesh}, []
+        source = "async def example():\n" + "".join(f"    {line}\n" for line in block.splitlines())
+        exec(source, names := names | {"print": printed.append})
+        await names["example"]()
+        assert ["[db]" in each for each in printed] == [True]
+
+    with_site(test)
+
+
+def test_queries_dry_runs_and_refusals_write_nothing(with_site):
+    async def test(site):
+        for words in (["show"], ["refused"], ["suggest"], ["test", "api", "db", "1"]):
+            for options in ([], ["--json"]):
+                assert (await site.run(*words, *options)).exit_code == 0
+        dry_run = await site.run("apply", "-", "--dry-run", stdin=DB.encode("utf-16"))
+        assert (dry_run.exit_code, "db-1, db-2" in dry_run.stdout) == (0, True)
+        faulty = await site.run(
+            "apply", "-", stdin=DB + DB.replace("[db]", "[x]").replace("54", "x")
+        )
+        assert (faulty.exception.code, "line 6" in str(faulty.exception)) == (
+            "invalid_policy",
+            True,
+        )
+        assert (await site.run("rm", "db")).exception.code == "not_found"
+        assert isinstance((await site.run("apply", "/nonexistent")).exception, PolicyError)
+        assert not site.h1.mesh.has_channel(*CHANNEL)
+
+    with_site(test)
+
+
+def test_an_older_host_needs_force_and_is_named(with_site):
+    async def test(site):
+        error = await get_refusal(site.policies.apply(DB))
+        assert (error.code, "h3" in str(error), site.library.store.records) == (
+            "host_too_old",
+            True,
+            {},
+        )
+        dry_run = await site.run("apply", "-", "--dry-run", stdin=DB)
+        assert (isinstance(dry_run.exception, PolicyError), "h3" in dry_run.stderr) == (True, True)
+        forced = await site.run("apply", "-", "--force", stdin=DB)
+        assert (forced.exit_code, "h3" in forced.stderr, site.h2.committed) == (0, True, {"db"})
+        [flow] = (await site.policies.test("api-1", "db-2", 1))["flows"]
+        assert (flow["verdict"], flow["destination"]["reason"]) == ("allowed", "too-old")
+        assert (await site.run("rm", "db")).exit_code == 0
+
+    with_site(test, older=["h3"])
+
+
+def test_hosts_that_do_not_enforce_the_update_are_reported(with_site):
+    async def test(site):
+        site.h2.status = Status(isolated=1, blocking_error="no br_netfilter")
+        site.h3.status = Status(error="no nft\x1b[2J")
+        result = await site.run("apply", "-", "--json", stdin=DB)
+        states = {"h1": "in-force", "h2": "blocked", "h3": "failed"}
+        assert (result.exit_code, get_states(json.loads(result.stdout))) == (3, states)
+        assert "u001b" not in result.stdout
+        assert (await site.policies.test("api-1", "db-2", 1))["verdict"] == "unknown"
+
+        site.h2.status = Status()
+        await stop_host(site, site.h3)
+        report = await site.policies.apply(DB)
+        assert (report["is_in_force"], get_states(report)["h3"]) == (True, "unreachable")
+        assert isinstance((await site.run("test", "api-1", "db", "1")).exception, ApiError)
+        assert len((await site.policies.list_refused())["warnings"]) == 1
+
+        site.h2.may_commit.clear()
+        report = await site.policies.remove("db", timeout_s=0.1)
+        assert (report["is_in_force"], get_states(report)["h2"]) == (False, "pending")
+
+    with_site(test)
+
+
+def test_a_concurrent_edit_is_confirmed_and_reported(with_site):
+    async def test(site):
+        site.h2.may_commit.clear()
+        applying = asyncio.create_task(site.policies.apply("guards = true\n" + DB))
+        await wait_until(lambda: "db" in site.h3.store.records)
+        await site.h3.store.write({}, ["db"])
+        await wait_until(lambda: "db" not in site.library.store.records)
+        site.h2.may_commit.set()
+        report = await applying
+        assert (report["is_in_force"], len(report["warnings"])) == (True, 1)
+
+    with_site(test)
+
+
+def test_show_prints_a_file_that_changes_nothing(with_site):
+    async def test(site):
+        await site.policies.apply('unguarded = ["name=h3"]\n' + DB)
+        await site.h1.store.write({"later": b'{"select":{},"accept":[],"x":1}', "bad": b""})
+        site.h1.subjects = {"shop/deny": ["shop/a\x1b\n[x]"], "db": []}
+        before, shown = dict(site.h1.store.records), (await site.run("show")).stdout
+        assert ("shop/deny" in shown, "db-2" in shown, "\x1b" in shown) == (True, True, False)
+        assert (await site.run("apply", "-", stdin=shown)).exit_code == 0
+        assert site.h1.store.records == before
+        report = json.loads((await site.run("show", "shop/deny", "--json")).stdout)
+        assert (report["policies"], report["unguarded"], len(report["network_policies"])) == (
+            [],
+            [],
+            1,
+        )
+
+        assert (await site.run("apply", "-", "--prune", stdin="\n")).exception.code == "bad_request"
+        assert site.h1.store.records == before
+        assert (await site.run("apply", "-", "--prune", "--force", stdin="")).exit_code == 0
+        assert site.h1.store.records == {}
+
+    with_site(test)
+
+
+def test_each_end_is_judged_by_its_own_host(with_site):
+    async def test(site):
+        site.h1.verdicts["egress", "10.0.0.1", "10.0.0.2", "udp", 53] = Verdict(
+            "rule", ("out",), "{}"
+        )
+        site.h3.verdicts["ingress", "10.0.0.1", "10.0.0.3", "udp", 53] = Verdict(
+            "isolated", ("in",)
+        )
+        report = await site.policies.test("API-1", "db", "53/UDP")
+        assert [
+            (flow["verdict"], flow["source"]["policies"], flow["destination"]["policies"])
+            for flow in report["flows"]
+        ] == [("allowed", ["out"], []), ("refused", [], ["in"])]
+        for destination, status in (("db", 3), ("10.0.0.3", 3), ("service=db,host=h2", 0)):
+            assert (await site.run("test", "api-1", destination, "53/udp")).exit_code == status
+        [flow] = (await site.policies.test("shop/pod", "192.0.2.1", 80))["flows"]
+        assert (flow["source"]["host"], flow["destination"]["reason"]) == ("h2", "external")
+        for *flow, code in (
+            ("api", "nobody", 1, "not_found"),
+            ("192.0.2.1", "192.0.2.2", 1, "not_found"),
+            ("api", "h3", 1, "bad_request"),
+            ("api", "name=h3", 1, "bad_request"),
+            ("api", "a=b,a=c", 1, "bad_request"),
+            ("api", "db", "1-2", "bad_request"),
+        ):
+            assert (await get_refusal(site.policies.test(*flow))).code == code
+
+    with_site(test)
+
+
+def test_refusals_are_gathered_filtered_and_turned_into_rules(with_site, monkeypatch):
+    monkeypatch.setattr(api, "_ROWS_PER_BATCH", 3)
+
+    async def test(site):
+        await site.policies.apply(DB)
+        ends = "10.0.0.1", "api-1", "service=api", "10.0.0.2", "db-1", "service=db"
+        first = Refusal("ingress", False, *ends, "tcp", 1, ("db",), 1, time.time())
+        gone = {"source": "10.9.0.1", "source_name": "[red]old", "source_selector": "service=old"}
+        site.h2.refusals = [
+            first._replace(port=2, protocol="udp", last_seen=time.time() - 7200),
+            first._replace(port=3, is_audit=True, **gone),
+        ]
+        site.h3.refusals = [first, first._replace(direction="guard", port=0, policies=())]
+        for options, ports in {
+            "": [0, 1, 2, 3],
+            "--host h2": [2, 3],
+            "--since 1h --action refused": [1],
+            "--port 2-3": [2, 3],
+            "--port udp": [2],
+            "--policy db --from api": [1, 2],
+            "--from old": [3],
+            "--from 10.9.0.0/16 --to service=db": [3],
+            "--to api-1": [],
+        }.items():
+            report = json.loads((await site.run("refused", *options.split(), "--json")).stdout)
+            assert sorted(flow["port"] for flow in report["flows"]) == ports, options
+        for option in ("--from=", "--since=0s", "--since=soon"):
+            assert (await site.run("suggest", option)).exit_code == 2
+        assert "[red]old" in (await site.run("refused")).stdout
+        for filters in ({"port": "x"}, {"host": "h9"}, {"action": "x"}, {"source": "10.9.0.1/16"}):
+            await get_refusal(site.policies.list_refused(**filters))
+
+        report = await site.policies.apply((await site.run("suggest")).stdout)
+        assert report["changes"][0]["after"]["accept"] == [
+            {"from": "service=api", "ports": [5432]},
+            {"from": "service=api", "ports": [1, "2/udp"]},
+            {"from": "service=old", "ports": [3]},
+        ]
+        monkeypatch.setattr(rpc, "MAX_REFUSALS", 1)
+        report = await site.policies.list_refused(host="h2")
+        assert ([flow["port"] for flow in report["flows"]], len(report["warnings"])) == ([3], 1)
+
+    with_site(test)
+
+
+def test_malformed_requests_are_refused(with_site):
+    async def test(site):
+        judge = {"method": "judge", "protocol": "tcp", "port": 1}
+        requests = [[], {"method": "x"}, judge | {"ingress": [["x"]]}, judge | {"protocol": "x"}]
+        for payload in (b"\xff", b"[" * 9000, *(json.dumps(each).encode() for each in requests)):
+            with pytest.raises(DeliveryError, match="malformed"):
+                await site.library.mesh.ask(site.h1.mesh.name, TOPIC, payload)
+        for path, body in (("apply", {"content": DB, "timeout_s": 99}), ("remove", {"names": []})):
+            call = asyncio.to_thread(site.client.call, "POST", f"/v1/policy/{path}", body)
+            assert (await get_refusal(call)).code == "bad_request"
+
+    with_site(test)
