@@ -42,9 +42,11 @@ from support.networkpolicy.cases import build_object, egress, ingress
 
 pytestmark = [pytest.mark.usefixtures("podman_socket"), pytest.mark.timeout(900)]
 
-ROLES = ("server", "friend", "stranger", "jailed")
+ISOLATED_ROLES = ("server", "jailed")
+ROLES = (*ISOLATED_ROLES, "friend", "stranger")
 TIERS = ("a", "b")
-STEPS = 150 if IS_DEEP else 20
+STEPS = 150 if IS_DEEP else 18
+LAG_S = 0.4
 PROBE_INTERVAL_S = 0.005
 # A probe counts if it arrives while this many later rounds are sent.
 OPEN_ROUNDS = 12
@@ -57,6 +59,20 @@ class Workload:
     tier: str
     box: Box
     pod: dict | None = None
+
+
+def wait_for_enforcer(host):
+    return wait_until(lambda: find_enforcer(host), TIMEOUT_S, "an enforcer")
+
+
+@contextlib.contextmanager
+def call_after_lag(function, *arguments):
+    """Call a function `LAG_S` after the block begins, and do not leave the block before that."""
+    (timer := threading.Timer(LAG_S, function, arguments)).start()
+    try:
+        yield
+    finally:
+        timer.join()
 
 
 class Churn:
@@ -84,8 +100,8 @@ class Churn:
         return self.list_probes("stranger", "server", 80) + self.list_probes("jailed", "friend", 80)
 
     def list_actions(self):
-        changes = [self.replace, self.replace, self.replace, self.relabel, self.change_policies]
-        return [*changes, self.relabel, self.change_policies, self.kill_enforcer, self.kill_node]
+        changes = [self.replace, self.relabel, self.change_policies] * 2
+        return [*changes, self.replace_while_enforcer_lags, self.kill_enforcer, self.kill_node]
 
     def run(self, steps):
         """Shuffle the actions instead of drawing them, so that a short run includes each."""
@@ -102,15 +118,22 @@ class Churn:
             host.start()
         return host
 
-    def replace(self):
-        role = self.rng.choice(("server", "jailed", self.rng.choice(ROLES)))
-        workload = self.rng.choice([each for each in self.workloads if each.role == role])
+    def replace(self, roles=ROLES, delay=lambda host: contextlib.nullcontext()):
+        workload = self.rng.choice([each for each in self.workloads if each.role in roles])
         self.revive(workload.host)
         self.detach(workload)
         box = self.site.box()
         box.addresses = workload.box.addresses
         workload.box, workload.tier = box, self.rng.choice(TIERS)
-        self.attach(workload)
+        with delay(workload.host):
+            self.attach(workload)
+
+    def replace_while_enforcer_lags(self):
+        def suspend_enforcer(host):
+            os.kill(pid := wait_for_enforcer(host), signal.SIGSTOP)
+            return call_after_lag(os.kill, pid, signal.SIGCONT)
+
+        self.replace(ISOLATED_ROLES, suspend_enforcer)
 
     def relabel(self):
         workload = self.rng.choice(self.workloads)
@@ -123,7 +146,8 @@ class Churn:
 
     def kill_enforcer(self):
         host = self.revive(self.rng.choice(self.hosts))
-        os.kill(wait_until(lambda: find_enforcer(host), TIMEOUT_S, "an enforcer"), signal.SIGKILL)
+        os.kill(pid := wait_for_enforcer(host), signal.SIGKILL)
+        wait_until(lambda: find_enforcer(host) != pid, TIMEOUT_S, "the node notices the exit")
 
     def kill_node(self):
         """Stop a node until a later action needs it."""
@@ -170,7 +194,16 @@ class KubernetesChurn(Churn):
         super().__init__(site, hosts, rng)
 
     def list_actions(self):
-        return [*super().list_actions(), self.interrupt_api_server]
+        return [*super().list_actions(), self.interrupt_api_server, self.replace_while_watch_lags]
+
+    def replace_while_watch_lags(self):
+        """Attach a pod that its node does not know yet."""
+
+        def stall_watches(_host):
+            self._server.stall_watches()
+            return call_after_lag(self._server.end_watches)
+
+        self.replace(ISOLATED_ROLES, stall_watches)
 
     def interrupt_api_server(self):
         """Change the policies during an outage, after which the nodes must list again."""
