@@ -143,7 +143,11 @@ def forget(addresses: tuple[str, ...], client: Client, as_json: bool) -> None:
 
 @cli.command()
 @click.argument("wanted", nargs=-1, required=True, metavar="PEER...")
-@click.option("--data", is_flag=True, help="Also remove their entries in application channels.")
+@click.option(
+    "--data",
+    is_flag=True,
+    help="Also remove their entries in application channels, but no policies.",
+)
 @node_options
 def rmpeer(wanted: tuple[str, ...], data: bool, client: Client, as_json: bool) -> None:
     """Remove decommissioned peers from the whole mesh.

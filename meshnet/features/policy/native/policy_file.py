@@ -36,7 +36,7 @@ MAX_POLICIES = 1000
 # Enough for that many policies of ten rules. With JSON's escapes, it fits in an API request.
 MAX_FILE_BYTES = 768 * 1024
 # The length of a DNS label, as for most names in Kubernetes.
-MAX_NAME_CHARACTERS = 63
+MAX_NAME_BYTES = 63
 
 _POLICY_KEYS = ("select", *RULES_KEYS.values(), "audit")
 # What these keys are called in NetworkPolicy and in firewalls.
@@ -147,7 +147,7 @@ def is_valid_name(name: str) -> bool:
     """Return True if a policy can have this name."""
     is_reserved = "/" in name or name in (GUARDS, UNGUARDED)
     is_text = is_publishable(name) and name == name.strip()
-    return is_text and not is_reserved and 0 < len(name) <= MAX_NAME_CHARACTERS
+    return is_text and not is_reserved and 0 < len(name.encode()) <= MAX_NAME_BYTES
 
 
 def _read_policy(name: str, table: object) -> PolicySpec:
@@ -158,7 +158,7 @@ def _read_policy(name: str, table: object) -> PolicySpec:
             raise _InvalidValueError((name,), f"a policy is one table; write [{format_key(name)}]")
         raise _InvalidValueError((name,), _describe_unknown_key(name, (GUARDS, UNGUARDED)))
     if not is_valid_name(name):
-        expected = f"1 to {MAX_NAME_CHARACTERS} printable characters, without '/' or outer spaces"
+        expected = f"1 to {MAX_NAME_BYTES} bytes of printable text, without '/' or outer spaces"
         raise _InvalidValueError((name,), f"invalid policy name {name!r}: expected {expected}")
     _check_keys((name,), table, _POLICY_KEYS)
     if "select" not in table:
@@ -244,7 +244,7 @@ def _check_keys(path: KeyPath, table: dict[str, Any], known: Collection[str]) ->
 
 def _describe_unknown_key(key: str, known: Collection[str]) -> str:
     folded = key.strip().lower()
-    close = [_SYNONYMS.get(folded), *get_close_matches(folded[:MAX_NAME_CHARACTERS], known, 1)]
+    close = [_SYNONYMS.get(folded), *get_close_matches(folded[:MAX_NAME_BYTES], known, 1)]
     if meant := next((each for each in close if each in known), None):
         return f"unknown key {key!r}; did you mean {meant!r}?"
     return f"unknown key {key!r}; the keys here are {', '.join(known)}"

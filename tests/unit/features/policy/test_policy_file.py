@@ -87,6 +87,7 @@ def test_the_example_of_the_reference_page_is_valid():
         ('["name=router"]', '"name=router"', 2, "list"),
         ("[db]", '["a/b"]', 4, "a/b"),
         ("[db]", '["a\\u001b"]', 4, "name"),
+        ("[db]", f'["{"é" * 32}"]', 4, "63"),
         ("[db]", "[db.v2]", 4, '"db.v2"'),
         ("[db]", "[[db]]", 4, "[db]"),
         ("[db]", "", 5, "select"),
