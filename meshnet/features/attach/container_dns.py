@@ -43,6 +43,7 @@ _HOST_FILES = (
     RESOLVED_UPSTREAM_CONF,
     RESOLVED_UPSTREAM_CONF.with_name("stub-resolv.conf"),
 )
+_INIT_MOUNTS = Path("/proc/1/mountinfo")
 # Docker's embedded DNS server and podman's search domain, which resolve names unknown to the mesh.
 _DOCKER_SERVER, _PODMAN_DOMAIN = "127.0.0.11", "dns.podman"
 
@@ -268,6 +269,8 @@ def _access_file(target: Target, path: Path, action: Callable[[Path], str | None
         root = os.open("root", os.O_PATH, dir_fd=process)
         stack.callback(os.close, root)
         if path.is_relative_to(root_link := f"/proc/{target.pid}/root"):
+            if _has_host_root(target.pid):
+                raise ConfigError(f"the container shares the host's {name}")
             path = f"/proc/self/fd/{root}" / path.relative_to(root_link)
         userns = stack.enter_context(open_unprivileged_userns(process))
         if userns is None:
@@ -278,6 +281,22 @@ def _access_file(target: Target, path: Path, action: Callable[[Path], str | None
                 return action(path) or ""
 
         return run_as_owner(userns, run_action, root)
+
+
+def _has_host_root(pid: int) -> bool:
+    """Return True if a process has PID 1's root mount.
+
+    `_HOST_FILES` misses that if this command has a private /etc, and may not read /proc/1/root.
+    """
+
+    def list_root_mounts(path: Path) -> list[bytes]:
+        mounts = map(bytes.split, path.read_bytes().splitlines())
+        return [fields[0] for fields in mounts if fields[4] == b"/"]
+
+    with contextlib.suppress(OSError):
+        own = list_root_mounts(Path(f"/proc/{pid}/mountinfo"))
+        return bool(own) and own == list_root_mounts(_INIT_MOUNTS)
+    return False
 
 
 def _describe(path: Path) -> str:

@@ -96,3 +96,11 @@ def test_container_cannot_redirect_the_write_to_other_files(tmp_path, monkeypatc
     with pytest.raises(ConfigError, match=r"resolv\.conf"):
         container_dns.set_dns_server(build_target(file), "10.32.0.1", "mesh.internal")
     assert precious.read_text() == "precious"
+
+
+def test_process_with_the_root_mount_of_pid_1_is_not_edited(monkeypatch):
+    """The command may have a private /etc, and no access to /proc/1/root."""
+    monkeypatch.setattr(container_dns, "_HOST_FILES", ())
+    monkeypatch.setattr(container_dns, "_INIT_MOUNTS", Path("/proc/self/mountinfo"))
+    target = Target.process(str(os.getpid()))
+    assert "shares the host's" in container_dns.find_edit_blocker(target)
