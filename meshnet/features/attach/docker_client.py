@@ -47,9 +47,15 @@ class DockerApi(Value):
         await self._call(method, target, body, timeout_s)
 
     @contextlib.asynccontextmanager
-    async def events(self, **filters: list[str]) -> AsyncIterator[AsyncIterator[Any]]:
-        """Stream Docker API events until the daemon exits. Raises OSError or ValueError."""
+    async def events(
+        self, *, since: int | None = None, **filters: list[str]
+    ) -> AsyncIterator[AsyncIterator[Any]]:
+        """Stream Docker API events until the daemon exits. Raises OSError or ValueError.
+
+        With the Unix time ``since``, podman lists past events instead.
+        """
         target = f"/events?{format_filters(**filters)}"
+        target += "" if since is None else f"&since={since}&stream=false"
         async with self._request("GET", target, None, _TIMEOUT_S) as (status, reader):
             if status != HTTPStatus.OK:
                 raise ValueError(f"the API has no event stream (HTTP status {status})")

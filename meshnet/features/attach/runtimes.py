@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import os
 import re
+import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
@@ -33,7 +34,7 @@ from meshnet.features.attach.labels import (
     may_be_truncated,
     select_labels,
 )
-from meshnet.features.attach.ports import Ports, find_podman_id
+from meshnet.features.attach.ports import Ports, Preview, find_podman_id
 from meshnet.features.dns.hostnames import select_names
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
@@ -64,6 +65,10 @@ _RECONNECT_DELAY_S = 10.0
 _SETTLE_S = 1.0
 # Docker marks a paused container as unhealthy without a `health_status` event.
 _EVENTS = ["health_status", "pause", "connect", "disconnect"]
+# Covers `podman run` and Compose, without a scan of the whole event log.
+_MAX_CREATE_AGE_S = 60
+# podman adds these to the labels in an event's attributes.
+_EVENT_ATTRIBUTES = frozenset(("image", "name", "podId", "containerExitCode"))
 _SHORT_ID_CHARACTERS = 12
 _SHORTENED_NETWORK = re.compile(r".{12}-[0-9a-f]{10}")
 _ERRORS = (*API_ERRORS, MeshError)
@@ -192,6 +197,9 @@ class _Runtime:
 
     def track(self, id_: str, container: str) -> None:
         self._tasks.spawn(self._describe(id_, container))
+        is_plugin = (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES)
+        if is_plugin and self._ports.admission.is_enforcing and self._is_new(id_, container):
+            self._tasks.spawn(self._preview(id_, container))
 
     async def find_running(self, name: str, entry: Entry) -> str:
         """Return the short id of the running container that has this name and record, or ""."""
@@ -216,6 +224,29 @@ class _Runtime:
             for id_, each in unreachable.items()
             if each.has_health_check or each.container in timers
         ]
+
+    def _is_new(self, id_: str, container: str) -> bool:
+        """Return True if an undescribed container was attached so recently that it may not run."""
+        entry = self._get_entry(id_, container)
+        is_recent = entry is not None and entry.since > time.time() - _MAX_CREATE_AGE_S
+        return is_recent and self._ports.is_undescribed(id_)
+
+    async def _preview(self, id_: str, container: str) -> None:
+        """Read a starting container's labels from podman's event log, which needs no lock."""
+        since = int(time.time()) - _MAX_CREATE_AGE_S
+        with contextlib.suppress(*_ERRORS):
+            async with self.api.events(since=since, container=[container], event=["create"]) as log:
+                actor = (await anext(log, {}))["Actor"]
+            entry, label_keys = self._get_entry(id_, container), self._ports.admission.label_keys
+            if entry and self._is_new(id_, container) and actor["ID"].startswith(container):
+                labels = {
+                    k: v for k, v in actor["Attributes"].items() if k not in _EVENT_ATTRIBUTES
+                }
+                selected = select_labels(labels | dict(entry.labels), label_keys)
+                await self._ports.update_record(
+                    entry.replaced(labels=selected, project=find_project(labels))
+                )
+                self._ports.set_preview(entry.id, Preview(label_keys.isdisjoint(_EVENT_ATTRIBUTES)))
 
     async def _describe(self, id_: str, container: str) -> None:
         """Update a container's record, retrying with backoff until the container runs."""

@@ -201,7 +201,7 @@ class Inventory:
             secondary=_merge_secondary([each.packed for each in entry.local_addresses], found),
             secondary_ports=tuple(each.port for each in found),
             undescribed_bridges=(GATEWAY_BRIDGE, *(port.bridges if port else ())) * is_starting,
-            has_labels=is_starting and port is not None and port.has_labels,
+            has_labels=workload.is_pending and port is not None and port.has_labels,
             proxied=tuple(_parse_proxied(*each) for each in (port.proxied if port else ())),
         )
 
