@@ -36,6 +36,11 @@ accept = [
   {{ from = "{Underlay.ipv6(2)}/128", ports = [80] }},
 ]
 
+[shop]
+select = "project=shop"
+accept = []
+connect = []
+
 [quiet]
 select = "tier=quiet"
 connect = [{{ to = "{OUTSIDE}/32", ports = [{OPEN_PORT}, "{OPEN_PORT}/udp"] }}]
@@ -290,10 +295,18 @@ def test_container_on_a_subnet_is_judged_on_its_detour(lab, prober):
     )
 
 
-def test_isolated_container_resolves_names_and_passes_its_health_check(lab):
+def test_isolated_project_resolves_names_and_passes_its_health_check(lab, prober):
     check = "--health-cmd 'wget -qO- localhost' --health-interval 200ms"
     mount = "-v /opt/root/bin/busybox:/bin/sh:ro"
-    run(lab, "checked", f"--network mesh {DNS} -l tier=quiet -l service=db {check} {mount}")
+    project = "-l com.docker.compose.project=shop"
+    checked = run(lab, "checked", f"--network mesh {DNS} {project} {check} {mount}")
+    prober.check(
+        allowed=[Probe(lab.first, checked, checked.address, PORT)],
+        refused=[
+            Probe(checked, lab.outside, OUTSIDE, 53, "udp"),
+            Probe(lab.api, checked, checked.address, PORT),
+        ],
+    )
     for name, address in (("far", lab.far.address), ("db", lab.db.address)):
         lookup = f"docker exec checked /bin/busybox nslookup -type=a {name}.mesh.internal"
         wait_until(lambda: address in lab.host.run(lookup).stdout, TIMEOUT_S, name)  # noqa: B023

@@ -40,7 +40,11 @@ class Daemon:
                 "Id": CONTAINER,
                 "Name": "/web",
                 "Config": {"Image": "web", "Labels": {"com.docker.compose.project": "shop"}},
-                "State": {"Running": True, "Health": {"Status": self.health}},
+                "State": {
+                    "Running": True,
+                    "StartedAt": "1970-01-01T00:16:40.123456789Z",
+                    "Health": {"Status": self.health},
+                },
                 "NetworkSettings": {"Networks": {"live": {"IPAddress": str(LOCAL_ADDRESS)}}},
             }
             writer.write(json.dumps(document).encode())
@@ -180,6 +184,20 @@ def test_container_attached_by_an_older_release_is_found_by_name_and_image(run, 
             if project:
                 await wait_until_quiet(dockerd, ports)
             assert ports.entry.project == project
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize(("attached_at", "image"), [(1000, "web"), (999, "")])
+def test_container_with_a_lost_record_is_found_unless_it_is_a_later_namesake(
+    run, attached_at, image
+):
+    async def check():
+        ports = FakePorts("web", since=attached_at)
+        await ports.store.put("web", AttachRequest(is_record_lost=True))
+        async with serve(run / "docker.sock"), watch(ports):
+            assert bool(ports.store.get("web").container) == bool(image)
+            await wait_for(lambda: ports.entry.image == image)
 
     asyncio.run(check())
 
