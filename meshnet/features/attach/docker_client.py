@@ -48,7 +48,7 @@ class DockerApi(Value):
 
     @contextlib.asynccontextmanager
     async def events(
-        self, *, since: int | None = None, **filters: list[str]
+        self, since: int | None = None, /, **filters: list[str]
     ) -> AsyncIterator[AsyncIterator[Any]]:
         """Stream Docker API events until the daemon exits. Raises OSError or ValueError.
 

@@ -235,8 +235,8 @@ class _Runtime:
         """Read a starting container's labels from podman's event log, which needs no lock."""
         since = int(time.time()) - _MAX_CREATE_AGE_S
         with contextlib.suppress(*_ERRORS):
-            async with self.api.events(since=since, container=[container], event=["create"]) as log:
-                actor = (await anext(log, {}))["Actor"]
+            async with self.api.events(since, container=[container], event=["create"]) as log:
+                [actor] = [event["Actor"] async for event in log]
             entry, label_keys = self._get_entry(id_, container), self._ports.admission.label_keys
             if entry and self._is_new(id_, container) and actor["ID"].startswith(container):
                 labels = {

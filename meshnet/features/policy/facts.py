@@ -36,7 +36,7 @@ class FactReader:
         self._records: Mapping[str, bytes] = {}
         self._nicknames: dict[PeerName, str] = {}
         self._slots: dict[PeerName, dict[bytes, bytes]] = {}
-        self._ports: dict[str, tuple[Port, object, object]] = {}
+        self._ports: Mapping[str, tuple[Port, object, object]] = {}
         """Each container's port, its preview, and the ports that Docker publishes for it."""
 
     def read_settings(self, settings: SettingsFact) -> Iterator[Fact]:

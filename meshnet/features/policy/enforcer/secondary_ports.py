@@ -67,7 +67,10 @@ class SecondaryPortFinder:
             self._list_veths()
         elif changes.devices:
             self._veths = {i: v for i, v in self._veths.items() if v.name not in changes.devices}
-            self._add_veths(filter(None, map(links.find_link, changes.devices)))
+            try:
+                self._add_veths(filter(None, map(links.find_link, changes.devices)))
+            except OSError:  # A name that is not UTF-8 cannot be looked up.
+                self._list_veths()
 
     def update(self, inventory: Inventory, overlay: Collection[Network]) -> bool:
         """Give the inventory each container's secondary ports; return True if any has changed."""
