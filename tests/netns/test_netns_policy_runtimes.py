@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 from contextlib import ExitStack, closing, contextmanager
+from ipaddress import ip_address, ip_network
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -25,6 +26,7 @@ pytestmark = [
 ]
 
 HOST, OUTSIDE = Underlay.ipv4(1), Underlay.ipv4(3)
+RANGE = ip_network("10.32.0.0/12")
 PORT, OPEN_PORT = 5432, 7000
 POLICY = f"""
 [db]
@@ -117,7 +119,7 @@ def inspect(lab, name, runtime="docker"):
     pid = int(lab.host.check_output(f"{runtime} inspect -f '{{{{.State.Pid}}}}' {name}"))
     listed = json.loads(lab.host.check_output(f"nsenter -t {pid} -n ip -4 -j addr"))
     addresses = [each["local"] for link in listed[1:] for each in link["addr_info"]]
-    addresses.sort(key=lambda each: not each.startswith(("10.32.", "10.33.", "10.4")))
+    addresses.sort(key=lambda each: ip_address(each) not in RANGE)
     return Container(pid, *[*addresses, ""][:2])
 
 
