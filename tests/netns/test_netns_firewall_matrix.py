@@ -33,6 +33,7 @@ from netns.firewalls import (
     set_br_netfilter,
     set_sysctls,
 )
+from netns.policies import apply_policy, attach_labelled
 from netns.tools import wait_until
 from support.matrix import sample
 from support.pages import page, section
@@ -250,10 +251,15 @@ def test_mesh_works_after_the_printed_commands_and_opens_nothing_else(
         wait_until(lambda: not one.troubles(), 20, "no troubles")
 
     check()
+    isolated = attach_labelled(one, site.box(), name="db")
+    working["allowed by the policy"] = partial(connects, sibling, isolated.address, PORT)
+    forbidden["remote", "isolated"] = remote, (cell.serve(isolated), isolated.address, PORT)
+    apply_policy(one, f'[db]\nselect = "name=db"\naccept = [{{ from = "{sibling.address}/32" }}]')
     if cell.manager:
         cell.shell.check_output(RELOAD_COMMANDS[cell.manager])
-        check()
+    check()
 
+    if cell.manager:
         assert one.run_cli("reset", "--force").returncode == 0
         removal = find_removal_command(cell.shell)
         listed = read_guide_block(f"Removing the rules from {cell.manager}")

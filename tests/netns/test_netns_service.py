@@ -67,6 +67,22 @@ def exercise_plugins(host: SystemdHost, other: SystemdHost) -> None:
     host.check_output("ip netns del pod && ip netns del box")
 
 
+def exercise_policy(host: SystemdHost, other: SystemdHost, address: str) -> None:
+    """Isolate the container `web` at ``address``, read the refusal, and remove the policy."""
+
+    def is_dropped() -> bool:
+        """Distinguish curl's timeout (28) from the rejection by the container's closed port."""
+        return other.run(f"curl -sm 0.5 http://{address}:81").returncode == 28
+
+    policy = '[web]\nselect = "name=web"\naccept = []'
+    host.check_output(f"echo '{policy}' > /run/p.toml && meshnet policy apply /run/p.toml")
+    assert is_dropped()
+    other.check_output(f"ping -c 1 -w 10 {address}")
+    assert "81/tcp" in host.check_output("meshnet policy refused")
+    host.check_output("meshnet policy rm web")
+    wait_until(lambda: not is_dropped(), 20, "the policy's removal")
+
+
 def test_all_features_work_within_the_systemd_sandbox() -> None:
     if reason := find_skip_reason():
         pytest.skip(f"not on this machine: {reason}")
@@ -115,6 +131,7 @@ def test_all_features_work_within_the_systemd_sandbox() -> None:
         assert json.loads(other.check_output(search))["count"] == 1
         assert get_report(one)["view"]["one_of"] > 0
         exercise_plugins(one, other)
+        exercise_policy(one, other, web["addresses"][0])
         one.check_output("ip netns del web")
         wait_until(lambda: one.check_output(f"cat {sysctls}") == "0\n0\n", 10, "the former sysctls")
 
