@@ -20,10 +20,13 @@ from meshnet.cli.lab.hosts import terminate
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.kubernetes.api.records import parse_pod
 from meshnet.features.kubernetes.pods import describe_pod
+from meshnet.features.policy import messages
 from meshnet.features.policy.connection import run_enforcer
-from meshnet.features.policy.enforcer import messages
 from meshnet.features.policy.enforcer.enforcer import Enforcer
-from meshnet.features.policy.enforcer.messages import (
+from meshnet.features.policy.enforcer.refusals import RefusalLog
+from meshnet.features.policy.engine.engine import PolicyEngine
+from meshnet.features.policy.engine.guards import GROUP_FWD_MASK
+from meshnet.features.policy.messages import (
     Fact,
     PodFact,
     PortFact,
@@ -31,9 +34,6 @@ from meshnet.features.policy.enforcer.messages import (
     SettingsFact,
     Status,
 )
-from meshnet.features.policy.enforcer.refusals import RefusalLog
-from meshnet.features.policy.engine.engine import PolicyEngine
-from meshnet.features.policy.engine.guards import GROUP_FWD_MASK
 from netns.attaching import AUTO, Site
 from netns.policies import attach_labelled, find_enforcer, post_policy, start_hosts, wait_in_force
 from netns.probes import TIMEOUT_S, Probe, Prober

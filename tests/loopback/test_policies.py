@@ -20,8 +20,8 @@ from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.policy import CHANNEL, TOPIC, api, commands, responder
-from meshnet.features.policy.enforcer.messages import Refusal, Status
-from meshnet.features.policy.engine.model import Verdict
+from meshnet.features.policy.messages import Refusal, Status
+from meshnet.features.policy.model import Verdict
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.store import PolicyStore
 from meshnet.ids import ENFORCES_POLICY

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.features.attach.labels import is_publishable
-from meshnet.features.policy.engine.model import DIRECTIONS, PROTOCOLS, PortRange
+from meshnet.features.policy.model import DIRECTIONS, PROTOCOLS, PortRange
 from meshnet.features.policy.native import records
 from meshnet.features.policy.native.listing import join_blocks
 from meshnet.features.policy.native.policy_file import is_valid_name, parse_file

@@ -9,7 +9,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.features.policy.enforcer import messages
+from meshnet.features.policy import messages
 from meshnet.features.policy.engine.engine import PolicyEngine
 from support.networkpolicy.changes import KEYS, PEER, generate_change, generate_fact
 from support.networkpolicy.overlay import SETTINGS

@@ -12,7 +12,7 @@ from typing import Any
 
 from meshnet.aio.process.helper import HelperProcess
 from meshnet.aio.tasks import Tasks, iter_cooperatively
-from meshnet.features.policy.enforcer.messages import CODEC, Request, Response, Started, Status
+from meshnet.features.policy.messages import CODEC, Request, Response, Started, Status
 
 # The largest message lists the refused flows.
 _MAX_MESSAGE_BYTES = 32 * 2**20

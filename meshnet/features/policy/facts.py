@@ -9,8 +9,8 @@ from meshnet.aio.mesh import Mesh
 from meshnet.features.attach.ports import Port, Ports, Preview
 from meshnet.features.endpoints.table import EndpointTable, decode_slot
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
-from meshnet.features.policy.enforcer import messages
-from meshnet.features.policy.enforcer.messages import Fact, PortFact, SettingsFact
+from meshnet.features.policy import messages
+from meshnet.features.policy.messages import Fact, PortFact, SettingsFact
 from meshnet.ids import PeerName
 
 K = TypeVar("K")

@@ -8,7 +8,7 @@ from typing import Any
 
 from meshnet.aio.mesh import Mesh
 from meshnet.features.policy.engine import guards, rules
-from meshnet.features.policy.engine.model import DIRECTIONS
+from meshnet.features.policy.model import DIRECTIONS
 from meshnet.features.policy.native.hosts import list_older_hosts
 from meshnet.features.policy.service import PolicyService
 from meshnet.linux.firewall import nftables

@@ -12,11 +12,11 @@ from meshnet.features.firewall import provide_firewall
 from meshnet.features.firewall.service import FirewallService
 from meshnet.features.ipam import service_of
 from meshnet.features.policy import CHANNEL, FEATURE, PORT_GUARDS
-from meshnet.features.policy.enforcer.messages import SettingsFact
-from meshnet.features.policy.lifecycle import has_earlier_rules
+from meshnet.features.policy.messages import SettingsFact
 from meshnet.features.policy.sources import Sources
 from meshnet.linux.attachments import list_bridge_attachments
 from meshnet.linux.bridge import is_node_device
+from meshnet.linux.firewall.host_firewall import has_policy_tables
 from meshnet.linux.firewall.tables import Ruleset
 
 # A host without targets cannot know whether it has peers. They redial it within this time.
@@ -33,7 +33,7 @@ class PolicyHost:
     """Has bridged packets filtered while there are policies, and describes the host."""
 
     def __init__(self, node: Node, sources: Sources, firewall: FirewallService | None) -> None:
-        self.has_rules = has_earlier_rules(node.mesh)
+        self.has_rules = has_policy_tables(node.mesh.interface)
         """True if the kernel may have policy tables for this node."""
         self.on_change: Callable[[], None] = lambda: None
         self._node = node

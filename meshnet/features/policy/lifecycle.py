@@ -9,13 +9,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from meshnet.aio.mesh import Mesh
-from meshnet.errors import MeshError
+from meshnet.errors import TapError
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_admission
 from meshnet.features.policy import CHANNEL, PORT_GUARDS, TOPIC, provide_policy
 from meshnet.features.policy.sources import Sources, provide_sources
-from meshnet.linux.firewall import nftables
-from meshnet.linux.firewall.tables import is_policy_table
+from meshnet.linux.firewall.host_firewall import has_policy_tables
 
 if TYPE_CHECKING:
     from meshnet.aio.rpc import Question
@@ -39,7 +38,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Run the policy feature in a node, providing its API routes, RPC topic, report and task."""
     shared, sources = node.shared(provide_policy), await node.shared(provide_sources).start()
     await node.shared(_install_gate).start()
-    if _is_used(node, sources) or has_earlier_rules(node.mesh):
+    if _is_used(node, sources) or has_policy_tables(node.mesh.interface):
         await shared.start()  # The runtimes' watchers need the label keys from their start.
 
     async def handle(request: Request) -> object:
@@ -68,14 +67,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     routes = {(method, f"/v1/policy{path}"): handle for path, method in _PATHS.items()}
     async with node.mesh.answer(TOPIC, answer):
         yield Parts(report=report, routes=routes, work=_work(node, sources), reloaded=reloaded)
-
-
-def has_earlier_rules(mesh: Mesh) -> bool:
-    """Return True if the kernel has policy tables for the mesh's interface."""
-    with contextlib.suppress(OSError):  # Without nftables, there are none.
-        tables = nftables.list_tables() if mesh.interface else []
-        return any(is_policy_table(table, mesh.interface) for table in tables)
-    return False
 
 
 def _is_used(node: Node, sources: Sources) -> bool:
@@ -117,14 +108,14 @@ async def _install_gate(node: Node) -> AsyncIterator[None]:
         if shared.running is None and not _is_used(node, sources):
             return
         if error := (await (await shared.start()).commit()).error:
-            raise MeshError(f"this host cannot apply the network policy: {error}")
+            raise TapError(f"this host cannot apply the network policy: {error}")
 
     (await node.shared(provide_admission).start()).hooks.append(admit)
     yield
 
 
 async def _wait_for_first_exchange(mesh: Mesh) -> None:
-    """Wait until a host that is joining a mesh has its policies. Raises MeshError on a timeout.
+    """Wait until a host that is joining a mesh has its policies. Raises TapError on a timeout.
 
     A host that reaches no peer goes by what it knows, as IPAM does.
     """
@@ -134,6 +125,6 @@ async def _wait_for_first_exchange(mesh: Mesh) -> None:
         async with asyncio.timeout(_FIRST_EXCHANGE_TIMEOUT_S):
             await mesh.wait_synced()
     except TimeoutError:
-        raise MeshError(
+        raise TapError(
             "this host is still fetching the mesh's state, which may have policies: try again"
         ) from None

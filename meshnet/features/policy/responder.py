@@ -14,7 +14,7 @@ from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import DeliveryError
 from meshnet.feature import Node
 from meshnet.features.policy import provide_policy
-from meshnet.features.policy.engine.model import MAX_PORT, PROTOCOLS, Direction
+from meshnet.features.policy.model import MAX_PORT, PROTOCOLS, Direction
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import Action
 from meshnet.features.policy.native.store import PolicyStore
@@ -22,7 +22,7 @@ from meshnet.ids import Address
 from meshnet.values import Value
 
 if TYPE_CHECKING:
-    from meshnet.features.policy.enforcer.messages import Refusal
+    from meshnet.features.policy.messages import Refusal
     from meshnet.features.policy.service import PolicyService
 
 # Gossip usually delivers an update within this time. The client then asks again.

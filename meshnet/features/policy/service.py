@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from typing import Any, NamedTuple, NoReturn
 
 from meshnet.aio.tasks import watch_events
-from meshnet.errors import MeshError
+from meshnet.errors import TapError
 from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
 from meshnet.feature import Node
 from meshnet.features.attach import Admission, provide_admission, provide_ports
@@ -18,10 +18,10 @@ from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.policy import PORT_GUARDS
 from meshnet.features.policy.connection import EnforcerConnection, run_enforcer
-from meshnet.features.policy.enforcer.messages import Refusal, Reset, SettingsFact, Status
-from meshnet.features.policy.engine.model import Direction, Verdict
 from meshnet.features.policy.facts import FactReader
 from meshnet.features.policy.host import PolicyHost, open_host
+from meshnet.features.policy.messages import Refusal, Reset, SettingsFact, Status
+from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.native.records import GUARDS_KEY, list_label_keys
 from meshnet.features.policy.native.store import PolicyStore
 from meshnet.features.policy.sources import Source, Sources, provide_sources
@@ -50,7 +50,7 @@ async def open_service(node: Node) -> AsyncIterator[PolicyService]:
 
 
 class PolicyService:
-    """This host's enforcement of all policies. Its queries raise MeshError after a timeout."""
+    """This host's enforcement of all policies. Its queries raise TapError after a timeout."""
 
     def __init__(
         self,
@@ -139,7 +139,7 @@ class PolicyService:
                 return await call.result
         except TimeoutError:
             reason = f"it waits for {self.waiting_for or 'its enforcer process'}"
-            raise MeshError(
+            raise TapError(
                 f"this host cannot apply the network policy, as {reason}: see meshnet status"
             ) from None
         finally:

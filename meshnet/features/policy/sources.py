@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 from meshnet.feature import Node
 
 if TYPE_CHECKING:
-    from meshnet.features.policy.enforcer.messages import Fact
+    from meshnet.features.policy.messages import Fact
 
 
 class Source(Protocol):

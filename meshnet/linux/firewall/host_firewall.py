@@ -286,6 +286,13 @@ def list_own_kinds(interface: str) -> set[str]:
     return kinds | {POLICY for table in tables if is_policy_table(table, interface)}
 
 
+def has_policy_tables(interface: str) -> bool:
+    """Return True if the kernel has a table of the policy for ``interface``."""
+    with contextlib.suppress(OSError):  # Without nftables, there is none.
+        return bool(interface) and POLICY in list_own_kinds(interface)
+    return False
+
+
 def _is_policy_active(host: Interfaces) -> bool:
     """Return True if the policy's rules see the bridge's traffic, and so must keep seeing it."""
     is_filtered = host.overlay.filtered_versions == IP_FAMILIES.keys()

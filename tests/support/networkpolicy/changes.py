@@ -10,8 +10,8 @@ from random import Random
 
 from meshnet.features.attach.labels import POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints.entry import Entry
-from meshnet.features.policy.enforcer import messages
-from meshnet.features.policy.enforcer.messages import Fact, PodFact, PortFact
+from meshnet.features.policy import messages
+from meshnet.features.policy.messages import Fact, PodFact, PortFact
 from meshnet.features.policy.native.records import GUARDS_KEY
 from support.networkpolicy import generator
 from support.networkpolicy.cases import NODES

@@ -9,8 +9,8 @@ from ipaddress import ip_address, ip_network
 
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints.entry import Entry, pack_entry
-from meshnet.features.policy.enforcer import messages
-from meshnet.features.policy.enforcer.messages import Fact, PodFact, PortFact, SettingsFact
+from meshnet.features.policy import messages
+from meshnet.features.policy.messages import Fact, PodFact, PortFact, SettingsFact
 from meshnet.ids import PeerName
 from support.networkpolicy.cases import NODES, Object
 from support.networkpolicy.oracle import Cluster, is_allowed

@@ -7,9 +7,9 @@ from ipaddress import ip_network
 
 import pytest
 
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.model import Block, PortRange, Workload
+from meshnet.features.policy import model
 from meshnet.features.policy.engine.network_policy import translate_policy
+from meshnet.features.policy.model import Block, PortRange, Workload
 
 VALID_RULE = {"ports": [{"port": 80}]}
 

@@ -17,7 +17,7 @@ from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.kubernetes.api import messages
 from meshnet.features.kubernetes.api.messages import NETWORK_POLICIES, WatchStatus
 from meshnet.features.kubernetes.cluster import Cluster
-from meshnet.features.policy.enforcer.messages import NAMESPACE, NODE, Fact
+from meshnet.features.policy.messages import NAMESPACE, NODE, Fact
 
 NodeAddresses = Mapping[str, tuple[str, ...]]
 

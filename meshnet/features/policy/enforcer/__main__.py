@@ -12,7 +12,10 @@ import time
 from collections.abc import Callable
 
 from meshnet.features.policy.enforcer.enforcer import MAINTENANCE_INTERVAL_S, Enforcer
-from meshnet.features.policy.enforcer.messages import (
+from meshnet.features.policy.enforcer.refusals import RefusalLog
+from meshnet.features.policy.enforcer.secondary_ports import POLL_INTERVAL_S, SecondaryPortFinder
+from meshnet.features.policy.engine.engine import PolicyEngine
+from meshnet.features.policy.messages import (
     CODEC,
     Fact,
     Request,
@@ -22,9 +25,6 @@ from meshnet.features.policy.enforcer.messages import (
     Started,
     Status,
 )
-from meshnet.features.policy.enforcer.refusals import RefusalLog
-from meshnet.features.policy.enforcer.secondary_ports import POLL_INTERVAL_S, SecondaryPortFinder
-from meshnet.features.policy.engine.engine import PolicyEngine
 
 _RECEIVE_BYTES = 256 * 1024
 

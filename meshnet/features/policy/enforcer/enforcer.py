@@ -7,11 +7,11 @@ import errno
 import time
 from ipaddress import ip_address
 
-from meshnet.features.policy.enforcer.messages import Refusal, Status
 from meshnet.features.policy.enforcer.refusals import RefusalLog
 from meshnet.features.policy.enforcer.secondary_ports import SecondaryPortFinder
 from meshnet.features.policy.engine.engine import PolicyEngine
-from meshnet.features.policy.engine.model import Direction, Verdict
+from meshnet.features.policy.messages import Refusal, Status
+from meshnet.features.policy.model import Direction, Verdict
 from meshnet.linux import links
 from meshnet.linux.firewall import conntrack
 from meshnet.linux.firewall.incremental.writer import ModelWriter

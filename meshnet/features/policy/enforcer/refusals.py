@@ -15,10 +15,10 @@ from itertools import product
 from typing import NamedTuple
 
 from meshnet.errors import MeshError
-from meshnet.features.policy.enforcer.messages import Refusal
 from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.engine import PolicyEngine
-from meshnet.features.policy.engine.model import DIRECTIONS, PROTOCOLS, Direction
+from meshnet.features.policy.messages import Refusal
+from meshnet.features.policy.model import DIRECTIONS, PROTOCOLS, Direction
 from meshnet.features.policy.native.records import describe_workload
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import ModelWriter

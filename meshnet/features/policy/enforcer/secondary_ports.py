@@ -15,7 +15,7 @@ from typing import NamedTuple
 from meshnet.features.policy.engine.compiler import Subject
 from meshnet.features.policy.engine.guards import GROUP_FWD_MASK
 from meshnet.features.policy.engine.inventory import Inventory
-from meshnet.features.policy.engine.model import BridgePort, SecondaryPort
+from meshnet.features.policy.model import BridgePort, SecondaryPort
 from meshnet.ids import Address, Network
 from meshnet.linux import links
 from meshnet.linux.attachments import PORT_PREFIX

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import count
 
 from meshnet.features.policy.engine.index import AnySelector, SelectorIndex, WorkloadIndex
-from meshnet.features.policy.engine.model import (
+from meshnet.features.policy.model import (
     PROTOCOLS,
     NamedPort,
     Requirement,

@@ -9,8 +9,8 @@ from typing import Literal, NamedTuple
 
 from meshnet.features.policy.engine import rules
 from meshnet.features.policy.engine.address_sets import AddressSets, Source
-from meshnet.features.policy.engine.model import Direction, Policy
 from meshnet.features.policy.engine.proxies import ProxyClients
+from meshnet.features.policy.model import Direction, Policy
 from meshnet.linux.firewall.incremental.model import TableModel
 
 PolicyKey = tuple[str, Direction]

@@ -14,8 +14,8 @@ from meshnet.features.policy.engine.address_sets import VERSIONS, AddressSets
 from meshnet.features.policy.engine.chains import Chains, Group, PolicyKey
 from meshnet.features.policy.engine.guards import Element
 from meshnet.features.policy.engine.index import AnySelector, SelectorIndex, WorkloadIndex
-from meshnet.features.policy.engine.model import DIRECTIONS, Direction, Guards, Policy, Workload
 from meshnet.features.policy.engine.proxies import ProxyClients, list_proxy_elements
+from meshnet.features.policy.model import DIRECTIONS, Direction, Guards, Policy, Workload
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.tables import POLICY, build_table_id, pack_ifname
 

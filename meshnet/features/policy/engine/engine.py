@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from ipaddress import ip_network
 from typing import Any
 
-from meshnet.features.policy.enforcer import messages
-from meshnet.features.policy.enforcer.messages import SettingsFact, Status
-from meshnet.features.policy.engine import guards, model, rules
+from meshnet.features.policy import messages, model
+from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.compiler import Compiler
 from meshnet.features.policy.engine.inventory import Inventory
-from meshnet.features.policy.engine.model import Direction, Guards, Policy, Requirement, Verdict
 from meshnet.features.policy.engine.network_policy import translate_policy
 from meshnet.features.policy.engine.verdicts import judge_connection
+from meshnet.features.policy.messages import SettingsFact, Status
+from meshnet.features.policy.model import Direction, Guards, Policy, Requirement, Verdict
 from meshnet.features.policy.native.records import GUARDS_KEY, parse_guards, parse_policies
 
 

@@ -10,8 +10,8 @@ import sys
 from collections.abc import Iterator
 
 from meshnet.features.policy.engine.address_sets import VERSIONS
-from meshnet.features.policy.engine.model import BridgePort, Workload
 from meshnet.features.policy.engine.rules import LOG_OPTIONS
+from meshnet.features.policy.model import BridgePort, Workload
 from meshnet.linux.firewall.incremental.model import SetType
 
 Element = tuple[str, bytes, str]

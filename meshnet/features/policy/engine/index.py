@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.model import NodeSelector, Requirement, Selector, Workload
+from meshnet.features.policy import model
+from meshnet.features.policy.model import NodeSelector, Requirement, Selector, Workload
 
 AnySelector = Selector | NodeSelector
 

@@ -14,15 +14,14 @@ from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import decode_slot
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
-from meshnet.features.policy.enforcer import messages
-from meshnet.features.policy.enforcer.messages import PodFact, PortFact
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.attributes import (
+from meshnet.features.policy import messages, model
+from meshnet.features.policy.attributes import (
     build_attribute,
     build_attributes,
     share_values,
 )
-from meshnet.features.policy.engine.model import (
+from meshnet.features.policy.messages import PodFact, PortFact
+from meshnet.features.policy.model import (
     BridgePort,
     NamedPort,
     ProxiedPorts,

@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import ip_network
 from typing import Any
 
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.model import (
+from meshnet.features.policy import model
+from meshnet.features.policy.model import (
     Block,
     Direction,
     NamedPort,

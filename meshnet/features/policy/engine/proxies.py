@@ -12,7 +12,7 @@ from ipaddress import ip_network
 from typing import NamedTuple
 
 from meshnet.features.policy.engine.address_sets import VERSIONS, pack_service
-from meshnet.features.policy.engine.model import (
+from meshnet.features.policy.model import (
     Block,
     Peer,
     Policy,

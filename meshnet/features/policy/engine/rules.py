@@ -18,7 +18,7 @@ from operator import attrgetter
 from meshnet.features.dns import PORT as DNS_PORT
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.policy.engine.address_sets import AddressSets, Source
-from meshnet.features.policy.engine.model import (
+from meshnet.features.policy.model import (
     DIRECTIONS,
     MAX_PORT,
     Block,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.features.dns import PORT as DNS_PORT
 from meshnet.features.policy.engine.address_sets import AddressSets, pack_service
 from meshnet.features.policy.engine.compiler import Compiler, Subject
-from meshnet.features.policy.engine.model import (
+from meshnet.features.policy.model import (
     Block,
     Direction,
     NamedPort,

@@ -13,8 +13,8 @@ from meshnet.errors import PolicyError
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.attributes import build_attributes
+from meshnet.features.policy import model
+from meshnet.features.policy.attributes import build_attributes
 from meshnet.features.policy.native.reports import MatchReport
 from meshnet.features.policy.native.specs import compile_selector
 from meshnet.features.policy.native.syntax import Terms, parse_selector

@@ -8,7 +8,7 @@ from itertools import islice, product
 from typing import NamedTuple
 
 from meshnet.errors import DeliveryError, PolicyError
-from meshnet.features.policy.engine.model import DIRECTIONS, Direction
+from meshnet.features.policy.model import DIRECTIONS, Direction
 from meshnet.features.policy.native.directory import Member
 from meshnet.features.policy.native.hosts import Failure, Hosts
 from meshnet.features.policy.native.reports import EndReport, FlowReport, Outcome, VerdictReport

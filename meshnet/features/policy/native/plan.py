@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 from meshnet.errors import PolicyError
-from meshnet.features.policy.engine.model import LABEL_PREFIX
+from meshnet.features.policy.model import LABEL_PREFIX
 from meshnet.features.policy.native import records
 from meshnet.features.policy.native.policy_file import MAX_FILE_BYTES, MAX_POLICIES, PolicyFile
 from meshnet.features.policy.native.records import GUARDS_KEY

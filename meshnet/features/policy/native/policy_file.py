@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from meshnet.errors import PolicyError
 from meshnet.features.attach.labels import is_publishable
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.model import Direction, PortRange
+from meshnet.features.policy import model
+from meshnet.features.policy.model import Direction, PortRange
 from meshnet.features.policy.native import syntax
 from meshnet.features.policy.native.records import MAX_RECORD_BYTES, pack_guards, pack_policy
 from meshnet.features.policy.native.specs import (

@@ -14,8 +14,8 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.model import Direction, Guards, Policy, Workload
+from meshnet.features.policy import model
+from meshnet.features.policy.model import Direction, Guards, Policy, Workload
 from meshnet.features.policy.native import syntax
 from meshnet.features.policy.native.specs import (
     PEER_KEYS,

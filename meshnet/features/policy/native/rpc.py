@@ -9,7 +9,7 @@ import json
 from typing import Literal, TypeVar
 
 from meshnet.errors import DeliveryError
-from meshnet.features.policy.engine.model import Direction
+from meshnet.features.policy.model import Direction
 from meshnet.http.bodies import parse_known_fields
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise_json

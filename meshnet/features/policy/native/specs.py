@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.model import Direction, PortRange
+from meshnet.features.policy import model
+from meshnet.features.policy.model import Direction, PortRange
 from meshnet.features.policy.native.syntax import Terms, format_peer, format_ports, format_selector
 from meshnet.features.policy.native.toml_writer import format_value
 from meshnet.ids import Network

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import count, groupby
 
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.model import DIRECTIONS, PROTOCOLS, Direction, PortRange
+from meshnet.features.policy import model
+from meshnet.features.policy.model import DIRECTIONS, PROTOCOLS, Direction, PortRange
 from meshnet.features.policy.native import syntax
 from meshnet.features.policy.native.listing import join_blocks
 from meshnet.features.policy.native.plan import Stored

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from ipaddress import ip_interface
 
 from meshnet.features.attach.labels import is_publishable
-from meshnet.features.policy.engine import model
-from meshnet.features.policy.engine.model import LABEL_PREFIX, MAX_PORT, PROTOCOLS, PortRange
+from meshnet.features.policy import model
+from meshnet.features.policy.model import LABEL_PREFIX, MAX_PORT, PROTOCOLS, PortRange
 from meshnet.ids import Network
 
 Terms = tuple[tuple[str, str], ...]

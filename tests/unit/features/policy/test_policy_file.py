@@ -8,7 +8,7 @@ from ipaddress import ip_network
 import pytest
 
 from meshnet.errors import PolicyError
-from meshnet.features.policy.engine.model import PortRange
+from meshnet.features.policy.model import PortRange
 from meshnet.features.policy.native.policy_file import (
     MAX_FILE_BYTES,
     MAX_POLICIES,

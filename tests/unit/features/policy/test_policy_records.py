@@ -7,8 +7,8 @@ import json
 import pytest
 
 from meshnet.features.endpoints.entry import Entry
-from meshnet.features.policy.engine.attributes import build_attributes
-from meshnet.features.policy.engine.model import Guards, Workload
+from meshnet.features.policy.attributes import build_attributes
+from meshnet.features.policy.model import Guards, Workload
 from meshnet.features.policy.native import records
 from meshnet.features.policy.native.policy_file import parse_file
 from meshnet.features.policy.native.specs import compile_selector

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshnet.features.attach.docker_client import merge_bindings
 from meshnet.features.policy.engine.compiler import Compiler
 from meshnet.features.policy.engine.inventory import _merge_secondary
-from meshnet.features.policy.engine.model import (
+from meshnet.features.policy.model import (
     BridgePort,
     Guards,
     Policy,

@@ -7,7 +7,7 @@ from functools import lru_cache
 
 from meshnet.features.attach.labels import SERVICE_LABELS
 from meshnet.features.endpoints.entry import Entry
-from meshnet.features.policy.engine import model
+from meshnet.features.policy import model
 
 # The replicas of a service share most of their attributes, and the enforcer holds all workloads.
 _MAX_SHARED_VALUES = 4096
