@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints.entry import Entry
@@ -30,7 +30,19 @@ from meshnet.features.policy.model import (
 )
 from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
 
+K = TypeVar("K")
 _Attributes = dict[str, tuple[str, ...]]
+
+
+class _Identity(NamedTuple):
+    """A workload's interface and addresses. A pod's ``references`` lead to its API object.
+
+    They are its UID or, if its runtime has passed none, its addresses.
+    """
+
+    interface: int
+    addresses: tuple[bytes, ...]
+    references: tuple[str | bytes, ...]
 
 
 class Inventory:
@@ -56,9 +68,9 @@ class Inventory:
         self._pods: dict[str, PodFact] = {}
         self._namespaces: dict[str, _Attributes] = {}
         self._uids_by_address: dict[bytes, str] = {}
-        self._keys_by_uid: dict[str, tuple[str, ...]] = {}
-        self._identities: dict[str, tuple[int, str, tuple[bytes, ...]]] = {}
-        """What `take_changes` last saw of each workload: its interface, pod UID and addresses."""
+        self._keys_by_reference: dict[str | bytes, tuple[str, ...]] = {}
+        self._identities: dict[str, _Identity] = {}
+        """What `take_changes` last saw of each workload."""
         self._changed: set[str] = set()
         self._changed_hosts: set[str] = set()
         self._changed_namespaces: set[str] = set()
@@ -102,6 +114,8 @@ class Inventory:
         """Yield each workload that may have changed since the last call; None if it is gone."""
         if hosts := self._changed_hosts:
             self._changed.update(key for key, (host, _) in self._slots.items() if host in hosts)
+            if self._peer in hosts:  # A port may have no record.
+                self._changed.update(self.ports)
         if namespaces := self._changed_namespaces:
             for uid in [uid for uid, pod in self._pods.items() if pod.namespace in namespaces]:
                 self._touch_pod(uid)
@@ -116,9 +130,11 @@ class Inventory:
                 continue
             entry = entry or Entry(key)
             workload = self._build_workload(entry, host, port, has_record=bool(slot))
-            uid = dict(entry.labels).get(POD_UID, "") if workload.is_pod else ""
+            uid = dict(entry.labels).get(POD_UID)
+            references = ((uid,) if uid else workload.addresses) if workload.is_pod else ()
             interface = port.interface_index if port else hash((entry.id, entry.since))
-            self._reindex(key, (interface, uid, workload.addresses + workload.secondary))
+            addresses = workload.addresses + workload.secondary
+            self._reindex(key, _Identity(interface, addresses, references))
             yield key, workload
 
     def _put_endpoint(self, slot_key: str, slot: bytes) -> None:
@@ -147,29 +163,28 @@ class Inventory:
             self._touch_pod(uid)
 
     def _touch_pod(self, uid: str) -> None:
-        self._changed.update(self._keys_by_uid.get(uid, ()))
-        addresses = _pack_addresses(self._pods[uid].addresses)
-        self._changed.update(self.holders[each] for each in addresses if each in self.holders)
+        self._changed.update(self._keys_by_reference.get(uid, ()))
+        for address in _pack_addresses(self._pods[uid].addresses):
+            self._changed.update(self._keys_by_reference.get(address, ()))
 
-    def _reindex(self, key: str, new: tuple[int, str, tuple[bytes, ...]] | None) -> None:
-        old = self._identities.get(key)
+    def _reindex(self, key: str, new: _Identity | None) -> None:
+        old, by_reference = self._identities.get(key), self._keys_by_reference
         if old == new:
             return
         _store(self._identities, key, new)
         if old is not None:
-            _, uid, addresses = old
-            kept = new[2] if new is not None and new[0] == old[0] else ()
-            self.released.update(each for each in addresses if each not in kept)
-            for address in addresses:
+            kept = new.addresses if new is not None and new.interface == old.interface else ()
+            self.released.update(each for each in old.addresses if each not in kept)
+            for address in old.addresses:
                 if self.holders.get(address) == key:
                     del self.holders[address]
-            others = tuple(each for each in self._keys_by_uid.get(uid, ()) if each != key)
-            _store(self._keys_by_uid, uid, others or None)
+            for reference in old.references:
+                others = tuple(each for each in by_reference.get(reference, ()) if each != key)
+                _store(by_reference, reference, others or None)
         if new is not None:
-            _, uid, addresses = new
-            self.holders |= dict.fromkeys(addresses, key)
-            if uid:
-                self._keys_by_uid[uid] = (*self._keys_by_uid.get(uid, ()), key)
+            self.holders |= dict.fromkeys(new.addresses, key)
+            for reference in new.references:
+                by_reference[reference] = (*by_reference.get(reference, ()), key)
 
     def _build_workload(
         self, entry: Entry, host: str, port: PortFact | None, *, has_record: bool
@@ -253,7 +268,7 @@ def _pack_addresses(texts: Iterable[str]) -> tuple[bytes, ...]:
     return tuple(ip_address(text).packed for text in texts)
 
 
-def _store(mapping: dict[str, Any], key: str, value: object) -> None:
+def _store(mapping: dict[K, Any], key: K, value: object) -> None:
     if value is None:
         mapping.pop(key, None)
     else:

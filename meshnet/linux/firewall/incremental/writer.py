@@ -11,6 +11,7 @@ from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.tables import count_rules
+from meshnet.linux.netlink import NETLINK_NETFILTER, open_batch_socket
 
 
 class ModelWriter:
@@ -28,6 +29,7 @@ class ModelWriter:
         self._skeletons: dict[TableId, str] = {}
         """The skeleton of each table that is known to match its model."""
         self._notifications = nftables.open_notification_socket()
+        self._requests = open_batch_socket(NETLINK_NETFILTER)
         self._marks = [nftables.build_table_mark(table.id) for table in tables]
         self._own_transactions = 0
         self._is_transaction_relevant = False
@@ -37,6 +39,7 @@ class ModelWriter:
 
     def close(self) -> None:
         self._notifications.close()
+        self._requests.close()
 
     def write(self) -> None:
         """Apply the models' changes in one transaction, through netlink if only elements differ.
@@ -53,7 +56,8 @@ class ModelWriter:
                 script = [table.format_changes(each) for table, each in changes.items()]
                 self._load("".join(script), outdated)
             elif changes:
-                nftables.change_elements(e for each in changes.values() for e in each.elements)
+                elements = (element for each in changes.values() for element in each.elements)
+                nftables.change_elements(elements, self._requests)
                 self._own_transactions += 1
         except (MeshError, OSError):
             for table in (*changes, *outdated):
