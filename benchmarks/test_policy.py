@@ -22,9 +22,6 @@ from meshnet.features.kubernetes.api.records import parse_pod
 from meshnet.features.kubernetes.pods import describe_pod
 from meshnet.features.policy import messages
 from meshnet.features.policy.connection import run_enforcer
-from meshnet.features.policy.enforcer.enforcer import Enforcer
-from meshnet.features.policy.enforcer.refusals import RefusalLog
-from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.engine.guards import GROUP_FWD_MASK
 from meshnet.features.policy.messages import (
     Fact,
@@ -135,51 +132,56 @@ def build_policy_fact(service, port=80):
     return Fact(messages.NATIVE, f"p{service}", json.dumps(record))
 
 
-def measure_updates(subjects):
-    """Return the durations of each kind of update, from its facts to the kernel's confirmation."""
-    settings = SettingsFact("meshbr0", networks=("10.32.0.0/12", "fd00::/64"))
-    enforcer, times_s = (
-        Enforcer(PolicyEngine(PEERS["n1"], settings), RefusalLog()),
-        defaultdict(list),
+def list_updates(number):
+    """Return each kind of update for one service, with its facts, in an order that undoes them."""
+
+    def delete(facts):
+        return [fact._replace(value=None) for fact in facts]
+
+    remote = build_endpoint_facts(ENDPOINTS + number, number, is_local=False)
+    local = build_endpoint_facts(2 * ENDPOINTS + number, number, is_local=True)
+    only, policy = (
+        build_endpoint_facts(number, number, is_local=True),
+        build_policy_fact(number, 443),
     )
+    return {
+        "endpoint: add a remote one": remote,
+        "endpoint: remove a remote one": delete(remote),
+        "endpoint: add a local one": local,
+        "endpoint: remove a local one": delete(local),
+        # These two add or remove the chains and sets of a policy.
+        "policy: remove its last local subject": delete(only),
+        "policy: add its first local subject": only,
+        "policy: change it": [policy],
+        "policy: remove it": delete([policy]),
+        "policy: add it": [policy],
+    }
 
-    def commit(label, facts):
-        started_at = time.monotonic()
-        for fact in facts:
-            enforcer.engine.handle_fact(*fact)
-        status = enforcer.commit()
-        times_s[label].append(time.monotonic() - started_at)
-        enforcer.restore()
-        assert (status.error, status.blocking_error, status.invalid) == ("", "", ())
 
-    facts = list(map(build_policy_fact, range(POLICIES)))
+async def measure_updates(subjects):
+    """Return the durations of each kind of update, until the enforcer process has confirmed it."""
+    facts, times_s = list(map(build_policy_fact, range(POLICIES))), defaultdict(list)
     for number in range(ENDPOINTS):
         facts += build_endpoint_facts(number, number % POLICIES, is_local=number < subjects)
-    try:
-        commit("the whole table", facts)
-        replacements = enforcer.writer.replacements
-        for number in range(ROUNDS):
-            for place in ("remote", "local"):
-                added = build_endpoint_facts(ENDPOINTS + number, number, is_local=place == "local")
-                commit(f"endpoint: add a {place} one", added)
-                commit(f"endpoint: remove a {place} one", [f._replace(value=None) for f in added])
-                enforcer.maintain()
-            only = build_endpoint_facts(number, number, is_local=True)
-            commit("policy: remove its last subject", [f._replace(value=None) for f in only])
-            enforcer.maintain()
-            commit("policy: add its first subject", only)
-            commit("policy: change it", [policy := build_policy_fact(number, 443)])
-            commit("policy: remove it", [policy._replace(value=None)])
-            commit("policy: add it", [policy])
-        assert (enforcer.status.isolated, enforcer.writer.replacements) == (subjects, replacements)
-    finally:
-        enforcer.writer.close()
+    settings = SettingsFact("meshbr0", networks=("10.32.0.0/12", "fd00::/64"))
+    updates = [("the whole table", [Reset(PEERS["n1"], settings), *facts])]
+    updates += (each for number in range(ROUNDS) for each in list_updates(number).items())
+    async with run_enforcer() as enforcer:
+        await enforcer.started.wait()
+        for label, batch in updates:
+            started_at = time.monotonic()
+            await enforcer.send(batch)
+            status = Status(*await enforcer.request("commit"))
+            times_s[label].append(time.monotonic() - started_at)
+            assert not any((status.error, status.blocking_error, status.invalid)), status
+            await enforcer.request("commit")  # It first reads the notifications of the update.
+    assert status.isolated == subjects
     return times_s
 
 
 @pytest.mark.parametrize("subjects", [110, 1000])
 def test_updates_are_quick_with_10000_endpoints_and_1000_policies(site, subjects):
-    times_s = in_namespace(site.underlay.hosts[0], lambda: measure_updates(subjects))
+    times_s = in_namespace(site.underlay.hosts[0], lambda: asyncio.run(measure_updates(subjects)))
     medians_s = {k: report_ms(f"{subjects} subjects, {k}", each) for k, each in times_s.items()}
     for prefix, limit_s in (("endpoint", MAX_ENDPOINT_S), ("policy", MAX_POLICY_S)):
         assert max(each for k, each in medians_s.items() if k.startswith(prefix)) <= limit_s

@@ -14,7 +14,7 @@ from meshnet.features.policy.engine.engine import PolicyEngine
 from support.networkpolicy.changes import KEYS, PEER, generate_change, generate_fact
 from support.networkpolicy.overlay import SETTINGS
 
-NUMBERED_NAME = re.compile(r"\b(?:(?:group|policy)\d+|(?:peers|port)\d+_v[46])\b")
+NUMBERED_NAME = re.compile(r"\b(?:(?:group|policy|proxy)\d+|(?:peers|port)\d+_v[46])\b")
 
 
 class Replica:

@@ -58,7 +58,15 @@ def _generate_endpoint(node: int, slot: int, rng: Random) -> str:
 
 def _generate_port(slot: int, rng: Random) -> PortFact:
     index, mac = rng.choice((slot, 100 + slot)), f"02000000{rng.randrange(2):02}{slot:02}"
-    return PortFact(index, mac, _generate_addresses(1, slot, rng), 0, rng.random() < 0.2)
+    port = PortFact(index, mac, _generate_addresses(1, slot, rng), 0, rng.random() < 0.25)
+    if not _IDS[slot].startswith("port/docker/"):
+        return port
+    published = (("tcp", "", 8080, 80, 1), ("udp", "192.168.0.1", 9000, 53, rng.choice((1, 3))))
+    return port._replace(
+        has_labels=rng.random() < 0.5,
+        bridges=("br-1",) * rng.randrange(2),
+        proxied=tuple(rng.sample(published, rng.randint(0, 2))),
+    )
 
 
 def _generate_pod(node: int, slot: int, rng: Random) -> PodFact:

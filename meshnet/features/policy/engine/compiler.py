@@ -28,15 +28,12 @@ class Subject(NamedTuple):
 
     workload: Workload
     groups: Mapping[Direction, Group]
+    is_isolated: bool
     is_blocked: bool
     is_guarded: bool
     filter_elements: tuple[Element, ...]
     guard_elements: tuple[Element, ...]
     proxies: tuple[ProxyClients, ...]
-
-    @property
-    def is_isolated(self) -> bool:
-        return any(group.is_enforced for group in self.groups.values())
 
     @property
     def is_undecided(self) -> bool:
@@ -184,7 +181,7 @@ class Compiler:
                 filter_elements.append((name, service, self._chains.acquire_proxy(clients)))
                 proxies.append(clients)
         subject = Subject(
-            *(workload, groups, is_blocked),
+            *(workload, groups, bool(isolated), is_blocked),
             is_blocked or (port is not None and has_guards and not is_exempt),
             *(tuple(filter_elements), tuple(guard_elements), tuple(proxies)),
         )

@@ -90,7 +90,7 @@ class PolicyEngine:
     def build_status(self) -> Status:
         """Summarise the compiled state."""
         subjects = self.compiler.subjects.values()
-        isolated = [each for each in subjects if each.groups and each.is_isolated]
+        isolated = [each for each in subjects if each.is_isolated]
         pending = (s for s in isolated if s.workload.is_pending and s.is_undecided)
         return Status(
             len(self._policies),

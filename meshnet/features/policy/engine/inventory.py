@@ -130,7 +130,7 @@ class Inventory:
                 continue
             entry = entry or Entry(key)
             workload = self._build_workload(entry, host, port, has_record=bool(slot))
-            uid = dict(entry.labels).get(POD_UID)
+            uid = dict(entry.labels).get(POD_UID, "")
             references = ((uid,) if uid else workload.addresses) if workload.is_pod else ()
             interface = port.interface_index if port else hash((entry.id, entry.since))
             addresses = workload.addresses + workload.secondary
