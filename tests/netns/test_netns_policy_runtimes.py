@@ -258,6 +258,16 @@ def test_second_interface_cannot_use_another_address(lab, prober, runtime):
     lab.host.check_output(f"{runtime} rm -f {'-t 0' * (runtime == 'podman')} quiet")
 
 
+def test_network_that_is_connected_later_is_covered(lab, prober):
+    run(lab, "joiner", "--network mesh -l tier=quiet")
+    lab.host.check_output("docker network connect shop_default joiner")
+    joiner = inspect(lab, "joiner")  # The new network has replaced the gateway bridge.
+    prober.expect(
+        allowed=[Probe(joiner, lab.outside, OUTSIDE, OPEN_PORT, source=joiner.secondary)],
+        refused=[Probe(joiner, lab.outside, OUTSIDE, PORT, source=joiner.secondary)],
+    )
+
+
 def test_podman_container_is_isolated_until_its_labels_arrive(lab, prober):
     with lab.gates["podman"].hold(ALL_REQUESTS):
         late = run(lab, "late", "--network mesh -l service=api", "podman")
