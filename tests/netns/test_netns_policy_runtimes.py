@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import tomllib
 from contextlib import ExitStack, closing, contextmanager
 from ipaddress import ip_address, ip_network
 from types import SimpleNamespace
@@ -42,6 +43,11 @@ accept = [
 select = "project=shop"
 accept = []
 connect = []
+
+[audited]
+select = "service=web"
+accept = []
+audit = true
 
 [quiet]
 select = "tier=quiet"
@@ -186,6 +192,13 @@ def test_docker_proxy_serves_only_allowed_clients_and_the_host(lab):
     assert not fetch(lab, lab.outside, ipv6)
     with Prober() as prober:  # No rule allows this container port.
         prober.check(refused=[Probe(lab.api, lab.db, lab.db.secondary, 5433, via=(HOST, 15433))])
+
+
+def test_audit_records_a_client_of_docker_proxy_with_the_containers_port(lab):
+    run(lab, "web", "--network mesh -l service=web -p 8085:80")
+    wait_for_page(lab, lab.outside, f"[{Underlay.ipv6(1)}]", 8085)
+    suggested = tomllib.loads(lab.host.check_output("meshnet policy suggest"))
+    assert suggested["audited"]["accept"] == [{"from": Underlay.ipv6(3), "ports": [80]}]
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from meshnet.errors import MeshError
 from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.engine import PolicyEngine
+from meshnet.features.policy.engine.proxies import find_container_port
 from meshnet.features.policy.messages import Refusal
 from meshnet.features.policy.model import DIRECTIONS, PROTOCOLS, Direction
 from meshnet.features.policy.native.records import describe_workload
@@ -113,13 +114,15 @@ def _describe_flow(engine: PolicyEngine, log: _Log, element: bytes) -> Refusal |
     if log.direction is None:
         index = int.from_bytes(element, sys.byteorder)
         for workload in (each.workload for each in engine.compiler.subjects.values()):
-            if workload.port and workload.port.interface_index == index and workload.addresses:
+            if any(each.interface_index == index for each in workload.ports) and workload.addresses:
                 sender = _describe_end(engine, workload.addresses[0])
                 return Refusal("guard", False, *sender, "", "", "", "", 0, ())
         return None
     size = (len(element) - 8) // 2  # The protocol and the port are padded to four bytes each.
     source, destination = element[:size], element[size : 2 * size]
     protocol, port = _PROTOCOL_NAMES[element[-8]], int.from_bytes(element[-4:-2], "big")
+    if log.direction == "ingress":
+        destination, port = _resolve_proxied(engine, source, destination, protocol, port)
     key = engine.inventory.holders.get(destination if log.direction == "ingress" else source, "")
     subject = engine.compiler.subjects.get(key)
     group = subject.groups.get(log.direction) if subject else None
@@ -132,6 +135,21 @@ def _describe_flow(engine: PolicyEngine, log: _Log, element: bytes) -> Refusal |
         port,
         group.policies if group else (),
     )
+
+
+def _resolve_proxied(
+    engine: PolicyEngine, source: bytes, destination: bytes, protocol: str, port: int
+) -> tuple[bytes, int]:
+    """Replace docker-proxy's address and port by the container's, if it lacks a rule for a flow."""
+    holder = engine.compiler.subjects.get(engine.inventory.holders.get(destination, ""))
+    if holder is None or holder.workload.is_host:
+        for workload in (s.workload for s in engine.compiler.subjects.values() if s.proxies):
+            own_port = find_container_port(workload, destination, protocol, port)
+            if own_port is not None and workload.addresses:
+                verdict = engine.judge("ingress", source, workload.addresses[0], protocol, own_port)
+                if verdict.reason != "rule":
+                    return workload.addresses[0], own_port
+    return destination, port
 
 
 def _describe_end(engine: PolicyEngine, address: bytes) -> tuple[str, str, str]:

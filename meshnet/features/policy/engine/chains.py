@@ -86,7 +86,8 @@ class Chains:
         if self._retain(clients, "proxy"):
             for source in rules.list_sources(policy := clients.policy):
                 self._sets.acquire(source)
-            ending = f"goto {rules.get_log_name(rules.REFUSED, 'ingress')}"
+            outcome = rules.AUDITED if clients.is_audit else rules.REFUSED
+            ending = f"goto {rules.get_log_name(outcome, 'ingress')}"
             lines = (*rules.build_policy_rules(policy, self._sets), ending)
             self._table.put_chain(self._names[clients], lines)
         return self._names[clients]

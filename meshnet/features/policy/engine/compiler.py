@@ -175,9 +175,10 @@ class Compiler:
             [] if workload.is_host else [*self._list_filter_elements(workload, groups)]
         )
         proxies = []
-        if workload.proxied and "ingress" in isolated:
+        if workload.proxied and "ingress" in groups:
+            is_audit = "ingress" not in isolated
             allowed = (rule for key in groups["ingress"].keys for rule in self.policies[key].rules)
-            for name, service, clients in list_proxy_elements(workload, allowed):
+            for name, service, clients in list_proxy_elements(workload, allowed, is_audit=is_audit):
                 filter_elements.append((name, service, self._chains.acquire_proxy(clients)))
                 proxies.append(clients)
         subject = Subject(

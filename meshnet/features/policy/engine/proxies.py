@@ -27,6 +27,7 @@ class ProxyClients(NamedTuple):
     """The peers that may connect to a published port. Equal values share a chain."""
 
     peers: tuple[Peer, ...]
+    is_audit: bool
 
     @property
     def policy(self) -> Policy:
@@ -34,7 +35,7 @@ class ProxyClients(NamedTuple):
 
 
 def list_proxy_elements(
-    workload: Workload, rules: Iterable[Rule]
+    workload: Workload, rules: Iterable[Rule], *, is_audit: bool
 ) -> Iterator[tuple[str, bytes, ProxyClients]]:
     """Yield a verdict map, a key and the clients for each published port that ``rules`` limit."""
     itself = [Block(ip_network(each)) for each in workload.addresses + workload.secondary]
@@ -48,7 +49,16 @@ def list_proxy_elements(
             if None not in allowing:
                 peers = (*itself, *(peer for each in allowing for peer in each or ()))
                 key = pack_service(address, protocol, host_port + offset)
-                yield name, key, ProxyClients(tuple(dict.fromkeys(peers)))
+                yield name, key, ProxyClients(tuple(dict.fromkeys(peers)), is_audit)
+
+
+def find_container_port(workload: Workload, address: bytes, protocol: str, port: int) -> int | None:
+    """Return the workload's port that Docker publishes at a host's address and port, or None."""
+    for each in workload.proxied:
+        is_bound = each.protocol == protocol and each.host_address in (b"", address)
+        if is_bound and 0 <= port - each.host_port < each.size:
+            return each.port + port - each.host_port
+    return None
 
 
 def _has_port(rule: Rule, protocol: str, port: int) -> bool:

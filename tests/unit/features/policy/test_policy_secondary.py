@@ -83,7 +83,7 @@ def test_proxy_rules_follow_the_policy_and_leave_with_the_container():
     from_api = Rule((build_selector(service="api"),), None)
     assert count_proxied(from_api) == 3
     assert count_proxied(from_api, Rule(None, (PortRange("tcp", 80, 81),))) == 1
-    assert count_proxied(from_api, is_audit=True) == 0
+    assert count_proxied(from_api, is_audit=True) == 3
     assert count_proxied(from_api) == 3
     compiler.put_workload("db", None)
     assert count_proxied(from_api) == 0
