@@ -54,8 +54,8 @@ class ConfigError(MeshError):
 class PolicyError(ConfigError):
     """A request about network policies was refused, and nothing was changed.
 
-    ``code`` is ``invalid_policy``, ``host_too_old``, ``not_found`` or ``bad_request``. ``line`` is
-    the number of the faulty line of a policy file, or 0.
+    ``code`` is ``invalid_policy``, ``host_too_old``, ``not_synced``, ``not_found`` or
+    ``bad_request``. ``line`` is the number of the faulty line of a policy file, or 0.
     """
 
     def __init__(self, text: str, code: str = "bad_request", line: int = 0) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -13,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from meshnet import Mesh, MeshConfig, Policies
+from meshnet import FileState, Mesh, MeshConfig, Policies
 from meshnet.client import Client
 from meshnet.errors import ApiError, DeliveryError, PolicyError
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
@@ -22,6 +23,7 @@ from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.policy import CHANNEL, TOPIC, api, commands, responder
 from meshnet.features.policy.messages import Refusal, Status
 from meshnet.features.policy.model import Verdict
+from meshnet.features.policy.native import policies as policies_module
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.store import PolicyStore
 from meshnet.ids import ENFORCES_POLICY
@@ -252,6 +254,48 @@ def test_a_concurrent_edit_is_confirmed_and_reported(with_site):
         assert (report["is_in_force"], len(report["warnings"])) == (True, 1)
 
     with_site(test)
+
+
+def test_a_program_that_has_just_started_applies_to_the_whole_mesh(with_site):
+    async def test(site):
+        config = MeshConfig(listen="127.0.0.1:0", peers=[site.h1.mesh.address])
+        async with Mesh(config) as mesh, Policies(mesh) as policies:
+            report = await policies.apply(DB)
+        assert (get_states(report)["h1"], site.h1.committed) == ("in-force", {"db"})
+
+    with_site(test)
+
+
+def test_a_restored_peer_changes_nothing_before_it_has_synced(tmp_path, monkeypatch):
+    @asynccontextmanager
+    async def start(name):
+        with FileState(tmp_path / name) as state:
+            config = MeshConfig(listen="127.0.0.1:0", discovery=False)
+            async with Mesh(config, state=state) as mesh, Policies(mesh) as policies:
+                yield policies
+
+    async def apply_with_other(name, policy):
+        async with start("other") as other, start(name) as ours, PolicyStore(other.mesh) as store:
+            other.mesh.connect(ours.mesh.address)
+            await ours.mesh.wait_connected()
+            await ours.apply(DB.replace("db", policy))
+            await wait_until(lambda: policy in store.records)
+            other.mesh.forget(ours.mesh.address)
+            return set(store.records)
+
+    async def test():
+        await apply_with_other("original", "first")
+        shutil.copytree(tmp_path / "original", tmp_path / "restored")
+        await apply_with_other("original", "later")
+        async with start("restored") as ours:
+            with monkeypatch.context() as patch:
+                patch.setattr(policies_module, "_LOAD_TIMEOUT_S", 0.01)
+                for update in (ours.apply(DB), ours.remove("first")):
+                    assert (await get_refusal(update)).code == "not_synced"
+            assert (await ours.remove("first", force=True, dry_run=True))["changes"]
+        assert await apply_with_other("restored", "db") == {"first", "later", "db"}
+
+    asyncio.run(asyncio.wait_for(test(), 60))
 
 
 def test_show_prints_a_file_that_changes_nothing(with_site):

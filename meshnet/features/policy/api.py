@@ -18,7 +18,7 @@ from meshnet.values import Value
 
 # Leaves time for the rest of a request within the HTTP server's limit of 60 s.
 MAX_TIMEOUT_S = 45.0
-_STATUSES = {"not_found": NOT_FOUND, "host_too_old": CONFLICT}
+_STATUSES = {"not_found": NOT_FOUND, "host_too_old": CONFLICT, "not_synced": CONFLICT}
 # About 1 ms of work, during which frames are delayed.
 _ROWS_PER_BATCH = 50
 
@@ -37,6 +37,7 @@ class _ApplyRequest(Value):
 class _RemoveRequest(Value):
     names: tuple[str, ...]
     dry_run: bool = False
+    force: bool = False
     timeout_s: float = DEFAULT_TIMEOUT_S
 
 
@@ -109,7 +110,9 @@ async def _apply(policies: Policies, request: Request) -> _Report:
 async def _remove(policies: Policies, request: Request) -> _Report:
     body = request.read(_RemoveRequest)
     timeout_s = _check_timeout(body.timeout_s)
-    return await policies.remove(*body.names, dry_run=body.dry_run, timeout_s=timeout_s)
+    return await policies.remove(
+        *body.names, dry_run=body.dry_run, force=body.force, timeout_s=timeout_s
+    )
 
 
 def _check_timeout(timeout_s: float) -> float:

@@ -55,7 +55,11 @@ def policy() -> None:
 @click.argument("file")
 @_dry_run_option
 @click.option("--prune", is_flag=True, help="Remove the policies and keys that FILE omits.")
-@click.option("--force", is_flag=True, help="Apply it even if a host cannot enforce policies.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Apply it even if a host cannot enforce policies, or this one has not synced.",
+)
 @_timeout_option
 @node_options
 def apply(file: str, client: Client, as_json: bool, **options: Any) -> None:
@@ -79,6 +83,7 @@ def apply(file: str, client: Client, as_json: bool, **options: Any) -> None:
 @policy.command("rm")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @_dry_run_option
+@click.option("--force", is_flag=True, help="Remove them even if this host has not synced.")
 @_timeout_option
 @node_options
 def remove(client: Client, as_json: bool, **options: Any) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from ipaddress import ip_address
-from typing import Self
+from typing import Any, Self
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
@@ -84,11 +84,11 @@ class Policies:
         """Store the ``content`` of a policy file, and wait until the reachable hosts enforce it.
 
         ``prune`` removes whatever the file omits. Without ``force``, it raises PolicyError if a
-        host cannot enforce policies, or if it would prune with an empty file. Raises StateError on
-        a disk error.
+        host cannot enforce policies, if this peer has not synced with the mesh since its start, or
+        if it would prune with an empty file. Raises StateError on a disk error.
         """
         file = await asyncio.to_thread(parse_file, content, filename)
-        hosts = await self._load_hosts()
+        hosts = await self._load_hosts(needs_sync=not force)
         update = await asyncio.to_thread(plan.plan_apply, self._store.records, file, prune=prune)
         if file == PolicyFile({}) and update.remove and not (force or dry_run):
             raise PolicyError("the file is empty: to remove all policies with --prune, add --force")
@@ -110,15 +110,20 @@ class Policies:
         return report | {"selectors": selectors, "needs_force": needs_force}
 
     async def remove(
-        self, *names: str, dry_run: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
+        self,
+        *names: str,
+        dry_run: bool = False,
+        force: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> UpdateReport:
         """Remove policies, or reset ``guards`` or ``unguarded``, and wait as `apply` does.
 
-        If a name does not exist, it raises PolicyError and removes nothing.
+        If a name does not exist, it raises PolicyError and removes nothing. ``force`` permits the
+        removal on a peer that has not synced with the mesh.
         """
         if not names:
             raise PolicyError("specify the names of the policies to remove")
-        hosts = await self._load_hosts()
+        hosts = await self._load_hosts(needs_sync=not force)
         update = await asyncio.to_thread(plan.plan_removal, self._store.records, names)
         return await self._commit(update, hosts, dry_run, timeout_s)
 
@@ -195,30 +200,14 @@ class Policies:
         return report
 
     async def suggest(
-        self,
-        *,
-        source: str = "",
-        destination: str = "",
-        port: int | str = "",
-        policy: str = "",
-        host: str = "",
-        action: str = "",
-        since_s: float = 0.0,
-        enforce: bool = False,
+        self, *, enforce: bool = False, policy: str = "", **filters: Any
     ) -> SuggestionReport:
         """Return a policy file that also allows the flows of `list_refused`, for `apply`.
 
-        With ``enforce``, the file ends the audit of all policies, or of ``policy``.
+        It takes the same filters. With ``enforce``, the file ends the audit of all policies, or of
+        ``policy``.
         """
-        refused = await self.list_refused(
-            source=source,
-            destination=destination,
-            port=port,
-            policy=policy,
-            host=host,
-            action=action,
-            since_s=since_s,
-        )
+        refused = await self.list_refused(policy=policy, **filters)
         stored = await asyncio.to_thread(plan.decode_records, self._store.records)
         suggester = Suggester(stored, (await self._load_directory()).count_subjects)
         async for flow in iter_cooperatively(refused["flows"]):
@@ -252,15 +241,29 @@ class Policies:
             "needs_force": False,
         }
 
-    async def _load_hosts(self) -> Hosts:
-        """Wait briefly for the replicated state of a peer that has just joined, and list hosts."""
+    async def _load_hosts(self, *, needs_sync: bool = False) -> Hosts:
+        """Wait briefly for the replicated state of a peer that has just started, and list hosts.
+
+        If that times out and the caller ``needs_sync``, raise PolicyError. An update by a peer that
+        was restored from a backup would otherwise retract the updates that the backup lacks.
+        """
+        mesh = self.mesh
+        # A node that has never reached its targets is a mesh of its own, but a program is not.
+        is_joining = mesh.is_syncing or (self._serve_locally is None and bool(mesh.targets()))
+        must_sync = needs_sync and (is_joining or len(mesh.nicknames()) > 1)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_LOAD_TIMEOUT_S):
-                if self.mesh.connected_peers():
-                    await self.mesh.wait_synced()
+                if is_joining or must_sync:
+                    await mesh.wait_synced()
                 await self._store.wait_merged()
                 await self._endpoints.wait_consistent()
-        return Hosts(self.mesh, self._endpoints.value, self._serve_locally)
+        if must_sync and not mesh.has_synced:
+            raise PolicyError(
+                "nothing was changed, because this peer has not synced with the mesh since it "
+                "started, and its policies may be outdated: try again, or use --force",
+                "not_synced",
+            )
+        return Hosts(mesh, self._endpoints.value, self._serve_locally)
 
     async def _load_directory(self) -> Directory:
         """Index all workloads, in batches so as not to delay frames."""
@@ -309,7 +312,7 @@ class Policies:
         [result] = (await hosts.gather([self.mesh.name], query)).values()
         if isinstance(result, Failure):
             return [], [f"cannot query the enforcer of this node: {result.detail}"]
-        found = sorted(each for each in result.subjects.items() if "/" in each[0])
+        found = sorted(result.subjects.items())
         return [{"name": name, "subjects": summarise_names(pods)} for name, pods in found], []
 
     def _find_peers(self, hosts: Hosts, host: str) -> list[PeerName]:

@@ -110,7 +110,7 @@ class RefusalsResponse(Value):
 
 
 class SubjectsResponse(Value):
-    """The names of the local workloads that each policy selects."""
+    """The names of the local pods that each NetworkPolicy selects."""
 
     subjects: dict[str, tuple[str, ...]]
 
