@@ -19,7 +19,6 @@ async def main() -> None:
     async with Mesh(MeshConfig(listen="127.0.0.1:0")) as one, Policies(one) as here:
         config = MeshConfig(listen="127.0.0.1:0", peers=[one.address])
         async with Mesh(config) as other, Policies(other) as there:
-            await other.wait_connected()
             # If the mesh had nodes, this would wait until they enforce the policy.
             report = await there.apply(POLICY)
             print(*report["warnings"], sep="\n")

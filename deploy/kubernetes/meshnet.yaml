@@ -28,6 +28,9 @@ rules:
   # The UID of kube-system identifies the cluster.
   - {apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [get]}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
+  # For `meshnet policy test` to a Service. The Service `kubernetes` also reveals the Service range.
+  - {apiGroups: [""], resources: [services], verbs: [get]}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list]}
   # To detect an overlap with the Service range.
   - {apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list]}
 ---
@@ -62,13 +65,12 @@ metadata: {name: meshnet-ranges, namespace: kube-system}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: meshnet-ranges}
 subjects: [{kind: ServiceAccount, name: meshnet, namespace: "meshnet"}]
 ---
-# This namespace holds the Events of Nodes, and the API server's Service.
+# This namespace holds the Events of Nodes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: meshnet-events, namespace: default}
 rules:
   - {apiGroups: [""], resources: [events], verbs: [create, patch]}
-  - {apiGroups: [""], resources: [services], resourceNames: [kubernetes], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -23,6 +23,8 @@ ALLOWED = [
     "watch pods --all-namespaces",
     "watch namespaces",
     "watch networkpolicies --all-namespaces",
+    "list endpointslices -nkube-system",
+    "get services/kubernetes -ndefault",
     "patch nodes --subresource=status",
     "get secrets/meshnet -nmeshnet",
     "update secrets/meshnet -nmeshnet",

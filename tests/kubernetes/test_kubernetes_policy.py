@@ -222,7 +222,7 @@ def test_verdicts_and_refusals_are_explained_through_kubectl(network, shared_add
     network.replace_policies({"x": [cases.ingress(cases.A, {"from": [{"podSelector": cases.B}]})]})
     probes = {(client, server): p for p, client, server in network.list_probes("TCP", 443)}
     network.prober.expect([probes["x/b", "x/a"]], refused=[probes["y/b", "x/a"]])
-    assert "x/p0" in shared_add_on.meshnet("n3", "policy", "test", "x/b", "x/a", "443")
+    assert "x/p0" in shared_add_on.meshnet("n3", "policy", "test", "x/b", "x/a-cluster", "443")
     with pytest.raises(CommandError, match=r"(?s)exited with 3.*x/p0"):
         shared_add_on.meshnet("n3", "policy", "test", "y/b", "x/a", "443")
     refused = shared_add_on.meshnet("n3", "policy", "refused", "--to=x/a", "--port=443")

@@ -70,14 +70,17 @@ def put_ranges(server: MockApiServer, proxy: str, kubeadm: str) -> None:
 def test_a_new_host_learns_whether_to_expect_policies(
     server: MockApiServer, tmp_path: Path
 ) -> None:
-    prepare(server)
-    server.put(make_network_policy("deny", {}))
     prepare(server, "--no-network-policy")
-    server.fail(403, resource="networkpolicies", times=1)
+    persist_snapshot(tmp_path)
+    assert read_marker(tmp_path) is None
+    server.fail(403, resource="networkpolicies", times=2)
+    prepare(server)  # Despite its snapshot, it waits for the permission.
+    assert read_marker(tmp_path) is False
+    server.put(make_network_policy("deny", {}))
     prepare(server)
-    assert not read_marker(tmp_path)
+    server.fail(403, resource="networkpolicies")
     prepare(server)
-    assert read_marker(tmp_path)
+    assert read_marker(tmp_path) is True
 
 
 def test_the_program_prints_variables_and_no_secret(server: MockApiServer, tmp_path: Path) -> None:

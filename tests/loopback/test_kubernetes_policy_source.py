@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import threading
 
 import pytest
 
@@ -152,19 +153,66 @@ def test_pod_waits_for_a_first_policy_that_a_watch_in_backoff_has_missed(server,
     asyncio.run(test())
 
 
-@pytest.mark.parametrize("had_policies", [False, True])
+def test_known_pod_does_not_wait_for_an_api_server_that_hangs(server):
+    server.put(make_network_policy("a", {}))
+    server.put(make_pod("known", "n1", uid="known"))
+    resumed = threading.Event()
+
+    async def test():
+        async with run_service(server) as service:
+            await wait_until(lambda: service.snapshots)
+            server.interrupt()
+            await service.wait_for_failures(POLICIES, "pods")
+            server.before_call = lambda _: resumed.wait(60)
+            server.start()
+            await service.admit("known")
+
+    try:
+        asyncio.run(test())
+    finally:
+        resumed.set()
+
+
+def test_service_port_resolves_to_the_target_port_of_each_ready_backend(server):
+    def put(kind, name, namespace, **fields):
+        server.put({"kind": kind, "metadata": {"name": name, "namespace": namespace}, **fields})
+
+    ports = [{"name": "web", "port": 80}, {"name": "dns", "port": 80, "protocol": "UDP"}]
+    for namespace, spec in (("shop", {"ports": ports}), ("headless", {"clusterIP": "None"})):
+        put("Service", "db", namespace, spec=spec)
+        for n in (1, 2):
+            targets = [{"name": "web", "port": 8080 + n}, {"name": "dns", "port": 53}]
+            unready = {"addresses": ["10.0.0.9"], "conditions": {"ready": False}}
+            fields = {"ports": targets, "endpoints": [{"addresses": [f"10.0.0.{n}"]}, unready]}
+            put("EndpointSlice", f"db-{n}", namespace, addressType="IPv4", **fields)
+
+    async def test():
+        async with run_service(server) as service:
+            resolve = service.source.list_backends
+            assert await resolve("shop/db", "tcp", 80) == [("10.0.0.1", 8081), ("10.0.0.2", 8082)]
+            assert await resolve("headless/db", "tcp", 7) == [("10.0.0.1", 7), ("10.0.0.2", 7)]
+            assert await resolve("shop/db", "tcp", 8081) == await resolve("shop/x", "tcp", 80) == []
+            queries = [call.query for call in server.find_calls("list", "endpointslices")]
+            assert queries == [{"labelSelector": "kubernetes.io/service-name=db"}] * 2
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("had_policies", [False, True, None])
 def test_start_during_an_outage_admits_pods_only_if_there_were_no_policies(server, had_policies):
     server.interrupt()
 
     async def test():
         async with run_service(server, had_policies=had_policies) as service:
             await service.wait_for_failures(POLICIES, "pods")
-            with pytest.raises(KubernetesError) if had_policies else contextlib.nullcontext():
+            is_admitted = had_policies is False
+            with contextlib.nullcontext() if is_admitted else pytest.raises(KubernetesError):
                 await service.admit("new")
-            assert service.snapshots == ([] if had_policies else [set()])
+            assert service.snapshots == ([set()] if is_admitted else [])
             server.start()
             await wait_until(lambda: (POD, "remote") in service.facts)
             assert not service.source.has_policies
+            await service.admit("new")
 
     asyncio.run(test())
 

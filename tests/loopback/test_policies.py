@@ -60,6 +60,7 @@ class ScriptedHost:
         self.mesh, self.store = mesh, store
         self.status, self.committed = Status(), None
         self.verdicts, self.refusals, self.subjects = {}, [], {}
+        self.all, self.backends = [self], {}
         self.may_commit = asyncio.Event()
         self.may_commit.set()
 
@@ -76,6 +77,9 @@ class ScriptedHost:
 
     async def judge(self, *flow):
         return self.verdicts.get(flow, Verdict("open"))
+
+    async def list_backends(self, *service_port):
+        return self.backends.get(service_port, [])
 
     async def list_refusals(self):
         return self.refusals
@@ -348,6 +352,23 @@ def test_each_end_is_judged_by_its_own_host(with_site):
             ("api", "db", "1-2", "bad_request"),
         ):
             assert (await get_refusal(site.policies.test(*flow))).code == code
+
+    with_site(test)
+
+
+def test_each_backend_of_a_kubernetes_service_is_judged_on_its_target_port(with_site):
+    async def test(site):
+        site.h2.backends["shop/web", "tcp", 80] = [("10.0.0.4", 8080), ("192.0.2.1", 8081)]
+        site.h2.verdicts["ingress", "10.0.0.1", "10.0.0.4", "tcp", 8080] = Verdict("isolated")
+        report = await site.policies.test("api-1", "shop/web", 80)
+        assert [(f["destination"]["name"], f["port"], f["verdict"]) for f in report["flows"]] == [
+            ("shop/pod", 8080, "refused"),
+            ("192.0.2.1", 8081, "allowed"),
+        ]
+        site.h2.backends["shop/..", "tcp", 80] = [("10.0.0.4", 8080)]
+        for service, port in (("shop/web", 81), ("shop/..", 80)):
+            error = await get_refusal(site.policies.test("api-1", service, port))
+            assert error.code == "not_found"
 
     with_site(test)
 

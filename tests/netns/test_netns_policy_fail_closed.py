@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -101,7 +102,8 @@ def module_marker(site, monkeypatch):
 def test_selected_containers_are_blocked_while_br_netfilter_is_missing(site, module_marker):
     setup = Setup(site)
     (path := site.directory / "policy.toml").write_text(POLICY)
-    assert setup.host.run_cli("policy", "apply", path).returncode != 0
+    result = setup.host.run_cli("policy", "apply", path, "--json")
+    assert (result.returncode, json.loads(result.stdout)["hosts"][0]["state"]) == (3, "blocked")
     setup.prober.expect(setup.unrelated, setup.allowed + setup.refused)
     assert "br_netfilter is not for this test" in setup.host.trouble(BLOCKED)["text"]
     late = attach_labelled(setup.host, site.box(), service="db")

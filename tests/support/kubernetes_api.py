@@ -4,7 +4,7 @@
         server.put(make_node("n1", "192.0.2.1"))
         run_node(*server.node_options("n1"))
 
-It serves any resource of the core API group, and NetworkPolicies. Objects are plain JSON;
+It serves any resource of the core API group, and those of `_GROUPS`. Objects are plain JSON;
 `kubernetes_objects` builds them. A test changes them with `put`, `patch` and `delete`, which bypass
 authorisation and faults.
 """
@@ -30,7 +30,7 @@ import trustme
 
 Json = dict[str, Any]
 _VERBS = {"POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}
-_NETWORKING = "networking.k8s.io/v1"
+_GROUPS = {"networkpolicies": "networking.k8s.io/v1", "endpointslices": "discovery.k8s.io/v1"}
 
 
 class ApiCall(NamedTuple):
@@ -114,9 +114,8 @@ class MockApiServer:
 
     def put(self, body: Json) -> Json:
         """Create or replace an object regardless of its resourceVersion, and return it."""
-        resource, version, metadata = body["kind"].lower() + "s", "v1", body["metadata"]
-        if body["kind"] == "NetworkPolicy":
-            resource, version = "networkpolicies", _NETWORKING
+        resource = body["kind"].lower().replace("policy", "policie") + "s"
+        version, metadata = _GROUPS.get(resource, "v1"), body["metadata"]
         key = metadata.get("namespace", ""), metadata["name"]
         with self.changed:
             objects = self._objects.setdefault(resource, {})
@@ -377,7 +376,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _parse_call(self) -> ApiCall:
         url, namespace = urlsplit(self.path), ""
-        prefix = f"/apis/{_NETWORKING}/" if "/networkpolicies" in url.path else "/api/v1/"
+        group = next((g for each, g in _GROUPS.items() if f"/{each}" in url.path), "")
+        prefix = f"/apis/{group}/" if group else "/api/v1/"
         query, parts = dict(parse_qsl(url.query)), url.path.removeprefix(prefix).split("/")
         if parts[0] == "namespaces" and len(parts) > 2:
             _, namespace, *parts = parts

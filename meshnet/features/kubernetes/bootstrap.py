@@ -14,6 +14,7 @@ import os
 import random
 import sys
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,7 @@ from meshnet.features.kubernetes import (
     pod_layout,
 )
 from meshnet.features.kubernetes.api.client import KubernetesApi
-from meshnet.features.kubernetes.api.errors import KubernetesError
+from meshnet.features.kubernetes.api.errors import ApiStatusError, KubernetesError
 from meshnet.features.kubernetes.event_queue import build_event
 from meshnet.features.kubernetes.membership.keyring import MeshSecret
 from meshnet.features.kubernetes.membership.rotation import sync_secret
@@ -49,7 +50,7 @@ from meshnet.features.kubernetes.objects import (
     fetch_cluster_uid,
     fetch_node,
 )
-from meshnet.features.kubernetes.policy.marker import write_marker
+from meshnet.features.kubernetes.policy.marker import read_marker, write_marker
 from meshnet.features.kubernetes.ranges import DEFAULT_RANGE, check_default_range, fetch_pod_range
 from meshnet.settings.core import KEY_FILE, NETWORK, SECRETS, STATE_DIR
 from meshnet.settings.options import EXIT_USAGE, NodeConfig, build_config, fail
@@ -63,6 +64,10 @@ _REQUEST_TIMEOUT_S = 5.0
 MIN_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 5.0
 _PROGRAM = "meshnet.bootstrap"
+
+
+class _PoliciesForbiddenError(KubernetesError):
+    """The service account may not list NetworkPolicies, and this host has never listed them."""
 
 
 class Bootstrap:
@@ -85,11 +90,12 @@ class Bootstrap:
             try:
                 return await self._fetch_snapshot()
             except MeshError as error:
-                if (snapshot := self._reuse_snapshot()) is not None:
+                may_start = not isinstance(error, _PoliciesForbiddenError)
+                if may_start and (snapshot := self._reuse_snapshot()) is not None:
                     _log(f"starting with the key and the range of the last run: {error}")
                     return snapshot
                 if str(error) != logged:
-                    _log(f"waiting for the key and the range: {error}")
+                    _log(f"waiting for the API server: {error}")
                 logged, retry_after_s = str(error), getattr(error, "retry_after_s", 0.0)
             backoff_s = compute_backoff_s(retries, min_s=MIN_BACKOFF_S, max_s=MAX_BACKOFF_S)
             await asyncio.sleep(max(retry_after_s, backoff_s * random.uniform(0.5, 1.0)))
@@ -107,14 +113,12 @@ class Bootstrap:
         cluster_uid = await fetch_cluster_uid(self._request)
         if self._previous is not None and self._previous.cluster_uid != cluster_uid:
             self._previous = None  # This host has been moved from another cluster.
+            write_marker(self._settings[STATE_DIR], has_policies=None)
         node = await fetch_node(self._request, self._settings[NODE_NAME])
         addresses = node.addresses if node is not None else ()
         pod_range, range_source = await self._choose_range(addresses)
-        # The API server may become unreachable before the node has listed the policies itself.
-        if not self._settings[NO_NETWORK_POLICY] and await check_for_network_policies(
-            self._request
-        ):
-            write_marker(self._settings[STATE_DIR], has_policies=True)
+        if not self._settings[NO_NETWORK_POLICY]:
+            await self._update_marker()
         local = self._previous.keyring if self._previous is not None else None
         plan = await sync_secret(self._request, self._namespace, local, proposed=self._own_secret)
         key_source = f"the Secret {self._namespace}/{SECRET_NAME}"
@@ -127,6 +131,21 @@ class Bootstrap:
         elif snapshot.dissents:
             _log(f"this pod's password or key is not in effect, as {key_source} specifies another")
         return snapshot
+
+    async def _update_marker(self) -> None:
+        """Record whether policies exist, as the API server may fail before the node lists them."""
+        state_dir = self._settings[STATE_DIR]
+        try:
+            write_marker(state_dir, has_policies=await check_for_network_policies(self._request))
+        except ApiStatusError as error:
+            if error.status != HTTPStatus.FORBIDDEN:
+                raise
+            # The node would admit no pod. Waiting here stalls the rollout, and keeps the old pod.
+            if read_marker(state_dir) is None:
+                raise _PoliciesForbiddenError(
+                    "the service account may not list NetworkPolicies: apply the whole manifest, "
+                    f"or set {NO_NETWORK_POLICY.variable}"
+                ) from None
 
     async def _choose_range(self, addresses: Sequence[str]) -> tuple[IPv4Network, str]:
         """Return the pod range and its source. Raises KubernetesError or ConfigError."""

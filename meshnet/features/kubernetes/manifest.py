@@ -110,6 +110,9 @@ rules:
   # The UID of kube-system identifies the cluster.
   - {{apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [get]}}
   - {{apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}}
+  # For `meshnet policy test` to a Service. The Service `kubernetes` also reveals the Service range.
+  - {{apiGroups: [""], resources: [services], verbs: [get]}}
+  - {{apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list]}}
   # To detect an overlap with the Service range.
   - {{apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list]}}
 ---
@@ -124,8 +127,8 @@ roleRef: {{apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: meshnet
 # These ConfigMaps hold the cluster's pod and Service ranges.
 {_render_role("meshnet-ranges", "kube-system", subjects, _RANGES_RULE)}\
 ---
-# This namespace holds the Events of Nodes, and the API server's Service.
-{_render_role("meshnet-events", "default", subjects, _EVENTS_RULE, _SERVICE_RULE)}\
+# This namespace holds the Events of Nodes.
+{_render_role("meshnet-events", "default", subjects, _EVENTS_RULE)}\
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -204,7 +207,6 @@ spec:
 _KEY_RULE = "resources: [secrets], resourceNames: [meshnet], verbs: [get, update]"
 _RANGES_RULE = "resources: [configmaps], resourceNames: [kube-proxy, kubeadm-config], verbs: [get]"
 _EVENTS_RULE = "resources: [events], verbs: [create, patch]"
-_SERVICE_RULE = "resources: [services], resourceNames: [kubernetes], verbs: [get]"
 
 
 def _render_namespace(deployment: Deployment) -> str:

@@ -32,13 +32,8 @@ async def fetch_node(request: Request, name: str) -> KubernetesNode | None:
 
 
 async def check_for_network_policies(request: Request) -> bool:
-    """Return True if the service account can see any NetworkPolicy. Raises KubernetesError."""
-    try:
-        page = await request("GET", f"{NETWORKING_PREFIX}/{NETWORK_POLICIES}?limit=1", None)
-    except ApiStatusError as error:
-        if error.status == HTTPStatus.FORBIDDEN:  # The node reports the missing permission.
-            return False
-        raise
+    """Return True if the cluster has any NetworkPolicy. Raises KubernetesError."""
+    page = await request("GET", f"{NETWORKING_PREFIX}/{NETWORK_POLICIES}?limit=1", None)
     return bool(page.get("items"))
 
 

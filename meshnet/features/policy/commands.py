@@ -125,8 +125,9 @@ def show_policies(names: Sequence[str], client: Client, as_json: bool) -> None:
 def test(client: Client, as_json: bool, **flow: str) -> None:
     """Explain whether FROM may connect to TO, by asking the hosts of both.
 
-    An end is a container, NAMESPACE/POD, a service, a host, an address or a selector. The exit
-    status is 0 if every flow is allowed, and 3 if one is refused.
+    An end is a container, NAMESPACE/POD, a service, a host, an address or a selector. TO may
+    also be a Kubernetes Service, as NAMESPACE/SERVICE. The exit status is 0 if every flow is
+    allowed, and 3 if one is refused.
     """
     report: VerdictReport = client.call("GET", "/v1/policy/test", flow)
     _print(report, as_json, rendering.format_verdict)

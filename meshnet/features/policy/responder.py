@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
+import re
 import time
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
@@ -18,6 +19,7 @@ from meshnet.features.policy.model import MAX_PORT, PROTOCOLS, Direction
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import Action
 from meshnet.features.policy.native.store import PolicyStore
+from meshnet.features.policy.sources import provide_sources
 from meshnet.ids import Address
 from meshnet.values import Value
 
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 # Gossip usually delivers an update within this time. The client then asks again.
 _DIGEST_WAIT_S = 1.0
+# Two DNS labels. Other text could change the meaning of a request to the Kubernetes API server.
+_SERVICE_NAME = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}")
 
 
 async def handle_rpc(node: Node, question: Question) -> bytes:
@@ -41,6 +45,8 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
     service = await node.shared(provide_policy).start()
     response: Value
     match method:
+        case "backends":
+            response = await _list_backends(node, rpc.read_message(rpc.BackendsRequest, fields))
         case "confirm":
             response = await _confirm(node, service, rpc.read_message(rpc.ConfirmRequest, fields))
         case "judge":
@@ -51,6 +57,15 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
             subjects = await service.list_subjects()
             response = rpc.SubjectsResponse({n: tuple(s) for n, s in subjects.items() if "/" in n})
     return rpc.pack_message(response)
+
+
+async def _list_backends(node: Node, request: rpc.BackendsRequest) -> Value:
+    if not _SERVICE_NAME.fullmatch(request.service):
+        return rpc.BackendsResponse(())
+    backends = []
+    for source in (await node.shared(provide_sources).start()).all:
+        backends += await source.list_backends(request.service, request.protocol, request.port)
+    return rpc.BackendsResponse(tuple(rpc.Backend(*each) for each in backends))
 
 
 async def _confirm(node: Node, service: PolicyService, request: rpc.ConfirmRequest) -> Value:

@@ -29,6 +29,10 @@ class Source(Protocol):
         """
         ...
 
+    async def list_backends(self, service: str, protocol: str, port: int) -> list[tuple[str, int]]:
+        """Return the address and the port of each backend of a service's port. Raises MeshError."""
+        ...
+
 
 class Sources:
     """The node's sources, which must be added before the feature ``policy`` starts."""

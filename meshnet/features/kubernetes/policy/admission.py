@@ -31,11 +31,11 @@ class PodAdmission:
         """Wait until the service has the current policies, the pod ``uid`` and its namespace.
 
         A pod that the API does not show is admitted, as the engine isolates it until it does.
-        Raises KubernetesError if the cluster has policies and the service may lack some.
+        Raises KubernetesError if the cluster may have policies that the service lacks.
         """
         source, deadline = self._source, clock.now() + HANDOVER_TIMEOUT_S
-        is_outage = await self._resume_watches()
-        if not source.has_policies:
+        is_outage = self._predates_outage(uid) or await self._resume_watches()
+        if source.known_presence is False:
             return
         if is_outage and source.subscription is not None and source.subscription.is_complete:
             return  # The last known policies hold, for the pods that were known with them.
@@ -44,6 +44,16 @@ class PodAdmission:
         while source.has_policies and not await self._hand_over(uid, deadline):
             if clock.now() >= deadline:
                 raise self._build_error()
+
+    def _predates_outage(self, uid: str) -> bool:
+        """Return True in an outage that began after the helper had received the pod ``uid``.
+
+        The policies that the helper has missed are newer than that pod, so it need not wait.
+        """
+        cluster = self._cluster
+        watches = cluster.watches[NETWORK_POLICIES], cluster.watches[PODS]
+        is_outage = all(watch.lists and watch.error for watch in watches)
+        return is_outage and any(pod.uid == uid for pod in cluster.pods.values())
 
     async def _resume_watches(self) -> bool:
         """End the watches' backoff, and wait for that of the policies. Return True in an outage.
@@ -59,7 +69,7 @@ class PodAdmission:
 
         def is_decided() -> bool:
             watch = cluster.watches[NETWORK_POLICIES]
-            # An upgrade of only the image leaves the service account without this permission.
+            # A missing permission does not return within the timeout.
             is_denied = watch.status == HTTPStatus.FORBIDDEN and not self._source.has_policies
             return (
                 cluster.is_watching(NETWORK_POLICIES)

@@ -49,7 +49,7 @@ async def provide_source(node: Node) -> AsyncIterator[PolicySource]:
         cluster,
         map_nodes,
         sources.notify,
-        had_policies=is_enabled and read_marker(state_dir),
+        had_policies=read_marker(state_dir) if is_enabled else None,
         unguarded_namespaces=node.settings[UNGUARDED_NAMESPACES],
     )
     cluster.listeners.append(source.handle_message)
@@ -74,6 +74,6 @@ async def _admit_port(admission: PodAdmission, ports: Ports, name: str) -> None:
 
 async def _maintain_marker(source: PolicySource, state_dir: Path) -> None:
     while True:
-        stored = source.has_policies
+        stored = source.known_presence
         await asyncio.to_thread(write_marker, state_dir, has_policies=stored)
-        await source.wait_until(partial(lambda old: source.has_policies != old, stored))
+        await source.wait_until(partial(lambda old: source.known_presence != old, stored))

@@ -1,7 +1,7 @@
 """Persists whether the cluster has NetworkPolicies, for a node that starts during an API outage.
 
-With the marker, that node admits no pod until it has listed the policies. Without the marker, it
-admits all pods, so a cluster that uses no policy does not depend on its API server.
+That node admits pods only if its host last listed no policy, so a cluster that uses none does not
+depend on its API server. A host without a marker has never listed them, and fails closed.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from pathlib import Path
 
 from meshnet.store.files import write_durably
 
-MARKER_FILE = "kubernetes/has-network-policies"
+_FILES = {True: "kubernetes/has-network-policies", False: "kubernetes/has-no-network-policies"}
 
 _log = logging.getLogger("meshnet")
 
 
-def read_marker(state_dir: Path) -> bool:
-    """Return True if the cluster had NetworkPolicies when this host last listed them."""
+def read_marker(state_dir: Path) -> bool | None:
+    """Return whether the cluster had NetworkPolicies when this host last listed them, or None."""
     with contextlib.suppress(OSError):
-        return (state_dir / MARKER_FILE).exists()
-    return False
+        return next((value for value, name in _FILES.items() if (state_dir / name).exists()), None)
+    return None
 
 
-def write_marker(state_dir: Path, *, has_policies: bool) -> None:
-    """Create or delete the marker. It is empty, so that a full disk rarely prevents that."""
-    path = state_dir / MARKER_FILE
+def write_marker(state_dir: Path, *, has_policies: bool | None) -> None:
+    """Replace the marker, or delete it for None. A full disk leaves none, not an outdated one."""
     try:
-        if not has_policies:
-            path.unlink(missing_ok=True)
-        elif not path.exists():
+        for value, name in _FILES.items():
+            if value != has_policies:
+                (state_dir / name).unlink(missing_ok=True)
+        if has_policies is not None and not (path := state_dir / _FILES[has_policies]).exists():
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_durably(path, b"")
     except OSError as error:

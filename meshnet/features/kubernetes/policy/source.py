@@ -17,6 +17,7 @@ from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.kubernetes.api import messages
 from meshnet.features.kubernetes.api.messages import NETWORK_POLICIES, WatchStatus
 from meshnet.features.kubernetes.cluster import Cluster
+from meshnet.features.kubernetes.policy.backends import fetch_backends
 from meshnet.features.policy.messages import NAMESPACE, NODE, Fact
 
 NodeAddresses = Mapping[str, tuple[str, ...]]
@@ -55,15 +56,16 @@ class PolicySource:
         map_nodes: Callable[[], NodeAddresses],
         notify: Callable[[], None],
         *,
-        had_policies: bool,
+        had_policies: bool | None,
         unguarded_namespaces: tuple[str, ...] = (),
     ) -> None:
         """Create the source. It calls ``notify`` whenever `has_policies` changes.
 
         ``map_nodes`` returns the addresses of each peer's Node. ``had_policies`` applies until the
-        policies have been listed.
+        policies have been listed, and is None if this host has never listed them.
         """
-        self.has_policies = had_policies
+        self.known_presence = had_policies
+        """Whether the cluster had NetworkPolicies when they were last listed, or None."""
         self.unguarded_namespaces = unguarded_namespaces
         self.subscription: Subscription | None = None
         """The subscription of the open stream, if that has one."""
@@ -74,6 +76,10 @@ class PolicySource:
         self._changed = asyncio.Event()
         if NETWORK_POLICIES in cluster.watches:
             self._update_has_policies(cluster.watches[NETWORK_POLICIES])
+
+    @property
+    def has_policies(self) -> bool:
+        return bool(self.known_presence)
 
     @property
     def is_listed(self) -> bool:
@@ -94,6 +100,10 @@ class PolicySource:
         else:
             yield None
             await self.wait_until(lambda: self.is_listed)
+
+    async def list_backends(self, service: str, protocol: str, port: int) -> list[tuple[str, int]]:
+        """Return the ready backends of a Service; see `fetch_backends`."""
+        return await fetch_backends(self._cluster.request, service, protocol, port)
 
     def send_barrier(self) -> int:
         """Queue a barrier behind all facts that the helper has, and return its id."""
@@ -125,9 +135,10 @@ class PolicySource:
         self._wake()
 
     def _update_has_policies(self, watch: WatchStatus) -> None:
-        has_policies = watch.objects > 0 or (self.has_policies and not watch.lists)
-        if has_policies != self.has_policies:
-            self.has_policies = has_policies
+        had_policies = self.has_policies
+        if watch.objects or watch.lists:
+            self.known_presence = watch.objects > 0
+        if self.has_policies != had_policies:
             self._notify()
 
     def _is_dispensable(self) -> bool:
@@ -137,9 +148,11 @@ class PolicySource:
         """
         watches = self._cluster.watches
         policies = watches.get(NETWORK_POLICIES)
-        may_have_policies = policies is not None and not (policies.lists or policies.error)
+        may_have_policies = policies is not None and (
+            self.known_presence is not False or not (policies.lists or policies.error)
+        )
         is_failing = any(watch.error and not watch.lists for watch in watches.values())
-        return is_failing and not (self.has_policies or may_have_policies)
+        return is_failing and not may_have_policies
 
     async def _subscribe(self) -> AsyncGenerator[Fact | None]:
         subscription = self.subscription = Subscription(next(self._ids))

@@ -86,7 +86,7 @@ class Directory:
         """
         text = text.strip()
         with suppress(ValueError):
-            return self._resolve_address(ip_address(text))
+            return self.resolve_address(ip_address(text))
         if "=" in text:
             try:
                 numbers = self._match(parse_selector(text))
@@ -96,7 +96,8 @@ class Directory:
             numbers = self._match_name(text)
         return sorted((self._members[number] for number in numbers), key=lambda each: each.name)
 
-    def _resolve_address(self, address: Address) -> list[Member]:
+    def resolve_address(self, address: Address) -> list[Member]:
+        """Return the workloads that have ``address``, or else one member outside the mesh."""
         owners = [m._replace(addresses=(address,)) for m in self._members if address in m.addresses]
         return owners or [Member(str(address), None, (address,))]
 

@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from itertools import islice, product
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from ipaddress import ip_address
+from itertools import chain, product
 from typing import NamedTuple
 
 from meshnet.errors import DeliveryError, PolicyError
 from meshnet.features.policy.model import DIRECTIONS, Direction
-from meshnet.features.policy.native.directory import Member
+from meshnet.features.policy.native.directory import Directory, Member
 from meshnet.features.policy.native.hosts import Failure, Hosts
 from meshnet.features.policy.native.reports import EndReport, FlowReport, Outcome, VerdictReport
-from meshnet.features.policy.native.rpc import MAX_FLOWS, Judgement, JudgeRequest, JudgeResponse
+from meshnet.features.policy.native.rpc import (
+    MAX_FLOWS,
+    BackendsRequest,
+    BackendsResponse,
+    Judgement,
+    JudgeRequest,
+    JudgeResponse,
+)
 from meshnet.features.policy.native.syntax import parse_ports
 from meshnet.ids import PeerName
 
@@ -22,11 +32,11 @@ _EXPLANATIONS = {
     "itself": "a container always reaches itself",
     "own-host": "a host always reaches its own containers",
     "dns": "a container always reaches the DNS server of its host",
-    "audited": "no rule of {policies} allows it, but that is only audited",
-    "isolated": "no rule of {policies} allows it",
+    "audited": "no rule in {policies} allows it, but that is only audited",
+    "isolated": "no rule in {policies} allows it",
     "pending": "its labels are not known yet, and {policies} may select it",
     "blocked": "{policies} selects it, and its host cannot filter: see `meshnet status` there",
-    "external": "no host or container of the mesh has this address",
+    "external": "this is not an overlay address of a host or container",
 }
 _EXTERNAL = Judgement(True, "external")
 
@@ -54,21 +64,65 @@ def parse_port(port: int | str) -> tuple[str, int]:
     return protocol, first
 
 
+async def resolve_service(
+    hosts: Hosts, directory: Directory, sources: Sequence[Member], request: BackendsRequest
+) -> dict[int, list[Member]]:
+    """Return the backends of a Kubernetes Service by target port. Raises PolicyError."""
+    # A mesh can span clusters, so the Service is that of the source's cluster if possible.
+    source_hosts = {each.peer for each in sources}
+    pod_hosts = (each.peer for each in directory.resolve("pod=yes") if each.peer is not None)
+    usable = [peer for peer in dict.fromkeys(pod_hosts) if hosts.find_obstacle(peer) is None]
+    asked = sorted(usable, key=lambda peer: peer not in source_hosts)[:1]
+
+    async def query(peer: PeerName) -> BackendsResponse:
+        return await hosts.call(peer, "backends", request, BackendsResponse)
+
+    backends: defaultdict[int, list[Member]] = defaultdict(list)
+    for result in (await hosts.gather(asked, query)).values():
+        if isinstance(result, Failure):
+            problem = f"{request.service} is not a pod, and the Service lookup failed"
+            raise PolicyError(f"{problem}: {result.detail}", "not_found")
+        for backend in result.backends[: MAX_FLOWS + 1]:
+            with suppress(ValueError):
+                backends[backend.port] += directory.resolve_address(ip_address(backend.address))
+    if not backends:
+        service = f"a Service with a ready backend on port {request.port}/{request.protocol}"
+        remedy = "see `meshnet ps` and `kubectl describe service`"
+        raise PolicyError(
+            f"{request.service} is neither a pod nor {service}: {remedy}", "not_found"
+        )
+    return backends
+
+
 async def judge_flows(
     hosts: Hosts,
     sources: Sequence[Member],
-    destinations: Sequence[Member],
+    destinations: Mapping[int, Sequence[Member]],
     protocol: str,
     port: int,
 ) -> VerdictReport:
-    """Test each pair of ends, in each IP version that both have. Raises PolicyError."""
-    is_excessive = len(sources) * len(destinations) > MAX_FLOWS
-    flows = [] if is_excessive else list(islice(_pair_up(sources, destinations), MAX_FLOWS + 1))
-    if is_excessive or len(flows) > MAX_FLOWS:
-        ends = f"{len(sources)} sources and {len(destinations)} destinations"
+    """Test each pair of ends, in each IP version that both have. Raises PolicyError.
+
+    The keys of ``destinations`` are their ports, which differ from ``port`` behind a Service.
+    """
+    count = sum(map(len, destinations.values()))
+    is_excessive = len(sources) * count > MAX_FLOWS
+    flows = {} if is_excessive else {p: list(_pair_up(sources, d)) for p, d in destinations.items()}
+    if is_excessive or sum(map(len, flows.values())) > MAX_FLOWS:
+        ends = f"{len(sources)} sources and {count} destinations"
         raise PolicyError(f"{ends} give more than {MAX_FLOWS} flows: narrow them, as with host=")
-    if not flows:
+    if not any(flows.values()):
         raise PolicyError("the two ends have no addresses of the same IP version: see `meshnet ps`")
+    judged = await asyncio.gather(*(_judge_port(hosts, f, protocol, p) for p, f in flows.items()))
+    reports = list(chain.from_iterable(judged))
+    verdict = _combine([report["verdict"] for report in reports])
+    return {"verdict": verdict, "protocol": protocol, "port": port, "flows": reports}
+
+
+async def _judge_port(
+    hosts: Hosts, flows: Sequence[_Flow], protocol: str, port: int
+) -> list[FlowReport]:
+    """Judge flows to one port, with one request to each host."""
     asked: defaultdict[PeerName, dict[Direction, list[_Flow]]]
     asked = defaultdict(lambda: {direction: [] for direction in DIRECTIONS})
     for flow, direction in product(flows, DIRECTIONS):
@@ -97,9 +151,7 @@ async def judge_flows(
         verdict = result if isinstance(result, Failure) else result[flow, direction]
         return _build_end(member.name, address, hosts.nicknames[member.peer], direction, verdict)
 
-    reports = [_build_flow(build_end(f, "egress"), build_end(f, "ingress")) for f in flows]
-    verdict = _combine([report["verdict"] for report in reports])
-    return {"verdict": verdict, "protocol": protocol, "port": port, "flows": reports}
+    return [_build_flow(build_end(f, "egress"), build_end(f, "ingress"), port) for f in flows]
 
 
 def _pair_up(sources: Sequence[Member], destinations: Sequence[Member]) -> Iterator[_Flow]:
@@ -125,7 +177,7 @@ def _build_end(
         detail = _EXPLANATIONS.get(result.reason, "{reason}: {policies}").format(
             direction=direction,
             reason=result.reason,
-            policies=", ".join(result.policies),
+            policies=" or ".join(f"[{name}]" for name in result.policies),
             rule=result.rule,
         )
     return {
@@ -140,9 +192,9 @@ def _build_end(
     }
 
 
-def _build_flow(source: EndReport, destination: EndReport) -> FlowReport:
+def _build_flow(source: EndReport, destination: EndReport, port: int) -> FlowReport:
     verdict = _combine((source["verdict"], destination["verdict"]))
-    return {"verdict": verdict, "source": source, "destination": destination}
+    return {"verdict": verdict, "port": port, "source": source, "destination": destination}
 
 
 def _combine(outcomes: Collection[Outcome]) -> Outcome:

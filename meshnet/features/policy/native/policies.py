@@ -20,7 +20,7 @@ from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.policy.native import plan, refusals
 from meshnet.features.policy.native.directory import Directory, Member, summarise_names
 from meshnet.features.policy.native.hosts import Failure, Hosts, LocalHandler
-from meshnet.features.policy.native.judging import judge_flows, parse_port
+from meshnet.features.policy.native.judging import judge_flows, parse_port, resolve_service
 from meshnet.features.policy.native.listing import format_listing
 from meshnet.features.policy.native.policy_file import PolicyFile, parse_file
 from meshnet.features.policy.native.reports import (
@@ -34,11 +34,11 @@ from meshnet.features.policy.native.reports import (
     UpdateReport,
     VerdictReport,
 )
-from meshnet.features.policy.native.rpc import Call, SubjectsResponse
+from meshnet.features.policy.native.rpc import BackendsRequest, Call, SubjectsResponse
 from meshnet.features.policy.native.specs import GUARDS, UNGUARDED, build_table
 from meshnet.features.policy.native.store import PolicyStore
 from meshnet.features.policy.native.suggestions import Suggester
-from meshnet.features.policy.native.syntax import Terms, format_selector
+from meshnet.features.policy.native.syntax import Terms, format_selector, is_address_like
 from meshnet.ids import PeerName
 
 DEFAULT_TIMEOUT_S = 20.0
@@ -162,14 +162,22 @@ class Policies:
     async def test(self, source: str, destination: str, port: int | str) -> VerdictReport:
         """Ask the hosts of both ends whether they allow a new connection to ``port``.
 
-        An end is a container, ``NAMESPACE/POD``, a service, a host, an address or a selector.
+        An end is a container, ``NAMESPACE/POD``, a service, a host, an address or a selector. The
+        ``destination`` may also be a Kubernetes Service, as ``NAMESPACE/SERVICE``.
         """
         protocol, number = parse_port(port)
         hosts, directory = await self._load_hosts(), await self._load_directory()
-        sources, destinations = (_resolve(directory, end) for end in (source, destination))
-        if sources[0].peer is None and destinations[0].peer is None:
-            problem = f"neither {source} nor {destination} belongs to the mesh"
-            raise PolicyError(f"{problem}: see `meshnet ps`", "not_found")
+        sources = _resolve(directory, source)
+        is_qualified = "/" in destination and "=" not in destination
+        if is_qualified and not (is_address_like(destination) or directory.resolve(destination)):
+            request = BackendsRequest(destination.strip().lower(), protocol, number)
+            destinations = await resolve_service(hosts, directory, sources, request)
+        else:
+            destinations = {number: _resolve(directory, destination)}
+            if sources[0].peer is None and destinations[number][0].peer is None:
+                problem = f"neither {source} nor {destination} is an overlay address"
+                remedy = "for a published port, name the container and its own port"
+                raise PolicyError(f"{problem}: see `meshnet ps`; {remedy}", "not_found")
         return await judge_flows(hosts, sources, destinations, protocol, number)
 
     async def list_refused(

@@ -80,7 +80,7 @@ def format_verdict(report: reports.VerdictReport) -> str:
         source, destination = flow["source"], flow["destination"]
         lines += [
             f"{_describe_end(source)} -> {_describe_end(destination)} "
-            f"port {report['port']}/{report['protocol']}: {flow['verdict']}",
+            f"port {flow['port']}/{report['protocol']}: {flow['verdict']}",
             f"  egress   {source['verdict']}: {source['detail']}",
             f"  ingress  {destination['verdict']}: {destination['detail']}",
         ]

@@ -103,9 +103,10 @@ class EndReport(TypedDict):
 
 
 class FlowReport(TypedDict):
-    """A tested flow, which both of its ends must allow."""
+    """A tested flow, which both of its ends must allow. ``port`` is after a Service's DNAT."""
 
     verdict: Outcome
+    port: int
     source: EndReport
     destination: EndReport
 

@@ -25,7 +25,28 @@ MAX_REFUSALS = 4096
 class Call(Value):
     """The field that all requests have."""
 
-    method: Literal["confirm", "judge", "refusals", "subjects"]
+    method: Literal["backends", "confirm", "judge", "refusals", "subjects"]
+
+
+class BackendsRequest(Value):
+    """Asks a Node's host for the backends of a port of the Service ``NAMESPACE/NAME``."""
+
+    service: str
+    protocol: str
+    port: int
+
+
+class Backend(Value):
+    """The destination of a connection after a Service's DNAT."""
+
+    address: str
+    port: int
+
+
+class BackendsResponse(Value):
+    """The ready backends, of which there are none if the Service or its port does not exist."""
+
+    backends: tuple[Backend, ...]
 
 
 class ConfirmRequest(Value):
