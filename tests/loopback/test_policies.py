@@ -182,6 +182,32 @@ def test_apply_and_remove_return_once_every_host_has_committed(with_site):
     with_site(test)
 
 
+def test_apply_warns_of_an_ineffective_audit_and_of_a_misspelt_service(with_site):
+    async def test(site):
+        await site.policies.apply(DB)
+        for table, named in {
+            'select = "host=h2"\naccept = []': ["[db]"],
+            'select = "host=h2"\nconnect = []': [],
+            'select = "host=h1"\naccept = []': [],
+            'select = "service=apj"\naccept = []': ["service=api"],
+        }.items():
+            report = await site.policies.apply(f"[new]\naudit = true\n{table}", dry_run=True)
+            assert len(report["warnings"]) == len(named)
+            assert all(each in report["warnings"][0] for each in named)
+
+    with_site(test)
+
+
+def test_replicas_of_one_name_are_listed_with_their_hosts(with_site):
+    async def test(site):
+        endpoints = site.h1.mesh.channel("endpoints", EndpointTable)
+        await endpoints.update(EndpointTable.put, make_container("db-1", "10.0.0.7", service="db"))
+        result = await site.run("apply", "-", "--dry-run", stdin=DB)
+        assert "db-1@h1, db-1@h2, db-2" in result.stdout
+
+    with_site(test)
+
+
 def test_queries_dry_runs_and_refusals_write_nothing(with_site):
     async def test(site):
         for words in (["show"], ["refused"], ["suggest"], ["test", "api", "db", "1"]):
@@ -389,6 +415,7 @@ def test_refusals_are_gathered_filtered_and_turned_into_rules(with_site, monkeyp
         for options, ports in {
             "": [0, 1, 2, 3],
             "--host h2": [2, 3],
+            "--host h1": [],
             "--since 1h --action refused": [1],
             "--port 2-3": [2, 3],
             "--port udp": [2],
@@ -401,7 +428,11 @@ def test_refusals_are_gathered_filtered_and_turned_into_rules(with_site, monkeyp
             assert sorted(flow["port"] for flow in report["flows"]) == ports, options
         for option in ("--from=", "--since=0s", "--since=soon"):
             assert (await site.run("suggest", option)).exit_code == 2
-        assert "[red]old" in (await site.run("refused")).stdout
+        assert len((await site.policies.list_refused(source="nobody"))["warnings"]) == 1
+        site.h1.refusals = [first._replace(source=f"10.0.1.{n}", packets=400) for n in (1, 2)]
+        table = (await site.run("refused")).stdout
+        assert ("[red]old" in table, "800" in table) == (True, True)
+        site.h1.refusals = []
         for filters in ({"port": "x"}, {"host": "h9"}, {"action": "x"}, {"source": "10.9.0.1/16"}):
             await get_refusal(site.policies.list_refused(**filters))
 

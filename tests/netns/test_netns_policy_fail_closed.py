@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import sys
 from collections import Counter
@@ -16,7 +17,7 @@ from meshnet.settings.options import EXIT_REPLACED
 from netns import tools
 from netns.attaching import AUTO
 from netns.firewalls import set_br_netfilter
-from netns.policies import apply_policy, attach_labelled
+from netns.policies import apply_policy, attach_labelled, post_policy
 from netns.probes import TIMEOUT_S, Prober, list_probes
 from netns.takeover import NumberedStream
 from netns.tools import wait_until
@@ -116,6 +117,22 @@ def test_selected_containers_are_blocked_while_br_netfilter_is_missing(site, mod
     module_marker.unlink()
     setup.prober.expect(setup.unrelated, setup.allowed + setup.refused)
     setup.host.trouble(BLOCKED)
+
+
+def test_host_that_cannot_write_its_rules_is_reported_as_failed(site, monkeypatch):
+    marker, wrapper = site.directory / "broken", site.directory / "nft"
+    wrapper.write_text(f'#!/bin/sh\ntest -e {marker} && exit 1\nexec {shutil.which("nft")} "$@"\n')
+    wrapper.chmod(0o755)
+    monkeypatch.setenv("PATH", str(site.directory), prepend=":")
+    host = site.host(1, *AUTO)
+
+    def get_state():
+        return post_policy(host, POLICY)["hosts"][0]["state"]
+
+    marker.touch()
+    assert get_state() == "failed"
+    marker.unlink()
+    wait_until(lambda: get_state() == "in-force", TIMEOUT_S, "the rules")
 
 
 def test_damaged_rules_and_cleared_options_are_restored(site):

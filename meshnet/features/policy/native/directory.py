@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import heapq
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection
 from contextlib import suppress
+from difflib import get_close_matches
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from meshnet.features.policy import model
 from meshnet.features.policy.attributes import build_attributes
 from meshnet.features.policy.native.reports import MatchReport
 from meshnet.features.policy.native.specs import compile_selector
-from meshnet.features.policy.native.syntax import Terms, parse_selector
+from meshnet.features.policy.native.syntax import Terms, format_selector, parse_selector
 from meshnet.ids import Address, PeerName
 
 # Enough to recognise a group, on one line.
@@ -42,12 +43,13 @@ class Directory:
 
     def __init__(self) -> None:
         self._members: list[Member] = []
+        self._nicknames: dict[PeerName | None, str] = {}
         self._index: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
         self._unlisted: defaultdict[str, set[int]] = defaultdict(set)
 
     def add(self, peer: PeerName, nickname: str, entry: Entry) -> None:
         """Index an endpoint record of the host ``peer``."""
-        labels = dict(entry.labels)
+        labels, self._nicknames[peer] = dict(entry.labels), nickname
         is_pod = POD_UID in labels and entry.id.startswith(PLUGIN_PREFIXES)
         name = next(iter(entry.names), entry.id.removeprefix(PORT_ID_PREFIX))
         if is_pod:
@@ -69,14 +71,30 @@ class Directory:
         found = [self._index.get((k, v), set()) for k, values, _ in required for v in values or ()]
         return set.intersection(*sorted(found, key=len))
 
+    def find_subjects(self, terms: Terms) -> set[int]:
+        """Return an id for each workload that a policy with this ``select`` applies to."""
+        return self._match(terms, is_subject=True)
+
     def count_subjects(self, terms: Terms) -> int:
         """Return the number of workloads that a policy with this ``select`` applies to."""
-        return len(self._match(terms, is_subject=True))
+        return len(self.find_subjects(terms))
+
+    def find_similar(self, terms: Terms) -> str:
+        """Return a service or project that resembles an unknown one in ``terms``, or ""."""
+        for key, value in terms:
+            if key in (model.SERVICE, model.PROJECT) and (key, value) not in self._index:
+                known = [each for its_key, each in self._index if its_key == key]
+                if close := get_close_matches(value.lower(), known, 1):
+                    return format_selector(((key, close[0]),))
+        return ""
 
     def summarise(self, terms: Terms, *, is_subject: bool) -> MatchReport:
-        """Return what a selector matches."""
-        numbers = self._match(terms, is_subject=is_subject)
-        return summarise_names([self._members[number].name for number in numbers])
+        """Return what a selector matches. Replicas that share a name are named with their hosts."""
+        members = [self._members[number] for number in self._match(terms, is_subject=is_subject)]
+        counts = Counter(member.name for member in members)
+        return summarise_names(
+            [f"{n}@{self._nicknames[peer]}" if counts[n] > 1 else n for n, peer, _ in members]
+        )
 
     def resolve(self, text: str) -> list[Member]:
         """Return the workloads that an address, a selector or a name stands for.

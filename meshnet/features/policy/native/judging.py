@@ -55,13 +55,12 @@ class _Flow(NamedTuple):
 
 def parse_port(port: int | str) -> tuple[str, int]:
     """Parse ``PORT[/PROTOCOL]``. Raises PolicyError."""
-    try:
+    with suppress(ValueError):
         protocol, first, last = parse_ports(str(port))
-    except ValueError as error:
-        raise PolicyError(f"invalid port {port!r}: {error}") from None
-    if first != last:
-        raise PolicyError(f"invalid port {port!r}: expected one port, such as 5432 or 53/udp")
-    return protocol, first
+        if first == last:
+            return protocol, first
+    expected = "one TCP, UDP or SCTP port, such as 5432 or 53/udp (ping always passes)"
+    raise PolicyError(f"invalid port {port!r}: expected {expected}")
 
 
 async def resolve_service(

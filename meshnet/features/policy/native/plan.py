@@ -9,12 +9,14 @@ from typing import Any, NamedTuple
 from meshnet.errors import PolicyError
 from meshnet.features.policy.model import LABEL_PREFIX
 from meshnet.features.policy.native import records
+from meshnet.features.policy.native.directory import Directory
 from meshnet.features.policy.native.policy_file import MAX_FILE_BYTES, MAX_POLICIES, PolicyFile
 from meshnet.features.policy.native.records import GUARDS_KEY
 from meshnet.features.policy.native.reports import ChangeReport
 from meshnet.features.policy.native.specs import (
     GUARDS,
     PEER_KEYS,
+    RULES_KEYS,
     UNGUARDED,
     GuardsSpec,
     PolicySpec,
@@ -55,12 +57,13 @@ class Stored(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """An update of the records, and its description."""
+    """An update of the records, its description, and all policies after it."""
 
     put: dict[str, bytes]
     remove: list[str]
     changes: list[ChangeReport]
     warnings: list[str]
+    specs: dict[str, PolicySpec]
 
 
 def decode_records(encoded: Mapping[str, bytes]) -> Stored:
@@ -90,7 +93,7 @@ def plan_apply(encoded: Mapping[str, bytes], file: PolicyFile, *, prune: bool) -
         guards = guards._replace(unguarded=file.unguarded)
     removed = [name for name in stored.names if prune and name not in file.policies]
     plan = _build_plan(stored, file.policies, removed, guards)
-    if file.guards is False and not plan.warnings and _has_enforced(stored, file.policies, removed):
+    if file.guards is False and not plan.warnings and _has_enforced(plan.specs):
         plan.warnings.append(_GUARDS_STAY_ON)
     return plan
 
@@ -135,17 +138,18 @@ def _build_plan(
         _describe_change(name, before.get(name), after.get(name), is_written=name in put)
         for name in (*settings, *policies, *removed)
     ]
-    warnings = _explain_guards(stored, guards, is_enforced=_has_enforced(stored, policies, removed))
+    specs = {name: spec for name, spec in {**stored.specs, **policies}.items() if name in after}
+    warnings = _explain_guards(stored, guards, is_enforced=_has_enforced(specs))
     if guards == GuardsSpec() and GUARDS_KEY in stored.records:
         removed = [*removed, GUARDS_KEY]
     elif settings:
         put[GUARDS_KEY] = records.pack_guards(guards)
-    return Plan(put, removed, changes, warnings)
+    return Plan(put, removed, changes, warnings, specs)
 
 
 def _explain_guards(stored: Stored, guards: GuardsSpec, *, is_enforced: bool) -> list[str]:
     """Return a warning if the policies, rather than the key ``guards``, decide about the guards."""
-    was_forced, was_enforced = stored.guards.is_forced, _has_enforced(stored, {}, ())
+    was_forced, was_enforced = stored.guards.is_forced, _has_enforced(stored.specs)
     if guards.is_forced:
         return []
     if was_forced:
@@ -155,11 +159,8 @@ def _explain_guards(stored: Stored, guards: GuardsSpec, *, is_enforced: bool) ->
     return [_GUARDS_COME_ON if is_enforced else _GUARDS_GO_OFF]
 
 
-def _has_enforced(
-    stored: Stored, policies: Mapping[str, PolicySpec], removed: Collection[str]
-) -> bool:
-    specs = {**stored.specs, **policies}
-    return any(not specs[name].is_audit for name in specs.keys() - removed)
+def _has_enforced(specs: Mapping[str, PolicySpec]) -> bool:
+    return any(not spec.is_audit for spec in specs.values())
 
 
 def _check_limits(tables: Mapping[str, Any]) -> None:
@@ -194,10 +195,28 @@ def iter_selectors(file: PolicyFile) -> Iterator[tuple[str, str, Terms]]:
             yield name, PEER_KEYS[direction], terms
 
 
-def describe_unmatched(policy: str, key: str, terms: Terms) -> str:
+def describe_shadowed(file: PolicyFile, plan: Plan, directory: Directory) -> Iterator[str]:
+    """Yield a warning for each audited policy of a file that an enforced policy overrides."""
+    audited = {name: spec for name, spec in file.policies.items() if spec.is_audit}
+    for direction, key in RULES_KEYS.items() if audited else ():
+        enforcers: dict[int, str] = {}
+        specs = plan.specs.items()
+        selectors = {s.select: n for n, s in specs if direction in s.rules and not s.is_audit}
+        for select, name in selectors.items():
+            enforcers |= dict.fromkeys(directory.find_subjects(select), name)
+        for name, spec in audited.items():
+            shadowed = directory.find_subjects(spec.select) & enforcers.keys()
+            if shadowed and direction in spec.rules:
+                yield (
+                    f"{name}: {key} is only audited, so it has no effect on {len(shadowed)} "
+                    f"subjects that a policy such as [{enforcers[min(shadowed)]}] already isolates"
+                )
+
+
+def describe_unmatched(policy: str, key: str, terms: Terms, similar: str = "") -> str:
     """Return the warning for a selector that matches nothing, with the likely cause."""
     warning = f"{policy}: " * bool(policy) + f"{key} {format_selector(terms)} matches nothing"
     for label in (k.removeprefix(LABEL_PREFIX) for k, _ in terms if k not in BUILT_IN_KEYS):
         if close := get_close_matches(label.lower(), BUILT_IN_KEYS, 1, 0.75):
             return f"{warning}; {label} is read as a label: did you mean {close[0]}?"
-    return warning
+    return f"{warning}; did you mean {similar}?" if similar else warning

@@ -21,7 +21,7 @@ from meshnet.features.policy.native import plan, refusals
 from meshnet.features.policy.native.directory import Directory, Member, summarise_names
 from meshnet.features.policy.native.hosts import Failure, Hosts, LocalHandler
 from meshnet.features.policy.native.judging import judge_flows, parse_port, resolve_service
-from meshnet.features.policy.native.listing import format_listing
+from meshnet.features.policy.native.listing import format_listing, format_matches
 from meshnet.features.policy.native.policy_file import PolicyFile, parse_file
 from meshnet.features.policy.native.reports import (
     ListingReport,
@@ -45,8 +45,8 @@ DEFAULT_TIMEOUT_S = 20.0
 """How long `Policies.apply` and `Policies.remove` wait for the hosts."""
 # Enough for the first anti-entropy exchange. The limit keeps a continuous writer from blocking.
 _LOAD_TIMEOUT_S = 5.0
-# Limits the length of an error.
-_MAX_NAMED_HOSTS = 8
+# Each search for a similar name compares all services.
+_MAX_SPELLING_HINTS = 8
 _NO_MATCH: MatchReport = {"count": 0, "examples": []}
 
 
@@ -95,16 +95,15 @@ class Policies:
         too_old = [hosts.nicknames[peer] for peer in hosts.list_too_old()]
         needs_force = bool(too_old and (file.policies or file.guards) and not force)
         if needs_force and not dry_run:
-            more = len(too_old) - _MAX_NAMED_HOSTS
-            names = ", ".join(too_old[:_MAX_NAMED_HOSTS]) + (
-                f" and {more} more" if more > 0 else ""
-            )
+            names = format_matches(summarise_names(too_old))
             raise PolicyError(
                 f"nothing was changed, because {names} cannot enforce policies: upgrade meshnet "
                 "there, or use --force to leave the containers there unprotected",
                 "host_too_old",
             )
-        selectors, warnings = await self._match_selectors(file)
+        directory = await self._load_directory()
+        selectors, warnings = await _match_selectors(file, directory)
+        warnings += await asyncio.to_thread(list, plan.describe_shadowed(file, update, directory))
         report = await self._commit(update, hosts, dry_run, timeout_s)
         report["warnings"] += warnings
         return report | {"selectors": selectors, "needs_force": needs_force}
@@ -203,6 +202,9 @@ class Policies:
         report = await refusals.gather_refusals(
             hosts, self._find_peers(hosts, host), request, *ends
         )
+        for end in () if report["flows"] else filter(None, (source, destination)):
+            if not (is_address_like(end) or directory.resolve(end)):
+                report["warnings"].append(f"{end} matches no running workload: see `meshnet ps`")
         if policy and "/" not in policy and policy not in self._store.records:
             report["warnings"].append(f"there is no policy {policy!r}: see `meshnet policy show`")
         return report
@@ -288,25 +290,6 @@ class Policies:
                 directory.add_unlisted_host(peer, nicknames[peer], addresses)
         return directory
 
-    async def _match_selectors(self, file: PolicyFile) -> tuple[list[SelectorReport], list[str]]:
-        """Return what each selector of a file matches, and a warning if that is nothing."""
-        directory = await self._load_directory()
-        reports: list[SelectorReport] = []
-        warnings: list[str] = []
-        known: dict[tuple[Terms, bool], MatchReport] = {}
-        async for policy, key, terms in iter_cooperatively(plan.iter_selectors(file)):
-            is_subject = key in ("select", UNGUARDED)
-            if (matches := known.get((terms, is_subject))) is None:
-                matches = known[terms, is_subject] = directory.summarise(
-                    terms, is_subject=is_subject
-                )
-                await asyncio.sleep(0)
-            selector = format_selector(terms)
-            reports.append({"policy": policy, "key": key, "selector": selector, "matches": matches})
-            if not matches["count"]:
-                warnings.append(plan.describe_unmatched(policy, key, terms))
-        return reports, warnings
-
     async def _list_network_policies(
         self, hosts: Hosts
     ) -> tuple[list[NetworkPolicyReport], list[str]]:
@@ -326,9 +309,32 @@ class Policies:
     def _find_peers(self, hosts: Hosts, host: str) -> list[PeerName]:
         if not host:
             return hosts.peers
+        ours = self.mesh.name
+        if host.lower() in (hosts.nicknames[ours].lower(), str(ours), ours.short):
+            return [ours]  # `find_peers` knows only the others.
         if not (found := self.mesh.find_peers(host)):
             raise PolicyError(f"no host {host!r}: see `meshnet peers`", "not_found")
         return [peer for peer in found if peer in hosts.nicknames]
+
+
+async def _match_selectors(
+    file: PolicyFile, directory: Directory
+) -> tuple[list[SelectorReport], list[str]]:
+    """Return what each selector of a file matches, and a warning if that is nothing."""
+    reports: list[SelectorReport] = []
+    warnings: list[str] = []
+    known: dict[tuple[Terms, bool], MatchReport] = {}
+    async for policy, key, terms in iter_cooperatively(plan.iter_selectors(file)):
+        is_subject = key in ("select", UNGUARDED)
+        if (matches := known.get((terms, is_subject))) is None:
+            matches = known[terms, is_subject] = directory.summarise(terms, is_subject=is_subject)
+            await asyncio.sleep(0)
+        selector = format_selector(terms)
+        reports.append({"policy": policy, "key": key, "selector": selector, "matches": matches})
+        if not matches["count"]:
+            similar = directory.find_similar(terms) if len(warnings) < _MAX_SPELLING_HINTS else ""
+            warnings.append(plan.describe_unmatched(policy, key, terms, similar))
+    return reports, warnings
 
 
 def _resolve(directory: Directory, end: str) -> list[Member]:

@@ -109,6 +109,11 @@ def _explain_syntax_error(text: str, message: str) -> tuple[int, str]:
     line = int(number) if number else text.rstrip().count("\n") + 1
     if re.search(r'^ *"?apiVersion"?:', text, re.MULTILINE):
         return line, "this is a Kubernetes manifest, not TOML; apply it with kubectl"
+    if cause.startswith("Cannot declare"):
+        return line, "this table is declared twice; a policy's name must be unique"
+    faulty_line = "".join(text.split("\n")[line - 1 : line])
+    if faulty_line.count("{") > faulty_line.count("}"):
+        return line, "invalid TOML: a rule must end on the line on which it starts, as { ... }"
     return line, f"invalid TOML at {column or 'the end of the file'}: {cause}"
 
 
@@ -196,6 +201,9 @@ def _read_rules(path: KeyPath, direction: Direction, value: object) -> tuple[Rul
             raise _InvalidValueError((*path, index), expected)
         _check_keys((*path, index), table, (peer_key, "ports"))
         peer, ports = table.get(peer_key), table.get("ports")
+        if isinstance(peer, list):
+            cause = f"{peer_key} must be one string; write one rule for each peer"
+            raise _InvalidValueError((*path, index, peer_key), cause)
         if peer is not None:
             peer = _read_string((*path, index, peer_key), peer, "peer", syntax.parse_peer)
         if ports is not None:

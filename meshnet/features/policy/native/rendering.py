@@ -95,12 +95,12 @@ def _describe_end(end: reports.EndReport) -> str:
 
 
 def render_refusals(flows: Sequence[reports.RefusalReport]) -> object:
-    """Render refused and audited flows as a table."""
+    """Render refused and audited flows as a table, with one row for replicas of the same name."""
     if not flows:
         return "No refused or audited flows."
     columns = "FROM", "TO", "PORT", "IP", "ACTION", "DIRECTION", "HOST", "PACKETS", "LAST SEEN"
     listing = Listing(*columns, "POLICIES", optional=("PACKETS", "HOST", "DIRECTION"))
-    now = time.time()
+    groups = defaultdict(list)
     for flow in flows:
         cells = (
             flow["source_name"] or flow["source"],
@@ -110,9 +110,11 @@ def render_refusals(flows: Sequence[reports.RefusalReport]) -> object:
             flow["action"],
             "" if flow["action"] == "guard" else flow["direction"],
             flow["host"],
-            str(flow["packets"]),
-            f"{span(max(0.0, now - flow['last_seen']))} ago",
-            ", ".join(flow["policies"]),
         )
-        add_row(listing, *(sanitise(cell) or "-" for cell in cells))
+        groups[cells, ", ".join(flow["policies"])].append(flow)
+    for (cells, policies), group in groups.items():
+        packets = sum(flow["packets"] for flow in group)
+        age_s = max(0.0, time.time() - max(flow["last_seen"] for flow in group))
+        row = *cells, str(packets), f"{span(age_s)} ago", policies
+        add_row(listing, *(sanitise(cell) or "-" for cell in row))
     return listing

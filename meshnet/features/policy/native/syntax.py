@@ -139,7 +139,14 @@ def is_address_like(text: str) -> bool:
 
 def parse_peer(text: str) -> Terms | Network:
     """Parse the ``from`` or ``to`` of a rule: a selector, an IP address or a CIDR block."""
-    return parse_network(text) if is_address_like(text) else parse_selector(text)
+    if is_address_like(text):
+        return parse_network(text)
+    if "=" not in text:
+        raise ValueError(
+            "expected a selector such as service=web, an address or a CIDR block, but no DNS name; "
+            "omit the key to allow any peer"
+        )
+    return parse_selector(text)
 
 
 def format_peer(peer: Terms | Network) -> str:
@@ -156,6 +163,8 @@ def parse_ports(text: str) -> PortRange:
         return PortRange(text)
     if text.startswith(("icmp", "ping")):
         raise ValueError("ping always passes, and needs no rule")
+    if ":" in text:
+        raise ValueError("name the container's own port, not a published one; a range is LOW-HIGH")
     if (found := _PORTS.fullmatch(text)) is None:
         raise ValueError(f"expected a port, a range or a protocol, such as {_PORT_EXAMPLES}")
     first, last, protocol = int(found[1]), int(found[2] or found[1]), found[3] or "tcp"
