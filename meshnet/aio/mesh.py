@@ -569,6 +569,10 @@ class Mesh:
         """Return the peers that frames currently reach. Use `events` to watch for changes."""
         return self._running_engine.views.reachable_peers()
 
+    def is_alive(self, peer: PeerName) -> bool:
+        """Return True if ``peer`` has a link to this part of the mesh, even without a session."""
+        return self._running_engine.attendance.is_alive(peer)
+
     def has_said_goodbye(self, peer: PeerName) -> bool:
         """Return True if ``peer`` is unreachable because it shut down gracefully."""
         return self._running_engine.views.get_gone_reason(peer) == "goodbye"

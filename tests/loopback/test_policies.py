@@ -291,7 +291,7 @@ def test_a_program_that_has_just_started_applies_to_the_whole_mesh(with_site):
         config = MeshConfig(listen="127.0.0.1:0", peers=[site.h1.mesh.address])
         async with Mesh(config) as mesh, Policies(mesh) as policies:
             report = await policies.apply(DB)
-        assert (get_states(report)["h1"], site.h1.committed) == ("in-force", {"db"})
+        assert get_states(report) == dict.fromkeys(CONTAINERS, "in-force")
 
     with_site(test)
 

@@ -9,6 +9,7 @@ from ipaddress import ip_interface
 import pytest
 
 from meshnet.features.cni.protocol import TRY_AGAIN_LATER, CniError
+from meshnet.features.kubernetes.policy.marker import write_marker
 from netns.policies import run_cni, start_api_server, start_kubernetes_host
 from netns.probes import TIMEOUT_S, Prober, list_probes
 from netns.tools import wait_until
@@ -116,6 +117,7 @@ def test_enforcement_starts_with_the_permission_and_ends_with_the_option(cluster
         return [event["reason"] for event in server.list_objects("events")]
 
     server.put(make_network_policy("future", {"podSelector": {"matchFields": []}}))
+    write_marker(cluster.site.directory / "1" / "state", has_policies=False)  # Its last list.
     fault = server.fail(403, resource=POLICIES)
     cluster.start("--port-guards", "--unguarded-namespace=routers")
     db, web = cluster.add("db"), cluster.add("web")

@@ -60,7 +60,7 @@ class Hosts:
         self._mesh = mesh
         self._serve_locally = serve_locally
         self._capable = {p for p, bits in mesh.get_capabilities().items() if bits & ENFORCES_POLICY}
-        self._reachable = {mesh.name, *mesh.connected_peers()}
+        self._connected = {mesh.name, *mesh.connected_peers()}
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
         self.nicknames = mesh.nicknames()
         concerned = self.nicknames.keys() & {*self._capable, *list_older_hosts(mesh, endpoints)}
@@ -74,7 +74,7 @@ class Hosts:
         """Return why a host cannot be queried, or None."""
         if peer not in self._capable:
             return _TOO_OLD
-        return None if peer in self._reachable else _UNREACHABLE
+        return None if peer in self._connected or self._mesh.is_alive(peer) else _UNREACHABLE
 
     def build_report(self, peer: PeerName, state: HostState, detail: str = "") -> HostReport:
         """Return the report of a host's state."""
@@ -83,6 +83,7 @@ class Hosts:
     async def call(self, peer: PeerName, method: str, request: Value, kind: type[ValueT]) -> ValueT:
         """Send one request, and return the response as ``kind``. Raises MeshError."""
         payload = rpc.pack_message(request, method=method)
+        await self._wait_for_session(peer)
         async with self._slots:
             if peer != self._mesh.name:
                 response = await self._mesh.ask(peer, TOPIC, payload, timeout_s=_QUERY_TIMEOUT_S)
@@ -91,6 +92,18 @@ class Hosts:
             else:
                 raise DeliveryError("a peer cannot query its own node; use the node's API")
         return rpc.read_message(kind, rpc.load_message(response))
+
+    async def _wait_for_session(self, peer: PeerName) -> None:
+        """Wait until a live host is connected, as a peer that has just joined needs a moment."""
+        while peer not in self._connected:
+            if not self._mesh.is_alive(peer):
+                raise DeliveryError(_UNREACHABLE.detail)
+            await asyncio.sleep(_RETRY_DELAY_S)
+            if peer not in self._connected:
+                self._refresh_connected()
+
+    def _refresh_connected(self) -> None:
+        self._connected = {self._mesh.name, *self._mesh.connected_peers()}
 
     async def gather(
         self,
@@ -107,7 +120,7 @@ class Hosts:
             except TimeoutError:
                 return peer, _TIMED_OUT
             except MeshError as error:
-                return peer, Failure("failed", sanitise(str(error)))
+                return peer, self.find_obstacle(peer) or Failure("failed", sanitise(str(error)))
 
         return dict(await asyncio.gather(*map(run, peers)))
 
@@ -126,9 +139,9 @@ class Hosts:
                     last_failures[peer] = Failure("pending", "it has not received the update yet")
                 except DeliveryError as error:  # The node may be restarting.
                     last_failures[peer] = Failure("pending", sanitise(str(error)))
-                if peer != self._mesh.name and peer not in self._mesh.connected_peers():
-                    self._reachable.discard(peer)
-                    raise DeliveryError(_UNREACHABLE.detail)
+                    self._refresh_connected()
+                    if self.find_obstacle(peer):
+                        raise
                 await asyncio.sleep(_RETRY_DELAY_S)
 
         reports = []
@@ -137,7 +150,7 @@ class Hosts:
                 reports.append(self.build_report(peer, *_assess(result)))
             else:
                 failure = last_failures.get(peer, result) if result is _TIMED_OUT else result
-                reports.append(self.build_report(peer, *(self.find_obstacle(peer) or failure)))
+                reports.append(self.build_report(peer, *failure))
         return reports
 
 

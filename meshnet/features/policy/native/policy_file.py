@@ -67,6 +67,8 @@ class _InvalidValueError(Exception):
 
 def decode_file(content: bytes | str, filename: str = "") -> str:
     """Return a file's text without a byte-order mark. Raises PolicyError."""
+    if not isinstance(content, bytes | str):
+        raise TypeError(f"expected a file's content as str or bytes, not {type(content).__name__}")
     raw = content if isinstance(content, bytes) else content.encode(errors="surrogatepass")
     if len(raw) > MAX_FILE_BYTES:
         raise _build_error(filename, 0, f"the file exceeds the limit of {MAX_FILE_BYTES >> 10} KiB")
