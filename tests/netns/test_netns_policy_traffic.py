@@ -108,8 +108,13 @@ def test_the_next_holder_of_an_address_inherits_no_connection(site, replaced):
     detach(Client(host.api), str(old.pid), ())
     service = "other" if replaced == "client" else "db"
     boxes[replaced] = attach_labelled(host, site.box(), old.addresses[0], service=service)
-    with Prober() as prober:
-        prober.expect(refused=list_probes(boxes["client"], boxes["server"], 5432))
+
+    def is_known():
+        row = hosts["server"].get_endpoints().get(old.address, {})
+        return f"box-{boxes[replaced].pid}" in row.get("names", ())
+
+    wait_until(is_known, TIMEOUT_S, "the server's host knows the new holder")
+    wait_in_force(hosts.values())
     with open_socket("client") as client, open_socket("server") as server:
         for _ in range(3):
             client.sendto(b"inherited", server.getsockname())
