@@ -89,7 +89,7 @@ def test_incremental_changes_give_the_same_table_as_a_replacement(host):
             if rng.random() < 0.5:
                 writer.write()
         writer.write()
-        assert (writer.errors, writer.replacements) == ({}, 1)
+        assert (writer.errors, writer.replacements.total()) == ({}, 1)
         assert not writer.check()
 
     run_with_writer(host, [table], scenario)

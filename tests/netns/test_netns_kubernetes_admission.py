@@ -102,6 +102,8 @@ def test_isolation_holds_from_add_through_an_outage_restarts_and_a_relist(cluste
         cluster.attach(late)
     assert raised.value.code == TRY_AGAIN_LATER
     prober.check(allowed, refused)
+    cluster.host.namespace.nft("flush ruleset\n")
+    prober.expect(allowed, refused)
 
     server.patch("pods", "api", {"metadata": {"labels": {"app": "web"}}}, "default")
     server.compact()

@@ -26,7 +26,10 @@ def write_random_changes(rng):
     batch = [generate_fact(*key, rng) for key in KEYS]
     with contextlib.closing(ModelWriter(tables)) as writer:
         for number in range(BATCHES):
-            skeletons, replacements = [table.skeleton for table in tables], writer.replacements
+            skeletons, replacements = (
+                [table.skeleton for table in tables],
+                writer.replacements.total(),
+            )
             for fact in batch:
                 engine.handle_fact(*fact)
             engine.compile()
@@ -34,7 +37,7 @@ def write_random_changes(rng):
             assert (writer.errors, writer.check()) == ({}, False)
             # The writer hides a rejected change by replacing the whole table.
             changed = sum(t.skeleton != old for t, old in zip(tables, skeletons, strict=True))
-            assert number == 0 or writer.replacements == replacements + changed, batch
+            assert number == 0 or writer.replacements.total() == replacements + changed, batch
             assert set(nftables.list_tables()) == {table.id for table in tables if table.skeleton}
             for table in (each for each in tables if each.skeleton):
                 rules = count_rules(table.skeleton) + sum(map(len, table.chains.values()))

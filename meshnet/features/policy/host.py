@@ -17,6 +17,7 @@ from meshnet.features.policy.sources import Sources
 from meshnet.linux.attachments import list_bridge_attachments
 from meshnet.linux.bridge import is_node_device
 from meshnet.linux.firewall.host_firewall import has_policy_tables
+from meshnet.linux.firewall.inspection import has_policy_rules
 from meshnet.linux.firewall.tables import Ruleset
 
 # A host without targets cannot know whether it has peers. They redial it within this time.
@@ -66,6 +67,11 @@ class PolicyHost:
         self._is_declared, self._outdated_outcomes = True, outdated
         firewall.declare(FEATURE.name, build)
         await firewall.apply()
+
+    async def resume_filtering(self) -> None:
+        """Keep br_netfilter for an earlier run's rules, even if they are flushed and restored."""
+        if not self._is_declared and has_policy_rules(self._node.mesh.interface):
+            await self.start_filtering()
 
     async def stop_filtering(self) -> None:
         if self._firewall is not None and self._is_declared:

@@ -20,7 +20,7 @@ from meshnet.features.policy import PORT_GUARDS
 from meshnet.features.policy.connection import EnforcerConnection, run_enforcer
 from meshnet.features.policy.facts import FactReader
 from meshnet.features.policy.host import PolicyHost, open_host
-from meshnet.features.policy.messages import Refusal, Reset, SettingsFact, Status
+from meshnet.features.policy.messages import Fact, Refusal, Reset, SettingsFact, Status
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.native.records import GUARDS_KEY, list_label_keys
 from meshnet.features.policy.native.store import PolicyStore
@@ -183,6 +183,7 @@ class PolicyService:
     ) -> None:
         """Send a batch after each change, with one request in flight, until no rule remains."""
         reader = FactReader(self._mesh, settings)
+        await self._host.resume_filtering()
         with self._waiting("the policies of the other hosts"):
             await self._host.wait_for_policies()
             await self.store.wait_merged()
@@ -196,9 +197,9 @@ class PolicyService:
                 await self._wait_until(lambda: self._host.is_filtering, "its firewall rules")
                 continue
             call = self._calls[0] if self._calls else None
-            wants_rules, has_policies = self.wants_rules, self.has_policies
+            wants_rules = self.wants_rules
             self._host.has_rules = True
-            await self._send_changes(enforcer, reader)
+            await enforcer.send(self._read_changes(reader))
             with self._waiting("its enforcer process"):
                 result = await enforcer.request(
                     *(call.method, *call.arguments) if call else ["commit"]
@@ -207,24 +208,24 @@ class PolicyService:
                 _finish(call, result)
                 if call in self._calls:
                     self._calls.remove(call)
-            if not (wants_rules or self.wants_rules or enforcer.status.error):
-                self._host.has_rules = False
-                return
-            if not (has_policies or self.has_policies):
+            # A source's facts may lag behind its `has_policies`, so the enforcer must agree.
+            if not (self.has_policies or enforcer.status.policies):
+                if not (wants_rules or self.wants_rules or enforcer.status.error):
+                    self._host.has_rules = False
+                    return
                 await self._host.stop_filtering()
             if not self._calls:
                 await self._changed.wait()
 
-    async def _send_changes(self, enforcer: EnforcerConnection, reader: FactReader) -> None:
+    def _read_changes(self, reader: FactReader) -> Iterator[Fact]:
         hosts, self._changed_hosts = self._changed_hosts, set()
-        await enforcer.send(reader.read_policies(self.store.records))
-        await enforcer.send(reader.read_settings(self._host.build_settings()))
+        yield from reader.read_policies(self.store.records)
+        yield from reader.read_settings(self._host.build_settings())
         if hosts:
-            await enforcer.send(reader.read_nicknames())
+            yield from reader.read_nicknames()
         for host in hosts - {self._mesh.name}:
-            await enforcer.send(reader.read_endpoints(self.endpoints.value, host))
-        ports = self._node.shared(provide_ports).running
-        await enforcer.send(reader.read_local(self.endpoints.value, ports))
+            yield from reader.read_endpoints(self.endpoints.value, host)
+        yield from reader.read_local(self.endpoints.value, self._node.shared(provide_ports).running)
 
     async def _relay(
         self, enforcer: EnforcerConnection, source: Source, loading: list[Source]

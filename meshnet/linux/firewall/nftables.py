@@ -12,7 +12,7 @@ import errno
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from meshnet.linux.commands import run_program
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
     Flags,
+    RequestMessage,
     exchange,
     open_batch_socket,
     pack_attr,
@@ -224,11 +225,18 @@ def change_elements(changes: Iterable[ElementChange], reused: socket.socket | No
                 body = _pack_set_id(table, name) + _pack_nested(_LIST_ELEMENTS, batch)
                 requests.append((message_type, int(flags), body))
     if requests:
-        header = _HEADER.pack(0, 0, _SUBSYSTEM)
-        begin, end = ((kind, int(Flags.ACK), header) for kind in (_BATCH_BEGIN, _BATCH_END))
-        with contextlib.ExitStack() as stack:
-            s = reused or stack.enter_context(open_batch_socket(NETLINK_NETFILTER))
-            request_transaction(s, begin, requests, end)
+        run_transaction(requests, reused)
+
+
+def run_transaction(
+    requests: Sequence[RequestMessage], reused: socket.socket | None = None
+) -> None:
+    """Run nftables requests atomically. Raises OSError."""
+    header = _HEADER.pack(0, 0, _SUBSYSTEM)
+    begin, end = ((kind, int(Flags.ACK), header) for kind in (_BATCH_BEGIN, _BATCH_END))
+    with contextlib.ExitStack() as stack:
+        s = reused or stack.enter_context(open_batch_socket(NETLINK_NETFILTER))
+        request_transaction(s, begin, requests, end)
 
 
 def list_tables() -> list[TableId]:

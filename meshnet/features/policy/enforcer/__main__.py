@@ -5,6 +5,7 @@ Usage: python -m meshnet.features.policy.enforcer FD
 
 from __future__ import annotations
 
+import contextlib
 import selectors
 import socket
 import sys
@@ -25,6 +26,7 @@ from meshnet.features.policy.messages import (
     Started,
     Status,
 )
+from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 
 _RECEIVE_BYTES = 256 * 1024
 
@@ -41,6 +43,8 @@ class Server:
         self._enforcer: Enforcer | None = None
         self._loading: PolicyEngine | None = None
         """The engine that receives the facts after a reset. The previous one stays in force."""
+        self._inherited: TableSnapshots | None = None
+        """An earlier run's tables, until the first engine is in force."""
         self._batch: list[Fact] = []
         self._requests: list[Request] = []
         self._sent_status: Status | None = None
@@ -57,6 +61,8 @@ class Server:
             self._finder.read_changes()
             if self._enforcer is not None:
                 self._enforcer.restore()
+            elif self._inherited is not None:
+                self._inherited.restore()
             if any(key.fileobj is self._node for key, _ in ready) and not self._receive():
                 return
             if self._enforcer is None:
@@ -74,6 +80,8 @@ class Server:
             match CODEC.parse(line):
                 case Reset(peer, settings):
                     self._loading, self._batch = PolicyEngine(peer, SettingsFact(*settings)), []
+                    if self._enforcer is None and self._inherited is None:
+                        self._inherit_tables(self._loading)
                 case Fact() as fact if self._loading is not None:
                     self._loading.handle_fact(*fact)
                 case Fact() as fact:
@@ -82,7 +90,16 @@ class Server:
                     self._end_batch(request)
         return bool(data)
 
+    def _inherit_tables(self, engine: PolicyEngine) -> None:
+        with contextlib.suppress(OSError):  # The first commit reports why nftables is unusable.
+            self._inherited = TableSnapshots([engine.compiler.filter.id, engine.compiler.guards.id])
+            self._selector.register(self._inherited, selectors.EVENT_READ)
+
     def _end_batch(self, request: Request) -> None:
+        if self._inherited is not None:
+            self._selector.unregister(self._inherited)
+            self._inherited.close()
+            self._inherited = None
         if self._loading is not None:
             if self._enforcer is not None:
                 self._refusals.collect(self._enforcer.engine, self._enforcer.writer)

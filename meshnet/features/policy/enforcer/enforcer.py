@@ -13,6 +13,7 @@ from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.messages import Refusal, Status
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.linux import links
+from meshnet.linux.addresses import host_addresses
 from meshnet.linux.firewall import conntrack
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 
@@ -37,7 +38,7 @@ class Enforcer:
 
     def commit(self) -> Status:
         """Put the engine's facts in force, or block the subjects if that is not possible."""
-        engine, writer, replacements = self.engine, self.writer, self.writer.replacements
+        engine, writer, replacements = self.engine, self.writer, self.writer.replacements.copy()
         self._finder.update(engine.inventory, engine.networks)
         engine.compile()
         if not replacements:
@@ -47,8 +48,8 @@ class Enforcer:
             engine.table_error = error
             engine.compile()
             writer.write()
-        if writer.replacements != replacements:
-            self._refusals.restart_counting()
+        if replaced := writer.replacements - replacements:
+            self._refusals.refill(engine, writer, replaced)
         errors = [writer.errors.get(engine.compiler.guards.id, ""), self._set_masks()]
         self._finder.set_masks(engine.compiler.subjects)
         # A new holder of an address must not inherit the connections of the previous one.
@@ -67,6 +68,7 @@ class Enforcer:
     def maintain(self) -> None:
         """Collect refused flows, delete obsolete conntrack entries, and retry what has failed."""
         self._refusals.collect(self.engine, self.writer)
+        self.engine.former_holders.clear()
         self._delete_released_flows()
         if (self.writer.errors or self.status.error) and time.monotonic() >= self._retry_at:
             self.commit()
@@ -76,7 +78,8 @@ class Enforcer:
     ) -> Verdict:
         """Return this host's verdict on a new connection."""
         ends = ip_address(source).packed, ip_address(destination).packed
-        return self.engine.judge(direction, *ends, protocol, port)
+        own = {each.address.packed for each in host_addresses()}
+        return self.engine.judge(direction, *ends, protocol, port, own)
 
     def list_refusals(self) -> list[Refusal]:
         self._refusals.collect(self.engine, self.writer)

@@ -8,8 +8,9 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Collection, Iterator
+from functools import cache
 from ipaddress import ip_address
 from itertools import product
 from typing import NamedTuple
@@ -24,11 +25,13 @@ from meshnet.features.policy.native.records import describe_workload
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.tables import format_fields
 
 MAX_REFUSALS = 8192
 MAX_REFUSALS_PER_SOURCE = 512
 """Keeps a port scan from displacing the flows of other sources."""
 _PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
+_PROTOCOL_NAMES |= {1: "icmp", 4: "ipip", 47: "gre", 50: "esp", 51: "ah", 89: "ospf", 112: "vrrp"}
 
 
 class _Log(NamedTuple):
@@ -36,78 +39,113 @@ class _Log(NamedTuple):
 
     table: TableId
     name: str
+    key_types: tuple[str, ...]
     counter: str
     direction: Direction | None = None
     is_audit: bool = False
+
+
+class _Key(NamedTuple):
+    """Identifies a refusal. The names separate the successive holders of an address."""
+
+    log: _Log
+    element: bytes
+    source_name: str
+    destination_name: str
 
 
 class RefusalLog:
     """The flows that this host has refused or audited within `rules.LOG_TIMEOUT_S`."""
 
     def __init__(self) -> None:
-        self._refusals: dict[tuple[_Log, bytes], Refusal] = {}
+        self._refusals: dict[_Key, Refusal] = {}
         self._counts_by_source: Counter[str] = Counter()
-        self._collected: dict[_Log, tuple[int, dict[bytes, int]]] = {}
-        """The total and the per-flow packet counts of each log, as last read from the kernel."""
+        self._totals: dict[_Log, int] = {}
+        self._counts: dict[_Log, dict[bytes, int]] = {}
+        """The packet count of each element, as last read from the kernel."""
 
     def list_refusals(self) -> list[Refusal]:
         return list(self._refusals.values())
 
-    def restart_counting(self) -> None:
-        """Note that the kernel's logs have been replaced by empty ones."""
-        self._collected.clear()
-
     def collect(self, engine: PolicyEngine, writer: ModelWriter) -> None:
         """Read the kernel's logs that have changed, and empty those that are full."""
-        for key, refusal in list(self._refusals.items()):
-            if time.time() - refusal.last_seen > rules.LOG_TIMEOUT_S:
-                self._remove(key)
+        oldest = time.time() - rules.LOG_TIMEOUT_S
+        for key in [key for key, each in self._refusals.items() if each.last_seen < oldest]:
+            self._remove(key)
+        read_counters = cache(nftables.read_counters)
         for log in _list_logs(engine):
             with contextlib.suppress(MeshError, OSError):  # The table does not exist.
-                total = nftables.read_counters(log.table).get(log.counter, 0)
-                previous_total, previous = self._collected.get(log, (0, {}))
-                if total == previous_total:
+                total = read_counters(log.table).get(log.counter)
+                if total == self._totals.get(log):
                     continue
                 flows = nftables.read_element_counters(log.table, log.name)
                 for element, (packets, lifetime_s) in flows.items():
-                    known = previous.get(element, 0)
-                    if packets != known:
-                        last_seen = time.time() - rules.LOG_TIMEOUT_S + lifetime_s
+                    if packets != (known := self._counts.get(log, {}).get(element, 0)):
                         new_packets = packets - known if packets > known else packets
-                        self._add(engine, log, element, new_packets, last_seen)
-                self._collected[log] = total, {key: count for key, (count, _) in flows.items()}
+                        self._add(engine, log, element, new_packets, oldest + lifetime_s)
+                self._totals[log] = total or 0
+                self._counts[log] = {key: count for key, (count, _) in flows.items()}
                 if len(flows) >= rules.MAX_LOGGED_FLOWS:
-                    writer.flush_set(log.table, log.name)
-                    self._collected[log] = total, {}
+                    writer.change_dynamic_sets(f"flush set {' '.join(log.table)} {log.name}\n")
+                    del self._counts[log]
+
+    def refill(
+        self, engine: PolicyEngine, writer: ModelWriter, replaced: Collection[TableId]
+    ) -> None:
+        """Copy the latest flows into the logs of the ``replaced`` tables, for the next process."""
+        oldest = time.time() - rules.LOG_TIMEOUT_S
+        flows: dict[_Log, dict[bytes, Refusal]] = {}
+        for log in (each for each in _list_logs(engine) if each.table in replaced):
+            self._totals.pop(log, None)
+            self._counts.pop(log, None)
+            if log.direction is not None:
+                own = ((key.element, r) for key, r in self._refusals.items() if key.log == log)
+                flows[log] = dict(deque(own, rules.MAX_LOGGED_FLOWS // 2))
+        script = "".join(
+            f"add element {' '.join(log.table)} {log.name} {{ {format_fields(log.key_types, key)} "
+            f"counter packets {each.packets} bytes 0 timeout {rules.LOG_TIMEOUT_S}s "
+            f"expires {min(max(1, int(each.last_seen - oldest)), rules.LOG_TIMEOUT_S)}s }}\n"
+            for log, by_key in flows.items()
+            for key, each in by_key.items()
+        )
+        with contextlib.suppress(MeshError, OSError):  # The table has been removed.
+            writer.change_dynamic_sets(script)
+            for log, by_key in flows.items():
+                self._counts[log] = {key: each.packets for key, each in by_key.items()}
 
     def _add(
         self, engine: PolicyEngine, log: _Log, element: bytes, packets: int, last_seen: float
     ) -> None:
-        if (refusal := self._refusals.get((log, element))) is not None:
-            self._remove((log, element))
-        else:
-            refusal = _describe_flow(engine, log, element)
-        if refusal is None or self._counts_by_source[refusal.source] >= MAX_REFUSALS_PER_SOURCE:
+        if (refusal := _describe_flow(engine, log, element)) is None:
+            return
+        key = _Key(log, element, refusal.source_name, refusal.destination_name)
+        if key in self._refusals:
+            previous = self._remove(key)
+            packets += previous.packets
+            refusal = refusal._replace(policies=refusal.policies or previous.policies)
+        if self._counts_by_source[refusal.source] >= MAX_REFUSALS_PER_SOURCE:
             return
         if len(self._refusals) >= MAX_REFUSALS:
             self._remove(next(iter(self._refusals)))
-        packets += refusal.packets
-        self._refusals[log, element] = refusal._replace(packets=packets, last_seen=last_seen)
+        self._refusals[key] = refusal._replace(packets=packets, last_seen=last_seen)
         self._counts_by_source[refusal.source] += 1
 
-    def _remove(self, key: tuple[_Log, bytes]) -> None:
-        source = self._refusals.pop(key).source
-        self._counts_by_source[source] -= 1
-        if not self._counts_by_source[source]:
-            del self._counts_by_source[source]
+    def _remove(self, key: _Key) -> Refusal:
+        refusal = self._refusals.pop(key)
+        self._counts_by_source[refusal.source] -= 1
+        if not self._counts_by_source[refusal.source]:
+            del self._counts_by_source[refusal.source]
+        return refusal
 
 
 def _list_logs(engine: PolicyEngine) -> Iterator[_Log]:
-    for outcome, direction in product((rules.REFUSED, rules.AUDITED), DIRECTIONS):
+    table = engine.compiler.filter.id
+    for outcome, direction, version in product((rules.REFUSED, rules.AUDITED), DIRECTIONS, (4, 6)):
         name, is_audit = rules.get_log_name(outcome, direction), outcome == rules.AUDITED
-        for version in (4, 6):
-            yield _Log(engine.compiler.filter.id, f"{name}{version}", name, direction, is_audit)
-    yield _Log(engine.compiler.guards.id, guards.FORGED, guards.FORGED)
+        key = f"ipv{version}_addr", f"ipv{version}_addr", "inet_proto"
+        yield _Log(table, f"{name}{version}", (*key, "inet_service"), name, direction, is_audit)
+        yield _Log(table, f"{name}_portless{version}", key, name, direction, is_audit)
+    yield _Log(engine.compiler.guards.id, guards.FORGED, ("iface_index",), guards.FORGED)
 
 
 def _describe_flow(engine: PolicyEngine, log: _Log, element: bytes) -> Refusal | None:
@@ -118,9 +156,10 @@ def _describe_flow(engine: PolicyEngine, log: _Log, element: bytes) -> Refusal |
                 sender = _describe_end(engine, workload.addresses[0])
                 return Refusal("guard", False, *sender, "", "", "", "", 0, ())
         return None
-    size = (len(element) - 8) // 2  # The protocol and the port are padded to four bytes each.
-    source, destination = element[:size], element[size : 2 * size]
-    protocol, port = _PROTOCOL_NAMES[element[-8]], int.from_bytes(element[-4:-2], "big")
+    size = 4 if log.key_types[0] == "ipv4_addr" else 16
+    source, destination, rest = element[:size], element[size : 2 * size], element[2 * size :]
+    # The protocol is padded to four bytes. Without a port, the rest is empty, which gives 0.
+    protocol, port = _PROTOCOL_NAMES.get(rest[0], str(rest[0])), int.from_bytes(rest[4:6], "big")
     if log.direction == "ingress":
         destination, port = _resolve_proxied(engine, source, destination, protocol, port)
     key = engine.inventory.holders.get(destination if log.direction == "ingress" else source, "")
@@ -155,4 +194,5 @@ def _resolve_proxied(
 def _describe_end(engine: PolicyEngine, address: bytes) -> tuple[str, str, str]:
     text = str(ip_address(address))
     workload = engine.compiler.index.workloads.get(engine.inventory.holders.get(address, ""))
+    workload = workload or engine.former_holders.get(address)
     return (text, workload.name, describe_workload(workload)) if workload else (text, "", "")

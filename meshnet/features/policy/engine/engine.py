@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from ipaddress import ip_network
+from collections.abc import Collection, Iterator
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 from meshnet.features.policy import messages, model
@@ -11,9 +11,9 @@ from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.compiler import Compiler
 from meshnet.features.policy.engine.inventory import Inventory
 from meshnet.features.policy.engine.network_policy import translate_policy
-from meshnet.features.policy.engine.verdicts import judge_connection
+from meshnet.features.policy.engine.verdicts import find_subject, judge_connection
 from meshnet.features.policy.messages import SettingsFact, Status
-from meshnet.features.policy.model import Direction, Guards, Policy, Requirement, Verdict
+from meshnet.features.policy.model import Direction, Guards, Policy, Requirement, Verdict, Workload
 from meshnet.features.policy.native.records import GUARDS_KEY, parse_guards, parse_policies
 
 
@@ -25,6 +25,8 @@ class PolicyEngine:
         self.inventory = Inventory(peer, settings.pod_prefix)
         self.table_error = ""
         """Why the filter table cannot be written. The next `compile` then blocks its subjects."""
+        self.former_holders: dict[bytes, Workload] = {}
+        """The last holders of the addresses of removed workloads. The caller clears this map."""
         self._guards = Guards()
         self._policies: dict[str, bool] = {}
         """Whether each policy is fully understood, by name."""
@@ -56,6 +58,8 @@ class PolicyEngine:
     def compile(self) -> None:
         """Bring the compiler's tables up to date with the facts."""
         for key, workload in self.inventory.take_changes():
+            if workload is None and (removed := self.compiler.index.workloads.get(key)):
+                self.former_holders |= dict.fromkeys(removed.addresses + removed.secondary, removed)
             self.compiler.put_workload(key, workload)
         settings, (is_forced, exempt) = self._settings, self._guards
         if namespaces := frozenset(settings.unguarded_namespaces):
@@ -67,10 +71,23 @@ class PolicyEngine:
         )
 
     def judge(
-        self, direction: Direction, source: bytes, destination: bytes, protocol: str, port: int
+        self,
+        direction: Direction,
+        source: bytes,
+        destination: bytes,
+        protocol: str,
+        port: int,
+        host_addresses: Collection[bytes] = (),
     ) -> Verdict:
         """Return this host's verdict on a new connection between two packed addresses."""
-        return judge_connection(self.compiler, direction, source, destination, protocol, port)
+        client, server = (find_subject(self.compiler, each) for each in (source, destination))
+        is_external = server is None and not any(
+            ip_address(destination) in n for n in self.networks
+        )
+        if direction == "egress" and client and client.workload.is_host and is_external:
+            return Verdict("open")  # A host's traffic on the underlay is never filtered.
+        flow = source, destination, protocol, port
+        return judge_connection(self.compiler, direction, *flow, host_addresses)
 
     def list_subjects(self) -> dict[str, list[str]]:
         """Return the names of the local workloads that each policy selects."""

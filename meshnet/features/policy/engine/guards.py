@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 
 from meshnet.features.policy.engine.address_sets import VERSIONS
-from meshnet.features.policy.engine.rules import LOG_OPTIONS
+from meshnet.features.policy.engine.rules import LOG_OPTIONS, MLD_TYPES
 from meshnet.features.policy.model import BridgePort, Workload
 from meshnet.linux.firewall.incremental.model import SetType
 
@@ -72,6 +72,7 @@ chain to_guarded {{
   ether type ip oif . ip daddr @own4 accept
   ether type ip6 oif . ip6 daddr @own6 accept
   ether type ip6 icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
+  ether type ip6 ip6 hoplimit 1 icmpv6 type {MLD_TYPES} accept
   ether type arp accept
   drop
 }}

@@ -63,8 +63,11 @@ SETS = {
 # A line with {ip} or {v} is repeated for each IP version. The chains `host_ingress` and
 # `host_egress` lead to the groups of the host itself.
 #
+# Neighbour discovery needs MLD wherever a bridge or a switch snoops on multicast (RFC 4541).
+#
 # A container's interface on its runtime's bridge could inject packets with another's overlay
-# address. While the container's own address there is unknown, all unknown addresses are refused.
+# address, which a reverse path check prevents. Linux before 5.18 supports it only in prerouting.
+# While the container's own address there is unknown, all unknown addresses are refused.
 # Conversely, a secondary address opens no connection on the overlay: on the next host, the same
 # address belongs to another container.
 #
@@ -73,6 +76,7 @@ _SKELETON = """
 chain always {{
   icmp type echo-request accept
   icmpv6 type {{ echo-request, nd-neighbor-solicit, nd-neighbor-advert }} accept
+  ip6 hoplimit 1 icmpv6 type {mld} accept
   {ip} saddr . {ip} daddr @itself{v} accept
 }}
 chain always_to_host {{
@@ -91,12 +95,18 @@ chain ingress {{
   oifname @undescribed_ingress {ip} daddr != @containers{v} drop
   {ip} daddr vmap @ingress{v}
 }}
+chain prerouting {{
+  type filter hook prerouting priority filter - 10;
+  iifname "{interface}" accept
+  iif lo accept
+  ct state established,related accept
+  {ip} saddr {overlay} fib daddr oifname "{interface}" fib saddr . iif oif missing drop
+  {ip} saddr {overlay} {ip} daddr @containers{v} fib saddr . iif oif missing drop
+}}
 chain forward_egress {{
   type filter hook forward priority filter - 10;
   ct state established,related accept
   iifname "{interface}" {ip} saddr @secondary{v} drop
-  iifname != "{interface}" {ip} saddr {overlay} oifname "{interface}" drop
-  iifname != "{interface}" {ip} saddr {overlay} {ip} daddr @containers{v} drop
   jump always
   goto egress
 }}
@@ -142,21 +152,24 @@ chain output {{
 _LOG = """
 counter {name} {{ }}
 set {name}{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto . inet_service; {log_options} }}
+set {name}_portless{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto; {log_options} }}
 chain {name} {{
   meta l4proto {{ igmp, ipv6-icmp }} {verdict}
   tcp flags & (syn | ack) != syn {verdict}
   ether saddr {probe_mac} {verdict}
   counter name {name}
   meta l4proto {{ tcp, udp, sctp }} update @{name}{v} {{ {ip} saddr . {ip} daddr . meta l4proto . th dport }}
+  meta l4proto != {{ tcp, udp, sctp }} update @{name}_portless{v} {{ {ip} saddr . {ip} daddr . meta l4proto }}
   {verdict}
 }}
 """  # noqa: E501  # An nftables rule is one line.
 LOG_OPTIONS = f"flags dynamic, timeout; timeout {LOG_TIMEOUT_S}s; size {MAX_LOGGED_FLOWS}; counter;"
+MLD_TYPES = "{ mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report }"
 _ANY_NETWORK = {4: "0.0.0.0/0", 6: "::/0"}
 
 
 def get_log_name(outcome: str, direction: Direction) -> str:
-    """Name the chain and counter for `REFUSED` or `AUDITED` flows. Its sets append the version."""
+    """Name the chain and counter for `REFUSED` or `AUDITED` flows. Its sets add a suffix."""
     return f"{outcome}_{direction}"
 
 
@@ -166,7 +179,7 @@ def build_skeleton(interface: str, networks: Collection[Network], *, is_dedicate
     Unless the interface ``is_dedicated``, it may carry the underlay, which is never filtered.
     """
     fields = {"interface": interface, "dns_port": DNS_PORT, "dns_address": WELL_KNOWN_ADDRESS}
-    fields["probe_mac"] = PROBE_MAC.hex(":")
+    fields |= {"probe_mac": PROBE_MAC.hex(":"), "mld": MLD_TYPES}
     by_version = {}
     for version, ip in IP_FAMILIES.items():
         overlay = _format_networks(each for each in networks if each.version == version)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from meshnet.features.dns import PORT as DNS_PORT
+from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.policy.engine.address_sets import AddressSets, pack_service
 from meshnet.features.policy.engine.compiler import Compiler, Subject
 from meshnet.features.policy.model import (
+    KIND,
     Block,
     Direction,
     NamedPort,
@@ -16,6 +20,8 @@ from meshnet.features.policy.model import (
     Workload,
 )
 
+_THIS_HOST = Workload("", {KIND: ("host",)}, ())
+
 
 def judge_connection(
     compiler: Compiler,
@@ -24,8 +30,12 @@ def judge_connection(
     destination: bytes,
     protocol: str,
     port: int,
+    host_addresses: Collection[bytes],
 ) -> Verdict:
-    """Return the verdict for this host's end: the destination's ingress or the source's egress."""
+    """Return the verdict for this host's end: the destination's ingress or the source's egress.
+
+    ``host_addresses`` are the addresses of all this host's interfaces.
+    """
     own, peer = (destination, source) if direction == "ingress" else (source, destination)
     subject, other = find_subject(compiler, own), find_subject(compiler, peer)
     if subject is not None and subject.is_blocked:
@@ -33,9 +43,16 @@ def judge_connection(
         return Verdict("blocked", tuple(sorted(set(names))))
     if subject is None or (group := subject.groups.get(direction)) is None:
         return Verdict("open")
+    is_dns = port == DNS_PORT and protocol in ("tcp", "udp")
     if other is not None:
-        client, server = (other, subject) if direction == "ingress" else (subject, other)
-        if reason := _find_exemption(client.workload, server.workload, protocol, port):
+        counterpart: Workload | None = other.workload
+    else:
+        is_resolver = is_dns and peer == destination == WELL_KNOWN_ADDRESS.packed
+        counterpart = _THIS_HOST if peer in host_addresses or is_resolver else None
+    if counterpart is not None:
+        ends = subject.workload, counterpart
+        client, server = reversed(ends) if direction == "ingress" else ends
+        if reason := _find_exemption(client, server, is_dns=is_dns):
             return Verdict(reason)
     for key in group.keys:
         for rule in compiler.policies[key].rules:
@@ -60,13 +77,12 @@ def find_subject(compiler: Compiler, address: bytes) -> Subject | None:
     return None
 
 
-def _find_exemption(client: Workload, server: Workload, protocol: str, port: int) -> Reason | None:
+def _find_exemption(client: Workload, server: Workload, *, is_dns: bool) -> Reason | None:
     """Return why a connection between two local workloads needs no rule, or None."""
-    if client is server:
+    if client is server or (client.is_host and server.is_host):
         return "itself"
     if client.is_host:
         return "own-host"
-    is_dns = port == DNS_PORT and protocol in ("tcp", "udp")
     return "dns" if is_dns and server.is_host and not client.is_pod else None
 
 

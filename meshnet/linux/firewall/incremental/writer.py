@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from collections import Counter
 from collections.abc import Collection, Sequence
 
 from meshnet.errors import MeshError, reason_of
@@ -23,8 +24,8 @@ class ModelWriter:
     def __init__(self, tables: Sequence[TableModel]) -> None:
         self.errors: dict[TableId, str] = {}
         """Why each table that the last `write` left outdated could not be written."""
-        self.replacements = 0
-        """How often a whole table has been written, which resets its counters and dynamic sets."""
+        self.replacements: Counter[TableId] = Counter()
+        """How often each table was written whole, which resets its counters and dynamic sets."""
         self._tables = tables
         self._skeletons: dict[TableId, str] = {}
         """The skeleton of each table that is known to match its model."""
@@ -67,9 +68,9 @@ class ModelWriter:
                     self._skeletons.pop(table.id, None)
                     self.errors[table.id] = reason_of(error)
 
-    def flush_set(self, table: TableId, name: str) -> None:
-        """Empty a dynamic set that has elements. Raises MeshError or OSError."""
-        self._load(f"flush set {' '.join(table)} {name}\n", ())
+    def change_dynamic_sets(self, script: str) -> None:
+        """Run an `nft` script that changes only dynamic sets. Raises MeshError or OSError."""
+        self._load(script, ())
 
     def check(self) -> bool:
         """Return True if another process has changed a table, which the next `write` restores.
@@ -96,7 +97,7 @@ class ModelWriter:
             nftables.load(script)
             self._own_transactions += 1
         self._skeletons |= {table.id: table.skeleton for table in replaced}
-        self.replacements += len(replaced)
+        self.replacements.update(table.id for table in replaced)
 
     def _count_transactions(self) -> int | None:
         """Count the notified transactions that touch the tables; None if notifications are lost."""
