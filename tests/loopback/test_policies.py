@@ -61,6 +61,10 @@ class ScriptedHost:
         self.status, self.committed = Status(), None
         self.verdicts, self.refusals, self.subjects = {}, [], {}
         self.all, self.backends = [self], {}
+        twins = SimpleNamespace(network="fd00::/64")
+        self.running = SimpleNamespace(
+            addresses=SimpleNamespace(ranges=["10.0.0.0/8"], twins=twins)
+        )
         self.may_commit = asyncio.Event()
         self.may_commit.set()
 
@@ -436,7 +440,10 @@ def test_refusals_are_gathered_filtered_and_turned_into_rules(with_site, monkeyp
         for filters in ({"port": "x"}, {"host": "h9"}, {"action": "x"}, {"source": "10.9.0.1/16"}):
             await get_refusal(site.policies.list_refused(**filters))
 
-        report = await site.policies.apply((await site.run("suggest")).stdout)
+        site.h1.refusals = [first._replace(source="10.0.0.77", source_name="", source_selector="")]
+        suggested = await site.run("suggest")
+        assert ("10.0.0.77" in suggested.stderr, "unguarded" in suggested.stderr) == (True, True)
+        report = await site.policies.apply(suggested.stdout)
         assert report["changes"][0]["after"]["accept"] == [
             {"from": "service=api", "ports": [5432]},
             {"from": "service=api", "ports": [1, "2/udp"]},

@@ -50,7 +50,7 @@ def test_audit_suggest_and_apply_allow_exactly_the_observed_flows(site):
         ]
         assert (allowed.returncode, [end["reason"] for end in ends]) == (0, ["rule"] * 4)
         refused = one.run_cli("policy", "test", "other", db.address, "5432")
-        assert (refused.returncode, "all, db" in refused.stdout) == (3, True)
+        assert (refused.returncode, "[all] or [db]" in refused.stdout) == (3, True)
         flows = one.call_api("GET", "policy/refused", source="other", action="refused")["flows"]
         assert {(flow["destination_name"], flow["port"]) for flow in flows} == {("db-1", 5432)}
 

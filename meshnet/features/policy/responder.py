@@ -14,6 +14,7 @@ from meshnet.aio.rpc import Question
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import DeliveryError
 from meshnet.feature import Node
+from meshnet.features.ipam import service_of
 from meshnet.features.policy import provide_policy
 from meshnet.features.policy.model import MAX_PORT, PROTOCOLS, Direction
 from meshnet.features.policy.native import rpc
@@ -52,7 +53,9 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
         case "judge":
             response = await _judge(service, rpc.read_message(rpc.JudgeRequest, fields))
         case "refusals":
-            response = await _list_refusals(service, rpc.read_message(rpc.RefusalsRequest, fields))
+            response = await _list_refusals(
+                node, service, rpc.read_message(rpc.RefusalsRequest, fields)
+            )
         case "subjects":
             subjects = await service.list_subjects()
             response = rpc.SubjectsResponse({n: tuple(s) for n, s in subjects.items() if "/" in n})
@@ -111,12 +114,14 @@ async def _judge(service: PolicyService, request: rpc.JudgeRequest) -> Value:
     )
 
 
-async def _list_refusals(service: PolicyService, request: rpc.RefusalsRequest) -> Value:
+async def _list_refusals(node: Node, service: PolicyService, request: rpc.RefusalsRequest) -> Value:
     recorded, now = await service.list_refusals(), time.time()
     found = [each async for each in iter_cooperatively(recorded) if _matches(each, request, now)]
     latest = heapq.nlargest(rpc.MAX_REFUSALS, found, key=lambda each: each.last_seen)
     rows = [_build_row(each, now) async for each in iter_cooperatively(latest)]
-    return rpc.RefusalsResponse(tuple(rows), len(found) - len(rows))
+    ipam = node.shared(service_of).running
+    ranges = (*ipam.addresses.ranges, ipam.addresses.twins.network) if ipam is not None else ()
+    return rpc.RefusalsResponse(tuple(rows), len(found) - len(rows), tuple(map(str, ranges)))
 
 
 def _matches(refusal: Refusal, request: rpc.RefusalsRequest, now: float) -> bool:

@@ -219,7 +219,8 @@ class Policies:
         """
         refused = await self.list_refused(policy=policy, **filters)
         stored = await asyncio.to_thread(plan.decode_records, self._store.records)
-        suggester = Suggester(stored, (await self._load_directory()).count_subjects)
+        directory = await self._load_directory()
+        suggester = Suggester(stored, directory.count_subjects, refused["ipam_ranges"])
         async for flow in iter_cooperatively(refused["flows"]):
             suggester.add_flow(flow)
         enforced = ([policy] if policy else stored.names) if enforce else []

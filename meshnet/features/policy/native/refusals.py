@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import cast, get_args
 
@@ -20,6 +21,8 @@ from meshnet.ids import Network, PeerName
 
 # About 3 MiB of JSON.
 MAX_REPORTED_FLOWS = 10_000
+# A host reports one range for each IP version. The limit bounds the work for a faulty response.
+_MAX_RANGES = 8
 
 EndFilter = Callable[[str, str, str], bool]
 """Takes the address, the name and the selector of a flow's end."""
@@ -76,10 +79,14 @@ async def gather_refusals(
 ) -> RefusalsReport:
     """Return the matching refusals of ``peers``, and a warning for whatever is missing."""
     flows: list[RefusalReport] = []
+    ranges: set[str] = set()
 
     async def query(peer: PeerName) -> int:
         response = await hosts.call(peer, "refusals", request, RefusalsResponse)
         now, omitted = time.time(), response.omitted
+        for text in response.ranges[:_MAX_RANGES]:
+            with suppress(ValueError):
+                ranges.add(str(parse_network(text)))
         async for fields in iter_cooperatively(response.rows[: rpc.MAX_REFUSALS]):
             row = rpc.read_message(RefusalRow, fields)
             if source(row.source, row.source_name, row.source_selector) and destination(
@@ -100,7 +107,8 @@ async def gather_refusals(
             warnings.append(
                 f"{result} older flows of {hosts.nicknames[peer]} were omitted: {remedy}"
             )
-    return {"flows": sorted(flows, key=lambda flow: -flow["last_seen"]), "warnings": warnings}
+    flows.sort(key=lambda flow: -flow["last_seen"])
+    return {"flows": flows, "ipam_ranges": sorted(ranges), "warnings": warnings}
 
 
 def _build_report(host: str, row: RefusalRow, now: float) -> RefusalReport:

@@ -140,9 +140,13 @@ class RefusalReport(TypedDict):
 
 
 class RefusalsReport(TypedDict):
-    """The result of `Policies.list_refused`, latest first. ``warnings`` say what is missing."""
+    """The result of `Policies.list_refused`, latest first. ``warnings`` say what is missing.
+
+    ``ipam_ranges`` are the CIDR blocks from which the responding hosts allocate addresses.
+    """
 
     flows: list[RefusalReport]
+    ipam_ranges: list[str]
     warnings: list[str]
 
 

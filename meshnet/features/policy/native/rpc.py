@@ -124,10 +124,11 @@ class RefusalRow(Value):
 
 
 class RefusalsResponse(Value):
-    """The fields of each `RefusalRow`, and the number of older ones that were ``omitted``."""
+    """The fields of each `RefusalRow`, the number of older ones, and the host's IPAM ranges."""
 
     rows: tuple[object, ...]
     omitted: int = 0
+    ranges: tuple[str, ...] = ()
 
 
 class SubjectsResponse(Value):

@@ -7,9 +7,10 @@ broader policy, the rule would open all its subjects, so it goes into a narrower
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import count, groupby
+from typing import TypeGuard
 
 from meshnet.features.policy import model
 from meshnet.features.policy.model import DIRECTIONS, PROTOCOLS, Direction, PortRange
@@ -19,33 +20,54 @@ from meshnet.features.policy.native.plan import Stored
 from meshnet.features.policy.native.policy_file import MAX_POLICIES, is_valid_name
 from meshnet.features.policy.native.records import MAX_RECORD_BYTES, pack_policy
 from meshnet.features.policy.native.reports import RefusalReport, SuggestionReport
-from meshnet.features.policy.native.specs import PolicySpec, RuleSpec, build_table
+from meshnet.features.policy.native.specs import (
+    RULES_KEYS,
+    UNGUARDED,
+    PolicySpec,
+    RuleSpec,
+    build_table,
+)
 from meshnet.features.policy.native.syntax import Terms
 from meshnet.features.policy.native.toml_writer import format_comment, format_entry
 from meshnet.ids import Network
 
 # More ranges than this from one peer are a port scan or ephemeral ports, which need a decision.
 MAX_RANGES_PER_RULE = 32
+# A port with more external clients than this is public, and its next client has another address.
+MAX_CLIENTS_PER_PORT = 8
 # Leaves room for a numeric suffix in a policy's name.
 _MAX_STEM_CHARACTERS = 56
 
-_Peer = Terms | Network
+_Peer = Terms | Network | None
+_RuleKey = tuple[str, Direction, _Peer]
 
 
 class Suggester:
     """Extends a copy of the stored policies. ``count_subjects`` evaluates a ``select``."""
 
-    def __init__(self, stored: Stored, count_subjects: Callable[[Terms], int]) -> None:
+    def __init__(
+        self,
+        stored: Stored,
+        count_subjects: Callable[[Terms], int],
+        ipam_ranges: Iterable[str] = (),
+    ) -> None:
+        self._ipam_ranges = list(map(syntax.parse_network, ipam_ranges))
         self._stored = stored
         self._count_subjects = count_subjects
         self._specs = {n: s for n, s in stored.specs.items() if n not in stored.not_understood}
         self._concerned: set[str] = set()
-        self._ports: defaultdict[tuple[str, Direction, _Peer], set[tuple[str, int]]]
+        self._ports: defaultdict[_RuleKey, set[tuple[str, int]]]
         self._ports = defaultdict(set)
+        self._refused: set[_RuleKey] = set()
+        """The rules that would allow a flow that is refused now, rather than audited."""
         self._warnings: dict[str, None] = {}
 
     def add_flow(self, flow: RefusalReport) -> None:
         """Note a flow for the next `build_report`, or a warning if no native rule can allow it."""
+        if flow["action"] == "guard":
+            name = flow["source_name"] or flow["source"]
+            remedy = f"if it is a router or has a virtual IP, list it in {UNGUARDED}"
+            self._warnings[f"a port guard drops frames of {name}: {remedy}"] = None
         if (direction := flow["direction"]) not in DIRECTIONS:
             return
         source = flow["source_selector"], flow["source"]
@@ -75,9 +97,13 @@ class Suggester:
             return  # The policies have changed since the flow was recorded.
         if port[0] not in PROTOCOLS or not 0 < port[1] <= model.MAX_PORT:
             raise ValueError(f"only a rule without ports allows the protocol {port[0]}")
+        if _is_address(peer) and any(peer.network_address in each for each in self._ipam_ranges):
+            raise ValueError("IPAM can give that address to another container; write a selector")
         target = self._choose_policy(names, syntax.parse_selector(subject) if subject else ())
         self._concerned.add(target)
         self._ports[target, direction, peer].add(port)
+        if flow["action"] == "refused":
+            self._refused.add((target, direction, peer))
 
     def _choose_policy(self, names: list[str], subject: Terms) -> str:
         """Return the policy to extend for ``subject``, creating one if ``names`` are too broad."""
@@ -112,7 +138,8 @@ class Suggester:
 
         The audited policies in ``enforced``, and with them all concerned ones, lose ``audit``.
         """
-        keys = sorted(self._ports, key=lambda key: (*key[:2], syntax.format_peer(key[2])))
+        self._open_public_ports()
+        keys = sorted(self._ports, key=lambda key: (*key[:2], _describe_peer(key[2])))
         added = sum(self._add_rule(*key) for key in keys)
         audited = {n for n in enforced if n in self._specs and self._specs[n].is_audit}
         specs = {name: self._specs[name] for name in sorted(self._concerned | audited)}
@@ -139,6 +166,19 @@ class Suggester:
             "warnings": list(self._warnings),
         }
 
+    def _open_public_ports(self) -> None:
+        """Allow any source on a port that many addresses have used, and that is only audited."""
+        clients = Counter(
+            (name, port)
+            for (name, direction, peer), ports in self._ports.items()
+            if direction == "ingress" and _is_address(peer)
+            if (name, direction, peer) not in self._refused
+            for port in ports
+        )
+        for (name, port), number in clients.items():
+            if number > MAX_CLIENTS_PER_PORT:
+                self._ports[name, "ingress", None].add(port)
+
     def _add_rule(self, name: str, direction: Direction, peer: _Peer) -> bool:
         spec = self._specs[name]
         rules = spec.rules.get(direction, ())
@@ -150,16 +190,37 @@ class Suggester:
         if not (ports := tuple(_merge_ports(missing))):
             return False
         extended = spec._replace(rules=spec.rules | {direction: (*rules, RuleSpec(peer, ports))})
+        peer_text = _describe_peer(peer)
         if len(ports) > MAX_RANGES_PER_RULE:
-            peer_text = syntax.format_peer(peer)
             warning = f"no rule for {peer_text}, which used {len(ports)} port ranges; write one"
         elif len(pack_policy(extended)) > MAX_RECORD_BYTES:
             warning = "some rules were omitted, because the policy has reached its maximum size"
         else:
             self._specs[name] = extended
+            for note in self._list_notes(name, direction, peer):
+                self._warnings[f"{name}: {note}"] = None
             return True
         self._warnings[f"{name}: {warning}"] = None
         return False
+
+    def _list_notes(self, name: str, direction: Direction, peer: _Peer) -> Iterator[str]:
+        """Yield what the reviewer of a new rule should know."""
+        if (name, direction, peer) in self._refused:
+            rule = f"the {RULES_KEYS[direction]} rule for {_describe_peer(peer)}"
+            yield f"{rule} allows a flow that is refused now; --action audited omits such rules"
+        if peer is None:
+            yield "a port has many external clients, so its rule allows any source"
+        elif direction == "ingress" and _is_address(peer):
+            yield "a rule for an address admits no new client; for a public port, remove `from`"
+
+
+def _is_address(peer: _Peer) -> TypeGuard[Network]:
+    return isinstance(peer, Network)
+
+
+def _describe_peer(peer: _Peer) -> str:
+    """Format a peer. Any peer sorts first, so that its rule makes the narrower ones redundant."""
+    return "(any)" if peer is None else syntax.format_peer(peer)
 
 
 def _narrow(select: Terms, subject: Terms) -> Terms:
@@ -173,7 +234,7 @@ def _allows(rule: RuleSpec, peer: _Peer, protocol: str, port: int) -> bool:
     if isinstance(rule.peer, tuple) and isinstance(peer, tuple):
         is_same_kind = dict(rule.peer).get(model.KIND) == dict(peer).get(model.KIND)
         return is_same_kind and set(rule.peer) <= set(peer)
-    if isinstance(rule.peer, tuple) or isinstance(peer, tuple):
+    if isinstance(rule.peer, tuple) or not _is_address(peer):
         return rule.peer is None
     return rule.peer is None or peer.network_address in rule.peer
 

@@ -73,6 +73,7 @@ def test_the_limit_covers_the_stored_policies_too():
 
 def make_flow(source, destination, port, *policies, direction="ingress", protocol="tcp"):
     flow = {"direction": direction, "protocol": protocol, "port": port, "policies": policies}
+    flow |= {"action": "audited", "source_name": ""}
     flow |= {"source": "192.0.2.1", "source_selector": source}
     return flow | {"destination": "192.0.2.2", "destination_selector": destination}
 
@@ -99,6 +100,16 @@ def test_suggestions_extend_the_existing_rules_and_merge_ports():
         {"from": "service=web", "ports": ["80-82", 90]},
     ]
     assert suggest(apply(report["toml"], records), flows)["added_rules"] == 0
+
+
+def test_a_public_port_gets_one_rule_unless_its_clients_are_refused_now():
+    flows = [make_flow("", "service=db", 80, "db") | {"source": f"192.0.2.{n}"} for n in range(9)]
+    flows.append(make_flow("", "service=db", 22, "db"))
+    rules = suggest(apply(DB), flows)["policies"]["db"]["accept"]
+    assert rules[1:] == [{"ports": [80]}, {"from": "192.0.2.1", "ports": [22]}]
+    report = suggest(apply(DB), [flow | {"action": "refused"} for flow in flows])
+    assert all("from" in rule for rule in report["policies"]["db"]["accept"])
+    assert sum("192.0.2." in warning for warning in report["warnings"]) == 9
 
 
 def test_a_broad_policy_is_not_opened_but_gets_a_narrower_one():
