@@ -1,6 +1,7 @@
 """The commands take a mesh from an audit to an enforced policy, as real packets confirm."""
 
 import json
+from ipaddress import ip_address, ip_network
 
 import pytest
 
@@ -30,7 +31,9 @@ def test_audit_suggest_and_apply_allow_exactly_the_observed_flows(site):
         one.call_api("GET", "policy/test", source="other", destination="db", port=1)["verdict"]
         == "allowed"
     )
-    assert one.call_api("GET", "policy/refused") == {"flows": [], "warnings": []}
+    report = one.call_api("GET", "policy/refused")
+    assert (report["flows"], report["warnings"]) == ([], [])
+    assert any(ip_address(db.address) in ip_network(each) for each in report["ipam_ranges"])
     assert [host.report()["policy"]["pid"] for host in (one, two)] == [0, 0]
 
     with Prober() as prober:
