@@ -118,7 +118,14 @@ def build_endpoint_facts(number, service, *, is_local):
     labels = (("service", f"s{service}"),)
     entry = Entry(id_, "container", mac, addresses, (f"box-{number}",), labels)
     slot = f"{PEERS['n1' if is_local else 'n2']}/{number:08x}"
-    port = PortFact(1000 + number, mac.hex(), tuple(map(str, addresses)), GROUP_FWD_MASK, False)
+    port = PortFact(
+        1000 + number,
+        f"vethm{number}",
+        mac.hex(),
+        tuple(map(str, addresses)),
+        GROUP_FWD_MASK,
+        False,
+    )
     facts = [Fact(messages.ENDPOINT, slot, pack_slot(entry))]
     return [*facts, Fact(messages.PORT, id_, port)] if is_local else facts
 
@@ -263,7 +270,14 @@ def iter_cluster_facts():
             PodFact(pod.namespace, pod.name, pod.labels, ports, pod.addresses),
         )
         if is_local:
-            port = PortFact(1000 + number, entry.mac.hex(), pod.addresses, GROUP_FWD_MASK, False)
+            port = PortFact(
+                1000 + number,
+                f"vethm{number}",
+                entry.mac.hex(),
+                pod.addresses,
+                GROUP_FWD_MASK,
+                False,
+            )
             yield Fact(messages.PORT, entry.id, port)
         if number % REPLICAS == 0:
             own = {"matchLabels": dict(pod.labels)}

@@ -21,6 +21,7 @@ from meshnet.linux.fastpath import ingress_filter, vxlan
 from meshnet.linux.fastpath.kernel_path import KernelPath
 from meshnet.linux.fastpath.tunnels import Tunnels
 from meshnet.linux.fastpath.vxlan import VxlanTunnels
+from meshnet.linux.firewall import nftables
 from meshnet.linux.ovs.switch import SwitchTunnels
 from meshnet.ports import Flow, FlowDiff
 from meshnet.testing import check_fast_path
@@ -158,6 +159,27 @@ def test_stale_device_without_an_alias_is_replaced() -> None:
         with pytest.raises(FastPathError):  # A device with a foreign alias is not touched.
             in_namespace(host, tunnels.open)
         assert "mesh0-vx4" in devices(host)
+
+
+def test_a_policy_update_causes_no_reread_of_the_ingress_filter(monkeypatch) -> None:
+    with Underlay(1) as underlay, contextlib.ExitStack() as stack:
+        [host] = underlay.hosts
+        kernel_host = KernelHost(host, 1, TestVxlan.create_tunnels, stack, ipv6=False)
+        stack.callback(kernel_host.close)
+        stack.callback(kernel_host.path.close)
+        reads, read_rules = [], nftables.read_rules
+        monkeypatch.setattr(nftables, "read_rules", lambda t: reads.append(t) or read_rules(t))
+        monkeypatch.setattr(nftables, "_MAX_DRAIN_S", 60.0)
+
+        def count_reads(change: str) -> int:
+            reads.clear()
+            host.nft(f"{change}\n")
+            kernel_host.path.frames_sent()
+            return len(reads)
+
+        count_reads("add table inet meshnet_policy_x")
+        assert count_reads("add chain inet meshnet_policy_x group1") == 0
+        assert count_reads("add table inet other") > 0
 
 
 def test_auto_selects_a_driver_once_a_subnet_is_trusted(scratch: Path) -> None:

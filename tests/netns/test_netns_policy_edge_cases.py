@@ -95,17 +95,35 @@ def test_refusals_keep_their_names_and_counts_through_new_holders_and_restarts(s
     post_policy(host, POLICY + "audit = true")
     post_policy(host, POLICY)
     assert list_rows() == expected
-    for _ in range(2):
-        host.kill()
-        host.start()
-        assert list_rows() == expected
 
     send(old, 81)
     detach(Client(host.api), str(old.pid), ())
     expected.add(("old", "udp", 81, 1))
     assert list_rows() == expected
     send(attach_labelled(host, site.box(), old.addresses[0], name="new"), 80)
-    assert list_rows() == expected | {("new", "udp", 80, 1)}
+    expected.add(("new", "udp", 80, 1))
+    for _ in range(2):
+        host.stop()
+        host.start()
+        assert list_rows() == expected
+
+
+def test_the_guards_follow_a_renamed_port_and_a_saved_ruleset_loads_without_the_ports(site):
+    host = site.host(1, *AUTO)
+    db, web = (attach_labelled(host, site.box(), service=name) for name in ("db", "web"))
+    post_policy(host, POLICY)
+
+    client = attach_labelled(host, site.box())
+    client.ip(f"addr add 10.46.0.9/32 dev {INTERFACE}")
+    changes = "down", "name renamed"
+    host.namespace.ip(
+        *(f"link set {client.port} {each}" for each in changes), "link set renamed up"
+    )
+    forged = list_probes(client, web, protocols=["udp"], source="10.46.0.9")[:1]
+    with Prober() as prober:
+        prober.expect(list_probes(client, web)[:2], forged + list_probes(client, db))
+    assert host.call_api("GET", "policy/refused?action=guard")["flows"]
+    site.box().nft(host.namespace.run("nft", "list", "ruleset").stdout)
 
 
 def test_verdicts_cover_the_addresses_of_the_host_outside_the_overlay(site):

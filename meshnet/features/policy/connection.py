@@ -8,14 +8,12 @@ import itertools
 import socket
 import sys
 from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
 from typing import Any
 
 from meshnet.aio.process.helper import HelperProcess
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.features.policy.messages import CODEC, Request, Response, Started, Status
-
-# The largest message lists the refused flows.
-_MAX_MESSAGE_BYTES = 32 * 2**20
 
 
 class EnforcerConnection:
@@ -63,14 +61,16 @@ class EnforcerConnection:
 
 
 @contextlib.asynccontextmanager
-async def run_enforcer() -> AsyncIterator[EnforcerConnection]:
+async def run_enforcer(refusals_path: Path | None = None) -> AsyncIterator[EnforcerConnection]:
     """Run the enforcer process. Its rules outlive it. Raises ConfigError."""
     ours, theirs = socket.socketpair()
     command = [sys.executable, "-m", "meshnet.features.policy.enforcer", str(theirs.fileno())]
+    command += [str(refusals_path)] if refusals_path else []
     helper = HelperProcess(command, name="policy enforcer", fds=[theirs.fileno()])
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(theirs)
-        reader, writer = await asyncio.open_unix_connection(sock=ours, limit=_MAX_MESSAGE_BYTES)
+        # A line beyond the limit would end `receive`, and with it all further updates.
+        reader, writer = await asyncio.open_unix_connection(sock=ours, limit=sys.maxsize)
         stack.callback(writer.transport.abort)
         await stack.enter_async_context(helper)
         connection, tasks = EnforcerConnection(helper, writer), Tasks("policy")

@@ -91,6 +91,7 @@ def _build_port_fact(port: Port, ports: Ports) -> PortFact:
     proxied = ports.store.get(attachment.id).proxied
     return PortFact(
         link.index,
+        link.name,
         attachment.mac.hex(),
         tuple(str(each.ip) for each in attachment.addresses),
         link.group_fwd_mask,

@@ -40,6 +40,7 @@ class PortFact(NamedTuple):
     """
 
     interface_index: int
+    name: str
     mac: str
     addresses: tuple[str, ...]
     group_fwd_mask: int

@@ -36,6 +36,7 @@ class BridgePort(NamedTuple):
     """The host end of a local container's veth pair. ``mac`` belongs to the container's end."""
 
     interface_index: int
+    name: str
     mac: bytes
 
 

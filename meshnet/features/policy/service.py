@@ -26,9 +26,11 @@ from meshnet.features.policy.native.records import GUARDS_KEY, list_label_keys
 from meshnet.features.policy.native.store import PolicyStore
 from meshnet.features.policy.sources import Source, Sources, provide_sources
 from meshnet.ids import PeerName
+from meshnet.settings.core import STATE_DIR
 
 # Shorter than the timeouts of the container runtimes and of the local API's client.
 CALL_TIMEOUT_S = 8.0
+_REFUSALS_FILE = "policy/snapshot"
 
 
 class _Call(NamedTuple):
@@ -148,9 +150,10 @@ class PolicyService:
 
     async def _enforce(self) -> None:
         """Run the enforcer until it has removed all rules. Start over whenever it restarts."""
+        refusals_path = self._node.settings[STATE_DIR] / _REFUSALS_FILE
         self.waiting_for = "its enforcer process"
         try:
-            async with run_enforcer() as self.enforcer:
+            async with run_enforcer(refusals_path) as self.enforcer:
                 await self.enforcer.started.wait()
                 is_finished = False
                 while not is_finished:
@@ -158,6 +161,8 @@ class PolicyService:
                     is_finished = await self._run_session(self.enforcer)
         finally:
             self.enforcer, self.waiting_for = None, ""
+        with contextlib.suppress(OSError):
+            await asyncio.to_thread(refusals_path.unlink)
         await self._host.stop_filtering()
 
     async def _run_session(self, enforcer: EnforcerConnection) -> bool:

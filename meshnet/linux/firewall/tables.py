@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 
@@ -28,7 +27,6 @@ _TYPES: dict[str, tuple[int, Callable[[bytes], object]]] = {
     "ipv4_addr": (4, IPv4Address),
     "ipv6_addr": (16, IPv6Address),
     "ether_addr": (8, lambda field: field[:6].hex(":")),
-    "iface_index": (4, lambda field: int.from_bytes(field, sys.byteorder)),
     "raw128": (16, lambda field: f"0x{field.hex()}"),
     "inet_proto": (4, lambda field: field[0]),
     "inet_service": (4, lambda field: int.from_bytes(field[:2], "big")),

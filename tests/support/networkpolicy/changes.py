@@ -58,7 +58,9 @@ def _generate_endpoint(node: int, slot: int, rng: Random) -> str:
 
 def _generate_port(slot: int, rng: Random) -> PortFact:
     index, mac = rng.choice((slot, 100 + slot)), f"02000000{rng.randrange(2):02}{slot:02}"
-    port = PortFact(index, mac, _generate_addresses(1, slot, rng), 0, rng.random() < 0.25)
+    port = PortFact(
+        index, f"vethm{index}", mac, _generate_addresses(1, slot, rng), 0, rng.random() < 0.25
+    )
     if not _IDS[slot].startswith("port/docker/"):
         return port
     published = (("tcp", "", 8080, 80, 1), ("udp", "192.168.0.1", 9000, 53, rng.choice((1, 3))))

@@ -99,4 +99,8 @@ def iter_pod_facts(pod: Object, number: int, node: str) -> Iterator[Fact]:
     entry = Entry(id_, "container", mac, tuple(map(ip_address, addresses)), labels=identity)
     yield Fact(messages.ENDPOINT, f"{PEERS[spec['nodeName']]}/{number:08x}", pack_slot(entry))
     if spec["nodeName"] == node:
-        yield Fact(messages.PORT, id_, PortFact(100 + number, mac.hex(), addresses, 0, False))
+        yield Fact(
+            messages.PORT,
+            id_,
+            PortFact(100 + number, f"vethm{number}", mac.hex(), addresses, 0, False),
+        )

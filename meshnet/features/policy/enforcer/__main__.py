@@ -1,16 +1,18 @@
 """The enforcer's process, which serves the node at a socket until the node closes it.
 
-Usage: python -m meshnet.features.policy.enforcer FD
+Usage: python -m meshnet.features.policy.enforcer FD [REFUSALS_FILE]
 """
 
 from __future__ import annotations
 
 import contextlib
 import selectors
+import signal
 import socket
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from meshnet.features.policy.enforcer.enforcer import MAINTENANCE_INTERVAL_S, Enforcer
 from meshnet.features.policy.enforcer.refusals import RefusalLog
@@ -29,16 +31,18 @@ from meshnet.features.policy.messages import (
 from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 
 _RECEIVE_BYTES = 256 * 1024
+# A crash loses the refused flows of this period. The file can have a few megabytes.
+_SAVE_INTERVAL_S = 30.0
 
 
 class Server:
     """Applies the node's facts in whole batches, each of which ends with a request."""
 
-    def __init__(self, node: socket.socket) -> None:
+    def __init__(self, node: socket.socket, refusals_path: Path | None) -> None:
         self._node = node
         self._selector = selectors.DefaultSelector()
         self._partial_line = b""
-        self._refusals = RefusalLog()
+        self._refusals = RefusalLog(refusals_path)
         self._finder = SecondaryPortFinder()
         self._enforcer: Enforcer | None = None
         self._loading: PolicyEngine | None = None
@@ -54,7 +58,7 @@ class Server:
         self._selector.register(self._node, selectors.EVENT_READ)
         self._selector.register(self._finder, selectors.EVENT_READ)
         self._node.sendall(CODEC.pack(Started()))
-        maintain_at = time.monotonic()
+        maintain_at = save_at = time.monotonic()
         while True:
             is_polling = self._finder.is_polling
             ready = self._selector.select(POLL_INTERVAL_S if is_polling else MAINTENANCE_INTERVAL_S)
@@ -71,6 +75,15 @@ class Server:
             if time.monotonic() >= maintain_at:
                 self._enforcer.maintain()
                 maintain_at = time.monotonic() + MAINTENANCE_INTERVAL_S
+            if time.monotonic() >= save_at:
+                self._refusals.save()
+                save_at = time.monotonic() + _SAVE_INTERVAL_S
+
+    def save_refusals(self) -> None:
+        """Save the refused flows, including those that only the kernel has."""
+        if self._enforcer is not None:
+            self._refusals.collect(self._enforcer.engine, self._enforcer.writer)
+        self._refusals.save()
 
     def _receive(self) -> bool:
         """Handle the messages that have arrived. Return False if the node has closed the socket."""
@@ -132,5 +145,16 @@ class Server:
             self._node.sendall(CODEC.pack(Response(id_, methods[method](*arguments))))
 
 
+def main(fd: str, path: str = "") -> None:
+    """Serve the node until it closes the socket or sends SIGTERM."""
+    server = Server(socket.socket(fileno=int(fd)), Path(path) if path else None)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    try:
+        server.run()
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        server.save_refusals()
+
+
 if __name__ == "__main__":
-    Server(socket.socket(fileno=int(sys.argv[1]))).run()
+    main(*sys.argv[1:])

@@ -41,15 +41,12 @@ class Enforcer:
         engine, writer, replacements = self.engine, self.writer, self.writer.replacements.copy()
         self._finder.update(engine.inventory, engine.networks)
         engine.compile()
-        if not replacements:
-            self._refusals.collect(engine, writer)  # An earlier run's logs are about to go.
         writer.write()
         if (error := writer.errors.get(engine.compiler.filter.id, "")) != engine.table_error:
             engine.table_error = error
             engine.compile()
             writer.write()
-        if replaced := writer.replacements - replacements:
-            self._refusals.refill(engine, writer, replaced)
+        self._refusals.restart_counting(writer.replacements - replacements)
         errors = [writer.errors.get(engine.compiler.guards.id, ""), self._set_masks()]
         self._finder.set_masks(engine.compiler.subjects)
         # A new holder of an address must not inherit the connections of the previous one.

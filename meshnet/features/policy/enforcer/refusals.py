@@ -6,13 +6,14 @@ The kernel knows only addresses, which may belong to other containers by the tim
 from __future__ import annotations
 
 import contextlib
-import sys
+import json
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Collection, Iterator
 from functools import cache
 from ipaddress import ip_address
 from itertools import product
+from pathlib import Path
 from typing import NamedTuple
 
 from meshnet.errors import MeshError
@@ -25,7 +26,8 @@ from meshnet.features.policy.native.records import describe_workload
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.tables import format_fields
+from meshnet.linux.firewall.tables import pack_ifname
+from meshnet.store.record_file import parse_record_file, write_record_file
 
 MAX_REFUSALS = 8192
 MAX_REFUSALS_PER_SOURCE = 512
@@ -39,7 +41,6 @@ class _Log(NamedTuple):
 
     table: TableId
     name: str
-    key_types: tuple[str, ...]
     counter: str
     direction: Direction | None = None
     is_audit: bool = False
@@ -48,21 +49,29 @@ class _Log(NamedTuple):
 class _Key(NamedTuple):
     """Identifies a refusal. The names separate the successive holders of an address."""
 
-    log: _Log
-    element: bytes
+    log: str
+    element: str
     source_name: str
     destination_name: str
 
 
 class RefusalLog:
-    """The flows that this host has refused or audited within `rules.LOG_TIMEOUT_S`."""
+    """The flows that this host has refused or audited within `rules.LOG_TIMEOUT_S`.
 
-    def __init__(self) -> None:
+    The file at ``path`` carries them over a restart. An earlier run's logs in the kernel are not
+    read, because their addresses may have new holders.
+    """
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._is_unsaved = False
         self._refusals: dict[_Key, Refusal] = {}
         self._counts_by_source: Counter[str] = Counter()
         self._totals: dict[_Log, int] = {}
         self._counts: dict[_Log, dict[bytes, int]] = {}
         """The packet count of each element, as last read from the kernel."""
+        if path is not None:
+            self._load(path)
 
     def list_refusals(self) -> list[Refusal]:
         return list(self._refusals.values())
@@ -73,7 +82,7 @@ class RefusalLog:
         for key in [key for key, each in self._refusals.items() if each.last_seen < oldest]:
             self._remove(key)
         read_counters = cache(nftables.read_counters)
-        for log in _list_logs(engine):
+        for log in (each for each in _list_logs(engine) if each.table in writer.replacements):
             with contextlib.suppress(MeshError, OSError):  # The table does not exist.
                 total = read_counters(log.table).get(log.counter)
                 if total == self._totals.get(log):
@@ -86,49 +95,47 @@ class RefusalLog:
                 self._totals[log] = total or 0
                 self._counts[log] = {key: count for key, (count, _) in flows.items()}
                 if len(flows) >= rules.MAX_LOGGED_FLOWS:
-                    writer.change_dynamic_sets(f"flush set {' '.join(log.table)} {log.name}\n")
-                    del self._counts[log]
+                    writer.flush_set(log.table, log.name)
+                    self._counts[log] = {}
 
-    def refill(
-        self, engine: PolicyEngine, writer: ModelWriter, replaced: Collection[TableId]
-    ) -> None:
-        """Copy the latest flows into the logs of the ``replaced`` tables, for the next process."""
-        oldest = time.time() - rules.LOG_TIMEOUT_S
-        flows: dict[_Log, dict[bytes, Refusal]] = {}
-        for log in (each for each in _list_logs(engine) if each.table in replaced):
-            self._totals.pop(log, None)
-            self._counts.pop(log, None)
-            if log.direction is not None:
-                own = ((key.element, r) for key, r in self._refusals.items() if key.log == log)
-                flows[log] = dict(deque(own, rules.MAX_LOGGED_FLOWS // 2))
-        script = "".join(
-            f"add element {' '.join(log.table)} {log.name} {{ {format_fields(log.key_types, key)} "
-            f"counter packets {each.packets} bytes 0 timeout {rules.LOG_TIMEOUT_S}s "
-            f"expires {min(max(1, int(each.last_seen - oldest)), rules.LOG_TIMEOUT_S)}s }}\n"
-            for log, by_key in flows.items()
-            for key, each in by_key.items()
-        )
-        with contextlib.suppress(MeshError, OSError):  # The table has been removed.
-            writer.change_dynamic_sets(script)
-            for log, by_key in flows.items():
-                self._counts[log] = {key: each.packets for key, each in by_key.items()}
+    def restart_counting(self, replaced: Collection[TableId]) -> None:
+        """Note that the kernel's logs in the ``replaced`` tables are empty."""
+        for log in [each for each in self._counts if each.table in replaced]:
+            del self._totals[log], self._counts[log]
+
+    def save(self) -> None:
+        """Write the flows to the file if they have changed."""
+        if self._path is not None and self._is_unsaved:
+            rows = [(key[:2], each) for key, each in self._refusals.items()]
+            with contextlib.suppress(MeshError, OSError):  # The node reports a failing disk.
+                write_record_file(self._path, json.dumps(rows).encode())
+                self._is_unsaved = False
+
+    def _load(self, path: Path) -> None:
+        with contextlib.suppress(MeshError, OSError, ValueError, TypeError):  # It is only a log.
+            for origin, fields in json.loads(parse_record_file(path.read_bytes())):
+                refusal = Refusal(*fields)
+                self._put(_Key(*origin, refusal.source_name, refusal.destination_name), refusal)
 
     def _add(
         self, engine: PolicyEngine, log: _Log, element: bytes, packets: int, last_seen: float
     ) -> None:
         if (refusal := _describe_flow(engine, log, element)) is None:
             return
-        key = _Key(log, element, refusal.source_name, refusal.destination_name)
+        key = _Key(log.name, element.hex(), refusal.source_name, refusal.destination_name)
         if key in self._refusals:
             previous = self._remove(key)
             packets += previous.packets
             refusal = refusal._replace(policies=refusal.policies or previous.policies)
-        if self._counts_by_source[refusal.source] >= MAX_REFUSALS_PER_SOURCE:
-            return
-        if len(self._refusals) >= MAX_REFUSALS:
-            self._remove(next(iter(self._refusals)))
-        self._refusals[key] = refusal._replace(packets=packets, last_seen=last_seen)
-        self._counts_by_source[refusal.source] += 1
+        self._put(key, refusal._replace(packets=packets, last_seen=last_seen))
+        self._is_unsaved = True
+
+    def _put(self, key: _Key, refusal: Refusal) -> None:
+        if self._counts_by_source[refusal.source] < MAX_REFUSALS_PER_SOURCE:
+            if len(self._refusals) >= MAX_REFUSALS:
+                self._remove(next(iter(self._refusals)))
+            self._refusals[key] = refusal
+            self._counts_by_source[refusal.source] += 1
 
     def _remove(self, key: _Key) -> Refusal:
         refusal = self._refusals.pop(key)
@@ -142,21 +149,22 @@ def _list_logs(engine: PolicyEngine) -> Iterator[_Log]:
     table = engine.compiler.filter.id
     for outcome, direction, version in product((rules.REFUSED, rules.AUDITED), DIRECTIONS, (4, 6)):
         name, is_audit = rules.get_log_name(outcome, direction), outcome == rules.AUDITED
-        key = f"ipv{version}_addr", f"ipv{version}_addr", "inet_proto"
-        yield _Log(table, f"{name}{version}", (*key, "inet_service"), name, direction, is_audit)
-        yield _Log(table, f"{name}_portless{version}", key, name, direction, is_audit)
-    yield _Log(engine.compiler.guards.id, guards.FORGED, ("iface_index",), guards.FORGED)
+        for suffix in ("", "_portless"):
+            yield _Log(table, f"{name}{suffix}{version}", name, direction, is_audit)
+    yield _Log(engine.compiler.guards.id, guards.FORGED, guards.FORGED)
 
 
 def _describe_flow(engine: PolicyEngine, log: _Log, element: bytes) -> Refusal | None:
     if log.direction is None:
-        index = int.from_bytes(element, sys.byteorder)
         for workload in (each.workload for each in engine.compiler.subjects.values()):
-            if any(each.interface_index == index for each in workload.ports) and workload.addresses:
+            if (
+                any(pack_ifname(each.name) == element for each in workload.ports)
+                and workload.addresses
+            ):
                 sender = _describe_end(engine, workload.addresses[0])
                 return Refusal("guard", False, *sender, "", "", "", "", 0, ())
         return None
-    size = 4 if log.key_types[0] == "ipv4_addr" else 16
+    size = 4 if log.name.endswith("4") else 16
     source, destination, rest = element[:size], element[size : 2 * size], element[2 * size :]
     # The protocol is padded to four bytes. Without a port, the rest is empty, which gives 0.
     protocol, port = _PROTOCOL_NAMES.get(rest[0], str(rest[0])), int.from_bytes(rest[4:6], "big")

@@ -124,4 +124,6 @@ class SecondaryPortFinder:
                         reading = _Reading(inner.mac, frozenset(usable), deadline)
         self._readings[index] = reading
         addresses = sorted(each.packed for each in reading.addresses)[:_MAX_ADDRESSES]
-        return SecondaryPort(BridgePort(index, reading.mac), tuple(addresses))
+        return SecondaryPort(
+            BridgePort(index, self._veths[index].name, reading.mac), tuple(addresses)
+        )

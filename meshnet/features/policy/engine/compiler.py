@@ -17,7 +17,7 @@ from meshnet.features.policy.engine.index import AnySelector, SelectorIndex, Wor
 from meshnet.features.policy.engine.proxies import ProxyClients, list_proxy_elements
 from meshnet.features.policy.model import DIRECTIONS, Direction, Guards, Policy, Workload
 from meshnet.linux.firewall.incremental.model import TableModel
-from meshnet.linux.firewall.tables import POLICY, build_table_id, pack_ifname
+from meshnet.linux.firewall.tables import POLICY, build_table_id, is_quotable, pack_ifname
 
 
 class Subject(NamedTuple):
@@ -162,7 +162,7 @@ class Compiler:
         is_exempt = any(selector.evaluate(workload) for selector in exempt)
         is_blocked = port is not None and bool(isolated) and not can_filter
         guard_elements: list[Element] = []
-        for each in workload.ports:
+        for each in (each for each in workload.ports if is_quotable(each.name)):
             if is_blocked:
                 guard_elements += guards.list_blocking_elements(each)
             elif has_guards:

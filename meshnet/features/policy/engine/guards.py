@@ -6,13 +6,13 @@ of their own, so that no conntrack rule precedes them.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 
 from meshnet.features.policy.engine.address_sets import VERSIONS
 from meshnet.features.policy.engine.rules import LOG_OPTIONS, MLD_TYPES
 from meshnet.features.policy.model import BridgePort, Workload
 from meshnet.linux.firewall.incremental.model import SetType
+from meshnet.linux.firewall.tables import pack_ifname
 
 Element = tuple[str, bytes, str]
 """The name of a set, a key and, in a verdict map, a chain."""
@@ -25,7 +25,8 @@ GROUP_FWD_MASK = 0xFFFD
 Otherwise the bridge learns their source address unfiltered (br_handle_frame in Linux).
 """
 
-_PORT = "iface_index"
+# A saved ruleset that had interface indexes would fail to load once one of the ports is gone.
+_PORT = "ifname"
 SETS = {
     "senders": SetType((_PORT,), is_verdict_map=True),
     "receivers": SetType((_PORT,), is_verdict_map=True),
@@ -33,7 +34,7 @@ SETS = {
     "own4": SetType((_PORT, "ipv4_addr")),
     "own6": SetType((_PORT, "ipv6_addr")),
     # The target of a neighbour advertisement has no name before nftables 1.0.9.
-    "targets6": SetType((_PORT, "raw128"), typeof="iif . @th,64,128"),
+    "targets6": SetType((_PORT, "raw128"), typeof="iifname . @th,64,128"),
 }
 
 # br_netfilter skips frames with VLAN 0 or with two tags, yet Linux delivers them to sockets.
@@ -46,31 +47,31 @@ chain forgery {{
   ether type ip6 ip6 saddr :: drop
   ether type arp arp saddr ip 0.0.0.0 drop
   counter name {FORGED}
-  update @{FORGED} {{ iif }}
+  update @{FORGED} {{ iifname }}
   drop
 }}
 chain from_ipv4 {{
   udp sport 67 goto forgery
-  iif . ip saddr @own4 accept
+  iifname . ip saddr @own4 accept
   goto forgery
 }}
 chain from_ipv6 {{
   icmpv6 type {{ nd-router-advert, nd-redirect }} goto forgery
-  icmpv6 type nd-neighbor-advert iif . @th,64,128 != @targets6 goto forgery
+  icmpv6 type nd-neighbor-advert iifname . @th,64,128 != @targets6 goto forgery
   udp sport 547 goto forgery
-  iif . ip6 saddr @own6 accept
+  iifname . ip6 saddr @own6 accept
   goto forgery
 }}
 chain from_guarded {{
-  iif . ether saddr != @macs goto forgery
+  iifname . ether saddr != @macs goto forgery
   ether type ip goto from_ipv4
   ether type ip6 goto from_ipv6
-  ether type arp iif . arp saddr ether @macs iif . arp saddr ip @own4 accept
+  ether type arp iifname . arp saddr ether @macs iifname . arp saddr ip @own4 accept
   goto forgery
 }}
 chain to_guarded {{
-  ether type ip oif . ip daddr @own4 accept
-  ether type ip6 oif . ip6 daddr @own6 accept
+  ether type ip oifname . ip daddr @own4 accept
+  ether type ip6 oifname . ip6 daddr @own6 accept
   ether type ip6 icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
   ether type ip6 ip6 hoplimit 1 icmpv6 type {MLD_TYPES} accept
   ether type arp accept
@@ -85,11 +86,11 @@ chain blocked {{
 }}
 chain prerouting {{
   type filter hook prerouting priority -300;
-  iif vmap @senders
+  iifname vmap @senders
 }}
 chain postrouting {{
   type filter hook postrouting priority -300;
-  oif vmap @receivers
+  oifname vmap @receivers
 }}
 """
 
@@ -101,27 +102,23 @@ def derive_link_local(mac: bytes) -> bytes:
 
 def list_blocking_elements(port: BridgePort) -> Iterator[Element]:
     """Yield the elements that drop all frames from and to a port."""
-    return ((name, _pack_index(port), "blocked") for name in ("senders", "receivers"))
+    return ((map_, pack_ifname(port.name), "blocked") for map_ in ("senders", "receivers"))
 
 
 def list_guard_elements(
     workload: Workload, port: BridgePort, *, is_exempt: bool, is_isolated: bool
 ) -> Iterator[Element]:
     """Yield the elements that guard a port. ``is_isolated`` refers to the workload's ingress."""
-    index = _pack_index(port)
+    name = pack_ifname(port.name)
     if is_isolated:
-        yield "receivers", index, "to_exempt" if is_exempt else "to_guarded"
+        yield "receivers", name, "to_exempt" if is_exempt else "to_guarded"
     if is_exempt:
         return
-    yield "senders", index, "from_guarded"
-    yield "macs", index + port.mac + bytes(2), ""
+    yield "senders", name, "from_guarded"
+    yield "macs", name + port.mac + bytes(2), ""
     # A container replies from the address that was dialled, through whichever interface its routes
     # select: to a client on the mesh of a published port, or to a client in another subnet.
     for address in (*workload.addresses, *workload.secondary, derive_link_local(port.mac)):
-        yield f"own{VERSIONS[len(address)]}", index + address, ""
+        yield f"own{VERSIONS[len(address)]}", name + address, ""
         if VERSIONS[len(address)] == 6:
-            yield "targets6", index + address, ""
-
-
-def _pack_index(port: BridgePort) -> bytes:
-    return port.interface_index.to_bytes(4, sys.byteorder)
+            yield "targets6", name + address, ""

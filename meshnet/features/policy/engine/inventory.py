@@ -200,7 +200,7 @@ class Inventory:
             _pack_addresses(port.addresses) if port else tuple(a.packed for a in entry.addresses),
             is_local,
             is_pending,
-            BridgePort(port.interface_index, bytes.fromhex(port.mac)) if port else None,
+            BridgePort(port.interface_index, port.name, bytes.fromhex(port.mac)) if port else None,
             underlay=self._underlay.get(host, ()) if entry.kind == "host" else (),
         )
         if is_local:

@@ -68,9 +68,9 @@ class ModelWriter:
                     self._skeletons.pop(table.id, None)
                     self.errors[table.id] = reason_of(error)
 
-    def change_dynamic_sets(self, script: str) -> None:
-        """Run an `nft` script that changes only dynamic sets. Raises MeshError or OSError."""
-        self._load(script, ())
+    def flush_set(self, table: TableId, name: str) -> None:
+        """Empty a dynamic set that has elements. Raises MeshError or OSError."""
+        self._load(f"flush set {' '.join(table)} {name}\n", ())
 
     def check(self) -> bool:
         """Return True if another process has changed a table, which the next `write` restores.

@@ -18,7 +18,12 @@ def apply(inventory, *fact):
 
 def test_a_port_without_a_record_follows_its_hosts_nickname():
     inventory = Inventory(PEERS["n1"], "")
-    apply(inventory, messages.PORT, "port/1", PortFact(7, "020000000001", (ADDRESS,), 0, False))
+    apply(
+        inventory,
+        messages.PORT,
+        "port/1",
+        PortFact(7, "vethm7", "020000000001", (ADDRESS,), 0, False),
+    )
     changed = apply(inventory, messages.HOST, PEERS["n1"], "red")
     assert changed["port/1"].attributes[model.HOST] == ("red",)
 

@@ -24,7 +24,7 @@ from meshnet.features.policy.model import (
 )
 
 OWN, OTHER, THIRD = (ip_address(f"172.18.0.{n}").packed for n in (2, 3, 4))
-PORT = BridgePort(7, b"\2\0\0\0\0\1")
+PORT = BridgePort(7, "vethm7", b"\2\0\0\0\0\1")
 DB = Workload("db", {"service": ("db",)}, (ip_address("10.32.0.2").packed,), True, port=PORT)
 
 
