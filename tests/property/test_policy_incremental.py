@@ -130,4 +130,5 @@ def test_any_sequence_of_changes_is_equivalent_to_a_fresh_compilation(seed, batc
     apply(deletions[::2])
     empty = apply(deletions[1::2])
     engine.inventory.released.clear()
+    engine.former_holders.clear()
     assert count_entries(engine) == count_entries(empty)
