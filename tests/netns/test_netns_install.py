@@ -121,8 +121,8 @@ def test_two_hosts_install_join_reconfigure_and_uninstall(hosts: list[Host]) -> 
     assert "/opt/meshnet/repair" in broken.stderr
 
     # Uninstalling also cleans up after a killed node and after an interrupted uninstall.
-    second.check_output("""echo '[all]\nselect = "kind=host"\naccept = []' > /run/policy.toml""")
-    second.check_output("meshnet policy apply /run/policy.toml && rm /run/policy.toml")
+    first.check_output("""echo '[all]\nselect = "kind=host"\naccept = []' > /run/policy.toml""")
+    first.check_output("meshnet policy apply /run/policy.toml && rm /run/policy.toml")
     assert all("meshnet_policy" in host.check_output("nft list tables") for host in hosts)
     second.check_output("kill -9 $(cut -d ' ' -f 1 /run/meshnet.pid)")
     second.check_output("rm /etc/meshnet/password")

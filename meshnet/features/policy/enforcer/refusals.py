@@ -113,9 +113,10 @@ class RefusalLog:
 
     def _load(self, path: Path) -> None:
         with contextlib.suppress(MeshError, OSError, ValueError, TypeError):  # It is only a log.
-            for origin, fields in json.loads(parse_record_file(path.read_bytes())):
+            for (log, element), fields in json.loads(parse_record_file(path.read_bytes())):
                 refusal = Refusal(*fields)
-                self._put(_Key(*origin, refusal.source_name, refusal.destination_name), refusal)
+                names = refusal.source_name, refusal.destination_name
+                self._put(_Key(log, element, *names), refusal)
 
     def _add(
         self, engine: PolicyEngine, log: _Log, element: bytes, packets: int, last_seen: float
