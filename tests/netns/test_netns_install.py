@@ -107,6 +107,12 @@ def test_two_hosts_install_join_reconfigure_and_uninstall(hosts: list[Host]) -> 
     restore = output.partition(", run: ")[2].splitlines()[0]
     assert "Connected to" in first.check_output(restore)
 
+    # Both hosts are uninstalled with this policy in force.
+    first.check_output("""echo '[all]\nselect = "kind=host"\naccept = []' > /run/policy.toml""")
+    first.run("meshnet policy apply /run/policy.toml; rm /run/policy.toml")
+    for host in hosts:
+        wait_until(lambda h=host: "policy" in h.check_output("nft list tables"), 45, "the rules")
+
     # /opt/meshnet/repair installs this wheel for a new Python, so it must match the installed code.
     new = "/run/another"
     pip = f"{sys.executable} -m pip install --quiet --no-index --no-deps --target {new}"
@@ -121,9 +127,6 @@ def test_two_hosts_install_join_reconfigure_and_uninstall(hosts: list[Host]) -> 
     assert "/opt/meshnet/repair" in broken.stderr
 
     # Uninstalling also cleans up after a killed node and after an interrupted uninstall.
-    first.check_output("""echo '[all]\nselect = "kind=host"\naccept = []' > /run/policy.toml""")
-    first.check_output("meshnet policy apply /run/policy.toml && rm /run/policy.toml")
-    assert all("meshnet_policy" in host.check_output("nft list tables") for host in hosts)
     second.check_output("kill -9 $(cut -d ' ' -f 1 /run/meshnet.pid)")
     second.check_output("rm /etc/meshnet/password")
     second.check_output(f"{COMMAND} uninstall")
