@@ -1,7 +1,7 @@
 """Benchmarks network policy: propagation, incremental updates, throughput, repair and memory.
 
-Run with `pytest -s`. Each figure is the median of five rounds, and is printed before its limit is
-checked.
+Run with `pytest -s`. Each figure is the median of at least five rounds, and is printed before its
+limit is checked.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from meshnet.features.policy.messages import (
     Status,
 )
 from netns.attaching import AUTO, Site
+from netns.firewalls import set_br_netfilter
 from netns.policies import attach_labelled, find_enforcer, post_policy, start_hosts, wait_in_force
 from netns.probes import TIMEOUT_S, Probe, Prober
 from netns.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
@@ -49,7 +50,9 @@ pytestmark = [
 ROUNDS = 5
 HOSTS, MAX_PROPAGATION_S, MAX_REPAIR_S = 10, 1.0, 1.0
 ENDPOINTS, POLICIES, MAX_ENDPOINT_S, MAX_POLICY_S = 10_000, 1000, 0.010, 0.200
-MIN_THROUGHPUT_RATIO, STREAM_S = 0.85, 2
+MIN_THROUGHPUT_RATIO, STREAM_S = 0.85, 1
+# Consecutive streams differ by more than a policy costs.
+STREAM_ROUNDS = 15
 PROBE_INTERVAL_S = 0.01
 LOCAL_PODS = 110
 POLICY = '[db]\nselect = "service=db"\naccept = [{{ from = "service=api", ports = ["{}"] }}]'
@@ -196,6 +199,8 @@ def test_updates_are_quick_with_10000_endpoints_and_1000_policies(site, subjects
 
 @pytest.mark.parametrize("path", ["local", "vxlan", "user"])
 def test_a_tcp_stream_keeps_most_of_its_speed(site, path):
+    for namespace in site.underlay.hosts:  # As the systemd unit leaves it, so the baseline is bare.
+        set_br_netfilter(namespace, False)
     hosts = start_hosts(site, "user" if path == "local" else path)
     server = attach_labelled(hosts[0], site.box(), service="db")
     client = attach_labelled(hosts[path != "local"], site.box(), service="api")
@@ -212,7 +217,7 @@ def test_a_tcp_stream_keeps_most_of_its_speed(site, path):
         return json.loads(result.stdout)["end"]["sum_received"]["bits_per_second"] / 1e9
 
     rates = {False: [], True: []}
-    for number in range(ROUNDS):
+    for number in range(STREAM_ROUNDS):
         for has_policy in (False, True) if number % 2 else (True, False):
             rates[has_policy].append(measure_gbit_s(has_policy=has_policy))
     ratio = statistics.median(b / a for a, b in zip(*rates.values(), strict=True))

@@ -71,6 +71,9 @@ SETS = {
 # Conversely, a secondary address opens no connection on the overlay: on the next host, the same
 # address belongs to another container.
 #
+# The base chains test the address or interface first, because they also see every packet of the
+# fast path's tunnels. Each direction of a tunnel is a flow of its own, and so is never established.
+#
 # IPVS sends the packets that it balances through the output hook, with the client's address.
 _SKELETON = """
 chain always {{
@@ -116,12 +119,16 @@ chain forward_ingress {{
   jump always
   goto ingress
 }}
-chain input_egress {{
-  type filter hook input priority filter - 10;
-  ct state established,related accept
+chain from_container_to_host {{
   iifname "{interface}" {ip} saddr @secondary{v} drop
   jump always_to_host
   goto egress
+}}
+chain input_egress {{
+  type filter hook input priority filter - 10;
+  ct state established,related accept
+  {ip} saddr @containers{v} goto from_container_to_host
+  iifname @undescribed_egress goto from_container_to_host
 }}
 chain input_proxied {{
   type filter hook input priority filter - 8;
@@ -130,20 +137,26 @@ chain input_proxied {{
   {ip} daddr . meta l4proto . th dport vmap @proxied{v}
   meta l4proto . th dport vmap @proxied
 }}
+chain from_overlay_to_host {{
+  jump always_to_host
+  goto host_ingress
+}}
 chain input_ingress {{
   type filter hook input priority filter - 9;
   ct state established,related accept
-  jump always_to_host
-  {ip} saddr @containers{v} goto host_ingress
-  iifname "{interface}" {ip} saddr {on_interface} goto host_ingress
+  {ip} saddr @containers{v} goto from_overlay_to_host
+  iifname "{interface}" {ip} saddr {on_interface} goto from_overlay_to_host
+}}
+chain from_host_to_overlay {{
+  jump always
+  fib saddr type != local goto ingress
+  {ip} daddr @containers{v} accept
+  goto host_egress
 }}
 chain output {{
   type filter hook output priority filter - 10;
   ct state established,related accept
-  jump always
-  fib saddr type != local goto ingress
-  {ip} daddr @containers{v} accept
-  oifname "{interface}" {ip} daddr {on_interface} goto host_egress
+  oifname "{interface}" {ip} daddr {on_interface} goto from_host_to_overlay
 }}
 """
 # Only attempts to connect are logged, not multicast reports, the late segments of a forgotten
