@@ -32,6 +32,7 @@ SETS = {
     "receivers": SetType((_PORT,), is_verdict_map=True),
     "macs": SetType((_PORT, "ether_addr")),
     "own4": SetType((_PORT, "ipv4_addr")),
+    "sources4": SetType((_PORT, "ether_addr", "ipv4_addr")),
     "own6": SetType((_PORT, "ipv6_addr")),
     # The target of a neighbour advertisement has no name before nftables 1.0.9.
     "targets6": SetType((_PORT, "raw128"), typeof="iifname . @th,64,128"),
@@ -40,6 +41,8 @@ SETS = {
 # br_netfilter skips frames with VLAN 0 or with two tags, yet Linux delivers them to sockets.
 # Broadcast and multicast packets match no isolated address, yet reach its sockets too. Duplicate
 # address detection uses the unspecified address; it needs no delivery, and is not a forgery.
+#
+# The first rule of each base chain passes the most common packets with a single lookup.
 SKELETON = f"""
 counter {FORGED} {{ }}
 set {FORGED} {{ type {_PORT}; {LOG_OPTIONS} }}
@@ -70,7 +73,6 @@ chain from_guarded {{
   goto forgery
 }}
 chain to_guarded {{
-  ether type ip oifname . ip daddr @own4 accept
   ether type ip6 oifname . ip6 daddr @own6 accept
   ether type ip6 icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
   ether type ip6 ip6 hoplimit 1 icmpv6 type {MLD_TYPES} accept
@@ -86,10 +88,12 @@ chain blocked {{
 }}
 chain prerouting {{
   type filter hook prerouting priority -300;
+  ether type ip ip protocol tcp iifname . ether saddr . ip saddr @sources4 accept
   iifname vmap @senders
 }}
 chain postrouting {{
   type filter hook postrouting priority -300;
+  ether type ip oifname . ip daddr @own4 accept
   oifname vmap @receivers
 }}
 """
@@ -122,3 +126,5 @@ def list_guard_elements(
         yield f"own{VERSIONS[len(address)]}", name + address, ""
         if VERSIONS[len(address)] == 6:
             yield "targets6", name + address, ""
+        else:
+            yield "sources4", name + port.mac + bytes(2) + address, ""
