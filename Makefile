@@ -43,7 +43,7 @@ deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPA
 	  tools/deps.sh system && tools/engines.sh system && \
 	  DEEP=1 .venv/bin/pytest tests/netns/test_netns_bulk.py tests/netns/test_netns_path_mtu.py \
 	    tests/netns/test_netns_fastpath.py tests/netns/test_netns_firewall_matrix.py \
-	    tests/netns/test_netns_compose.py tests/netns/test_netns_policy_{oracle,churn,tables}.py && \
+	    tests/netns/test_netns_compose.py tests/netns/test_netns_policy_{oracle,churn,tables,firewalls}.py && \
 	  DEEP=1 .venv/bin/pytest tests/kubernetes; \
 	fi
 
