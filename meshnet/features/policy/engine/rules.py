@@ -161,13 +161,14 @@ chain output {{
 """
 # Only attempts to connect are logged, not multicast reports, the late segments of a forgotten
 # connection, or the node's probes of another firewall. The verdict is a rule of its own, because a
-# full set ends the rule that updates it.
+# full set ends the rule that updates it. IGMP and ICMPv6 are given by number, as a minimal host has
+# no /etc/protocols.
 _LOG = """
 counter {name} {{ }}
 set {name}{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto . inet_service; {log_options} }}
 set {name}_portless{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto; {log_options} }}
 chain {name} {{
-  meta l4proto {{ igmp, ipv6-icmp }} {verdict}
+  meta l4proto {{ 2, 58 }} {verdict}
   tcp flags & (syn | ack) != syn {verdict}
   ether saddr {probe_mac} {verdict}
   counter name {name}
