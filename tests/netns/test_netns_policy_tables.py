@@ -52,3 +52,16 @@ def write_random_changes(rng):
 def test_random_changes_reach_the_kernel_without_replacing_a_table(seed):
     with contextlib.closing(Namespace()) as namespace:
         in_namespace(namespace, lambda: write_random_changes(Random(seed)))
+
+
+def test_the_rules_load_on_a_host_without_protocol_and_service_names(tmp_path):
+    engine = PolicyEngine(PEER, SETTINGS)
+    engine.handle_fact("native", "all", '{"select": {}, "accept": []}')
+    engine.compile()
+    tables = engine.compiler.filter, engine.compiler.guards
+    assert all(table.skeleton for table in tables)
+    (path := tmp_path / "rules.nft").write_text("".join(each.format_table() for each in tables))
+    hide = "for f in /etc/protocols /etc/services; do [ ! -e $f ] || mount -B /dev/null $f; done"
+    with contextlib.closing(Namespace()) as namespace:
+        result = namespace.run("unshare", "--mount", "sh", "-ec", f"{hide}; nft -f {path}")
+    assert result.returncode == 0, result.stderr
