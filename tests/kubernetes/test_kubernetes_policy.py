@@ -46,7 +46,8 @@ def build_container(name, script, **fields):
 
 def build_pods(target):
     """Return the cases' pods. The first act of two init containers is to connect to ``target``."""
-    connect = f"timeout 2 nc {target} 80 </dev/null; echo status $?"
+    # The shell reports the timeout on stderr, which the runtime may log after a later stdout line.
+    connect = f"exec 2>&1; timeout 2 nc {target} 80 </dev/null; echo status $?"
     sidecar = {"restartPolicy": "Always", "ports": [{"name": "side", "containerPort": 9000}]}
     specs = {
         "y/a": {"initContainers": [build_container("first", connect)]},
@@ -109,7 +110,7 @@ class Network:
             cluster.kubectl("logs", f"-n{namespace}", name, "-cfirst").split()[-2:]
             for namespace, name in (("x", "new"), ("y", "a"))
         ]
-        assert all(words[:1] == ["status"] for words in self.first_attempts)
+        assert all(words[:1] == ["status"] for words in self.first_attempts), self.first_attempts
 
     def replace_policies(self, policies):
         """Put a case's policies in force, with this cluster's addresses. Return the oracle."""
