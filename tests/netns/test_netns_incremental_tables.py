@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import random
 import socket
+import sys
 
 import pytest
 
-from meshnet.cli.lab.hosts import Namespace
+from meshnet.cli.lab.hosts import Namespace, terminate
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.model import SetType, TableModel
 from meshnet.linux.firewall.incremental.writer import ModelWriter
@@ -144,3 +145,39 @@ def test_a_rejected_table_does_not_hold_up_the_other(host):
         assert (writer.errors, nftables.list_tables()) == ({}, [OTHER])
 
     run_with_writer(host, [good, bad], scenario)
+
+
+FLOOD = """
+import socket
+sender = socket.socket(type=socket.SOCK_DGRAM)
+while True:
+    sender.sendto(b"", ("127.0.0.1", 9))
+"""
+
+
+def test_no_packet_passes_while_its_chain_or_its_table_is_replaced(host):
+    """Without precautions, about one transaction in 25 lets a packet of this flood pass."""
+    table, source = create_table(), bytes((127, 0, 0, 1))
+    table.add_element("verdicts", source, "n0")
+    table.put_chain("n0", ["drop"])
+    host.run("ip", "link", "set", "lo", "up")
+
+    def scenario(writer):
+        with socket.socket(type=socket.SOCK_DGRAM) as server, contextlib.ExitStack() as stack:
+            server.bind(("127.0.0.1", 9))
+            stack.callback(terminate, [host.start(sys.executable, "-c", FLOOD)])
+            for number in range(120):
+                table.put_chain(f"n{number + 1}", ["drop"])
+                table.add_element("verdicts", source, f"n{number + 1}")
+                table.remove_element("verdicts", source, f"n{number}")
+                table.remove_chain(f"n{number}")
+                table.skeleton += "\n" * (number % 2)
+                writer.write()
+            assert (writer.errors, nftables.list_tables()) == ({}, [TABLE])
+            with pytest.raises(BlockingIOError):
+                server.recv(1, socket.MSG_DONTWAIT)
+            nftables.load("flush ruleset")  # The control: the flood is running.
+            server.settimeout(30)
+            server.recv(1)
+
+    run_with_writer(host, [table], scenario)

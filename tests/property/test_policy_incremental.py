@@ -25,7 +25,7 @@ class Replica:
         self.elements = {name: {} for name in table.sets}
 
     def apply(self, changes):
-        for command in changes.before:
+        for command in (*changes.created, *changes.before):
             self._execute(command)
         for change in changes.elements:
             elements = self.elements[change.set_name]

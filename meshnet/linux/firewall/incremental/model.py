@@ -30,8 +30,12 @@ class SetType(NamedTuple):
 
 
 class Changes(NamedTuple):
-    """The changes of a table: `nft` commands that precede and follow those of its elements."""
+    """The changes of a table: `nft` commands that precede and follow those of its elements.
 
+    ``created`` adds the new sets and chains, which nothing else uses yet.
+    """
+
+    created: list[str]
     before: list[str]
     elements: list[ElementChange]
     after: list[str]
@@ -98,20 +102,23 @@ class TableModel:
         """Return the net changes since the last call, except those of the skeleton."""
         table = " ".join(self.id)
         chains = {n: old for n, old in self._old_chains.items() if old != self.chains.get(n)}
-        written = [name for name in chains if name in self.chains]
+        new_chains = [name for name, old in chains.items() if old is None]
         new_sets = (n for n in self._old_sets if n in self.sets)
-        before = [f"table {table} {{ {self.sets[n].declare(n)}; }}" for n in new_sets]
-        before += (f"add chain {table} {n}" for n, old in chains.items() if old is None)
-        before += (f"flush chain {table} {n}" for n, old in chains.items() if old)
-        before += self._format_rules(written)
+        created = [f"table {table} {{ {self.sets[n].declare(n)}; }}" for n in new_sets]
+        created += (f"add chain {table} {name}" for name in new_chains)
+        created += self._format_rules(new_chains)
+        before = [f"flush chain {table} {n}" for n, old in chains.items() if old]
+        before += self._format_rules(
+            n for n, old in chains.items() if old is not None and n in self.chains
+        )
         after = [f"delete chain {table} {n}" for n in chains if n not in self.chains]
         after += (f"delete set {table} {n}" for n, old in self._old_sets.items() if old)
-        changes = Changes(before, list(self._diff_elements()), after)
+        changes = Changes(created, before, list(self._diff_elements()), after)
         self._old_chains, self._old_sets, self._old_elements = {}, {}, {}
         return changes
 
     def format_changes(self, changes: Changes) -> str:
-        """Return the `nft` script for the result of `take_changes`."""
+        """Return the `nft` script for the result of `take_changes`, except its ``created``."""
         elements = (line for each in changes.elements for line in self._format_elements(each))
         return "".join(f"{line}\n" for line in (*changes.before, *elements, *changes.after))
 

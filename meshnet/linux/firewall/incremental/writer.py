@@ -1,4 +1,10 @@
-"""Keeps nftables tables in the kernel equal to their models."""
+"""Keeps nftables tables in the kernel equal to their models.
+
+A transaction is not atomic for a packet that is in flight: the packet runs the previous generation
+of the chains, but looks up the current generation of the sets. It would find a new chain empty, and
+a replaced table's maps too, and so pass. New chains therefore get an earlier transaction, and a
+copy of a table filters while that table is replaced.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +17,10 @@ from meshnet.errors import MeshError, reason_of
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.tables import count_rules
+from meshnet.linux.firewall.tables import build_script, count_rules
 from meshnet.linux.netlink import NETLINK_NETFILTER, open_batch_socket
+
+_COPY_SUFFIX = "_copy"
 
 
 class ModelWriter:
@@ -53,10 +61,11 @@ class ModelWriter:
         outdated = [t for t in self._tables if self._skeletons.get(t.id) != t.skeleton]
         changes = {t: c for t, c in changes.items() if t.skeleton and any(c) and t not in outdated}
         try:
+            self._load("".join(f"{line}\n" for c in changes.values() for line in c.created), ())
             if outdated or any(each.before or each.after for each in changes.values()):
                 script = [table.format_changes(each) for table, each in changes.items()]
                 self._load("".join(script), outdated)
-            elif changes:
+            elif any(each.elements for each in changes.values()):
                 elements = (element for each in changes.values() for element in each.elements)
                 nftables.change_elements(elements, self._requests)
                 self._own_transactions += 1
@@ -90,12 +99,26 @@ class ModelWriter:
         return is_damaged
 
     def _load(self, script: str, replaced: Collection[TableModel]) -> None:
-        existing = nftables.list_tables() if not all(t.skeleton for t in replaced) else ()
+        existing = nftables.list_tables() if replaced else ()
+        copied = {t: TableId(t.id.family, t.id.name + _COPY_SUFFIX) for t in replaced}
+        copies = "".join(
+            table.format_table().replace(table.id.name, copy.name)
+            for table, copy in copied.items()
+            if table.skeleton and table.id in existing
+        )
         # Removing a table that does not exist would need its family's kernel module.
         script += "".join(t.format_table() for t in replaced if t.skeleton or t.id in existing)
-        if script:
-            nftables.load(script)
-            self._own_transactions += 1
+        if copies:
+            nftables.load(copies)
+        try:
+            if script:
+                nftables.load(script)
+                self._own_transactions += 1
+        finally:
+            # A killed process may have left a copy too.
+            existing = nftables.list_tables() if copies else existing
+            if stale := [copy for copy in copied.values() if copy in existing]:
+                nftables.load(build_script((), stale))
         self._skeletons |= {table.id: table.skeleton for table in replaced}
         self.replacements.update(table.id for table in replaced)
 
