@@ -12,6 +12,8 @@ NETWORK_ID_BYTES = 8
 
 ENFORCES_POLICY = 1 << 1
 """The capability of a peer whose host enforces network policy (wire.md section 6.4)."""
+SUPPORTS_SERVICES = 1 << 2
+"""The capability of a peer whose node runs the feature `services` (wire.md section 6.4)."""
 
 # The characters of RFC 1123 section 2.1, plus the underscore, which is common in practice.
 _LABEL_CHARS = ascii_letters + digits + "_-"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv6Address
+from typing import NamedTuple
 
 from meshnet.crdt import MalformedError
 from meshnet.ids import Address as Address
@@ -15,7 +17,21 @@ MAX_ENDPOINT_BYTES = 4096
 _MAX_TEXT_BYTES = 255
 MAX_ITEMS = 255
 _MAC_BYTES = 6
+_PORT = struct.Struct(">?HH")
 _FAMILIES: dict[int, type[Address]] = {4: IPv4Address, 16: IPv6Address}
+
+
+class Membership(NamedTuple):
+    """An endpoint's state as a backend of the service that has the key ``service``.
+
+    ``ports`` holds whether it is UDP, the service's port and the endpoint's own, for each port that
+    the endpoint's labels declare.
+    """
+
+    service: str
+    state: str
+    reason: str = ""
+    ports: tuple[tuple[bool, int, int], ...] = ()
 
 
 class Entry(Value):
@@ -42,6 +58,8 @@ class Entry(Value):
     hostname: str = ""
     local_addresses: tuple[Address, ...] = ()
     """The container's addresses on a bridge of its own host, such as ``docker_gwbridge``."""
+    memberships: tuple[Membership, ...] = ()
+    """The services that select the endpoint. Only `Endpoints.set_memberships` changes them."""
 
 
 def pack_entry(entry: Entry) -> bytes:
@@ -80,10 +98,14 @@ def parse_entry(packed: bytes) -> Entry:
     labels = tuple((text(), text()) for _ in range(cursor.read_u8()))
     fields = id_, kind, mac, addresses, names, labels, text(), cursor.read_u64()
     try:
-        return Entry(*fields, text(), text(), text(), text(), _read_addresses(cursor))
+        extended = *fields, text(), text(), text(), text(), _read_addresses(cursor)
     except MalformedError:
         # Older releases accept any bytes here, and all replicas must accept the same entries.
         return Entry(*fields)
+    try:
+        return Entry(*extended, tuple(_read_membership(cursor) for _ in range(cursor.read_u8())))
+    except MalformedError:
+        return Entry(*extended)
 
 
 def id_in(packed: bytes) -> str:
@@ -98,9 +120,23 @@ def _is_mac(mac: bytes) -> bool:
 def _pack_extension(entry: Entry) -> bytes:
     """Encode the fields that older releases ignore, or nothing if all of them are empty."""
     texts = entry.health, entry.network, entry.project, entry.hostname
-    if not any(texts) and not entry.local_addresses:
+    if not any(texts) and not entry.local_addresses and not entry.memberships:
         return b""
-    return b"".join(map(_pack_string, texts)) + _pack_addresses(entry.local_addresses)
+    packed = b"".join(map(_pack_string, texts)) + _pack_addresses(entry.local_addresses)
+    if entry.memberships:
+        packed += _pack_list([_pack_membership(each) for each in entry.memberships])
+    return packed
+
+
+def _pack_membership(membership: Membership) -> bytes:
+    texts = map(_pack_string, (membership.service, membership.state, membership.reason))
+    return b"".join(texts) + _pack_list([_PORT.pack(*each) for each in membership.ports])
+
+
+def _read_membership(cursor: Cursor) -> Membership:
+    service, state, reason = (cursor.read_text(_MAX_TEXT_BYTES) for _ in range(3))
+    ports = _PORT.iter_unpack(cursor.read_bytes(cursor.read_u8() * _PORT.size))
+    return Membership(service, state, reason, tuple(ports))
 
 
 def _pack_addresses(addresses: Sequence[Address]) -> bytes:

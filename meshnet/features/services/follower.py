@@ -1,0 +1,131 @@
+"""`Follower`: keeps a `Directory` equal to the mesh's replicated state, and announces changes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterable
+from typing import NoReturn, Self
+
+from meshnet.aio import clock
+from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
+from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
+from meshnet.features.dns.reachability import Reachability
+from meshnet.features.endpoints.endpoints import CHANNEL, Endpoints
+from meshnet.features.endpoints.index import Slot
+from meshnet.features.endpoints.table import EndpointTable, decode_slot
+from meshnet.features.services.directory import Directory
+from meshnet.features.services.model import Service, ServiceId
+from meshnet.ids import PeerName
+
+# No event marks the end of a grace period.
+_TRANSITION_INTERVAL_S = 0.1
+
+
+class _Subscription:
+    def __init__(self, changed: Iterable[ServiceId]) -> None:
+        self.changed = set(changed)
+        self.wakeup = asyncio.Event()
+
+
+class Follower:
+    """Follows the endpoints and their hosts' reachability, as an async context manager.
+
+    Its owner supplies the services through `put_service`.
+    """
+
+    def __init__(self, endpoints: Endpoints) -> None:
+        self.directory = Directory()
+        self.loaded = asyncio.Event()
+        """Set once the directory is complete, and no longer awaits what this peer has missed."""
+        self._mesh = endpoints.mesh
+        self._endpoints = endpoints
+        self._peers = Reachability(self._mesh, lambda peer: endpoints.table.has_host(peer))
+        self._indexed: dict[PeerName, dict[bytes, bytes]] = {}
+        self._changed_hosts: set[PeerName] = set()
+        self._subscriptions: list[_Subscription] = []
+        self._wakeup = asyncio.Event()
+        self._tasks = Tasks("services")
+
+    async def __aenter__(self) -> Self:
+        await self._mesh.channel(CHANNEL.name, EndpointTable).wait_consistent()
+        self._tasks.spawn(self._watch_events())
+        self._tasks.spawn(self._process_changes())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._tasks.cancel_all()
+
+    def put_service(self, id_: ServiceId, service: Service | None) -> None:
+        """Add, change or, for None, remove a service."""
+        self._announce(self.directory.put_service(id_, service))
+
+    async def changes(self) -> AsyncIterator[set[ServiceId]]:
+        """Yield all services' ids once `loaded`, and then those whose options or backends change.
+
+        Changes that occur while the caller is busy are coalesced. An id may be that of a service
+        that does not exist.
+        """
+        await self.loaded.wait()
+        self._subscriptions.append(subscription := _Subscription(self.directory.services))
+        try:
+            while True:
+                subscription.wakeup.clear()
+                changed, subscription.changed = subscription.changed, set()
+                yield changed
+                await subscription.wakeup.wait()
+        finally:
+            self._subscriptions.remove(subscription)
+
+    def _announce(self, ids: set[ServiceId]) -> None:
+        for subscription in self._subscriptions if ids else ():
+            subscription.changed |= ids
+            subscription.wakeup.set()
+
+    async def _watch_events(self) -> None:
+        kinds = ChannelChanged, PeerReachable, PeerGone, PeerRemoved
+        async for event in watch_events(self._mesh, *kinds):
+            match event:
+                case None:  # Events were dropped; reachability is replayed next.
+                    self._peers.reset(clock.now())
+                    self._changed_hosts.update(self._endpoints.table.hosts(), self._indexed)
+                case PeerReachable(peer):
+                    self._peers.mark_reachable(peer, clock.now())
+                    self._changed_hosts.add(peer)
+                case PeerGone(peer):
+                    self._peers.mark_gone(peer, clock.now())
+                case PeerRemoved(peer):
+                    self._peers.mark_removed(peer)
+                    self._changed_hosts.add(peer)
+                case ChannelChanged(channel, changes) if channel == CHANNEL:
+                    self._changed_hosts.update(change.host for change in changes)
+                case _:
+                    continue
+            self._wakeup.set()
+
+    async def _process_changes(self) -> NoReturn:
+        await self._wakeup.wait()
+        while True:
+            self._wakeup.clear()
+            hosts, self._changed_hosts = self._changed_hosts, set()
+            known = self._mesh.nicknames() if hosts else {}
+            for host in hosts:
+                await self._index_host(host, is_known=host in known)
+            restarting = self._peers.list_restarting(clock.now())
+            self._announce(self.directory.set_reachability(self._peers.reachable, restarting))
+            if not (self._peers.is_syncing(clock.now()) or self._mesh.is_syncing):
+                self.loaded.set()
+            is_in_transition = restarting or not self.loaded.is_set()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_TRANSITION_INTERVAL_S if is_in_transition else None):
+                    await self._wakeup.wait()
+
+    async def _index_host(self, host: PeerName, *, is_known: bool) -> None:
+        slots = self._endpoints.table.slots_of(host) if is_known else {}
+        indexed = self._indexed.pop(host, {})
+        if slots:
+            self._indexed[host] = slots
+        changed = [key for key in indexed | slots if slots.get(key) != indexed.get(key)]
+        async for key in iter_cooperatively(changed):
+            entry = decode_slot(slots.get(key, b""))
+            self._announce(self.directory.put_endpoint(Slot(host, key), entry))
