@@ -20,6 +20,9 @@ _MAC_BYTES = 6
 _PORT = struct.Struct(">?HH")
 _FAMILIES: dict[int, type[Address]] = {4: IPv4Address, 16: IPv6Address}
 
+READY = "ready"
+"""The state of a membership in which the endpoint accepts new connections."""
+
 
 class Membership(NamedTuple):
     """An endpoint's state as a backend of the service that has the key ``service``.
@@ -32,6 +35,11 @@ class Membership(NamedTuple):
     state: str
     reason: str = ""
     ports: tuple[tuple[bool, int, int], ...] = ()
+
+    @property
+    def service_name(self) -> str:
+        """The service's name without its scope."""
+        return self.service.rpartition("/")[2]
 
 
 class Entry(Value):
@@ -66,14 +74,15 @@ def pack_entry(entry: Entry) -> bytes:
     """Encode a host or container record. Raises ValueError if peers would reject the result."""
     if not _is_mac(entry.mac):
         raise ValueError(f"{entry.mac.hex(':')} is not a valid unicast MAC address")
+    names, name_edits = _edit_names(entry)
     packed = b"".join(
         (
             *(_pack_string(entry.id), _pack_string(entry.kind), _pack_bytes(entry.mac)),
             _pack_addresses(entry.addresses),
-            _pack_list([_pack_string(name) for name in entry.names]),
+            _pack_list([_pack_string(name) for name in names]),
             _pack_list([_pack_string(key) + _pack_string(value) for key, value in entry.labels]),
             *(_pack_string(entry.image), max(0, entry.since).to_bytes(8, "big")),
-            _pack_extension(entry),
+            *(_pack_extension(entry), name_edits),
         )
     )
     if len(packed) > MAX_ENDPOINT_BYTES:
@@ -103,9 +112,12 @@ def parse_entry(packed: bytes) -> Entry:
         # Older releases accept any bytes here, and all replicas must accept the same entries.
         return Entry(*fields)
     try:
-        return Entry(*extended, tuple(_read_membership(cursor) for _ in range(cursor.read_u8())))
+        memberships = tuple(_read_membership(cursor) for _ in range(cursor.read_u8()))
+        own_names = _restore_names(cursor, names, memberships) if memberships else names
     except MalformedError:
         return Entry(*extended)
+    entry = Entry(*extended, memberships)
+    return entry if own_names == names else entry.replaced(names=own_names)
 
 
 def id_in(packed: bytes) -> str:
@@ -126,6 +138,36 @@ def _pack_extension(entry: Entry) -> bytes:
     if entry.memberships:
         packed += _pack_list([_pack_membership(each) for each in entry.memberships])
     return packed
+
+
+def _edit_names(entry: Entry) -> tuple[Sequence[str], bytes]:
+    """Return the names that older releases read, and the bytes that `_restore_names` needs.
+
+    Those releases know no services. They answer a service's name with its ready backends, because
+    exactly these list that name. The bytes are the number of appended names, and for each
+    membership the position, from 1, at which its name was withheld, or 0.
+    """
+    if not entry.memberships or len(entry.names) > MAX_ITEMS:
+        return entry.names, b""
+    ready = dict.fromkeys(each.service_name for each in entry.memberships if each.state == READY)
+    unready = {name: at for at, name in enumerate(entry.names, 1) if name not in ready}
+    positions = [unready.pop(each.service_name, 0) for each in entry.memberships]
+    kept = [name for at, name in enumerate(entry.names, 1) if at not in positions]
+    appended = [name for name in ready if name not in kept][: MAX_ITEMS - len(kept)]
+    return kept + appended, bytes((len(appended), *positions))
+
+
+def _restore_names(
+    cursor: Cursor, names: Sequence[str], memberships: Sequence[Membership]
+) -> tuple[str, ...]:
+    """Invert `_edit_names`. Raises MalformedError."""
+    if (appended := cursor.read_u8()) > len(names):
+        raise MalformedError(f"{appended} of {len(names)} names are appended")
+    restored = list(names[: len(names) - appended])
+    for at, each in sorted(zip(cursor.read_bytes(len(memberships)), memberships, strict=True)):
+        if at:
+            restored.insert(at - 1, each.service_name)
+    return tuple(restored)
 
 
 def _pack_membership(membership: Membership) -> bytes:

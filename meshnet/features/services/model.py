@@ -5,6 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 from typing import Literal, NamedTuple
 
+from meshnet.features.endpoints import entry
 from meshnet.ids import Address, PeerName
 
 Protocol = Literal["tcp", "udp"]
@@ -92,7 +93,7 @@ class Service(NamedTuple):
 
 
 # The states that a backend's own host publishes. Any other value also means "not ready".
-READY = "ready"
+READY = entry.READY
 STARTING = "starting"
 """The node's check or the runtime's has not passed yet."""
 UNHEALTHY = "unhealthy"

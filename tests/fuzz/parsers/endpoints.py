@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_interface
 
-from meshnet.features.endpoints.entry import Entry, id_in, pack_entry, parse_entry
+from meshnet.features.endpoints.entry import Entry, Membership, id_in, pack_entry, parse_entry
 from meshnet.linux.attachments import Attachment, pack_alias, parse_alias
 from meshnet.wire.cursor import MalformedError
 
@@ -16,7 +16,12 @@ COVERS = ("meshnet.features.endpoints.entry:parse_entry", "meshnet.linux.attachm
 def check(data: bytes) -> None:
     with contextlib.suppress(MalformedError):
         entry = parse_entry(data)
-        assert data.startswith(pack_entry(entry))
+        if entry.memberships:
+            # A writer may list other names for older releases, and so need fewer bytes.
+            with contextlib.suppress(ValueError):
+                assert parse_entry(pack_entry(entry)) == entry
+        else:
+            assert data.startswith(pack_entry(entry))
         assert id_in(data) == entry.id
     if (attachment := parse_alias(data[:255].decode(errors="replace"))) is not None:
         with contextlib.suppress(ValueError):  # The canonical form may exceed the maximum length.
@@ -28,6 +33,9 @@ def seeds() -> Iterator[bytes]:
     whole = pack_entry(Entry("web", "container", mac, addresses, ("www",), (("a", "b"),), "i", 7))
     yield from (whole, whole[:-1], whole + bytes(5000), whole.replace(mac, b"\3" * 6))
     yield pack_entry(Entry(""))
+    memberships = Membership("//web", "ready", "", ((False, 80, 8080),)), Membership("//www", "")
+    backend = pack_entry(parse_entry(whole).replaced(memberships=memberships))
+    yield from (backend, backend[:-1], backend[:-3] + b"\7\0\0")
     alias = pack_alias(
         Attachment("web", "7", mac, 7, (ip_interface("10.32.0.7/12"),), addresses[0])
     )
