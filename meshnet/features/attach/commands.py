@@ -24,7 +24,7 @@ _MAX_LISTED_NAMES = 10
 _POD_FIELDS = {"pod": POD_NAME, "namespace": POD_NAMESPACE, "workload": POD_WORKLOAD}
 _STANDARD_COLUMNS = ("HOST", "NAME", "KIND", "STATE", "MAC", "ADDRESSES")
 # These columns appear only if a row has a value for them.
-_EXTRA_COLUMNS = ("SCOPE", "NAMESPACE", "WORKLOAD", "IMAGE", "LABELS")
+_EXTRA_COLUMNS = ("SCOPE", "SERVICES", "NAMESPACE", "WORKLOAD", "IMAGE", "LABELS")
 
 
 @click.command()
@@ -83,7 +83,7 @@ def detach(target: str, addresses: Sequence[str], client: Client, as_json: bool)
 @watch_option
 @reading_options
 def ps(client: Client, as_json: bool, watch_s: float | None) -> None:
-    """List the mesh's hosts, containers and pods with their addresses."""
+    """List the mesh's hosts, containers, pods and services with their addresses."""
 
     def fetch() -> object:
         rows = client.call("GET", "/v1/endpoints")
@@ -124,6 +124,7 @@ def _format_cells(row: EndpointReport) -> dict[str, str]:
         "MAC": row["mac"],
         "ADDRESSES": " ".join(row["addresses"]),
         "SCOPE": ".".join(filter(None, (row.get("project"), row.get("network")))),
+        "SERVICES": ",".join(f"{s['name']}:{s['state']}" for s in row.get("services", ())),
     }
     if pod := _describe_pod(row):
         reserved = (*_POD_FIELDS.values(), POD_UID)

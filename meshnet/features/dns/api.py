@@ -22,12 +22,15 @@ from meshnet.features.dns.index import Change, NameIndex, State
 from meshnet.features.dns.policy import MERGE_HOSTS, UNSCOPED
 from meshnet.features.dns.records import (
     MESH_WIDE,
+    NO_HOST,
+    SERVICE,
     NameRecord,
     Scope,
     build_scope,
     parse_name_record,
 )
 from meshnet.features.dns.service import DISABLED_MESSAGE, DnsService, ServerState
+from meshnet.features.dns.service_table import parse_derived_name
 from meshnet.features.dns.sources import NameChannels
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.entry import Entry
@@ -42,12 +45,15 @@ _ROWS_PER_BATCH = 200
 
 _MAX_SHOWN = 4
 
+_RowState = State | Literal["omitted", "stopped"]
+
 
 class NameReport(TypedDict):
     """A DNS name and address in an API response. ``kind`` is the endpoint's kind, or ``added``.
 
-    Only the lookup of a name has the states ``omitted``, for a record to which others are
-    preferred, and ``stopped``, for a tombstone, which has no address.
+    A VIP has the kind ``service`` and no host. The state ``omitted`` marks a record to which others
+    are preferred, and ``stopped`` a tombstone, which has no address. Only the lookup of a name has
+    them, except that a host that cannot balance lists each VIP as omitted.
     """
 
     name: str
@@ -55,7 +61,7 @@ class NameReport(TypedDict):
     kind: str
     host: str
     peer: str
-    state: State | Literal["omitted", "stopped"]
+    state: _RowState
     health: str
     network: str
     project: str
@@ -126,7 +132,11 @@ async def _look_up_name(node: Node, name: str, scope: Scope = MESH_WIDE) -> list
     # A record encodes a name after its length. A prefix of the query may be a name that the rest
     # qualifies, or the first label of a host's nickname; the feed includes all hosts.
     prefixes = (b".".join(labels[:end]) for end in range(1, len(labels) + 1))
-    index = await _load_index(node, [bytes((len(each),)) + each for each in prefixes])
+    needles = [bytes((len(each),)) + each for each in prefixes]
+    # A service's key, which its members' records hold, ends with its name.
+    service = parse_derived_name(labels).service[0]
+    needles += (bytes((len(service),)) + service, b"/" + service, b"/" + labels[0])
+    index = await _load_index(node, needles)
     records, answers = index.resolve(labels, scope)
     chosen, nicknames = {(id(record), address) for record, address in answers}, _get_nicknames(node)
     rows = []
@@ -159,6 +169,11 @@ def _build_policy(node: Node) -> Change:
 async def _list_records(node: Node) -> Iterator[NameReport]:
     """Return all registered names, merging sorted batches lazily so as not to delay frames."""
     index, batches, nicknames = NameIndex(), list[list[NameReport]](), _get_nicknames(node)
+
+    def get_state(record: NameRecord, address: bytes) -> _RowState:
+        is_omitted = record.kind == SERVICE and not index.can_balance
+        return "omitted" if is_omitted else index.get_state(record, address)
+
     async with NameChannels(node.mesh) as channels, ChangeFeed(channels) as feed:
         async for kind, value in feed.changes():
             if kind != "listed":
@@ -166,7 +181,7 @@ async def _list_records(node: Node) -> Iterator[NameReport]:
             elif value[0] in nicknames:
                 host, entries = value
                 rows = (
-                    _build_row(record, name, address, index.get_state(record, address), nicknames)
+                    _build_row(record, name, address, get_state(record, address), nicknames)
                     for record in (parse_name_record(host, f) for f in entries.values() if f)
                     for name in record.names
                     for address in record.addresses
@@ -176,11 +191,11 @@ async def _list_records(node: Node) -> Iterator[NameReport]:
 
 
 def _get_nicknames(node: Node) -> dict[str, str]:
-    return {str(peer): nickname for peer, nickname in node.mesh.nicknames().items()}
+    return {NO_HOST: ""} | {str(peer): name for peer, name in node.mesh.nicknames().items()}
 
 
 def _build_row(
-    record: NameRecord, name: str, address: bytes, state: State, nicknames: Mapping[str, str]
+    record: NameRecord, name: str, address: bytes, state: _RowState, nicknames: Mapping[str, str]
 ) -> NameReport:
     return {
         "name": name,
@@ -237,10 +252,15 @@ async def _remove(node: Node, request: Request) -> object:
     if removed or was_reserved:
         return _build_result(node, name, removed)
     remaining = [row for row in await _look_up_name(node, name) if row["address"]]
-    locations = sorted({f"{row['address']} at {row['host']} ({row['kind']})" for row in remaining})
+    locations = sorted(set(map(_describe_location, remaining)))
     detail = f"it has {', '.join(locations[:_MAX_SHOWN])}" if locations else "the name is unknown"
     warning = f"no record of {name} was removed: {detail}"
     return _build_result(node, name, removed) | {"warnings": [warning]}
+
+
+def _describe_location(row: NameReport) -> str:
+    host = f" at {row['host']}" if row["peer"] else ""
+    return f"{row['address']}{host} ({row['kind']})"
 
 
 def _build_result(node: Node, name: str, addresses: list[Address]) -> dict[str, object]:

@@ -22,10 +22,12 @@ from meshnet.features.dns.hostnames import is_servable_name
 from meshnet.features.dns.index import Change
 from meshnet.features.dns.reachability import Reachability
 from meshnet.features.dns.records import HOST, STOPPED
+from meshnet.features.dns.service_feed import ServiceFeed
 from meshnet.features.dns.sources import NameChannels
 from meshnet.features.endpoints.aliases import ALIASES
+from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.endpoints.endpoints import CHANNEL
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.entry import READY, Entry
 from meshnet.features.endpoints.stopped import STOPPED_NAMES, build_tombstone
 from meshnet.features.endpoints.table import EndpointTable, decode_slot
 from meshnet.features.ipam import BOOK
@@ -96,19 +98,25 @@ class ChangeFeed:
         self._undescribed: dict[bytes, Entry] = {}
         """The new local containers whose runtime may yet report a Compose project, by slot."""
         self._is_syncing = True
+        self._catalog = get_catalog(self._mesh)
+        self._services = ServiceFeed(self._catalog, self._has_needle if needles else bool)
 
     async def __aenter__(self) -> Self:
         await self._channels.wait_until_loaded()
         self._loading_deadline = clock.now() + _MAX_LOADING_S
         self._tasks.spawn(self._watch_events())
+        self._services.mark_changed(self._catalog.services)
+        self._catalog.on_change.append(self._handle_service_changes)
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._catalog.on_change.remove(self._handle_service_changes)
         await self._tasks.cancel_all()
 
     async def wait(self) -> None:
         """Wait until the mesh's DNS records may have changed, or for at most one poll interval."""
-        is_in_transition = self._is_syncing or self._provisional or self._restarting
+        has_deadline = self._provisional or self._restarting or self._services.is_expecting
+        is_in_transition = self._is_syncing or has_deadline
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(
                 _TRANSITION_INTERVAL_S if is_in_transition else POLL_INTERVAL_S
@@ -121,15 +129,23 @@ class ChangeFeed:
         """Yield the DNS record changes not yet sent. Use one iterator at a time; exhaust it."""
         await asyncio.sleep(0)  # Process pending events, such as the initial reachability.
         now = clock.now()
-        is_loading = self._channels.is_loading and now < self._loading_deadline
+        is_loading = self._channels.is_loading or self._catalog.is_loading
+        is_loading &= now < self._loading_deadline
         self._is_syncing &= is_loading or self._peers.is_syncing(now)
         for change in self._diff_global_state():
             yield change
+        for change in self._services.diff():
+            yield change
+            await asyncio.sleep(0)
         changed, self._changed = self._changed, set()
         for host in changed:
             for source, channel in self._sources.items():
                 for entries in self._diff_host(source, channel.value, host):
                     if entries:
+                        # The consumer must not answer with a record whose service is expected.
+                        if (expected := self._services.announce()) is not None:
+                            self._sent["expected"] = expected
+                            yield "expected", expected
                         yield "listed", [str(host), entries]
                     await asyncio.sleep(0)
         while self._provisional and self._provisional[0][0] <= now:
@@ -140,9 +156,17 @@ class ChangeFeed:
             self._polled_at = clock.now()
             for change in self._diff_unlisted_hosts():
                 yield change
-        latest = {"undescribed": self._list_undescribed_addresses(), "syncing": self._is_syncing}
+        latest = {
+            "undescribed": self._list_undescribed_addresses(),
+            "expected": self._services.expire(clock.now()),
+            "syncing": self._is_syncing,
+        }
         for change in self._diff_values(latest):
             yield change
+
+    def _handle_service_changes(self, keys: Collection[str]) -> None:
+        self._services.mark_changed(keys)
+        self._wakeup.set()
 
     async def _watch_events(self) -> None:
         kinds = ChannelChanged, PeerReachable, PeerGone, PeerRemoved
@@ -175,6 +199,7 @@ class ChangeFeed:
         current: dict[str, object] = {
             "reachable": served,
             "restarting": sorted(map(str, self._restarting)),
+            "balancing": self._catalog.can_balance,
         }
         if self._owners_changed:
             self._owners_changed = False
@@ -201,14 +226,15 @@ class ChangeFeed:
         for number, key in enumerate(sent | slots, 1):
             slot, before = slots.get(key, b""), sent.get(key, b"")
             if slot != before:
-                entry = _decode(slot)
+                entry, previous = _decode(slot), _decode(before)
                 entries[source + key.hex()] = entry and self._encode(source, host, entry)
                 if source == _ENDPOINTS:
                     self._track_host_slot(host, key, entry)
+                    self._services.track((host, key), previous, entry, clock.now())
                 if source == _ENDPOINTS and host == self._mesh.name:
                     self._track_description(key, entry)
                 if source in (_ENDPOINTS, _ALIASES):
-                    entries |= self._add_provisional_tombstone(host, _decode(before), entry)
+                    entries |= self._add_provisional_tombstone(host, previous, entry)
             if len(entries) >= _DECODE_BATCH or number % _COMPARE_BATCH == 0:
                 yield entries
                 entries = {}
@@ -310,6 +336,7 @@ def _encode_record(
         "health": entry.health,
         "local_addresses": [each.packed.hex() for each in entry.local_addresses if is_local],
         "is_scope_pending": is_docker and not (entry.image and entry.network),
+        "memberships": [[m.service, m.state == READY, m.ports] for m in entry.memberships],
     }
     optional = {key: value for key, value in optional.items() if value}
     if not (valid or optional) or not (entry.addresses or entry.kind == STOPPED):

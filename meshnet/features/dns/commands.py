@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 _UNSERVED_REASONS = {
     "out of reach": "its host {host} is unreachable: see meshnet explain {host}",
     "not held": "{host} maps it to {address}, which belongs to another host: see meshnet status",
+    "omitted": "its service has no ready backend: see meshnet service ls",
     "stopped": "its container on {host} has stopped; to release the name, run there: "
     "meshnet dns remove {name}",
 }
@@ -93,6 +94,6 @@ def _build_listing(rows: Sequence[NameReport]) -> Listing:
     listing = Listing("NAME", "ADDRESS", "KIND", "HOST", "STATE", *extra, optional=("KIND",))
     for row, scope in zip(rows, scopes, strict=True):
         state = (row["state"] == "ok" and row.get("health")) or row["state"]
-        cells = row["name"], row["address"], row["kind"], row["host"], state
+        cells = row["name"], row["address"], row["kind"], row["host"] or "-", state
         add_row(listing, *cells, *([scope or "-"] if extra else []))
     return listing

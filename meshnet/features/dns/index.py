@@ -12,12 +12,13 @@ from ipaddress import ip_address
 from operator import attrgetter, itemgetter
 from typing import Any, Literal, NamedTuple
 
-from meshnet.features.dns.hostnames import Labels, split_labels
+from meshnet.features.dns.hostnames import Labels, is_valid_name, split_labels
 from meshnet.features.dns.records import (
     ADDED,
     ALIAS,
     HOST,
     MESH_WIDE,
+    SERVICE,
     STOPPED,
     NameRecord,
     RecordTable,
@@ -25,6 +26,15 @@ from meshnet.features.dns.records import (
     build_scope,
     parse_name_record,
     remove_records,
+)
+from meshnet.features.dns.service_table import (
+    TASKS,
+    DerivedName,
+    ServiceTable,
+    Target,
+    build_backend_label,
+    parse_derived_name,
+    qualify_name,
 )
 
 Change = tuple[str, Any]
@@ -34,6 +44,8 @@ Change = tuple[str, Any]
 - ``restarting``: those among them that are unreachable, but expected to return.
 - ``syncing``: true while the mesh may have names that the index lacks.
 - ``undescribed``: the addresses of new local containers whose Compose project may yet be reported.
+- ``expected``: ``[name, project]`` for each service that may be about to exist.
+- ``balancing``: false if this host cannot balance, so a service's name stands for its backends.
 - ``policy``: ``[is_unscoped, merges_hosts]``, the settings of the module `policy`.
 - ``owners``: ``[first, last, host or ""]`` for each address interval in the mesh's ranges.
 - ``listed``: ``[host, {key: the input of parse_name_record, or null if removed}]``.
@@ -83,6 +95,10 @@ class NameIndex:
         self._by_local_address: dict[bytes, list[NameRecord]] = {}
         self._parents: Counter[Labels] = Counter()
         self._pending_count = 0
+        self._services = ServiceTable()
+        self._expected: dict[bytes, set[str]] = {}
+        """The projects of the services that may be about to exist, by name."""
+        self.can_balance = True
 
     def __len__(self) -> int:
         """Return the number of registered DNS names, including those that are not served."""
@@ -98,18 +114,37 @@ class NameIndex:
         """Resolve ``name`` for a client in ``scope``.
 
         A registered name takes precedence over a container's host name, and both over a qualified
-        name, so that a derived name never changes what a registered name resolves to.
+        name, so that a derived name never changes what a registered name resolves to. The names of
+        a service's backends come last.
         """
+        if records := self._find_records(name, scope):
+            return self._select(records)
+        derived = parse_derived_name(name)
+        if derived.protocol or not derived.is_tasks:
+            return Resolution()
+        resolution = self._select_backends(self._find_services(derived.service, scope))
+        if not derived.backend:
+            return resolution
+        records = [r for r in resolution.records if build_backend_label(r) == derived.backend]
+        return Resolution(records, [each for each in resolution.answers if each[0] in records])
+
+    def _find_records(self, name: Labels, scope: Scope) -> Sequence[NameRecord]:
         search_order = [] if self._is_unscoped else scope.list_search_order()
+        substitute = self._services.substitute
         for live, stopped in (self._names, self._hostnames):
             for each in search_order:
-                if records := live.find(name, each):
-                    return self._select(records)
+                records = live.find(name, each)
+                # A service without a network is on all of them.
+                if not each.project and (mesh_wide := self._services.find_mesh_wide(name)):
+                    records = [*records, *mesh_wide]
+                if records:
+                    return substitute(name, records, each)
                 if records := stopped.find(name, each):
-                    return self._select_successors(records, live.find(name), scope)
+                    successors = _find_successors(records, live.find(name), scope)
+                    return substitute(name, successors or records, each)
             if records := live.find(name):
-                return self._select(records)
-        return self._resolve_qualified(name)
+                return substitute(name, records)
+        return self._find_qualified(name)
 
     def depends_on_scope(self, name: Labels) -> bool:
         """Return True if containers of more than one scope have, or had, the name ``name``."""
@@ -126,35 +161,27 @@ class NameIndex:
         """Return True if other DNS names exist below ``name``, as for an empty non-terminal."""
         return name in self._parents
 
-    def _resolve_qualified(self, name: Labels) -> Resolution:
+    def _find_qualified(self, name: Labels) -> Sequence[NameRecord]:
         if name[-1] == b"localhost":
-            return Resolution()
+            return ()
         if name[-1] == HOST.encode() and (
             hosts := [each for each in self._names.live.find(name[:-1]) if each.kind == HOST]
         ):
-            return self._select(hosts)
+            return hosts
         for live, stopped in (self._names, self._hostnames):
             for at in range(len(name) - 1, 0, -1):
                 if (base := name[:at]) in live.by_name or base in stopped.by_name:
                     for scope in _parse_qualifier(name[at:]):
                         if records := live.find(base, scope) or stopped.find(base, scope):
-                            return self._select(records)
-        return Resolution()
-
-    def _select_successors(
-        self, stopped: Sequence[NameRecord], live: Iterable[NameRecord], scope: Scope
-    ) -> Resolution:
-        """Resolve a name whose containers have stopped to what has replaced them, if anything."""
-        stopped_at = max(each.since for each in stopped)
-        successors = [
-            each
-            for each in live
-            if each.since >= stopped_at and each.kind != HOST and not scope.excludes(each)
-        ]
-        return self._select(successors or stopped)
+                            return self._services.substitute(base, records, scope)
+        return ()
 
     def _select(self, records: Sequence[NameRecord]) -> Resolution:
         """Choose the served addresses of the fittest among the records that share a name."""
+        if not self.can_balance and (services := [r for r in records if r.kind == SERVICE]):
+            backends = self._select_backends(services)
+            others = self._select([each for each in records if each.kind != SERVICE])
+            return Resolution([*records, *backends.records], [*backends.answers, *others.answers])
         answers = [(r, a) for r in records for a in r.addresses if self.get_state(r, a) == "ok"]
         if len(records) > 1 and answers:
             if not self._merges_hosts and any(r.kind not in (HOST, ADDED) for r, _ in answers):
@@ -165,6 +192,58 @@ class NameIndex:
             best = min(ranks)
             answers = [each for each, rank in zip(answers, ranks, strict=True) if rank == best]
         return Resolution(records, answers)
+
+    # Services.
+
+    def find_targets(self, name: Labels, scope: Scope = MESH_WIDE) -> list[Target]:
+        """Return the SRV records (RFC 2782) at and below ``name`` for a client in ``scope``."""
+        derived = parse_derived_name(name)
+        if derived.service != name and self._find_records(name, scope):
+            return []
+        services = () if derived.backend else self._find_services(derived.service, scope)
+        targets = (each for service in services for each in self._iter_targets(service, derived))
+        return list(dict.fromkeys(targets))
+
+    def expects_service(self, name: Labels, scope: Scope = MESH_WIDE) -> bool:
+        """Return True if a service that may be about to exist would change what ``name`` means."""
+        if not (projects := self._expected.get(name[0])):
+            return False
+        if scope.project and len(name) == 1:
+            projects = projects & {scope.project, ""}
+        return bool(projects - {each.project for each in self._find_services(name, scope)})
+
+    def _find_services(self, name: Labels, scope: Scope) -> list[NameRecord]:
+        return [each for each in self._find_records(name, scope) if each.kind == SERVICE]
+
+    def _select_backends(self, services: Sequence[NameRecord]) -> Resolution:
+        members = {id(r): r for each in services for r in self._services.list_members(each)}
+        eligible = (record for each in services for record in self._list_eligible(each))
+        answers = [(r, address) for r in eligible for address in self._list_served(r)]
+        return Resolution(list(members.values()), answers)
+
+    def _list_eligible(self, service: NameRecord) -> list[NameRecord]:
+        """Return the ready backends; those of restarting hosts only if there is no other."""
+        members = self._services.list_members(service)
+        ready = [r for r in members if r.memberships[service.key].is_ready and self._list_served(r)]
+        return [each for each in ready if each.host not in self._restarting] or ready
+
+    def _list_served(self, record: NameRecord) -> tuple[bytes, ...]:
+        return tuple(each for each in record.addresses if self.get_state(record, each) == "ok")
+
+    def _iter_targets(self, service: NameRecord, derived: DerivedName) -> Iterator[Target]:
+        qualified = qualify_name(service)
+        name = split_labels(qualified) if is_valid_name(qualified) else derived.service
+        if self.can_balance and not derived.is_tasks:
+            for _, port, _ in filter(derived.matches, service.ports):
+                yield Target(port, name, service.addresses)
+            return
+        offered = {each[:2] for each in service.ports}
+        for backend in self._list_eligible(service):
+            target_name = build_backend_label(backend), TASKS, *name
+            ports = backend.memberships[service.key].ports or service.ports
+            for is_udp, port, target in filter(derived.matches, ports):
+                if (is_udp, port) in offered:
+                    yield Target(target, target_name, self._list_served(backend))
 
     # Lookups by address.
 
@@ -183,6 +262,8 @@ class NameIndex:
 
     def list_names(self, record: NameRecord) -> Sequence[str]:
         """Return the names with which a reverse lookup identifies ``record``."""
+        if record.kind == SERVICE:
+            return list(filter(is_valid_name, [qualify_name(record)])) or record.names
         if record.kind == HOST:
             return [f"{n}.{HOST}" if self._is_shadowed(n) else n for n in record.names]
         return record.names or ([record.hostname] if record.hostname else [])
@@ -230,7 +311,7 @@ class NameIndex:
         return intervals[at - 1][2] if at and address <= intervals[at - 1][1] else None
 
     def get_state(self, record: NameRecord, address: bytes) -> State:
-        if record.host not in self._reachable:
+        if record.host not in self._reachable and record.kind != SERVICE:
             return "out of reach"
         if record.must_be_owned and (self.find_owner(address) or record.host) != record.host:
             return "not held"
@@ -248,6 +329,12 @@ class NameIndex:
             self.is_syncing = value
         elif kind == "undescribed":
             self._undescribed = set(map(bytes.fromhex, value))
+        elif kind == "expected":
+            self._expected = {}
+            for name, project in value:
+                self._expected.setdefault(name.encode(), set()).add(project)
+        elif kind == "balancing":
+            self.can_balance = value
         elif kind == "policy":
             self._is_unscoped, self._merges_hosts = value
         elif kind == "owners":
@@ -271,7 +358,8 @@ class NameIndex:
     def _add(self, record: NameRecord) -> None:
         for table, name in self._iter_table_keys(record):
             table.add(name, record)
-        for address in record.addresses:
+        self._services.add(record)
+        for address in record.addresses + record.unadvertised:
             self._by_address.setdefault(address, []).append(record)
         for address in record.local_addresses:
             self._by_local_address.setdefault(address, []).append(record)
@@ -285,7 +373,9 @@ class NameIndex:
         keys = [key for each in removed for key in self._iter_table_keys(each)]
         for table in (*self._names, *self._hostnames):
             table.remove({name for each, name in keys if each is table}, ids)
-        remove_records(self._by_address, {a for r in removed for a in r.addresses}, ids)
+        self._services.remove(removed)
+        addresses = {address for r in removed for address in r.addresses + r.unadvertised}
+        remove_records(self._by_address, addresses, ids)
         remove_records(self._by_local_address, {a for r in removed for a in r.local_addresses}, ids)
         for parent in (parent for each in removed for parent in _iter_parents(each)):
             self._parents[parent] -= 1
@@ -298,6 +388,20 @@ class NameIndex:
         for namespace, names in ((self._names, record.names), (self._hostnames, hostnames)):
             table = namespace.stopped if record.kind == STOPPED else namespace.live
             yield from ((table, split_labels(name)) for name in names)
+
+
+def _find_successors(
+    stopped: Sequence[NameRecord], live: Iterable[NameRecord], scope: Scope
+) -> list[NameRecord]:
+    """Return the records that have replaced a name's stopped containers."""
+    stopped_at = max(each.since for each in stopped)
+    return [
+        each
+        for each in live
+        if each.since >= stopped_at
+        and each.kind not in (HOST, SERVICE)
+        and not scope.excludes(each)
+    ]
 
 
 def _parse_qualifier(labels: Labels) -> list[Scope]:

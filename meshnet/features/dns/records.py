@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar
 
 from meshnet.features.dns.hostnames import Labels
@@ -13,9 +14,23 @@ HOST, ADDED, STOPPED = "host", "added", "stopped"
 """The kinds of records that are not a running container's."""
 ALIAS = "alias"
 """The kind of a record that holds further names of a running container."""
+SERVICE = "service"
+"""The kind of a service's record, whose addresses are VIPs."""
+NO_HOST = ""
+"""The host of a service's record, which is served whichever hosts are reachable."""
+
+Port = tuple[bool, int, int]
+"""Whether a port is UDP, its number at the VIP, and its number at a backend."""
 
 # Scanning this many records is as fast as a lookup in a grouped copy of them.
 _MAX_SCANNED = 8
+
+
+class BackendState(NamedTuple):
+    """A container's state in one service. Its ``ports``, if any, override the service's."""
+
+    is_ready: bool
+    ports: tuple[Port, ...]
 
 
 class NameRecord(NamedTuple):
@@ -38,6 +53,13 @@ class NameRecord(NamedTuple):
     local_addresses: tuple[bytes, ...] = ()
     is_scope_pending: bool = False
     """True for a local container that its runtime has not described yet."""
+    memberships: Mapping[str, BackendState] = MappingProxyType({})
+    """The container's state in each service that selects it, by the service's key."""
+    key: str = ""
+    """A service's key. Only services have this field and the following ones."""
+    ports: tuple[Port, ...] = ()
+    unadvertised: tuple[bytes, ...] = ()
+    """The VIPs that only reverse lookups know."""
 
 
 def parse_name_record(host: str, fields: Any) -> NameRecord:
@@ -45,6 +67,13 @@ def parse_name_record(host: str, fields: Any) -> NameRecord:
     kind, names, addresses, must_be_owned, *rest = fields
     optional = dict(*rest)
     optional["local_addresses"] = _parse_addresses(optional.get("local_addresses", ()))
+    if memberships := optional.get("memberships"):
+        optional["memberships"] = {
+            key: BackendState(is_ready, _parse_ports(ports)) for key, is_ready, ports in memberships
+        }
+    if kind == SERVICE:
+        optional["ports"] = _parse_ports(optional["ports"])
+        optional["unadvertised"] = _parse_addresses(optional["unadvertised"])
     return NameRecord(
         host, kind, tuple(names), _parse_addresses(addresses), must_be_owned, **optional
     )
@@ -52,6 +81,10 @@ def parse_name_record(host: str, fields: Any) -> NameRecord:
 
 def _parse_addresses(texts: Iterable[str]) -> tuple[bytes, ...]:
     return tuple(map(bytes.fromhex, texts))
+
+
+def _parse_ports(ports: Iterable[Sequence[Any]]) -> tuple[Port, ...]:
+    return tuple((is_udp, port, target) for is_udp, port, target in ports)
 
 
 class Scope(NamedTuple):

@@ -11,6 +11,7 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
 from meshnet.features.dns.reachability import Reachability
+from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
 from meshnet.features.endpoints.endpoints import CHANNEL, Endpoints
 from meshnet.features.endpoints.index import Slot
 from meshnet.features.endpoints.table import EndpointTable, decode_slot
@@ -31,7 +32,8 @@ class _Subscription:
 class Follower:
     """Follows the endpoints and their hosts' reachability, as an async context manager.
 
-    Its owner supplies the services through `put_service`.
+    Its owner supplies the services through `put_service`, which also lists them in the mesh's
+    catalog. They stay there after the exit, so that DNS knows them until the node has stopped.
     """
 
     def __init__(self, endpoints: Endpoints) -> None:
@@ -46,18 +48,24 @@ class Follower:
         self._subscriptions: list[_Subscription] = []
         self._wakeup = asyncio.Event()
         self._tasks = Tasks("services")
+        self._catalog = get_catalog(self._mesh)
+        for key in list(self._catalog.services):
+            self._catalog.put(key, None)
 
     async def __aenter__(self) -> Self:
         await self._mesh.channel(CHANNEL.name, EndpointTable).wait_consistent()
+        self._catalog.is_loading = True
         self._tasks.spawn(self._watch_events())
         self._tasks.spawn(self._process_changes())
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._catalog.is_loading = False
         await self._tasks.cancel_all()
 
     def put_service(self, id_: ServiceId, service: Service | None) -> None:
         """Add, change or, for None, remove a service."""
+        self._catalog.put(id_.key, service and _summarise(service))
         self._announce(self.directory.put_service(id_, service))
 
     async def changes(self) -> AsyncIterator[set[ServiceId]]:
@@ -115,6 +123,7 @@ class Follower:
             self._announce(self.directory.set_reachability(self._peers.reachable, restarting))
             if not (self._peers.is_syncing(clock.now()) or self._mesh.is_syncing):
                 self.loaded.set()
+                self._catalog.is_loading = False
             is_in_transition = restarting or not self.loaded.is_set()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TRANSITION_INTERVAL_S if is_in_transition else None):
@@ -129,3 +138,8 @@ class Follower:
         async for key in iter_cooperatively(changed):
             entry = decode_slot(slots.get(key, b""))
             self._announce(self.directory.put_endpoint(Slot(host, key), entry))
+
+
+def _summarise(service: Service) -> ServiceSummary:
+    ports = tuple((p.protocol == "udp", p.port, p.target) for p in service.definition.ports)
+    return ServiceSummary(*service.id, service.addresses, service.advertised, ports)

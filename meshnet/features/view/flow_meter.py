@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import struct
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple, TypeVar
 
@@ -104,6 +104,8 @@ class FlowMeter:
         self.own_mac = b""
         self.own_addresses: frozenset[bytes] = frozenset()
         """The host's overlay addresses, in packed form."""
+        self.vips: Container[bytes] = ()
+        """The addresses of the mesh's services, in packed form."""
         self._listeners: dict[tuple[bytes, int], None] = {}
         self._fragment_ports: dict[tuple[int, bytes, bytes], tuple[int, int]] = {}
         """Ports of the latest first IP fragment, which the following fragments inherit."""
@@ -144,6 +146,8 @@ class FlowMeter:
         """Return a packet's flow key and True if the server sent it, or None to ignore it."""
         if _LINK_LOCAL in (direction.source[:2], direction.destination[:2]):
             return None  # Link-local traffic is kernel control traffic.
+        if direction.source in self.vips or direction.destination in self.vips:
+            return None  # A balanced connection is sampled with its backend's address.
         source = self._format_address(direction.source, direction.macs[6:])
         destination = self._format_address(direction.destination, direction.macs[:6])
         protocol = _PROTOCOLS.get(direction.protocol) or str(direction.protocol)

@@ -12,6 +12,7 @@ from typing import NoReturn
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks, wait_readable
+from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.view.flow_meter import (
     HANDSHAKE,
     MIN_LONG_FRAME_BYTES,
@@ -37,6 +38,7 @@ class Sampler:
 
     def __init__(self, mesh: Mesh, *, is_enabled: bool) -> None:
         self.meter = FlowMeter()
+        self.meter.vips = get_catalog(mesh).packed_addresses
         self.overlay: tuple[Address, ...] = ()
         self.since: float | None = None
         """When sampling started. While it is None, `inactive_reason` explains why."""

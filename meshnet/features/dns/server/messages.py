@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from meshnet.features.dns.hostnames import Labels
 
-A, NS, SOA, PTR, TXT, AAAA, OPT, IXFR, AXFR, ANY = 1, 2, 6, 12, 16, 28, 41, 251, 252, 255
+A, NS, SOA, PTR, TXT, AAAA, SRV, OPT = 1, 2, 6, 12, 16, 28, 33, 41
+IXFR, AXFR, ANY = 251, 252, 255
 IN = 1
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 1, 2, 3, 4, 5, 16
 
@@ -28,6 +29,7 @@ _CHECKING_DISABLED, _RCODE = 0x0010, 0x000F
 _ECHOED_FLAGS = _OPCODE | _RECURSION_DESIRED | _CHECKING_DISABLED
 _DNSSEC_OK = 0x8000
 _POINTER = 0xC000
+MAX_POINTER_OFFSET = 0x3FFF
 
 _HEADER = struct.Struct(">2sHHHHH")
 _QUESTION = struct.Struct(">HH")
@@ -35,6 +37,9 @@ _RECORD = struct.Struct(">HHHIH")
 """A resource record header whose name is a compression pointer."""
 _RECORD_FIELDS = struct.Struct(">HHIH")
 """The type, class, TTL and data length that follow a resource record's name."""
+_SRV = struct.Struct(">HHH")
+"""The priority, weight and port of an SRV record."""
+SRV_TARGET_OFFSET = _RECORD.size + _SRV.size
 _OPT = struct.Struct(">BHHBBHH")
 """Root name, type, payload size, extended RCODE, version, flags and length of the options."""
 # The SOA values of RFC 6303 section 3 for locally served zones; there are no zone transfers.
@@ -159,10 +164,12 @@ def pack_response(
     records: Iterable[bytes] = (),
     authority: bytes = b"",
     max_bytes: int = CLASSIC_UDP_BYTES,
+    additional: Iterable[list[bytes]] = (),
 ) -> bytes:
     """Build a DNS response that echoes the question exactly, with as many ``records`` as fit.
 
     A truncated response keeps its records, because musl before 1.2.4 does not retry over TCP.
+    Each group of ``additional`` records is included only if all of it fits (RFC 2181 section 9).
     """
     flags = _RESPONSE | _RECURSION_AVAILABLE | query.flags & _ECHOED_FLAGS | code & _RCODE
     if code in (NOERROR, NXDOMAIN):
@@ -176,14 +183,25 @@ def pack_response(
             flags |= _TRUNCATED
             break
         fitting.append(record)
-    message = query.message
-    header = _HEADER.pack(message[:ID_BYTES], flags, 1, len(fitting), bool(authority), bool(edns))
-    return b"".join((header, message[HEADER_BYTES : query.end], *fitting, authority, edns))
+    extra = []
+    for group in additional:
+        max_bytes -= sum(map(len, group))
+        if max_bytes < 0:
+            break
+        extra += group
+    message, extra_count = query.message, len(extra) + bool(edns)
+    header = _HEADER.pack(message[:ID_BYTES], flags, 1, len(fitting), bool(authority), extra_count)
+    return b"".join((header, message[HEADER_BYTES : query.end], *fitting, authority, *extra, edns))
 
 
 def pack_record(type_: int, ttl_s: int, data: bytes, name_at: int = HEADER_BYTES) -> bytes:
     """Encode a DNS resource record for the query name, or for its suffix at offset ``name_at``."""
     return _RECORD.pack(_POINTER | name_at, type_, IN, ttl_s, len(data)) + data
+
+
+def pack_srv(ttl_s: int, port: int, target: bytes) -> bytes:
+    """Encode an SRV record. All have the same priority and weight, so clients choose at random."""
+    return pack_record(SRV, ttl_s, _SRV.pack(0, 1, port) + target)
 
 
 def pack_soa(ttl_s: int, zone_at: int) -> bytes:

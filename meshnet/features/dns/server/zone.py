@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from meshnet.features.dns.server.messages import (
     IN,
     IXFR,
     MAX_NAME_BYTES,
+    MAX_POINTER_OFFSET,
     MAX_TCP_BYTES,
     NOERROR,
     NOTIMP,
@@ -28,6 +29,8 @@ from meshnet.features.dns.server.messages import (
     PTR,
     REFUSED,
     SOA,
+    SRV,
+    SRV_TARGET_OFFSET,
     A,
     MalformedQuery,
     Query,
@@ -36,9 +39,11 @@ from meshnet.features.dns.server.messages import (
     pack_record,
     pack_response,
     pack_soa,
+    pack_srv,
     parse_query,
     parse_reverse_name,
 )
+from meshnet.features.dns.service_table import Target, parse_derived_name
 
 Tally = tuple[str, str]
 """The (query type, result) labels of a counter; docs/guides/dns.md lists them."""
@@ -51,7 +56,7 @@ _ENTRY_OVERHEAD_BYTES = 150
 # Beyond this many round-robin positions, all of them are reset.
 _MAX_ROTATIONS = 10_000
 # Other types count as `other`, to limit the metric's cardinality.
-_TYPES = {A: "A", AAAA: "AAAA", PTR: "PTR", 15: "MX", 16: "TXT", 33: "SRV", 65: "HTTPS"}
+_TYPES = {A: "A", AAAA: "AAAA", PTR: "PTR", 15: "MX", 16: "TXT", SRV: "SRV", 65: "HTTPS"}
 _TYPE_BY_LENGTH = {4: A, 16: AAAA}
 _LOOPBACK_ADDRESSES = ip_address("127.0.0.1").packed, ip_address("::1").packed
 
@@ -62,13 +67,14 @@ class _LookupResult(NamedTuple):
     exists: bool
     records: list[bytes]
     zone: int
+    additional: Sequence[list[bytes]] = ()
 
 
 class Deferred(NamedTuple):
     """A query that the index cannot answer correctly yet, and that the caller should retry.
 
-    If the wait ``is_optional``, the client may not have a Compose project at all. A retry with
-    ``is_final`` then answers from what is known.
+    If the wait ``is_optional``, the client may not have a Compose project at all, or an expected
+    service may never exist. A retry with ``is_final`` then answers from what is known.
     """
 
     query: Query
@@ -130,10 +136,10 @@ class Zone:
             return self.build_error(query, NOTIMP, "refused")
         max_bytes = MAX_TCP_BYTES if over_tcp else query.udp_bytes
         if (query.name, query.type) not in view.rotated:
-            found = self._find(query, view.scope, view.is_project_pending and not is_final)
+            found = self._find(query, view, is_final)
             if not isinstance(found, _LookupResult):
                 return found
-            if len(found.records) < 2 or query.type == PTR:
+            if len(found.records) < 2 or query.type in (PTR, SRV):
                 return self._respond_and_cache(view, query, found, max_bytes, over_tcp)
             self._start_rotation(view, query, found.records)
         return self._respond_round_robin(view, query, max_bytes)
@@ -167,7 +173,9 @@ class Zone:
         self, view: _View, query: Query, found: _LookupResult, max_bytes: int, over_tcp: bool
     ) -> bytes:
         if found.records:
-            response = pack_response(query, NOERROR, found.records, b"", max_bytes)
+            response = pack_response(
+                query, NOERROR, found.records, b"", max_bytes, found.additional
+            )
             result = _classify_response(response)
         else:
             code, result = (NOERROR, "no_data") if found.exists else (NXDOMAIN, "no_name")
@@ -202,18 +210,12 @@ class Zone:
 
     # Lookups. They return the query itself if its name is outside this zone.
 
-    def _find(
-        self, query: Query, scope: Scope | None, awaits_project: bool
-    ) -> _LookupResult | Query | Deferred:
+    def _find(self, query: Query, view: _View, is_final: bool) -> _LookupResult | Query | Deferred:
         name, type_ = query.name, query.type
         if name[-len(self._domain) :] == self._domain:
             if not (short := name[: -len(self._domain)]):
                 return _LookupResult(True, self._build_apex_records(type_), 0)
-            addresses = self._find_addresses(query, short, scope, awaits_project)
-            if isinstance(addresses, Deferred):
-                return addresses
-            exists = bool(addresses) or self._index.has_descendants(short)
-            return _LookupResult(exists, self._build_address_records(addresses, type_), len(short))
+            return self._find_in_domain(query, short, view, is_final)
         # RFC 6761 sections 6.3 and 6.4: a caching server answers these two domains itself.
         if name[-1:] == (b"localhost",):
             records = self._build_address_records(_LOOPBACK_ADDRESSES, type_)
@@ -223,7 +225,7 @@ class Zone:
         # For resolvers without a search list, such as Docker's embedded one. The label may also be
         # a top-level domain, whose other records must stay visible.
         if len(name) == 1 and type_ in (A, AAAA):
-            addresses = self._find_addresses(query, name, scope, awaits_project)
+            addresses = self._find_addresses(query, name, view, is_final)
             if isinstance(addresses, Deferred):
                 return addresses
             if addresses:
@@ -231,14 +233,45 @@ class Zone:
         address = parse_reverse_name(name)
         return self._find_names(query, address) if address else query
 
+    def _find_in_domain(
+        self, query: Query, name: Labels, view: _View, is_final: bool
+    ) -> _LookupResult | Deferred:
+        addresses = self._find_addresses(query, name, view, is_final)
+        if isinstance(addresses, Deferred):
+            return addresses
+        targets = []
+        if query.type == SRV or not addresses:
+            targets = self._index.find_targets(name, view.scope or MESH_WIDE)
+        derived = parse_derived_name(name)
+        # `_tcp.web` is an empty non-terminal.
+        if query.type == SRV and targets and (derived.port or not derived.protocol):
+            return self._build_srv_result(query, targets, len(name))
+        exists = bool(addresses or targets) or self._index.has_descendants(name)
+        return _LookupResult(exists, self._build_address_records(addresses, query.type), len(name))
+
+    def _build_srv_result(self, query: Query, targets: list[Target], zone: int) -> _LookupResult:
+        """Build SRV records, and address records whose names point at the targets in them."""
+        records, additional, offset = [], dict[Labels, list[bytes]](), query.end
+        for port, name, addresses in targets:
+            if len(packed := pack_name((*name, *self._domain))) > MAX_NAME_BYTES:
+                continue
+            records.append(pack_srv(self._ttl_s, port, packed))
+            if (name_at := offset + SRV_TARGET_OFFSET) <= MAX_POINTER_OFFSET:
+                additional.setdefault(name, self._build_address_records(addresses, ANY, name_at))
+            offset += len(records[-1])
+        return _LookupResult(True, records, zone, list(additional.values()))
+
     def _find_addresses(
-        self, query: Query, name: Labels, scope: Scope | None, awaits_project: bool
+        self, query: Query, name: Labels, view: _View, is_final: bool
     ) -> list[bytes] | Deferred:
         """Return the addresses of a name, unless data that is on its way may change them."""
-        index = self._index
-        if scope is None and index.depends_on_scope(name):
+        index, scope, service = self._index, view.scope, parse_derived_name(name).service
+        if scope is None and any(map(index.depends_on_scope, {name, service})):
             return Deferred(query)
-        if awaits_project and index.belongs_to_project(name):
+        if not is_final and (
+            (view.is_project_pending and any(map(index.belongs_to_project, {name, service})))
+            or index.expects_service(service, scope or MESH_WIDE)
+        ):
             return Deferred(query, is_optional=True)
         addresses = index.find_addresses(name, scope or MESH_WIDE)
         # A missing record could make the name nonexistent, or make it resolve in another scope.
@@ -256,9 +289,11 @@ class Zone:
         records = [pack_record(PTR, self._ttl_s, name) for name in valid]
         return _LookupResult(bool(names), records, 1)
 
-    def _build_address_records(self, addresses: Iterable[bytes], type_: int) -> list[bytes]:
+    def _build_address_records(
+        self, addresses: Iterable[bytes], type_: int, name_at: int = HEADER_BYTES
+    ) -> list[bytes]:
         return [
-            pack_record(_TYPE_BY_LENGTH[len(address)], self._ttl_s, address)
+            pack_record(_TYPE_BY_LENGTH[len(address)], self._ttl_s, address, name_at)
             for address in addresses
             if type_ in (_TYPE_BY_LENGTH[len(address)], ANY)
         ]

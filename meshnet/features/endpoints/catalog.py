@@ -1,0 +1,72 @@
+"""The names and VIPs of a mesh's services, for DNS, `meshnet ps` and the live view.
+
+The feature `services` writes the catalog. It depends on some of the readers, which therefore cannot
+import it. The backends are not listed here, because their own records hold their memberships.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakKeyDictionary
+
+if TYPE_CHECKING:
+    from meshnet.aio.mesh import Mesh
+    from meshnet.ids import Address
+
+
+class ServiceSummary(NamedTuple):
+    """A service's name, scope and addresses. ``ports`` has the form of `Membership.ports`."""
+
+    name: str
+    project: str
+    network: str
+    addresses: tuple[Address, ...]
+    advertised: tuple[Address, ...]
+    """The addresses with which DNS answers."""
+    ports: tuple[tuple[bool, int, int], ...]
+
+
+class ServiceCatalog:
+    """The services of one mesh, by the key that `Membership.service` holds."""
+
+    def __init__(self) -> None:
+        self.services: dict[str, ServiceSummary] = {}
+        self.packed_addresses: Counter[bytes] = Counter()
+        """The number of services that have each VIP or twin."""
+        self.is_loading = False
+        """True while the mesh may have services that the catalog lacks."""
+        self.can_balance = True
+        self.on_change: list[Callable[[Collection[str]], None]] = []
+        """Callbacks that receive the keys of the changed services."""
+
+    def put(self, key: str, service: ServiceSummary | None) -> None:
+        """Add, change or, for None, remove a service."""
+        if (previous := self.services.get(key)) == service:
+            return
+        for address in self.services.pop(key).addresses if previous else ():
+            self.packed_addresses[address.packed] -= 1
+            if not self.packed_addresses[address.packed]:
+                del self.packed_addresses[address.packed]
+        if service is not None:
+            self.services[key] = service
+            self.packed_addresses.update(address.packed for address in service.addresses)
+        self._notify((key,))
+
+    def set_balancing(self, can_balance: bool) -> None:
+        """Record whether this host balances. If it does not, DNS answers with the backends."""
+        self.can_balance = can_balance
+        self._notify(())
+
+    def _notify(self, keys: Collection[str]) -> None:
+        for callback in self.on_change:
+            callback(keys)
+
+
+_catalogs: WeakKeyDictionary[Mesh, ServiceCatalog] = WeakKeyDictionary()
+
+
+def get_catalog(mesh: Mesh) -> ServiceCatalog:
+    """Return the catalog of a mesh, which is empty until its services are opened."""
+    return _catalogs.setdefault(mesh, ServiceCatalog())
