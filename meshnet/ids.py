@@ -72,7 +72,9 @@ class ChannelId(NamedTuple):
     type: str
 
 
-POLICIES = ChannelId("policies", "policy-map")
+RECORD_MAP = "record-map"
+"""The name of the permanent channels' CRDT (wire.md section 6.13)."""
+POLICIES = ChannelId("policies", RECORD_MAP)
 """The channel of the native network policies (wire.md section 6.13)."""
 
 

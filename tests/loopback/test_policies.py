@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from meshnet import FileState, Mesh, MeshConfig, Policies
+from meshnet.aio.record_store import RecordStore
 from meshnet.client import Client
 from meshnet.errors import ApiError, DeliveryError, PolicyError
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
@@ -25,8 +26,7 @@ from meshnet.features.policy.messages import Refusal, Status
 from meshnet.features.policy.model import Verdict
 from meshnet.features.policy.native import policies as policies_module
 from meshnet.features.policy.native import rpc
-from meshnet.features.policy.native.store import PolicyStore
-from meshnet.ids import ENFORCES_POLICY
+from meshnet.ids import ENFORCES_POLICY, POLICIES
 from meshnet.node.api.server import ApiServer
 from support.kubernetes_hosts import wait_until
 from support.pages import page, python_blocks, section
@@ -104,7 +104,7 @@ async def start_site(socket_path, older=()):
             mesh.capabilities = ENFORCES_POLICY * is_capable
             await stack.enter_async_context(mesh)
             host = hosts[name] = ScriptedHost(
-                mesh, await stack.enter_async_context(PolicyStore(mesh))
+                mesh, await stack.enter_async_context(RecordStore(mesh, POLICIES))
             )
             if is_capable:
                 await stack.enter_async_context(
@@ -309,7 +309,11 @@ def test_a_restored_peer_changes_nothing_before_it_has_synced(tmp_path, monkeypa
                 yield policies
 
     async def apply_with_other(name, policy):
-        async with start("other") as other, start(name) as ours, PolicyStore(other.mesh) as store:
+        async with (
+            start("other") as other,
+            start(name) as ours,
+            RecordStore(other.mesh, POLICIES) as store,
+        ):
             other.mesh.connect(ours.mesh.address)
             await ours.mesh.wait_connected()
             await ours.apply(DB.replace("db", policy))

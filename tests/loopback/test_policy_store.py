@@ -1,4 +1,4 @@
-"""`PolicyStore` and the waits of `Mesh` on real sockets, also in a mesh with release 3f6db9c."""
+"""`RecordStore` and the waits of `Mesh` on real sockets, also in a mesh with release 3f6db9c."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from meshnet import FileState, Mesh, MeshConfig
+from meshnet.aio.record_store import RecordStore
 from meshnet.client import Client
 from meshnet.crdt import LwwMap
+from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import ApiError, LocalProtocolError, StateError
 from meshnet.features.policy.native import records
-from meshnet.features.policy.native.policy_map import PolicyMap
-from meshnet.features.policy.native.store import PolicyStore
 from meshnet.ids import ENFORCES_POLICY, POLICIES
 from meshnet.testing import MemoryState
 from support.former_release import SECOND_RELEASE, environment_of, run_node, unpack
@@ -42,7 +42,7 @@ def build_records(count: int, value: bytes) -> dict[str, bytes]:
     return {f"policy-{number}": value for number in range(count)}
 
 
-async def collect_until(store: PolicyStore, last: Mapping[str, bytes]) -> list[Mapping[str, bytes]]:
+async def collect_until(store: RecordStore, last: Mapping[str, bytes]) -> list[Mapping[str, bytes]]:
     """Return the snapshots that ``store`` yields, up to the one that equals ``last``."""
     snapshots = []
     async for snapshot in store.changes():
@@ -60,7 +60,11 @@ async def wait_until(condition: Callable[[], object]) -> None:
 @async_test
 async def test_no_host_shows_half_of_a_large_write() -> None:
     old, new = build_records(1000, b"old"), build_records(900, b"new")
-    async with two() as (one, other), PolicyStore(one) as writer, PolicyStore(other) as reader:
+    async with (
+        two() as (one, other),
+        RecordStore(one, POLICIES) as writer,
+        RecordStore(other, POLICIES) as reader,
+    ):
         before: Mapping[str, bytes] = {}
         for after in old, new:
             seen = asyncio.create_task(collect_until(reader, after))
@@ -75,12 +79,12 @@ async def test_no_host_shows_half_of_a_large_write() -> None:
 @async_test
 async def test_a_store_is_entered_only_when_a_large_channel_is_loaded() -> None:
     state, written = MemoryState(), build_records(1200, b"value")
-    async with create_mesh(state=state) as mesh, PolicyStore(mesh) as store:
+    async with create_mesh(state=state) as mesh, RecordStore(mesh, POLICIES) as store:
         appends = state.journal.sequence
         await store.write(written)
         assert state.journal.sequence == appends + 1
     state.next_life()
-    async with create_mesh(state=state) as mesh, PolicyStore(mesh) as store:
+    async with create_mesh(state=state) as mesh, RecordStore(mesh, POLICIES) as store:
         assert store.records == written
 
 
@@ -88,9 +92,9 @@ async def test_a_store_is_entered_only_when_a_large_channel_is_loaded() -> None:
 @async_test
 async def test_a_failed_write_is_never_visible(count: int) -> None:
     state, old = MemoryState(), build_records(count, b"old")
-    async with create_mesh(state=state) as mesh, PolicyStore(mesh) as store:
+    async with create_mesh(state=state) as mesh, RecordStore(mesh, POLICIES) as store:
         await store.write(old)
-        async with PolicyStore(mesh) as observer:
+        async with RecordStore(mesh, POLICIES) as observer:
             seen = asyncio.create_task(collect_until(observer, old | {"last": b""}))
             for invalid in {"n" * 240: b""}, {"name": bytes(16385)}:
                 with pytest.raises(ValueError, match="bytes"):
@@ -107,7 +111,7 @@ async def test_a_failed_write_is_never_visible(count: int) -> None:
 @async_test
 async def test_changes_and_waits_end_with_the_mesh() -> None:
     async with create_mesh() as mesh:
-        store = await PolicyStore(mesh).__aenter__()
+        store = await RecordStore(mesh, POLICIES).__aenter__()
         changes = store.changes()
         assert await anext(changes) == {}
         waits = [mesh.wait_synced(), mesh.wait_for_channel(*POLICIES), anext(changes)]
@@ -122,7 +126,7 @@ async def test_changes_and_waits_end_with_the_mesh() -> None:
 
 @async_test
 async def test_wait_for_channel_ends_with_the_first_write_to_that_channel() -> None:
-    async with two() as (one, other), PolicyStore(one) as store:
+    async with two() as (one, other), RecordStore(one, POLICIES) as store:
         local, remote = (asyncio.create_task(m.wait_for_channel(*POLICIES)) for m in (one, other))
         await store.write({}, ["absent"])
         await one.channel(POLICIES.name, LwwMap).update(LwwMap.put, "key", b"value")
@@ -136,9 +140,9 @@ async def test_wait_for_channel_ends_with_the_first_write_to_that_channel() -> N
 @async_test
 async def test_a_fresh_host_has_all_policies_once_it_has_synced() -> None:
     written = build_records(1000, b"value")
-    async with create_mesh() as first, PolicyStore(first) as store:
+    async with create_mesh() as first, RecordStore(first, POLICIES) as store:
         await store.write(written)
-        async with create_mesh(first.address) as fresh, PolicyStore(fresh) as copy:
+        async with create_mesh(first.address) as fresh, RecordStore(fresh, POLICIES) as copy:
             await fresh.wait_synced()
             await copy.wait_merged()
             assert copy.records == written
@@ -178,11 +182,11 @@ def test_policies_survive_a_removal_by_the_former_release(tmp_path: Path) -> Non
 
     @async_test
     async def check(address: str, client: Client) -> None:
-        async with create_mesh(address) as survivor, PolicyStore(survivor) as store:
+        async with create_mesh(address) as survivor, RecordStore(survivor, POLICIES) as store:
             await store.write({"replaced": b"old", "deleted": b"old"})
             author = create_mesh(address)
             author.capabilities = ENFORCES_POLICY
-            async with author, PolicyStore(author) as its_store:
+            async with author, RecordStore(author, POLICIES) as its_store:
                 await collect_until(its_store, store.records)
                 await its_store.write(expected, ["deleted"])
                 await author.channel("ordinary", LwwMap).update(LwwMap.put, "key", b"value")
@@ -198,7 +202,7 @@ def test_policies_survive_a_removal_by_the_former_release(tmp_path: Path) -> Non
             await wait_until(lambda: name not in survivor.nicknames())
             await store.write({"last": b""})
             assert await seen == [expected, expected | {"last": b""}]
-            async with create_mesh(address) as fresh, PolicyStore(fresh) as copy:
+            async with create_mesh(address) as fresh, RecordStore(fresh, POLICIES) as copy:
                 await fresh.wait_synced()
                 await collect_until(copy, store.records)
 
@@ -208,15 +212,15 @@ def test_policies_survive_a_removal_by_the_former_release(tmp_path: Path) -> Non
         check(report["listen"], client)
 
 
-def test_policies_that_commit_55b930d3_stored_stay_readable(tmp_path: Path) -> None:
+def test_stored_policies_stay_readable(tmp_path: Path) -> None:
     directory = shutil.copytree(STORED, tmp_path / "state")
     (directory / "identity").chmod(0o600)  # git does not preserve the original mode.
 
     @async_test
     async def check(state: FileState) -> None:
-        async with create_mesh(state=state) as mesh, PolicyStore(mesh) as store:
+        async with create_mesh(state=state) as mesh, RecordStore(mesh, POLICIES) as store:
             assert store.records.keys() == {"db", "web", records.GUARDS_KEY}
-            assert len(mesh.channel(POLICIES.name, PolicyMap).parts()) == 2
+            assert len(mesh.channel(POLICIES.name, RecordMap).parts()) == 2
             for name in "db", "web":
                 spec, is_understood = records.parse_policy_spec(store.records[name])
                 assert is_understood

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from meshnet.features.policy.native.policy_map import PolicyMap
+from meshnet.crdt.record_map import RecordMap
 from meshnet.ids import POLICIES, PeerName
 from meshnet.testing import Cluster, Host
 from support.matrix import sample
@@ -30,7 +30,7 @@ class Model:
     """The history of all writes, from which it derives what each host may show.
 
     Every update also stores its number under the key ``log/AUTHOR``. A host's records thus reveal
-    which writes it has received, independently of the versions that `PolicyMap` keeps.
+    which writes it has received, independently of the versions that `RecordMap` keeps.
     """
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Model:
         write(host, put, [name] if is_removal else [])
 
     def check(self, host: Host) -> None:
-        if host.channel(POLICIES.name, PolicyMap).is_behind:
+        if host.channel(POLICIES.name, RecordMap).is_behind:
             return
         received = self.list_received(host)
         numbers = {write.number for write in received}
@@ -64,12 +64,12 @@ class Model:
 
 
 def get_records(host: Host) -> dict[str, bytes]:
-    return host.channel(POLICIES.name, PolicyMap).value.records
+    return host.channel(POLICIES.name, RecordMap).value.records
 
 
 def write(host: Host, put: dict[str, bytes], remove: list[str]) -> None:
-    channel = host.channel(POLICIES.name, PolicyMap)
-    ticket = host.update(channel, PolicyMap.write, put, remove)
+    channel = host.channel(POLICIES.name, RecordMap)
+    ticket = host.update(channel, RecordMap.write, put, remove)
     host.cluster.run_until(lambda: channel.kept >= ticket, within_s=1.0)
 
 

@@ -10,6 +10,7 @@ import time
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
+from meshnet.aio.record_store import RecordStore
 from meshnet.aio.rpc import Question
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import DeliveryError
@@ -19,9 +20,8 @@ from meshnet.features.policy import provide_policy
 from meshnet.features.policy.model import MAX_PORT, PROTOCOLS, Direction
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import Action
-from meshnet.features.policy.native.store import PolicyStore
 from meshnet.features.policy.sources import provide_sources
-from meshnet.ids import Address
+from meshnet.ids import POLICIES, Address
 from meshnet.values import Value
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ async def _list_backends(node: Node, request: rpc.BackendsRequest) -> Value:
 
 
 async def _confirm(node: Node, service: PolicyService, request: rpc.ConfirmRequest) -> Value:
-    async with PolicyStore(node.mesh) as store:
+    async with RecordStore(node.mesh, POLICIES) as store:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_DIGEST_WAIT_S):
                 async for _ in store.changes():

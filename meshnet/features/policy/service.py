@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from ipaddress import ip_address
 from typing import Any, NamedTuple, NoReturn
 
+from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import watch_events
 from meshnet.errors import TapError
 from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
@@ -23,9 +24,8 @@ from meshnet.features.policy.host import PolicyHost, open_host
 from meshnet.features.policy.messages import Fact, Refusal, Reset, SettingsFact, Status
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.native.records import GUARDS_KEY, list_label_keys
-from meshnet.features.policy.native.store import PolicyStore
 from meshnet.features.policy.sources import Source, Sources, provide_sources
-from meshnet.ids import PeerName
+from meshnet.ids import POLICIES, PeerName
 from meshnet.settings.core import STATE_DIR
 
 # Shorter than the timeouts of the container runtimes and of the local API's client.
@@ -47,7 +47,7 @@ async def open_service(node: Node) -> AsyncIterator[PolicyService]:
     """Create the policy service of ``node``, which does nothing until it runs."""
     sources = await node.shared(provide_sources).start()
     admission = await node.shared(provide_admission).start()
-    async with PolicyStore(node.mesh) as store:
+    async with RecordStore(node.mesh, POLICIES) as store:
         yield PolicyService(node, store, sources, admission, await open_host(node, sources))
 
 
@@ -57,7 +57,7 @@ class PolicyService:
     def __init__(
         self,
         node: Node,
-        store: PolicyStore,
+        store: RecordStore,
         sources: Sources,
         admission: Admission,
         host: PolicyHost,

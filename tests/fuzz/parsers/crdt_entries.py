@@ -14,11 +14,11 @@ from meshnet.crdt.counter import Counter
 from meshnet.crdt.dots import Origin
 from meshnet.crdt.lww import LwwMap, LwwRegister
 from meshnet.crdt.orset import OrMap, OrSet
-from meshnet.features.policy.native.policy_map import PolicyMap
+from meshnet.crdt.record_map import RecordMap
 from meshnet.wire.cursor import MalformedError
 from support.samples import ALICE, BOB
 
-_TYPES: tuple[type[Lattice[Any]], ...] = (Counter, LwwRegister, LwwMap, OrSet, OrMap, PolicyMap)
+_TYPES: tuple[type[Lattice[Any]], ...] = (Counter, LwwRegister, LwwMap, OrSet, OrMap, RecordMap)
 
 COVERS = (
     "meshnet.crdt.base:Lattice.from_entries",
@@ -37,8 +37,8 @@ COVERS = (
     "meshnet.crdt.orset:OrSet._read_put",
     "meshnet.crdt.orset:OrMap._read_put",
     "meshnet.crdt.orset:_parse_last",
-    "meshnet.features.policy.native.policy_map:PolicyMap.join_entry",
-    "meshnet.features.policy.native.policy_map:_parse_version",
+    "meshnet.crdt.record_map:RecordMap.join_entry",
+    "meshnet.crdt.record_map:_parse_version",
 )
 
 _DELETED, _FROM_BOB = 1, 2
@@ -105,7 +105,7 @@ def seeds() -> Iterator[bytes]:
     a_set.apply(a_set.remove(origin, "b"))
     a_map.apply(a_map.remove(origin, "b"))
     keys.apply(keys.remove(origin, "b"))
-    policies = PolicyMap().write(origin, {"a": b"value", "b": b"value"}, ())
+    policies = RecordMap().write(origin, {"a": b"value", "b": b"value"}, ())
     policies.apply(policies.write(origin, {}, ["b"]))
     states: tuple[Lattice[Any], ...] = (
         Counter().add(origin, -3),

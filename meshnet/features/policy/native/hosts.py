@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, TypeVar
 
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.record_store import RecordStore
 from meshnet.errors import DeliveryError, MeshError
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.policy import TOPIC
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import HostReport, HostState
 from meshnet.features.policy.native.rpc import ConfirmRequest, ConfirmResponse, ValueT
-from meshnet.features.policy.native.store import PolicyStore
 from meshnet.ids import ENFORCES_POLICY, PeerName
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
@@ -124,7 +124,7 @@ class Hosts:
 
         return dict(await asyncio.gather(*map(run, peers)))
 
-    async def confirm(self, store: PolicyStore, timeout_s: float) -> list[HostReport]:
+    async def confirm(self, store: RecordStore, timeout_s: float) -> list[HostReport]:
         """Wait until the reachable hosts have the records of ``store`` in force; report each."""
         last_failures: dict[PeerName, Failure] = {}
 

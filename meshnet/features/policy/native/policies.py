@@ -13,6 +13,7 @@ from ipaddress import ip_address
 from typing import Any, Self
 
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import PolicyError
 from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
@@ -36,10 +37,9 @@ from meshnet.features.policy.native.reports import (
 )
 from meshnet.features.policy.native.rpc import BackendsRequest, Call, SubjectsResponse
 from meshnet.features.policy.native.specs import GUARDS, UNGUARDED, build_table
-from meshnet.features.policy.native.store import PolicyStore
 from meshnet.features.policy.native.suggestions import Suggester
 from meshnet.features.policy.native.syntax import Terms, format_selector, is_address_like
-from meshnet.ids import PeerName
+from meshnet.ids import POLICIES, PeerName
 
 DEFAULT_TIMEOUT_S = 20.0
 """How long `Policies.apply` and `Policies.remove` wait for the hosts."""
@@ -61,7 +61,7 @@ class Policies:
     def __init__(self, mesh: Mesh, *, serve_locally: LocalHandler | None = None) -> None:
         self.mesh = mesh
         self._serve_locally = serve_locally
-        self._store = PolicyStore(mesh)
+        self._store = RecordStore(mesh, POLICIES)
 
     async def __aenter__(self) -> Self:
         self._endpoints = self.mesh.channel(ENDPOINTS.name, EndpointTable)

@@ -1,10 +1,10 @@
-"""The CRDT of the channel `policies`: an add-wins map with a version vector per key.
+"""The CRDT of the permanent channels: an add-wins map with a version vector per key.
 
-An absent policy opens its subjects, so a key must never be absent merely because fragments arrive
-out of order. `OrMap` does not guarantee that: its compaction and its coalesced tombstones let a
-fragment remove a write whose replacement is in another fragment. Here, a fragment supersedes a
-write only together with the put or the removal that replaces it. wire.md section 6.13 specifies
-the entries.
+An absent policy opens its subjects, and an absent service loses its VIP, so a key must never be
+absent merely because fragments arrive out of order. `OrMap` does not guarantee that: its compaction
+and its coalesced tombstones let a fragment remove a write whose replacement is in another fragment.
+Here, a fragment supersedes a write only together with the put or the removal that replaces it.
+wire.md section 6.13 specifies the entries.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from meshnet.crdt.base import (
     read_value,
 )
 from meshnet.crdt.dots import Origin
-from meshnet.ids import PEER_NAME_BYTES, POLICIES, PeerName
+from meshnet.ids import PEER_NAME_BYTES, RECORD_MAP, PeerName
 from meshnet.wire.cursor import Cursor, MalformedError, pack_text
 
 # An entry's key also holds the author's name.
@@ -39,11 +39,11 @@ class _Version(NamedTuple):
     value: bytes = b""
 
 
-class PolicyMap(KeyedLattice[KeyChange]):
+class RecordMap(KeyedLattice[KeyChange]):
     """A CRDT map in which a put wins over a concurrent removal, and over every put it has seen."""
 
     __slots__ = ("_versions", "records")
-    name = POLICIES.type
+    name = RECORD_MAP
 
     def __init__(self) -> None:
         self._versions: dict[str, dict[PeerName, _Version]] = {}
@@ -124,7 +124,7 @@ class PolicyMap(KeyedLattice[KeyChange]):
         return isinstance(other, type(self)) and self._versions == other._versions
 
     def __repr__(self) -> str:
-        return f"PolicyMap({self._versions})"
+        return f"RecordMap({self._versions})"
 
     def to_entries(self, writer: PeerName, about: Self | None = None) -> dict[bytes, bytes]:
         keys = (self if about is None else about)._versions

@@ -1,4 +1,4 @@
-"""`PolicyMap` obeys the laws of a CRDT, and never hides a key while fragments are in transit."""
+"""`RecordMap` obeys the laws of a CRDT, and never hides a key while fragments are in transit."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.crdt.dots import Origin
-from meshnet.features.policy.native.policy_map import PolicyMap
+from meshnet.crdt.record_map import RecordMap
 from meshnet.testing import check_fragment_laws, check_lattice_laws
 from support.samples import ALICE, BOB, CAROL
 
@@ -21,13 +21,13 @@ puts = st.dictionaries(names, st.binary(max_size=2), max_size=2)
 steps = st.tuples(writers, st.sets(writers), puts, st.sets(names))
 
 
-def join(states) -> PolicyMap:
-    return reduce(PolicyMap.merge, states, PolicyMap())
+def join(states) -> RecordMap:
+    return reduce(RecordMap.merge, states, RecordMap())
 
 
-def run(history) -> dict[bytes, list[PolicyMap]]:
+def run(history) -> dict[bytes, list[RecordMap]]:
     """Return all versions of each writer's fragment. A writer sees only some other fragments."""
-    versions = {writer: [PolicyMap()] for writer in WRITERS}
+    versions = {writer: [RecordMap()] for writer in WRITERS}
     for writer, seen, put, remove in history:
         value = join(versions[each][-1] for each in {writer, *seen})
         delta = value.write(Origin(writer, 7), put, remove)
@@ -62,8 +62,8 @@ def test_an_edit_wins_over_a_concurrent_removal(history, edits_before_removal) -
 
 
 def test_a_write_after_restoring_a_backup_wins_over_the_lost_writes() -> None:
-    lost = PolicyMap()
+    lost = RecordMap()
     for put in {"a": b"1"}, {"a": b"2"}, {}:
         lost.apply(lost.write(Origin(ALICE.name, 1 << 20), put, ["a"]))
-    restored = PolicyMap().write(Origin(ALICE.name, 2 << 20), {"a": b"3"}, ())
+    restored = RecordMap().write(Origin(ALICE.name, 2 << 20), {"a": b"3"}, ())
     assert lost.merge(restored).records == {"a": b"3"}

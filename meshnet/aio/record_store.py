@@ -1,7 +1,7 @@
-"""`PolicyStore`: the records of the native policies, replicated in the channel `policies`.
+"""`RecordStore`: the records of a permanent channel, such as `policies`.
 
-The channel is permanent (wire.md section 6.7): the removal of a host deletes neither its puts nor
-its tombstones, so it cannot delete a policy or resurrect one.
+In a permanent channel (wire.md section 6.7), the removal of a host deletes neither its puts nor its
+tombstones, so it cannot delete a record or resurrect one.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator, Collection, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Self
 
+from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import LocalProtocolError
-from meshnet.features.policy.native.policy_map import PolicyMap
-from meshnet.ids import POLICIES
+from meshnet.ids import ChannelId
 
 if TYPE_CHECKING:
     from meshnet.aio.channel import Channel
@@ -24,23 +24,24 @@ if TYPE_CHECKING:
 _DIGEST_BYTES = 16
 
 
-class PolicyStore:
-    """A consistent view of the mesh's policy records, and the means to change them.
+class RecordStore:
+    """A consistent view of a channel's records, and the means to change them.
 
     Use it as an async context manager, which is entered once the channel is loaded. Opening the
     store writes nothing, and several stores may share one mesh.
     """
 
-    def __init__(self, mesh: Mesh) -> None:
+    def __init__(self, mesh: Mesh, channel: ChannelId) -> None:
         self._mesh = mesh
-        self._channel: Channel[PolicyMap] | None = None
+        self._name = channel.name
+        self._channel: Channel[RecordMap] | None = None
         self._records: dict[str, bytes] = {}
         self._digest: str | None = None
         self._changed = asyncio.Event()
         self._stack = contextlib.ExitStack()
 
     async def __aenter__(self) -> Self:
-        channel = self._mesh.channel(POLICIES.name, PolicyMap)
+        channel = self._mesh.channel(self._name, RecordMap)
         await channel.wait_consistent()
         self._channel = channel
         self._stack.enter_context(channel.observe(self._take_snapshot, self._close))
@@ -78,7 +79,7 @@ class PolicyStore:
         is full or the store is closed. A failed write changes nothing.
         """
         await self.wait_merged()  # The channel rejects updates while it rolls a failed one back.
-        await self._open_channel.update(PolicyMap.write, put, remove)
+        await self._open_channel.update(RecordMap.write, put, remove)
         await self.wait_merged()
 
     async def wait_merged(self) -> None:
@@ -101,12 +102,12 @@ class PolicyStore:
             await changed.wait()
 
     @property
-    def _open_channel(self) -> Channel[PolicyMap]:
+    def _open_channel(self) -> Channel[RecordMap]:
         if self._channel is None:
-            raise LocalProtocolError("the policy store is closed; use it in `async with`")
+            raise LocalProtocolError("the record store is closed; use it in `async with`")
         return self._channel
 
-    def _take_snapshot(self, value: PolicyMap) -> None:
+    def _take_snapshot(self, value: RecordMap) -> None:
         # Unchanged values are identical objects, so 1,000 records are compared in microseconds.
         if value.records != self._records:
             self._records, self._digest = value.records.copy(), None
