@@ -27,7 +27,7 @@ _ROUTES = (("GET", "/v1/attach"), ("POST", "/v1/attach"), ("POST", "/v1/detach")
 
 
 class Admission:
-    """The interface through which network policy controls and observes attachments."""
+    """The interface through which network policy and services control and observe attachments."""
 
     def __init__(self) -> None:
         self.hooks: list[Callable[[Ports, str], Awaitable[None]]] = []
@@ -38,12 +38,14 @@ class Admission:
         self.is_enforcing = False
         """True while there are policies, which justifies extra requests to a runtime."""
         self.label_keys: frozenset[str] = frozenset()
-        """The label keys that policies name. These labels are replicated before all others."""
+        """The label keys that selectors name. These labels are replicated before all others."""
         self.on_keys_added: list[Callable[[], None]] = []
+        self._keys_by_feature: dict[str, frozenset[str]] = {}
 
-    def set_label_keys(self, keys: Iterable[str]) -> None:
-        """Replace `label_keys`. A new key causes truncated label sets to be selected again."""
-        previous, self.label_keys = self.label_keys, frozenset(keys)
+    def set_label_keys(self, keys: Iterable[str], feature: str = "policy") -> None:
+        """Replace a feature's `label_keys`. A new key reselects the truncated label sets."""
+        previous, self._keys_by_feature[feature] = self.label_keys, frozenset(keys)
+        self.label_keys = frozenset().union(*self._keys_by_feature.values())
         if not self.label_keys <= previous:
             for callback in self.on_keys_added:
                 callback()

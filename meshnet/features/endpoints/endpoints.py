@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NoReturn, Self
 
@@ -22,8 +22,10 @@ from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.errors import MeshError, StateError
 from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
 from meshnet.features.endpoints.aliases import ALIASES, iter_continuations, split_entry
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.entry import Entry, Membership
 from meshnet.features.endpoints.index import EndpointIndex, Slot
+from meshnet.features.endpoints.memberships import put_memberships, put_record
+from meshnet.features.endpoints.status import ContainerStatus
 from meshnet.features.endpoints.stopped import (
     STOPPED_NAMES,
     add_tombstones,
@@ -67,6 +69,11 @@ class Endpoints:
 
     def __init__(self, addresses: Addresses) -> None:
         self.mesh = addresses.mesh
+        self.on_local_change: list[Callable[[str], None]] = []
+        """Called with the id of a local record that, or whose status, may be changing. A callback
+        must only schedule its work."""
+        self.get_status: Callable[[str], ContainerStatus | None] = lambda _: None
+        """Returns the status of a local record's container; None if no bridge port is known."""
         self._addresses = addresses
         self._summaries: dict[PeerName, _HostSummary] = {}
         self._index = EndpointIndex()
@@ -100,24 +107,46 @@ class Endpoints:
         self.mesh.troubles.set_duplicate_macs(())
 
     async def put(self, entry: Entry) -> None:
-        """Publish a local host or container record. Raises ValueError (too large) or StateError."""
-        record, *continuations = split_entry(entry)
+        """Publish a local host or container record. Raises ValueError (too large) or StateError.
+
+        The record keeps its published memberships, unless ``since`` has changed.
+        """
+        record, *continuations = split_entry(entry.replaced(memberships=()))
         obsolete = self._list_continuation_ids([entry.id])[len(continuations) :]
-        if continuations or obsolete:
-            # Both channels change in one iteration of the event loop, so `get` is consistent.
-            await asyncio.gather(
-                self._channel.update(EndpointTable.put, record),
-                self._aliases.update(EndpointTable.rewrite, obsolete, continuations),
-            )
-        else:
-            await self._channel.update(EndpointTable.put, record)
+        try:
+            if continuations or obsolete:
+                # Both channels change in one iteration of the event loop, so `get` is consistent.
+                await asyncio.gather(
+                    self._channel.update(put_record, record),
+                    self._aliases.update(EndpointTable.rewrite, obsolete, continuations),
+                )
+            else:
+                await self._channel.update(put_record, record)
+        finally:
+            self.notify(entry.id)
+
+    async def set_memberships(self, id_: str, memberships: Sequence[Membership]) -> None:
+        """Replace the memberships of a local record, if it exists. Raises StateError.
+
+        If the record lacks room, the reasons are omitted, and then the last memberships.
+        """
+        await self._channel.update(put_memberships, id_, memberships)
+
+    def notify(self, *ids: str) -> None:
+        """Call the `on_local_change` callbacks for these records."""
+        for callback in self.on_local_change:
+            for id_ in ids:
+                callback(id_)
 
     async def remove(self, *ids: str) -> None:
         """Withdraw the local host or container records with these ids. May raise StateError."""
         tombstones = build_tombstones(filter(None, map(self.get, ids)), int(time.time()))
         if continuations := self._list_continuation_ids(ids):
             await self._aliases.update(EndpointTable.remove, *continuations)
-        await self._channel.update(EndpointTable.remove, *ids)
+        try:
+            await self._channel.update(EndpointTable.remove, *ids)
+        finally:
+            self.notify(*ids)
         if tombstones:
             await self._stopped.update(add_tombstones, tombstones)
 
