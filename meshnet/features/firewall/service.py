@@ -16,7 +16,7 @@ from meshnet.linux.firewall import br_netfilter, nftables
 from meshnet.linux.firewall.host_firewall import HostFirewall, Outcome, list_own_kinds
 from meshnet.linux.firewall.interfaces import Interfaces, Uplinks, read_interfaces, read_uplinks
 from meshnet.linux.firewall.isolation_rules import COUNTERS, ISOLATION, NAT, Policy
-from meshnet.linux.firewall.tables import IP_FAMILIES, POLICY, Ruleset, build_table_id
+from meshnet.linux.firewall.tables import INCREMENTAL_KINDS, IP_FAMILIES, Ruleset, build_table_id
 from meshnet.linux.links import list_links
 from meshnet.linux.monitor import Changes
 from meshnet.linux.watcher import DEBOUNCE_S, ChangeWatcher
@@ -114,7 +114,7 @@ class FirewallService:
     def read_revision(self) -> int:
         """Return a number that changes with nftables, except for routine updates. Raises OSError.
 
-        The routine updates are those of kube-proxy and of the policy's enforcer.
+        The routine updates are those of kube-proxy, of the policy's enforcer and of the balancer.
         """
         return self._firewall.read_revision()
 
@@ -156,12 +156,13 @@ class FirewallService:
         kinds: set[str] = set()
         with contextlib.suppress(OSError):  # Writing a table reports the cause.
             kinds = await asyncio.to_thread(list_own_kinds, self._mesh.interface)
-        if not kinds - {POLICY}:
+        kinds.difference_update(INCREMENTAL_KINDS)
+        if not kinds:
             # Release 3f6db9c may have left no table, but only its iptables rule for the bridge.
             for name in [name for name, build in self._builders.items() if build is None]:
                 self._builders[name] = lambda *_: Ruleset(is_bridging=True)
-        self._is_isolation_delayed = kinds - {POLICY} == {NAT} and self._get_policy().is_isolated
-        return bool(kinds - {POLICY})
+        self._is_isolation_delayed = kinds == {NAT} and self._get_policy().is_isolated
+        return bool(kinds)
 
     def _apply(
         self, host: Interfaces, builders: Sequence[RulesetBuilder], policy: Policy

@@ -41,7 +41,7 @@ from meshnet.linux.firewall.tables import (
     build_script,
     build_table_id,
     escape_interface,
-    is_policy_table,
+    find_incremental_kind,
     merge_tables,
     parse_table_interface,
 )
@@ -249,9 +249,9 @@ class HostFirewall:
     def _adopt(self, interface: str, survey: Survey) -> None:
         """Take over the rules for ``interface``, and those for interfaces that no longer exist."""
         is_ours = _select_interfaces({interface})
-        # The enforcer writes the policy's tables, but knows only those of its own interface.
+        # A feature that writes its own tables knows only those of the current interface.
         own = (table for table in survey.tables if is_ours(parse_table_interface(table)))
-        self._writer.adopt(table for table in own if not is_policy_table(table, interface))
+        self._writer.adopt(table for table in own if not find_incremental_kind(table, interface))
         self._br_netfilter.adopt(interface)
         for backend, chain in survey.forward_chains.items():
             with contextlib.suppress(MeshError):  # A rule for a missing interface matches nothing.
@@ -277,13 +277,13 @@ class HostFirewall:
 
 
 def list_own_kinds(interface: str) -> set[str]:
-    """Return which of `ISOLATION`, `NAT` and `POLICY` have a table for ``interface``.
+    """Return which of `ISOLATION`, `NAT` and `INCREMENTAL_KINDS` have a table for ``interface``.
 
     Raises OSError.
     """
     tables = nftables.list_tables()
     kinds = {kind for kind in (ISOLATION, NAT) if build_table_id("ip", kind, interface) in tables}
-    return kinds | {POLICY for table in tables if is_policy_table(table, interface)}
+    return kinds | {kind for table in tables if (kind := find_incremental_kind(table, interface))}
 
 
 def has_policy_tables(interface: str) -> bool:

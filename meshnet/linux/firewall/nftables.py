@@ -72,6 +72,7 @@ _MAX_ELEMENTS_PER_MESSAGE = 500
 _MAX_DRAIN_S = 0.001
 # NLMSG_GOODSIZE, the largest datagram of notifications.
 MAX_NOTIFICATION_BYTES = 8192
+_IGNORABLE_TABLES = (b"kube-proxy\0", b"meshnet_policy_", b"meshnet_services_")
 # The attribute that names the chain, in the messages that create or delete a chain or a rule.
 _CHAIN_ATTRIBUTES = {
     _SUBSYSTEM << 8 | 3: 3,
@@ -113,8 +114,8 @@ class NotificationSocket:
     """A socket that is readable after any change to the host's nftables ruleset. Raises OSError.
 
     It calls ``ignore_generation`` with the generation id of each transaction that has changed only
-    the objects of kube-proxy or of the policy enforcer. Both do that with every container in the
-    cluster, and it affects no other rule.
+    the objects of kube-proxy, of the policy enforcer or of the balancer. They do that with every
+    container in the cluster, and it affects no other rule.
     """
 
     def __init__(self, ignore_generation: Callable[[int], None] = lambda _: None) -> None:
@@ -179,14 +180,14 @@ def ends_transaction(datagram: bytes) -> bool:
 
 
 def _is_ignorable(kind: int, body: bytes) -> bool:
-    """Return True for a change within a policy table, or within kube-proxy's table or chains."""
+    """Return True for a change within the tables of the policy, of services or of kube-proxy."""
     if kind in (_NEWTABLE, _DELTABLE):
         return False
     # Every object's first attribute is its table, and its chain is among the next two.
     values = dict(islice(parse_attrs(body[_HEADER.size :]), 3))
     chain = values.get(_CHAIN_ATTRIBUTES.get(kind, 0), b"")
     table = values.get(_TABLE_NAME, b"")
-    return table.startswith((b"kube-proxy\0", b"meshnet_policy_")) or chain.startswith(b"KUBE-")
+    return table.startswith(_IGNORABLE_TABLES) or chain.startswith(b"KUBE-")
 
 
 def load(rules: str) -> None:

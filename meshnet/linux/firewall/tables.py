@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 
@@ -12,11 +13,12 @@ from meshnet.values import Value
 
 IP_FAMILIES = {4: "ip", 6: "ip6"}
 """The nftables family of each IP version. Not all kernels have the inet family."""
-POLICY = "policy"
-"""The kind of table that the policy's enforcer writes, and that `HostFirewall` only removes."""
+POLICY, SERVICES = "policy", "services"
+INCREMENTAL_KINDS = (POLICY, SERVICES)
+"""The kinds of table that their features write, and that `HostFirewall` only removes."""
 
 # Only these kinds of table are meshnet's, because an operator may use similar names.
-_TABLE_NAME = re.compile(r"meshnet_(?:in|out|probe|dns|policy)_(\w+)")
+_TABLE_NAME = re.compile(r"meshnet_(?:in|out|probe|dns|policy|services)_(\w+)")
 # `nft` cannot escape a quote, and treats a final asterisk as a wildcard.
 _QUOTABLE_NAME = re.compile(r"[\w.:@+=,-]+", re.ASCII)
 _CHAIN_BODY = re.compile(r"^ *chain \w+ \{$(.*?)^ *\}$", re.MULTILINE | re.DOTALL)
@@ -30,6 +32,8 @@ _TYPES: dict[str, tuple[int, Callable[[bytes], object]]] = {
     "raw128": (16, lambda field: f"0x{field.hex()}"),
     "inet_proto": (4, lambda field: field[0]),
     "inet_service": (4, lambda field: int.from_bytes(field[:2], "big")),
+    # The result of `numgen` or `jhash`, which is in host byte order.
+    "integer": (4, lambda field: int.from_bytes(field, sys.byteorder)),
     "ifname": (_IFNAMSIZ, lambda field: '"' + field.rstrip(b"\0").decode() + '"'),
 }
 
@@ -96,9 +100,10 @@ def parse_table_interface(table: TableId) -> str:
     return match[1] if match else ""
 
 
-def is_policy_table(table: TableId, interface: str) -> bool:
-    """Return True if ``table`` is one of the policy's tables for ``interface``."""
-    return table == build_table_id(table.family, POLICY, interface)
+def find_incremental_kind(table: TableId, interface: str) -> str:
+    """Return which of `INCREMENTAL_KINDS` a table for ``interface`` has, or else ""."""
+    ids = {build_table_id(table.family, kind, interface): kind for kind in INCREMENTAL_KINDS}
+    return ids.get(table, "")
 
 
 def is_quotable(interface: str) -> bool:

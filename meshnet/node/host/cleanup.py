@@ -69,7 +69,7 @@ def remove_host_state(peer: PeerName) -> list[str]:
     removed, links = remove_tunnels(peer), list_links()
     ports = find_attachments(links)
     bridges = {each.bridge.index: each.bridge.name for each in clean_up_bridges(peer, {peer}, None)}
-    bridges |= {bridge.index: bridge.name for bridge in _find_bridges_with_policy(links)}
+    bridges |= {bridge.index: bridge.name for bridge in _find_bridges_with_rules(links)}
     for port in ports:
         if port.master in bridges:
             delete_link(port.index)
@@ -79,13 +79,13 @@ def remove_host_state(peer: PeerName) -> list[str]:
     return removed
 
 
-def _find_bridges_with_policy(links: Sequence[Link]) -> list[Link]:
-    """Return the external bridges that have a stopped node's policy, but perhaps no address."""
+def _find_bridges_with_rules(links: Sequence[Link]) -> list[Link]:
+    """Return the external bridges with a stopped node's policy or services, even unaddressed."""
     from meshnet.linux.firewall.host_firewall import list_own_kinds
-    from meshnet.linux.firewall.tables import POLICY
+    from meshnet.linux.firewall.tables import INCREMENTAL_KINDS
 
     external = (link for link in links if link.kind == "bridge" and not is_node_device(link))
     with contextlib.suppress(OSError):  # The kernel has no nftables.
         unserved = (bridge for bridge in external if not find_node_tap(bridge, links))
-        return [bridge for bridge in unserved if POLICY in list_own_kinds(bridge.name)]
+        return [bridge for bridge in unserved if list_own_kinds(bridge.name) & {*INCREMENTAL_KINDS}]
     return []

@@ -8,6 +8,9 @@ from typing import NamedTuple
 from meshnet.linux.firewall.nftables import ElementChange, TableId
 from meshnet.linux.firewall.tables import build_script, format_fields, format_list
 
+ElementValue = str | bytes
+"""A verdict map's chain, another map's packed data, or "" in a set."""
+
 # One tuple serves all set elements that have a single reference, which most have.
 _ONE_REFERENCE = ("",)
 
@@ -15,18 +18,28 @@ _ONE_REFERENCE = ("",)
 class SetType(NamedTuple):
     """The data types of a set's keys. In a verdict map, each key leads to a chain by ``goto``.
 
-    ``typeof`` declares the keys by an expression, for a field that has no type in `nft`.
+    A set with ``data`` types is a map to packed values. ``typeof`` declares the keys, and the data
+    after a colon, by expressions, for a field that has no type in `nft`.
     """
 
     key: tuple[str, ...]
     is_verdict_map: bool = False
     typeof: str = ""
+    data: tuple[str, ...] = ()
 
     def declare(self, name: str) -> str:
         """Return the set's declaration in `nft` syntax."""
-        key = f"typeof {self.typeof}" if self.typeof else f"type {' . '.join(self.key)}"
-        kind, data = ("map", " : verdict") if self.is_verdict_map else ("set", "")
-        return f"{kind} {name} {{ {key}{data}; }}"
+        types = " : ".join(" . ".join(each) for each in (self.key, self.data) if each)
+        declared = f"typeof {self.typeof}" if self.typeof else f"type {types}"
+        kind = "map" if self.is_verdict_map or self.data else "set"
+        return f"{kind} {name} {{ {declared}{' : verdict' * self.is_verdict_map}; }}"
+
+    def format_element(self, key: bytes, value: ElementValue) -> str:
+        """Return an element in `nft` syntax."""
+        text = format_fields(self.key, key)
+        if isinstance(value, bytes):
+            return f"{text} : {format_fields(self.data, value)}"
+        return f"{text} : goto {value}" if value else text
 
 
 class Changes(NamedTuple):
@@ -53,11 +66,11 @@ class TableModel:
         """The fixed chains and objects in `nft` syntax. The table exists unless this is empty."""
         self.chains: dict[str, tuple[str, ...]] = {}
         self.sets = dict(sets)
-        self._elements: dict[str, dict[bytes, tuple[str, ...]]] = {name: {} for name in sets}
+        self._elements: dict[str, dict[bytes, tuple[ElementValue, ...]]] = {n: {} for n in sets}
         # The previous state of all that has changed since `take_changes`; None if it was absent.
         self._old_chains: dict[str, tuple[str, ...] | None] = {}
         self._old_sets: dict[str, SetType | None] = {}
-        self._old_elements: dict[str, dict[bytes, str | None]] = {}
+        self._old_elements: dict[str, dict[bytes, ElementValue | None]] = {}
 
     def put_chain(self, name: str, rules: Iterable[str]) -> None:
         """Create a regular chain, or replace its rules."""
@@ -77,15 +90,15 @@ class TableModel:
         self._old_elements.pop(name, None)
         del self._elements[name]
 
-    def add_element(self, name: str, key: bytes, chain: str = "") -> None:
-        """Add a reference to an element of a set or, with the ``chain``, of a verdict map."""
+    def add_element(self, name: str, key: bytes, value: ElementValue = "") -> None:
+        """Add a reference to an element of a set or, with its ``value``, of a map."""
         references = self._track(name, key)
-        self._elements[name][key] = (*references, chain) if references or chain else _ONE_REFERENCE
+        self._elements[name][key] = (*references, value) if references or value else _ONE_REFERENCE
 
-    def remove_element(self, name: str, key: bytes, chain: str = "") -> None:
+    def remove_element(self, name: str, key: bytes, value: ElementValue = "") -> None:
         """Remove a reference that `add_element` has added."""
         references = list(self._track(name, key))
-        references.remove(chain)
+        references.remove(value)
         if references:
             self._elements[name][key] = tuple(references)
         else:
@@ -94,8 +107,8 @@ class TableModel:
     def has_element(self, name: str, key: bytes) -> bool:
         return key in self._elements[name]
 
-    def list_elements(self, name: str) -> dict[bytes, str]:
-        """Return the keys of a set, each with its chain or an empty string."""
+    def list_elements(self, name: str) -> dict[bytes, ElementValue]:
+        """Return the keys of a set or a map, each with its value."""
         return {key: references[-1] for key, references in self._elements[name].items()}
 
     def take_changes(self) -> Changes:
@@ -136,7 +149,7 @@ class TableModel:
                 )
         return "\n".join(lines) + "\n"
 
-    def _track(self, name: str, key: bytes) -> tuple[str, ...]:
+    def _track(self, name: str, key: bytes) -> tuple[ElementValue, ...]:
         """Remember the previous state of an element, and return its references."""
         references = self._elements[name].get(key, ())
         previous = references[-1] if references else None
@@ -160,11 +173,8 @@ class TableModel:
         return (f"add rule {table} {name} {rule}" for name in chains for rule in self.chains[name])
 
     def _format_elements(self, change: ElementChange) -> Iterator[str]:
-        name, types = f"{' '.join(self.id)} {change.set_name}", self.sets[change.set_name].key
-        if removed := [format_fields(types, key) for key in change.remove]:
+        name, type_ = f"{' '.join(self.id)} {change.set_name}", self.sets[change.set_name]
+        if removed := [format_fields(type_.key, key) for key in change.remove]:
             yield f"delete element {name} {format_list(removed)}"
-        if added := [
-            format_fields(types, key) + (f" : goto {chain!s}" if chain else "")
-            for key, chain in change.add.items()
-        ]:
+        if added := [type_.format_element(*each) for each in change.add.items()]:
             yield f"add element {name} {format_list(added)}"

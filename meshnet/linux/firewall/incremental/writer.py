@@ -151,9 +151,12 @@ class ModelWriter:
             return (
                 len(nftables.read_rules(table.id)) == expected
                 and not nftables.is_dormant(table.id)
-                and all(
-                    nftables.read_elements(table.id, n).keys() == table.list_elements(n).keys()
-                    for n in table.sets
-                )
+                and all(_has_elements(table, name) for name in table.sets)
             )
         return False
+
+
+def _has_elements(table: TableModel, name: str) -> bool:
+    """Return True if the kernel's set has the model's keys and data. Verdicts are not compared."""
+    actual, expected = nftables.read_elements(table.id, name), table.list_elements(name)
+    return actual == expected if table.sets[name].data else actual.keys() == expected.keys()
