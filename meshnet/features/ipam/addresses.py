@@ -37,6 +37,7 @@ from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.persistence import OwnerBackup, Persister, load_allocations
 from meshnet.features.ipam.ranges import DEFAULT_RANGES, PAIRED_RANGES, Twins
 from meshnet.features.ipam.reclaim import OwnerReport, Reclaimer
+from meshnet.features.ipam.reserved_ids import is_service
 from meshnet.ids import Address, Network, PeerName
 from meshnet.troubles import Trouble
 from meshnet.wire.cursor import MalformedError
@@ -139,8 +140,8 @@ class Addresses:
         return backup
 
     async def __aexit__(self, *_: object) -> None:
-        if self.mesh.state is None and not self._allocator.uses:
-            # On failure, peers reclaim the ranges after the lease.
+        if self.mesh.state is None and all(map(is_service, self.ids())):
+            # The successor adopts any VIPs. On failure, peers reclaim the ranges after the lease.
             with contextlib.suppress(MeshError):
                 await self._leave()
         await self._stack.aclose()
@@ -228,6 +229,20 @@ class Addresses:
         with contextlib.suppress(MeshError):  # The write is retried until the disk accepts it.
             await self._persister.flush()
         return had
+
+    def reserve(self, id_: str, address: Address) -> None:
+        """Reserve ``address`` for an id that belongs to no host, such as a service's.
+
+        This peer then gives the address to no other id, and allocates it to ``id_`` whenever it
+        owns it. An existing allocation stays. All peers must make the same call after each start.
+        """
+        self._allocator.ownership.reserve(Use(id_, address, clock.now()))
+        self._wakeup.set()
+
+    def cancel_reservation(self, address: Address) -> None:
+        """Undo `reserve`, and release the address, which is then allocated last."""
+        self._allocator.ownership.cancel_reservation(address, clock.now())
+        self._notify()
 
     def lookup(self, id_: str) -> tuple[Address, ...]:
         """Return the IP addresses allocated to the workload ``id_`` on this host."""
@@ -351,7 +366,8 @@ class Addresses:
         self._unpersisted.discard(address)
         self._lost.pop(id_, None)
         self._exhausted_subnet = None
-        if address not in self.lookup(id_):  # It was released concurrently.
+        is_held_elsewhere = address in self._allocator.ownership.reservations
+        if address not in self.lookup(id_) and not is_held_elsewhere:  # A concurrent release.
             return await self._acquire(id_, attempt, timeout_s)
         return address
 
@@ -419,7 +435,8 @@ class Addresses:
                 self._tasks.spawn(self._send_request(*allocator.requests.popleft()))
             while allocator.lost:
                 lost = allocator.lost.popleft()
-                self._lost[lost.use.id] = lost
+                if not is_service(lost.use.id):  # A service replaces its VIP automatically.
+                    self._lost[lost.use.id] = lost
                 for stream in self._streams:
                     stream.add([lost])
             deadline = allocator.next_deadline()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import struct
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from meshnet.crdt import MalformedError
@@ -85,16 +85,7 @@ class Allocations:
 
     def within(self, range_: Network, first: int, last: int) -> list[Address]:
         """Return the allocated addresses at offsets ``first`` to ``last`` of ``range_``."""
-        start = range_.network_address
-        if last - first < len(self):
-            candidates = (start + offset for offset in range(first, last + 1))
-            return [address for address in candidates if address in self._by_address]
-        first_address, last_address = int(start) + first, int(start) + last
-        return [
-            address
-            for address in self._by_address
-            if address.version == start.version and first_address <= int(address) <= last_address
-        ]
+        return find_within(self._by_address, range_, first, last)
 
     def _insert(self, use: Use) -> None:
         self._drop(use.address)
@@ -122,6 +113,22 @@ class Allocations:
             self._drop(_read_address(cursor))
         else:
             raise MalformedError(f"unknown record kind {kind}")
+
+
+def find_within(
+    addresses: Collection[Address], range_: Network, first: int, last: int
+) -> list[Address]:
+    """Return those ``addresses`` that are at offsets ``first`` to ``last`` of ``range_``."""
+    start = range_.network_address
+    if last - first < len(addresses):
+        candidates = (start + offset for offset in range(first, last + 1))
+        return [address for address in candidates if address in addresses]
+    first_address, last_address = int(start) + first, int(start) + last
+    return [
+        address
+        for address in addresses
+        if address.version == start.version and first_address <= int(address) <= last_address
+    ]
 
 
 def _read_address(cursor: Cursor) -> Address:

@@ -168,7 +168,7 @@ class Allocator:
         `cancel`. Raises AddressInUse if the address is taken, and ValueError for an invalid id.
         """
         check_id(id_)
-        use = self.uses.find(address)
+        use = self.uses.find(address) or self.ownership.reservations.get(address)
         if use is None and self.ownership.is_foreign(address):
             holder = self._claims.setdefault((id_, address))
             if holder is None:

@@ -56,7 +56,8 @@ def translate_ipam_errors() -> Iterator[None]:
 def _check_user_id(id_: str) -> str:
     """Return a user-supplied IP allocation id. Raises ValueError if it is reserved for the node."""
     if is_reserved(id_):
-        raise ValueError(f"id {id_!r} is reserved for the node; for a port, use `meshnet detach`")
+        remedy = "for a port, use `meshnet detach`, and for a VIP, `meshnet service rm`"
+        raise ValueError(f"id {id_!r} is reserved for the node; {remedy}")
     return id_
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import NamedTuple
 
-from meshnet.features.ipam.allocations import Allocations, Use
+from meshnet.features.ipam.allocations import Allocations, Use, find_within
 from meshnet.features.ipam.free_list import FreeList
 from meshnet.features.ipam.owner_map import OwnerMap, get_range_size
 from meshnet.features.ipam.range_map import NO_OWNER, OwnerRecord, RangeMap
@@ -53,6 +53,10 @@ class Ownership:
         """The previous addresses of each id, most recent first."""
         self.foreign: dict[Address, None] = dict.fromkeys(use.address for use in uses)
         """Addresses in use on this host that this peer does not own."""
+        self.reservations: dict[Address, Use] = {}
+        """Mesh-wide allocations. Each address here that this peer owns is in use, never free."""
+        self._cancelled: OrderedDict[Address, None] = OrderedDict()
+        """The addresses of recently cancelled reservations, which clients may have cached."""
         self.pending_delta: OwnerMap | None = None
         """Records waiting to be written to the channel."""
         self.may_have_lost_uses = False
@@ -246,6 +250,9 @@ class Ownership:
             self.foreign |= dict.fromkeys(self._uses.within(range_, first, last))
         for first, last in ours.without(previously_owned):
             free_list.add(first, last, inherited=bool(unowned.within(first, last)))
+            for address in find_within(self.reservations, range_, first, last):
+                if self._uses.find(address) is None:
+                    self._uses.add(self.reservations[address])
             for address in self._uses.within(range_, first, last):
                 self.foreign.pop(address, None)
                 offset = int(address) - int(range_.network_address)
@@ -291,14 +298,38 @@ class Ownership:
             wanted = free_list.find_least_likely_used(first, last)
         offset = free_list.take(first, last, now, wanted)
         for _ in range(_MAX_SKIPPED):
-            if offset is None or offset == preferred or not self.seems_used(start + offset):
+            if offset is None or offset == preferred or not self._is_avoided(start + offset):
                 break
             free_list.release(offset, now)  # Allocate it last; its user may be gone by then.
             offset = free_list.take(first, last, now)
         if offset is None:
             return None
+        self._cancelled.pop(start + offset, None)
         self._uses.add(Use(id_, start + offset, now))
         return start + offset
+
+    def _is_avoided(self, address: Address) -> bool:
+        return address in self._cancelled or self.seems_used(address)
+
+    def reserve(self, use: Use) -> None:
+        """Reserve an address for an id, which gets it whenever this peer owns it and it is free."""
+        self.reservations[use.address] = use
+        self._cancelled.pop(use.address, None)
+        self._hold_reserved(use.address)
+
+    def cancel_reservation(self, address: Address, now: float) -> None:
+        """End the reservation of ``address``, and release it if the reservation's id has it."""
+        reservation, use = self.reservations.pop(address), self._uses.find(address)
+        self._cancelled[address] = None
+        if len(self._cancelled) > MAX_REMEMBERED_IDS:
+            self._cancelled.popitem(last=False)
+        if use is not None and use.id == reservation.id:
+            self.release(address, now)
+
+    def _hold_reserved(self, address: Address) -> None:
+        is_free = self._uses.find(address) is None
+        if address in self.reservations and is_free and self.find_owner(address) == self._me:
+            self.use(self.reservations[address])
 
     def use(self, use: Use) -> None:
         """Record an existing IP allocation, whether or not this peer owns the address."""
@@ -322,6 +353,7 @@ class Ownership:
             del self.foreign[address]
         elif (location := self.locate(address)) is not None:
             self._free_lists[location[0]].release(location[1], now)
+            self._hold_reserved(address)
 
     def _find_host_offsets(self, subnet: Network) -> tuple[Network, int, int] | None:
         """Return the IP range containing ``subnet``, and its first and last host offsets there."""

@@ -16,7 +16,15 @@ OBSERVED_PREFIX = "seen/"
 """The prefix, followed by a device name, for static addresses observed behind that device."""
 UNDERLAY_PREFIX = "underlay/"
 """The prefix for addresses that a host uses outside the mesh. An operator may release them."""
+SERVICE_PREFIX = "service/"
+"""The prefix for the VIPs of services, which is followed by ``NETWORK/PROJECT/NAME``."""
+
+
+def is_service(id_: str) -> bool:
+    """Return True for the id of a VIP. An id such as ``service/web`` remains available to users."""
+    return id_.startswith(SERVICE_PREFIX) and id_.count("/") == 3
 
 
 def is_reserved(id_: str) -> bool:
-    return id_ in (HOST, STATIC) or id_.startswith((PORT_ID_PREFIX, OBSERVED_PREFIX))
+    is_port = id_.startswith((PORT_ID_PREFIX, OBSERVED_PREFIX))
+    return id_ in (HOST, STATIC) or is_port or is_service(id_)
