@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Self
 
@@ -23,19 +23,29 @@ if TYPE_CHECKING:
 
 _DIGEST_BYTES = 16
 
+Changes = Mapping[str, bytes | None]
+
 
 class RecordStore:
     """A consistent view of a channel's records, and the means to change them.
 
     Use it as an async context manager, which is entered once the channel is loaded. Opening the
-    store writes nothing, and several stores may share one mesh.
+    store writes nothing, and several stores may share one mesh. ``on_change`` receives each batch
+    of changed records, with None for a removed one; it must neither raise nor write.
     """
 
-    def __init__(self, mesh: Mesh, channel: ChannelId) -> None:
+    def __init__(
+        self, mesh: Mesh, channel: ChannelId, on_change: Callable[[Changes], object] | None = None
+    ) -> None:
         self._mesh = mesh
         self._name = channel.name
         self._channel: Channel[RecordMap] | None = None
+        self._on_change = on_change
         self._records: dict[str, bytes] = {}
+        self._is_shared = False
+        """True if a caller may hold ``_records``, which is then copied on write."""
+        self._source: RecordMap | None = None
+        self._revision = 0
         self._digest: str | None = None
         self._changed = asyncio.Event()
         self._stack = contextlib.ExitStack()
@@ -58,6 +68,7 @@ class RecordStore:
 
         It never holds a local write that is not yet on disk.
         """
+        self._is_shared = True
         return MappingProxyType(self._records)
 
     @property
@@ -108,10 +119,25 @@ class RecordStore:
         return self._channel
 
     def _take_snapshot(self, value: RecordMap) -> None:
-        # Unchanged values are identical objects, so 1,000 records are compared in microseconds.
-        if value.records != self._records:
-            self._records, self._digest = value.records.copy(), None
-            self._wake_readers()
+        # The channel replaces its value when it rolls an update back.
+        is_same = value is self._source
+        keys = value.list_changed(self._revision) if is_same else self._records | value.records
+        self._source, self._revision = value, value.revision
+        old, new = self._records, value.records
+        changes = {key: new.get(key) for key in keys if new.get(key) != old.get(key)}
+        if not changes:
+            return
+        if self._is_shared:
+            self._records, self._is_shared = old.copy(), False
+        for key, record in changes.items():
+            if record is None:
+                del self._records[key]
+            else:
+                self._records[key] = record
+        self._digest = None
+        self._wake_readers()
+        if self._on_change is not None:
+            self._on_change(changes)
 
     def _close(self) -> None:
         self._channel = None

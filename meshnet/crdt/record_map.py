@@ -10,6 +10,7 @@ wire.md section 6.13 specifies the entries.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import takewhile
 from typing import NamedTuple, Self
 
 from meshnet.crdt.base import (
@@ -42,13 +43,22 @@ class _Version(NamedTuple):
 class RecordMap(KeyedLattice[KeyChange]):
     """A CRDT map in which a put wins over a concurrent removal, and over every put it has seen."""
 
-    __slots__ = ("_versions", "records")
+    __slots__ = ("_changed_at", "_versions", "records", "revision")
     name = RECORD_MAP
 
     def __init__(self) -> None:
         self._versions: dict[str, dict[PeerName, _Version]] = {}
         self.records: dict[str, bytes] = {}
         """The visible value of each key. Callers must not modify it."""
+        self.revision = 0
+        """The number of changes to `records` of this object; see `list_changed`."""
+        self._changed_at: dict[str, int] = {}
+        """The revision of each key's latest change, in ascending order."""
+
+    def list_changed(self, revision: int) -> list[str]:
+        """Return the keys that changed after ``revision``, in time proportional to their number."""
+        latest_first = reversed(self._changed_at)
+        return list(takewhile(lambda key: self._changed_at[key] > revision, latest_first))
 
     def write(self, origin: Origin, put: Mapping[str, bytes], remove: Collection[str]) -> Self:
         """Return a delta that removes the keys ``remove``, and then sets the keys of ``put``.
@@ -87,6 +97,9 @@ class RecordMap(KeyedLattice[KeyChange]):
             if before == after:
                 continue
             changes.append(KeyChange(key, before, after))
+            self.revision += 1
+            self._changed_at.pop(key, None)
+            self._changed_at[key] = self.revision
             if after is None:
                 del self.records[key]
             else:
