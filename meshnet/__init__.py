@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from meshnet.features.dns.names import Names as Names
     from meshnet.features.ipam.addresses import Addresses as Addresses
     from meshnet.features.policy.native.policies import Policies as Policies
+    from meshnet.features.services.library import Services as Services
     from meshnet.ids import Endpoint as Endpoint
     from meshnet.ids import PeerName as PeerName
     from meshnet.store.state import FileState as FileState
@@ -34,6 +35,7 @@ _MODULE_BY_NAME = {
     "Names": "meshnet.features.dns.names",
     "PeerName": "meshnet.ids",
     "Policies": "meshnet.features.policy.native.policies",
+    "Services": "meshnet.features.services.library",
     "__version__": "meshnet.version",
     "errors": "meshnet.errors",
     "events": "meshnet.events",
@@ -50,6 +52,7 @@ __all__ = [
     "Names",
     "PeerName",
     "Policies",
+    "Services",
     "__version__",
     "errors",
     "events",

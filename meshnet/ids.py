@@ -76,6 +76,8 @@ RECORD_MAP = "record-map"
 """The name of the permanent channels' CRDT (wire.md section 6.13)."""
 POLICIES = ChannelId("policies", RECORD_MAP)
 """The channel of the native network policies (wire.md section 6.13)."""
+SERVICES = ChannelId("services", RECORD_MAP)
+"""The channel of the services' definitions and VIPs (wire.md section 6.14)."""
 
 
 class Endpoint(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import NoReturn, Self
 
 from meshnet.aio import clock
@@ -13,6 +13,7 @@ from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
 from meshnet.features.dns.reachability import Reachability
 from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
 from meshnet.features.endpoints.endpoints import CHANNEL, Endpoints
+from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.index import Slot
 from meshnet.features.endpoints.table import EndpointTable, decode_slot
 from meshnet.features.services.directory import Directory
@@ -34,14 +35,25 @@ class Follower:
 
     Its owner supplies the services through `put_service`, which also lists them in the mesh's
     catalog. They stay there after the exit, so that DNS knows them until the node has stopped.
+    ``has_backlog`` returns True while the owner has more services to supply, and ``on_endpoint``
+    receives each changed endpoint record.
     """
 
-    def __init__(self, endpoints: Endpoints) -> None:
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        *,
+        on_endpoint: Callable[[Slot, Entry | None], None],
+        has_backlog: Callable[[], bool],
+    ) -> None:
+        self._on_endpoint = on_endpoint
+        self._has_backlog = has_backlog
         self.directory = Directory()
         self.loaded = asyncio.Event()
         """Set once the directory is complete, and no longer awaits what this peer has missed."""
         self._mesh = endpoints.mesh
         self._endpoints = endpoints
+        self._channel = self._mesh.channel(CHANNEL.name, EndpointTable)
         self._peers = Reachability(self._mesh, lambda peer: endpoints.table.has_host(peer))
         self._indexed: dict[PeerName, dict[bytes, bytes]] = {}
         self._changed_hosts: set[PeerName] = set()
@@ -53,7 +65,7 @@ class Follower:
             self._catalog.put(key, None)
 
     async def __aenter__(self) -> Self:
-        await self._mesh.channel(CHANNEL.name, EndpointTable).wait_consistent()
+        await self._channel.wait_consistent()
         self._catalog.is_loading = True
         self._tasks.spawn(self._watch_events())
         self._tasks.spawn(self._process_changes())
@@ -121,13 +133,18 @@ class Follower:
                 await self._index_host(host, is_known=host in known)
             restarting = self._peers.list_restarting(clock.now())
             self._announce(self.directory.set_reachability(self._peers.reachable, restarting))
-            if not (self._peers.is_syncing(clock.now()) or self._mesh.is_syncing):
+            if not self.loaded.is_set() and self._is_complete():
                 self.loaded.set()
                 self._catalog.is_loading = False
             is_in_transition = restarting or not self.loaded.is_set()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TRANSITION_INTERVAL_S if is_in_transition else None):
                     await self._wakeup.wait()
+
+    def _is_complete(self) -> bool:
+        is_syncing = self._peers.is_syncing(clock.now()) or self._mesh.is_syncing
+        is_indexing = self._channel.is_behind or bool(self._changed_hosts)
+        return not (is_syncing or is_indexing or self._has_backlog())
 
     async def _index_host(self, host: PeerName, *, is_known: bool) -> None:
         slots = self._endpoints.table.slots_of(host) if is_known else {}
@@ -137,6 +154,7 @@ class Follower:
         changed = [key for key in indexed | slots if slots.get(key) != indexed.get(key)]
         async for key in iter_cooperatively(changed):
             entry = decode_slot(slots.get(key, b""))
+            self._on_endpoint(Slot(host, key), entry)
             self._announce(self.directory.put_endpoint(Slot(host, key), entry))
 
 

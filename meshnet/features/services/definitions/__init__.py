@@ -1,0 +1,1 @@
+"""The replicated definitions of the services, and their VIPs."""

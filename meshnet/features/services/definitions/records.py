@@ -1,0 +1,213 @@
+"""The keys and records of the channel `services` (wire.md section 6.14). Sans-IO."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Callable
+from ipaddress import IPv4Address, ip_address, ip_network
+from typing import NamedTuple, TypeVar
+
+from meshnet.crdt.base import MAX_VALUE_BYTES
+from meshnet.features.services.model import (
+    Definition,
+    Protocol,
+    PublishedPort,
+    ServiceId,
+    ServicePort,
+)
+from meshnet.ids import Address, Network
+
+T = TypeVar("T")
+
+MAX_PORTS = 255
+"""The maximum number of a service's ports, and of its published ports, as in a membership."""
+MAX_ID_BYTES = 199
+"""The maximum length of `ServiceId.key`, which leaves room for an IPv6 VIP in a record's name."""
+
+_NAME = re.compile(r"[a-z0-9_-]{1,63}")
+_SCOPE = re.compile(r"[a-z0-9_.-]*")
+# The path becomes part of an HTTP request line.
+_CHECK = re.compile(r"(tcp|http:/[!-~]*)?")
+_MAX_PORT_NUMBER = 65535
+
+
+class Record(NamedTuple):
+    """A service's stored options. ``subnet`` is where its VIPs come from, if one was specified."""
+
+    definition: Definition
+    subnet: Network | None = None
+    ignored: tuple[str, ...] = ()
+    """The fields of which this release does not understand some or all of the value."""
+
+
+def check_id(id_: ServiceId) -> None:
+    """Raise ValueError unless peers accept ``id_``."""
+    if not _NAME.fullmatch(id_.name):
+        expected = "1 to 63 lower-case letters, digits, hyphens and underscores"
+        raise ValueError(f"invalid service name {id_.name!r}: expected {expected}")
+    for kind, scope in ("project", id_.project), ("network", id_.network):
+        if not _SCOPE.fullmatch(scope):
+            expected = "lower-case letters, digits, dots, hyphens and underscores"
+            raise ValueError(f"invalid {kind} {scope!r}: expected {expected}")
+    if len(id_.key) > MAX_ID_BYTES:
+        limit = f"name, project and network may have {MAX_ID_BYTES - 2} characters together"
+        raise ValueError(f"the scope of the service {id_.name} is too long: {limit}")
+
+
+def format_key(id_: ServiceId, vip: Address | None = None) -> str:
+    """Return the key of a service's options, or that of one of its VIPs."""
+    return id_.key if vip is None else f"{id_.key}@{vip}"
+
+
+def parse_key(key: str) -> tuple[ServiceId, Address | None]:
+    """Invert `format_key`. Raises ValueError, also for another spelling of the same address."""
+    name, separator, address = key.partition("@")
+    id_, vip = ServiceId.from_key(name), ip_address(address) if separator else None
+    check_id(id_)
+    if "%" in address or key != format_key(id_, vip):
+        raise ValueError(f"{address!r} is not a canonical address")
+    return id_, vip
+
+
+def pack_record(record: Record) -> bytes:
+    """Encode a record. Raises ValueError unless peers will decode the same record."""
+    definition = record.definition
+    if not 0 < len(definition.ports) <= MAX_PORTS or len(definition.published) > MAX_PORTS:
+        raise ValueError(f"a service needs 1 to {MAX_PORTS} ports, and can publish as many")
+    fields = {
+        "ports": definition.ports,
+        "select": definition.selector,
+        "check": definition.check,
+        "affinity": definition.has_affinity,
+        "prefer_local": definition.prefers_local,
+        "publish": [(*each[:3], str(each.address or "")) for each in definition.published],
+        "declared": definition.is_declared,
+        "subnet": str(record.subnet or ""),
+    }
+    present = {name: value for name, value in fields.items() if value}
+    packed = json.dumps(present, separators=(",", ":"), sort_keys=True).encode()
+    if len(packed) > MAX_VALUE_BYTES:
+        size = f"{len(packed)} bytes: the limit is {MAX_VALUE_BYTES}"
+        raise ValueError(f"the service's options take {size}; use fewer ports or selectors")
+    if (parsed := parse_record(packed)) is None or parsed.ignored:
+        invalid = ", ".join(parsed.ignored) if parsed else "ports or select"
+        raise ValueError(f"invalid or duplicate value in the service's option {invalid}")
+    return packed
+
+
+def parse_record(packed: bytes) -> Record | None:
+    """Decode any bytes without raising. Return None if the ports or the selector are unusable.
+
+    Unknown fields are skipped. Any other value that is not understood is skipped too, and listed
+    in `Record.ignored`. A selector is all or nothing, because fewer terms select more containers.
+    """
+    try:
+        fields = json.loads(packed.decode())
+        if not isinstance(fields, dict):
+            return None
+        selector = tuple(map(_parse_term, _check_type(fields.get("select", []), list)))
+    except (ValueError, RecursionError):
+        return None
+    reader = _FieldReader(fields)
+    ports = reader.read_list("ports", _parse_port, lambda port: port[:2])
+    served = {port[:2] for port in ports}
+
+    def parse_published(value: object) -> PublishedPort:
+        port = _parse_published(value)
+        if (port.protocol, port.port) not in served:
+            raise ValueError("the service lacks the port")
+        return port
+
+    definition = Definition(
+        ports,
+        selector,
+        reader.read("check", _parse_check, ""),
+        reader.read("affinity", _parse_flag, False),
+        reader.read("prefer_local", _parse_flag, False),
+        reader.read_list("publish", parse_published, lambda port: (*port[:2], port.address)),
+        reader.read("declared", _parse_flag, False),
+    )
+    subnet = reader.read("subnet", _parse_subnet, None)
+    return Record(definition, subnet, tuple(reader.ignored)) if ports else None
+
+
+class _FieldReader:
+    """Reads the fields of a JSON object, and notes those that are not understood."""
+
+    def __init__(self, fields: dict[str, object]) -> None:
+        self._fields = fields
+        self.ignored: list[str] = []
+
+    def read(self, name: str, parse: Callable[[object], T], default: T) -> T:
+        try:
+            return parse(self._fields[name]) if name in self._fields else default
+        except ValueError:
+            self.ignored.append(name)
+            return default
+
+    def read_list(
+        self, name: str, parse: Callable[[object], T], identify: Callable[[T], object]
+    ) -> tuple[T, ...]:
+        """Read the valid items of a list; of those with the same identity, only the first."""
+        values: list[object] = self.read(name, lambda value: _check_type(value, list), [])
+        items: dict[object, T] = {}
+        for value in values[:MAX_PORTS]:
+            with contextlib.suppress(ValueError):
+                item = parse(value)
+                items.setdefault(identify(item), item)
+        if len(items) < len(values):
+            self.ignored.append(name)
+        return tuple(items.values())
+
+
+def _check_type(value: object, kind: type[T]) -> T:
+    if type(value) is not kind:  # `isinstance` would accept a bool as an int.
+        raise ValueError(f"expected {kind.__name__}")
+    return value
+
+
+def _parse_flag(value: object) -> bool:
+    return _check_type(value, bool)
+
+
+def _parse_subnet(value: object) -> Network:
+    return ip_network(_check_type(value, str))
+
+
+def _parse_check(value: object) -> str:
+    if not _CHECK.fullmatch(check := _check_type(value, str)):
+        raise ValueError("unknown health check")
+    return check
+
+
+def _parse_term(value: object) -> tuple[str, str]:
+    key, text = (_check_type(each, str) for each in _check_type(value, list))
+    if not (key + text).isprintable():
+        raise ValueError("a selector's term is not printable")
+    return key, text
+
+
+def _parse_protocol(value: object) -> Protocol:
+    if value not in ("tcp", "udp"):
+        raise ValueError("unknown protocol")
+    return "tcp" if value == "tcp" else "udp"
+
+
+def _parse_number(value: object) -> int:
+    if not 0 < (number := _check_type(value, int)) <= _MAX_PORT_NUMBER:
+        raise ValueError("invalid port number")
+    return number
+
+
+def _parse_port(value: object) -> ServicePort:
+    protocol, port, target = _check_type(value, list)
+    return ServicePort(_parse_protocol(protocol), _parse_number(port), _parse_number(target))
+
+
+def _parse_published(value: object) -> PublishedPort:
+    protocol, host_port, port, text = _check_type(value, list)
+    address = IPv4Address(text) if _check_type(text, str) else None
+    numbers = _parse_number(host_port), _parse_number(port)
+    return PublishedPort(_parse_protocol(protocol), *numbers, address)

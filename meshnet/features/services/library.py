@@ -1,0 +1,146 @@
+"""The library interface for the services of a mesh.
+
+async with Addresses(mesh) as addresses, Endpoints(addresses) as endpoints:
+    async with Services(endpoints) as services:
+        print((await services.create("web", ports=["80:8080"])).vips)
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Iterator
+from typing import Self
+
+from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.index import Slot
+from meshnet.features.services import syntax
+from meshnet.features.services.backends import LocalBackends
+from meshnet.features.services.definitions.registry import Registry
+from meshnet.features.services.follower import Follower
+from meshnet.features.services.model import Backend, Definition, Service, ServiceId
+from meshnet.features.services.syntax import Texts
+from meshnet.ids import Address, Network
+from meshnet.troubles import Trouble
+
+
+class Services:
+    """Creates, lists and removes the services of a mesh, as an async context manager.
+
+    It needs no root, and balances nothing itself: the nodes do. It also publishes which services
+    select this peer's containers, so a `Mesh` must have only one.
+
+    The methods that write raise ValueError for an invalid or conflicting option, TimeoutError if no
+    address is available, and MeshError for any other failure. They first wait until this peer has
+    synced with the mesh; with ``force``, they write even if it has not.
+    """
+
+    def __init__(self, endpoints: Endpoints) -> None:
+        self.endpoints = endpoints
+        self.mesh = endpoints.mesh
+        self._follower = Follower(
+            endpoints, on_endpoint=self._put_endpoint, has_backlog=self._has_backlog
+        )
+        self._registry = Registry(endpoints.addresses, self._follower.put_service)
+        self.directory = self._follower.directory
+        """All services and their backends. Callers must not modify it."""
+        self.loaded = self._follower.loaded
+        """Set once `directory` is complete, and no longer awaits what this peer has missed."""
+        self.backends = LocalBackends(self)
+        self._stack = contextlib.AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        async with contextlib.AsyncExitStack() as stack:
+            await stack.enter_async_context(self._registry)
+            await stack.enter_async_context(self._follower)
+            await stack.enter_async_context(self.backends)
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    async def create(
+        self,
+        name: str,
+        ports: Texts,
+        *,
+        select: Texts = (),
+        check: str = "",
+        affinity: bool = False,
+        prefer_local: bool = False,
+        publish: Texts = (),
+        address: Address | Network | str | None = None,
+        project: str = "",
+        network: str = "",
+        force: bool = False,
+    ) -> Service:
+        """Create a service, or replace its options, in the syntax of `meshnet service create`."""
+        id_ = syntax.parse_id(name, project, network)
+        definition = syntax.build_definition(
+            ports,
+            select=select,
+            check=check,
+            affinity=affinity,
+            prefer_local=prefer_local,
+            publish=publish,
+        )
+        requested = syntax.parse_vip(str(address)) if address else None
+        return await self.put(id_, definition, requested, force=force)
+
+    async def put(
+        self,
+        id_: ServiceId,
+        definition: Definition,
+        address: Address | Network | None = None,
+        *,
+        force: bool = False,
+    ) -> Service:
+        """Create a service, or replace its options. Repeating the call writes nothing.
+
+        ``address`` is the VIP, or the subnet to allocate it from. An existing service keeps its
+        VIP, so an ``address`` that does not match it is refused.
+        """
+        return await self._registry.put(id_, definition, address, force=force)
+
+    async def remove(self, service: ServiceId | str, *, force: bool = False) -> bool:
+        """Remove a service, given by id or qualified name. Return False if it does not exist."""
+        id_ = syntax.parse_id(service) if isinstance(service, str) else service
+        return await self._registry.remove(id_, force=force)
+
+    async def drain(self, container: str, *, undo: bool = False) -> list[ServiceId]:
+        """Stop new connections to a container of this peer, and return its services' ids."""
+        return await self.backends.drain(container, undo=undo)
+
+    def find(self, name: str, *, project: str = "", network: str = "") -> Service:
+        """Return the service with this qualified name. Raises LookupError if there is none."""
+        id_ = syntax.parse_id(name, project, network)
+        if (service := self.directory.services.get(id_)) is None:
+            raise LookupError(f"there is no service {id_}: see `meshnet service ls`")
+        return service
+
+    def list_services(self) -> list[Service]:
+        """Return all services, sorted by id."""
+        return [service for _, service in sorted(self.directory.services.items())]
+
+    def list_backends(self, service: ServiceId | str) -> list[Backend]:
+        """Return the containers that a service selects; `Backend.state` tells which are ready."""
+        id_ = self.find(service).id if isinstance(service, str) else service
+        return sorted(self.directory.list_backends(id_), key=lambda each: (each.name, each.host))
+
+    def changes(self) -> AsyncIterator[set[ServiceId]]:
+        """Yield all services' ids once `loaded`, and then those whose options or backends change.
+
+        Changes that occur while the caller is busy are coalesced.
+        """
+        return self._follower.changes()
+
+    def troubles(self) -> Iterator[Trouble]:
+        """Yield the troubles of the definitions and the VIPs. `backends` has its own."""
+        return self._registry.troubles()
+
+    def _put_endpoint(self, slot: Slot, entry: Entry | None) -> None:
+        self._registry.put_endpoint(slot, entry)
+
+    def _has_backlog(self) -> bool:
+        return self._registry.has_backlog()
