@@ -118,3 +118,10 @@ def test_sampling_rate_tracks_traffic_and_stabilises(packets):
     rate.update(0, 35.0)
     rate.update(0, 40.0)
     assert rate.one_in == 1
+
+
+def test_packets_of_a_vip_are_ignored():
+    meter, vip = FlowMeter(), "10.32.0.9"
+    meter.vips = {ip_address(vip).packed}
+    samples = udp(A, 40000, vip, 53, 7), udp(vip, 53, A, 40000, 7), udp(A, 40000, B, 53, 7)
+    assert list(measure(*samples, meter=meter)) == [f"udp {A} {B} 53"]

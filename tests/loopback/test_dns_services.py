@@ -1,0 +1,170 @@
+"""Services in the library's names, the local API and `meshnet ps`, and on the former release."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from contextlib import asynccontextmanager
+from ipaddress import ip_address
+
+import pytest
+from loopback.test_dns_scopes import host, serve_api, until
+from rich.console import Console
+
+from meshnet.features.attach.commands import _build_listing
+from meshnet.features.dns import service_feed
+from meshnet.features.dns.change_feed import ChangeFeed
+from meshnet.features.dns.index import NameIndex
+from meshnet.features.dns.sources import NameChannels
+from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints.entry import Entry, Membership
+from meshnet.features.endpoints.listing import list_endpoint_reports
+from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
+from meshnet.features.services.follower import Follower
+from meshnet.features.services.model import Definition, Service, ServiceId, ServicePort
+from meshnet.http.messages import Request
+from support.former_release import SECOND_RELEASE, environment_of, run_node, unpack
+
+VIP, ONE, TWO, THREE = (ip_address(f"192.168.1.{number}") for number in (100, 1, 2, 3))
+WEB = Service(ServiceId("web", "shop"), Definition((ServicePort("tcp", 80, 8080),)), (VIP,))
+
+
+async def put_backend(peer, name, address, state):
+    await peer.run(str(address), name, address, project="shop")
+    await peer.endpoints.set_memberships(str(address), [Membership(WEB.id.key, state)])
+
+
+@asynccontextmanager
+async def run_service():
+    """Yield a peer that knows `WEB`, its follower, and the peer that has the three backends."""
+    async with host() as one, host(one) as other, Follower(one.endpoints) as follower:
+        follower.put_service(WEB.id, WEB)
+        await put_backend(other, "web", TWO, "draining")
+        await put_backend(other, "replica", ONE, "ready")
+        assert await one.names.wait_for("tasks.web", timeout_s=30) == [ONE]
+        await until(lambda: one.names.names_of(TWO))
+        yield one, follower, other
+
+
+def test_library_and_api_follow_a_service_and_the_ability_to_balance():
+    async def test():
+        async with run_service() as (one, follower, _), serve_api(one.mesh) as (features, look_up):
+
+            async def list_vips():
+                stream = await features.routes["GET", "/v1/dns"](Request("GET", "/v1/dns", {}))
+                rows = json.loads(b"".join([chunk async for chunk in stream.parts]))
+                return [(r["name"], r["address"], r["state"]) for r in rows if not r["peer"]]
+
+            backends = {str(ONE): "ok", str(TWO): "omitted"}
+            assert one.names.lookup("web") == one.names.lookup("web", project="shop") == [VIP]
+            assert one.names.names_of(VIP) == ["web.shop"]
+            assert await look_up("web.shop") == await look_up(str(VIP)) == {str(VIP): "ok"}
+            assert await look_up("tasks.web") == await look_up("tasks.web.shop") == backends
+            assert await look_up("192-168-1-1.tasks.web") == {str(ONE): "ok"}
+            assert await list_vips() == [("web", str(VIP), "ok")]
+            get_catalog(one.mesh).set_balancing(False)
+            await until(lambda: one.names.lookup("web") == [ONE])
+            assert await look_up("web") == backends | {str(VIP): "omitted"}
+            assert await list_vips() == [("web", str(VIP), "omitted")]
+            follower.put_service(WEB.id, None)
+            await until(lambda: one.names.lookup("web") == [TWO])
+            assert await list_vips() == []
+
+    asyncio.run(test())
+
+
+def test_ps_shows_services_and_the_states_of_their_backends():
+    def render(rows):
+        with (console := Console(width=200)).capture() as capture:
+            console.print(_build_listing(rows))
+        return capture.get()
+
+    async def test():
+        async with run_service() as (one, _, _):
+            return await list_endpoint_reports(one.mesh, one.endpoints)
+
+    *rows, service = asyncio.run(test())
+    assert (service["kind"], service["names"]) == ("service", ["web"])
+    assert (service["addresses"], service["project"]) == ([str(VIP)], "shop")
+    states = {r["id"]: [(s["id"], s["state"]) for s in r["services"]] for r in rows if r["project"]}
+    assert states == {str(ONE): [(service["id"], "ready")], str(TWO): [(service["id"], "draining")]}
+    assert all(each in render([*rows, service]) for each in ("web:draining", str(VIP)))
+    hosts = [row for row in rows if row["kind"] == "host"]
+    assert hosts[0].keys() == service.keys()
+    assert "SERVICES" not in render(hosts)
+
+
+@pytest.mark.parametrize("outcome", ["created", "overdue"])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"labels": (("meshnet.service.ports", "80"),), "image": "i"},
+        {"memberships": (Membership(WEB.id.key, "ready"),), "image": "i"},
+        {},
+    ],
+    ids=["labels", "membership", "undescribed"],
+)
+def test_service_is_expected_from_before_its_replica_resolves(fields, outcome, monkeypatch):
+    monkeypatch.setattr(service_feed, "MAX_EXPECTATION_S", 600.0 if outcome == "created" else 0.1)
+    replica = Entry(DOCKER_PREFIX + "a", "container", b"", (ONE,), ("web",), project="shop")
+
+    async def test():
+        index, name, has_resolved = NameIndex(), (b"web",), False
+        async with (
+            host() as one,
+            Follower(one.endpoints) as follower,
+            NameChannels(one.mesh) as channels,
+            ChangeFeed(channels) as feed,
+            asyncio.timeout(30),
+        ):
+            await one.endpoints.put(replica.replaced(since=int(time.time()), **fields))
+            await one.endpoints.set_memberships(replica.id, fields.get("memberships", ()))
+            while not has_resolved or index.expects_service(name):
+                await feed.wait()
+                async for change in feed.changes():
+                    index.apply(*change)
+                    if index.find_addresses(name) == [ONE.packed]:
+                        assert index.expects_service(name) or (
+                            has_resolved and outcome == "overdue"
+                        )
+                        has_resolved = True
+                if has_resolved and outcome == "created":
+                    follower.put_service(WEB.id, WEB)
+            assert index.find_addresses(name) == [(VIP if outcome == "created" else ONE).packed]
+
+    asyncio.run(test())
+
+
+def test_former_release_resolves_a_service_to_its_ready_backends(tmp_path):
+    environment = environment_of(unpack(SECOND_RELEASE, tmp_path / "code"))
+    (tmp_path / "meshnet.toml").write_text(
+        f'listen = "127.0.0.1:0"\nno-tap = true\nstate-dir = "{tmp_path}/state"\n'
+        f'api = "{tmp_path}/api.sock"\n'
+    )
+
+    async def test(client):
+        async def wait_for(*addresses):
+            async with asyncio.timeout(30):
+                while True:
+                    body = {"name": "web"}
+                    rows = await asyncio.to_thread(client.call, "GET", "/v1/dns/lookup", body)
+                    if {ip_address(r["address"]) for r in rows if r["state"] == "ok"} == {
+                        *addresses
+                    }:
+                        return
+                    await asyncio.sleep(0.02)
+
+        async with host() as one:
+            await asyncio.to_thread(client.connect, [str(one.mesh.address)])
+            await put_backend(one, "replica", ONE, "ready")
+            await put_backend(one, "web", TWO, "ready")
+            await put_backend(one, "web", THREE, "starting")
+            await wait_for(ONE, TWO)
+            await put_backend(one, "replica", ONE, "unhealthy")
+            await put_backend(one, "web", TWO, "draining")
+            await put_backend(one, "web", THREE, "ready")
+            await wait_for(THREE)
+
+    with run_node(environment, tmp_path) as (client, _):
+        asyncio.run(test(client))
