@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import cast
 
 import click
@@ -12,6 +12,7 @@ from rich.console import RenderableType
 from rich.live import Live
 
 from meshnet.cli import render
+from meshnet.wire.cursor import sanitise
 
 
 def show(fetch: Callable[[], object], as_json: bool, watch_s: float | None = None) -> None:
@@ -35,6 +36,12 @@ def show(fetch: Callable[[], object], as_json: bool, watch_s: float | None = Non
             time.sleep(watch_s)
     except KeyboardInterrupt:
         pass  # Ctrl-C is the normal way to stop watching.
+
+
+def print_warnings(warnings: Iterable[str]) -> None:
+    """Print each warning as one line on stderr. A warning may quote another host."""
+    for warning in warnings:
+        click.echo(f"warning: {sanitise(warning)}", err=True)
 
 
 def _print(value: object, as_json: bool, indent: int | None) -> None:

@@ -26,6 +26,7 @@ from meshnet.features.policy.messages import Refusal, Status
 from meshnet.features.policy.model import Verdict
 from meshnet.features.policy.native import policies as policies_module
 from meshnet.features.policy.native import rpc
+from meshnet.http import json_stream
 from meshnet.ids import ENFORCES_POLICY, POLICIES
 from meshnet.node.api.server import ApiServer
 from support.kubernetes_hosts import wait_until
@@ -408,7 +409,7 @@ def test_each_backend_of_a_kubernetes_service_is_judged_on_its_target_port(with_
 
 
 def test_refusals_are_gathered_filtered_and_turned_into_rules(with_site, monkeypatch):
-    monkeypatch.setattr(api, "_ROWS_PER_BATCH", 3)
+    monkeypatch.setattr(json_stream, "_ROWS_PER_BATCH", 3)
 
     async def test(site):
         await site.policies.apply(DB)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -13,14 +11,13 @@ from meshnet.feature import Node
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.policies import DEFAULT_TIMEOUT_S, Policies
 from meshnet.features.policy.responder import serve_request
-from meshnet.http.messages import BAD_REQUEST, CONFLICT, JSON, NOT_FOUND, Refused, Request, Stream
+from meshnet.http.json_stream import stream_json
+from meshnet.http.messages import BAD_REQUEST, CONFLICT, NOT_FOUND, Refused, Request
 from meshnet.values import Value
 
 # Leaves time for the rest of a request within the HTTP server's limit of 60 s.
 MAX_TIMEOUT_S = 45.0
 _STATUSES = {"not_found": NOT_FOUND, "host_too_old": CONFLICT, "not_synced": CONFLICT}
-# About 1 ms of work, during which frames are delayed.
-_ROWS_PER_BATCH = 50
 
 _Report = Mapping[str, object]
 
@@ -72,27 +69,11 @@ async def handle_request(node: Node, request: Request) -> object:
     handler = _HANDLERS[request.path.removeprefix("/v1/policy")]
     try:
         async with Policies(node.mesh, serve_locally=partial(serve_request, node)) as policies:
-            return Stream(_stream_json(await handler(policies, request)), JSON)
+            return stream_json(await handler(policies, request))
     except PolicyError as error:
         raise Refused(_STATUSES.get(error.code, BAD_REQUEST), str(error), error.code) from None
     except StateError as error:
         raise Refused(CONFLICT, f"cannot store the policies: {error}", "not_kept") from None
-
-
-async def _stream_json(report: _Report) -> AsyncGenerator[bytes, None]:
-    """Encode a report, whose lists can have thousands of rows, in batches."""
-    for number, (key, value) in enumerate(report.items()):
-        head = f"{', ' if number else '{'}{json.dumps(key)}: "
-        if not isinstance(value, list):
-            yield (head + json.dumps(value)).encode()
-            continue
-        yield f"{head}[".encode()
-        for start in range(0, len(value), _ROWS_PER_BATCH):
-            rows = json.dumps(value[start : start + _ROWS_PER_BATCH])[1:-1]
-            yield f"{', ' if start else ''}{rows}".encode()
-            await asyncio.sleep(0)
-        yield b"]"
-    yield b"}"
 
 
 async def _apply(policies: Policies, request: Request) -> _Report:

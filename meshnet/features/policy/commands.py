@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnet.cli.options import Amount, node_options, reading_options, watch_option
-from meshnet.cli.output import show
+from meshnet.cli.output import print_warnings, show
 from meshnet.client import Client
 from meshnet.errors import ApiError, PolicyError
 from meshnet.features.policy.native import rendering
@@ -33,17 +33,12 @@ _timeout_option = click.option(
 )
 
 
-def _print_warnings(warnings: Sequence[str]) -> None:
-    for warning in warnings:
-        click.echo(f"warning: {sanitise(warning)}", err=True)
-
-
 def _print(report: Any, as_json: bool, format_text: Callable[[Any], str]) -> None:
     if as_json:
         show(lambda: report, as_json)
     else:
         click.echo(format_text(report), nl=False)
-        _print_warnings(report.get("warnings", ()))
+        print_warnings(report.get("warnings", ()))
 
 
 @click.group()
@@ -97,7 +92,7 @@ def remove(client: Client, as_json: bool, **options: Any) -> None:
 def _finish_update(report: UpdateReport, as_json: bool, is_dry_run: bool) -> None:
     _print(report, as_json, lambda each: rendering.format_update(each, is_dry_run=is_dry_run))
     if not as_json:
-        _print_warnings(rendering.describe_hosts(report["hosts"]))
+        print_warnings(rendering.describe_hosts(report["hosts"]))
     if report["needs_force"]:
         raise PolicyError("without --force, this file would be refused: a host cannot enforce it")
     if not (report["is_in_force"] or is_dry_run):
@@ -126,7 +121,8 @@ def test(client: Client, as_json: bool, **flow: str) -> None:
     """Explain whether FROM may connect to TO, by asking the hosts of both.
 
     An end is a container, NAMESPACE/POD, a service, a host, an address or a selector. TO may
-    also be a Kubernetes Service, as NAMESPACE/SERVICE. The exit status is 0 if every flow is
+    also be a name or VIP from `meshnet service ls`, or a Kubernetes Service as NAMESPACE/SERVICE;
+    each ready backend is then tested on its target port. The exit status is 0 if every flow is
     allowed, and 3 if one is refused.
     """
     report: VerdictReport = client.call("GET", "/v1/policy/test", flow)
@@ -192,7 +188,7 @@ def refused(client: Client, as_json: bool, watch_s: float | None, **filters: obj
         report = _call_filtered(client, "/v1/policy/refused", filters)
         if as_json:
             return report
-        _print_warnings(report["warnings"])
+        print_warnings(report["warnings"])
         return rendering.render_refusals(report["flows"])
 
     show(fetch, as_json, watch_s)
