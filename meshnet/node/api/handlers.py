@@ -13,7 +13,7 @@ from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import ConfigError
 from meshnet.http.messages import BAD_REQUEST, CONFLICT, NOT_FOUND, Refused, Request, Routes
 from meshnet.ids import PeerName, join_host_port
-from meshnet.node.api.peer_lookup import reject_local_peer, resolve_peer
+from meshnet.node.api.peer_lookup import reject_local_peer, reject_service, resolve_peer
 from meshnet.node.host_report import get_password_warnings
 from meshnet.values import Value
 
@@ -156,6 +156,7 @@ class ApiHandlers:
             if explanation is not None:
                 return explanation
         reject_local_peer(self._mesh, query)
+        reject_service(self._mesh, query)
         message = f"unknown peer or target {query!r}; see `meshnet peers` and `meshnet targets`"
         raise Refused(NOT_FOUND, message, "unknown_peer")
 

@@ -12,6 +12,7 @@ def resolve_peer(mesh: Mesh, query: str, *, gone: bool = False) -> PeerName:
     matches = mesh.find_peers(query, gone=gone)
     if not matches:
         reject_local_peer(mesh, query)
+        reject_service(mesh, query)
         unknown = f"unknown peer {query!r}; use a nickname or name from `meshnet peers`"
         raise Refused(NOT_FOUND, unknown, "unknown_peer")
     if len(matches) > 1:
@@ -25,6 +26,19 @@ def reject_local_peer(mesh: Mesh, query: str, remedy: str = "see `meshnet status
     """Raise Refused, with the advice in ``remedy``, if ``query`` names this node."""
     if is_local_peer(mesh, query):
         raise Refused(CONFLICT, f"{query!r} is this node itself; {remedy}", "this_node")
+
+
+def reject_service(mesh: Mesh, query: str) -> None:
+    """Raise Refused if ``query`` is the name or VIP of a service, which has no peer of its own."""
+    from meshnet.features.dns import DEFAULT_DOMAIN
+    from meshnet.features.endpoints.catalog import get_catalog
+    from meshnet.features.endpoints.service_lookup import format_service_name, match_services
+
+    services = get_catalog(mesh).services
+    if keys := match_services(services, query.removesuffix(f".{DEFAULT_DOMAIN}")):
+        command = f"meshnet service show {format_service_name(services[keys[0]])}"
+        text = f"{query!r} is a service, not a peer; `{command}` lists its backends and their hosts"
+        raise Refused(NOT_FOUND, text, "unknown_peer")
 
 
 def is_local_peer(mesh: Mesh, query: str) -> bool:

@@ -36,6 +36,7 @@ from meshnet.features.policy.native.reports import (
     VerdictReport,
 )
 from meshnet.features.policy.native.rpc import BackendsRequest, Call, SubjectsResponse
+from meshnet.features.policy.native.service_backends import resolve_backends
 from meshnet.features.policy.native.specs import GUARDS, UNGUARDED, build_table
 from meshnet.features.policy.native.suggestions import Suggester
 from meshnet.features.policy.native.syntax import Terms, format_selector, is_address_like
@@ -162,11 +163,16 @@ class Policies:
         """Ask the hosts of both ends whether they allow a new connection to ``port``.
 
         An end is a container, ``NAMESPACE/POD``, a service, a host, an address or a selector. The
-        ``destination`` may also be a Kubernetes Service, as ``NAMESPACE/SERVICE``.
+        ``destination`` may also be a Kubernetes Service, as ``NAMESPACE/SERVICE``. While the mesh's
+        `Services` is open, it may be the name or VIP of one of those.
         """
         protocol, number = parse_port(port)
         hosts, directory = await self._load_hosts(), await self._load_directory()
         sources = _resolve(directory, source)
+        table = self._endpoints.value
+        if service := await resolve_backends(self.mesh, table, destination, protocol, number):
+            name, backends = service
+            return await judge_flows(hosts, sources, backends, protocol, number) | {"service": name}
         is_qualified = "/" in destination and "=" not in destination
         if is_qualified and not (is_address_like(destination) or directory.resolve(destination)):
             request = BackendsRequest(destination.strip().lower(), protocol, number)

@@ -76,6 +76,9 @@ def describe_hosts(hosts: Sequence[reports.HostReport]) -> list[str]:
 def format_verdict(report: reports.VerdictReport) -> str:
     """Format each tested flow with the verdicts of both its ends."""
     lines, flows = [], report["flows"]
+    if "service" in report:
+        port = f"{report['port']}/{report['protocol']}"
+        lines.append(f"The service {report['service']} forwards port {port} to its ready backends:")
     for flow in flows:
         source, destination = flow["source"], flow["destination"]
         lines += [

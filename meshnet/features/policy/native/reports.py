@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 HostState = Literal["in-force", "blocked", "failed", "pending", "unreachable", "too-old"]
 Action = Literal["refused", "audited", "guard"]
@@ -118,6 +118,8 @@ class VerdictReport(TypedDict):
     protocol: str
     port: int
     flows: list[FlowReport]
+    service: NotRequired[str]
+    """The mesh's service whose backends are the destinations."""
 
 
 class RefusalReport(TypedDict):
