@@ -83,6 +83,8 @@ def render_status(report: Report) -> Table:
         add_row(table, "Isolation", exposure)
     if policy := _format_policy(cast("Mapping[str, Any]", report).get("policy") or {}):
         add_row(table, "Policy", policy)
+    if services := _format_services(cast("Mapping[str, Any]", report).get("services") or {}):
+        add_row(table, "Services", services)
     if cluster := cast("Mapping[str, Any]", report).get("kubernetes"):
         add_row(table, "Kubernetes", _format_kubernetes(cluster))
         if change := cluster.get("key_change"):
@@ -130,6 +132,19 @@ def _format_policy(part: Mapping[str, Any]) -> str:
     packets = {key: sum(part[key].values()) for key in ("refused", "audited")}
     counts = [f"{n} {key}" for key, n in (packets | {"forged": part["forged"]}).items() if n]
     return f"{text}; packets: {', '.join(counts)} (meshnet policy refused)" if counts else text
+
+
+def _format_services(part: Mapping[str, Any]) -> str:
+    """Summarise the mesh's services; "" without any, or for an older node."""
+    if not part.get("services"):
+        return ""
+    backends = part["backends"]
+    text = (
+        f"{part['services']}, with {backends['ready']} of {sum(backends.values())} backends ready"
+    )
+    if part["unavailable"]:
+        text += f"; {part['unavailable']} without a ready backend (meshnet service ls)"
+    return f"{text}; this host cannot balance" if part["error"] else text
 
 
 def _format_kubernetes(part: Mapping[str, Any]) -> str:

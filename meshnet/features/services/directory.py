@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 
 from meshnet.features.endpoints.entry import Entry, Membership
@@ -23,6 +24,7 @@ class Directory:
         self._by_address: dict[Address, set[ServiceId]] = {}
         self._backends: dict[ServiceId, dict[Slot, Backend]] = {}
         self._memberships: dict[PeerName, dict[Slot, set[ServiceId]]] = {}
+        self._counts: dict[ServiceId, Mapping[str, int]] = {}
         self._reachable: frozenset[PeerName] = frozenset()
         self._restarting: frozenset[PeerName] = frozenset()
 
@@ -38,6 +40,12 @@ class Directory:
     def list_backends(self, id_: ServiceId) -> list[Backend]:
         """Return all containers that are members of a service, whatever their state."""
         return [self._apply_reachability(each) for each in self._backends.get(id_, {}).values()]
+
+    def count_backends(self, id_: ServiceId) -> Mapping[str, int]:
+        """Return the number of a service's backends in each state that occurs. This is cached."""
+        if (counts := self._counts.get(id_)) is None and id_ in self._backends:
+            counts = self._counts[id_] = Counter(each.state for each in self.list_backends(id_))
+        return counts or {}
 
     def list_eligible(self, id_: ServiceId) -> list[Backend]:
         """Return the backends for new connections: the ready ones, or else the restarting ones.
@@ -78,7 +86,9 @@ class Directory:
                 del self._backends[id_]
         if not by_slot:
             del self._memberships[slot.host]
-        return {id_ for id_ in before | after if before.get(id_) != after.get(id_)}
+        return self._invalidate(
+            {id_ for id_ in before | after if before.get(id_) != after.get(id_)}
+        )
 
     def set_reachability(
         self, reachable: Collection[PeerName], restarting: Collection[PeerName]
@@ -88,7 +98,12 @@ class Directory:
         changed |= self._restarting.symmetric_difference(restarting)
         self._reachable, self._restarting = frozenset(reachable), frozenset(restarting)
         by_slot = (self._memberships.get(host, {}) for host in changed)
-        return {id_ for each in by_slot for ids in each.values() for id_ in ids}
+        return self._invalidate({id_ for each in by_slot for ids in each.values() for id_ in ids})
+
+    def _invalidate(self, ids: set[ServiceId]) -> set[ServiceId]:
+        for id_ in ids:
+            self._counts.pop(id_, None)
+        return ids
 
     def _apply_reachability(self, backend: Backend) -> Backend:
         if backend.host in self._reachable:

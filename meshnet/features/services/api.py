@@ -1,0 +1,279 @@
+"""Local API handlers for services; docs/reference/http-api.md lists the routes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING
+
+from meshnet.aio.tasks import iter_cooperatively
+from meshnet.errors import StateError
+from meshnet.feature import Node
+from meshnet.features.dns import DOMAIN
+from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints.service_lookup import match_services
+from meshnet.features.services import (
+    host_ports,
+    hosts,
+    listing,
+    model,
+    provide_balancer,
+    provide_services,
+    reports,
+    syntax,
+)
+from meshnet.features.services.model import Service, ServiceId
+from meshnet.http.json_stream import stream_json
+from meshnet.http.messages import BAD_REQUEST, BUSY, CONFLICT, NOT_FOUND, Refused, Request
+from meshnet.ids import SERVICES
+from meshnet.values import Value
+
+if TYPE_CHECKING:
+    from meshnet.features.services.library import Services
+
+# Enough for the first anti-entropy exchange of a node that has just started.
+_LOAD_TIMEOUT_S = 5.0
+_MAX_SHOWN_CHARACTERS = 80
+_FIREWALL_WARNING = (
+    "published ports bypass the input rules of the host's firewall, such as ufw's, on every host "
+    "that publishes them"
+)
+
+_Report = Mapping[str, object]
+
+
+class _ListRequest(Value):
+    project: str = ""
+    network: str = ""
+
+
+class _ShowRequest(Value):
+    name: str
+    project: str = ""
+    network: str = ""
+
+
+class _CreateRequest(Value):
+    name: str
+    ports: tuple[str, ...]
+    select: tuple[str, ...] = ()
+    check: str = ""
+    affinity: bool = False
+    prefer_local: bool = False
+    publish: tuple[str, ...] = ()
+    address: str = "auto"
+    project: str = ""
+    network: str = ""
+    force: bool = False
+
+
+class _RemoveRequest(Value):
+    names: tuple[str, ...]
+    project: str = ""
+    network: str = ""
+    force: bool = False
+
+
+class _DrainRequest(Value):
+    container: str
+    undo: bool = False
+
+
+async def handle_request(node: Node, request: Request) -> object:
+    """Dispatch a ``/v1/services`` request to its handler. Raises Refused or MeshError."""
+    try:
+        return stream_json(await _HANDLERS[request.path](node, request))
+    except ValueError as error:
+        raise Refused(BAD_REQUEST, str(error)) from None
+    except TimeoutError as error:
+        raise Refused(BUSY, str(error) or "the request timed out; try again") from None
+    except StateError as error:
+        raise Refused(CONFLICT, f"cannot store the change: {error}", "not_kept") from None
+
+
+async def _open(node: Node) -> Services:
+    """Start the feature, and wait briefly for the state that a new node still lacks."""
+    services = await node.shared(provide_services).start()
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_LOAD_TIMEOUT_S):
+            await services.loaded.wait()
+    return services
+
+
+async def _open_if_used(node: Node) -> Services | None:
+    is_used = node.shared(provide_services).running or node.mesh.has_channel(*SERVICES)
+    return await _open(node) if is_used else None
+
+
+def _strip_domain(node: Node, text: str) -> str:
+    return text.strip().lower().removesuffix(".").removesuffix(f".{node.settings[DOMAIN]}")
+
+
+def _match(node: Node, text: str, project: str, network: str) -> list[ServiceId]:
+    known = get_catalog(node.mesh).services
+    keys = match_services(known, _strip_domain(node, text), project, network)
+    return list(map(ServiceId.from_key, keys))
+
+
+def _choose(text: str, matches: list[ServiceId]) -> ServiceId:
+    """Return the only one of the services that ``text`` matches. Raises Refused."""
+    if not matches:
+        raise _build_not_found(text)
+    if len(matches) > 1:
+        names = listing.join_names(list(map(str, matches)))
+        raise Refused(CONFLICT, f"{text!r} matches {names}: use one of these names, or a VIP")
+    return matches[0]
+
+
+def _build_not_found(text: str) -> Refused:
+    shown = text[:_MAX_SHOWN_CHARACTERS]
+    return Refused(NOT_FOUND, f"no service matches {shown!r}: see `meshnet service ls`")
+
+
+async def _list(node: Node, request: Request) -> _Report:
+    scope = request.read(_ListRequest)
+    if (services := await _open_if_used(node)) is None:
+        return {"services": []}
+    directory, project, network = services.directory, scope.project.lower(), scope.network.lower()
+    rows = [
+        listing.describe_service(directory, service)
+        async for id_, service in iter_cooperatively(sorted(directory.services.items()))
+        if project in ("", id_.project) and network in ("", id_.network)
+    ]
+    return {"services": rows}
+
+
+async def _show(node: Node, request: Request) -> reports.DetailReport:
+    query = request.read(_ShowRequest)
+    if (services := await _open_if_used(node)) is None:
+        raise _build_not_found(query.name)
+    id_ = _choose(query.name, _match(node, query.name, query.project, query.network))
+    directory, service = services.directory, services.directory.services[id_]
+    balancer, warnings = node.shared(provide_balancer).running, []
+    if balancer is not None and balancer.error:
+        warnings.append(
+            f"this host cannot balance, and answers DNS with the backends: {balancer.error}"
+        )
+    return {
+        "service": listing.describe_service(directory, service),
+        "containers": await listing.list_containers(directory, services.endpoints, service),
+        "warnings": warnings,
+    }
+
+
+async def _create(node: Node, request: Request) -> reports.CreationReport:
+    body = request.read(_CreateRequest)
+    id_ = syntax.parse_id(_strip_domain(node, body.name), body.project, body.network)
+    definition = syntax.build_definition(
+        body.ports,
+        select=body.select,
+        check=body.check,
+        affinity=body.affinity,
+        prefer_local=body.prefer_local,
+        publish=body.publish,
+    )
+    address, previous = syntax.parse_vip(body.address), None
+    host_ports.check_node_ports(node, definition.published)
+    # An invalid request must not start the feature.
+    if (services := await _open_if_used(node)) is not None:
+        id_ = _find_existing(node, body, id_)
+        previous = services.directory.services.get(id_)
+    added = set(definition.published) - set(previous.definition.published if previous else ())
+    if added:
+        await asyncio.to_thread(host_ports.check_listeners, list(added))
+    services = services or await _open(node)
+    service = await services.put(id_, definition, address, force=body.force)
+    unbalanced = await hosts.check_hosts(node, services.endpoints.table, id_)
+    selected, warnings = await listing.explain_selection(services.endpoints, service)
+    after = listing.describe_service(services.directory, service)
+    before = listing.describe_service(services.directory, previous) if previous else after
+    return {
+        "service": after,
+        "is_new": previous is None,
+        "changes": listing.list_changes(before, after),
+        "selected": selected,
+        "warnings": warnings + [_FIREWALL_WARNING] * bool(definition.published) + unbalanced,
+    }
+
+
+def _find_existing(node: Node, body: _CreateRequest, parsed: ServiceId) -> ServiceId:
+    """Return the service that a qualified name already denotes, or else ``parsed``.
+
+    ``web.shop`` thus changes the service that a Compose project has declared on its own network.
+    """
+    if not parsed.project:
+        return parsed
+    matches = _match(node, body.name, body.project, body.network)
+    same_scope = [each for each in matches if each.project == parsed.project or not each.project]
+    return _choose(body.name, same_scope) if same_scope else parsed
+
+
+async def _remove(node: Node, request: Request) -> reports.RemovalReport:
+    body = request.read(_RemoveRequest)
+    if not body.names:
+        raise ValueError("specify the names of the services to remove")
+    if (services := await _open_if_used(node)) is None:
+        raise _build_not_found(body.names[0])
+    known = services.directory.services
+    names = {_find_removable(node, body, name): name for name in body.names}
+    warnings = [_check_labels(services, known[id_]) for id_ in names if id_ in known]
+    # A service that this release does not understand exists, although the directory lacks it.
+    # Those come first, so that a mistyped name fails before a known service is removed.
+    for id_ in sorted(names, key=known.__contains__):
+        if not await services.remove(id_, force=body.force):
+            raise _build_not_found(names[id_])
+    return {"removed": list(map(str, names)), "warnings": list(filter(None, warnings))}
+
+
+def _find_removable(node: Node, body: _RemoveRequest, name: str) -> ServiceId:
+    """Resolve a name, but so that repeating ``rm web`` cannot remove a project's ``web``."""
+    text = _strip_domain(node, name)
+    if not (matches := _match(node, name, body.project, body.network)):
+        return syntax.parse_id(text, body.project, body.network)
+    id_ = _choose(name, matches)
+    if text == id_.name != str(id_) and not (body.project or body.network):
+        remedy = f"to remove {id_}, give its qualified name"
+        raise Refused(NOT_FOUND, f"every service named {text} has a scope: {remedy}")
+    return id_
+
+
+def _check_labels(services: Services, service: Service) -> str:
+    """Return a warning if labels may restore a service. Raises Refused if removing it is futile."""
+    if not (declaring := list(listing.iter_declaring(services.directory, service))):
+        return ""
+    nicknames = services.mesh.nicknames()
+    names = sorted(f"{each.name} on {nicknames.get(each.host, '?')}" for each in declaring)
+    cause = f"the label meshnet.service.ports of {listing.join_names(names)} declares it"
+    if service.definition.is_declared and any(b.state != model.UNREACHABLE for b in declaring):
+        remedy = "remove those containers, or recreate them without the label"
+        text = f"nothing was removed: {service.id} would return, because {cause}; {remedy}"
+        raise Refused(CONFLICT, text)
+    return f"{service.id} will return with the options of its labels, because {cause}"
+
+
+async def _drain(node: Node, request: Request) -> reports.DrainReport:
+    body = request.read(_DrainRequest)
+    if (services := await _open_if_used(node)) is None:
+        raise Refused(NOT_FOUND, "the mesh has no service: see `meshnet service create --help`")
+    ids = await services.drain(body.container, undo=body.undo)
+    warnings = [
+        f"{id_} has no ready backend now, so its new connections are refused"
+        for id_ in ids
+        if not body.undo and not services.directory.list_eligible(id_)
+    ]
+    return {
+        "container": body.container,
+        "is_draining": not body.undo,
+        "services": sorted(map(str, ids)),
+        "warnings": warnings,
+    }
+
+
+_HANDLERS: Mapping[str, Callable[[Node, Request], Awaitable[_Report]]] = {
+    "/v1/services": _list,
+    "/v1/services/show": _show,
+    "/v1/services/create": _create,
+    "/v1/services/remove": _remove,
+    "/v1/services/drain": _drain,
+}

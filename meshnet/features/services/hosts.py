@@ -1,0 +1,89 @@
+"""Finds the hosts that cannot balance: older releases, and those that say so by RPC.
+
+The request is a service's key. The response is the reason in UTF-8, or empty if the host balances.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+
+from meshnet.aio.mesh import Mesh
+from meshnet.errors import DeliveryError, MeshError, shorten
+from meshnet.feature import Node
+from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.services import TOPIC, provide_balancer, provide_services
+from meshnet.features.services.listing import join_names
+from meshnet.features.services.model import ServiceId
+from meshnet.ids import SERVICES, SUPPORTS_SERVICES, PeerName
+from meshnet.wire.cursor import sanitise
+
+# Enough for a host to receive its first service, start the feature and write its rules.
+_CONFIRM_TIMEOUT_S = 5.0
+# Bounds the work that one command causes at a time.
+_MAX_CONCURRENT_CALLS = 32
+_MAX_REASON_BYTES = 300
+_MAX_WARNINGS = 8
+
+
+def list_older_hosts(mesh: Mesh, endpoints: EndpointTable) -> list[PeerName]:
+    """Return the reachable peers that publish endpoints, but do not support services."""
+    capabilities = mesh.get_capabilities()
+    return [
+        peer
+        for peer in mesh.connected_peers()
+        if not capabilities.get(peer, 0) & SUPPORTS_SERVICES and next(endpoints.of(peer), None)
+    ]
+
+
+async def serve_request(node: Node, payload: bytes) -> bytes:
+    """Wait until this host has applied a service, and return its error. Raises DeliveryError."""
+    try:
+        id_ = ServiceId.from_key(payload.decode())
+        async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
+            await node.mesh.wait_for_channel(*SERVICES)
+            services = await node.shared(provide_services).start()
+            async with contextlib.aclosing(services.changes()) as changes:
+                while id_ not in services.directory.services:
+                    await anext(changes)
+            balancer = await node.shared(provide_balancer).started()
+            await balancer.wait_applied()
+    except ValueError:
+        raise DeliveryError("malformed message: expected the key of a service") from None
+    except TimeoutError:
+        raise DeliveryError("the service is not applied yet") from None
+    return balancer.error.encode()[:_MAX_REASON_BYTES]
+
+
+async def check_hosts(node: Node, endpoints: EndpointTable, id_: ServiceId) -> list[str]:
+    """Wait until the reachable hosts have applied a service; return a warning for each cause."""
+    mesh, slots = node.mesh, asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
+    capabilities, nicknames = mesh.get_capabilities(), mesh.nicknames()
+    causes: defaultdict[str, list[PeerName]] = defaultdict(list)
+
+    async def query(peer: PeerName) -> None:
+        try:
+            async with asyncio.timeout(_CONFIRM_TIMEOUT_S), slots:
+                if peer == mesh.name:
+                    response = await serve_request(node, id_.key.encode())
+                else:
+                    response = await mesh.ask(peer, TOPIC, id_.key.encode())
+        except (TimeoutError, MeshError):
+            causes["has not confirmed the service; see `meshnet status` there"].append(peer)
+            return
+        if reason := sanitise(response[:_MAX_REASON_BYTES].decode(errors="replace")):
+            causes[f"cannot balance, and answers DNS with the backends: {reason}"].append(peer)
+
+    if older := list_older_hosts(mesh, endpoints):
+        causes["runs an older release: it cannot balance, and provides no backends"] = older
+    capable = (p for p in mesh.connected_peers() if capabilities.get(p, 0) & SUPPORTS_SERVICES)
+    await asyncio.gather(*map(query, (mesh.name, *capable)))
+    return [
+        shorten(f"{_name_hosts(sorted(nicknames.get(p, p.short) for p in peers))} {cause}")
+        for cause, peers in sorted(causes.items())[:_MAX_WARNINGS]
+    ]
+
+
+def _name_hosts(names: list[str]) -> str:
+    return f"each of {join_names(names, limit=8)}" if len(names) > 1 else names[0]

@@ -1,0 +1,128 @@
+"""Renders the results of the ``/v1/services`` routes as tables and lines of text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from meshnet.cli.render import Listing, add_row
+from meshnet.features.services import reports
+from meshnet.features.services.reports import ContainerReport, ServiceReport
+from meshnet.wire.cursor import sanitise
+
+
+def render_services(rows: Sequence[ServiceReport]) -> Listing | str:
+    """Render the `meshnet service ls` table."""
+    if not rows:
+        return "No services."
+    table = Listing("NAME", "VIP", "READY", "PORTS", "OPTIONS")
+    for row in rows:
+        ready = Text(f"{row['ready']}/{row['backends']}", "" if row["ready"] else "bold red")
+        options = sanitise(" ".join(_iter_options(row))) or "-"
+        add_row(
+            table,
+            sanitise(row["qualified_name"]),
+            _get_vip(row),
+            ready,
+            ",".join(row["ports"]),
+            options,
+        )
+    return table
+
+
+def _get_vip(row: ServiceReport) -> str:
+    return next(iter(row["addresses"]), "-")
+
+
+def _iter_options(row: ServiceReport) -> Iterator[str]:
+    if row["is_declared"]:
+        yield "(from labels)"
+    yield from (f"--select {each}" for each in row["select"])
+    if row["check"]:
+        yield f"--check {row['check']}"
+    if row["affinity"]:
+        yield "--affinity"
+    if row["prefer_local"]:
+        yield "--prefer-local"
+    yield from (f"--publish {each}" for each in row["publish"])
+
+
+def render_detail(report: reports.DetailReport) -> Group:
+    """Render a service's options, followed by its backends and the containers left out."""
+    service, table = report["service"], Table.grid(padding=(0, 2))
+    balancing = ["by client address" if service["affinity"] else "random"]
+    balancing += ["local backends first"] if service["prefer_local"] else []
+    rows = {
+        "Name": service["qualified_name"],
+        "VIP": ", ".join(service["addresses"]) or "none; see `meshnet status`",
+        "Ports": ", ".join(service["ports"]),
+        "Published": ", ".join(service["publish"]),
+        "Selects": _describe_selection(service),
+        "Check": service["check"] or "none",
+        "Balancing": ", ".join(balancing),
+        "Backends": f"{service['ready']} of {service['backends']} ready",
+    }
+    for title, text in rows.items():
+        if text:
+            add_row(table, title, sanitise(text))
+    for warning in report["warnings"]:
+        add_row(table, "Warning", Text(sanitise(warning), "bold red"))
+    containers = report["containers"]
+    return Group(table, "", _render_containers(containers)) if containers else Group(table)
+
+
+def _describe_selection(service: ServiceReport) -> str:
+    if service["is_declared"]:
+        return "the containers whose labels declare it"
+    selector = ",".join(service["select"])
+    text = f"containers with {selector}" if selector else f"containers named {service['name']}"
+    if service["project"]:
+        text += f", in the project {service['project']}"
+    elif not selector:
+        text += ", outside Compose projects"
+    return f"{text}, on the network {service['network']}" if service["network"] else text
+
+
+def _render_containers(rows: Sequence[ContainerReport]) -> Listing:
+    ports = ["PORTS"] if any(row["ports"] for row in rows) else []
+    columns = "CONTAINER", "HOST", "ADDRESS", *ports, "STATE", "USED", "REASON"
+    table = Listing(*columns, optional=(*ports, "ADDRESS"))
+    for row in rows:
+        cells = (
+            *(row["name"], row["host"], next(iter(row["addresses"]), "")),
+            *(",".join(row["ports"]) for _ in ports),
+            *(row["state"], "yes" if row["is_used"] else "no", row["reason"]),
+        )
+        add_row(table, *(sanitise(cell) or "-" for cell in cells))
+    return table
+
+
+def format_creation(report: reports.CreationReport) -> list[str]:
+    """Format a service's name and VIP, what has changed, and how many containers it selects."""
+    service, count = report["service"], report["selected"]
+    outcome = "created" if report["is_new"] else "changed" if report["changes"] else "unchanged"
+    selected = f"{count} container{'' if count == 1 else 's'} selected"
+    lines = [f"{service['qualified_name']} {_get_vip(service)} {outcome}; {selected}"]
+    for change in report["changes"]:
+        if change["option"] == "is_declared":
+            lines.append("  labels no longer define it")
+        else:
+            values = f"{_format_value(change['before'])} -> {_format_value(change['after'])}"
+            lines.append(f"  {change['option'].replace('_', '-')}: {values}")
+    return lines
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return (", ".join(value) if isinstance(value, list) else str(value)) or "none"
+
+
+def format_drain(report: reports.DrainReport) -> list[str]:
+    """Format the result of draining a container, or of undoing that."""
+    state = "draining" if report["is_draining"] else "no longer draining"
+    services = ", ".join(report["services"]) or "none"
+    return [f"{report['container']}: {state}; its services: {services}"]
