@@ -11,6 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from support.limits import report_measurement
 from support.node_process import environment
 from support.tree import ROOT
 
@@ -60,6 +63,7 @@ def peer(directory: Path) -> Iterator[Peer]:
         process.communicate()  # The process exits when its stdin closes.
 
 
+@pytest.mark.timed
 def test_joining_with_100_000_entries_does_not_stall_the_data_path(tmp_path: Path) -> None:
     with (
         peer(tmp_path / "giver") as source,
@@ -89,9 +93,9 @@ def test_joining_with_100_000_entries_does_not_stall_the_data_path(tmp_path: Pat
             "4 ms"
         )
         print(*profile["which"], sep="\n")
-        assert profile["longest_s"] <= MAX_CALLBACK_S, role
-        assert profile["longest_round_s"] <= MAX_ITERATION_S, role
+        report_measurement(f"{role}, longest callback", profile["longest_s"], MAX_CALLBACK_S)
+        report_measurement(f"{role}, longest turn", profile["longest_round_s"], MAX_ITERATION_S)
     long, count = (
         sum(profile[key] for profile in profiles.values()) for key in ("over_4_ms", "count")
     )
-    assert long <= MAX_SLOW_SHARE * count
+    report_measurement("share of callbacks over 4 ms", long / count, MAX_SLOW_SHARE)

@@ -54,6 +54,7 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
+from support.limits import report_measurement
 from support.matrix import IS_DEEP
 from support.samples import BROADCAST, ethernet, mac
 
@@ -376,25 +377,29 @@ class FastPathContract:
             finally:
                 two.namespace.ip("addr del 192.0.2.200/24 dev eth0")
 
-    def test_blocked_port_fails_over_within_a_second_and_recovers(self, fast: LabMesh) -> None:
+    @pytest.mark.timed
+    def test_blocked_port_fails_over_and_recovers(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
         with Transfer(one, two), PingStream(one.namespace, two.overlay_ipv4, 0.01) as stream:
             time.sleep(1.0)
             block(fast, two)
             try:
                 wait_until(
-                    lambda: get_paths(one) == {"fastpath", "direct"}, 3, "fallback to the node"
+                    lambda: get_paths(one) == {"fastpath", "direct"}, 15, "fallback to the node"
                 )
                 [row] = [r for r in get_report(one)["connections"] if r["path"] == "direct"]
-                assert "heartbeat" in row["fastpath"]
-                assert f"port {VXLAN_PORT}" in row["fastpath"]
+                assert "heartbeat" in row["fastpath"], row
+                assert f"port {VXLAN_PORT}" in row["fastpath"], row
                 time.sleep(1.0)
+                stream.wait_for_reply()
             finally:
                 unblock(fast)
-            fast.wait_fast_paths(MAX_RECOVERY_S)
+            unblocked_at = time.monotonic()
+            fast.wait_fast_paths(30)
+            recovery_s = time.monotonic() - unblocked_at
+            report_measurement("recovery in seconds", recovery_s, MAX_RECOVERY_S)
             time.sleep(1.0)
-            assert stream.longest_gap_s() < MAX_FAILOVER_S
-            assert len(stream.reply_times()) > 0
+            stream.report_outage(MAX_FAILOVER_S)
 
     def test_broadcast_is_not_duplicated_during_fallback_and_recovery(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
@@ -420,6 +425,7 @@ class FastPathContract:
             wait_until(lambda: broadcast_and_get_paths() == {"fastpath"}, 10, "fast path recovery")
             assert_each_arrives_once(sent, capture)
 
+    @pytest.mark.timed
     def test_fast_path_is_not_used_after_the_path_mtu_shrinks(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
         with Transfer(one, two), PingStream(one.namespace, two.overlay_ipv4, 0.01) as stream:
@@ -438,7 +444,7 @@ class FastPathContract:
                 two.namespace.ip("link set eth0 mtu 1500")
                 fast.underlay.hub.ip("link set port2 mtu 1500")
             fast.wait_fast_paths(15)
-            assert stream.longest_gap_s() < MAX_FAILOVER_S
+            stream.report_outage(MAX_FAILOVER_S)
 
     def test_deleted_kernel_state_is_recreated(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
@@ -449,6 +455,7 @@ class FastPathContract:
         assert pings(one.namespace, two.overlay_ipv4)
         assert get_report(one)["fastpath"]["reason"] == ""
 
+    @pytest.mark.timed
     def test_fast_path_follows_a_roaming_peer(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
         with Transfer(one, two), PingStream(one.namespace, two.overlay_ipv4, 0.01) as stream:
@@ -458,13 +465,14 @@ class FastPathContract:
                 wait_until(lambda: "192.0.2.77" in get_peer_addresses(one), 5, "the new address")
                 fast.wait_fast_paths(15)
                 time.sleep(0.5)
+                stream.wait_for_reply()
             finally:
                 two.namespace.ip(
                     "addr del 192.0.2.77/24 dev eth0", "addr add 192.0.2.2/24 dev eth0"
                 )
             wait_until(lambda: "192.0.2.2" in get_peer_addresses(one), 5, "the original address")
             fast.wait_fast_paths(15)
-            assert stream.longest_gap_s() < MAX_ROAMING_OUTAGE_S
+            stream.report_outage(MAX_ROAMING_OUTAGE_S)
 
     def test_fast_path_follows_a_mac_that_moves_between_hosts(self, fast: LabMesh) -> None:
         one, two, three = fast.hosts

@@ -30,6 +30,7 @@ from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.report import ConnectionReport, Report
+from support.limits import report_measurement
 
 T = TypeVar("T")
 
@@ -330,6 +331,15 @@ class PingStream:
         found = wait_until(find_reply, timeout_s, "a ping reply")
         assert found is not None
         return found
+
+    def wait_for_reply(self) -> None:
+        """Assert that pings get replies from now on."""
+        self.first_reply_after(time.time(), 30)
+
+    def report_outage(self, limit_s: float) -> None:
+        """Assert that pings get replies again, and report the longest gap to the benchmark."""
+        self.wait_for_reply()
+        report_measurement("outage in seconds", self.longest_gap_s(), limit_s)
 
     def longest_gap_s(self, since: float = 0.0) -> float:
         """Return the longest gap between replies, from the first reply after ``since`` until

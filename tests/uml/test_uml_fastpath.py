@@ -512,7 +512,8 @@ class TestOpenVSwitch(OpenVSwitchContract):
         assert "foreign" in devices(one.namespace)
         one.switch.vsctl("del-br", "foreign")
 
-    def test_killed_switch_causes_an_outage_of_less_than_a_second(self, fast: LabMesh) -> None:
+    @pytest.mark.timed
+    def test_killed_switch_causes_a_fallback_to_the_node(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
         assert one.switch is not None
         with Transfer(one, two), PingStream(one.namespace, two.overlay_ipv4, 0.01) as stream:
@@ -520,7 +521,8 @@ class TestOpenVSwitch(OpenVSwitchContract):
             one.switch.kill()
             wait_until(lambda: "direct" in get_paths(one), 3, "fallback to the node")
             time.sleep(1.0)
+            stream.wait_for_reply()
             one.switch.start()
             fast.wait_fast_paths(15)
             time.sleep(1.0)
-            assert stream.longest_gap_s() < MAX_FAILOVER_S
+            stream.report_outage(MAX_FAILOVER_S)

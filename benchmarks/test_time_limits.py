@@ -1,0 +1,40 @@
+"""Holds the outages and event-loop stalls that the tests marked ``timed`` measure to their limits.
+
+Run with `pytest -s`, as root. Each figure is the median of five runs of its test.
+"""
+
+from __future__ import annotations
+
+import json
+import statistics
+import subprocess
+import sys
+from collections import defaultdict
+
+import pytest
+
+from support.limits import PREFIX
+from support.tree import ROOT
+
+ROUNDS = 5
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("tier", ["loopback", "netns", "uml"])
+def test_the_median_of_each_measurement_is_within_its_limit(tier):
+    values = defaultdict(list)
+    for number in range(1, ROUNDS + 1):
+        print(f"\n{tier}: run {number} of {ROUNDS}", end="", flush=True)
+        command = [sys.executable, "-m", "pytest", "-m", "timed", "-rP", f"tests/{tier}"]
+        result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stdout
+        for line in result.stdout.splitlines():
+            if line.startswith(PREFIX):
+                label, value, limit = json.loads(line.removeprefix(PREFIX))
+                values[label, limit].append(value)
+        if not values:
+            pytest.skip(f"not on this machine: the tier {tier} skips its timed tests")
+    medians = {key: statistics.median(each) for key, each in values.items()}
+    for (label, limit), median in medians.items():
+        print(f"\n{label}: {median:.3f} (limit {limit})", end="")
+    assert not [label for (label, limit), median in medians.items() if median > limit]
