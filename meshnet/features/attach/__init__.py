@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from meshnet.features.attach.ports import Ports
     from meshnet.features.attach.runtimes import RuntimeWatcher
+    from meshnet.features.endpoints.entry import Entry
     from meshnet.http.messages import Request
 
 _ROUTES = (("GET", "/v1/attach"), ("POST", "/v1/attach"), ("POST", "/v1/detach"))
@@ -40,6 +41,9 @@ class Admission:
         self.label_keys: frozenset[str] = frozenset()
         """The label keys that selectors name. These labels are replicated before all others."""
         self.on_keys_added: list[Callable[[], None]] = []
+        self.declaration_hooks: list[Callable[[str, Sequence[Entry]], Awaitable[None]]] = []
+        """Awaited before a container is described, with the id of its record, and with the records
+        of the containers that are about to join its network and that declare a service."""
         self._keys_by_feature: dict[str, frozenset[str]] = {}
 
     def set_label_keys(self, keys: Iterable[str], feature: str = "policy") -> None:
@@ -79,9 +83,11 @@ async def _provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
     node.mesh.troubles.follow("attach.runtimes", watcher.iter_troubles)
     tasks.spawn(watcher.resume())
     ports.admission.on_keys_added.append(watcher.reselect_labels)
+    ports.endpoints.on_local_change.append(watcher.watch_backend)
     try:
         yield watcher
     finally:
+        ports.endpoints.on_local_change.remove(watcher.watch_backend)
         ports.admission.on_keys_added.remove(watcher.reselect_labels)
         await tasks.cancel_all()
 

@@ -13,9 +13,10 @@ from meshnet.wire.cursor import is_clean
 
 Labels = tuple[tuple[str, str], ...]
 
+COMPOSE_SERVICE_LABELS = ("com.docker.compose.service", "io.podman.compose.service")
+"""Labels that name a container's service within its Compose project."""
 SERVICE_LABELS = (
-    "com.docker.compose.service",
-    "io.podman.compose.service",
+    *COMPOSE_SERVICE_LABELS,
     "com.docker.swarm.service.name",
     "app.kubernetes.io/name",
     "app",
@@ -29,11 +30,19 @@ POD_UID = "io.kubernetes.pod.uid"
 """The label keys that kubelet uses."""
 POD_WORKLOAD = "meshnet.workload"
 """The label that names a pod's top-level controller, such as ``Deployment/web``."""
+DECLARATION_PREFIX = "meshnet.service."
+"""The prefix of the labels by which a container declares a service."""
+UNPUBLISHABLE = "(unpublishable)"
+"""Replaces a value of such a label that a record cannot hold, so that the node can report it."""
 
 _PRIORITY_LABELS = frozenset((*SERVICE_LABELS, POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD))
 # Every host stores the labels, and some images have labels with long descriptions.
 _MAX_LABEL_BYTES = 255
 _MAX_LABELS_BYTES = 1024
+# The labels that declare a service have their own limit, so that they displace no others. It has
+# room for all valid ones.
+_MAX_DECLARATION_BYTES = 768
+_MAX_DECLARATION_KEY_CHARACTERS = 50
 _COMPOSE_NAME = re.compile(r"(.+)([_-])[0-9]+")
 # The runtimes report other values, such as "none" and "stopped", when no health check is running.
 HEALTH_STATES = ("starting", "healthy", "unhealthy")
@@ -141,17 +150,18 @@ def select_labels(
 ) -> Labels:
     """Select container labels up to the size limit.
 
-    The ``label_keys`` that policies name come first, then service and pod labels, then the
+    The ``label_keys`` that selectors name come first, then service and pod labels, then the
     ``current`` selection, and then the shortest. A node that has not loaded its policies yet
-    therefore withdraws no label.
+    therefore withdraws no label. The labels that declare a service are always selected.
     """
     tiers = label_keys, _PRIORITY_LABELS, dict(current)
 
     def rank(label: tuple[str, str]) -> tuple[int, ...]:
         return *(label[0] not in tier for tier in tiers), len("".join(label))
 
-    selected, remaining_bytes = [], _MAX_LABELS_BYTES
-    for key, value in sorted(labels.items(), key=rank):
+    others = [each for each in labels.items() if not each[0].startswith(DECLARATION_PREFIX)]
+    selected, remaining_bytes = _select_declaration(labels), _MAX_LABELS_BYTES
+    for key, value in sorted(others, key=rank):
         try:
             size_bytes = _measure_label(key, value)
         except UnicodeEncodeError:  # JSON and environment variables can hold lone surrogates.
@@ -160,6 +170,20 @@ def select_labels(
             selected.append((key, value))
             remaining_bytes -= size_bytes
     return tuple(sorted(selected))
+
+
+def _select_declaration(labels: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the labels that declare a service, with a marker for what cannot be published."""
+    selected = {}
+    for key, value in labels.items():
+        if key.startswith(DECLARATION_PREFIX):
+            shown = key[:_MAX_DECLARATION_KEY_CHARACTERS]
+            shown = shown if is_publishable(shown) else f"{DECLARATION_PREFIX}?"
+            text = " ".join(value.split())  # A YAML block scalar has line breaks.
+            selected[shown] = text if is_publishable(f"{shown}={text}, ") else UNPUBLISHABLE
+    if sum(_measure_label(*each) for each in selected.items()) > _MAX_DECLARATION_BYTES:
+        return [(max(selected, key=lambda key: len(selected[key])), UNPUBLISHABLE)]
+    return list(selected.items())
 
 
 def may_be_truncated(selected: Labels) -> bool:

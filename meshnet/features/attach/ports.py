@@ -28,6 +28,8 @@ from meshnet.features.dns.hostnames import is_valid_name
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.run_states import RunState, RunStates
+from meshnet.features.endpoints.status import ContainerStatus
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import service_of
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PLUGIN_PREFIXES, PORT_ID_PREFIX
@@ -122,6 +124,8 @@ class Ports:
         """True once a full sync has completed."""
         self.previews: dict[str, Preview] = {}
         """By attachment id. A preview is obsolete once its container is described."""
+        self.run_states = RunStates(lambda id_: endpoints.notify(PORT_ID_PREFIX + id_))
+        endpoints.get_status = self._get_status
         self._lock = asyncio.Lock()
         self._updating: dict[str, str] = {}
         """Maps ports being updated to their ids. They may have addresses not yet in the alias."""
@@ -164,6 +168,36 @@ class Ports:
         is_named = bool(entry.names) and POD_NAME not in dict(entry.labels)
         is_podman = record_id.startswith(_CNI_PREFIX) and is_named and find_podman_id(id_, entry)
         return bool(is_podman) or self.store.get(id_).is_record_lost
+
+    def find_container(self, id_: str) -> tuple[str, str]:
+        """Return the runtime and the short id of an attached container, or two empty strings.
+
+        Docker's network driver does not learn either.
+        """
+        if (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES):
+            container = find_podman_id(id_, self.endpoints.get(PORT_ID_PREFIX + id_))
+            return "podman" if container else "", container
+        runtime, _, container = self.store.get(id_).container.partition("/")
+        return runtime, container
+
+    def _get_status(self, record_id: str) -> ContainerStatus | None:
+        id_ = record_id.removeprefix(PORT_ID_PREFIX)
+        if id_ == record_id or not (names := self.find_names(id_)):
+            return None
+        (link, attachment), run = self.attached[min(names)], self.run_states.get(id_)
+        container = self.find_container(id_)[1]
+        awaits_runtime = run is None and (container or record_id.startswith(DOCKER_PREFIX))
+        return ContainerStatus(
+            attachment.addresses,
+            tuple(each.ip for each in self.service.host.all),
+            has_gateway=attachment.gateway is not None,
+            is_up=link.is_up and link.has_carrier,
+            # Without its runtime's API, a container has all the metadata that it will get.
+            is_described=(run is not None and not run.container) or not self.is_undescribed(id_),
+            container=(run or RunState()).container or container,
+            started_at=(run or RunState()).started_at,
+            stopping=None if awaits_runtime else (run or RunState()).stopping,
+        )
 
     def set_preview(self, record_id: str, preview: Preview) -> None:
         """Note what is known of the undescribed container that has this endpoint record."""
@@ -287,6 +321,8 @@ class Ports:
                 ids_before.add(self._forget(name))
         for port in ours.values():
             self._remember(port)
+        changed = {*ids_before, *(port.attachment.id for port in ours.values())}
+        self.endpoints.notify(*(PORT_ID_PREFIX + id_ for id_ in changed))
         async for name in iter_cooperatively(ours):
             if name not in self._updating:
                 await self._reconcile_port(*ours[name])
@@ -395,6 +431,7 @@ class Ports:
         for id_ in ids:
             self.displaced.pop(id_, None)
             self.previews.pop(id_, None)
+            self.run_states.discard(id_)
         if stale := [PORT_ID_PREFIX + id_ for id_ in ids]:
             ours = (id_ for id_ in stale if not id_.startswith(DOCKER_PREFIX))
             await asyncio.gather(*map(self.service.addresses.release, ours))

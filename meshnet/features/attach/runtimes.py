@@ -34,8 +34,9 @@ from meshnet.features.attach.labels import (
     may_be_truncated,
     select_labels,
 )
-from meshnet.features.attach.ports import Ports, Preview, find_podman_id
+from meshnet.features.attach.ports import Ports, Preview
 from meshnet.features.dns.hostnames import select_names
+from meshnet.features.endpoints import run_states
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
 from meshnet.features.ipam.service import Service
@@ -64,7 +65,8 @@ _RECONNECT_DELAY_S = 10.0
 # it has stored the change. Both take far less than this time.
 _SETTLE_S = 1.0
 # Docker marks a paused container as unhealthy without a `health_status` event.
-_EVENTS = ["health_status", "pause", "connect", "disconnect"]
+# podman may restart a container within its network namespace.
+_EVENTS = ["health_status", "connect", "disconnect", "start", *run_states.EVENTS]
 # Covers `podman run` and Compose, without a scan of the whole event log.
 _MAX_CREATE_AGE_S = 60
 # podman adds these to the labels in an event's attributes.
@@ -98,9 +100,16 @@ class RuntimeWatcher:
 
     def track(self, id_: str) -> None:
         """Describe the attachment ``id_`` in the background, if a runtime knows its container."""
-        runtime, container = _find_container(self._ports, id_)
+        runtime, container = self._ports.find_container(id_)
         if runtime in self._runtimes:
             self._runtimes[runtime].track(id_, container)
+
+    def watch_backend(self, record_id: str) -> None:
+        """Follow the events of a record's container, if a service selects it."""
+        id_ = record_id.removeprefix(PORT_ID_PREFIX)
+        runtime, container = self._ports.find_container(id_)
+        if runtime in self._runtimes:
+            self._runtimes[runtime].watch_backend(id_, container)
 
     def reselect_labels(self) -> None:
         """Describe the containers again whose records may lack a label that a policy names."""
@@ -111,7 +120,7 @@ class RuntimeWatcher:
 
     def explain_missing_api(self, id_: str) -> str:
         """Return a warning if the runtime of an attachment has no API socket, or else ""."""
-        name = _find_container(self._ports, id_)[0]
+        name = self._ports.find_container(id_)[0]
         if name not in self._runtimes or Path(path := self._runtimes[name].api.path).exists():
             return ""
         remedy = _REMEDIES[name][1] or "set DOCKER_HOST"
@@ -161,7 +170,7 @@ class RuntimeWatcher:
 
 @attrs.define
 class _Watched:
-    """A container whose health or addresses can change, or whose runtime is unreachable."""
+    """A container whose health, addresses or run state matter, or whose runtime is unreachable."""
 
     container: str
     networks: Mapping[Address, str] | None = None
@@ -200,6 +209,11 @@ class _Runtime:
         is_plugin = (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES)
         if is_plugin and self._ports.admission.is_enforcing and self._is_new(id_, container):
             self._tasks.spawn(self._preview(id_, container))
+
+    def watch_backend(self, id_: str, container: str) -> None:
+        run, entry = self._ports.run_states.get(id_), self._get_entry(id_, container)
+        if run is not None and run.container and entry is not None and entry.memberships:
+            self._watch(id_, container)
 
     async def find_running(self, name: str, entry: Entry) -> str:
         """Return the short id of the running container that has this name and record, or ""."""
@@ -277,15 +291,18 @@ class _Runtime:
         # another runtime. podman also matches names, so verify the id.
         if entry is None or inspected is None or not inspected["Id"].startswith(container):
             self._unwatch(id_, container)
+            if entry is not None:
+                self._ports.run_states.describe(id_, None)
             return True
         updated = self._add_metadata(entry, inspected)
         is_running = (inspected.get("State") or {}).get("Status") not in ("created", "initialized")
-        if updated.health or updated.local_addresses:
+        self._ports.run_states.describe(id_, inspected)
+        if updated.health or updated.local_addresses or updated.memberships:
             self._watch(id_, container).networks = map_runtime_addresses(inspected)
         elif watched is not None and watched.networks is None and is_running:
             self._unwatch(id_, container)
         await self._ports.update_record(updated)
-        if _find_container(self._ports, id_) == ("docker", container):  # podman has no proxy.
+        if self._ports.find_container(id_) == ("docker", container):  # podman has no proxy.
             await self._ports.set_proxied(id_, list_published_ports(inspected))
         return is_running
 
@@ -294,12 +311,13 @@ class _Runtime:
         if (entry := self._get_entry(id_, container)) is not None:
             watched = self._watch(id_, container)
             watched.is_unreachable = True
+            self._ports.run_states.describe(id_, None)
             watched.has_health_check |= bool(entry.health)
             await self._ports.update_record(entry.replaced(health=""))
 
     def _get_entry(self, id_: str, container: str) -> Entry | None:
         """Return the record of an attachment, unless it now belongs to another container."""
-        is_current = _find_container(self._ports, id_)[1] == container
+        is_current = self._ports.find_container(id_)[1] == container
         return self._ports.endpoints.get(PORT_ID_PREFIX + id_) if is_current else None
 
     def _add_metadata(self, entry: Entry, inspected: Mapping[str, Any]) -> Entry:
@@ -408,6 +426,9 @@ class _Runtime:
         container = (attributes.get("container") or event["Actor"]["ID"])[:_SHORT_ID_CHARACTERS]
         action, _, health = event["Action"].partition(": ")  # Only Docker appends the health.
         for id_ in [id_ for id_, each in self._watched.items() if each.container == container]:
+            self._ports.run_states.handle_event(id_, action, attributes)
+            if action in ("kill", "die"):  # A stopping dockerd sends these too.
+                continue
             if health not in HEALTH_STATES and not (action == "disconnect" and network):
                 asyncio.get_running_loop().call_later(_SETTLE_S, self._mark_dirty, {id_})
                 continue
@@ -438,12 +459,3 @@ def select_local_addresses(addresses: Iterable[Address], service: Service) -> tu
     """Return those of a container's addresses that are outside the mesh's ranges."""
     ipam = service.addresses
     return tuple(each for each in addresses if ipam.range_with(ipam.twins.original(each)) is None)
-
-
-def _find_container(ports: Ports, id_: str) -> tuple[str, str]:
-    """Return the runtime and the short container id of an attachment, or two empty strings."""
-    if (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES):
-        container = find_podman_id(id_, ports.endpoints.get(PORT_ID_PREFIX + id_))
-        return "podman" if container else "", container
-    runtime, _, container = ports.store.get(id_).container.partition("/")
-    return runtime, container

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_interface
 from typing import Any
@@ -29,6 +31,8 @@ from meshnet.troubles import Trouble
 _SHORT_ID_CHARACTERS = 12
 # Every host stores these addresses, and a container's default route uses only one of them.
 _MAX_LOCAL_ADDRESSES = 16
+# The container's DNS queries wait meanwhile. Its siblings declare their services again on starting.
+_DECLARATION_TIMEOUT_S = 2.0
 
 
 class MetadataUpdater:
@@ -49,11 +53,13 @@ class MetadataUpdater:
         if not any(self.find_entry(port) for port, _, _ in endpoints):
             return
         self._ports_by_container[inspected["Id"]] = [port for port, _, _ in endpoints]
+        for id_ in self._list_attachments(inspected["Id"]):
+            self._ports.run_states.describe(id_, inspected)
         others = [settings for port, _, settings in endpoints if port not in self._ports.attached]
         local_addresses = await self._read_local_addresses(inspected["Id"], others)
         description = describe_container(inspected)
         label_keys, labels = self._ports.admission.label_keys, inspected["Config"].get("Labels")
-        new = [n for port, n, _ in endpoints if (e := self.find_entry(port)) and not e.image]
+        new = {n: e.id for port, n, _ in endpoints if (e := self.find_entry(port)) and not e.image}
         if new and description.project:
             # The container's queries wait for its description, so the reservations precede that.
             await self._reserve_siblings(inspected["Id"], description.project, new)
@@ -79,6 +85,15 @@ class MetadataUpdater:
         for port in self._ports_by_container.get(container, ()):
             if (entry := self.find_entry(port)) and entry.health not in ("", health):
                 await self._ports.endpoints.put(entry.replaced(health=health))
+
+    def handle_event(self, container: str, action: str, attributes: Mapping[str, str]) -> None:
+        """Note that a described container is stopping, has exited, or is paused or unpaused."""
+        for id_ in self._list_attachments(container):
+            self._ports.run_states.handle_event(id_, action, attributes)
+
+    def _list_attachments(self, container: str) -> list[str]:
+        ports = map(self._ports.attached.get, self._ports_by_container.get(container, ()))
+        return [port.attachment.id for port in ports if port is not None]
 
     def list_truncated(self) -> list[str]:
         """Return the described containers whose labels may not all fit into their records."""
@@ -108,13 +123,23 @@ class MetadataUpdater:
         """Yield a trouble for each container that has a name which DNS cannot serve."""
         return (trouble for each in self._unserved.values() for trouble in each)
 
-    async def _reserve_siblings(self, container: str, project: str, networks: list[str]) -> None:
+    async def _reserve_siblings(
+        self, container: str, project: str, networks: Mapping[str, str]
+    ) -> None:
+        """Reserve names and declare services. ``networks`` has the container's record on each."""
+
         def has_names(id_: str) -> bool:
             entries = map(self.find_entry, self._ports_by_container.get(id_, ()))
             return id_ == container or any(each and each.image for each in entries)
 
         unnamed = await list_unnamed_services(self._api, project, networks, has_names)
         await self._ports.endpoints.reserve(e for e in unnamed if is_publishable(e.network))
+        for network, record_id in networks.items():
+            if declaring := [each for each in unnamed if each.network == network and each.labels]:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_DECLARATION_TIMEOUT_S):
+                        for hook in self._ports.admission.declaration_hooks:
+                            await hook(record_id, declaring)
 
     def _merge_names(
         self, entry: Entry, inspected: Mapping[str, Any], settings: Mapping[str, Any], hostname: str

@@ -17,6 +17,7 @@ from meshnet.features.docker.metadata import MetadataUpdater, iter_endpoints
 from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
 from meshnet.features.docker.networks import create_docker_api
 from meshnet.features.docker.preview import ContainerPreviewer
+from meshnet.features.endpoints import run_states
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import decode_slot
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
@@ -27,7 +28,7 @@ _RECONNECT_DELAY_S = 0.5
 _POLL_INTERVAL_S = 3.0
 # Grace period of `docker-unread`: dockerd takes several seconds to start.
 _API_GRACE_S = 20.0
-_EVENTS = ["connect", "disconnect", "rename", "health_status", "pause"]
+_EVENTS = ["connect", "disconnect", "rename", "health_status", *run_states.EVENTS]
 # Docker connects a container to the gateway bridge within milliseconds of the driver's Join.
 _ADMIT_MIN_BACKOFF_S, _ADMIT_MAX_BACKOFF_S = 0.01, 0.1
 _ADMIT_TIMEOUT_S = 10.0
@@ -112,11 +113,14 @@ class DockerWatcher:
     async def _handle_event(self, event: Mapping[str, Any]) -> None:
         """Apply an event, or schedule an inspect of its container.
 
-        A stopping dockerd closes its listener first, and then reports health and disconnects. An
-        inspect for these events would activate it again (docker.socket).
+        A stopping dockerd closes its listener first, and then reports signals, exits, health and
+        disconnects. An inspect for these events would activate it again (docker.socket).
         """
         actor, (action, _, status) = event["Actor"], event.get("Action", "").partition(": ")
         id_ = actor["Attributes"].get("container") if event["Type"] == "network" else actor["ID"]
+        self._metadata.handle_event(id_, action, actor.get("Attributes") or {})
+        if action in ("kill", "die", "unpause") and id_ not in self._updating:
+            return
         if action in ("health_status", "pause") and id_ not in self._updating:
             try:
                 # A paused container is unhealthy until its next check passes, with an event.

@@ -74,7 +74,7 @@ class Endpoints:
         must only schedule its work."""
         self.get_status: Callable[[str], ContainerStatus | None] = lambda _: None
         """Returns the status of a local record's container; None if no bridge port is known."""
-        self._addresses = addresses
+        self.addresses = addresses
         self._summaries: dict[PeerName, _HostSummary] = {}
         self._index = EndpointIndex()
         self._changed: set[PeerName] = set()
@@ -130,7 +130,10 @@ class Endpoints:
 
         If the record lacks room, the reasons are omitted, and then the last memberships.
         """
+        was_member = (entry := self.get(id_)) is not None and bool(entry.memberships)
         await self._channel.update(put_memberships, id_, memberships)
+        if (entry := self.get(id_)) is not None and entry.memberships and not was_member:
+            self.notify(id_)
 
     def notify(self, *ids: str) -> None:
         """Call the `on_local_change` callbacks for these records."""
@@ -196,7 +199,7 @@ class Endpoints:
 
     def holder_of(self, address: Address) -> PeerName | None:
         """Return the peer that owns ``address`` and may publish it; None outside the range."""
-        return self._addresses.owner_of(self._addresses.twins.original(address))
+        return self.addresses.owner_of(self.addresses.twins.original(address))
 
     def mac_of(self, address: Address) -> bytes | None:
         """Return the MAC for proxy ARP/ND of an IP address, if its remote owner is reachable."""

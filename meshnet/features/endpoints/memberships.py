@@ -6,11 +6,12 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from meshnet.crdt.dots import Origin
-from meshnet.features.endpoints.entry import MAX_ITEMS, Entry, Membership, pack_entry
+from meshnet.features.endpoints.entry import MAX_ITEMS, READY, Entry, Membership, pack_entry
 from meshnet.features.endpoints.table import EndpointTable
 
-# Room is reserved for the longest state, so that a change of state never evicts a membership.
-_LONGEST_STATE = "unhealthy"
+# A change of state must not evict a membership. Room is therefore reserved both for the longest
+# state, and for the name that a ready membership adds to the record.
+_PADDING = " " * (len("unhealthy") - len(READY))
 
 
 def fit_memberships(record: Entry, memberships: Sequence[Membership]) -> tuple[Membership, ...]:
@@ -20,7 +21,9 @@ def fit_memberships(record: Entry, memberships: Sequence[Membership]) -> tuple[M
     """
 
     def fits(candidates: Sequence[Membership]) -> bool:
-        padded = tuple(each._replace(state=_LONGEST_STATE) for each in candidates)
+        padded = tuple(
+            each._replace(state=READY, reason=each.reason + _PADDING) for each in candidates
+        )
         try:
             pack_entry(record.replaced(memberships=padded))
         except ValueError:

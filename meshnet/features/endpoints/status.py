@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from meshnet.ids import Interface
+from meshnet.ids import Address, Interface
 
-# The values of `ContainerStatus.stopping`. They are published as a backend's reason.
-PAUSED = "the container is paused"
-SIGNALLED = "the container has received its stop signal"
-EXITED = "the container has exited"
+SHORT_ID_CHARACTERS = 12
 
 
 class ContainerStatus(NamedTuple):
@@ -17,6 +14,8 @@ class ContainerStatus(NamedTuple):
 
     interfaces: tuple[Interface, ...] = ()
     """The container's overlay addresses, with their prefix lengths."""
+    host_addresses: tuple[Address, ...] = ()
+    """The host's own overlay addresses."""
     has_gateway: bool = False
     """True if the container's default route leads to this host over the overlay."""
     is_up: bool = True
@@ -24,5 +23,7 @@ class ContainerStatus(NamedTuple):
     """False while the runtime has yet to supply the container's names, labels and health."""
     container: str = ""
     """The runtime's short id of the container, if it is known."""
+    started_at: float = 0.0
+    """The Unix time at which the runtime last started the container, if it is known."""
     stopping: str | None = ""
     """Why the container is not serving, or ""; None until the runtime has been queried."""

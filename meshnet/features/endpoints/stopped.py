@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from meshnet.crdt.dots import Origin
 from meshnet.features.endpoints.aliases import split_entry
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.entry import Entry, Membership
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.ids import ChannelId
 
@@ -40,6 +40,7 @@ def build_tombstone(entry: Entry, now_s: int) -> Entry | None:
         network=entry.network,
         project=entry.project,
         hostname=entry.hostname,
+        memberships=tuple(Membership(each.service, "stopped") for each in entry.memberships),
     )
 
 

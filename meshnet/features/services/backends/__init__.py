@@ -1,0 +1,9 @@
+"""What a backend's own node does: selection, health checks, draining and declared services.
+
+`local` is the entry point. `labels`, `matcher`, `readiness` and `planner` decide, and are sans-IO;
+`probes`, `drain` and `declarer` are their drivers.
+"""
+
+from meshnet.features.services.backends.local import LocalBackends
+
+__all__ = ["LocalBackends"]

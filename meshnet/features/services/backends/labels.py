@@ -1,0 +1,81 @@
+"""Parses the labels by which a container declares a service. Sans-IO."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from meshnet.features.attach.labels import (
+    COMPOSE_SERVICE_LABELS,
+    DECLARATION_PREFIX,
+    UNPUBLISHABLE,
+    Labels,
+)
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.services import syntax
+from meshnet.features.services.model import Definition, ServiceId
+
+_OPTIONS = ("ports", "name", "check", "affinity", "prefer-local")
+# YAML 1.1 turns an unquoted `yes` or `on` into a boolean, so users expect these to work in quotes.
+_BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True)
+_BOOLEANS |= dict.fromkeys(("false", "no", "off", "0", ""), False)
+# The replicas of a service have equal labels.
+_MAX_CACHED = 1024
+
+
+class Declaration(NamedTuple):
+    """The service that a container's labels declare."""
+
+    id: ServiceId
+    definition: Definition
+
+
+def parse_declaration(entry: Entry) -> Declaration | None:
+    """Return the service that a record declares, or None. Raises ValueError for invalid labels."""
+    labels = dict(entry.labels)
+    own = tuple(each for each in entry.labels if each[0].startswith(DECLARATION_PREFIX))
+    if not own or (definition := _parse_definition(own)) is None:
+        return None
+    keys = (f"{DECLARATION_PREFIX}name", *COMPOSE_SERVICE_LABELS)
+    name = next(filter(None, (*map(labels.get, keys), *entry.names[:1])), "")
+    try:
+        name = syntax.parse_name(name)
+    except ValueError as error:
+        raise ValueError(f"{error} (label {keys[0]})") from None
+    return Declaration(syntax.parse_id(name, entry.project, entry.network), definition)
+
+
+@lru_cache(maxsize=_MAX_CACHED)
+def _parse_definition(labels: Labels) -> Definition | None:
+    options = {key.removeprefix(DECLARATION_PREFIX): value for key, value in labels}
+    for option, value in options.items():
+        if option not in _OPTIONS:
+            raise ValueError(
+                f"unknown label {DECLARATION_PREFIX}{option}: use {', '.join(_OPTIONS)}; only "
+                "`meshnet service create` can publish a port or choose an address"
+            )
+        if value == UNPUBLISHABLE:
+            raise ValueError(
+                f"the label {DECLARATION_PREFIX}{option} is too long, or has control characters: "
+                "use at most 250 bytes with its key"
+            )
+    if "ports" not in options:
+        raise ValueError(f"the label {DECLARATION_PREFIX}ports is missing: add it, such as 80:8080")
+    # A container cannot remove a label that it inherits from its image, but it can empty it.
+    if not options["ports"]:
+        return None
+    return syntax.build_definition(
+        options["ports"],
+        check=options.get("check", ""),
+        affinity=_parse_boolean("affinity", options),
+        prefer_local=_parse_boolean("prefer-local", options),
+        is_declared=True,
+    )
+
+
+def _parse_boolean(option: str, options: dict[str, str]) -> bool:
+    if (value := _BOOLEANS.get(options.get(option, "").lower())) is None:
+        raise ValueError(
+            f"invalid label {DECLARATION_PREFIX}{option}={options[option]}: expected true or false"
+        )
+    return value

@@ -1,0 +1,347 @@
+"""`LocalBackends`: publishes which services select this host's containers, and their states."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain
+from typing import NamedTuple, NoReturn, Self
+
+import attrs
+
+from meshnet.aio.tasks import Tasks, iter_cooperatively
+from meshnet.errors import StateError
+from meshnet.features.endpoints.entry import Entry, Membership
+from meshnet.features.endpoints.status import ContainerStatus
+from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.services.backends import barrier
+from meshnet.features.services.backends.declarer import Declarer
+from meshnet.features.services.backends.drains import DrainStore, find_records
+from meshnet.features.services.backends.labels import Declaration, parse_declaration
+from meshnet.features.services.backends.matcher import Matcher, collect_facts, list_terms
+from meshnet.features.services.backends.probes import Prober
+from meshnet.features.services.backends.readiness import (
+    Check,
+    CheckTracker,
+    Route,
+    Verdict,
+    apply_drain,
+    build_check,
+    judge_container,
+    list_routes,
+)
+from meshnet.features.services.backends.store import ServiceStore
+from meshnet.features.services.model import READY, Definition, ServiceId
+from meshnet.troubles import Trouble
+
+# The status of a bridge port that the node has not read yet.
+_UNKNOWN = ContainerStatus(is_described=False, stopping=None)
+# About 10 ms of work, whose updates share one disk write.
+_BATCH_RECORDS = 50
+_RETRY_DELAY_S = 2.0
+
+
+class _RunningCheck(NamedTuple):
+    tracker: CheckTracker
+    task: asyncio.Task[None]
+
+
+@attrs.define
+class _Container:
+    """A local record, and the node's conclusions about it."""
+
+    entry: Entry
+    memberships: dict[str, Membership]
+    """By service key, oldest first. The record may lack room for the last ones."""
+    declaration: Declaration | None = None
+    checks: dict[Check, _RunningCheck] = attrs.field(factory=dict)
+    troubles: list[Trouble] = attrs.field(factory=list)
+
+    @property
+    def name(self) -> str:
+        return next(iter(self.entry.names), self.entry.id.removeprefix(PORT_ID_PREFIX))
+
+    def get_verdict(self, id_: ServiceId) -> Verdict | None:
+        found = self.memberships.get(id_.key)
+        return Verdict(found.state, found.reason) if found else None
+
+
+class LocalBackends:
+    """Selects, checks and drains this peer's containers, as an async context manager."""
+
+    def __init__(self, services: ServiceStore) -> None:
+        self.label_keys: frozenset[str] = frozenset()
+        """The label keys that selectors name, which must not be truncated from records."""
+        self.on_label_keys: list[Callable[[], None]] = []
+        """Called when `label_keys` has changed."""
+        self.flushes: list[Callable[[], Awaitable[object]]] = []
+        """Awaited before a drain is confirmed. Each returns once its owner, such as the balancer,
+        has applied the directory's current state."""
+        self._services = services
+        self._endpoints = services.endpoints
+        self._mesh = services.endpoints.mesh
+        self._tasks = Tasks("services")
+        self._matcher = Matcher()
+        self._drains = DrainStore()
+        self._declarer = Declarer(services, self._tasks)
+        self._barrier = barrier.DrainBarrier(services, self.flushes)
+        self._definitions: dict[ServiceId, Definition] = {}
+        """The services that commands have created."""
+        self._containers: dict[str, _Container] = {}
+        self._declaring: dict[ServiceId, set[str]] = {}
+        self._dirty: set[str] = set()
+        self._nickname = ""
+        self._wakeup, self._is_indexed = asyncio.Event(), asyncio.Event()
+        self._stack = contextlib.AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        self._prober = Prober(self._mesh.interface)
+        await asyncio.to_thread(self._drains.load, self._mesh.state, set(self._endpoints.ids()))
+        await self._stack.enter_async_context(
+            self._mesh.answer(barrier.TOPIC, self._barrier.handle_rpc)
+        )
+        self._stack.push_async_callback(self._tasks.cancel_all)
+        self._endpoints.on_local_change.append(self._mark_dirty)
+        self._stack.callback(self._endpoints.on_local_change.remove, self._mark_dirty)
+        self._tasks.spawn(self._follow_services())
+        self._tasks.spawn(self._process_changes())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    async def drain(self, container: str, *, undo: bool = False) -> list[ServiceId]:
+        """Stop, or with ``undo`` resume, new connections to a container; return its services.
+
+        A drain returns once the reachable hosts have applied it. Raises ValueError unless
+        ``container`` names one local container, and MeshError on any other failure.
+        """
+        await self._is_indexed.wait()
+        entries = find_records(self._endpoints, container)
+        await self._drains.write(entries, is_drained=not undo)
+        await self._publish([each.id for each in entries])
+        drained: dict[ServiceId, list[str]] = {}
+        for entry in filter(None, (self._endpoints.get(each.id) for each in entries)):
+            for each in entry.memberships:
+                drained.setdefault(ServiceId.from_key(each.service), []).append(entry.id)
+        if drained and not undo:
+            await self._barrier.wait(drained)
+        return sorted(drained)
+
+    async def declare_early(self, neighbour: str, entries: Iterable[Entry]) -> None:
+        """Create the services of containers that will join the network of the record ``neighbour``.
+
+        A client that starts before its backends then resolves their VIP.
+        """
+        await self._is_indexed.wait()
+        declarations: dict[ServiceId, Declaration] = {}
+        for entry in entries:
+            with contextlib.suppress(ValueError):  # It is reported when the container starts.
+                if (declaration := parse_declaration(entry)) is not None:
+                    declarations.setdefault(declaration.id, declaration)
+        subnet = self._declarer.find_subnet(neighbour)
+        await asyncio.gather(
+            *(self._declarer.declare_early(d, subnet) for d in declarations.values())
+        )
+
+    def troubles(self) -> Iterator[Trouble]:
+        """Yield the troubles of this host's containers and of the services that they declare."""
+        for container in self._containers.values():
+            yield from container.troubles
+        yield from self._declarer.troubles()
+
+    def report(self) -> dict[str, object]:
+        """Return the number of this host's memberships in each state, and of its running checks."""
+        containers = self._containers.values()
+        states = Counter(m.state for each in containers for m in each.memberships.values())
+        return {"states": dict(states), "checks": sum(len(each.checks) for each in containers)}
+
+    def _mark_dirty(self, id_: str) -> None:
+        self._dirty.add(id_)
+        self._wakeup.set()
+
+    async def _follow_services(self) -> None:
+        services = self._services.directory.services
+        async for ids in self._services.changes():
+            async for id_ in iter_cooperatively(ids):
+                service = services.get(id_)
+                is_commanded = service is not None and not service.definition.is_declared
+                self._put_definition(id_, service.definition if service and is_commanded else None)
+                self._declarer.update(id_, is_commanded=is_commanded)
+            if self._matcher.label_keys.keys() != self.label_keys:
+                self.label_keys = frozenset(self._matcher.label_keys)
+                for callback in self.on_label_keys:
+                    callback()
+            self._is_indexed.set()
+
+    def _put_definition(self, id_: ServiceId, definition: Definition | None) -> None:
+        if self._definitions.pop(id_, None) != definition:
+            selected = self._matcher.put_service(
+                id_, list_terms(id_, definition) if definition else []
+            )
+            for each in chain(selected, self._declaring.get(id_, ())):
+                self._mark_dirty(each)
+        if definition is not None:
+            self._definitions[id_] = definition
+
+    async def _process_changes(self) -> NoReturn:
+        await self._is_indexed.wait()
+        self._dirty.update(self._endpoints.ids())
+        while True:
+            self._wakeup.clear()
+            if self._nickname != self._mesh.config.nickname:
+                self._nickname = self._mesh.config.nickname
+                self._dirty.update(self._containers)
+            while self._dirty:
+                batch = [self._dirty.pop() for _ in range(min(len(self._dirty), _BATCH_RECORDS))]
+                try:
+                    await self._publish(batch)
+                except StateError:  # The mesh reports it as a trouble.
+                    await asyncio.sleep(_RETRY_DELAY_S)
+                else:
+                    await asyncio.sleep(0)
+            await self._wakeup.wait()
+
+    async def _publish(self, ids: Collection[str]) -> None:
+        """Evaluate these records, and write what has changed. Raises StateError."""
+        try:
+            await asyncio.gather(*map(self._publish_record, ids))
+        except StateError:
+            for id_ in ids:
+                self._mark_dirty(id_)
+            raise
+
+    async def _publish_record(self, id_: str) -> None:
+        entry = self._endpoints.get(id_)
+        if entry is None or entry.kind == "host":
+            self._forget(id_)
+            return
+        container = self._evaluate(entry)
+        memberships = tuple(container.memberships.values())
+        if memberships == entry.memberships:
+            return
+        await self._endpoints.set_memberships(id_, memberships)
+        published = self._endpoints.get(id_)
+        omitted = memberships[len(published.memberships) :] if published else ()
+        if omitted and tuple(container.memberships.values()) == memberships:
+            container.troubles.append(_build_overflow_trouble(container, omitted))
+
+    def _forget(self, id_: str) -> None:
+        if (container := self._containers.pop(id_, None)) is not None:
+            self._matcher.put_container(id_, frozenset())
+            self._set_declaration(container, None)
+            self._update_checks(container, {})
+        self._drains.forget(id_)
+
+    def _evaluate(self, entry: Entry) -> _Container:
+        """Select the services of a record, and judge the container for each of them."""
+        container = self._containers.get(entry.id)
+        if container is None or container.entry.since != entry.since:
+            if container is not None:
+                self._set_declaration(container, None)
+                self._update_checks(container, {})
+            published = {each.service: each for each in entry.memberships}
+            container = self._containers[entry.id] = _Container(entry, published)
+        container.entry, container.troubles = entry, []
+        status = self._get_status(entry.id)
+        facts = collect_facts(entry, self._mesh.config.nickname) if entry.addresses else frozenset()
+        selected = sorted(self._matcher.put_container(entry.id, facts))
+        definitions = self._read_labels(container, status)
+        definitions |= {id_: self._definitions[id_] for id_ in selected}
+        verdicts = self._judge(container, status, definitions)
+        is_drained = self._drains.is_drained(entry, status)
+        current = {
+            id_.key: _build_membership(id_, definitions[id_], apply_drain(v) if is_drained else v)
+            for id_, v in verdicts.items()
+        }
+        kept = {key: current[key] for key in container.memberships if key in current}
+        container.memberships = kept | current
+        return container
+
+    def _get_status(self, id_: str) -> ContainerStatus:
+        default = _UNKNOWN if id_.startswith(PORT_ID_PREFIX) else ContainerStatus()
+        return self._endpoints.get_status(id_) or default
+
+    def _read_labels(
+        self, container: _Container, status: ContainerStatus
+    ) -> dict[ServiceId, Definition]:
+        """Return the service that a container declares, unless a command has created it."""
+        declaration, about = None, container.entry.id
+        try:
+            declaration = parse_declaration(container.entry)
+        except ValueError as error:
+            if status.is_described:  # Until then, the container may lack its name.
+                text = f"container {container.name} declares no service: {error}"
+                advice = "Correct its labels, and create it again."
+                container.troubles.append(Trouble("service-labels-invalid", text, about, advice))
+        self._set_declaration(container, declaration)
+        if declaration is None:
+            return {}
+        if (id_ := declaration.id) in self._definitions:
+            text = f"the labels of {container.name} have no effect, as a command has created {id_}"
+            advice = "Remove either that service or the container's meshnet.service labels."
+            container.troubles.append(Trouble("service-name-taken", text, about, advice))
+            return {}
+        # The VIP is allocated from the container's subnet, which only its port reveals.
+        is_deferred = status is _UNKNOWN and id_.key not in container.memberships
+        return {} if is_deferred else {id_: declaration.definition}
+
+    def _set_declaration(self, container: _Container, declaration: Declaration | None) -> None:
+        if (previous := container.declaration) is not None:
+            self._declaring[previous.id].discard(container.entry.id)
+            if not self._declaring[previous.id]:
+                del self._declaring[previous.id]
+        if declaration is not None:
+            self._declaring.setdefault(declaration.id, set()).add(container.entry.id)
+        container.declaration = declaration
+
+    def _judge(
+        self,
+        container: _Container,
+        status: ContainerStatus,
+        definitions: Mapping[ServiceId, Definition],
+    ) -> dict[ServiceId, Verdict]:
+        verdicts: dict[ServiceId, Verdict] = {}
+        checks: dict[ServiceId, Check] = {}
+        seeds: dict[Check, Verdict | None] = {}
+        for id_, definition in definitions.items():
+            previous = container.get_verdict(id_)
+            obstacle = judge_container(status, container.entry.health, previous)
+            verdicts[id_] = obstacle or Verdict()
+            if obstacle is None and (check := build_check(definition)) is not None:
+                checks[id_] = check
+                if seeds.get(check) != Verdict(READY):
+                    seeds[check] = previous
+        self._update_checks(container, seeds)
+        return verdicts | {id_: container.checks[c].tracker.verdict for id_, c in checks.items()}
+
+    def _update_checks(self, container: _Container, seeds: Mapping[Check, Verdict | None]) -> None:
+        """Run exactly these checks. A new one continues from its backend's previous verdict."""
+
+        def find_routes() -> tuple[list[Route], str]:
+            return list_routes(container.entry, self._get_status(container.entry.id))
+
+        for check in container.checks.keys() - seeds.keys():
+            container.checks.pop(check).task.cancel()
+        for check in seeds.keys() - container.checks.keys():
+            tracker = CheckTracker(seeds[check])
+            on_change = partial(self._mark_dirty, container.entry.id)
+            task = self._tasks.spawn(self._prober.run(check, tracker, find_routes, on_change))
+            container.checks[check] = _RunningCheck(tracker, task)
+
+
+def _build_membership(id_: ServiceId, definition: Definition, verdict: Verdict) -> Membership:
+    own = definition.ports if definition.is_declared else ()
+    ports = tuple((each.protocol == "udp", each.port, each.target) for each in own)
+    return Membership(id_.key, *verdict, ports)
+
+
+def _build_overflow_trouble(container: _Container, omitted: tuple[Membership, ...]) -> Trouble:
+    more = f" and {len(omitted) - 1} more" if len(omitted) > 1 else ""
+    first = ServiceId.from_key(omitted[0].service)
+    text = f"container {container.name} is not a backend of {first}{more}, as its record is full"
+    advice = "Let fewer services select it, or give it fewer names. A service can have many ports."
+    return Trouble("service-record-full", text, container.entry.id, advice)

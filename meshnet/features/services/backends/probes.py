@@ -1,0 +1,135 @@
+"""Runs the health checks of this host's backends."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import re
+import socket
+from collections.abc import AsyncIterator, Callable
+from typing import NoReturn
+
+from meshnet.aio import clock
+from meshnet.features.services.backends.readiness import Check, CheckTracker, Route
+
+# Allows for one retransmitted SYN, which follows after 1 s.
+_TIMEOUT_S = 2.0
+# Limits the node's open files. Only checks that time out hold a socket for long.
+_MAX_CONCURRENT = 256
+_MAX_RESPONSE_BYTES = 16 * 1024
+# Closing a socket with unread data resets the connection, which servers log as an error.
+_BODY_TIMEOUT_S = 0.05
+# RFC 9112 section 4, after any interim responses (RFC 9110 section 15.2).
+_INTERIM = re.compile(rb"HTTP/1\.[01] 1[0-9]{2}.*?\n\r?\n", re.DOTALL)
+_STATUS = re.compile(rb"HTTP/1\.[01] ([0-9]{3})[ \r\n]")
+_STATUS_BYTES = len("HTTP/1.1 200 ")
+_LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
+_NO_RESPONSE = "no response"
+_CAUSES = {
+    errno.ECONNREFUSED: "connection refused",
+    errno.ECONNRESET: "connection reset",
+    errno.EPIPE: "connection reset",
+    errno.EPERM: "the host's firewall refuses it",
+}
+
+
+class Prober:
+    """Sends health checks through the host's overlay ``interface``; "" if it has none."""
+
+    def __init__(self, interface: str) -> None:
+        self._interface = interface
+        self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
+
+    async def run(
+        self,
+        check: Check,
+        tracker: CheckTracker,
+        list_routes: Callable[[], tuple[list[Route], str]],
+        on_change: Callable[[], None],
+    ) -> NoReturn:
+        """Repeat a check, and call ``on_change`` whenever the tracker's verdict changes."""
+        preferred: Route | None = None
+        while True:
+            (routes, hint), errors = list_routes(), []
+            with contextlib.suppress(OSError):  # The node's lack of resources is not a result.
+                async with self._slots:
+                    started_at = clock.now()
+                    for route in sorted(routes, key=lambda each: each != preferred):
+                        errors.append(await self.probe(check, route))
+                        if not errors[-1]:
+                            preferred = route
+                            break
+                error = _summarise(errors, hint)
+                if tracker.record(error and f"check failed: {error}"):
+                    on_change()
+            await asyncio.sleep(started_at + tracker.interval_s - clock.now())
+
+    async def probe(self, check: Check, route: Route) -> str:
+        """Check once; return a failure's cause, or "". Raises OSError for lack of resources."""
+        port = check.ports[0]
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                for port in check.ports:
+                    async with self._connect(route, port) as connection:
+                        if check.path and (cause := await _get(connection, check, route)):
+                            return f"port {port}: {cause}"
+        except OSError as error:  # Includes TimeoutError.
+            if error.errno in _LOCAL_ERRORS:
+                raise
+            return f"port {port}: {_CAUSES.get(error.errno or 0, _NO_RESPONSE)}"
+        return ""
+
+    @contextlib.asynccontextmanager
+    async def _connect(self, route: Route, port: int) -> AsyncIterator[socket.socket]:
+        family = socket.AF_INET if route.address.version == 4 else socket.AF_INET6
+        with socket.socket(family) as connection:
+            connection.setblocking(False)
+            if route.is_overlay and self._interface:  # Never follow the host's default route.
+                device = self._interface.encode()
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device)
+            if route.source is not None:
+                connection.bind((str(route.source), 0))
+            await asyncio.get_running_loop().sock_connect(connection, (str(route.address), port))
+            yield connection
+
+
+def _summarise(errors: list[str], hint: str) -> str:
+    """Return "" if the last route has passed, and otherwise the most specific error."""
+    if errors and not errors[-1]:
+        return ""
+    specific = (each for each in errors if not each.endswith(_NO_RESPONSE))
+    return next(specific, (errors[0] if errors else "no route") + hint)
+
+
+async def _get(connection: socket.socket, check: Check, route: Route) -> str:
+    """Send an HTTP request, and return the cause of a failure, or "". Raises OSError."""
+    loop = asyncio.get_running_loop()
+    host = route.address if route.address.version == 4 else f"[{route.address}]"
+    request = (
+        f"GET {check.path} HTTP/1.1\r\nHost: {host}:{check.ports[0]}\r\n"
+        "User-Agent: meshnet-check\r\nAccept: */*\r\nConnection: close\r\n\r\n"
+    )
+    await loop.sock_sendall(connection, request.encode())
+    response, room_bytes = b"", _MAX_RESPONSE_BYTES
+    while (status := _parse_status(response)) is None:
+        if not room_bytes or not (chunk := await loop.sock_recv(connection, room_bytes)):
+            break
+        response, room_bytes = response + chunk, room_bytes - len(chunk)
+    with contextlib.suppress(OSError):
+        async with asyncio.timeout(_BODY_TIMEOUT_S):
+            while room_bytes and (chunk := await loop.sock_recv(connection, room_bytes)):
+                room_bytes -= len(chunk)
+    if not status:
+        return "the response is not HTTP/1"
+    return "" if 200 <= status < 400 else f"HTTP status {status}"
+
+
+def _parse_status(response: bytes) -> int | None:
+    """Return the final status of a response: None if it is incomplete, and 0 if it is invalid."""
+    position = 0
+    while interim := _INTERIM.match(response, position):
+        position = interim.end()
+    if (found := _STATUS.match(response, position)) is None:
+        return None if len(response) - position < _STATUS_BYTES else 0
+    return None if found[1].startswith(b"1") else int(found[1])
