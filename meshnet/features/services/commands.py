@@ -76,7 +76,7 @@ def service() -> None:
     metavar="KEY=VALUE",
     help="Select the containers that match all of these (default: those named NAME).",
 )
-@_single_option("--check", "tcp|http:/PATH", "Check each backend's first TCP port.")
+@_single_option("--check", "tcp|http:/PATH", "Check each backend's TCP ports, or a URL on the first.")
 @click.option("--affinity", is_flag=True, help="Send each client address to the same backend.")
 @click.option("--prefer-local", is_flag=True, help="Prefer the backends on the client's host.")
 @click.option(

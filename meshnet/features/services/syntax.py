@@ -207,9 +207,8 @@ def parse_selector(texts: Texts) -> Terms:
 
 def parse_vip(text: str) -> Address | Network | None:
     """Parse a VIP, ``[net:]SUBNET`` to allocate one from, or ``auto``, which gives None."""
-    if len(text) > MAX_OPTION_CHARACTERS:
+    if len(given := text.strip()) > _MAX_SHOWN_CHARACTERS:
         raise ValueError(f"invalid address {_quote(text)}: expected one address or subnet")
-    given = text.strip()
     spec = parse_address_spec(given.removeprefix("net:"))
     if given.startswith("net:") and (spec.address is not None or spec.network is None):
         raise ValueError(f"invalid subnet {_quote(text)}: expected one such as net:10.32.5.0/24")

@@ -1,0 +1,50 @@
+"""Any text is a service's options that round-trip, or is refused with one printable line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from meshnet.features.services import syntax
+from meshnet.features.services.model import ServiceId
+
+COVERS = ("meshnet.features.services.syntax",)
+
+# The name, project, network, VIP, ports, selector, check and published ports.
+_VALID = ("web.shop", "", "front", "auto", "80:8080,53/udp", "a=b", "http:/", "192.0.2.1:81:80")
+_VARIANTS = (
+    ("a b", "tasks", "web.front", "web.shop.back"),
+    ("blog", "a/b"),
+    ("",),
+    ("10.0.0.1", "net:10.0.0.0/24", "net:10.0.0.1", "1" * 200),
+    ("", "1:2:3", "1,1", "1/sctp", "1-2", "x", "0", "53/udp", "1," * 40, "1" * 3000),
+    ("", "kind=host", "kind=container", "a", ",".join(f"k{n}=v" for n in range(9))),
+    ("", "tcp", "udp", "http:/a b", "http:/" + "a" * 255),
+    ("", "1:1", "6783:80", "80,80", "::", "1:2:3:4", "x:1:80", "127.0.0.1:1:80", "224.0.0.1:1:80"),
+)
+
+
+def check(data: bytes) -> None:
+    fields = [*data.decode(errors="replace").split("|"), *[""] * len(_VALID)]
+    name, project, network, vip, ports, select, health_check, publish = fields[: len(_VALID)]
+    try:
+        id_ = syntax.parse_id(name, project, network)
+        syntax.parse_vip(vip)
+        parsed = syntax.build_definition(ports, select=select, check=health_check, publish=publish)
+    except ValueError as error:
+        message = str(error)
+    else:
+        assert ServiceId.from_key(id_.key) == id_
+        assert parsed == syntax.build_definition(
+            syntax.format_ports(parsed.ports),
+            select=syntax.format_selector(parsed.selector),
+            check=parsed.check,
+            publish=syntax.format_published(parsed.published),
+        )
+        return
+    assert message.isprintable()
+
+
+def seeds() -> Iterator[bytes]:
+    yield "|".join(_VALID).encode()
+    for at, variants in enumerate(_VARIANTS):
+        yield from ("|".join((*_VALID[:at], v, *_VALID[at + 1 :])).encode() for v in variants)
