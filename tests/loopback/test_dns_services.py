@@ -17,59 +17,83 @@ from meshnet.features.dns import service_feed
 from meshnet.features.dns.change_feed import ChangeFeed
 from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.sources import NameChannels
-from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
 from meshnet.features.endpoints.entry import Entry, Membership
 from meshnet.features.endpoints.listing import list_endpoint_reports
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
-from meshnet.features.services.follower import Follower
-from meshnet.features.services.model import Definition, Service, ServiceId, ServicePort
+from meshnet.features.services.library import Services
+from meshnet.features.services.names import Names
 from meshnet.http.messages import Request
+from meshnet.testing import MemoryState
 from support.former_release import SECOND_RELEASE, environment_of, run_node, unpack
 
-VIP, ONE, TWO, THREE = (ip_address(f"192.168.1.{number}") for number in (100, 1, 2, 3))
-WEB = Service(ServiceId("web", "shop"), Definition((ServicePort("tcp", 80, 8080),)), (VIP,))
+ONE, TWO, THREE = (ip_address(f"192.168.1.{number}") for number in (1, 2, 3))
+KEY = "/shop/web"
 
 
 async def put_backend(peer, name, address, state):
     await peer.run(str(address), name, address, project="shop")
-    await peer.endpoints.set_memberships(str(address), [Membership(WEB.id.key, state)])
+    await peer.endpoints.set_memberships(str(address), [Membership(KEY, state)])
 
 
 @asynccontextmanager
 async def run_service():
-    """Yield a peer that knows `WEB`, its follower, and the peer that has the three backends."""
-    async with host() as one, host(one) as other, Follower(one.endpoints) as follower:
-        follower.put_service(WEB.id, WEB)
+    """Yield a peer that has a service, its `Services`, and the peer that has two backends."""
+    async with host() as one, host(one) as other, Services(one.endpoints) as services:
+        await services.create("web", ["80:8080"], project="shop")
         await put_backend(other, "web", TWO, "draining")
         await put_backend(other, "replica", ONE, "ready")
         assert await one.names.wait_for("tasks.web", timeout_s=30) == [ONE]
         await until(lambda: one.names.names_of(TWO))
-        yield one, follower, other
+        yield one, services, other
 
 
 def test_library_and_api_follow_a_service_and_the_ability_to_balance():
     async def test():
-        async with run_service() as (one, follower, _), serve_api(one.mesh) as (features, look_up):
+        async with run_service() as (one, services, _), serve_api(one.mesh) as (features, look_up):
 
             async def list_vips():
                 stream = await features.routes["GET", "/v1/dns"](Request("GET", "/v1/dns", {}))
                 rows = json.loads(b"".join([chunk async for chunk in stream.parts]))
-                return [(r["name"], r["address"], r["state"]) for r in rows if not r["peer"]]
+                return {r["address"]: r["state"] for r in rows if r["kind"] == "service"}
 
+            vip, twin = vips = list(services.find("web.shop").advertised)
+            served, omitted = (dict.fromkeys(map(str, vips), each) for each in ("ok", "omitted"))
             backends = {str(ONE): "ok", str(TWO): "omitted"}
-            assert one.names.lookup("web") == one.names.lookup("web", project="shop") == [VIP]
-            assert one.names.names_of(VIP) == ["web.shop"]
-            assert await look_up("web.shop") == await look_up(str(VIP)) == {str(VIP): "ok"}
+            assert one.names.lookup("web") == one.names.lookup("web", project="shop") == vips
+            assert one.names.names_of(twin) == ["web.shop"]
+            assert await look_up(str(vip)) == {str(vip): "ok"}
             assert await look_up("tasks.web") == await look_up("tasks.web.shop") == backends
             assert await look_up("192-168-1-1.tasks.web") == {str(ONE): "ok"}
-            assert await list_vips() == [("web", str(VIP), "ok")]
+            assert await list_vips() == await look_up("web.shop") == served
             get_catalog(one.mesh).set_balancing(False)
             await until(lambda: one.names.lookup("web") == [ONE])
-            assert await look_up("web") == backends | {str(VIP): "omitted"}
-            assert await list_vips() == [("web", str(VIP), "omitted")]
-            follower.put_service(WEB.id, None)
+            assert await look_up("web") == backends | omitted
+            assert await list_vips() == omitted
+            await services.remove("web.shop")
             await until(lambda: one.names.lookup("web") == [TWO])
-            assert await list_vips() == []
+            assert await list_vips() == {}
+
+    asyncio.run(test())
+
+
+def test_names_resolves_services_without_the_class_services_also_right_after_a_restart():
+    async def test():
+        state = MemoryState()
+        async with (
+            host() as one,
+            Services(one.endpoints) as services,
+            host(one, state=state) as other,
+            Names(other.mesh) as names,
+        ):
+            await other.run("a", "web", ONE)
+            vips = list((await services.create("web", ["80"])).advertised)
+            await services.create("api", ["80"])
+            await until(lambda: names.lookup("web") == vips and names.lookup("api"))
+            await services.remove("api")
+            await until(lambda: not names.lookup("api"))
+        async with host(state=state.next_life()) as other, Names(other.mesh) as names:
+            assert names.lookup("web") == vips
 
     asyncio.run(test())
 
@@ -81,15 +105,16 @@ def test_ps_shows_services_and_the_states_of_their_backends():
         return capture.get()
 
     async def test():
-        async with run_service() as (one, _, _):
-            return await list_endpoint_reports(one.mesh, one.endpoints)
+        async with run_service() as (one, services, _):
+            vips = list(map(str, services.find("web.shop").addresses))
+            return vips, await list_endpoint_reports(one.mesh, one.endpoints)
 
-    *rows, service = asyncio.run(test())
+    vips, (*rows, service) = asyncio.run(test())
     assert (service["kind"], service["names"]) == ("service", ["web"])
-    assert (service["addresses"], service["project"]) == ([str(VIP)], "shop")
+    assert (service["addresses"], service["project"]) == (vips, "shop")
     states = {r["id"]: [(s["id"], s["state"]) for s in r["services"]] for r in rows if r["project"]}
     assert states == {str(ONE): [(service["id"], "ready")], str(TWO): [(service["id"], "draining")]}
-    assert all(each in render([*rows, service]) for each in ("web:draining", str(VIP)))
+    assert all(each in render([*rows, service]) for each in ("web:draining", *vips))
     hosts = [row for row in rows if row["kind"] == "host"]
     assert hosts[0].keys() == service.keys()
     assert "SERVICES" not in render(hosts)
@@ -100,7 +125,7 @@ def test_ps_shows_services_and_the_states_of_their_backends():
     "fields",
     [
         {"labels": (("meshnet.service.ports", "80"),), "image": "i"},
-        {"memberships": (Membership(WEB.id.key, "ready"),), "image": "i"},
+        {"memberships": (Membership(KEY, "ready"),), "image": "i"},
         {},
     ],
     ids=["labels", "membership", "undescribed"],
@@ -113,7 +138,6 @@ def test_service_is_expected_from_before_its_replica_resolves(fields, outcome, m
         index, name, has_resolved = NameIndex(), (b"web",), False
         async with (
             host() as one,
-            Follower(one.endpoints) as follower,
             NameChannels(one.mesh) as channels,
             ChangeFeed(channels) as feed,
             asyncio.timeout(30),
@@ -130,8 +154,9 @@ def test_service_is_expected_from_before_its_replica_resolves(fields, outcome, m
                         )
                         has_resolved = True
                 if has_resolved and outcome == "created":
-                    follower.put_service(WEB.id, WEB)
-            assert index.find_addresses(name) == [(VIP if outcome == "created" else ONE).packed]
+                    service = ServiceSummary("web", "shop", "", (TWO,), (TWO,), ())
+                    get_catalog(one.mesh).put(KEY, service)
+            assert index.find_addresses(name) == [(TWO if outcome == "created" else ONE).packed]
 
     asyncio.run(test())
 

@@ -144,7 +144,7 @@ async def _look_up_name(node: Node, name: str, scope: Scope = MESH_WIDE) -> list
         spelling = next((each for each in record.names if each.lower() == name.lower()), name)
         for address in record.addresses or (b"",):
             row = _build_row(record, spelling, address, index.get_state(record, address), nicknames)
-            if not address:
+            if not address and record.kind != SERVICE:
                 row["state"] = "stopped"
             elif row["state"] == "ok" and (id(record), address) not in chosen:
                 row["state"] = "omitted"

@@ -178,9 +178,9 @@ class NameIndex:
 
     def _select(self, records: Sequence[NameRecord]) -> Resolution:
         """Choose the served addresses of the fittest among the records that share a name."""
-        if not self.can_balance and (services := [r for r in records if r.kind == SERVICE]):
+        if services := [r for r in records if r.kind == SERVICE and not self._is_balanced(r)]:
             backends = self._select_backends(services)
-            others = self._select([each for each in records if each.kind != SERVICE])
+            others = self._select([each for each in records if each not in services])
             return Resolution([*records, *backends.records], [*backends.answers, *others.answers])
         answers = [(r, a) for r in records for a in r.addresses if self.get_state(r, a) == "ok"]
         if len(records) > 1 and answers:
@@ -212,6 +212,9 @@ class NameIndex:
             projects = projects & {scope.project, ""}
         return bool(projects - {each.project for each in self._find_services(name, scope)})
 
+    def _is_balanced(self, service: NameRecord) -> bool:
+        return self.can_balance and bool(service.addresses)  # A lost VIP is being replaced.
+
     def _find_services(self, name: Labels, scope: Scope) -> list[NameRecord]:
         return [each for each in self._find_records(name, scope) if each.kind == SERVICE]
 
@@ -233,7 +236,7 @@ class NameIndex:
     def _iter_targets(self, service: NameRecord, derived: DerivedName) -> Iterator[Target]:
         qualified = qualify_name(service)
         name = split_labels(qualified) if is_valid_name(qualified) else derived.service
-        if self.can_balance and not derived.is_tasks:
+        if self._is_balanced(service) and not derived.is_tasks:
             for _, port, _ in filter(derived.matches, service.ports):
                 yield Target(port, name, service.addresses)
             return

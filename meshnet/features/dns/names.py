@@ -26,11 +26,7 @@ from meshnet.ids import Address
 
 
 class Names:
-    """Adds and resolves mesh DNS names without opening a port, as an async context manager.
-
-    It shares its records with the mesh's DNS servers. Names are case-insensitive, and the
-    ``domain`` suffix is optional. Methods raise ValueError for an invalid name.
-    """
+    """The base of `meshnet.Names`. It knows only the services that are in the mesh's catalog."""
 
     def __init__(self, mesh: Mesh, *, domain: str = DEFAULT_DOMAIN) -> None:
         self.mesh = mesh

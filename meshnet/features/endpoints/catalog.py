@@ -35,6 +35,8 @@ class ServiceCatalog:
         self.services: dict[str, ServiceSummary] = {}
         self.packed_addresses: Counter[bytes] = Counter()
         """The number of services that have each VIP or twin."""
+        self.has_follower = False
+        """True while `Services` is open, which is then the only writer."""
         self.is_loading = False
         """True while the mesh may have services that the catalog lacks."""
         self.can_balance = True

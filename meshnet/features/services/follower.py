@@ -61,23 +61,23 @@ class Follower:
         self._wakeup = asyncio.Event()
         self._tasks = Tasks("services")
         self._catalog = get_catalog(self._mesh)
-        for key in list(self._catalog.services):
-            self._catalog.put(key, None)
 
     async def __aenter__(self) -> Self:
         await self._channel.wait_consistent()
-        self._catalog.is_loading = True
+        self._catalog.has_follower = self._catalog.is_loading = True
+        for key in self._catalog.services.keys() - {id_.key for id_ in self.directory.services}:
+            self._catalog.put(key, None)
         self._tasks.spawn(self._watch_events())
         self._tasks.spawn(self._process_changes())
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._catalog.is_loading = False
+        self._catalog.has_follower = self._catalog.is_loading = False
         await self._tasks.cancel_all()
 
     def put_service(self, id_: ServiceId, service: Service | None) -> None:
         """Add, change or, for None, remove a service."""
-        self._catalog.put(id_.key, service and _summarise(service))
+        self._catalog.put(id_.key, summarise_service(service))
         self._announce(self.directory.put_service(id_, service))
 
     async def changes(self) -> AsyncIterator[set[ServiceId]]:
@@ -158,6 +158,9 @@ class Follower:
             self._announce(self.directory.put_endpoint(Slot(host, key), entry))
 
 
-def _summarise(service: Service) -> ServiceSummary:
+def summarise_service(service: Service | None) -> ServiceSummary | None:
+    """Return a service's entry in the mesh's catalog, or None for a removed service."""
+    if service is None:
+        return None
     ports = tuple((p.protocol == "udp", p.port, p.target) for p in service.definition.ports)
     return ServiceSummary(*service.id, service.addresses, service.advertised, ports)

@@ -167,6 +167,12 @@ def test_host_that_cannot_balance_answers_with_the_backends(server):
     assert server.resolve("web") == [200]
 
 
+def test_service_without_a_vip_resolves_to_its_backends(server):
+    (without := service("//web", 200))["//web"][2].clear()
+    server.apply("listed", ["", without])
+    assert server.resolve("web") == [1, 2]
+
+
 def test_each_project_resolves_its_own_service_or_containers():
     server = Server(
         service("mesh/shop/web", 201) | service("/blog/web", 202),
