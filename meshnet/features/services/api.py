@@ -17,7 +17,6 @@ from meshnet.features.services import (
     host_ports,
     hosts,
     listing,
-    model,
     provide_balancer,
     provide_services,
     reports,
@@ -217,7 +216,7 @@ async def _remove(node: Node, request: Request) -> reports.RemovalReport:
         raise _build_not_found(body.names[0])
     known = services.directory.services
     names = {_find_removable(node, body, name): name for name in body.names}
-    warnings = [_check_labels(services, known[id_]) for id_ in names if id_ in known]
+    warnings = [await _check_labels(services, known[id_]) for id_ in names if id_ in known]
     # A service that this release does not understand exists, although the directory lacks it.
     # Those come first, so that a mistyped name fails before a known service is removed.
     for id_ in sorted(names, key=known.__contains__):
@@ -238,14 +237,15 @@ def _find_removable(node: Node, body: _RemoveRequest, name: str) -> ServiceId:
     return id_
 
 
-def _check_labels(services: Services, service: Service) -> str:
-    """Return a warning if labels may restore a service. Raises Refused if removing it is futile."""
-    if not (declaring := list(listing.iter_declaring(services.directory, service))):
+async def _check_labels(services: Services, service: Service) -> str:
+    """Return a warning if labels will restore a service. Raises Refused if removal is futile."""
+    if not (declaring := await listing.list_declaring(services.endpoints, service.id)):
         return ""
-    nicknames = services.mesh.nicknames()
-    names = sorted(f"{each.name} on {nicknames.get(each.host, '?')}" for each in declaring)
+    mesh = services.mesh
+    nicknames, reachable = mesh.nicknames(), {mesh.name, *mesh.connected_peers()}
+    names = sorted(f"{name} on {nicknames.get(host, host.short)}" for host, name in declaring)
     cause = f"the label meshnet.service.ports of {listing.join_names(names)} declares it"
-    if service.definition.is_declared and any(b.state != model.UNREACHABLE for b in declaring):
+    if service.definition.is_declared and any(host in reachable for host, _ in declaring):
         remedy = "remove those containers, or recreate them without the label"
         text = f"nothing was removed: {service.id} would return, because {cause}; {remedy}"
         raise Refused(CONFLICT, text)

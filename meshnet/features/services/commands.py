@@ -76,7 +76,9 @@ def service() -> None:
     metavar="KEY=VALUE",
     help="Select the containers that match all of these (default: those named NAME).",
 )
-@_single_option("--check", "tcp|http:/PATH", "Check each backend's TCP ports, or a URL on the first.")
+@_single_option(
+    "--check", "tcp|http:/PATH", "Check each backend's TCP ports, or a URL on the first."
+)
 @click.option("--affinity", is_flag=True, help="Send each client address to the same backend.")
 @click.option("--prefer-local", is_flag=True, help="Prefer the backends on the client's host.")
 @click.option(
@@ -146,7 +148,7 @@ def remove(client: Client, as_json: bool, **options: Any) -> None:
 def drain(client: Client, as_json: bool, **options: Any) -> None:
     """Send no new connections to a container of this host.
 
-    Open connections continue. The command returns when the other hosts have had time to apply the
-    change, so the container can then be stopped.
+    Open connections continue. The command returns when the reachable hosts have applied the change,
+    so the container can then be stopped.
     """
     _post(client, "drain", options, as_json, rendering.format_drain)

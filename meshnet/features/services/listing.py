@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.features.attach.labels import find_project
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import Entry
-from meshnet.features.services import model, reports, selection, syntax
+from meshnet.features.policy.model import NAME
+from meshnet.features.services import model, reports, syntax
+from meshnet.features.services.backends.labels import parse_declaration
+from meshnet.features.services.backends.matcher import Term, collect_facts, list_terms
 from meshnet.features.services.directory import Directory
-from meshnet.features.services.model import Backend, Service
+from meshnet.features.services.model import Backend, Service, ServiceId
 from meshnet.features.services.reports import ContainerReport, ServiceReport
 from meshnet.ids import SUPPORTS_SERVICES, PeerName
+
+# Limits the length of a message.
+_MAX_NAMED = 4
 
 
 def describe_service(directory: Directory, service: Service) -> ServiceReport:
@@ -44,7 +51,7 @@ async def list_containers(
     eligible = directory.list_eligible(service.id)
     local = [each for each in eligible if each.host == mesh.name]
     used = set(local if local and service.definition.prefers_local else eligible)
-    async for backend in _iter_candidates(endpoints, service):
+    async for backend, _ in _iter_candidates(endpoints, service):
         if (backend.host, backend.id) not in members:
             backends.append(backend)
     rows = [
@@ -60,65 +67,70 @@ async def explain_selection(endpoints: Endpoints, service: Service) -> tuple[int
     This does not depend on the memberships, which follow a change of the options with a delay.
     """
     candidates = [each async for each in _iter_candidates(endpoints, service)]
-    if count := sum(each.state in (reports.PENDING, model.UNREACHABLE) for each in candidates):
+    if count := sum(each.state in (reports.PENDING, model.UNREACHABLE) for each, _ in candidates):
         return count, []
     text = "no container is selected, so connections are refused until one is"
-    if projects := await _list_other_projects(endpoints, service):
-        text += f"; containers named {service.id.name} are in a Compose project: "
-        text += " or ".join(f"use --project {each}" for each in projects[:3])
+    projects = {_get_project(e) for each, e in candidates if each.state == reports.OTHER_SCOPE}
+    if others := sorted(projects - {"", service.id.project}):
+        options = " or ".join(f"--project {each}" for each in others[:_MAX_NAMED])
+        text += f"; matching containers are in a Compose project: use {options}"
     elif candidates:
         text += f"; `meshnet service show {service.id}` says why some are left out"
     return 0, [text]
 
 
-async def _list_other_projects(endpoints: Endpoints, service: Service) -> list[str]:
-    projects = {
-        selection.get_project(entry)
-        async for _, entry in iter_cooperatively(endpoints.listed())
-        if selection.has_name(service, entry) and not selection.is_in_project(service, entry)
-    }
-    return sorted(projects - {""})
-
-
-async def _iter_candidates(endpoints: Endpoints, service: Service) -> AsyncIterator[Backend]:
+async def _iter_candidates(
+    endpoints: Endpoints, service: Service
+) -> AsyncIterator[tuple[Backend, Entry]]:
     """Yield each container that matches or shares the name, with its state as a non-member."""
-    mesh = endpoints.mesh
+    mesh, named = endpoints.mesh, (NAME, service.id.name)
     nicknames, capabilities = mesh.nicknames(), mesh.get_capabilities()
-    reachable = {mesh.name, *mesh.connected_peers()}
+    reachable, selector = {mesh.name, *mesh.connected_peers()}, service.definition.selector
     async for host, entry in iter_cooperatively(endpoints.listed()):
-        is_matched = selection.is_matched(service, entry, nicknames.get(host, ""))
-        if not (is_matched or selection.has_name(service, entry)):
+        facts = collect_facts(entry, nicknames.get(host, ""))
+        if entry.kind == "host" or not (named in facts or (selector and facts >= set(selector))):
             continue
         is_too_old = host != mesh.name and not capabilities.get(host, 0) & SUPPORTS_SERVICES
-        state = _explain_omission(service, entry, is_matched=is_matched, is_too_old=is_too_old)
-        if state[0] == reports.PENDING and host not in reachable:
-            state = model.UNREACHABLE, "its host is unreachable"
-        yield _build_candidate(host, entry, *state)
+        state, reason = _explain_omission(service, entry, facts, is_too_old=is_too_old)
+        if state == reports.PENDING and host not in reachable:
+            state, reason = model.UNREACHABLE, "its host is unreachable"
+        yield Backend(host, entry.id, _get_name(entry), entry.addresses, state, reason), entry
 
 
 def _explain_omission(
-    service: Service, entry: Entry, *, is_matched: bool, is_too_old: bool
+    service: Service, entry: Entry, facts: frozenset[Term], *, is_too_old: bool
 ) -> tuple[str, str]:
-    if not selection.is_in_project(service, entry):
-        project = selection.get_project(entry)
+    id_, definition = service.id, service.definition
+    if not facts.issuperset(definition.selector):
+        return reports.NOT_SELECTED, "it has the service's name, but does not match the selector"
+    if not facts.issuperset(list_terms(id_._replace(network=""), definition)):
+        project = _get_project(entry)
         where = f"in the project {project}" if project else "in no Compose project"
         return reports.OTHER_SCOPE, f"it is {where}"
-    # An older release does not publish the network.
-    if not (is_too_old or selection.is_on_network(service, entry)):
+    if is_too_old:  # Such a host does not publish a container's network.
+        return reports.TOO_OLD, "its host runs an older release; upgrade that host"
+    if not facts.issuperset(list_terms(id_, definition)):
         where = f"on the network {entry.network}" if entry.network else "on no named network"
         return reports.OTHER_SCOPE, f"it is {where}"
-    if not is_matched:
-        return reports.NOT_SELECTED, "it has the service's name, but does not match the selector"
-    if is_too_old:
-        return reports.TOO_OLD, "its host runs an older release; upgrade that host"
-    if service.definition.is_declared:
-        return reports.NOT_SELECTED, "it has the service's name, but no valid labels declare it"
+    if definition.is_declared and not _declares(entry, id_):
+        return reports.NOT_SELECTED, "it has the service's name, but its labels do not declare it"
     return reports.PENDING, "its host has not listed it yet; see `meshnet status` there"
 
 
-def _build_candidate(host: PeerName, entry: Entry, state: str, reason: str) -> Backend:
-    name = entry.names[0] if entry.names else entry.id
-    return Backend(host, entry.id, name, entry.addresses, state, reason)
+def _get_name(entry: Entry) -> str:
+    return next(iter(entry.names), entry.id)
+
+
+def _get_project(entry: Entry) -> str:
+    return (entry.project or find_project(dict(entry.labels))).lower()
+
+
+def _declares(entry: Entry, id_: ServiceId) -> bool:
+    try:
+        declaration = parse_declaration(entry)
+    except ValueError:  # The container's own host reports invalid labels.
+        return False
+    return declaration is not None and declaration.id == id_
 
 
 def _describe_backend(backend: Backend, nickname: str, *, is_used: bool) -> ContainerReport:
@@ -143,12 +155,13 @@ def list_changes(before: ServiceReport, after: ServiceReport) -> list[reports.Ch
     return [{"option": k, "before": old[k], "after": new[k]} for k in options if old[k] != new[k]]
 
 
-def iter_declaring(directory: Directory, service: Service) -> Iterator[Backend]:
-    """Yield the backends whose own labels declare the service."""
-    return (each for each in directory.list_backends(service.id) if each.ports)
+async def list_declaring(endpoints: Endpoints, id_: ServiceId) -> list[tuple[PeerName, str]]:
+    """Return the host and the name of each container whose labels declare a service."""
+    records = iter_cooperatively(endpoints.listed())
+    return [(host, _get_name(entry)) async for host, entry in records if _declares(entry, id_)]
 
 
-def join_names(names: Sequence[str], limit: int = 4) -> str:
+def join_names(names: Sequence[str], limit: int = _MAX_NAMED) -> str:
     """Join the first ``limit`` names, and count the others."""
     more = f" and {len(names) - limit} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more
