@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import random
+import select
 import socket
 import sys
 
 import pytest
 
 from meshnet.cli.lab.hosts import Namespace, terminate
+from meshnet.errors import FastPathError
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.host_firewall import has_policy_tables, list_own_kinds, remove_rules
 from meshnet.linux.firewall.incremental.model import SetType, TableModel
+from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.tables import INCREMENTAL_KINDS, build_copy_id, build_table_id
 from netns.tools import in_namespace
 
 TABLE, OTHER = TableId("inet", "meshnet_policy_a"), TableId("bridge", "meshnet_policy_a")
+COPY = build_copy_id(TABLE)
 NAME = " ".join(TABLE)
 ADDRESS = SetType(("ipv4_addr",))
 SKELETON = """
@@ -43,9 +49,9 @@ def create_table(id_=TABLE):
     return table
 
 
-def read_table(host):
+def read_table(host, id_=TABLE):
     """Return the lines of the table's listing, whose order depends on its history."""
-    text = host.run("nft", "list", "table", *TABLE).stdout
+    text = host.run("nft", "list", "table", *id_).stdout.partition("\n")[2]
     return sorted(
         word.strip() for line in text.replace("elements = {", "").splitlines()
         for word in line.replace("}", "").split(",") if word.strip()
@@ -145,6 +151,102 @@ def test_a_rejected_table_does_not_hold_up_the_other(host):
         assert (writer.errors, nftables.list_tables()) == ({}, [OTHER])
 
     run_with_writer(host, [good, bad], scenario)
+
+
+@contextlib.contextmanager
+def failing_nft(is_rejected):
+    """Make `nft` fail for the scripts that ``is_rejected`` selects."""
+    load = nftables.load
+
+    def load_or_fail(script):
+        if is_rejected(script):
+            raise FastPathError("out of memory")
+        load(script)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(nftables, "load", load_or_fail)
+        yield
+
+
+def test_a_copy_keeps_the_rules_until_a_damaged_table_is_replaced(host):
+    table = create_table()
+    table.put_chain("one", [f'ip saddr @one drop comment "{TABLE.name}"'])
+
+    def scenario(writer):
+        expected = read_table(host)
+        nftables.load(f"flush table {NAME}")
+        assert writer.check()
+        with failing_nft(lambda script: f"table {NAME} {{" in script):
+            writer.write()
+        assert writer.errors.keys() == {TABLE}
+        assert read_table(host, COPY) == expected
+        writer.write()
+        assert (writer.errors, nftables.list_tables()) == ({}, [TABLE])
+        assert read_table(host) == expected
+
+    run_with_writer(host, [table], scenario)
+
+
+def test_a_failure_to_delete_the_copy_is_reported_and_retried(host):
+    table = create_table()
+
+    def scenario(writer):
+        table.skeleton += "chain added { }"
+        with failing_nft(lambda script: "chain" not in script):
+            writer.write()
+        assert writer.errors.keys() == {TABLE}
+        assert writer.replacements[TABLE] > 1  # The table's counters have been reset.
+        assert not writer.check()
+        writer.write()
+        assert (writer.errors, nftables.list_tables()) == ({}, [TABLE])
+
+    run_with_writer(host, [table], scenario)
+
+
+@pytest.mark.parametrize("left", [[COPY], [TABLE, COPY]])
+@pytest.mark.parametrize("is_needed", [False, True])
+def test_the_next_writer_deletes_the_copy_of_a_killed_one(host, left, is_needed):
+    table = create_table()
+    host.nft("".join(map(table.format_table, left)))
+    table.skeleton *= is_needed
+
+    def scenario(writer):
+        assert (writer.errors, nftables.list_tables()) == ({}, [TABLE] * is_needed)
+
+    run_with_writer(host, [table], scenario)
+
+
+@pytest.mark.parametrize("kind", INCREMENTAL_KINDS)
+def test_a_remaining_copy_counts_as_a_table_of_its_interface_only(host, kind):
+    table, neighbor = (create_table(build_table_id("inet", kind, n)) for n in ("a", "a.copy"))
+    for name in ("a", "a.copy"):
+        host.run("ip", "link", "add", name, "type", "bridge")
+    host.nft(neighbor.format_table())
+
+    def scenario(_writer):
+        assert list_own_kinds("a") == set()
+        nftables.load(create_table().format_table(build_copy_id(table.id)))
+        assert list_own_kinds("a") == {kind}
+        assert has_policy_tables("a") == (kind == "policy")
+        remove_rules(["a"])
+        assert nftables.list_tables() == [neighbor.id]
+
+    table.skeleton = ""
+    run_with_writer(host, [table], scenario)
+
+
+def test_a_snapshot_restores_a_remaining_copy(host):
+    host.nft(create_table().format_table(COPY))
+    expected = read_table(host, COPY)
+
+    def flush_and_restore():
+        with contextlib.closing(TableSnapshots([TABLE])) as snapshots:
+            nftables.load("flush ruleset")
+            while select.select([snapshots], [], [], 0)[0]:
+                snapshots.restore()
+
+    in_namespace(host, flush_and_restore)
+    assert read_table(host, COPY) == expected
 
 
 FLOOD = """

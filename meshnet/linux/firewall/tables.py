@@ -18,7 +18,7 @@ INCREMENTAL_KINDS = (POLICY, SERVICES)
 """The kinds of table that their features write, and that `HostFirewall` only removes."""
 
 # Only these kinds of table are meshnet's, because an operator may use similar names.
-_TABLE_NAME = re.compile(r"meshnet_(?:in|out|probe|dns|policy|services)_(\w+)")
+_TABLE_NAME = re.compile(r"meshnet_(?:in|out|probe|dns|policy|services)_(\w+)(?:\.copy)?")
 # `nft` cannot escape a quote, and treats a final asterisk as a wildcard.
 _QUOTABLE_NAME = re.compile(r"[\w.:@+=,-]+", re.ASCII)
 _CHAIN_BODY = re.compile(r"^ *chain \w+ \{$(.*?)^ *\}$", re.MULTILINE | re.DOTALL)
@@ -89,6 +89,14 @@ def build_table_id(family: str, kind: str, interface: str) -> TableId:
     return TableId(family, f"meshnet_{kind}_{escape_interface(interface)}")
 
 
+def build_copy_id(table: TableId) -> TableId:
+    """Name the copy that stands in for a table while `ModelWriter` replaces that table.
+
+    An escaped interface name has no dot, so the name cannot be that of another interface's table.
+    """
+    return TableId(table.family, f"{table.name}.copy")
+
+
 def escape_interface(interface: str) -> str:
     """Return the form of an interface name that the names of its nftables tables contain."""
     return re.sub(r"\W", "_", interface, flags=re.ASCII)
@@ -101,9 +109,9 @@ def parse_table_interface(table: TableId) -> str:
 
 
 def find_incremental_kind(table: TableId, interface: str) -> str:
-    """Return which of `INCREMENTAL_KINDS` a table for ``interface`` has, or else ""."""
+    """Return which of `INCREMENTAL_KINDS` a table for ``interface``, or its copy, has, or ""."""
     ids = {build_table_id(table.family, kind, interface): kind for kind in INCREMENTAL_KINDS}
-    return ids.get(table, "")
+    return next((kind for id_, kind in ids.items() if table in (id_, build_copy_id(id_))), "")
 
 
 def is_quotable(interface: str) -> bool:

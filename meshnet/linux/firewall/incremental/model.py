@@ -119,10 +119,10 @@ class TableModel:
         new_sets = (n for n in self._old_sets if n in self.sets)
         created = [f"table {table} {{ {self.sets[n].declare(n)}; }}" for n in new_sets]
         created += (f"add chain {table} {name}" for name in new_chains)
-        created += self._format_rules(new_chains)
+        created += self._format_rules(self.id, new_chains)
         before = [f"flush chain {table} {n}" for n, old in chains.items() if old]
         before += self._format_rules(
-            n for n, old in chains.items() if old is not None and n in self.chains
+            self.id, (n for n, old in chains.items() if old is not None and n in self.chains)
         )
         after = [f"delete chain {table} {n}" for n in chains if n not in self.chains]
         after += (f"delete set {table} {n}" for n, old in self._old_sets.items() if old)
@@ -135,17 +135,21 @@ class TableModel:
         elements = (line for each in changes.elements for line in self._format_elements(each))
         return "".join(f"{line}\n" for line in (*changes.before, *elements, *changes.after))
 
-    def format_table(self) -> str:
-        """Return the `nft` script that replaces or removes the table, whether or not it exists."""
-        lines = [build_script((), [self.id])]
+    def format_table(self, target: TableId | None = None) -> str:
+        """Return the `nft` script that replaces or removes the table, whether or not it exists.
+
+        With a ``target``, the script writes the model to that table instead.
+        """
+        target = target or self.id
+        lines = [build_script((), [target])]
         if self.skeleton:
-            lines += [f"table {' '.join(self.id)} {{"]
+            lines += [f"table {' '.join(target)} {{"]
             lines += (type_.declare(name) for name, type_ in self.sets.items())
             lines += (f"chain {name} {{ }}" for name in self.chains)
-            lines += [self.skeleton, "}", *self._format_rules(self.chains)]
+            lines += [self.skeleton, "}", *self._format_rules(target, self.chains)]
             for name in self.sets:
                 lines += self._format_elements(
-                    ElementChange(self.id, name, self.list_elements(name), ())
+                    ElementChange(target, name, self.list_elements(name), ())
                 )
         return "\n".join(lines) + "\n"
 
@@ -168,12 +172,12 @@ class TableModel:
             if add or remove:
                 yield ElementChange(self.id, name, add, remove)
 
-    def _format_rules(self, chains: Iterable[str]) -> Iterator[str]:
-        table = " ".join(self.id)
+    def _format_rules(self, target: TableId, chains: Iterable[str]) -> Iterator[str]:
+        table = " ".join(target)
         return (f"add rule {table} {name} {rule}" for name in chains for rule in self.chains[name])
 
     def _format_elements(self, change: ElementChange) -> Iterator[str]:
-        name, type_ = f"{' '.join(self.id)} {change.set_name}", self.sets[change.set_name]
+        name, type_ = f"{' '.join(change.table)} {change.set_name}", self.sets[change.set_name]
         if removed := [format_fields(type_.key, key) for key in change.remove]:
             yield f"delete element {name} {format_list(removed)}"
         if added := [type_.format_element(*each) for each in change.add.items()]:

@@ -1,7 +1,7 @@
 """Keeps an earlier process's nftables tables in the kernel until their models have been rebuilt.
 
-The kernel dumps each object as the message that creates it, so a copy needs no interpretation. A
-listing by `nft` would name interfaces, and fail to load once one of them is gone.
+The kernel dumps each object as the message that creates it, so a snapshot needs no interpretation.
+A listing by `nft` would name interfaces, and fail to load once one of them is gone.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.tables import build_copy_id
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
     Flags,
@@ -40,15 +41,16 @@ _HEADER = struct.Struct(">BBH")
 
 
 class TableSnapshots:
-    """Copies of the existing ones among some tables. Raises OSError.
+    """Snapshots of some tables, and of the copies that a killed writer left. Raises OSError.
 
     It is readable, for `select`, after any nftables transaction on the host.
     """
 
     def __init__(self, tables: Iterable[TableId]) -> None:
         self._changes = nftables.NotificationSocket()
-        existing = set(tables).intersection(nftables.list_tables())
-        self._requests = {table: list(_copy_table(table)) for table in existing}
+        wanted = {id_ for table in tables for id_ in (table, build_copy_id(table))}
+        existing = wanted.intersection(nftables.list_tables())
+        self._requests = {table: list(_dump_table(table)) for table in existing}
 
     def fileno(self) -> int:
         return self._changes.fileno()
@@ -57,14 +59,14 @@ class TableSnapshots:
         self._changes.close()
 
     def restore(self) -> None:
-        """Write the copy of each table that has been deleted."""
+        """Write the snapshot of each table that has been deleted."""
         if self._changes.drain():
             for table in self._requests.keys() - nftables.list_tables():
                 with contextlib.suppress(OSError):  # The next change causes another attempt.
                     nftables.run_transaction(self._requests[table])
 
 
-def _copy_table(table: TableId) -> Iterator[RequestMessage]:
+def _dump_table(table: TableId) -> Iterator[RequestMessage]:
     """Yield the requests that create a table, each after those of the objects that it names."""
     header, name = _HEADER.pack(nftables.FAMILIES[table.family], 0, 0), pack_str(table.name)
 

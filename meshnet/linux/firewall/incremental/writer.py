@@ -4,6 +4,9 @@ A transaction is not atomic for a packet that is in flight: the packet runs the 
 of the chains, but looks up the current generation of the sets. It would find a new chain empty, and
 a replaced table's maps too, and so pass. New chains therefore get an earlier transaction, and a
 copy of a table filters while that table is replaced.
+
+A copy is deleted only after its table has been replaced, because the table may be damaged. A copy
+thus outlives a failed replacement or a killed process, until the next successful replacement.
 """
 
 from __future__ import annotations
@@ -17,14 +20,12 @@ from meshnet.errors import MeshError, reason_of
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.tables import build_script, count_rules
+from meshnet.linux.firewall.tables import build_copy_id, build_script, count_rules
 from meshnet.linux.netlink import NETLINK_NETFILTER, open_batch_socket
-
-_COPY_SUFFIX = "_copy"
 
 
 class ModelWriter:
-    """Writes the changes of its tables atomically, and detects changes by other processes.
+    """Writes the changes of its tables, and detects changes by other processes.
 
     It is readable, for `select`, after any nftables transaction on the host. Raises OSError.
     """
@@ -51,10 +52,11 @@ class ModelWriter:
         self._requests.close()
 
     def write(self) -> None:
-        """Apply the models' changes in one transaction, through netlink if only elements differ.
+        """Apply the models' changes, through netlink if only elements differ.
 
-        If the kernel rejects that, the tables are replaced one by one, so that a missing kernel
-        module disables only the table that needs it.
+        New chains, new sets and copies are committed first, and then all other changes together.
+        If a step fails, the tables are replaced one by one, so that a missing kernel module
+        disables only the table that needs it.
         """
         self.errors = {}
         changes = {table: table.take_changes() for table in self._tables}
@@ -99,28 +101,26 @@ class ModelWriter:
         return is_damaged
 
     def _load(self, script: str, replaced: Collection[TableModel]) -> None:
-        existing = nftables.list_tables() if replaced else ()
-        copied = {t: TableId(t.id.family, t.id.name + _COPY_SUFFIX) for t in replaced}
-        copies = "".join(
-            table.format_table().replace(table.id.name, copy.name)
-            for table, copy in copied.items()
-            if table.skeleton and table.id in existing
-        )
+        """Run ``script`` and replace tables in the same transaction, while their copies filter."""
+        existing = set(nftables.list_tables() if replaced else ())
+        copies = {build_copy_id(table.id): table for table in replaced}
+        # An existing copy is at least as recent as its table, and may have the only intact rules.
+        missing = [
+            copy
+            for copy, table in copies.items()
+            if table.skeleton and table.id in existing and copy not in existing
+        ]
+        if missing:
+            nftables.load("".join(copies[copy].format_table(copy) for copy in missing))
         # Removing a table that does not exist would need its family's kernel module.
         script += "".join(t.format_table() for t in replaced if t.skeleton or t.id in existing)
-        if copies:
-            nftables.load(copies)
-        try:
-            if script:
-                nftables.load(script)
-                self._own_transactions += 1
-        finally:
-            # A killed process may have left a copy too.
-            existing = nftables.list_tables() if copies else existing
-            if stale := [copy for copy in copied.values() if copy in existing]:
-                nftables.load(build_script((), stale))
+        if script:
+            nftables.load(script)
+            self._own_transactions += 1
         self._skeletons |= {table.id: table.skeleton for table in replaced}
         self.replacements.update(table.id for table in replaced)
+        if obsolete := [*missing, *existing.intersection(copies)]:
+            nftables.load(build_script((), obsolete))
 
     def _count_transactions(self) -> int | None:
         """Count the notified transactions that touch the tables; None if notifications are lost."""
