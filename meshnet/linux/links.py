@@ -308,6 +308,11 @@ def enable_hairpin(index: int) -> None:
     _set_port_flags(index, {_IFLA_BRPORT_MODE: True})
 
 
+def disable_hairpin(index: int) -> None:
+    """Undo `enable_hairpin`. Raises OSError."""
+    _set_port_flags(index, {_IFLA_BRPORT_MODE: False})
+
+
 def set_group_fwd_mask(index: int, mask: int) -> None:
     """Make a bridge port forward 01:80:c2:00:00:0N if bit N of ``mask`` is set. Raises OSError."""
     _set_port_options(index, pack_attr(_IFLA_BRPORT_GROUP_FWD_MASK, struct.pack("=H", mask)))

@@ -5,6 +5,9 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
+VIP_MAC = bytes.fromhex("026d65736801")
+"""The MAC address of every service's VIP. No interface has it, and no peer floods frames to it."""
+
 _ETHERTYPE_OFFSET = 12
 _TYPE_BYTES = 2
 # IEEE 802.1Q: customer and service tags; the third is an older form of the service tag.

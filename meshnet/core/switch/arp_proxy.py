@@ -5,7 +5,7 @@ Address resolution is normally flooded to the whole mesh. The proxy answers it l
 A stale answer must never do harm, so duplicate address detection (RFC 5227 section 2.1.1, RFC 4862
 section 5.4) is always flooded, as are requests whose entry the hosts' own claims contradict. A host
 that uses an answer later confirms reachability by unicast (RFC 4861 section 7.3.3), which is
-forwarded normally.
+forwarded normally. Only the proxy can confirm `VIP_MAC`, which no host has.
 
 Other peers do not see proxied requests, so their `ClaimTable` detects a conflict only from
 announcements. The application that supplies the addresses must keep them unique.
@@ -32,6 +32,7 @@ from meshnet.core.switch.ethernet import ETHERTYPE_ARP, HEADER_BYTES, MAC_BYTES
 from meshnet.core.switch.switch import Switch, Verdict
 from meshnet.errors import ConfigError
 from meshnet.ids import Address
+from meshnet.wire.packets import VIP_MAC
 
 # Matches the size of the MAC table, about 3 MiB. Requests for further addresses are flooded.
 MAX_PROXY_ENTRIES = 16384
@@ -97,12 +98,14 @@ class ArpProxy:
             self._find = dict(islice(neighbours.items(), MAX_PROXY_ENTRIES)).get
 
     def build_reply(self, frame: bytes, now: float) -> bytes | None:
-        """Return the proxy ARP or ND reply to a local multicast frame, or None to flood it."""
+        """Return the proxy ARP or ND reply to a local frame that no peer is known for, or None."""
         request = parse_request(frame)
         mac = self._lookup_mac(request.address) if request is not None else None
-        if (
-            request is None
-            or mac is None
+        if request is None or mac is None:
+            return None
+        # A claim of a VIP is that of the address's previous holder.
+        if mac != VIP_MAC and (
+            frame.startswith(VIP_MAC)
             or self._claims.contradicts(request.address, mac)
             or self._switch.lookup(mac, now) is Verdict.LOCAL
         ):

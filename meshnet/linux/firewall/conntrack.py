@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from meshnet.linux.netlink import (
@@ -50,30 +50,47 @@ class Flow(NamedTuple):
     has_reply: bool
 
 
+class Entry(NamedTuple):
+    """A conntrack entry: its ``flow``, and the kernel's message that describes it."""
+
+    flow: Flow
+    message: bytes
+
+
 def delete_flows(is_stale: Callable[[Flow], bool], hints: Collection[bytes] = ()) -> int:
     """Delete the conntrack entries that ``is_stale`` selects; return their number. Raises OSError.
 
-    A busy host has 100,000 entries, which take seconds to parse. If every stale entry contains one
+    `iter_entries` explains the ``hints``.
+    """
+    return delete_entries(entry for entry in iter_entries(hints) if is_stale(entry.flow))
+
+
+def iter_entries(hints: Collection[bytes] = ()) -> Iterator[Entry]:
+    """Yield the host's conntrack entries. Raises OSError.
+
+    A busy host has 100,000 entries, which take seconds to parse. If every wanted entry contains one
     of the ``hints`` (packed addresses, or results of `build_port_hint`), most are skipped.
     """
 
     def has_hint(chunk: bytes) -> bool:
         return not 0 < len(hints) <= _MAX_HINTS or any(hint in chunk for hint in hints)
 
-    requests = []
     query = _HEADER.pack(0, 0, 0)
     for response in exchange(_GET, Flags.DUMP, query, NETLINK_NETFILTER, chunk_filter=has_hint):
-        if not has_hint(response):
-            continue
-        values = dict(parse_attrs(response[_HEADER.size :]))
-        if is_stale(_parse_flow(values)):
-            # The id spares a new connection with the same tuple.
-            body = _HEADER.pack(response[0], 0, 0)
-            body += pack_attr(_ORIGINAL | _NLA_F_NESTED, values[_ORIGINAL])
-            body += b"".join(
-                pack_attr(kind, values[kind]) for kind in (_ID, _ZONE) if kind in values
-            )
-            requests.append((_DELETE, int(Flags.ACK), body))
+        if has_hint(response):
+            yield Entry(_parse_flow(dict(parse_attrs(response[_HEADER.size :]))), response)
+
+
+def delete_entries(entries: Iterable[Entry]) -> int:
+    """Delete conntrack entries, and return how many of them still existed. Raises OSError."""
+    requests = []
+    for _, message in entries:
+        values = dict(parse_attrs(message[_HEADER.size :]))
+        # The id spares a new connection with the same tuple.
+        body = _HEADER.pack(message[0], 0, 0)
+        body += pack_attr(_ORIGINAL | _NLA_F_NESTED, values[_ORIGINAL])
+        body += b"".join(pack_attr(kind, values[kind]) for kind in (_ID, _ZONE) if kind in values)
+        requests.append((_DELETE, int(Flags.ACK), body))
     errors = request_batch(requests, NETLINK_NETFILTER) if requests else {}
     for number in set(errors.values()) - {errno.ENOENT}:
         raise OSError(number, os.strerror(number))

@@ -5,12 +5,13 @@ The chains do not depend on the containers, so attaching one changes only set el
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from operator import attrgetter
 from typing import NamedTuple
 
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import ISOLATION, NAT, build_matches
+from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.stale_flows import ANY_ADDRESS, NatState
 from meshnet.linux.firewall.tables import (
     IP_FAMILIES,
@@ -53,9 +54,7 @@ chain clamp_mss {{
   oifname "{bridge}" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
 }}
 """
-# Exclude 127.0.0.0/8, because Linux drops external packets to it only after DNAT. To publish a port
-# on 127.0.0.1, the node and CNI's portmap set route_localnet on the bridge. Without
-# `loopback_guard`, the whole mesh could then reach loopback-only services: CVE-2020-8558.
+# Exclude 127.0.0.0/8, because Linux drops external packets to it only after DNAT.
 _PUBLISHED = """
 chain published {{
   meta l4proto {{ tcp, udp, sctp }} dnat ip addr . port to ip daddr . meta l4proto . th dport map @on_address
@@ -69,12 +68,16 @@ chain from_host {{
   type nat hook output priority -100;
   fib daddr type local jump published
 }}
-chain loopback_guard {{
+"""  # noqa: E501  # An nftables rule is one line.
+# To publish a port on 127.0.0.1, the node and CNI's portmap set route_localnet on the bridge.
+# Without this chain, the whole mesh could then reach loopback-only services: CVE-2020-8558.
+LOOPBACK_GUARD = """
+chain {name} {{
   type filter hook prerouting priority raw;
   iifname "{bridge}" ip daddr 127.0.0.0/8 drop
   iifname "{bridge}" ip saddr 127.0.0.0/8 drop
 }}
-"""  # noqa: E501  # An nftables rule is one line.
+"""
 # br_netfilter bridges a frame that was sent to the host and translated to another container. A
 # promiscuous bridge also passes a copy up, still marked as the host's, which the host would route
 # to that container again. Ports are listed because `meta ibrname` needs another kernel module.
@@ -91,10 +94,10 @@ chain input {{
 """
 # A port in hairpin mode would also receive its own broadcast and multicast frames.
 _REFLECTIONS = """
-chain reflections {
+chain {chain} {{
   type filter hook forward priority filter;
-  meta pkttype { broadcast, multicast } iifname . oifname @hairpin drop
-}
+  meta pkttype {{ broadcast, multicast }} iifname . oifname @{ports} drop
+}}
 """
 # A container on a subnet that lacks routes for the rest of the range reaches it through its
 # runtime's bridge. It replies from its overlay address, and without br_netfilter, conntrack has not
@@ -150,7 +153,7 @@ def _build_nat_table(bridge: str, nat: NatState, routed: Collection[bytes]) -> T
         Set("on_address", _ADDRESS + _PORT, on_address, _TARGET),
         Set("on_any_address", _PORT, on_any_address, _TARGET),
     )
-    chains = (_EGRESS + _PUBLISHED).format(bridge=bridge)
+    chains = (_EGRESS + _PUBLISHED + LOOPBACK_GUARD).format(bridge=bridge, name="loopback_guard")
     return Table(build_table_id("ip", NAT, bridge), chains, sets)
 
 
@@ -184,5 +187,10 @@ def _build_bridge_tables(host: Interfaces, containers: Containers) -> Iterator[T
         chains = _DUPLICATES.format(rules="\n".join(rules), mac=mac, tap=host.tap, tunnels=tunnels)
         yield Table(id_, chains, (Set("ports", _NAME, dict.fromkeys(containers.ports, b"")),))
     if containers.hairpin_ports:
-        pairs = {port * 2: b"" for port in containers.hairpin_ports}
-        yield Table(id_, _REFLECTIONS, (Set("hairpin", _NAME * 2, pairs),))
+        yield build_reflection_table(id_, "reflections", "hairpin", containers.hairpin_ports)
+
+
+def build_reflection_table(id_: TableId, chain: str, set_: str, ports: Iterable[bytes]) -> Table:
+    """Build a chain that keeps these packed ports in hairpin mode from getting their own floods."""
+    pairs = Set(set_, _NAME * 2, {port * 2: b"" for port in ports})
+    return Table(id_, _REFLECTIONS.format(chain=chain, ports=set_), (pairs,))

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import reduce
 
 from meshnet.errors import MeshError, TapError, reason_of
+from meshnet.ids import Network
 from meshnet.linux.firewall import (
     br_netfilter,
     conntrack,
@@ -128,7 +129,10 @@ class HostFirewall:
         nat = reduce(NatState.merged, (each.nat for each in rulesets), NatState())
         is_routing = {version: bool(policy.list_exposed(host, version)) for version in IP_FAMILIES}
         routes_services = any(each.routes_services for each in rulesets)
+        vip_ranges = [network for each in rulesets for network in each.vip_ranges]
+        routes_loopback = any(each.routes_loopback for each in rulesets)
         is_routing[4] |= bool(nat.masqueraded) or routes_services
+        is_routing[4] |= bool(vip_ranges and host.list_networks(4))
         exempting = [
             backend
             for version in IP_FAMILIES
@@ -138,7 +142,10 @@ class HostFirewall:
             any(each.has_detours for each in rulesets) and gateway_bridge.is_filter_strict()
         )
         self._close_unneeded(
-            interface, nat, is_routing=is_routing[4], replaces_rp_filter=replaces_rp_filter
+            interface,
+            has_loopback_guard=bool(nat.masqueraded) or routes_loopback,
+            is_routing=is_routing[4],
+            replaces_rp_filter=replaces_rp_filter,
         )
         filters_bridge = any(each.filters_bridge for each in rulesets) or _is_policy_active(host)
         is_kubernetes = any(each.needs_br_netfilter for each in rulesets)
@@ -147,7 +154,7 @@ class HostFirewall:
         tables = [table for each in rulesets for table in each.tables]
         tables += self._br_netfilter.build_record(interface)
         tables += self._build_own_tables(
-            *(host, policy, survey, is_routing, exempting),
+            *(host, policy, survey, is_routing, exempting, vip_ranges),
             routes_services=routes_services,
             filters_bridge=filters_bridge,
         )
@@ -178,7 +185,7 @@ class HostFirewall:
                 iptables.reconcile_accepts(backend, chain, desired, interface.__eq__, leading)
             if is_routing[4]:
                 forwarding.enable()
-            if is_routing[4] and nat.published:
+            if is_routing[4] and (nat.published or routes_loopback):
                 set_device_sysctl(interface, "ipv4", "route_localnet", 1)
             is_rewritten = build_table_id("ip", NAT, interface) in replaced
             self._delete_stale_flows(host, nat, is_rewritten=is_rewritten)
@@ -193,12 +200,17 @@ class HostFirewall:
         )
 
     def _close_unneeded(
-        self, interface: str, nat: NatState, *, is_routing: bool, replaces_rp_filter: bool
+        self,
+        interface: str,
+        *,
+        has_loopback_guard: bool,
+        is_routing: bool,
+        replaces_rp_filter: bool,
     ) -> None:
         """Restore the sysctls that are no longer needed, before their guard rules are removed."""
-        if self._has_loopback_guard and not nat.masqueraded:
+        if self._has_loopback_guard and not has_loopback_guard:
             set_device_sysctl(interface, "ipv4", "route_localnet", 0)
-        self._has_loopback_guard = bool(nat.masqueraded)
+        self._has_loopback_guard = has_loopback_guard
         if self._replaces_rp_filter and not replaces_rp_filter:
             gateway_bridge.set_filter(is_loosened=False)
         self._replaces_rp_filter = replaces_rp_filter
@@ -212,6 +224,7 @@ class HostFirewall:
         survey: Survey,
         is_routing: dict[int, bool],
         exempting: Collection[iptables.Backend],
+        vip_ranges: Sequence[Network],
         *,
         routes_services: bool,
         filters_bridge: bool,
@@ -227,7 +240,7 @@ class HostFirewall:
             is_exempted = any(each.version == version for each in exempting)
             routing = Routing(is_needed, is_by_node, is_exempted, filters_bridge)
             yield from build_isolation_tables(
-                host, plan_boundary(version, host, policy, survey, routing)
+                host, plan_boundary(version, host, policy, survey, routing), vip_ranges
             )
 
     def _list_forwarding_devices(self) -> list[str]:

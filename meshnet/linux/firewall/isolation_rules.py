@@ -7,7 +7,7 @@ that the host routes elsewhere are not affected.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from ipaddress import collapse_addresses, ip_network
+from ipaddress import collapse_addresses, ip_address, ip_network
 from typing import NamedTuple
 
 from meshnet.ids import Network
@@ -33,10 +33,11 @@ COUNTERS = ("inbound", "outbound")
 _COUNTERS = "".join(f"counter {name} {{{{ }}}}\n" for name in COUNTERS)
 # An outside packet with an overlay source could otherwise inject data into a tracked connection.
 # Only local containers keep the connections that they opened before these rules, so revoking an
-# exposure takes effect immediately.
+# exposure takes effect immediately. DNAT publishes a port, unless the client has dialled a VIP.
 _INBOUND = """
 chain from_outside {{
-  ct status dnat accept
+  ct status dnat {was_not_to_range} accept
+  ct status dnat {was_to_host_in_range} accept
   ct status snat ct direction reply accept
   {from_exposed} accept
   {from_overlay} counter name inbound drop
@@ -200,10 +201,13 @@ def plan_boundary(
     )
 
 
-def build_isolation_tables(host: Interfaces, boundary: Boundary) -> Iterator[Table]:
+def build_isolation_tables(
+    host: Interfaces, boundary: Boundary, vip_ranges: Sequence[Network] = ()
+) -> Iterator[Table]:
     """Yield the tables that keep outside networks from the overlay, except the exposed ones."""
     version, interface = boundary.version, host.overlay.name
     ip, fields = IP_FAMILIES[version], build_matches(host, version, boundary.exposed)
+    fields |= _match_vip_ranges(host, version, vip_ranges)
     # A container can route through the bridge's MAC address even if the bridge has no IP address.
     if host.list_networks(version) or (boundary.covers_transit and (version == 4 or host.has_ipv6)):
         template = _INBOUND * boundary.guards_inbound + _TO_HOST * boundary.guards_host
@@ -272,6 +276,18 @@ def build_matches(host: Interfaces, version: int, exposed: Sequence[Network]) ->
         "to_exposed_on_link": match("daddr", on_link),
         "not_from_uplink": uplinks and f"iifname != {uplinks}",
         "not_to_uplink": uplinks and f"oifname != {uplinks}",
+    }
+
+
+def _match_vip_ranges(host: Interfaces, version: int, ranges: Sequence[Network]) -> dict[str, str]:
+    """Return the two matches on the destination before DNAT that together exclude all VIPs."""
+    own = [each for each in ranges if each.version == version]
+    merged = list(collapse_addresses(own))  # type: ignore[type-var]  # They have one version.
+    local = [a for a in map(ip_address, sorted(host.local)) if any(a in each for each in own)]
+    field = f"ct original {IP_FAMILIES[version]} daddr"
+    return {
+        "was_not_to_range": f"{field} != {format_list(merged)}" if merged else "",
+        "was_to_host_in_range": f"{field} {format_list(local)}" if local else _OMITTED,
     }
 
 

@@ -1,10 +1,18 @@
-"""Builds the rules for a host that runs a service proxy, such as kube-proxy. Sans-IO."""
+"""Builds the rules for a host that runs kube-proxy or the balancer of services. Sans-IO."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
+from meshnet.ids import Network
+from meshnet.linux.firewall.container_rules import LOOPBACK_GUARD, build_reflection_table
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import NAT, build_matches
-from meshnet.linux.firewall.tables import Ruleset, Set, Table, build_table_id
+from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.tables import Ruleset, Set, Table, build_table_id, pack_ifname
+
+HAIRPIN_SET = "backend_ports"
+"""The set that records the ports whose hairpin mode the balancer has enabled."""
 
 # A container on another host would reply to an underlay address through its own gateway, past this
 # host's conntrack entry. kube-proxy masquerades such connections only if it knows the range. Its
@@ -38,3 +46,36 @@ def build_service_ruleset(host: Interfaces) -> Ruleset:
         sets = (Set("masqueraded", ("ipv4_addr",), {}),)
         tables.append(Table(build_table_id("ip", NAT, host.overlay.name), chains, sets))
     return Ruleset(tuple(tables), is_bridging=True, routes_services=True, needs_br_netfilter=True)
+
+
+class BalancerNeeds(NamedTuple):
+    """What the balancer needs besides its own table. All VIPs are within the ``ranges``."""
+
+    ranges: tuple[Network, ...]
+    hairpin_ports: frozenset[str]
+    has_published_ports: bool
+
+
+def get_hairpin_table_id(interface: str) -> TableId:
+    """Return the identity of the table that has `HAIRPIN_SET`."""
+    return build_table_id("bridge", NAT, interface)
+
+
+def build_balancer_ruleset(host: Interfaces, needs: BalancerNeeds) -> Ruleset:
+    """Build the firewall state that lets a host with a bridge balance services."""
+    if host.overlay.kind != "bridge":
+        return Ruleset()
+    bridge, tables = host.overlay.name, []
+    if needs.hairpin_ports:
+        id_, ports = get_hairpin_table_id(bridge), map(pack_ifname, needs.hairpin_ports)
+        tables.append(build_reflection_table(id_, "backend_reflections", HAIRPIN_SET, ports))
+    if needs.has_published_ports:
+        guard = LOOPBACK_GUARD.format(bridge=bridge, name="service_loopback_guard")
+        tables.append(Table(build_table_id("ip", NAT, bridge), guard))
+    return Ruleset(
+        tuple(tables),
+        is_bridging=True,
+        filters_bridge=True,
+        vip_ranges=needs.ranges,
+        routes_loopback=needs.has_published_ports,
+    )

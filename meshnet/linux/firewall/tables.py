@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 
+from meshnet.ids import Network
 from meshnet.linux.firewall.nftables import ElementChange, TableId
 from meshnet.linux.firewall.stale_flows import NatState
 from meshnet.values import Value
@@ -73,6 +74,10 @@ class Ruleset(Value):
 
     ``filters_bridge`` asks that for both IP versions, and that conntrack see bridged IP fragments.
     The traffic that thereby enters iptables' FORWARD chain is exempted from that chain.
+
+    With ``vip_ranges``, the host forwards IPv4 traffic as it does for egress NAT, and DNAT of their
+    addresses exempts no connection from isolation. ``routes_loopback`` asks for route_localnet on
+    the bridge, which ``tables`` must then guard.
     """
 
     tables: tuple[Table, ...] = ()
@@ -82,6 +87,8 @@ class Ruleset(Value):
     routes_services: bool = False
     needs_br_netfilter: bool = False
     filters_bridge: bool = False
+    vip_ranges: tuple[Network, ...] = ()
+    routes_loopback: bool = False
 
 
 def build_table_id(family: str, kind: str, interface: str) -> TableId:

@@ -1,0 +1,340 @@
+"""`Balancer`: keeps the host's kernel in line with the directory of services."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
+
+from meshnet.aio import clock
+from meshnet.aio.shield import wait_shielded
+from meshnet.aio.tasks import wait_readable, watch_events
+from meshnet.errors import MeshError, reason_of
+from meshnet.events import ChannelChanged, PeerRemoved
+from meshnet.feature import Node
+from meshnet.features.attach import provide_ports
+from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.firewall import provide_firewall
+from meshnet.features.policy import provide_policy
+from meshnet.features.services.balancer import has_tables, published, rules
+from meshnet.features.services.balancer.compiler import Compiler, Publication
+from meshnet.features.services.balancer.flow_cleaner import FlowCleaner
+from meshnet.features.services.balancer.flows import Invalidation
+from meshnet.features.services.balancer.host import BalancerHost, Obstacle
+from meshnet.features.services.balancer.inheritance import Inheritance, read_inheritance
+from meshnet.features.services.model import ServiceId
+from meshnet.ids import Address, Interface
+from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
+from meshnet.linux.firewall.incremental.writer import ModelWriter
+from meshnet.troubles import Trouble
+from meshnet.wire.packets import VIP_MAC
+
+if TYPE_CHECKING:
+    from meshnet.features.services.library import Services
+
+T = TypeVar("T")
+
+# No event reports a new listener on a published port, or the end of a grace period.
+_POLL_INTERVAL_S = 2.0
+# The table outlasts the last service by this time, to reset its active connections.
+_LINGER_S = 2.0
+# Compiling yields to the event loop, which forwards frames, after this time.
+_SLICE_S = 0.001
+# A host that has just joined needs a moment to allocate its address.
+_TROUBLE_GRACE_S = 2.0
+
+
+class Balancer:
+    """Balances the connections of one host and its containers, as an async context manager.
+
+    The rules stay in the kernel after the exit, and until a later run has loaded its directory.
+    """
+
+    def __init__(self, node: Node, services: Services) -> None:
+        self.on_change: list[Callable[[], None]] = []
+        """Called whenever `error` has changed."""
+        self._node = node
+        self._mesh = node.mesh
+        self._services = services
+        self._compiler = Compiler(services.directory, self._mesh.name, self._mesh.interface)
+        self._writer: ModelWriter | None = None
+        self._inheritance: Inheritance | None = None
+        self._addresses: tuple[Interface, ...] = ()
+        self._obstacle: Obstacle | None = None
+        self._bypasses: list[Trouble] = []
+        self._changed: set[ServiceId] = set()
+        self._have_hosts_changed = True
+        self._polled_at = -math.inf
+        self._polled_ports: list[object] = []
+        self._unneeded_at = -math.inf
+        """When the table may go, if there is no service by then."""
+        self._is_in_use = False
+        self._waiters: list[asyncio.Event] = []
+        self._wakeup = asyncio.Event()
+        self._stack = contextlib.ExitStack()
+
+    async def __aenter__(self) -> Self:
+        if not (interface := self._mesh.interface):
+            return self
+        firewall = await self._node.shared(provide_firewall).start()
+        ports = await self._node.shared(provide_ports).start()
+        self._host = BalancerHost(firewall, ports)
+        self._conflicts = published.PortConflicts(ports)
+        self._cleaner = FlowCleaner(
+            self._compiler, self._services.endpoints, self._host.list_local_addresses
+        )
+        if has_tables(interface):
+            self._inheritance = found = await asyncio.to_thread(read_inheritance, interface)
+            self._host.resume(found.hairpin_ports, has_published_ports=found.has_published_ports)
+        firewall.on_applied.append(self._wakeup.set)
+        self._stack.callback(firewall.on_applied.remove, self._wakeup.set)
+        self._mesh.set_neighbours(self._find_mac)
+        self._stack.callback(self._stop_proxying)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._stack.close()
+
+    @property
+    def error(self) -> str:
+        """Why this host cannot balance, and the remedy; "" if it can, or has nothing to balance."""
+        if self._obstacle is None:
+            return ""
+        return f"{self._obstacle.reason}: {self._obstacle.advice}"
+
+    async def run(self) -> NoReturn:
+        """Apply each change of the services and of the host, until cancelled."""
+        if not self._mesh.interface:
+            await asyncio.Event().wait()
+        await self._wait_until_loaded()
+        with contextlib.suppress(OSError, MeshError):  # The ports' reconciler retries and reports.
+            await self._host.ports.sync()
+        self._changed.update(self._services.directory.services)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._watch_services())
+            tasks.create_task(self._watch_hosts())
+            tasks.create_task(self._watch_policy())
+            tasks.create_task(self._cleaner.run())
+            while True:
+                self._wakeup.clear()
+                waiters = list(self._waiters)
+                if await self._reconcile():
+                    for waiter in waiters:
+                        waiter.set()
+                await self._wait_for_change()
+        raise AssertionError("the loop never ends")
+
+    async def wait_applied(self) -> None:
+        """Wait until the directory's current state is in force, or `error` says why it is not."""
+        if self._mesh.interface:
+            self._waiters.append(waiter := asyncio.Event())
+            self._wakeup.set()
+            try:
+                await waiter.wait()
+            finally:
+                self._waiters.remove(waiter)
+
+    def report(self) -> dict[str, object]:
+        """Return the balancer's part of the node's report."""
+        return {
+            "error": self.error,
+            "frontends": len(self._compiler.frontends),
+            "deleted_flows": self._cleaner.deleted if self._mesh.interface else 0,
+        }
+
+    def troubles(self) -> Iterator[Trouble]:
+        """Yield the health warnings about this host's balancing."""
+        if not self._mesh.interface:
+            return
+        if self._obstacle is not None:
+            reason, advice, command = self._obstacle
+            text = f"this host cannot balance services, so its DNS gives their backends: {reason}"
+            yield Trouble("services-not-balanced", text, "", advice, command, _TROUBLE_GRACE_S)
+        if reason := self._cleaner.error:
+            text = f"UDP flows stay with a service's former backends, as conntrack fails: {reason}"
+            advice, command = (
+                "Load the kernel module for ctnetlink.",
+                "modprobe nf_conntrack_netlink",
+            )
+            yield Trouble("service-flows-stale", text, "", advice, command)
+        yield from self._conflicts.iter_troubles()
+        yield from self._bypasses
+
+    def _find_mac(self, address: Address) -> bytes | None:
+        """Return the MAC address with which the node answers ARP and ND for an address."""
+        packed = address.packed
+        if self._inheritance is not None:
+            is_vip = packed in self._inheritance.vips
+        else:
+            is_vip = self._compiler.table.has_element(f"vips{address.version}", packed)
+        return VIP_MAC if is_vip else self._services.endpoints.mac_of(address)
+
+    def _stop_proxying(self) -> None:
+        with contextlib.suppress(MeshError):  # The mesh has already stopped.
+            self._mesh.set_neighbours(self._services.endpoints.mac_of)
+
+    async def _wait_until_loaded(self) -> None:
+        """Wait for the directory, and meanwhile restore an earlier run's table after a flush."""
+
+        async def keep_table() -> None:
+            with contextlib.suppress(OSError):  # The first write reports the cause.
+                snapshots = await _run_in_thread(lambda: TableSnapshots([self._compiler.table.id]))
+                with contextlib.closing(snapshots):
+                    while True:
+                        await wait_readable([snapshots.fileno()])
+                        await _run_in_thread(snapshots.restore)
+
+        async with asyncio.TaskGroup() as tasks:
+            keeper = tasks.create_task(keep_table()) if self._inheritance is not None else None
+            await self._services.loaded.wait()
+            if keeper is not None:
+                keeper.cancel()
+
+    async def _wait_for_change(self) -> None:
+        """Wait for a wakeup, for an nftables transaction, or for the next poll."""
+        loop, is_in_use = asyncio.get_running_loop(), self._is_in_use
+        with contextlib.ExitStack() as stack, contextlib.suppress(TimeoutError):
+            if self._writer is not None and is_in_use:
+                loop.add_reader(self._writer.fileno(), self._wakeup.set)
+                stack.callback(loop.remove_reader, self._writer.fileno())
+            async with asyncio.timeout(_POLL_INTERVAL_S if is_in_use else None):
+                await self._wakeup.wait()
+
+    async def _watch_services(self) -> None:
+        async for ids in self._services.changes():
+            self._changed |= ids
+            self._wakeup.set()
+
+    async def _watch_hosts(self) -> None:
+        """Note that a host's address may have changed. The next poll reads the addresses."""
+        async for event in watch_events(self._mesh, ChannelChanged, PeerRemoved):
+            if not isinstance(event, ChannelChanged) or event.channel == ENDPOINTS:
+                self._have_hosts_changed = True
+
+    async def _watch_policy(self) -> NoReturn:
+        policy = await self._node.shared(provide_policy).started()
+        while True:
+            hosts, local = (
+                self._compiler.table.list_elements("hosts"),
+                self._host.list_local_addresses(),
+            )
+            publications = self._list_publications() if policy.has_policies else []
+            self._bypasses = await published.find_policy_bypasses(
+                policy, publications, hosts, local
+            )
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    def _list_publications(self) -> list[Publication]:
+        return [each for own in self._compiler.publications.values() for each in own]
+
+    async def _reconcile(self) -> bool:
+        """Apply the current state; return False if that must wait for the firewall's next pass."""
+        compiler, host = self._compiler, self._host
+        if self._changed or self._inheritance is not None:
+            self._unneeded_at = clock.now() + _LINGER_S
+        has_services = bool(self._services.directory.services)
+        is_needed = self._is_in_use = has_services or clock.now() < self._unneeded_at
+        await self._set_addresses(host.addresses if is_needed else ())
+        await self._compile()
+        if is_needed:
+            has_ports = bool(compiler.publications)
+            is_ready = await host.prepare(compiler.local_backends, has_published_ports=has_ports)
+            if not is_ready or host.addresses != self._addresses:
+                return False
+        await self._describe_host()
+        error = await self._write()
+        if not is_needed:
+            await host.release()
+        self._set_obstacle(host.find_obstacle(error) if has_services else None)
+        return True
+
+    async def _set_addresses(self, addresses: tuple[Interface, ...]) -> None:
+        if addresses != self._addresses:
+            self._addresses = addresses
+            self._changed |= self._compiler.set_addresses(addresses)
+            if self._inheritance is None and not self._compiler.frontends:
+                await self._write()  # Netlink fills an empty table three times as fast as `nft`.
+
+    async def _compile(self) -> None:
+        changed, self._changed = self._changed, set()
+        yield_at = clock.now() + _SLICE_S
+        for id_ in changed:
+            self._compiler.compile(id_, now := clock.now())
+            if now >= yield_at:
+                await asyncio.sleep(0)
+                yield_at = clock.now() + _SLICE_S
+        self._compiler.expire(clock.now())
+
+    async def _describe_host(self) -> None:
+        """Update the sets that depend on this host and on the other hosts' addresses."""
+        compiler, publications = self._compiler, self._list_publications()
+        compiler.set_elements("via_host", self._host.list_via_host(compiler.local_backends))
+        ports: list[object] = [each.port for each in publications]
+        if ports == self._polled_ports and clock.now() < self._polled_at + _POLL_INTERVAL_S / 2:
+            return
+        self._have_hosts_changed |= bool(ports) != bool(self._polled_ports)
+        self._polled_ports, self._polled_at = ports, clock.now()
+        conflicts = self._conflicts
+        await conflicts.update(publications, self._host.list_local_addresses())
+        compiler.set_elements("taken_on_loopback", conflicts.taken_on_loopback)
+        was_taken = compiler.table.list_elements("taken")
+        for key in [key for key in compiler.invalidation.removed if key in was_taken]:
+            del compiler.invalidation.removed[key]  # The flows belong to the port's other user.
+        for key in compiler.set_elements("taken", conflicts.taken):
+            compiler.invalidation.add_frontend(key)
+        if self._have_hosts_changed:
+            self._have_hosts_changed = False
+            endpoints = self._services.endpoints
+            hosts = await published.list_host_addresses(endpoints) if ports else set()
+            compiler.invalidation.hints |= compiler.set_elements("hosts", hosts)
+
+    async def _write(self) -> str:
+        """Write the table, and have conntrack follow it; return the reason for a failure, or ""."""
+        compiler = self._compiler
+        if self._inheritance is not None:
+            self._take_over(self._inheritance)
+        try:
+            if self._writer is None:
+                self._writer = ModelWriter([compiler.table])
+                self._stack.callback(self._writer.close)
+            writer, replacements = self._writer, self._writer.replacements.total()
+            await _run_in_thread(lambda: _write_and_repair(writer))
+        except OSError as error:
+            return reason_of(error)
+        if writer.errors:
+            return writer.errors[compiler.table.id]
+        invalidation, compiler.invalidation = compiler.invalidation, Invalidation()
+        if writer.replacements.total() != replacements:  # Flows may have begun without the rules.
+            for key in compiler.frontends:
+                invalidation.add_frontend(key)
+        self._cleaner.submit(invalidation)
+        return ""
+
+    def _take_over(self, inheritance: Inheritance) -> None:
+        """Treat the services that were removed while the node was stopped as just removed."""
+        compiler, self._inheritance = self._compiler, None
+        for key in inheritance.backends.keys() - compiler.frontends.keys():
+            compiler.invalidation.removed[key] = inheritance.backends[key]
+            compiler.invalidation.add_frontend(key)
+        for vip in inheritance.vips:
+            if not compiler.table.has_element(f"vips{rules.get_suffix(vip)}", vip):
+                compiler.retire(vip, clock.now())
+
+    def _set_obstacle(self, obstacle: Obstacle | None) -> None:
+        if obstacle != self._obstacle:
+            self._obstacle = obstacle
+            for callback in list(self.on_change):
+                callback()
+
+
+def _write_and_repair(writer: ModelWriter) -> None:
+    writer.write()
+    if writer.check():
+        writer.write()
+
+
+async def _run_in_thread(function: Callable[[], T]) -> T:
+    """Run a function that changes the kernel. A cancellation waits for it, so no write is late."""
+    return await wait_shielded(asyncio.ensure_future(asyncio.to_thread(function)))

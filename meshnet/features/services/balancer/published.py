@@ -1,0 +1,142 @@
+"""Checks what published ports depend on: the other hosts, other users of a port, and policies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator, Sequence
+from ipaddress import IPv4Address, ip_address
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from meshnet.aio.tasks import iter_cooperatively
+from meshnet.features.attach.ports import Ports
+from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.services.balancer import rules
+from meshnet.features.services.balancer.compiler import Publication, pack_port
+from meshnet.features.services.model import PublishedPort
+from meshnet.linux import sock_diag
+from meshnet.linux.firewall.port_mappings import PortMapping
+from meshnet.linux.sock_diag import Listener
+from meshnet.troubles import Trouble
+
+if TYPE_CHECKING:
+    from meshnet.features.policy.service import PolicyService
+
+# An address that a policy is unlikely to name (RFC 5737).
+_OUTSIDER = "203.0.113.255"
+# Each costs a request to the policy's enforcer, and policies rarely tell hosts apart.
+_MAX_JUDGED_HOSTS = 8
+
+
+class PortConflicts:
+    """Finds the published ports that a process or a container of this host already uses.
+
+    They keep their port, as a service must not take a port such as 22 from every host.
+    """
+
+    def __init__(self, ports: Ports) -> None:
+        self.taken: set[bytes] = set()
+        """The keys of the ports that the host does not publish."""
+        self.taken_on_loopback: set[bytes] = set()
+        """The keys of the loopback addresses that are excepted from ports that it publishes."""
+        self._ports = ports
+        self._conflicts: list[tuple[Publication, str]] = []
+        self._owners: dict[Listener, str] = {}
+        """Caches `describe_owner`, which scans all processes."""
+
+    async def update(self, publications: Sequence[Publication], local: Collection[bytes]) -> None:
+        """Check the ports that a host with the packed ``local`` addresses publishes."""
+        here = [p for p in publications if not p.port.address or p.port.address.packed in local]
+        ports = [each.port for each in here]
+        processes, self.taken_on_loopback = (
+            await asyncio.to_thread(self._find_processes, ports) if ports else ({}, set())
+        )
+        users = ((p, self._find_container(p.port) or processes.get(p.port)) for p in here)
+        self._conflicts = [(publication, user) for publication, user in users if user]
+        self.taken = {pack_port(publication.port) for publication, _ in self._conflicts}
+
+    def iter_troubles(self) -> Iterator[Trouble]:
+        for (service, port, _), user in self._conflicts:
+            name = f"{port.host_port}/{port.protocol}"
+            text = (
+                f"this host does not publish port {name} of the service {service}: {user} uses it"
+            )
+            advice = "Free the port, or publish the service on another port or host address."
+            yield Trouble("service-port-taken", text, f"{service} {name}", advice)
+
+    def _find_container(self, port: PublishedPort) -> str:
+        mapping = PortMapping(port.protocol, str(port.address or ""), port.host_port, port.port)
+        ids = (id_ for id_, _ in self._ports.store.find_conflicts([mapping]))
+        names = (self._ports.get_display_name(id_) for id_ in ids if id_ in self._ports.ids())
+        return next((f"the container {name}" for name in names), "")
+
+    def _find_processes(
+        self, ports: Sequence[PublishedPort]
+    ) -> tuple[dict[PublishedPort, str], set[bytes]]:
+        """Return the process that has each taken port, and the new `taken_on_loopback`."""
+        listeners: dict[tuple[str, int], list[Listener]] = {}
+        for protocol in {port.protocol for port in ports}:
+            for each in sock_diag.list_listeners(protocol):
+                listeners.setdefault((protocol, each.port), []).append(each)
+        found, on_loopback = {}, set()
+        for port in ports:
+            for each in listeners.get((port.protocol, port.host_port), ()):
+                if not each.overlaps(port.address or IPv4Address(0)):
+                    continue
+                if each.address.is_loopback and port.address is None:
+                    on_loopback.add(each.address.packed + pack_port(port))
+                else:
+                    found[port] = each
+        self._owners = {
+            each: self._owners.get(each) or sock_diag.describe_owner(each)
+            for each in found.values()
+        }
+        return {port: self._owners[each] for port, each in found.items()}, on_loopback
+
+
+async def list_host_addresses(endpoints: Endpoints) -> set[bytes]:
+    """Return the packed IPv4 overlay addresses of the other hosts."""
+    table, addresses = endpoints.table, set[bytes]()
+    others = endpoints.mesh.nicknames().keys() - {endpoints.mesh.name}
+    async for host in iter_cooperatively(others):
+        entry = next((each for each in table.of(host) if each.kind == "host"), None)
+        addresses.update(
+            each.packed
+            for each in (entry.addresses if entry is not None else ())
+            if each.version == 4 and endpoints.holder_of(each) in (host, None)
+        )
+    return addresses
+
+
+async def find_policy_bypasses(
+    policy: PolicyService,
+    publications: Sequence[Publication],
+    hosts: Collection[bytes],
+    local: Collection[bytes],
+) -> list[Trouble]:
+    """Return a trouble for each published port whose local backend accepts hosts, but not everyone.
+
+    Another host masquerades the outside clients of a published port, so they pass as that host.
+    """
+    troubles = []
+    sources = [str(ip_address(each)) for each in islice(sorted(hosts), _MAX_JUDGED_HOSTS)]
+    for service, port, target in publications:
+        if target is None or (port.address is not None and port.address.packed in local):
+            continue
+        [number] = rules.TARGET_PORT.unpack(target.data[len(target.address) :])
+        end = str(ip_address(target.address)), port.protocol, number
+        if (await policy.judge("ingress", _OUTSIDER, *end)).is_allowed:
+            continue
+        if any([(await policy.judge("ingress", source, *end)).is_allowed for source in sources]):
+            name = f"{port.host_port}/{port.protocol}"
+            text = (
+                f"outside clients of the published port {name} of the service {service} reach "
+                f"{target.backend.name} despite its policy: other hosts masquerade them, and the "
+                "policy accepts hosts"
+            )
+            advice = (
+                f"If port {number} is public, accept it from 0.0.0.0/0. Otherwise, stop publishing "
+                "it, or remove the rule that accepts hosts."
+            )
+            troubles.append(Trouble("service-policy-bypassed", text, f"{service} {name}", advice))
+    return troubles
