@@ -24,6 +24,7 @@ BUILT_IN = (
     "kubernetes",
     "policy",  # After the sources of its policies, and before anything is attached.
     "attach",
+    "services",  # Before the runtimes describe containers, whose labels may declare a service.
     "docker",
     "cni",
     "netavark",

@@ -1,8 +1,25 @@
-"""Services: one VIP and one name for many containers; see docs/guides/services.md."""
+"""Services: one VIP and one name for many containers; see docs/guides/services.md.
+
+`definitions` replicates the services and holds their VIPs, and `backends` publishes the state of
+this host's containers. The `directory` joins both for all hosts, and `balancer` writes it to the
+kernel.
+"""
 
 from __future__ import annotations
 
-from meshnet.feature import Metric
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TYPE_CHECKING
+
+from meshnet.feature import Feature, Metric, Node, Parts
+from meshnet.features.attach import provide_admission
+from meshnet.features.endpoints import endpoints_of
+
+if TYPE_CHECKING:
+    import click
+
+    from meshnet.features.services.balancer.balancer import Balancer
+    from meshnet.features.services.library import Services
 
 TOPIC = "meshnet.services"
 """The RPC topic on which a node reports whether it balances a service."""
@@ -39,3 +56,44 @@ _METRICS = (
         labels=("network", "project", "service"),
     ),
 )
+
+
+@asynccontextmanager
+async def provide_services(node: Node) -> AsyncIterator[Services]:
+    """Open the mesh's services, as a resource shared between features (`Node.shared`)."""
+    from meshnet.features.services.library import Services
+
+    admission = await node.shared(provide_admission).start()
+    services = Services(await node.shared(endpoints_of).start())
+    backends = services.backends
+    backends.on_label_keys.append(lambda: admission.set_label_keys(backends.label_keys, "services"))
+    async with services:
+        yield services
+
+
+@asynccontextmanager
+async def provide_balancer(node: Node) -> AsyncIterator[Balancer]:
+    """Open this host's balancer, as a shared resource. The feature's task runs it."""
+    from meshnet.features.endpoints.catalog import get_catalog
+    from meshnet.features.services.balancer.balancer import Balancer
+
+    services = await node.shared(provide_services).start()
+    async with Balancer(node, services) as balancer:
+        balancer.on_change.append(lambda: get_catalog(node.mesh).set_balancing(not balancer.error))
+        services.backends.flushes.append(balancer.wait_applied)
+        yield balancer
+
+
+def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
+    from meshnet.features.services.lifecycle import run_feature
+
+    return run_feature(node)
+
+
+def _commands() -> Sequence[click.Command]:
+    from meshnet.features.services.commands import service
+
+    return [service]
+
+
+FEATURE = Feature("services", _run, metrics=_METRICS, commands=_commands)

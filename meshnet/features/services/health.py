@@ -14,7 +14,7 @@ from meshnet.features.services.reports import SectionReport
 from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
-    from meshnet.features.services.balancer import Balancer
+    from meshnet.features.services.balancer.balancer import Balancer
     from meshnet.features.services.library import Services
 
 MAX_REPORTED_SERVICES = 200
