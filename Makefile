@@ -56,6 +56,7 @@ check-fresh: ## Run the README's commands on the committed tree in a bare Debian
 
 bench: ## Run the benchmarks
 	@tools/bootstrap.sh system
+	@tools/engines.sh bench
 	@.venv/bin/pytest benchmarks/
 
 lint: ## Run only the linters: ruff, mypy and the import contracts

@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# Unpacks the large programs that a test suite needs into .venv/engines: tools/engines.sh test|system
+# Unpacks the large programs that a test suite needs into .venv/engines: tools/engines.sh test|system|bench
 #   test    Open vSwitch, promtool, systemd-analyze
 #   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
 #           keepalived, and the Kubernetes test cluster (tools/kubernetes.sh)
+#   bench   also HAProxy and wrk
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
 
 # shellcheck source=tools/lib.sh
 . "$(dirname "$0")/lib.sh"
 
-[[ ${1:-} =~ ^(test|system)$ ]] || die 'usage: tools/engines.sh test|system'
+[[ ${1:-} =~ ^(test|system|bench)$ ]] || die 'usage: tools/engines.sh test|system|bench'
 engines=$repo/.venv/engines
 
 # An awk condition on the name ($2) of a missing dependency: by default, only libraries are unpacked with a package.
@@ -63,7 +64,12 @@ promtool=$(apt-cache --names-only search '^promtool$' 2>/dev/null | cut -d ' ' -
 get ovs-vswitchd openvswitch-switch openvswitch-common
 get promtool "${promtool:-prometheus}"
 get systemd-analyze systemd
-[ "$1" = system ] || exit 0
+[ "$1" != test ] || exit 0
+
+if [ "$1" = bench ]; then
+  get haproxy haproxy
+  get wrk wrk
+fi
 
 get linux.uml user-mode-linux
 # Unpack these separately: their libsystemd-shared may be newer than the host's systemd supports.
