@@ -63,10 +63,14 @@ async def provide_services(node: Node) -> AsyncIterator[Services]:
     """Open the mesh's services, as a resource shared between features (`Node.shared`)."""
     from meshnet.features.services.library import Services
 
+    async def wait_applied() -> None:
+        await (await node.shared(provide_balancer).started()).wait_applied()
+
     admission = await node.shared(provide_admission).start()
     services = Services(await node.shared(endpoints_of).start())
     backends = services.backends
     backends.on_label_keys.append(lambda: admission.set_label_keys(backends.label_keys, "services"))
+    backends.flushes.append(wait_applied)
     async with services:
         yield services
 
@@ -80,7 +84,6 @@ async def provide_balancer(node: Node) -> AsyncIterator[Balancer]:
     services = await node.shared(provide_services).start()
     async with Balancer(node, services) as balancer:
         balancer.on_change.append(lambda: get_catalog(node.mesh).set_balancing(not balancer.error))
-        services.backends.flushes.append(balancer.wait_applied)
         yield balancer
 
 
