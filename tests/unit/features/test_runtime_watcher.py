@@ -13,8 +13,10 @@ import pytest
 
 from meshnet.aio.tasks import Tasks
 from meshnet.features.attach import Admission, runtimes
+from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.store import AttachmentStore, AttachRequest
 from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.run_states import RunStates
 
 CONTAINER = "ab" * 32
 LOCAL_ADDRESS = ip_address("172.18.0.2")
@@ -64,7 +66,7 @@ class FakePorts:
     def __init__(self, id_, **fields):
         self.id, self.entry, self.polls = id_, Entry(f"port/{id_}", **fields), 0
         self.endpoints, self.store = self, AttachmentStore(None)
-        self.admission = Admission()
+        self.admission, self.run_states = Admission(), RunStates(lambda _: None)
         twins = SimpleNamespace(original=lambda address: address)
         ipam = SimpleNamespace(twins=twins, range_with=lambda _: None)
         self.service = SimpleNamespace(addresses=ipam)
@@ -80,6 +82,7 @@ class FakePorts:
         self.entry = entry
 
     update_record = put
+    find_container = Ports.find_container
 
     async def set_proxied(self, *_):
         pass

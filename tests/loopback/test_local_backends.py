@@ -1,0 +1,309 @@
+"""A peer selects, checks and drains its own containers, and keeps the services they declare."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import asynccontextmanager
+from ipaddress import ip_address, ip_interface
+
+import pytest
+
+from meshnet import Addresses, Mesh, MeshConfig
+from meshnet.errors import DeliveryError
+from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.status import ContainerStatus
+from meshnet.features.services.backends import barrier, planner, probes, readiness
+from meshnet.features.services.backends.readiness import Check, Route
+from meshnet.features.services.library import Services
+from meshnet.features.services.model import ServiceId
+from meshnet.ids import SUPPORTS_SERVICES
+from meshnet.testing import MemoryState
+
+WEB, LOOPBACK = ServiceId("web"), ip_address("127.0.0.1")
+
+
+@asynccontextmanager
+async def host(nickname, *peers, state=None):
+    targets = [peer.mesh.address for peer in peers]
+    mesh = Mesh(
+        MeshConfig(nickname=nickname, listen="127.0.0.1:0", peers=targets),
+        state=state or MemoryState(),
+    )
+    mesh.capabilities = SUPPORTS_SERVICES
+    async with mesh, Addresses(mesh) as addresses, Endpoints(addresses) as endpoints:
+        if peers:
+            await mesh.wait_connected(timeout_s=30)
+        async with Services(endpoints) as services:
+            yield services
+
+
+@asynccontextmanager
+async def serve(respond):
+    """Yield the port of a server that answers each request with ``respond(request)``."""
+
+    async def handle(reader, writer):
+        writer.write(respond(await reader.read(4096)))
+        writer.close()
+
+    async with await asyncio.start_server(handle, str(LOOPBACK), 0) as server:
+        yield server.sockets[0].getsockname()[1]
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.005)
+
+
+async def put(services, name, /, *, since=0, **options):
+    labels = tuple((f"meshnet.service.{key}", value) for key, value in options.items())
+    entry = Entry(name, "container", b"", (LOOPBACK,), (name, "web"), labels, since=since)
+    await services.endpoints.put(entry)
+    return entry
+
+
+def get_states(services):
+    return {each.name: each.state for each in services.directory.list_backends(WEB)}
+
+
+async def wait_states(services, **expected):
+    await until(lambda: get_states(services) == expected)
+
+
+def get_targets(services):
+    service = services.directory.services.get(WEB)
+    return service and [each.target for each in service.definition.ports]
+
+
+def list_troubles(services):
+    return {each.id for each in services.backends.troubles()}
+
+
+def test_membership_follows_the_selector_and_the_runtimes_health():
+    async def test():
+        async with host("one") as one:
+            entry = await put(one, "a")
+            await one.endpoints.put(Entry("host", "host", b"", (LOOPBACK,), ("web",)))
+            await one.create("web", "80")
+            await wait_states(one, a="ready")
+            await one.endpoints.put(entry.replaced(health="unhealthy"))
+            assert one.endpoints.get("a").memberships
+            await wait_states(one, a="unhealthy")
+            await one.create("web", "80", select="tier=front")
+            await wait_states(one)
+            assert one.backends.label_keys == {"tier"}
+            await one.endpoints.put(entry.replaced(labels=(("tier", "front"),)))
+            await wait_states(one, a="ready")
+            await one.remove("web")
+            await wait_states(one)
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize(
+    ("response", "passes"),
+    [
+        (b"HTTP/1.1 204 No Content\r\n\r\n", True),
+        (b"HTTP/1.0 302\n\n", True),
+        (b"HTTP/1.1 200 OK\r\n\r\n" + bytes(100_000), True),
+        (b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", True),
+        (b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 500 Error\r\n\r\n", False),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" * 1000 + b"HTTP/1.1 200 OK\r\n\r\n", False),
+        (b"HTTP/1.1 404 Not Found\r\n\r\n", False),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", False),
+        (b"", False),
+    ],
+    ids=range(9),
+)
+def test_http_check_accepts_only_a_final_2xx_or_3xx(response, passes):
+    async def test():
+        async with serve(lambda _: response) as port:
+            return await probes.Prober("").probe(Check((port,), "/"), Route(LOOPBACK))
+
+    assert (asyncio.run(test()) == "") == passes
+
+
+def test_check_of_a_silent_server_times_out(monkeypatch):
+    monkeypatch.setattr(probes, "_TIMEOUT_S", 0.05)
+
+    async def test():
+        with socket.create_server((str(LOOPBACK), 0)) as listener:
+            check = Check((listener.getsockname()[1],), "/")
+            assert await probes.Prober("").probe(check, Route(LOOPBACK))
+
+    asyncio.run(test())
+
+
+def test_checked_backend_leaves_and_returns_and_does_not_flap_on_a_restart(monkeypatch):
+    monkeypatch.setattr(readiness, "CHECK_INTERVAL_S", 0.02)
+    state, requests, status = MemoryState(), [], [503]
+
+    def respond(request):
+        requests.append(request)
+        return b"HTTP/1.1 %d X\r\n\r\n" % status[0]
+
+    async def test():
+        async with serve(respond) as port:
+            async with host("one", state=state) as one:
+                await put(one, "a")
+                await one.create("web", f"80:{port}", check="http:/up")
+                await wait_states(one, a="starting")
+                for status[0], expected in ((200, "ready"), (503, "unhealthy"), (200, "ready")):
+                    await wait_states(one, a=expected)
+                slots = one.endpoints.table.slots_of(one.mesh.name)
+            async with host("one", state=state.next_life()) as one:
+                requests.clear()
+                await until(lambda: len(requests) > 3)
+                await one.create("web", f"80:{port}", check="http:/other")
+                await until(lambda: sum(b"GET /other " in each for each in requests) > 3)
+                assert one.endpoints.table.slots_of(one.mesh.name) == slots
+
+    asyncio.run(test())
+
+
+def test_drain_waits_for_the_other_hosts_balancer(monkeypatch):
+    async def test():
+        async with host("one") as one, host("two", one) as two:
+            await put(one, "a")
+            await one.create("web", "80")
+            await wait_states(two, a="ready")
+            seen, applied = [], asyncio.Event()
+
+            async def flush():
+                seen.append(get_states(two))
+                await applied.wait()
+
+            two.backends.flushes.append(flush)
+            drain = asyncio.create_task(one.drain("a"))
+            await until(lambda: seen)
+            assert seen[0] == {"a": "draining"}
+            assert not drain.done()
+            with monkeypatch.context() as patch:
+                patch.setattr(barrier, "TIMEOUT_S", 0.1)
+                with pytest.raises(DeliveryError, match="two"):
+                    await one.drain("a")
+            applied.set()
+            assert await drain == [WEB]
+            with pytest.raises(ValueError, match="one"):
+                await two.drain("a")
+            with pytest.raises(DeliveryError):
+                await one.mesh.ask(two.mesh.name, barrier.TOPIC, b"[]")
+            await one.drain("a", undo=True)
+            await wait_states(two, a="ready")
+
+    asyncio.run(test())
+
+
+def test_drain_outlasts_the_node_and_covers_later_services_but_not_a_restarted_container():
+    async def test():
+        state = MemoryState()
+        async with host("one", state=state) as one:
+            await put(one, "a")
+            await put(one, "b")
+            assert await one.drain("a") == []
+            with pytest.raises(ValueError, match="a, b"):
+                await one.drain("web")
+        async with host("one", state=state.next_life()) as one:
+            await one.create("web", "80")
+            await wait_states(one, a="draining", b="ready")
+            await put(one, "a", since=1)
+            await wait_states(one, a="ready", b="ready")
+
+    asyncio.run(test())
+
+
+def test_drain_by_a_prefix_of_the_id_covers_all_records_of_the_container():
+    ids = {"a": "0123456789ab", "b": "0123456789ab", "c": "0fffffffffff"}
+
+    async def test():
+        async with host("one") as one:
+            one.endpoints.get_status = lambda id_: ContainerStatus(container=ids[id_])
+            for name in ids:
+                await put(one, name)
+            await one.create("web", "80")
+            for text in ("0", "", "9"):
+                with pytest.raises(ValueError, match="container"):
+                    await one.drain(text)
+            for text in ("01", "0123456789ab" + "c" * 52, "b"):
+                await one.drain(text)
+                await wait_states(one, a="draining", b="draining", c="ready")
+                await one.drain(text, undo=True)
+                await wait_states(one, a="ready", b="ready", c="ready")
+
+    asyncio.run(test())
+
+
+def test_declared_service_follows_the_newest_container_and_expires(monkeypatch):
+    async def test():
+        async with host("one") as one:
+            async with host("two", one) as two:
+                await put(one, "old", since=1, name="web", ports="80:8080")
+                await until(lambda: get_targets(two) == [8080])
+                vips = two.find("web").vips
+                await put(two, "new", since=2, name="web", ports="80:9090")
+                await until(lambda: get_targets(one) == [9090])
+                await wait_states(one, old="ready", new="ready")
+                assert [each.ports[0].target for each in one.list_backends(WEB)] == [9090, 8080]
+                await until(lambda: list_troubles(one) == {"service-labels-conflict"})
+                await two.endpoints.remove("new")
+                await until(lambda: get_targets(two) == [8080] and not list_troubles(one))
+                await one.remove("web")
+                await until(lambda: get_targets(one) == [8080])
+                assert one.find("web").vips == vips
+            monkeypatch.setattr(planner, "LINGER_S", 0.1)
+            await one.endpoints.remove("old")
+            await until(lambda: not one.directory.services)
+
+    asyncio.run(test())
+
+
+def test_vip_comes_from_the_containers_subnet_and_outlasts_it_unless_that_changes():
+    async def test():
+        async with host("one") as one:
+            vips = []
+            for port, subnet in enumerate((5, 5, 6), 1):
+                interface = ip_interface(f"10.32.{subnet}.200/24")
+                one.endpoints.get_status = lambda _, own=interface: ContainerStatus((own,))
+                await put(one, "a", name="web", ports=f"80:{port}")
+                await until(lambda port=port: get_targets(one) == [port])
+                vips += one.find("web").vips
+                assert vips[-1] in interface.network
+                await one.endpoints.remove("a")
+                await wait_states(one)
+            assert vips[0] == vips[1] != vips[2]
+
+    asyncio.run(test())
+
+
+def test_labels_never_change_a_commands_service():
+    async def test():
+        async with host("one") as one:
+            await one.create("web", "80:1", select="tier=none")
+            await put(one, "a", name="web", ports="80:2")
+            await put(one, "b", ports="80", publish="80")
+            troubles = {"service-name-taken", "service-labels-invalid"}
+            await until(lambda: list_troubles(one) == troubles)
+            assert (get_targets(one), get_states(one)) == ([1], {})
+            await one.endpoints.remove("b")
+            await one.remove("web")
+            await until(lambda: get_targets(one) == [2] and not list_troubles(one))
+
+    asyncio.run(test())
+
+
+def test_full_record_keeps_its_names_and_its_oldest_memberships():
+    async def test():
+        async with host("one") as one:
+            names = tuple(f"{n:060}" for n in range(62))
+            await one.endpoints.put(Entry("a", "container", b"", (LOOPBACK,), ("web", *names)))
+            await one.create("web", "80")
+            await wait_states(one, web="ready")
+            for number in range(4):
+                await one.create(f"{number:060}", "80", select="name=web")
+            await until(lambda: list_troubles(one) == {"service-record-full"})
+            assert get_states(one) == {"web": "ready"}
+            assert one.endpoints.table.get(one.mesh.name, "a").names == ("web", *names)
+
+    asyncio.run(test())
