@@ -13,6 +13,8 @@ import selectors
 import socket
 import threading
 import time
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple, Self
 
 from meshnet.cli.lab.hosts import Namespace
@@ -138,7 +140,10 @@ class Sample(NamedTuple):
 
 
 class HttpLoad:
-    """Sequential HTTP requests in the background, each on a new connection and never retried."""
+    """HTTP requests in the background, each on a new connection and never retried.
+
+    Up to ``concurrency`` requests are in flight. ``samples`` is in the order of their starts.
+    """
 
     def __init__(
         self,
@@ -148,10 +153,12 @@ class HttpLoad:
         *,
         interval_s: float = 0.01,
         timeout_s: float = 10.0,
+        concurrency: int = 1,
     ) -> None:
         self.samples: list[Sample] = []
         self._client = client
-        self._connection = http.client.HTTPConnection(address, port, timeout=timeout_s)
+        self._target = address, port, timeout_s
+        self._concurrency = concurrency
         self._interval_s = interval_s
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -179,13 +186,18 @@ class HttpLoad:
         wait_until(is_balanced, TIMEOUT_S, f"only and all of {sorted(names)} reply")
 
     def _run(self) -> None:
-        while not self._stopped.wait(self._interval_s):
-            self.samples.append(in_namespace(self._client, self._send_request))
+        pending: deque[Future[Sample]] = deque()
+        with ThreadPoolExecutor(self._concurrency) as pool:
+            while not self._stopped.wait(self._interval_s):
+                pending.append(pool.submit(in_namespace, self._client, self._send_request))
+                while pending and (pending[0].done() or len(pending) == self._concurrency):
+                    self.samples.append(pending.popleft().result())
+        self.samples += [each.result() for each in pending]
 
     def _send_request(self) -> Sample:
         started = time.monotonic()
         try:
-            with contextlib.closing(self._connection) as connection:
+            with contextlib.closing(http.client.HTTPConnection(*self._target)) as connection:
                 connection.request("GET", "/")
                 response = connection.getresponse()
                 if response.status != http.client.OK:
