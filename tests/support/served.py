@@ -11,8 +11,8 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
 
 from meshnet import Mesh, MeshConfig
-from meshnet.features import attach, dns, docker, endpoints, ipam, policy
-from meshnet.ids import ENFORCES_POLICY
+from meshnet.features import attach, dns, docker, endpoints, ipam, policy, services
+from meshnet.ids import ENFORCES_POLICY, SUPPORTS_SERVICES
 from meshnet.node.api.server import ApiServer
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.report import Reloaded, ResetReport
@@ -21,7 +21,7 @@ from meshnet.settings.setting import Settings
 from meshnet.wire.ciphers import CipherId
 
 _PSK = bytes(32)
-_FEATURES = [each.FEATURE for each in (ipam, endpoints, dns, policy, attach, docker)]
+_FEATURES = [each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach, docker)]
 
 
 async def reload_stub() -> Reloaded:
@@ -46,7 +46,7 @@ async def served_mesh(api: Path, names: list[str]) -> AsyncIterator[list[Mesh]]:
                 ciphers=(CipherId.CHACHA20_POLY1305,),
             )
             mesh = Mesh(config)
-            mesh.capabilities = ENFORCES_POLICY
+            mesh.capabilities = ENFORCES_POLICY | SUPPORTS_SERVICES
             meshes.append(await stack.enter_async_context(mesh))
         for number, mesh in enumerate(meshes):
             path = api if not number else api.with_suffix(f".{number}")

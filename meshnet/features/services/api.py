@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
+from ipaddress import ip_interface
 from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import iter_cooperatively
@@ -154,9 +155,11 @@ async def _show(node: Node, request: Request) -> reports.DetailReport:
         warnings.append(
             f"this host cannot balance, and answers DNS with the backends: {balancer.error}"
         )
+    networks = [ip_interface(each).network for each in node.report().get("overlay_networks", ())]
+    containers = await listing.list_containers(directory, services.endpoints, service, networks)
     return {
         "service": listing.describe_service(directory, service),
-        "containers": await listing.list_containers(directory, services.endpoints, service),
+        "containers": containers,
         "warnings": warnings,
     }
 
@@ -174,13 +177,12 @@ async def _create(node: Node, request: Request) -> reports.CreationReport:
     )
     address, previous = syntax.parse_vip(body.address), None
     host_ports.check_node_ports(node, definition.published)
+    if definition.published:
+        await asyncio.to_thread(host_ports.check_listeners, definition.published)
     # An invalid request must not start the feature.
     if (services := await _open_if_used(node)) is not None:
         id_ = _find_existing(node, body, id_)
         previous = services.directory.services.get(id_)
-    added = set(definition.published) - set(previous.definition.published if previous else ())
-    if added:
-        await asyncio.to_thread(host_ports.check_listeners, list(added))
     services = services or await _open(node)
     service = await services.put(id_, definition, address, force=body.force)
     unbalanced = await hosts.check_hosts(node, services.endpoints.table, id_)

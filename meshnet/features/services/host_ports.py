@@ -1,10 +1,11 @@
-"""Refuses to publish a port whose traffic the node, or another process of its host, needs."""
+"""Refuses to publish a port that the nodes use. Each host's balancer spares other processes."""
 
 from __future__ import annotations
 
-import socket
+import os
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address
+from itertools import product
 
 from meshnet.feature import Node
 from meshnet.features import dns
@@ -42,23 +43,14 @@ def _iter_node_ports(
 
 
 def check_listeners(published: Sequence[PublishedPort]) -> None:
-    """Raise ValueError for a port on which a process of this host listens. This blocks."""
-    local = [each for each in published if each.address is None or _is_local(each.address)]
-    for port in local:
-        for listener in sock_diag.list_listeners(port.protocol):
-            is_diverted = listener.port == port.host_port and not listener.address.is_loopback
-            if is_diverted and listener.overlaps(port.address or IPv4Address(0)):
-                owner = sock_diag.describe_owner(listener)
-                raise _build_refusal(port, f"{owner} listens on it on this host")
-
-
-def _is_local(address: IPv4Address) -> bool:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind((str(address), 0))
-        except OSError:
-            return False
-    return True
+    """Raise ValueError for a port on which this process listens, as for metrics. This blocks."""
+    own = set(sock_diag.list_socket_inodes(os.getpid()))
+    for protocol in _PROTOCOLS:
+        listeners = [each for each in sock_diag.list_listeners(protocol) if each.inode in own]
+        for port, listener in product(published, listeners):
+            is_same = (port.protocol, port.host_port) == (protocol, listener.port)
+            if is_same and listener.overlaps(port.address or IPv4Address(0)):
+                raise _build_refusal(port, "this node listens on that port")
 
 
 def _build_refusal(port: PublishedPort, cause: str) -> ValueError:

@@ -1,6 +1,6 @@
 """Finds the hosts that cannot balance: older releases, and those that say so by RPC.
 
-The request is a service's key. The response is the reason in UTF-8, or empty if the host balances.
+The request is a service's key. The response is a warning in UTF-8, or empty if there is none.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import contextlib
 from collections import defaultdict
 
 from meshnet.aio.mesh import Mesh
-from meshnet.errors import DeliveryError, MeshError, shorten
+from meshnet.errors import DeliveryError, MeshError
 from meshnet.feature import Node
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.services import TOPIC, provide_balancer, provide_services
@@ -23,7 +23,7 @@ from meshnet.wire.cursor import sanitise
 _CONFIRM_TIMEOUT_S = 5.0
 # Bounds the work that one command causes at a time.
 _MAX_CONCURRENT_CALLS = 32
-_MAX_REASON_BYTES = 300
+_MAX_WARNING_BYTES = 500
 _MAX_WARNINGS = 8
 
 
@@ -38,7 +38,7 @@ def list_older_hosts(mesh: Mesh, endpoints: EndpointTable) -> list[PeerName]:
 
 
 async def serve_request(node: Node, payload: bytes) -> bytes:
-    """Wait until this host has applied a service, and return its error. Raises DeliveryError."""
+    """Wait until this host has applied a service, and return a warning. Raises DeliveryError."""
     try:
         id_ = ServiceId.from_key(payload.decode())
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
@@ -53,7 +53,12 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
         raise DeliveryError("malformed message: expected the key of a service") from None
     except TimeoutError:
         raise DeliveryError("the service is not applied yet") from None
-    return balancer.error.encode()[:_MAX_REASON_BYTES]
+    if balancer.error:
+        warning = f"it cannot balance, and answers DNS with the backends: {balancer.error}"
+    else:
+        taken = (each for each in balancer.troubles() if each.id == "service-port-taken")
+        warning = next((each.text for each in taken if each.concerns(str(id_))), "")
+    return warning.encode()[:_MAX_WARNING_BYTES]
 
 
 async def check_hosts(node: Node, endpoints: EndpointTable, id_: ServiceId) -> list[str]:
@@ -70,20 +75,14 @@ async def check_hosts(node: Node, endpoints: EndpointTable, id_: ServiceId) -> l
                 else:
                     response = await mesh.ask(peer, TOPIC, id_.key.encode())
         except (TimeoutError, MeshError):
-            causes["has not confirmed the service; see `meshnet status` there"].append(peer)
+            causes["it has not confirmed the service; see `meshnet status` there"].append(peer)
             return
-        if reason := sanitise(response[:_MAX_REASON_BYTES].decode(errors="replace")):
-            causes[f"cannot balance, and answers DNS with the backends: {reason}"].append(peer)
+        if warning := sanitise(response[:_MAX_WARNING_BYTES].decode(errors="replace")):
+            causes[warning].append(peer)
 
     if older := list_older_hosts(mesh, endpoints):
-        causes["runs an older release: it cannot balance, and provides no backends"] = older
+        causes["it runs an older release, which cannot balance and provides no backends"] = older
     capable = (p for p in mesh.connected_peers() if capabilities.get(p, 0) & SUPPORTS_SERVICES)
     await asyncio.gather(*map(query, (mesh.name, *capable)))
-    return [
-        shorten(f"{_name_hosts(sorted(nicknames.get(p, p.short) for p in peers))} {cause}")
-        for cause, peers in sorted(causes.items())[:_MAX_WARNINGS]
-    ]
-
-
-def _name_hosts(names: list[str]) -> str:
-    return f"each of {join_names(names, limit=8)}" if len(names) > 1 else names[0]
+    names = {cause: sorted(nicknames.get(p, p.short) for p in of) for cause, of in causes.items()}
+    return [f"host {join_names(names[each], 8)}: {each}" for each in sorted(names)[:_MAX_WARNINGS]]

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
+from ipaddress import ip_network
+from itertools import product
 
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.features.attach.labels import find_project
@@ -12,13 +15,15 @@ from meshnet.features.policy.model import NAME
 from meshnet.features.services import model, reports, syntax
 from meshnet.features.services.backends.labels import parse_declaration
 from meshnet.features.services.backends.matcher import Term, collect_facts, list_terms
+from meshnet.features.services.balancer import selection
 from meshnet.features.services.directory import Directory
 from meshnet.features.services.model import Backend, Service, ServiceId
 from meshnet.features.services.reports import ContainerReport, ServiceReport
-from meshnet.ids import SUPPORTS_SERVICES, PeerName
+from meshnet.ids import SUPPORTS_SERVICES, Network, PeerName
 
 # Limits the length of a message.
 _MAX_NAMED = 4
+_ALL_NETWORKS = ip_network("0.0.0.0/0"), ip_network("::/0")
 
 
 def describe_service(directory: Directory, service: Service) -> ServiceReport:
@@ -43,14 +48,16 @@ def describe_service(directory: Directory, service: Service) -> ServiceReport:
 
 
 async def list_containers(
-    directory: Directory, endpoints: Endpoints, service: Service
+    directory: Directory, endpoints: Endpoints, service: Service, networks: Sequence[Network]
 ) -> list[ContainerReport]:
-    """Return a service's backends, and the containers that only match or share its name."""
+    """Return a service's backends, and the containers that only match or share its name.
+
+    ``networks`` are this host's overlay subnets. Without any, DNS hands out all ready backends.
+    """
     mesh, backends = endpoints.mesh, directory.list_backends(service.id)
     nicknames, members = mesh.nicknames(), {(each.host, each.id) for each in backends}
-    eligible = directory.list_eligible(service.id)
-    local = [each for each in eligible if each.host == mesh.name]
-    used = set(local if local and service.definition.prefers_local else eligible)
+    used, skipped = await _find_usage(service, backends, mesh.name, networks or _ALL_NETWORKS)
+    backends = [each._replace(reason=skipped.get(each, each.reason)) for each in backends]
     async for backend, _ in _iter_candidates(endpoints, service):
         if (backend.host, backend.id) not in members:
             backends.append(backend)
@@ -59,6 +66,32 @@ async def list_containers(
         async for each in iter_cooperatively(backends)
     ]
     return sorted(rows, key=lambda row: (not row["is_used"], row["host"], row["name"], row["id"]))
+
+
+async def _find_usage(
+    service: Service, backends: Sequence[Backend], host: PeerName, networks: Sequence[Network]
+) -> tuple[set[Backend], dict[Backend, str]]:
+    """Return the backends that ``host`` uses on any port, and why it skips other ready ones."""
+    definition = service.definition
+    usable: set[Backend] = set()
+    used: set[Backend] = set()
+    for vip, port in product(service.advertised, definition.ports):
+        targets = selection.list_targets(backends, port, vip.version, vip, networks)
+        usable.update(each.backend for each in targets)
+        used.update(each.backend for each in selection.assign_slots(targets, definition, host))
+        await asyncio.sleep(0)
+    is_local_only = definition.prefers_local and any(each.host == host for each in used)
+
+    def explain(backend: Backend) -> str:
+        if not service.vips:
+            return "the service has no VIP"
+        if backend not in usable:
+            return "it is outside this host's overlay subnets, or its labels omit the ports"
+        if is_local_only and backend.host != host:
+            return "--prefer-local: this host has a ready backend"
+        return "there are more ready backends than one host uses"
+
+    return used, {b: explain(b) for b in backends if b.state == model.READY and b not in used}
 
 
 async def explain_selection(endpoints: Endpoints, service: Service) -> tuple[int, list[str]]:
@@ -134,7 +167,6 @@ def _declares(entry: Entry, id_: ServiceId) -> bool:
 
 
 def _describe_backend(backend: Backend, nickname: str, *, is_used: bool) -> ContainerReport:
-    is_skipped = backend.state == model.READY and not is_used
     return {
         "name": backend.name,
         "id": backend.id,
@@ -143,7 +175,7 @@ def _describe_backend(backend: Backend, nickname: str, *, is_used: bool) -> Cont
         "addresses": list(map(str, backend.addresses)),
         "state": backend.state,
         "is_used": is_used,
-        "reason": "--prefer-local: this host has a ready backend" if is_skipped else backend.reason,
+        "reason": backend.reason,
         "ports": [syntax.format_ports([each]) for each in backend.ports],
     }
 

@@ -145,7 +145,7 @@ def _parse_host_address(text: str) -> IPv4Address | None:
     except ValueError:
         raise ValueError("expected a host's IPv4 address before the two ports") from None
     if address.is_loopback:
-        raise ValueError("the kernel does not forward loopback traffic; use the service's VIP")
+        raise ValueError("a port cannot be published on loopback alone; use the service's VIP")
     if address.is_multicast or address.is_reserved:
         raise ValueError(f"{address} is not a unicast address; give a host's address, or none")
     return None if address.is_unspecified else address

@@ -1,0 +1,262 @@
+"""`meshnet service` and its routes, against nodes without a device."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import socket
+from contextlib import AsyncExitStack, ExitStack
+from ipaddress import ip_address
+
+import pytest
+from click.testing import CliRunner
+
+import meshnet.__main__  # noqa: F401  (registers the features' commands)
+from meshnet import Mesh, MeshConfig
+from meshnet.cli.commands import cli
+from meshnet.client import Client
+from meshnet.errors import ApiError
+from meshnet.features import attach, dns, endpoints, ipam, policy, services
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.services.balancer.balancer import Balancer
+from meshnet.ids import ENFORCES_POLICY, SERVICES, SUPPORTS_SERVICES
+from meshnet.node.api.server import ApiServer
+from meshnet.node.feature_supervisor import FeatureSupervisor
+from meshnet.settings.core import STATE_DIR
+from meshnet.settings.setting import Settings
+from support.served import leave_stub, reload_stub
+
+FEATURES = [each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach)]
+PORTS_LABEL = "meshnet.service.ports"
+
+
+class Site:
+    """The nodes h1, on which the commands run, and h2."""
+
+    def __init__(self, directory, stack):
+        self.directory, self.stack, self.nodes, self.containers = directory, stack, {}, 0
+
+    async def start_mesh(self, nickname, capabilities):
+        peers = [node.mesh.address for node in self.nodes.values()]
+        mesh = Mesh(MeshConfig(nickname=nickname, listen="127.0.0.1:0", peers=peers))
+        mesh.capabilities = capabilities
+        return await self.stack.enter_async_context(mesh)
+
+    async def start_node(self, name):
+        mesh = await self.start_mesh(name, ENFORCES_POLICY | SUPPORTS_SERVICES)
+        settings = Settings({STATE_DIR.name: self.directory / name})
+        node = FeatureSupervisor(FEATURES, mesh, settings, self.stack.enter_context(ExitStack()))
+        self.stack.push_async_callback(node.stop)
+        await node.start()
+        path = self.directory / f"{name}.sock"
+        server = ApiServer(
+            mesh, path, reload_stub, leave_stub, routes=node.routes, report=node.report
+        )
+        server.bind()
+        await server.start()
+        self.stack.push_async_callback(server.stop)
+        self.nodes[name] = node
+
+    def build_entry(self, *names, labels=(), **fields):
+        self.containers += 1
+        addresses = (ip_address(f"10.200.0.{self.containers}"),)
+        labels = tuple(dict(labels).items())
+        return Entry(names[0], "process", b"", addresses, names, labels, **fields)
+
+    async def add(self, host, *names, **fields):
+        """Publish a container on ``host``, and wait until h1 knows it."""
+        registry = await self.nodes[host].shared(endpoints.endpoints_of).start()
+        await registry.put(self.build_entry(*names, **fields))
+        await self.wait_for("ps", until=lambda rows: names[0] in {row["id"] for row in rows})
+
+    async def run(self, command, *arguments):
+        api = ["--api", str(self.directory / "h1.sock")]
+        line = [*command.split(), *arguments, *api]
+        return await asyncio.to_thread(CliRunner().invoke, cli, line)
+
+    async def read(self, command, *arguments):
+        result = await self.run(command, *arguments, "--json")
+        assert result.exit_code == 0, (result.exception, result.output)
+        return json.loads(result.stdout)
+
+    async def refuse(self, command, *arguments):
+        """Return the error with which the node refuses a command."""
+        error = (await self.run(command, *arguments)).exception
+        assert isinstance(error, ApiError), error
+        assert str(error).isprintable()
+        return error
+
+    async def wait_for(self, command, until):
+        while not until(report := await self.read(command)):
+            await asyncio.sleep(0.02)
+        return report
+
+    async def wait_ready(self, name, count):
+        def has_count(rows):
+            return any((row["qualified_name"], row["ready"]) == (name, count) for row in rows)
+
+        await self.wait_for("service ls", has_count)
+        return await self.read("service show", name)
+
+
+@pytest.fixture
+def with_site(tmp_path):
+    async def run(test):
+        async with asyncio.timeout(60), AsyncExitStack() as stack:
+            site = Site(tmp_path, stack)
+            await site.start_node("h1")
+            await site.start_node("h2")
+            for node in site.nodes.values():
+                await node.mesh.wait_connected()
+                await node.mesh.wait_synced()
+            await test(site)
+
+    return lambda test: asyncio.run(run(test))
+
+
+def get_states(detail):
+    return {
+        row["name"]: (row["host"], row["state"], row["is_used"]) for row in detail["containers"]
+    }
+
+
+def test_reading_and_refused_requests_do_not_start_the_feature(with_site):
+    async def test(site):
+        assert await site.read("service ls") == await site.read("service ls --host h2") == []
+        for command in ("show web", "show web --host h2", "rm web", "drain web"):
+            assert (await site.refuse(f"service {command}")).code == "not_found"
+        own_port = site.nodes["h1"].mesh.address.rpartition(":")[2]
+        with socket.socket() as listener:  # The nodes run in this process.
+            listener.bind(("127.0.0.1", 0))
+            listener.listen()
+            busy_port = listener.getsockname()[1]
+            for options in (
+                *("--port 80", "--port 1/sctp", "--publish 8000:81", "--publish 53:80"),
+                *(f"--publish {own_port}:80", f"--publish {busy_port}:80", "--address net:x"),
+            ):
+                error = await site.refuse(f"service create web --port 80 {options}")
+                assert error.code == "bad_request", options
+        for options in (["--check", "tcp", "--check", "http:/"], ["--project", ""]):
+            assert (await site.run("service create web --port 80", *options)).exit_code == 2
+        remote = Client(site.directory / "h1.sock")
+        with pytest.raises(ApiError) as refusal:
+            await asyncio.to_thread(remote.call, "POST", "/v1/services/create?host=h2", {})
+        assert refusal.value.code == "forbidden"
+        assert "Services" not in (await site.run("status")).stdout
+        for node in site.nodes.values():
+            assert node.shared(services.provide_services).running is None
+            assert not node.mesh.has_channel(*SERVICES)
+
+    with_site(test)
+
+
+def test_create_is_idempotent_and_reports_changes_and_warnings(with_site, monkeypatch):
+    async def test(site):
+        h2 = site.nodes["h2"].shared(services.provide_balancer)
+        error = property(lambda self: "no\nbridge" if self is h2.running else "")
+        monkeypatch.setattr(Balancer, "error", error)
+        await site.add("h2", "shop-web-1", "web", project="shop")
+        first = await site.read("service create web --port 80:8080")
+        vip = first["service"]["addresses"][0]
+        assert (first["is_new"], first["selected"]) == (True, 0)
+        assert "--project shop" in first["warnings"][0]
+        assert re.fullmatch("host h2: .*no bridge", first["warnings"][1])
+        again = await site.read("service create web.mesh.internal --port 80:8080")
+        assert (again["is_new"], again["changes"], again["service"]) == (
+            False,
+            [],
+            first["service"],
+        )
+        changed = await site.run("service create web --port 80:81 --publish 192.0.2.1:8000:80")
+        assert changed.stdout.split()[:2] == ["web", vip]
+        assert "80:8080 -> 80:81" in changed.stdout
+        assert "firewall" in changed.stderr
+        scoped = await site.read("service create web --project shop --port 80")
+        assert (scoped["is_new"], scoped["selected"], len(scoped["warnings"])) == (True, 1, 1)
+        await site.wait_ready("web.shop", 1)
+        assert "2, with 1 of 1 backends" in (await site.run("status")).stdout
+        assert len(await site.read("service ls --project shop --host h2")) == 1
+        for command in ("explain web.shop", f"ping {vip}"):
+            assert "meshnet service show web" in str(await site.refuse(command))
+
+        assert (await site.refuse("service rm web.shop typo")).code == "not_found"
+        assert (await site.read("service rm web"))["removed"] == ["web"]
+        assert (await site.refuse("service rm web")).code == "not_found"
+        assert (await site.read("service show web"))["service"]["project"] == "shop"
+
+    with_site(test)
+
+
+def test_show_says_why_each_container_is_left_out(with_site):
+    async def test(site):
+        front, scope = {"tier": "front"}, {"project": "shop", "network": "front"}
+        await site.add("h1", "[bold]here", labels=front, **scope)
+        await site.add("h2", "there", labels=front, **scope)
+        await site.add("h2", "sick", labels=front, health="unhealthy", **scope)
+        await site.add("h2", "blog", labels=front, project="blog", network="front")
+        await site.add("h2", "back", labels=front, project="shop", network="back")
+        await site.add("h2", "namesake", "web", **scope)
+        await site.add("h2", "unrelated", **scope)
+        older = await site.start_mesh("older", 0)
+        entry = site.build_entry("old", labels=front | {"com.docker.compose.project": "shop"})
+        await older.channel("endpoints", EndpointTable).update(EndpointTable.put, entry)
+        await site.wait_for("ps", until=lambda rows: "old" in {row["id"] for row in rows})
+        await site.nodes["h1"].mesh.wait_connected(2)
+
+        options = "--port 80 --select tier=front --prefer-local"
+        created = await site.read(f"service create web.shop.front {options}")
+        assert created["selected"] == 3
+        assert any(each.startswith("host older:") for each in created["warnings"])
+        detail = await site.wait_ready("web.shop.front", 2)
+        assert get_states(detail) == {
+            "[bold]here": ("h1", "ready", True),
+            "there": ("h2", "ready", False),
+            "sick": ("h2", "unhealthy", False),
+            "blog": ("h2", "other-scope", False),
+            "back": ("h2", "other-scope", False),
+            "namesake": ("h2", "not-selected", False),
+            "old": ("older", "too-old", False),
+        }
+        assert all(bool(row["reason"]) != row["is_used"] for row in detail["containers"])
+        assert "[bold]here" in (await site.run("service show web.shop")).stdout
+        troubles = (await site.read("status"))["troubles"]
+        assert [t["about"] for t in troubles if t["id"] == "service-host-too-old"] == [
+            str(older.name)
+        ]
+
+        assert (await site.read("service drain [bold]here"))["services"] == ["web.shop.front"]
+        states = get_states(await site.read("service show web --host h2"))
+        assert states["[bold]here"] == ("h1", "draining", False)
+        assert get_states(await site.read("service show web"))["there"] == ("h2", "ready", True)
+        await site.read("service drain [bold]here --undo")
+        await site.wait_ready("web.shop.front", 2)
+        assert (await site.refuse("service drain there")).code == "bad_request"
+
+    with_site(test)
+
+
+def test_a_declared_service_can_be_tested_and_taken_over_but_not_removed(with_site):
+    async def test(site):
+        await site.add("h1", "client")
+        for host, target in (("h1", 8080), ("h2", 9090)):
+            labels = {PORTS_LABEL: f"80:{target}", "meshnet.service.name": "web"}
+            await site.add(host, f"web-{host}", labels=labels, project="shop", network="front")
+        vip = (await site.wait_ready("web.shop.front", 2))["service"]["addresses"][0]
+        for destination in ("web", "web.shop.mesh.internal", vip):
+            result = await site.run(f"policy test client {destination} 80 --json")
+            flows = json.loads(result.stdout)["flows"]
+            targets = {flow["destination"]["name"]: flow["port"] for flow in flows}
+            assert targets == {"web-h1": 8080, "web-h2": 9090}
+        assert (await site.refuse("policy test client web 8080")).code == "not_found"
+
+        error = await site.refuse("service rm web.shop")
+        assert (error.code, "web-h2 on h2" in str(error)) == ("conflict", True)
+        taken = await site.read("service create web.shop --port 80")
+        assert (taken["is_new"], taken["service"]["is_declared"]) == (False, False)
+        assert vip in taken["service"]["addresses"]
+        removal = await site.read("service rm web.shop")
+        assert PORTS_LABEL in removal["warnings"][0]
+
+    with_site(test)
