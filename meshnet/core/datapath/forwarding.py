@@ -29,6 +29,7 @@ from meshnet.ids import Address, PeerName, format_mac
 from meshnet.wire.datagram import PART_HEADER_BYTES, PartType
 from meshnet.wire.offload.header_prediction import HeaderPredictor
 from meshnet.wire.offload.rx_buffer import SegmentRun
+from meshnet.wire.packets import VIP_MAC
 from meshnet.wire.session import Session
 
 _DROP_REASONS = {
@@ -154,6 +155,10 @@ class Forwarder:
         elif self.is_snooping and frame.startswith(self.conflicts.probe_mac):
             self.conflicts.handle_reply(frame)
             return
+        elif self.is_snooping and frame.startswith(VIP_MAC):
+            if self._arp_proxy is not None and (reply := self._arp_proxy.build_reply(frame, now)):
+                self._frames.append(reply)
+            return  # No peer has this address.
         if self._sessions.is_partial_mesh and self.broadcast is not None:
             if (drop := self.broadcast.send(frame, now)) is not None:
                 drops[drop] += 1
