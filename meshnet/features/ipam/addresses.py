@@ -231,7 +231,7 @@ class Addresses:
         return had
 
     def reserve(self, id_: str, address: Address) -> None:
-        """Reserve ``address`` for an id that belongs to no host, such as a service's.
+        """Reserve ``address`` for the id of a service, which belongs to no host.
 
         This peer then gives the address to no other id, and allocates it to ``id_`` whenever it
         owns it. An existing allocation stays. All peers must make the same call after each start.
@@ -366,8 +366,8 @@ class Addresses:
         self._unpersisted.discard(address)
         self._lost.pop(id_, None)
         self._exhausted_subnet = None
-        is_held_elsewhere = address in self._allocator.ownership.reservations
-        if address not in self.lookup(id_) and not is_held_elsewhere:  # A concurrent release.
+        # The address was released concurrently, unless another peer holds it for the same service.
+        if address not in self.lookup(id_) and not is_service(id_):
             return await self._acquire(id_, attempt, timeout_s)
         return address
 

@@ -38,6 +38,7 @@ from meshnet.features.ipam.messages import (
 )
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.ownership import Ownership
+from meshnet.features.ipam.reserved_ids import is_service
 from meshnet.ids import Address, Network, PeerName
 from meshnet.values import Value
 
@@ -179,7 +180,9 @@ class Allocator:
         else:
             holder = use.id
         self._claims.pop((id_, address), None)
-        if holder != id_:
+        # Equal ids on two hosts are two users, except that a service is the same on all hosts.
+        is_remote = self.uses.find(address) is None
+        if holder != id_ or (is_remote and not is_service(id_)):
             raise AddressInUse(f"{address} is in use by {holder}")
         return True
 
