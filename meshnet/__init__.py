@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from meshnet.aio.config import MeshConfig as MeshConfig
     from meshnet.aio.mesh import Mesh as Mesh
     from meshnet.aio.process.helper import HelperProcess as HelperProcess
-    from meshnet.features.dns.names import Names as Names
     from meshnet.features.ipam.addresses import Addresses as Addresses
     from meshnet.features.policy.native.policies import Policies as Policies
     from meshnet.features.services.library import Services as Services
+    from meshnet.features.services.names import Names as Names
     from meshnet.ids import Endpoint as Endpoint
     from meshnet.ids import PeerName as PeerName
     from meshnet.store.state import FileState as FileState
@@ -32,7 +32,7 @@ _MODULE_BY_NAME = {
     "HelperProcess": "meshnet.aio.process.helper",
     "Mesh": "meshnet.aio.mesh",
     "MeshConfig": "meshnet.aio.config",
-    "Names": "meshnet.features.dns.names",
+    "Names": "meshnet.features.services.names",
     "PeerName": "meshnet.ids",
     "Policies": "meshnet.features.policy.native.policies",
     "Services": "meshnet.features.services.library",

@@ -627,7 +627,7 @@ class Mesh:
     def remove_peer(self, peer: PeerName, *, data: bool = False) -> int:
         """Remove an unreachable peer mesh-wide, and return the number of entries deleted.
 
-        This deletes its record and, with ``data``, its channel writes except network policies. If
+        This deletes its record and, with ``data``, its writes except policies and services. If
         the peer returns, it joins as a new one. `before_removal` hooks run first; see `steps_done`.
         Raises LocalProtocolError if the peer is reachable, and ConfigError if it is not a PeerName.
         """

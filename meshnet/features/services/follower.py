@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable
-from typing import NoReturn, Self
+from collections.abc import AsyncIterator, Collection, Iterable
+from typing import NoReturn, Protocol, Self
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
@@ -24,6 +24,19 @@ from meshnet.ids import PeerName
 _TRANSITION_INTERVAL_S = 0.1
 
 
+class ServiceSource(Protocol):
+    """The supplier of the services, which withholds a VIP that a reachable endpoint uses."""
+
+    def has_backlog(self) -> bool:
+        """Return True while there are more services to supply."""
+
+    def put_endpoint(self, slot: Slot, entry: Entry | None) -> None:
+        """Note a changed endpoint record; None stands for an empty slot."""
+
+    def set_reachable(self, hosts: Collection[PeerName]) -> None:
+        """Replace the reachable hosts, which include this one."""
+
+
 class _Subscription:
     def __init__(self, changed: Iterable[ServiceId]) -> None:
         self.changed = set(changed)
@@ -33,21 +46,12 @@ class _Subscription:
 class Follower:
     """Follows the endpoints and their hosts' reachability, as an async context manager.
 
-    Its owner supplies the services through `put_service`, which also lists them in the mesh's
-    catalog. They stay there after the exit, so that DNS knows them until the node has stopped.
-    ``has_backlog`` returns True while the owner has more services to supply, and ``on_endpoint``
-    receives each changed endpoint record.
+    The ``source`` supplies the services through `put_service`, which also lists them in the
+    mesh's catalog. They stay there after the exit, so DNS knows them until the node has stopped.
     """
 
-    def __init__(
-        self,
-        endpoints: Endpoints,
-        *,
-        on_endpoint: Callable[[Slot, Entry | None], None],
-        has_backlog: Callable[[], bool],
-    ) -> None:
-        self._on_endpoint = on_endpoint
-        self._has_backlog = has_backlog
+    def __init__(self, endpoints: Endpoints, source: ServiceSource) -> None:
+        self._source = source
         self.directory = Directory()
         self.loaded = asyncio.Event()
         """Set once the directory is complete, and no longer awaits what this peer has missed."""
@@ -132,6 +136,7 @@ class Follower:
             for host in hosts:
                 await self._index_host(host, is_known=host in known)
             restarting = self._peers.list_restarting(clock.now())
+            self._source.set_reachable(self._peers.reachable)
             self._announce(self.directory.set_reachability(self._peers.reachable, restarting))
             if not self.loaded.is_set() and self._is_complete():
                 self.loaded.set()
@@ -144,7 +149,7 @@ class Follower:
     def _is_complete(self) -> bool:
         is_syncing = self._peers.is_syncing(clock.now()) or self._mesh.is_syncing
         is_indexing = self._channel.is_behind or bool(self._changed_hosts)
-        return not (is_syncing or is_indexing or self._has_backlog())
+        return not (is_syncing or is_indexing or self._source.has_backlog())
 
     async def _index_host(self, host: PeerName, *, is_known: bool) -> None:
         slots = self._endpoints.table.slots_of(host) if is_known else {}
@@ -154,7 +159,7 @@ class Follower:
         changed = [key for key in indexed | slots if slots.get(key) != indexed.get(key)]
         async for key in iter_cooperatively(changed):
             entry = decode_slot(slots.get(key, b""))
-            self._on_endpoint(Slot(host, key), entry)
+            self._source.put_endpoint(Slot(host, key), entry)
             self._announce(self.directory.put_endpoint(Slot(host, key), entry))
 
 

@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from typing import Self
 
+from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.index import Slot
+from meshnet.features.endpoints.service_lookup import match_services
 from meshnet.features.services import syntax
 from meshnet.features.services.backends import LocalBackends
 from meshnet.features.services.definitions.registry import Registry
@@ -38,10 +38,8 @@ class Services:
     def __init__(self, endpoints: Endpoints) -> None:
         self.endpoints = endpoints
         self.mesh = endpoints.mesh
-        self._follower = Follower(
-            endpoints, on_endpoint=self._put_endpoint, has_backlog=self._has_backlog
-        )
-        self._registry = Registry(endpoints.addresses, self._follower.put_service)
+        self._registry = Registry(endpoints.addresses, self._put_service)
+        self._follower = Follower(endpoints, self._registry)
         self.directory = self._follower.directory
         """All services and their backends. Callers must not modify it."""
         self.loaded = self._follower.loaded
@@ -101,22 +99,26 @@ class Services:
         ``address`` is the VIP, or the subnet to allocate it from. An existing service keeps its
         VIP, so an ``address`` that does not match it is refused.
         """
-        return await self._registry.put(id_, definition, address, force=force)
+        await self._registry.wait_synced(force=force)
+        return await self._registry.put(id_, definition, address)
 
     async def remove(self, service: ServiceId | str, *, force: bool = False) -> bool:
-        """Remove a service, given by id or qualified name. Return False if it does not exist."""
-        id_ = syntax.parse_id(service) if isinstance(service, str) else service
-        return await self._registry.remove(id_, force=force)
+        """Remove a service, given by id or as for `find`. Return False if it does not exist."""
+        await self._registry.wait_synced(force=force)
+        id_ = self._resolve(service) if isinstance(service, str) else service
+        return await self._registry.remove(id_)
 
     async def drain(self, container: str, *, undo: bool = False) -> list[ServiceId]:
         """Stop new connections to a container of this peer, and return its services' ids."""
         return await self.backends.drain(container, undo=undo)
 
     def find(self, name: str, *, project: str = "", network: str = "") -> Service:
-        """Return the service with this qualified name. Raises LookupError if there is none."""
-        id_ = syntax.parse_id(name, project, network)
-        if (service := self.directory.services.get(id_)) is None:
-            raise LookupError(f"there is no service {id_}: see `meshnet service ls`")
+        """Return the service with this VIP or name, which may be qualified as in DNS.
+
+        Raises LookupError if there is none, and ValueError if several match equally well.
+        """
+        if (service := self.directory.services.get(self._resolve(name, project, network))) is None:
+            raise LookupError(f"there is no service {name!r}: see `meshnet service ls`")
         return service
 
     def list_services(self) -> list[Service]:
@@ -139,8 +141,13 @@ class Services:
         """Yield the troubles of the definitions and the VIPs. `backends` has its own."""
         return self._registry.troubles()
 
-    def _put_endpoint(self, slot: Slot, entry: Entry | None) -> None:
-        self._registry.put_endpoint(slot, entry)
+    def _resolve(self, name: str, project: str = "", network: str = "") -> ServiceId:
+        """Return the id of the matching service, or else the id that ``name`` spells."""
+        keys = match_services(get_catalog(self.mesh).services, name, project, network)
+        if len(ids := [ServiceId.from_key(key) for key in keys]) > 1:
+            examples = f"{len(ids)} services, such as {ids[0]} and {ids[1]}"
+            raise ValueError(f"{name!r} matches {examples}: use the qualified name")
+        return ids[0] if ids else syntax.parse_id(name, project, network)
 
-    def _has_backlog(self) -> bool:
-        return self._registry.has_backlog()
+    def _put_service(self, id_: ServiceId, service: Service | None) -> None:
+        self._follower.put_service(id_, service)

@@ -9,7 +9,7 @@ from meshnet.features.endpoints.index import Slot
 from meshnet.features.services.definitions.records import Record, parse_key, parse_record
 from meshnet.features.services.model import Definition, PublishedPort, ServiceId
 from meshnet.features.services.syntax import is_overlapping
-from meshnet.ids import Address
+from meshnet.ids import Address, PeerName
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -48,7 +48,8 @@ class RecordIndex:
         self._services = _MultiMap[Address, ServiceId]()
         self._publishers = _MultiMap[tuple[str, int], ServiceId]()
         self._endpoints = _MultiMap[Address, Slot]()
-        self._endpoint_addresses: dict[Slot, Collection[Address]] = {}
+        self._endpoint_addresses: dict[PeerName, dict[Slot, Collection[Address]]] = {}
+        self._reachable: frozenset[PeerName] = frozenset()
 
     def put_record(self, key: str, value: bytes | None) -> set[ServiceId]:
         """Index one record of the channel; None stands for a removed one."""
@@ -71,13 +72,24 @@ class RecordIndex:
 
     def put_endpoint(self, slot: Slot, addresses: Collection[Address]) -> set[ServiceId]:
         """Index the addresses of the host or container in a slot."""
-        before = self._endpoint_addresses.pop(slot, ())
+        by_slot = self._endpoint_addresses.setdefault(slot.host, {})
+        before = by_slot.pop(slot, ())
         if addresses:
-            self._endpoint_addresses[slot] = addresses
+            by_slot[slot] = addresses
+        if not by_slot:
+            del self._endpoint_addresses[slot.host]
         changed = set(before).symmetric_difference(addresses)
         for address in changed:
             self._endpoints.update(address, slot, is_present=address in addresses)
         return {id_ for address in changed for id_ in self._services[address]}
+
+    def set_reachable(self, hosts: Collection[PeerName]) -> set[ServiceId]:
+        """Replace the hosts whose endpoints count; a dead host's records may be long outdated."""
+        changed, self._reachable = self._reachable.symmetric_difference(hosts), frozenset(hosts)
+        lists = (
+            each for host in changed for each in self._endpoint_addresses.get(host, {}).values()
+        )
+        return {id_ for each in lists for address in each for id_ in self._services[address]}
 
     def list_vips(self, id_: ServiceId) -> list[Address]:
         """Return the stored VIPs of an id in ascending order, even if the service is removed."""
@@ -88,8 +100,8 @@ class RecordIndex:
         return sorted(id_ for id_ in self._services[vip] if id_ in self.records)
 
     def has_endpoint(self, address: Address) -> bool:
-        """Return True if the record of a host or container lists ``address``."""
-        return bool(self._endpoints[address])
+        """Return True if the record of a reachable host or container lists ``address``."""
+        return any(slot.host in self._reachable for slot in self._endpoints[address])
 
     def find_clashes(
         self, id_: ServiceId, definition: Definition

@@ -34,10 +34,11 @@ _MAX_PORT_NUMBER = 65535
 
 
 class Record(NamedTuple):
-    """A service's stored options. ``subnet`` is where its VIPs come from, if one was specified."""
+    """A service's stored options. ``subnet`` or ``address`` is what was requested for its VIP."""
 
     definition: Definition
     subnet: Network | None = None
+    address: Address | None = None
     ignored: tuple[str, ...] = ()
     """The fields of which this release does not understand some or all of the value."""
 
@@ -64,9 +65,10 @@ def format_key(id_: ServiceId, vip: Address | None = None) -> str:
 def parse_key(key: str) -> tuple[ServiceId, Address | None]:
     """Invert `format_key`. Raises ValueError, also for another spelling of the same address."""
     name, separator, address = key.partition("@")
-    id_, vip = ServiceId.from_key(name), ip_address(address) if separator else None
+    id_ = ServiceId.from_key(name)
+    vip = _parse_address(address) if separator else None
     check_id(id_)
-    if "%" in address or key != format_key(id_, vip):
+    if key != format_key(id_, vip):
         raise ValueError(f"{address!r} is not a canonical address")
     return id_, vip
 
@@ -85,6 +87,7 @@ def pack_record(record: Record) -> bytes:
         "publish": [(*each[:3], str(each.address or "")) for each in definition.published],
         "declared": definition.is_declared,
         "subnet": str(record.subnet or ""),
+        "address": str(record.address or ""),
     }
     present = {name: value for name, value in fields.items() if value}
     packed = json.dumps(present, separators=(",", ":"), sort_keys=True).encode()
@@ -130,7 +133,8 @@ def parse_record(packed: bytes) -> Record | None:
         reader.read("declared", _parse_flag, False),
     )
     subnet = reader.read("subnet", _parse_subnet, None)
-    return Record(definition, subnet, tuple(reader.ignored)) if ports else None
+    address = reader.read("address", _parse_address, None)
+    return Record(definition, subnet, address, tuple(reader.ignored)) if ports else None
 
 
 class _FieldReader:
@@ -173,7 +177,14 @@ def _parse_flag(value: object) -> bool:
 
 
 def _parse_subnet(value: object) -> Network:
-    return ip_network(_check_type(value, str))
+    address, _, length = _check_type(value, str).partition("/")
+    return ip_network(f"{_parse_address(address)}/{length}")
+
+
+def _parse_address(value: object) -> Address:
+    if "%" in (text := _check_type(value, str)):
+        raise ValueError("a VIP has no zone")
+    return ip_address(text)
 
 
 def _parse_check(value: object) -> str:

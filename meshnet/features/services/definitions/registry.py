@@ -10,6 +10,7 @@ from typing import NoReturn, Self
 from weakref import WeakValueDictionary
 
 from meshnet.aio.record_store import Changes, RecordStore
+from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import ConfigError, MeshError
@@ -33,7 +34,7 @@ from meshnet.features.services.definitions.vips import (
     get_allocation_id,
 )
 from meshnet.features.services.model import Definition, PublishedPort, Service, ServiceId
-from meshnet.ids import SERVICES, SUPPORTS_SERVICES, Address, Network
+from meshnet.ids import SERVICES, SUPPORTS_SERVICES, Address, Network, PeerName
 from meshnet.troubles import Trouble
 
 MAX_SERVICES = 10_000
@@ -53,13 +54,13 @@ class Registry:
     def __init__(
         self, addresses: Addresses, on_service: Callable[[ServiceId, Service | None], None]
     ) -> None:
-        self.index = RecordIndex()
+        self._index = RecordIndex()
         self._addresses = addresses
         self._mesh = addresses.mesh
         self._on_service = on_service
         self._store = RecordStore(self._mesh, SERVICES, self._enqueue)
         self._channel = self._mesh.channel(SERVICES.name, RecordMap)
-        self._vips = VipManager(addresses, self.index, self._write, self._lock, self._is_current)
+        self._vips = VipManager(addresses, self._index, self._write, self._lock, self._is_current)
         self._backlog: dict[str, bytes | None] = {}
         self._ranges: list[Network] = []
         self._troubles: dict[ServiceId, list[Trouble]] = {}
@@ -93,38 +94,40 @@ class Registry:
         return bool(self._backlog) or self._indexing.locked() or self._channel.is_behind
 
     def put_endpoint(self, slot: Slot, entry: Entry | None) -> None:
-        """Note the addresses of a host or container, which no service may capture."""
+        """Index the addresses of a host or container."""
         addresses = {*map(self._addresses.twins.original, entry.addresses if entry else ())}
-        for id_ in self.index.put_endpoint(slot, tuple(addresses)):
+        for id_ in self._index.put_endpoint(slot, tuple(addresses)):
+            self._refresh(id_)
+
+    def set_reachable(self, hosts: Collection[PeerName]) -> None:
+        """Replace the reachable hosts, whose endpoints' addresses no service may capture."""
+        for id_ in self._index.set_reachable(hosts):
             self._refresh(id_)
 
     def troubles(self) -> Iterator[Trouble]:
         """Yield the troubles of the stored records."""
         for troubles in self._troubles.values():
             yield from troubles
-        if keys := self.index.unknown_keys:
+        if keys := self._index.unknown_keys:
             text = f"{len(keys)} records of services are ignored, such as {min(keys)!r}"
             yield Trouble("service-not-understood", text, "", "Upgrade meshnet on this host.")
 
     async def put(
-        self,
-        id_: ServiceId,
-        definition: Definition,
-        address: Address | Network | None,
-        *,
-        force: bool,
+        self, id_: ServiceId, definition: Definition, address: Address | Network | None
     ) -> Service:
-        """Create or update a service; see `Services.put`."""
+        """Create or update a service after `wait_synced`; see `Services.put`."""
         check_id(id_)
         pack_record(Record(definition))
         subnet, vip = self._split_address(address)
-        await self.wait_synced(force=force)
         async with self._lock(id_):
             self._check_put(id_, definition)
-            previous = self.index.records.get(id_)
-            record = Record(definition, subnet or (previous.subnet if previous else None))
+            previous = self._index.records.get(id_)
+            record = Record(definition, subnet, vip)
+            if previous is not None and address is None:
+                is_kept = previous.address in self._index.list_vips(id_)
+                record = Record(definition, previous.subnet, previous.address if is_kept else None)
             try:
-                vips = self._list_kept_vips(id_, address, subnet, vip) or [
+                vips = self._list_kept_vips(id_, subnet, vip) or [
                     await self._acquire_vip(id_, record, vip)
                 ]
                 async with self._writing:
@@ -135,11 +138,10 @@ class Registry:
         # A concurrent removal may already have arrived.
         return self._build_service(id_) or Service(id_, definition, tuple(vips))
 
-    async def remove(self, id_: ServiceId, *, force: bool) -> bool:
-        """Remove a service; see `Services.remove`."""
-        await self.wait_synced(force=force)
+    async def remove(self, id_: ServiceId) -> bool:
+        """Remove a service after `wait_synced`; see `Services.remove`."""
         async with self._lock(id_):
-            if id_ not in self.index.records:
+            if id_ not in self._index.records:
                 return False
             await self._write({}, [id_.key, *self._list_vip_keys(id_)])
         return True
@@ -188,34 +190,30 @@ class Registry:
             if address.num_addresses > 1:
                 return address, None
             address = address.network_address
-        return None, self._addresses.twins.original(address) if address is not None else None
+        return None, (self._addresses.twins.original(address) if address is not None else None)
 
     def _check_put(self, id_: ServiceId, definition: Definition) -> None:
-        records = self.index.records
+        records = self._index.records
         if id_ not in records and len(records) >= MAX_SERVICES:
             raise ValueError(f"the mesh has {MAX_SERVICES} services, the limit: remove some")
         existing = records.get(id_)
         is_declared = existing is not None and existing.definition.is_declared
         if definition.is_declared and id_ in records and not is_declared:
             raise ValueError(f"labels cannot change {id_}, which a command has created")
-        for port, other in self.index.find_clashes(id_, definition):
+        for port, other in self._index.find_clashes(id_, definition):
             if existing and port in existing.definition.published and id_ < other:
                 continue  # This service has won the port in a concurrent clash.
             remedy = "choose another port, or change that service"
             raise ValueError(f"the service {other} already publishes {_describe(port)}: {remedy}")
 
     def _list_kept_vips(
-        self,
-        id_: ServiceId,
-        requested: Address | Network | None,
-        subnet: Network | None,
-        vip: Address | None,
+        self, id_: ServiceId, subnet: Network | None, vip: Address | None
     ) -> list[Address]:
         """Return the VIPs of an existing service. Raises ValueError if none is as requested."""
-        stored = self.index.list_vips(id_) if id_ in self.index.records else []
+        stored = self._index.list_vips(id_) if id_ in self._index.records else []
         vips = [each for each in stored if self._addresses.range_with(each)]
         matches = (each == vip or (subnet is not None and each in subnet) for each in vips)
-        if vips and requested is not None and not any(matches):
+        if vips and (requested := vip or subnet) and not any(matches):
             raise ValueError(
                 f"cannot move {id_} to {requested}, as clients may have cached its VIP {vips[0]}: "
                 "remove the service, and create it again"
@@ -228,7 +226,7 @@ class Registry:
         range_ = await self._addresses.known_range()
         if self._addresses.range_with(vip) is None:
             raise ConfigError(f"the VIP {vip} is not within the mesh's range, {range_}")
-        if self.index.has_endpoint(vip):
+        if self._index.has_endpoint(vip):
             raise AddressInUse(f"{vip} is in use by a host or container: see `meshnet ps`")
         await self._addresses.claim(get_allocation_id(id_), vip)
         return vip
@@ -237,14 +235,14 @@ class Registry:
         """Put the options and all VIPs, so that all of them win over a concurrent removal."""
         put = {format_key(id_, vip): b"" for vip in vips}
         stored = self._list_vip_keys(id_)
-        if self.index.records.get(id_) == record and put.keys() <= set(stored):
+        if self._index.records.get(id_) == record and put.keys() <= set(stored):
             return
         # A replacement VIP outlasts a concurrent removal, and must not join a new service.
-        stale = stored if id_ not in self.index.records else ()
+        stale = stored if id_ not in self._index.records else ()
         await self._write(put | {id_.key: pack_record(record)}, stale)
 
     def _list_vip_keys(self, id_: ServiceId) -> list[str]:
-        return [format_key(id_, vip) for vip in self.index.list_vips(id_)]
+        return [format_key(id_, vip) for vip in self._index.list_vips(id_)]
 
     async def _write(self, put: Mapping[str, bytes], remove: Collection[str]) -> None:
         await self._store.write(put, remove)
@@ -274,7 +272,7 @@ class Registry:
 
     async def _index_backlog(self) -> None:
         # A cancelled caller must not leave a batch half indexed.
-        await asyncio.shield(self._index_batches())
+        await wait_shielded(asyncio.create_task(self._index_batches()))
 
     async def _index_batches(self) -> None:
         async with self._indexing:
@@ -283,10 +281,10 @@ class Registry:
             while self._backlog:
                 batch, self._backlog = self._backlog, {}
                 async for key, value in iter_cooperatively(batch.items()):
-                    affected |= self.index.put_record(key, value)
+                    affected |= self._index.put_record(key, value)
             if self._addresses.ranges != self._ranges:
                 self._ranges = self._addresses.ranges
-                affected.update(self.index.records)
+                affected.update(self._index.records)
             async for id_ in iter_cooperatively(sorted(affected)):
                 self._refresh(id_)
 
@@ -300,7 +298,7 @@ class Registry:
             self._troubles.pop(id_, None)
 
     def _build_service(self, id_: ServiceId) -> Service | None:
-        if (record := self.index.records.get(id_)) is None:
+        if (record := self._index.records.get(id_)) is None:
             return None
         definition = record.definition
         if lost := self._find_lost_ports(id_, definition):
@@ -314,13 +312,13 @@ class Registry:
         self, id_: ServiceId, definition: Definition
     ) -> dict[PublishedPort, ServiceId]:
         """Return the ports that a service with a lower id also publishes, which then has them."""
-        clashes = reversed(list(self.index.find_clashes(id_, definition)))
+        clashes = reversed(list(self._index.find_clashes(id_, definition)))
         return {port: other for port, other in clashes if other < id_}
 
     def _find_troubles(self, id_: ServiceId, service: Service | None) -> Iterator[Trouble]:
-        if id_ not in self.index.records:
+        if id_ not in self._index.records:
             return
-        record = self.index.records[id_]
+        record = self._index.records[id_]
         if record is None or record.ignored:
             what = f"part of {', '.join(record.ignored)} in" if record else "all of"
             text = f"this host does not understand, and ignores, {what} the service {id_}"
@@ -335,8 +333,12 @@ class Registry:
             yield Trouble("service-port-conflict", text, id_.key, advice)
         if not service.vips:
             text = f"the service {id_} has lost its VIP to another user, and has no new one"
-            advice = "Release addresses if the range is exhausted, or create the service again."
+            advice = "Release addresses if the range is exhausted, or remove and recreate it."
             yield Trouble("service-no-vip", text, id_.key, advice, "", _NO_VIP_GRACE_S)
+        elif record.address is not None and record.address not in service.vips:
+            text = f"the service {id_} has lost {record.address}, and now has {service.vips[0]}"
+            advice = "To accept the new VIP, create the service again without --address."
+            yield Trouble("service-vip-replaced", text, id_.key, advice)
 
 
 def _describe(port: PublishedPort) -> str:

@@ -65,8 +65,8 @@ class VipManager:
         """The service for which each address is reserved."""
         self._contested: set[ServiceId] = set()
         """The services with a VIP that has another user."""
-        self._refused: dict[Address, str] = {}
-        """The VIPs that their owner has refused to transfer, with the id that has each there."""
+        self._refusals: dict[Address, tuple[PeerName | None, str]] = {}
+        """The VIPs that an owner has refused to transfer, with that owner and its user's id."""
         self._without_vip: dict[ServiceId, float] = {}
         self._unprotected: dict[Address, float] = {}
         """The VIPs whose owner may not hold them, with the time at which that was noticed."""
@@ -119,7 +119,7 @@ class VipManager:
         async for lost in self._addresses.lost():
             vip = lost.use.address
             if is_service(lost.use.id) and vip in self._holders:
-                self._refused[vip] = lost.holder
+                self._refusals[vip] = self._addresses.owner_of(vip), lost.holder
                 self._contested.update(self._index.list_services(vip))
                 self._wakeup.set()
 
@@ -143,7 +143,7 @@ class VipManager:
         if holder == self._holders.get(vip):
             return
         if self._holders.pop(vip, None) is not None:
-            self._refused.pop(vip, None)
+            self._refusals.pop(vip, None)
             self._unprotected.pop(vip, None)
             self._addresses.cancel_reservation(vip)
         if holder is not None:
@@ -156,15 +156,20 @@ class VipManager:
         user = self._addresses.user_of(vip)
         return self._index.has_endpoint(vip) or (user is not None and not is_service(user))
 
+    def _find_remote_user(self, vip: Address) -> str | None:
+        """Return the id to which the current owner has reported that it has allocated a VIP."""
+        owner, user = self._refusals.get(vip, (None, None))
+        return user if owner is not None and owner == self._addresses.owner_of(vip) else None
+
     def _is_contested(self, id_: ServiceId, vip: Address) -> bool:
         """Return True if IPAM has, or may yet have, allocated a VIP to another id."""
-        users = self._addresses.user_of(vip), self._refused.get(vip)
+        users = self._addresses.user_of(vip), self._find_remote_user(vip)
         return any(user not in (None, get_allocation_id(id_)) for user in users)
 
     def _is_lost(self, id_: ServiceId, vip: Address) -> bool:
         """Return True if the owner of a VIP has allocated it to another id."""
         is_ours = self._addresses.owner_of(vip) == self._mesh.name
-        user = self._addresses.user_of(vip) if is_ours else self._refused.get(vip)
+        user = self._addresses.user_of(vip) if is_ours else self._find_remote_user(vip)
         return user not in (None, get_allocation_id(id_))
 
     def _is_orphan(self, address: Address) -> bool:
@@ -212,7 +217,7 @@ class VipManager:
         """
         unreliable, budget = self._list_unreliable_owners(), _MAX_TAKEOVERS_PER_ROUND
         async for vip, since in iter_cooperatively(list(self._unprotected.items())):
-            is_settled = vip in self._refused or self._addresses.user_of(vip) is not None
+            is_settled = self._find_remote_user(vip) or self._addresses.user_of(vip)
             is_exposed = vip in self._holders and self._addresses.owner_of(vip) in unreliable
             if is_settled or not is_exposed:
                 self._unprotected.pop(vip, None)
