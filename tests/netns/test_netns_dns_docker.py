@@ -85,3 +85,15 @@ def test_embedded_resolver_waits_for_a_restarting_node(host):
         look_up = pool.submit(host.run, query)
         host.check_output("sleep 1; meshnet install")
         assert PRINTER in look_up.result().stdout
+
+
+def test_first_lookup_of_a_replica_gives_the_vip_that_its_labels_declare(host):
+    labels = "-l com.docker.compose.project=shop -l com.docker.compose.service=web"
+    labels += " -l meshnet.service.ports=80"
+    options = "--network mesh --network-alias web --name shop-web-1"
+    options += f" --dns {ADDRESS} --dns-search mesh.internal --dns-opt ndots:1"
+    # Docker's own resolver answers the short name while the mesh does not have it yet.
+    script = "until /musl-getaddrinfo web.mesh.internal. | busybox grep '[.]'; do :; done"
+    script += "; /musl-getaddrinfo web | busybox grep '[.]'"
+    found = host.check_output(f'docker run {labels} {options} {IMAGE} busybox sh -c "{script}"')
+    assert found.split() == 2 * host.check_output("meshnet dns lookup web.shop").split()[:1]

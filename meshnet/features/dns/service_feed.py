@@ -19,6 +19,7 @@ MAX_EXPECTATION_S = 5.0
 _MAX_NEW_AGE_S = 15
 # Encoding this many services takes about 1 ms, during which frames are delayed.
 _BATCH = 100
+# As in services/backends/labels.py, which this package cannot import.
 _PORTS_LABEL = "meshnet.service.ports"
 _NAME_LABELS = "meshnet.service.name", "com.docker.compose.service", "io.podman.compose.service"
 
@@ -122,7 +123,7 @@ def _list_implied_keys(entry: Entry | None) -> frozenset[str]:
     if entry.since > time.time() - _MAX_NEW_AGE_S:
         labels = dict(entry.labels)
         names: tuple[str, ...] = ()
-        if _PORTS_LABEL in labels:
+        if labels.get(_PORTS_LABEL):
             names = (*filter(None, map(labels.get, _NAME_LABELS)), *entry.names)[:1]
         elif entry.id.startswith(DOCKER_PREFIX) and not entry.image:
             names = entry.names  # Docker reports a container's names before its labels.
