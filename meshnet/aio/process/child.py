@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
@@ -16,12 +17,14 @@ from meshnet.core.token_buckets import TokenBuckets
 
 # With PR_SET_PDEATHSIG (prctl(2)), the kernel kills the child when the thread that started it
 # exits, even on SIGKILL. The child must set that itself before exec, and then check that its parent
-# is still alive. The shim also restores the signal dispositions that Python changed.
-_EXEC_SHIM = """
-import ctypes, os, signal, sys
-ctypes.CDLL(None).prctl(1, signal.SIGKILL)
-for number in (signal.SIGPIPE, signal.SIGXFSZ):
-    signal.signal(number, signal.SIG_DFL)
+# is still alive. The shim also restores the signal dispositions that Python changed. Importing
+# `signal` there would add a third to its run time.
+_EXEC_SHIM = f"""
+import ctypes, os, sys
+libc = ctypes.CDLL(None)
+libc.prctl(1, {signal.SIGKILL:d})
+for number in ({signal.SIGPIPE:d}, {signal.SIGXFSZ:d}):
+    libc.signal(number, None)  # SIG_DFL
 if os.getppid() == int(sys.argv[1]):
     os.execvp(sys.argv[2], sys.argv[2:])
 """

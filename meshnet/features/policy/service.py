@@ -154,6 +154,9 @@ class PolicyService:
         self.waiting_for = "its enforcer process"
         try:
             async with run_enforcer(refusals_path) as self.enforcer:
+                # This overlaps with the process's start. An earlier run's rules must not wait.
+                if self.has_policies and not self._host.has_rules:
+                    await self._host.start_filtering()
                 await self.enforcer.started.wait()
                 is_finished = False
                 while not is_finished:
