@@ -67,6 +67,8 @@ class Site:
 
     async def add(self, host, *names, **fields):
         """Publish a container on ``host``, and wait until h1 knows it."""
+        # An idle node would list endpoints only after the range has been initialised.
+        await self.nodes["h1"].shared(endpoints.endpoints_of).start()
         registry = await self.nodes[host].shared(endpoints.endpoints_of).start()
         await registry.put(self.build_entry(*names, **fields))
         await self.wait_for("ps", until=lambda rows: names[0] in {row["id"] for row in rows})

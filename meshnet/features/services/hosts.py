@@ -6,7 +6,6 @@ The request is a service's key. The response is a warning in UTF-8, or empty if 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import defaultdict
 
 from meshnet.aio.mesh import Mesh
@@ -44,9 +43,9 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
             await node.mesh.wait_for_channel(*SERVICES)
             services = await node.shared(provide_services).start()
-            async with contextlib.aclosing(services.changes()) as changes:
-                while id_ not in services.directory.services:
-                    await anext(changes)
+            async for _ in services.changes():
+                if id_ in services.directory.services:
+                    break
             balancer = await node.shared(provide_balancer).started()
             await balancer.wait_applied()
     except ValueError:
