@@ -63,7 +63,13 @@ def test_live_view_attributes_a_connection_to_the_backend_and_shows_no_vip(lab):
     assert {thing["kind"] for thing in state.named("things").values()} <= {"process", "host"}
 
 
-def test_name_gives_only_the_vip_while_the_node_restarts(lab):
+@pytest.mark.parametrize("can_balance", [True, False])
+def test_answer_never_changes_while_the_node_restarts(lab, can_balance):
+    host, client, expected = lab.one, lab.client.box, lab.vips[0]
+    if not can_balance:  # A host with a static address has no bridge.
+        host = lab.site.host(3, "--address", "10.40.0.3/12", "--dns-listen", ":53", target=1)
+        client, expected = host.namespace, lab.web.address
+        wait_until(lambda: host.report()["services"].get("error"), 60, "the balancer's error")
     done, answers = threading.Event(), []
 
     def query_continuously(udp):
@@ -78,16 +84,16 @@ def test_name_gives_only_the_vip_while_the_node_restarts(lab):
         count = len(answers) + 20
         wait_until(lambda: len(answers) >= count, 60, "more responses")
 
-    with udp_socket(lab.client.box) as udp, ThreadPoolExecutor() as pool:
+    with udp_socket(client) as udp, ThreadPoolExecutor() as pool:
         udp.settimeout(0.05)
-        udp.connect((lab.one.address(), 53))
+        udp.connect((host.address(), 53))
         querying = pool.submit(query_continuously, udp)
         try:
             wait_for_answers()
-            assert lab.one.stop() == 0
-            lab.one.start()
+            assert host.stop() == 0
+            host.start()
             wait_for_answers()
         finally:
             done.set()
         querying.result()
-    assert set(answers) == {(lab.vips[0],)}
+    assert set(answers) == {(expected,)}

@@ -45,7 +45,8 @@ Change = tuple[str, Any]
 - ``syncing``: true while the mesh may have names that the index lacks.
 - ``undescribed``: the addresses of new local containers whose Compose project may yet be reported.
 - ``expected``: ``[name, project]`` for each service that may be about to exist.
-- ``balancing``: false if this host cannot balance, so a service's name stands for its backends.
+- ``balancing``: false if this host cannot balance, so a service's name stands for its backends;
+  null while that is unknown.
 - ``policy``: ``[is_unscoped, merges_hosts]``, the settings of the module `policy`.
 - ``owners``: ``[first, last, host or ""]`` for each address interval in the mesh's ranges.
 - ``listed``: ``[host, {key: the input of parse_name_record, or null if removed}]``.
@@ -98,7 +99,7 @@ class NameIndex:
         self._services = ServiceTable()
         self._expected: dict[bytes, set[str]] = {}
         """The projects of the services that may be about to exist, by name."""
-        self.can_balance = True
+        self.can_balance = self._is_balancing_known = True
 
     def __len__(self) -> int:
         """Return the number of registered DNS names, including those that are not served."""
@@ -205,7 +206,9 @@ class NameIndex:
         return list(dict.fromkeys(targets))
 
     def expects_service(self, name: Labels, scope: Scope = MESH_WIDE) -> bool:
-        """Return True if a service that may be about to exist would change what ``name`` means."""
+        """Return True if ``name`` may be about to become a service's, or to lose its VIP here."""
+        if not self._is_balancing_known and self._find_services(name, scope):
+            return True
         if not (projects := self._expected.get(name[0])):
             return False
         if scope.project and len(name) == 1:
@@ -337,7 +340,7 @@ class NameIndex:
             for name, project in value:
                 self._expected.setdefault(name.encode(), set()).add(project)
         elif kind == "balancing":
-            self.can_balance = value
+            self.can_balance, self._is_balancing_known = value is not False, value is not None
         elif kind == "policy":
             self._is_unscoped, self._merges_hosts = value
         elif kind == "owners":

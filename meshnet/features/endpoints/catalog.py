@@ -39,7 +39,8 @@ class ServiceCatalog:
         """True while `Services` is open, which is then the only writer."""
         self.is_loading = False
         """True while the mesh may have services that the catalog lacks."""
-        self.can_balance = True
+        self.can_balance: bool | None = True
+        """None until the balancer has found out."""
         self.on_change: list[Callable[[Collection[str]], None]] = []
         """Callbacks that receive the keys of the changed services."""
 
@@ -56,7 +57,7 @@ class ServiceCatalog:
             self.packed_addresses.update(address.packed for address in service.addresses)
         self._notify((key,))
 
-    def set_balancing(self, can_balance: bool) -> None:
+    def set_balancing(self, can_balance: bool | None) -> None:
         """Record whether this host balances. If it does not, DNS answers with the backends."""
         self.can_balance = can_balance
         self._notify(())

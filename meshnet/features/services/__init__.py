@@ -78,12 +78,11 @@ async def provide_services(node: Node) -> AsyncIterator[Services]:
 @asynccontextmanager
 async def provide_balancer(node: Node) -> AsyncIterator[Balancer]:
     """Open this host's balancer, as a shared resource. The feature's task runs it."""
-    from meshnet.features.endpoints.catalog import get_catalog
     from meshnet.features.services.balancer.balancer import Balancer
+    from meshnet.features.services.dns_fallback import report_balancing
 
     services = await node.shared(provide_services).start()
-    async with Balancer(node, services) as balancer:
-        balancer.on_change.append(lambda: get_catalog(node.mesh).set_balancing(not balancer.error))
+    async with Balancer(node, services) as balancer, report_balancing(node.mesh, balancer):
         yield balancer
 
 

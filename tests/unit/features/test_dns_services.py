@@ -160,6 +160,9 @@ def test_every_vip_has_a_pointer_record(server):
 
 
 def test_host_that_cannot_balance_answers_with_the_backends(server):
+    server.apply("balancing", None)
+    assert server.ask("web").is_optional
+    assert server.resolve("other") == [2]
     server.apply("balancing", False)
     assert server.resolve("web") == [1, 2]
     assert server.read("_80._tcp.web", "SRV") == server.read("_80._tcp.tasks.web", "SRV")
