@@ -24,7 +24,7 @@ from meshnet.features.docker.reservations import list_unnamed_services
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.ids import Address
-from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
+from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 from meshnet.troubles import Trouble
 
 # Docker adds this prefix of a container's id to its aliases.

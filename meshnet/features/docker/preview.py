@@ -25,8 +25,8 @@ from meshnet.features.endpoints.entry import Entry
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.ids import Address
 from meshnet.linux import links
-from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
 from meshnet.linux.firewall.port_mappings import PortMapping
+from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 
 # A starting dockerd answers only after it has started all containers that have a restart policy.
 _FIRST_POLL_TIMEOUT_S = 2.0

@@ -10,10 +10,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from meshnet.linux.firewall.isolation_rules import ISOLATION
-from meshnet.linux.firewall.tables import Table, build_table_id
+from meshnet.linux.firewall.tables import GATEWAY_BRIDGE, Table, build_table_id
 from meshnet.linux.links import set_device_sysctl
-
-GATEWAY_BRIDGE = "docker_gwbridge"
 
 _STRICT = 1
 # Linux treats any value above 1 as loose (__fib_validate_source in net/ipv4/fib_frontend.c), and

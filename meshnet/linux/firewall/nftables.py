@@ -215,6 +215,12 @@ def change_elements(changes: Iterable[ElementChange], reused: socket.socket | No
     Closing a socket after a deletion waits for an RCU grace period (nft_rcv_nl_event in Linux), so
     a frequent caller passes a ``reused`` one from `open_batch_socket`.
     """
+    if requests := pack_element_changes(changes):
+        run_transaction(requests, reused)
+
+
+def pack_element_changes(changes: Iterable[ElementChange]) -> list[RequestMessage]:
+    """Encode changes to the elements of nftables sets as requests for `run_transaction`."""
     requests = []
     for table, name, add, remove in changes:
         for message_type, flags, pending in (
@@ -225,8 +231,7 @@ def change_elements(changes: Iterable[ElementChange], reused: socket.socket | No
                 batch = b"".join(pending[start : start + _MAX_ELEMENTS_PER_MESSAGE])
                 body = _pack_set_id(table, name) + _pack_nested(_LIST_ELEMENTS, batch)
                 requests.append((message_type, int(flags), body))
-    if requests:
-        run_transaction(requests, reused)
+    return requests
 
 
 def run_transaction(

@@ -14,6 +14,8 @@ from meshnet.values import Value
 
 IP_FAMILIES = {4: "ip", 6: "ip6"}
 """The nftables family of each IP version. Not all kernels have the inet family."""
+GATEWAY_BRIDGE = "docker_gwbridge"
+"""The bridge on which Docker gives a container of the mesh its default route."""
 POLICY, SERVICES = "policy", "services"
 INCREMENTAL_KINDS = (POLICY, SERVICES)
 """The kinds of table that their features write, and that `HostFirewall` only removes."""

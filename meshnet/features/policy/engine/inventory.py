@@ -28,7 +28,7 @@ from meshnet.features.policy.model import (
     SecondaryPort,
     Workload,
 )
-from meshnet.linux.firewall.gateway_bridge import GATEWAY_BRIDGE
+from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 
 K = TypeVar("K")
 _Attributes = dict[str, tuple[str, ...]]
