@@ -8,7 +8,7 @@ allocates the addresses (`api`), and then tracks the bridge ports (`ports`, `rec
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, closing, suppress
 from typing import TYPE_CHECKING
 
 from meshnet.errors import MeshError
@@ -66,7 +66,9 @@ async def provide_ports(node: Node) -> AsyncIterator[Ports]:
     """Open the node's table of container bridge ports, as a resource shared between features."""
     from meshnet.features.attach.ports import open_ports
 
-    yield await open_ports(node)
+    ports = await open_ports(node)
+    with closing(ports.run_states):
+        yield ports
 
 
 @asynccontextmanager

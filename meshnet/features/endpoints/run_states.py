@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -20,6 +21,8 @@ EVENTS = ("kill", "die", "pause", "unpause")
 _DEFAULT_STOP_TIMEOUT_S = 10
 # A container that still runs this long after its stop timeout has survived a `kill`.
 _SURVIVAL_MARGIN_S = 2.0
+# Limits the node's open files. The runtime reports the exit of other containers, only later.
+_MAX_PIDFDS = 128
 _EXITED_STATES = ("exited", "stopped", "restarting", "removing", "dead")
 # The runtimes use glibc's numbers for real-time signals.
 _SIGNAL_BASES = {"RTMIN": 34, "RTMAX": 64}
@@ -35,6 +38,7 @@ class RunState:
     stop_timeout_s: float = _DEFAULT_STOP_TIMEOUT_S
     is_paused: bool = False
     has_exited: bool = False
+    pid: int = 0
     survival_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -43,7 +47,7 @@ class RunState:
         if self.has_exited:
             return "it has exited"
         if self.survival_timer is not None:
-            return "it has received its stop signal"
+            return "it is shutting down"
         return "it is paused" if self.is_paused else ""
 
 
@@ -52,6 +56,7 @@ class RunStates:
 
     def __init__(self, on_change: Callable[[str], None]) -> None:
         self._states: dict[str, RunState] = {}
+        self._pidfds: dict[str, int] = {}
         self._on_change = on_change
 
     def get(self, id_: str) -> RunState | None:
@@ -66,8 +71,8 @@ class RunStates:
         self._states[id_] = state
         if previous is not None and previous.started_at == state.started_at:
             state.survival_timer = previous.survival_timer
-        elif previous is not None and previous.survival_timer is not None:
-            previous.survival_timer.cancel()
+        elif previous is not None:
+            self._end_run(id_, previous)
         if inspected and (inspected.get("State") or {}).get("Status") == "stopping":  # podman
             self._await_exit(id_, state)
         if state != previous:
@@ -85,10 +90,44 @@ class RunStates:
             self._await_exit(id_, state)
         self._on_change(id_)
 
+    def watch_process(self, id_: str) -> None:
+        """Notice the exit of a container's main process, which podman reports up to 1 s later.
+
+        The exit counts only as a stop signal, because the pid may be that of another namespace.
+        """
+        state = self._states.get(id_)
+        if not state or not state.pid or id_ in self._pidfds or len(self._pidfds) >= _MAX_PIDFDS:
+            return
+
+        def handle_exit() -> None:
+            self._close_pidfd(id_)
+            self._states[id_].pid = 0
+            self._await_exit(id_, self._states[id_])
+            self._on_change(id_)
+
+        with contextlib.suppress(OSError):  # The process has exited, or Linux is older than 5.3.
+            self._pidfds[id_] = os.pidfd_open(state.pid)
+            asyncio.get_running_loop().add_reader(self._pidfds[id_], handle_exit)
+
     def discard(self, id_: str) -> None:
         """Forget an attachment."""
-        if (state := self._states.pop(id_, None)) and state.survival_timer is not None:
+        if (state := self._states.pop(id_, None)) is not None:
+            self._end_run(id_, state)
+
+    def close(self) -> None:
+        """Forget all attachments, and release their timers and file descriptors."""
+        for id_ in list(self._states):
+            self.discard(id_)
+
+    def _end_run(self, id_: str, state: RunState) -> None:
+        if state.survival_timer is not None:
             state.survival_timer.cancel()
+        self._close_pidfd(id_)
+
+    def _close_pidfd(self, id_: str) -> None:
+        if (pidfd := self._pidfds.pop(id_, None)) is not None:
+            asyncio.get_running_loop().remove_reader(pidfd)
+            os.close(pidfd)
 
     def _await_exit(self, id_: str, state: RunState) -> None:
         if state.survival_timer is not None:
@@ -123,4 +162,5 @@ def _parse_state(inspected: Mapping[str, Any]) -> RunState:
         timeout_s if isinstance(timeout_s, int) and timeout_s >= 0 else _DEFAULT_STOP_TIMEOUT_S,
         bool(state.get("Paused")),
         state.get("Status") in _EXITED_STATES,
+        int(state.get("Pid") or 0),
     )

@@ -155,8 +155,9 @@ class Declarer:
                 one, other = self._describe(each), self._describe(newest)
                 text = f"{one} declares the service {id_} differently from {other}, which prevails"
                 advice = "Give all its containers the same labels, or different service names."
-                kind, grace_s = "service-labels-conflict", _CONFLICT_GRACE_S
-                self._troubles[id_] = Trouble(kind, text, id_.key, advice, "", grace_s)
+                self._troubles[id_] = Trouble(
+                    "service-labels-conflict", text, id_.key, advice, "", _CONFLICT_GRACE_S
+                )
                 return
 
     def _describe(self, candidate: Candidate) -> str:
