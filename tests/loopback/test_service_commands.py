@@ -20,6 +20,7 @@ from meshnet.errors import ApiError
 from meshnet.features import attach, dns, endpoints, ipam, policy, services
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.services import hosts, syntax
 from meshnet.features.services.balancer.balancer import Balancer
 from meshnet.ids import ENFORCES_POLICY, SERVICES, SUPPORTS_SERVICES
 from meshnet.node.api.server import ApiServer
@@ -187,6 +188,20 @@ def test_create_is_idempotent_and_reports_changes_and_warnings(with_site, monkey
         assert (await site.read("service rm web"))["removed"] == ["web"]
         assert (await site.refuse("service rm web")).code == "not_found"
         assert (await site.read("service show web"))["service"]["project"] == "shop"
+
+    with_site(test)
+
+
+def test_a_host_confirms_only_the_options_that_it_has(with_site, monkeypatch):
+    async def test(site):
+        await site.add("h2", "web")
+        await site.read("service create web --port 80")
+        node = site.nodes["h1"]
+        library = node.shared(services.provide_services).running
+        unwritten = library.find("web")._replace(definition=syntax.build_definition("81"))
+        monkeypatch.setattr(hosts, "_CONFIRM_TIMEOUT_S", 0.1)
+        [warning] = await hosts.check_hosts(node, library.endpoints.table, unwritten)
+        assert warning.startswith("host h1, h2:")
 
     with_site(test)
 

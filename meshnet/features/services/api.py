@@ -150,12 +150,14 @@ async def _show(node: Node, request: Request) -> reports.DetailReport:
         raise _build_not_found(query.name)
     id_ = _choose(query.name, _match(node, query.name, query.project, query.network))
     directory, service = services.directory, services.directory.services[id_]
+    own = (ip_interface(each).network for each in node.report().get("overlay_networks", ()))
+    networks = [each for each in own if not each.is_link_local]
     balancer, warnings = node.shared(provide_balancer).running, []
     if balancer is not None and balancer.error:
+        networks = []
         warnings.append(
             f"this host cannot balance, and answers DNS with the backends: {balancer.error}"
         )
-    networks = [ip_interface(each).network for each in node.report().get("overlay_networks", ())]
     containers = await listing.list_containers(directory, services.endpoints, service, networks)
     return {
         "service": listing.describe_service(directory, service),
@@ -185,7 +187,7 @@ async def _create(node: Node, request: Request) -> reports.CreationReport:
         previous = services.directory.services.get(id_)
     services = services or await _open(node)
     service = await services.put(id_, definition, address, force=body.force)
-    unbalanced = await hosts.check_hosts(node, services.endpoints.table, id_)
+    unbalanced = await hosts.check_hosts(node, services.endpoints.table, service)
     selected, warnings = await listing.explain_selection(services.endpoints, service)
     after = listing.describe_service(services.directory, service)
     before = listing.describe_service(services.directory, previous) if previous else after

@@ -1,11 +1,13 @@
 """Finds the hosts that cannot balance: older releases, and those that say so by RPC.
 
-The request is a service's key. The response is a warning in UTF-8, or empty if there is none.
+The request is the SHA-256 of a service's options, followed by its key. The response is a warning in
+UTF-8, or empty if there is none.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections import defaultdict
 
 from meshnet.aio.mesh import Mesh
@@ -13,8 +15,9 @@ from meshnet.errors import DeliveryError, MeshError
 from meshnet.feature import Node
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.services import TOPIC, provide_balancer, provide_services
+from meshnet.features.services.definitions.records import Record, pack_record
 from meshnet.features.services.listing import join_names
-from meshnet.features.services.model import ServiceId
+from meshnet.features.services.model import Service, ServiceId
 from meshnet.ids import SERVICES, SUPPORTS_SERVICES, PeerName
 from meshnet.wire.cursor import sanitise
 
@@ -24,6 +27,7 @@ _CONFIRM_TIMEOUT_S = 5.0
 _MAX_CONCURRENT_CALLS = 32
 _MAX_WARNING_BYTES = 500
 _MAX_WARNINGS = 8
+_DIGEST_BYTES = 32
 
 
 def list_older_hosts(mesh: Mesh, endpoints: EndpointTable) -> list[PeerName]:
@@ -36,20 +40,26 @@ def list_older_hosts(mesh: Mesh, endpoints: EndpointTable) -> list[PeerName]:
     ]
 
 
+def _pack_request(service: Service) -> bytes:
+    digest = hashlib.sha256(pack_record(Record(service.definition))).digest()
+    return digest + service.id.key.encode()
+
+
 async def serve_request(node: Node, payload: bytes) -> bytes:
     """Wait until this host has applied a service, and return a warning. Raises DeliveryError."""
     try:
-        id_ = ServiceId.from_key(payload.decode())
+        id_ = ServiceId.from_key(payload[_DIGEST_BYTES:].decode())
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
             await node.mesh.wait_for_channel(*SERVICES)
             services = await node.shared(provide_services).start()
             async for _ in services.changes():
-                if id_ in services.directory.services:
+                known = services.directory.services.get(id_)
+                if known is not None and _pack_request(known) == payload:
                     break
             balancer = await node.shared(provide_balancer).started()
             await balancer.wait_applied()
     except ValueError:
-        raise DeliveryError("malformed message: expected the key of a service") from None
+        raise DeliveryError("malformed message: expected a digest and a service's key") from None
     except TimeoutError:
         raise DeliveryError("the service is not applied yet") from None
     if balancer.error:
@@ -60,19 +70,20 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
     return warning.encode()[:_MAX_WARNING_BYTES]
 
 
-async def check_hosts(node: Node, endpoints: EndpointTable, id_: ServiceId) -> list[str]:
+async def check_hosts(node: Node, endpoints: EndpointTable, service: Service) -> list[str]:
     """Wait until the reachable hosts have applied a service; return a warning for each cause."""
     mesh, slots = node.mesh, asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
     capabilities, nicknames = mesh.get_capabilities(), mesh.nicknames()
+    request = _pack_request(service)
     causes: defaultdict[str, list[PeerName]] = defaultdict(list)
 
     async def query(peer: PeerName) -> None:
         try:
             async with asyncio.timeout(_CONFIRM_TIMEOUT_S), slots:
                 if peer == mesh.name:
-                    response = await serve_request(node, id_.key.encode())
+                    response = await serve_request(node, request)
                 else:
-                    response = await mesh.ask(peer, TOPIC, id_.key.encode())
+                    response = await mesh.ask(peer, TOPIC, request)
         except (TimeoutError, MeshError):
             causes["it has not confirmed the service; see `meshnet status` there"].append(peer)
             return

@@ -52,7 +52,7 @@ async def list_containers(
 ) -> list[ContainerReport]:
     """Return a service's backends, and the containers that only match or share its name.
 
-    ``networks`` are this host's overlay subnets. Without any, DNS hands out all ready backends.
+    ``networks`` are the subnets in which this host balances; none if it does not.
     """
     mesh, backends = endpoints.mesh, directory.list_backends(service.id)
     nicknames, members = mesh.nicknames(), {(each.host, each.id) for each in backends}

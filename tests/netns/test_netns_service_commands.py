@@ -1,0 +1,56 @@
+"""What `meshnet service` and `meshnet policy test` say agrees with real nodes and packets."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+from netns.attaching import AUTO, Site
+from netns.policies import attach_labelled, post_policy
+from netns.services import TIMEOUT_S, Backend, query_tcp
+from netns.tools import tcp_listener, wait_until
+
+POLICY = '[web]\nselect = "name=web"\naccept = [{{ from = "name=client", ports = [{}] }}]\n'
+
+
+def test_commands_report_what_the_hosts_do(tmp_path):
+    with Site(tmp_path) as site:
+        a = site.host(1, *AUTO, "--metrics", ":9100")
+        b = site.host(2, *AUTO, target=1)
+        c = site.host(3, target=1)  # It has no bridge.
+        client = attach_labelled(a, site.box(), name="client")
+        site.enter_context(Backend(attach_labelled(b, site.box(), name="web"), "web"))
+        site.enter_context(tcp_listener(b.namespace, "0.0.0.0", 8000))
+
+        def is_converged():
+            names = [row["names"] for row in a.call_api("GET", "endpoints")]
+            states = [row["state"] for row in a.report()["connections"]]
+            return ["web"] in names and states == ["established"] * 2
+
+        wait_until(is_converged, TIMEOUT_S, "the first host knows the others and the backend")
+        create = "service", "create", "web", "--port", "80:8080", "--publish"
+        assert a.run_cli(*create, "9100:80").returncode == 1
+
+        def create_until_confirmed():
+            report = json.loads(a.run_cli(*create, "8000:80", "--json").stdout)
+            return not any("confirmed" in each for each in report["warnings"]) and report
+
+        report = wait_until(create_until_confirmed, TIMEOUT_S, "all hosts confirm the service")
+        by_host = dict(each.split(": ", 1) for each in report["warnings"][1:])
+        assert by_host.keys() == {"host host-2", "host host-3"}
+        assert "8000/tcp" in by_host["host host-2"]
+        assert "bridge" in by_host["host host-3"]
+
+        def list_used(host):
+            rows = host.call_api("GET", "services/show", name="web")["containers"]
+            return [row["host"] for row in rows if row["is_used"]]
+
+        for host in (a, c):
+            used = wait_until(partial(list_used, host), TIMEOUT_S, "a backend is in use")
+            assert used == ["host-2"]
+        vip = report["service"]["addresses"][0]
+        for port, verdict in ((80, "refused"), (8080, "allowed")):
+            post_policy(a, POLICY.format(port))
+            judged = a.call_api("GET", "policy/test", source="client", destination=vip, port="80")
+            assert (judged["verdict"], judged["service"]) == (verdict, "web")
+        assert query_tcp(client, vip).name == "web"
