@@ -17,7 +17,7 @@ from meshnet.crdt import LwwMap
 from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import ApiError, LocalProtocolError, StateError
 from meshnet.features.policy.native import records
-from meshnet.ids import ENFORCES_POLICY, POLICIES
+from meshnet.ids import ENFORCES_POLICY, POLICIES, SUPPORTS_SERVICES
 from meshnet.testing import MemoryState
 from support.former_release import SECOND_RELEASE, environment_of, run_node, unpack
 from support.tree import ROOT
@@ -162,7 +162,7 @@ def test_a_node_announces_that_it_enforces_policy(tmp_path: Path) -> None:
             await mesh.wait_synced()
             await mesh.wait_connected()
             announced = {str(peer): bits for peer, bits in mesh.get_capabilities().items()}
-            assert announced == {name: ENFORCES_POLICY, str(mesh.name): 0}
+            assert announced == {name: ENFORCES_POLICY | SUPPORTS_SERVICES, str(mesh.name): 0}
 
     write_configuration(tmp_path)
     with run_node(environment_of(ROOT), tmp_path) as (_, report):
