@@ -11,7 +11,7 @@ from pathlib import Path
 
 from meshnet.linux.firewall import iptables, nftables
 from meshnet.linux.firewall.nftables import FilterChain, TableId
-from meshnet.linux.firewall.tables import IP_FAMILIES, POLICY, build_table_id
+from meshnet.linux.firewall.tables import IP_FAMILIES, POLICY, build_copy_id, build_table_id
 from meshnet.linux.links import Link
 
 _OWN_PREFIX = "meshnet_"
@@ -44,7 +44,8 @@ def has_foreign_rules() -> bool:
 def has_policy_rules(interface: str) -> bool:
     """Return True if the policy of an overlay interface has rules on the IP hooks."""
     with contextlib.suppress(OSError):  # The kernel has no nftables.
-        return build_table_id("inet", POLICY, interface) in nftables.list_tables()
+        table = build_table_id("inet", POLICY, interface)
+        return not {table, build_copy_id(table)}.isdisjoint(nftables.list_tables())
     return False
 
 

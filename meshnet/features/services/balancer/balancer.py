@@ -111,7 +111,7 @@ class Balancer:
         await self._wait_until_loaded()
         with contextlib.suppress(OSError, MeshError):  # The ports' reconciler retries and reports.
             await self._host.ports.sync()
-        self._changed.update(self._services.directory.services)
+        self._changed.update(self._services.directory.services, self._compiler.list_services())
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch_services())
             tasks.create_task(self._watch_hosts())
@@ -232,7 +232,7 @@ class Balancer:
     async def _reconcile(self) -> bool:
         """Apply the current state; return False if that must wait for the firewall's next pass."""
         compiler, host = self._compiler, self._host
-        if self._changed or self._inheritance is not None:
+        if compiler.frontends or self._inheritance is not None:
             self._unneeded_at = clock.now() + _LINGER_S
         has_services = bool(self._services.directory.services)
         is_needed = self._is_in_use = has_services or clock.now() < self._unneeded_at

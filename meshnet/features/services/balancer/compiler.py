@@ -74,6 +74,10 @@ class Compiler:
         self._networks = list(dict.fromkeys(each.network for each in own))
         skeleton = rules.build_skeleton(self._interface, [a.ip for a in own], self._networks)
         self.table.skeleton = skeleton if own else ""
+        return self.list_services()
+
+    def list_services(self) -> set[ServiceId]:
+        """Return the ids of the services that the table has."""
         return set(self._compiled)
 
     def set_elements(self, name: str, keys: Set[bytes]) -> set[bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection
 from ipaddress import ip_address
 from typing import NoReturn
@@ -21,6 +22,7 @@ MAX_OUTAGE_S = 30.0
 # packets that have read the previous elements create their entries.
 _DELAY_S = 0.05
 _RETRY_DELAY_S = 5.0
+_POLL_INTERVAL_S = 1.0
 
 
 class FlowCleaner:
@@ -38,6 +40,8 @@ class FlowCleaner:
         self._pending = Invalidation()
         self._unreachable_since: dict[PeerName, float] = {}
         self._lost: set[PeerName] = set()
+        self._former_backends: set[bytes] = set()
+        """The addresses of containers that have left a service, but kept its connections."""
         self._wakeup = asyncio.Event()
 
     def submit(self, invalidation: Invalidation) -> None:
@@ -55,18 +59,27 @@ class FlowCleaner:
 
     async def run(self) -> NoReturn:
         while True:
-            await self._wakeup.wait()
+            await self._wait_for_work()
             await asyncio.sleep(_RETRY_DELAY_S if self.error else _DELAY_S)
-            self._wakeup.clear()
             pending, self._pending = self._pending, Invalidation()
             try:
                 await self._sweep(pending)
             except OSError as error:
                 self.error = str(error.strerror)
                 self._pending.update(pending)
-                self._wakeup.set()
             else:
                 self.error = ""
+
+    async def _wait_for_work(self) -> None:
+        """Wait for `submit`, or until a former backend that has kept connections is gone."""
+        while not self._pending.hints:
+            self._wakeup.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_INTERVAL_S if self._former_backends else None):
+                    await self._wakeup.wait()
+            gone = self._former_backends - await self._find_existing(self._former_backends)
+            self._former_backends -= gone
+            self._pending.hints |= gone
 
     async def _sweep(self, pending: Invalidation) -> None:
         hosts, taken = map(self._compiler.table.list_elements, ("hosts", "taken"))
@@ -83,7 +96,9 @@ class FlowCleaner:
                     by_server.setdefault(entry.flow.reply.source, []).append(entry)
 
         await asyncio.to_thread(classify)
-        for server in by_server.keys() - await self._find_existing(by_server):
+        existing = by_server.keys() & await self._find_existing(by_server)
+        self._former_backends |= existing
+        for server in by_server.keys() - existing:
             stale += by_server[server]
         if stale:
             self.deleted += await asyncio.to_thread(conntrack.delete_entries, stale)
