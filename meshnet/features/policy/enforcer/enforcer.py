@@ -67,7 +67,8 @@ class Enforcer:
         self._refusals.collect(self.engine, self.writer)
         self.engine.former_holders.clear()
         self._delete_released_flows()
-        if (self.writer.errors or self.status.error) and time.monotonic() >= self._retry_at:
+        has_failed = self.writer.errors or self.engine.table_error or self.status.error
+        if has_failed and time.monotonic() >= self._retry_at:
             self.commit()
 
     def judge(

@@ -18,8 +18,9 @@ from collections.abc import Collection, Sequence
 
 from meshnet.errors import MeshError, reason_of
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.incremental.commands import UnsupportedCommandError, pack_commands
 from meshnet.linux.firewall.incremental.model import TableModel
-from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.nftables import ElementChange, TableId
 from meshnet.linux.firewall.tables import build_copy_id, build_script, count_rules
 from meshnet.linux.netlink import NETLINK_NETFILTER, open_batch_socket
 
@@ -52,7 +53,7 @@ class ModelWriter:
         self._requests.close()
 
     def write(self) -> None:
-        """Apply the models' changes, through netlink if only elements differ.
+        """Apply the models' changes, through netlink unless a command needs `nft`.
 
         New chains, new sets and copies are committed first, and then all other changes together.
         If a step fails, the tables are replaced one by one, so that a missing kernel module
@@ -63,14 +64,15 @@ class ModelWriter:
         outdated = [t for t in self._tables if self._skeletons.get(t.id) != t.skeleton]
         changes = {t: c for t, c in changes.items() if t.skeleton and any(c) and t not in outdated}
         try:
-            self._load("".join(f"{line}\n" for c in changes.values() for line in c.created), ())
-            if outdated or any(each.before or each.after for each in changes.values()):
+            created = [command for each in changes.values() for command in each.created]
+            if not self._send(created):
+                self._load("".join(f"{command}\n" for command in created), ())
+            before = [command for each in changes.values() for command in each.before]
+            elements = [change for each in changes.values() for change in each.elements]
+            after = [command for each in changes.values() for command in each.after]
+            if outdated or not self._send(before, elements, after):
                 script = [table.format_changes(each) for table, each in changes.items()]
                 self._load("".join(script), outdated)
-            elif any(each.elements for each in changes.values()):
-                elements = (element for each in changes.values() for element in each.elements)
-                nftables.change_elements(elements, self._requests)
-                self._own_transactions += 1
         except (MeshError, OSError):
             for table in (*changes, *outdated):
                 try:
@@ -99,6 +101,22 @@ class ModelWriter:
         if is_damaged:
             self._skeletons.clear()
         return is_damaged
+
+    def _send(
+        self,
+        before: Sequence[str],
+        elements: Sequence[ElementChange] = (),
+        after: Sequence[str] = (),
+    ) -> bool:
+        """Commit changes through netlink. Return False, and change nothing, if they need `nft`."""
+        try:
+            first, last = pack_commands(before), pack_commands(after)
+        except UnsupportedCommandError:
+            return False
+        if requests := [*first, *nftables.pack_element_changes(elements), *last]:
+            nftables.run_transaction(requests, self._requests)
+            self._own_transactions += 1
+        return True
 
     def _load(self, script: str, replaced: Collection[TableModel]) -> None:
         """Run ``script`` and replace tables in the same transaction, while their copies filter."""
