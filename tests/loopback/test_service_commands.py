@@ -172,10 +172,11 @@ def test_create_is_idempotent_and_reports_changes_and_warnings(with_site, monkey
             [],
             first["service"],
         )
-        changed = await site.run("service create web --port 80:81 --publish 192.0.2.1:8000:80")
+        changed = await site.run("service create web --port 80:81 --publish 198.51.100.77:8000:80")
         assert changed.stdout.split()[:2] == ["web", vip]
         assert "80:8080 -> 80:81" in changed.stdout
         assert "firewall" in changed.stderr
+        assert "198.51.100.77" in changed.stderr
         scoped = await site.read("service create web --project shop --port 80")
         assert (scoped["is_new"], scoped["selected"], len(scoped["warnings"])) == (True, 1, 1)
         await site.wait_ready("web.shop", 1)
@@ -183,6 +184,9 @@ def test_create_is_idempotent_and_reports_changes_and_warnings(with_site, monkey
         assert len(await site.read("service ls --project shop --host h2")) == 1
         for command in ("explain web.shop", f"ping {vip}"):
             assert "meshnet service show web" in str(await site.refuse(command))
+
+        hiding = await site.read("service create H2 --port 80")
+        assert "h2.host.mesh.internal" in hiding["warnings"][1]
 
         assert (await site.refuse("service rm web.shop typo")).code == "not_found"
         assert (await site.read("service rm web"))["removed"] == ["web"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from functools import partial
 
+from meshnet.cli.lab.hosts import Underlay
 from netns.attaching import AUTO, Site
 from netns.policies import attach_labelled, post_policy
 from netns.services import TIMEOUT_S, Backend, query_tcp
@@ -29,10 +30,11 @@ def test_commands_report_what_the_hosts_do(tmp_path):
 
         wait_until(is_converged, TIMEOUT_S, "the first host knows the others and the backend")
         create = "service", "create", "web", "--port", "80:8080", "--publish"
+        published = f"8000:80,{Underlay.ipv4(2)}:8001:80"
         assert a.run_cli(*create, "9100:80").returncode == 1
 
         def create_until_confirmed():
-            report = json.loads(a.run_cli(*create, "8000:80", "--json").stdout)
+            report = json.loads(a.run_cli(*create, published, "--json").stdout)
             return not any("confirmed" in each for each in report["warnings"]) and report
 
         report = wait_until(create_until_confirmed, TIMEOUT_S, "all hosts confirm the service")
@@ -49,6 +51,8 @@ def test_commands_report_what_the_hosts_do(tmp_path):
             used = wait_until(partial(list_used, host), TIMEOUT_S, "a backend is in use")
             assert used == ["host-2"]
         vip = report["service"]["addresses"][0]
+        a.call_api("POST", "services/create", name="host-2", ports=["80"])
+        assert b.address() in a.run_cli("dns", "lookup", "host-2.host").stdout.split()
         for port, verdict in ((80, "refused"), (8080, "allowed")):
             post_policy(a, POLICY.format(port))
             judged = a.call_api("GET", "policy/test", source="client", destination=vip, port="80")

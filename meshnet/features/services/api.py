@@ -189,6 +189,12 @@ async def _create(node: Node, request: Request) -> reports.CreationReport:
     service = await services.put(id_, definition, address, force=body.force)
     unbalanced = await hosts.check_hosts(node, services.endpoints.table, service)
     selected, warnings = await listing.explain_selection(services.endpoints, service)
+    if id_.name in map(str.lower, node.mesh.nicknames().values()):
+        clients = "the clients in its scope" if id_.project or id_.network else "all clients"
+        warnings.append(
+            f"the service hides the DNS name of the host {id_.name} from {clients}; that host "
+            f"remains {id_.name}.host.{node.settings[DOMAIN]}"
+        )
     after = listing.describe_service(services.directory, service)
     before = listing.describe_service(services.directory, previous) if previous else after
     return {

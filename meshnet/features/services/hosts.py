@@ -1,14 +1,16 @@
 """Finds the hosts that cannot balance: older releases, and those that say so by RPC.
 
-The request is the SHA-256 of a service's options, followed by its key. The response is a warning in
-UTF-8, or empty if there is none.
+The request is the SHA-256 of a service's options, followed by its key. The response is JSON.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
+import socket
 from collections import defaultdict
+from ipaddress import IPv4Address
 
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError, MeshError
@@ -18,16 +20,25 @@ from meshnet.features.services import TOPIC, provide_balancer, provide_services
 from meshnet.features.services.definitions.records import Record, pack_record
 from meshnet.features.services.listing import join_names
 from meshnet.features.services.model import Service, ServiceId
+from meshnet.http.bodies import parse_known_fields
 from meshnet.ids import SERVICES, SUPPORTS_SERVICES, PeerName
+from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
 
 # Enough for a host to receive its first service, start the feature and write its rules.
 _CONFIRM_TIMEOUT_S = 5.0
 # Bounds the work that one command causes at a time.
 _MAX_CONCURRENT_CALLS = 32
-_MAX_WARNING_BYTES = 500
+_MAX_WARNING_CHARACTERS = 500
 _MAX_WARNINGS = 8
 _DIGEST_BYTES = 32
+
+
+class _Response(Value):
+    """``addresses`` are those of the service's published ports that the host has."""
+
+    warning: str = ""
+    addresses: tuple[str, ...] = ()
 
 
 def list_older_hosts(mesh: Mesh, endpoints: EndpointTable) -> list[PeerName]:
@@ -46,7 +57,7 @@ def _pack_request(service: Service) -> bytes:
 
 
 async def serve_request(node: Node, payload: bytes) -> bytes:
-    """Wait until this host has applied a service, and return a warning. Raises DeliveryError."""
+    """Wait until this host has applied a service, and return its response. Raises DeliveryError."""
     try:
         id_ = ServiceId.from_key(payload[_DIGEST_BYTES:].decode())
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
@@ -67,7 +78,18 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
     else:
         taken = (each for each in balancer.troubles() if each.id == "service-port-taken")
         warning = next((each.text for each in taken if each.concerns(str(id_))), "")
-    return warning.encode()[:_MAX_WARNING_BYTES]
+    published = known.definition.published if known is not None else ()
+    own = [str(each.address) for each in published if each.address and _is_local(each.address)]
+    return json.dumps({"warning": warning, "addresses": own}).encode()
+
+
+def _is_local(address: IPv4Address) -> bool:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((str(address), 0))
+        except OSError:
+            return False
+    return True
 
 
 async def check_hosts(node: Node, endpoints: EndpointTable, service: Service) -> list[str]:
@@ -75,19 +97,22 @@ async def check_hosts(node: Node, endpoints: EndpointTable, service: Service) ->
     mesh, slots = node.mesh, asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
     capabilities, nicknames = mesh.get_capabilities(), mesh.nicknames()
     request = _pack_request(service)
+    unclaimed = {str(each.address) for each in service.definition.published if each.address}
     causes: defaultdict[str, list[PeerName]] = defaultdict(list)
 
     async def query(peer: PeerName) -> None:
         try:
             async with asyncio.timeout(_CONFIRM_TIMEOUT_S), slots:
                 if peer == mesh.name:
-                    response = await serve_request(node, request)
+                    packed = await serve_request(node, request)
                 else:
-                    response = await mesh.ask(peer, TOPIC, request)
-        except (TimeoutError, MeshError):
+                    packed = await mesh.ask(peer, TOPIC, request)
+            response = parse_known_fields(_Response, json.loads(packed))
+        except (TimeoutError, MeshError, ValueError, RecursionError):
             causes["it has not confirmed the service; see `meshnet status` there"].append(peer)
             return
-        if warning := sanitise(response[:_MAX_WARNING_BYTES].decode(errors="replace")):
+        unclaimed.difference_update(response.addresses)
+        if warning := sanitise(response.warning[:_MAX_WARNING_CHARACTERS]):
             causes[warning].append(peer)
 
     if older := list_older_hosts(mesh, endpoints):
@@ -95,4 +120,8 @@ async def check_hosts(node: Node, endpoints: EndpointTable, service: Service) ->
     capable = (p for p in mesh.connected_peers() if capabilities.get(p, 0) & SUPPORTS_SERVICES)
     await asyncio.gather(*map(query, (mesh.name, *capable)))
     names = {cause: sorted(nicknames.get(p, p.short) for p in of) for cause, of in causes.items()}
-    return [f"host {join_names(names[each], 8)}: {each}" for each in sorted(names)[:_MAX_WARNINGS]]
+    warnings = [f"host {join_names(names[c], 8)}: {c}" for c in sorted(names)[:_MAX_WARNINGS]]
+    if unclaimed:
+        addresses = join_names(sorted(unclaimed))
+        warnings.append(f"no responding host has {addresses}, so nothing is published there yet")
+    return warnings

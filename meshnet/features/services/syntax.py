@@ -243,7 +243,7 @@ def build_definition(
         if (each.protocol, each.port) not in offered:
             raise ValueError(
                 f"{refusal}: the service has no port {each.port}/{each.protocol}; "
-                "name one of its ports, not a backend's target port"
+                "name one of its ports, not a target port, and append /udp for UDP"
             )
         if each.host_port == _NODE_PORT:
             raise ValueError(f"{refusal}: nodes listen on that port; use another host port")
