@@ -146,7 +146,7 @@ def forget(addresses: tuple[str, ...], client: Client, as_json: bool) -> None:
 @click.option(
     "--data",
     is_flag=True,
-    help="Also remove their entries in application channels, but no policies.",
+    help="Also remove their entries in application channels, but no policies or services.",
 )
 @node_options
 def rmpeer(wanted: tuple[str, ...], data: bool, client: Client, as_json: bool) -> None:
