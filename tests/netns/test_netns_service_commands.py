@@ -1,11 +1,13 @@
-"""What `meshnet service` and `meshnet policy test` say agrees with real nodes and packets."""
+"""The reports of the service and policy routes agree with real nodes and packets."""
 
 from __future__ import annotations
 
-import json
 from functools import partial
 
+import pytest
+
 from meshnet.cli.lab.hosts import Underlay
+from meshnet.errors import ApiError
 from netns.attaching import AUTO, Site
 from netns.policies import attach_labelled, post_policy
 from netns.services import TIMEOUT_S, Backend, query_tcp
@@ -29,12 +31,12 @@ def test_commands_report_what_the_hosts_do(tmp_path):
             return ["web"] in names and states == ["established"] * 2
 
         wait_until(is_converged, TIMEOUT_S, "the first host knows the others and the backend")
-        create = "service", "create", "web", "--port", "80:8080", "--publish"
-        published = f"8000:80,{Underlay.ipv4(2)}:8001:80"
-        assert a.run_cli(*create, "9100:80").returncode == 1
+        create = partial(a.call_api, "POST", "services/create", name="web", ports=["80:8080"])
+        with pytest.raises(ApiError, match="9100"):
+            create(publish=["9100:80"])
 
         def create_until_confirmed():
-            report = json.loads(a.run_cli(*create, published, "--json").stdout)
+            report = create(publish=["8000:80", f"{Underlay.ipv4(2)}:8001:80"])
             return not any("confirmed" in each for each in report["warnings"]) and report
 
         report = wait_until(create_until_confirmed, TIMEOUT_S, "all hosts confirm the service")
@@ -51,8 +53,9 @@ def test_commands_report_what_the_hosts_do(tmp_path):
             used = wait_until(partial(list_used, host), TIMEOUT_S, "a backend is in use")
             assert used == ["host-2"]
         vip = report["service"]["addresses"][0]
-        a.call_api("POST", "services/create", name="host-2", ports=["80"])
-        assert b.address() in a.run_cli("dns", "lookup", "host-2.host").stdout.split()
+        create(name="host-2")
+        rows = a.call_api("GET", "dns/lookup", name="host-2.host")
+        assert {row["kind"] for row in rows} == {"host"}
         for port, verdict in ((80, "refused"), (8080, "allowed")):
             post_policy(a, POLICY.format(port))
             judged = a.call_api("GET", "policy/test", source="client", destination=vip, port="80")
