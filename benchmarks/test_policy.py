@@ -55,6 +55,8 @@ MIN_THROUGHPUT_RATIO, STREAM_S = 0.85, 1
 STREAM_ROUNDS = 15
 PROBE_INTERVAL_S = 0.01
 LOCAL_PODS = 110
+FIRST_SUBJECT = "endpoint: add a policy's first local subject"
+REUSED_ADDRESS = "endpoint: add a local one with a released address"
 POLICY = '[db]\nselect = "service=db"\naccept = [{{ from = "service=api", ports = ["{}"] }}]'
 
 
@@ -143,25 +145,26 @@ def build_policy_fact(service, port=80):
 
 
 def list_updates(number):
-    """Return each kind of update for one service, with its facts, in an order that undoes them."""
+    """Return each kind of update for one service, with its facts, in the order of use."""
 
     def delete(facts):
         return [fact._replace(value=None) for fact in facts]
 
     remote = build_endpoint_facts(ENDPOINTS + number, number, is_local=False)
     local = build_endpoint_facts(2 * ENDPOINTS + number, number, is_local=True)
-    only, policy = (
-        build_endpoint_facts(number, number, is_local=True),
-        build_policy_fact(number, 443),
-    )
+    last = build_endpoint_facts(number, number, is_local=True)
+    first = build_endpoint_facts(3 * ENDPOINTS + number, number, is_local=True)
+    policy = build_policy_fact(number, 443)
     return {
         "endpoint: add a remote one": remote,
         "endpoint: remove a remote one": delete(remote),
         "endpoint: add a local one": local,
         "endpoint: remove a local one": delete(local),
         # These two add or remove the chains and sets of a policy.
-        "policy: remove its last local subject": delete(only),
-        "policy: add its first local subject": only,
+        "endpoint: remove a policy's last local subject": delete(last),
+        FIRST_SUBJECT: first,
+        # The enforcer must dump conntrack if the address was released within the last 2 s.
+        REUSED_ADDRESS: [*delete(first), *last],
         "policy: change it": [policy],
         "policy: remove it": delete([policy]),
         "policy: add it": [policy],
@@ -189,12 +192,18 @@ async def measure_updates(subjects):
     return times_s
 
 
-@pytest.mark.parametrize("subjects", [110, 1000])
+@pytest.mark.parametrize("subjects", [LOCAL_PODS, 1000])
 def test_updates_are_quick_with_10000_endpoints_and_1000_policies(site, subjects):
     times_s = in_namespace(site.underlay.hosts[0], lambda: asyncio.run(measure_updates(subjects)))
     medians_s = {k: report_ms(f"{subjects} subjects, {k}", each) for k, each in times_s.items()}
-    for prefix, limit_s in (("endpoint", MAX_ENDPOINT_S), ("policy", MAX_POLICY_S)):
-        assert max(each for k, each in medians_s.items() if k.startswith(prefix)) <= limit_s
+    limits_s = {k: MAX_ENDPOINT_S for k in medians_s if k.startswith("endpoint")}
+    limits_s |= {k: MAX_POLICY_S for k in medians_s if k.startswith("policy")}
+    # The kernel's share of these exceeds the limit for an endpoint: it walks the whole conntrack
+    # table, or it validates the rules of all subjects in each of two transactions.
+    limits_s[REUSED_ADDRESS] = MAX_POLICY_S
+    if subjects > LOCAL_PODS:
+        limits_s[FIRST_SUBJECT] = MAX_POLICY_S
+    assert not {k: medians_s[k] for k, limit_s in limits_s.items() if medians_s[k] > limit_s}
 
 
 @pytest.mark.parametrize("path", ["local", "vxlan", "user"])
@@ -211,9 +220,10 @@ def test_a_tcp_stream_keeps_most_of_its_speed(site, path):
     def measure_gbit_s(*, has_policy):
         post_policy(hosts[0], POLICY.format(5201) * has_policy)
         wait_in_force(hosts)
+        result = client.run("iperf3", "--json", "--client", server.address, f"--time={STREAM_S}")
+        # A refusal takes longer to observe. That pause must not precede only one kind of stream.
         with Prober() as prober:
             prober.expect(**{"refused" if has_policy else "allowed": other_port})
-        result = client.run("iperf3", "--json", "--client", server.address, f"--time={STREAM_S}")
         return json.loads(result.stdout)["end"]["sum_received"]["bits_per_second"] / 1e9
 
     rates = {False: [], True: []}

@@ -47,6 +47,7 @@ class SecondaryPortFinder:
         self._veths: dict[int, Link] = {}
         """The bridge ports that lead into another namespace, by interface index."""
         self._readings: dict[int, _Reading] = {}
+        self._found: Mapping[str, tuple[SecondaryPort, ...]] = {}
         self._list_veths()
         self._configured = set(self._veths)
 
@@ -80,16 +81,16 @@ class SecondaryPortFinder:
         for _, veth in sorted(self._veths.items()):
             if not veth.name.startswith(PORT_PREFIX):
                 by_netns.setdefault(veth.peer_netns_id, []).append(veth)
-        found = {
+        self._found = {
             key: tuple(self._read_port(v.index, overlay) for v in others if v.master != own.master)
             for key, index in (inventory.list_container_ports() if by_netns else ())
             if (own := self._veths.get(index)) and (others := by_netns.get(own.peer_netns_id))
         }
-        return inventory.put_secondary_ports(found)
+        return inventory.put_secondary_ports(self._found)
 
     def set_masks(self, subjects: Mapping[str, Subject]) -> None:
         """Make link-local group frames on the guarded secondary ports pass the guards."""
-        for subject in subjects.values():
+        for subject in (subjects[key] for key in self._found):
             for port in subject.workload.secondary_ports:
                 veth = self._veths.get(port.interface_index)
                 if veth and subject.is_guarded != (veth.group_fwd_mask == GROUP_FWD_MASK):

@@ -59,6 +59,10 @@ class Compiler:
         self.guards = TableModel(build_table_id("bridge", POLICY, interface), guards.SETS)
         self.policies: dict[PolicyKey, Policy] = {}
         self.subjects: dict[str, Subject] = {}
+        self.isolated: set[str] = set()
+        self.guarded: set[str] = set()
+        self.pending: set[str] = set()
+        """The keys of the subjects that are isolated for lack of their labels."""
         self.index = WorkloadIndex()
         self.sets = AddressSets(self.filter, self.index)
         self._chains = Chains(self.filter, self.sets, self.policies)
@@ -95,10 +99,11 @@ class Compiler:
                     if selector.evaluate(self.subjects[local].workload) is not False:
                         self._outdated.add(local)
 
-    def compile(self, skeleton: str, settings: Guards, *, can_filter: bool) -> None:
-        """Bring the tables up to date. ``skeleton`` is the result of `rules.build_skeleton`.
+    def compile(self, skeleton: str, settings: Guards, *, can_filter: bool) -> set[str]:
+        """Bring the tables up to date, and return the keys of the subjects that may have changed.
 
-        Unless the host ``can_filter`` bridged packets, isolated containers are blocked entirely.
+        ``skeleton`` is the result of `rules.build_skeleton`. Unless the host ``can_filter`` bridged
+        packets, isolated containers are blocked entirely.
         """
         has_guards = settings.is_forced or bool(self._enforced)
         conditions = _Conditions(has_guards, settings.exempt, can_filter)
@@ -109,8 +114,10 @@ class Compiler:
         self.guards.skeleton = guards.SKELETON if has_guards else ""
         # Releasing comes last, so that the chains and sets that stay in use are not rebuilt.
         replaced = [self.subjects.pop(key) for key in self._outdated & self.subjects.keys()]
+        for keys in (self.isolated, self.guarded, self.pending):
+            keys -= self._outdated
         for key in sorted(self._outdated & self.index.workloads.keys()):
-            self.subjects[key] = self._add_subject(self.index.workloads[key])
+            self._store_subject(key, self._add_subject(self.index.workloads[key]))
         if any(subject.workload.is_host for subject in replaced) and not any(
             subject.workload.is_host for subject in self.subjects.values()
         ):
@@ -118,7 +125,17 @@ class Compiler:
         self._chains.refresh(self._changed_policies & self.policies.keys())
         for subject in replaced:
             self._remove_subject(subject)
-        self._outdated, self._changed_policies = set(), set()
+        changed, self._outdated, self._changed_policies = self._outdated, set(), set()
+        return changed
+
+    def _store_subject(self, key: str, subject: Subject) -> None:
+        self.subjects[key] = subject
+        if subject.is_guarded:
+            self.guarded.add(key)
+        if subject.is_isolated:
+            self.isolated.add(key)
+            if subject.workload.is_pending and subject.is_undecided:
+                self.pending.add(key)
 
     def _remember_policy(self, key: PolicyKey, policy: Policy) -> None:
         self.policies[key] = policy

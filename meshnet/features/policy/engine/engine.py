@@ -30,6 +30,8 @@ class PolicyEngine:
         self._guards = Guards()
         self._policies: dict[str, bool] = {}
         """Whether each policy is fully understood, by name."""
+        self._unchecked_ports: set[str] = set()
+        """The keys of the ports whose group_fwd_mask may have to change."""
         self._put_settings(settings)
 
     @property
@@ -61,14 +63,16 @@ class PolicyEngine:
             if workload is None and (removed := self.compiler.index.workloads.get(key)):
                 self.former_holders |= dict.fromkeys(removed.addresses + removed.secondary, removed)
             self.compiler.put_workload(key, workload)
+            self._unchecked_ports.add(key)
         settings, (is_forced, exempt) = self._settings, self._guards
         if namespaces := frozenset(settings.unguarded_namespaces):
             exempt += (model.build_selector(Requirement(model.NAMESPACE, namespaces)),)
-        self.compiler.compile(
+        self._unchecked_ports |= self.compiler.compile(
             self._skeleton,
             Guards(is_forced or settings.has_guards, exempt),
             can_filter=not self.blocking_error,
         )
+        self._unchecked_ports = {k for k in self._unchecked_ports if self._has_wrong_mask(k)}
 
     def judge(
         self,
@@ -99,24 +103,24 @@ class PolicyEngine:
 
     def list_mask_changes(self) -> Iterator[tuple[str, int]]:
         """Yield the key of each port whose group_fwd_mask must change, and the new mask."""
-        for key, port in self.inventory.ports.items():
-            is_guarded = self.compiler.subjects[key].is_guarded
-            if is_guarded != (port.group_fwd_mask == guards.GROUP_FWD_MASK):
-                yield key, guards.GROUP_FWD_MASK if is_guarded else 0
+        for key in filter(self._has_wrong_mask, self._unchecked_ports):
+            yield key, guards.GROUP_FWD_MASK if key in self.compiler.guarded else 0
 
     def build_status(self) -> Status:
         """Summarise the compiled state."""
-        subjects = self.compiler.subjects.values()
-        isolated = [each for each in subjects if each.is_isolated]
-        pending = (s for s in isolated if s.workload.is_pending and s.is_undecided)
+        pending = (self.compiler.subjects[key] for key in self.compiler.pending)
         return Status(
             len(self._policies),
-            len(isolated),
-            sum(each.is_guarded for each in subjects),
+            len(self.compiler.isolated),
+            len(self.compiler.guarded),
             self.blocking_error if self._policies else "",
             pending=tuple(sorted(each.workload.name for each in pending)),
             invalid=tuple(sorted(name for name, is_ok in self._policies.items() if not is_ok)),
         )
+
+    def _has_wrong_mask(self, key: str) -> bool:
+        port, is_guarded = self.inventory.ports.get(key), key in self.compiler.guarded
+        return port is not None and is_guarded != (port.group_fwd_mask == guards.GROUP_FWD_MASK)
 
     def _put_policies(self, name: str, policies: tuple[Policy, ...], is_understood: bool) -> None:
         self._policies[name] = is_understood
