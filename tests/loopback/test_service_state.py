@@ -10,6 +10,9 @@ from pathlib import Path
 
 from meshnet import Addresses, FileState, Mesh, MeshConfig, Services
 from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.status import ContainerStatus
+from meshnet.features.services.backends.drains import DrainStore
 from meshnet.features.services.model import ServiceId
 from meshnet.features.services.syntax import build_definition
 from support.pages import page, python_blocks, section
@@ -18,10 +21,13 @@ STORED = Path(__file__).parent / "state_with_services"
 CONFIG = MeshConfig(listen="127.0.0.1:0")
 
 
-def test_stored_services_stay_readable(tmp_path: Path) -> None:
+def open_stored_state(tmp_path: Path) -> FileState:
     directory = shutil.copytree(STORED, tmp_path / "state")
     (directory / "identity").chmod(0o600)  # git does not preserve the original mode.
+    return FileState(directory)
 
+
+def test_stored_services_stay_readable(tmp_path: Path) -> None:
     async def check(state: FileState) -> None:
         async with Mesh(CONFIG, state=state) as mesh, Addresses(mesh) as addresses:
             assert addresses.lookup("service///web") == (ip_address("10.32.0.80"),)
@@ -41,8 +47,16 @@ def test_stored_services_stay_readable(tmp_path: Path) -> None:
         assert db.definition == build_definition("5432", is_declared=True)
         assert db.vips[0] in ip_network("10.32.5.0/24")
 
-    with FileState(directory) as state:
+    with open_stored_state(tmp_path) as state:
         asyncio.run(asyncio.wait_for(check(state), 60))
+
+
+def test_stored_drains_stay_readable(tmp_path: Path) -> None:
+    drains, entry = DrainStore(), Entry("port/web-1", since=1_700_000_000)
+    with open_stored_state(tmp_path) as state:
+        drains.load(state, [entry.id])
+    assert drains.is_drained(entry, ContainerStatus())
+    assert not drains.is_drained(entry.replaced(since=entry.since + 1), ContainerStatus())
 
 
 def test_the_example_in_the_library_guide_prints_a_vip() -> None:
