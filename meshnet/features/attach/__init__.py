@@ -8,7 +8,7 @@ allocates the addresses (`api`), and then tracks the bridge ports (`ports`, `rec
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, closing, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
 from meshnet.errors import MeshError
@@ -67,8 +67,12 @@ async def provide_ports(node: Node) -> AsyncIterator[Ports]:
     from meshnet.features.attach.ports import open_ports
 
     ports = await open_ports(node)
-    with closing(ports.run_states):
+    ports.endpoints.on_local_change.append(ports.watch_backend)
+    try:
         yield ports
+    finally:
+        ports.endpoints.on_local_change.remove(ports.watch_backend)
+        ports.run_states.close()
 
 
 @asynccontextmanager

@@ -180,6 +180,12 @@ class Ports:
         runtime, _, container = self.store.get(id_).container.partition("/")
         return runtime, container
 
+    def watch_backend(self, record_id: str) -> None:
+        """Watch the main process of a record's container, if a service selects it."""
+        id_ = record_id.removeprefix(PORT_ID_PREFIX)
+        if self.run_states.get(id_) and (e := self.endpoints.get(record_id)) and e.memberships:
+            self.run_states.watch_process(id_)
+
     def _get_status(self, record_id: str) -> ContainerStatus | None:
         id_ = record_id.removeprefix(PORT_ID_PREFIX)
         if id_ == record_id or not (names := self.find_names(id_)):

@@ -214,7 +214,6 @@ class _Runtime:
         run, entry = self._ports.run_states.get(id_), self._get_entry(id_, container)
         if run is not None and run.container and entry is not None and entry.memberships:
             self._watch(id_, container)
-            self._ports.run_states.watch_process(id_)
 
     async def find_running(self, name: str, entry: Entry) -> str:
         """Return the short id of the running container that has this name and record, or ""."""

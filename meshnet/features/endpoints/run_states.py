@@ -91,7 +91,7 @@ class RunStates:
         self._on_change(id_)
 
     def watch_process(self, id_: str) -> None:
-        """Notice the exit of a container's main process, which podman reports up to 1 s later.
+        """Notice the exit of a container's main process, which a runtime reports up to 1 s later.
 
         The exit counts only as a stop signal, because the pid may be that of another namespace.
         """
