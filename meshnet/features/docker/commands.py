@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shlex
 import shutil
@@ -14,7 +15,7 @@ from meshnet.client import Client
 from meshnet.errors import ConfigError
 from meshnet.features.attach.address_spec import MULTICAST_OPTION, parse_multicast_option
 from meshnet.features.docker import DRIVER, NETWORK_ROUTE
-from meshnet.linux.resolv_conf import read_resolver
+from meshnet.linux.resolv_conf import RESOLV_CONF, read_resolver, split_line
 
 
 @click.group()
@@ -84,7 +85,22 @@ def _build_dns_options(client: Client, server: str) -> list[str]:
     options = ["--dns", dns.get("well_known_address") or server]
     for domain in dict.fromkeys((dns["domain"], *read_resolver().search)):
         options += ["--dns-search", domain]
-    return options
+    return options + _build_ndots_options()
+
+
+def _build_ndots_options() -> list[str]:
+    """Return the options that replace Docker's `ndots:0`, and keep the host's other options.
+
+    With `ndots:0`, Docker's resolver answers a service's short name with the local replicas.
+    """
+    inherited: list[str] = []
+    with contextlib.suppress(OSError):
+        lines = filter(None, map(split_line, RESOLV_CONF.read_text(errors="replace").splitlines()))
+        inherited = [each for keyword, *values in lines if keyword == "options" for each in values]
+    kept = [each for each in inherited if each != "ndots:0"]
+    if any(each.startswith("ndots:") for each in kept):
+        return []
+    return [word for each in (*kept, "ndots:1") for word in ("--dns-opt", each)]
 
 
 def _list_networks() -> dict[str, Any]:
