@@ -274,6 +274,9 @@ class Zone:
         ):
             return Deferred(query, is_optional=True)
         addresses = index.find_addresses(name, scope or MESH_WIDE)
+        # A Docker container is described only once the services of its project have been declared.
+        if not (addresses or is_final) and scope is None and view.is_project_pending:
+            return Deferred(query, is_optional=True)
         # A missing record could make the name nonexistent, or make it resolve in another scope.
         is_uncertain = index.is_syncing and (not addresses or scope != MESH_WIDE)
         return Deferred(query) if is_uncertain else addresses
