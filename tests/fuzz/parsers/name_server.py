@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import dns.message
 import dns.reversename
+import dns.rrset
 
 from meshnet.features.dns.server.messages import (
     CLASSIC_UDP_BYTES,
@@ -30,10 +31,13 @@ COVERS = (
     "meshnet.features.dns.server.messages:parse_reverse_name",
 )
 
-_ZONE, _ = build_zone(
+_ZONE, _INDEX = build_zone(
     build_entry("web a.b", "10.32.0.7", "fd00::7"),
     build_entry("many", *(f"10.32.0.{number}" for number in range(100, 140))),
+    *(build_entry("", f"10.32.0.{n}", memberships=[["//api", True, []]]) for n in range(1, 7)),
 )
+_SERVICE = {"key": "//api", "ports": [[False, 80, 8080]], "unadvertised": []}
+_INDEX.apply("listed", ["", {"//api": build_entry("api", "10.32.1.1", kind="service", **_SERVICE)}])
 _UPSTREAM_QUERY = dns.message.make_query("example.com", "A", id=7)
 _QUERY = parse_query(_UPSTREAM_QUERY.to_wire())
 
@@ -61,10 +65,18 @@ def seeds() -> Iterator[bytes]:
     for name in names:
         for type_, edns in (("A", -1), ("PTR", 0), ("ANY", 1), ("AXFR", -1)):
             yield dns.message.make_query(name, type_, use_edns=edns, id=7).to_wire()
+    for name in ("api", "_tcp.api", "_http._tcp.api", "_80._tcp.tasks.api", "10-32-0-1.tasks.api"):
+        for type_ in ("A", "SRV"):
+            yield dns.message.make_query(f"{name}.mesh.internal", type_, id=7).to_wire()
+    for name in ("localhost", "a.invalid", "nobody"):
+        yield dns.message.make_query(name, "A", id=7).to_wire()
     whole = dns.message.make_query("web", "A", use_edns=0, id=7).to_wire()
     yield from (whole[:5], whole[:15], whole[:-1] + b"\5", whole[:12] + b"\xc0\x0c\0\1\0\1")
     yield whole[:2] + b"\x28" + whole[3:]
     yield b"\0\7\x80\1" + bytes(8)
     yield build_response(_UPSTREAM_QUERY).to_wire()
     yield build_response(_UPSTREAM_QUERY).to_wire() + bytes(CLASSIC_UDP_BYTES)
+    oversized = build_response(_UPSTREAM_QUERY)
+    oversized.answer.append(dns.rrset.from_text("example.com.", 1, "IN", "TXT", "x " * 300))
+    yield oversized.to_wire()
     yield build_response(dns.message.make_query("example.org", "A", id=7)).to_wire()
