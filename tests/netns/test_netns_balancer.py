@@ -223,6 +223,7 @@ def test_policies_judge_the_backend_and_the_real_client(lab):
         assert query_tcp(lab.client, a, 8002).name == "far"
         refused = (lab.near, far[0], 80), (lab.c.namespace, far[1], 80), (lab.outsider, a, 8002)
         assert not any(connects(*each, timeout_s=0.2) for each in refused)
+        lab.b.trouble("service-policy-refuses")
         assert "service-policy-bypassed" not in lab.b.troubles()
 
         apply(POLICY.format("kind=host"))

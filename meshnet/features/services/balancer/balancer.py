@@ -63,7 +63,7 @@ class Balancer:
         self._inheritance: Inheritance | None = None
         self._addresses: tuple[Interface, ...] = ()
         self._obstacle: Obstacle | None = None
-        self._bypasses: list[Trouble] = []
+        self._policy_troubles: list[Trouble] = []
         self._changed: set[ServiceId] = set()
         self._have_hosts_changed = True
         self._polled_at = -math.inf
@@ -160,7 +160,7 @@ class Balancer:
             )
             yield Trouble("service-flows-stale", text, "", advice, command)
         yield from self._conflicts.iter_troubles()
-        yield from self._bypasses
+        yield from self._policy_troubles
 
     def _find_mac(self, address: Address) -> bytes | None:
         """Return the MAC address with which the node answers ARP and ND for an address."""
@@ -221,7 +221,7 @@ class Balancer:
                 self._host.list_local_addresses(),
             )
             publications = self._list_publications() if policy.has_policies else []
-            self._bypasses = await published.find_policy_bypasses(
+            self._policy_troubles = await published.find_policy_troubles(
                 policy, publications, hosts, local
             )
             await asyncio.sleep(_POLL_INTERVAL_S)

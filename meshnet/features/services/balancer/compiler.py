@@ -29,6 +29,7 @@ class Publication(NamedTuple):
     service: ServiceId
     port: PublishedPort
     local_target: Target | None
+    prefers_local: bool
 
 
 class _Compiled:
@@ -163,7 +164,9 @@ class Compiler:
             built.elements.update(("published_backends", each.address, "") for each in targets)
             local = (each for each in targets if each.backend.host == self._host)
             ready = (each for each in local if each.backend.state == model.READY)
-            yield Publication(service.id, published, next(ready, None))
+            yield Publication(
+                service.id, published, next(ready, None), service.definition.prefers_local
+            )
 
     def _add_frontend(
         self,

@@ -56,7 +56,7 @@ class PortConflicts:
         self.taken = {pack_port(publication.port) for publication, _ in self._conflicts}
 
     def iter_troubles(self) -> Iterator[Trouble]:
-        for (service, port, _), user in self._conflicts:
+        for (service, port, *_), user in self._conflicts:
             name = f"{port.host_port}/{port.protocol}"
             text = (
                 f"this host does not publish port {name} of the service {service}: {user} uses it"
@@ -108,35 +108,39 @@ async def list_host_addresses(endpoints: Endpoints) -> set[bytes]:
     return addresses
 
 
-async def find_policy_bypasses(
+async def find_policy_troubles(
     policy: PolicyService,
     publications: Sequence[Publication],
     hosts: Collection[bytes],
     local: Collection[bytes],
 ) -> list[Trouble]:
-    """Return a trouble for each published port whose local backend accepts hosts, but not everyone.
+    """Return a trouble for each published port whose local backend misjudges outside clients.
 
     Another host masquerades the outside clients of a published port, so they pass as that host.
     """
     troubles = []
     sources = [str(ip_address(each)) for each in islice(sorted(hosts), _MAX_JUDGED_HOSTS)]
-    for service, port, target in publications:
+    for service, port, target, prefers_local in publications if sources else ():
         if target is None or (port.address is not None and port.address.packed in local):
             continue
         [number] = rules.TARGET_PORT.unpack(target.data[len(target.address) :])
         end = str(ip_address(target.address)), port.protocol, number
-        if (await policy.judge("ingress", _OUTSIDER, *end)).is_allowed:
+        accepts_hosts = any([(await policy.judge("ingress", s, *end)).is_allowed for s in sources])
+        name = f"{port.host_port}/{port.protocol}"
+        clients = f"outside clients of the published port {name} of the service {service}"
+        if accepts_hosts and not (await policy.judge("ingress", _OUTSIDER, *end)).is_allowed:
+            id_ = "service-policy-bypassed"
+            text = f"{clients} reach {target.backend.name} despite its policy, which accepts hosts"
+            remedy = "stop publishing it, or remove the rule that accepts hosts"
+        elif not accepts_hosts and not prefers_local:
+            id_ = "service-policy-refuses"
+            text = f"the policy of {target.backend.name} refuses {clients} on other hosts"
+            remedy = "use --prefer-local, and send clients only to hosts that have a backend"
+        else:
             continue
-        if any([(await policy.judge("ingress", source, *end)).is_allowed for source in sources]):
-            name = f"{port.host_port}/{port.protocol}"
-            text = (
-                f"outside clients of the published port {name} of the service {service} reach "
-                f"{target.backend.name} despite its policy: other hosts masquerade them, and the "
-                "policy accepts hosts"
-            )
-            advice = (
-                f"If port {number} is public, accept it from 0.0.0.0/0. Otherwise, stop publishing "
-                "it, or remove the rule that accepts hosts."
-            )
-            troubles.append(Trouble("service-policy-bypassed", text, f"{service} {name}", advice))
+        advice = (
+            "Other hosts masquerade such clients, so a policy cannot tell them from those hosts. "
+            f"If port {number} is public, accept it from 0.0.0.0/0. Otherwise, {remedy}."
+        )
+        troubles.append(Trouble(id_, text, f"{service} {name}", advice))
     return troubles
