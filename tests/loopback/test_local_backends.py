@@ -287,8 +287,10 @@ def test_labels_never_change_a_commands_service():
             await until(lambda: list_troubles(one) == troubles)
             assert (get_targets(one), get_states(one)) == ([1], {})
             await one.endpoints.remove("b")
+            await one.create("web", "80:2", publish="8000:80")
+            await until(lambda: get_states(one) == {"a": "ready"} and not list_troubles(one))
             await one.remove("web")
-            await until(lambda: get_targets(one) == [2] and not list_troubles(one))
+            await until(lambda: get_targets(one) == [2] and one.find("web").definition.is_declared)
 
     asyncio.run(test())
 

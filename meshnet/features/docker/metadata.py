@@ -9,6 +9,7 @@ from ipaddress import ip_interface
 from typing import Any
 from urllib.parse import quote
 
+from meshnet.errors import MeshError
 from meshnet.features.attach.docker_client import DockerApi, list_published_ports
 from meshnet.features.attach.labels import (
     describe_container,
@@ -136,10 +137,10 @@ class MetadataUpdater:
         await self._ports.endpoints.reserve(e for e in unnamed if is_publishable(e.network))
         for network, record_id in networks.items():
             if declaring := [each for each in unnamed if each.network == network and each.labels]:
-                with contextlib.suppress(TimeoutError):
+                with contextlib.suppress(TimeoutError, MeshError):
                     async with asyncio.timeout(_DECLARATION_TIMEOUT_S):
                         for hook in self._ports.admission.declaration_hooks:
-                            await hook(record_id, declaring)
+                            await asyncio.shield(hook(record_id, declaring))
 
     def _merge_names(
         self, entry: Entry, inspected: Mapping[str, Any], settings: Mapping[str, Any], hostname: str

@@ -128,7 +128,8 @@ def _choose(text: str, matches: list[ServiceId]) -> ServiceId:
 
 def _build_not_found(text: str) -> Refused:
     shown = text[:_MAX_SHOWN_CHARACTERS]
-    return Refused(NOT_FOUND, f"no service matches {shown!r}: see `meshnet service ls`")
+    remedy = "see `meshnet service ls`, or for labels, `meshnet status` on the container's host"
+    return Refused(NOT_FOUND, f"no service matches {shown!r}: {remedy}")
 
 
 async def _list(node: Node, request: Request) -> _Report:

@@ -50,13 +50,16 @@ def find_records(endpoints: Endpoints, text: str) -> list[Entry]:
         raise ValueError(_explain_absence(endpoints, name))
     first, *others = (containers[key] for key, each in ranks.items() if each == best)
     if others:
-        names = sorted(_get_unique_name(endpoints, each[0]) for each in (first, *others))
-        listed = ", ".join(names[:_MAX_NAMED])
+        matches = [each[0] for each in (first, *others)]
+        names = [next(iter(each.names), "") for each in matches]
+        if "" in names or len(set(names)) < len(names):
+            names = [_get_id(endpoints, each) for each in matches]
+        listed = ", ".join(sorted(names)[:_MAX_NAMED])
         raise ValueError(f"{name!r} matches {len(names)} containers: name one, such as {listed}")
     return first
 
 
-def _get_unique_name(endpoints: Endpoints, entry: Entry) -> str:
+def _get_id(endpoints: Endpoints, entry: Entry) -> str:
     status = endpoints.get_status(entry.id) or ContainerStatus()
     return status.container or entry.id.removeprefix(PORT_ID_PREFIX)
 
@@ -64,7 +67,9 @@ def _get_unique_name(endpoints: Endpoints, entry: Entry) -> str:
 def _explain_absence(endpoints: Endpoints, name: str) -> str:
     for host, entry in endpoints.listed():
         if host != endpoints.mesh.name and entry.kind != "host" and name in entry.names[:1]:
-            return f"{endpoints.describe(host, entry)} is not on this host: drain it on its own"
+            return (
+                f"{endpoints.describe(host, entry)} is not a local container: run the command there"
+            )
     return f"this host has no container {name[:_MAX_SHOWN_CHARACTERS]!r}: see `meshnet ps`"
 
 

@@ -45,14 +45,24 @@ def parse_declaration(entry: Entry) -> Declaration | None:
     return Declaration(syntax.parse_id(name, entry.project, entry.network), definition)
 
 
+def agrees_with(declaration: Declaration, definition: Definition) -> bool:
+    """Return True if a command's definition has exactly the options that labels declare."""
+    comparable = definition._replace(selector=(), published=(), is_declared=True)
+    return comparable == declaration.definition
+
+
 @lru_cache(maxsize=_MAX_CACHED)
 def _parse_definition(labels: Labels) -> Definition | None:
     options = {key.removeprefix(DECLARATION_PREFIX): value for key, value in labels}
     for option, value in options.items():
+        if option in ("publish", "address"):
+            raise ValueError(
+                f"unsupported label {DECLARATION_PREFIX}{option}: only `meshnet service create` "
+                "can publish a port or choose an address"
+            )
         if option not in _OPTIONS:
             raise ValueError(
-                f"unknown label {DECLARATION_PREFIX}{option}: use {', '.join(_OPTIONS)}; only "
-                "`meshnet service create` can publish a port or choose an address"
+                f"unknown label {DECLARATION_PREFIX}{option}: use one of {', '.join(_OPTIONS)}"
             )
         if value == UNPUBLISHABLE:
             raise ValueError(

@@ -20,7 +20,7 @@ from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.services.backends import barrier
 from meshnet.features.services.backends.declarer import Declarer
 from meshnet.features.services.backends.drains import DrainStore, find_records
-from meshnet.features.services.backends.labels import Declaration, parse_declaration
+from meshnet.features.services.backends.labels import Declaration, agrees_with, parse_declaration
 from meshnet.features.services.backends.matcher import Matcher, collect_facts, list_terms
 from meshnet.features.services.backends.probes import Prober
 from meshnet.features.services.backends.readiness import (
@@ -249,7 +249,7 @@ class LocalBackends:
         status = self._get_status(entry.id)
         facts = collect_facts(entry, self._mesh.config.nickname) if entry.addresses else frozenset()
         selected = sorted(self._matcher.put_container(entry.id, facts))
-        definitions = self._read_labels(container, status)
+        definitions = self._read_labels(container, status, selected)
         definitions |= {id_: self._definitions[id_] for id_ in selected}
         verdicts = self._judge(container, status, definitions)
         is_drained = self._drains.is_drained(entry, status)
@@ -266,7 +266,7 @@ class LocalBackends:
         return self._endpoints.get_status(id_) or default
 
     def _read_labels(
-        self, container: _Container, status: ContainerStatus
+        self, container: _Container, status: ContainerStatus, selected: Collection[ServiceId]
     ) -> dict[ServiceId, Definition]:
         """Return the service that a container declares, unless a command has created it."""
         declaration, about = None, container.entry.id
@@ -281,8 +281,11 @@ class LocalBackends:
         if declaration is None:
             return {}
         if (id_ := declaration.id) in self._definitions:
+            # A command must take a service over in order to publish it.
+            if id_ in selected and agrees_with(declaration, self._definitions[id_]):
+                return {}
             text = f"the labels of {container.name} have no effect, as a command has created {id_}"
-            advice = "Remove either that service or the container's meshnet.service labels."
+            advice = "Give the service the labels' options, or remove the service or the labels."
             container.troubles.append(Trouble("service-name-taken", text, about, advice))
             return {}
         # The VIP is allocated from the container's subnet, which only its port reveals.
