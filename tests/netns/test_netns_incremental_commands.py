@@ -20,6 +20,7 @@ NETWORKS = {
     "ip6": ("::/0", "fd00::/8", "fd00:0:0:8::/61", "fd00::/64", "fd00::1/128"),
 }
 PORTS = ("sctp", "tcp th dport 80", "udp th dport 0-1023", "tcp th dport 65000-65535")
+PORTS += ("udp th dport { 0, 53, 443, 65535 }",)
 
 
 def iter_rules():
@@ -43,7 +44,7 @@ def list_batches():
     table.put_chain("empty", [])
     table.put_chain("matches", iter_rules())
     table.put_chain("changed", ["jump removed"])
-    table.put_chain("removed", ["ip saddr @removed accept"])
+    table.put_chain("removed", ["ip saddr @removed meta l4proto tcp th dport { 1, 2 } accept"])
     first = table.take_changes()
     table.put_chain("changed", ["drop"])
     table.remove_chain("removed")
@@ -81,7 +82,7 @@ def test_encoded_commands_have_the_same_effect_as_nft():
         "add rule inet t c ip saddr . ip daddr @pairs accept",
         "add rule inet t c ip saddr @peers ip6 daddr @others accept",
         "add rule inet t c ip saddr fd00::/8 accept",
-        "add rule inet t c meta l4proto tcp th dport { 80, 443 } accept",
+        "add rule inet t c meta l4proto tcp th dport { 80, 90-99 } accept",
         "add rule inet t c meta l4proto tcp th dport != 80 accept",
         "table inet t { set s { type ifname; }; }",
         "table inet t { map m { type ipv4_addr : verdict; }; }",

@@ -7,7 +7,8 @@ takes 15 ms or more, whereas the kernel needs about 1 ms for a few new chains.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from ipaddress import ip_network
 
 from meshnet.linux.firewall.nftables import FAMILIES
@@ -15,15 +16,16 @@ from meshnet.linux.netlink import Flags, RequestMessage, pack_attr, pack_str
 
 # linux/netfilter/nf_tables.h. The attributes of each message are numbered in the order in which
 # `_pack_fields` receives them.
-_NEWCHAIN, _DELCHAIN, _NEWRULE, _DELRULE, _NEWSET, _DELSET = (
-    10 << 8 | n for n in (3, 5, 6, 8, 9, 11)
-)
+_NEWCHAIN, _DELCHAIN, _NEWRULE, _DELRULE = (10 << 8 | n for n in (3, 5, 6, 8))
+_NEWSET, _DELSET, _NEWSETELEM = (10 << 8 | n for n in (9, 11, 12))
 _VERDICTS = {"drop": 0, "accept": 1, "jump": -3, "goto": -4}
 _VERDICT_REGISTER, _REGISTER = 0, 8  # NFT_REG_VERDICT, NFT_REG32_00
 _EQUAL, _NOT_EQUAL, _AT_MOST, _AT_LEAST = 0, 1, 3, 5
 _META_NFPROTO, _META_L4PROTO = 15, 16
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
-_SET_ID, _SET_USERDATA = 10, 13
+_ANONYMOUS_NAME, _ANONYMOUS_FLAGS = "__set%d", 0x3  # NFT_SET_ANONYMOUS, NFT_SET_CONSTANT
+# The elements of a set must fit into one netlink attribute.
+_MAX_PORTS = 1000
 _NLM_F_APPEND = 0x800
 _HEADER = struct.pack(">BBH", FAMILIES["inet"], 0, 0)
 
@@ -35,11 +37,13 @@ _ADDRESSES = {
     ("ip6", "saddr"): (8, 16),
     ("ip6", "daddr"): (24, 16),
 }
-# The number by which `nft` knows each data type when it lists a set, and the type's padded size.
-_TYPES = {"ipv4_addr": (7, 4), "ipv6_addr": (8, 16), "inet_proto": (12, 4), "inet_service": (13, 4)}
+# The number by which `nft` knows each data type when it lists a set, and the type's size.
+_TYPES = {"ipv4_addr": (7, 4), "ipv6_addr": (8, 16), "inet_proto": (12, 1), "inet_service": (13, 2)}
 _TYPE_BITS = 6
 # NFTNL_UDATA_SET_KEYBYTEORDER, its length, and BYTEORDER_BIG_ENDIAN.
 _BIG_ENDIAN_KEYS = struct.pack("=BBI", 0, 4, 2)
+
+_Field = str | int | bytes | None
 
 
 class UnsupportedCommandError(Exception):
@@ -47,43 +51,62 @@ class UnsupportedCommandError(Exception):
 
 
 def pack_commands(commands: Iterable[str]) -> list[RequestMessage]:
-    """Encode commands of `model.Changes`. Raises UnsupportedCommandError."""
-    return [_pack_command(command.split(), number) for number, command in enumerate(commands, 1)]
+    """Encode commands of `model.Changes` for one transaction. Raises UnsupportedCommandError."""
+    batch = _Batch()
+    for command in commands:
+        batch.add_command(command.split())
+    return batch.requests
 
 
-def _pack_command(words: list[str], number: int) -> RequestMessage:
-    match words:
-        case ["add", "chain", "inet", table, name]:
-            kind, flags, body = _NEWCHAIN, Flags.CREATE, _pack_fields(table, None, name)
-        case ["flush", "chain", "inet", table, name]:
-            kind, flags, body = _DELRULE, Flags.ACK, _pack_fields(table, name)
-        case ["delete", "chain", "inet", table, name]:
-            kind, flags, body = _DELCHAIN, Flags.ACK, _pack_fields(table, None, name)
-        case ["add", "rule", "inet", table, chain, *rule]:
-            expressions = b"".join(_pack_rule(rule))
-            body = _pack_fields(table, chain, None, expressions)
-            return _NEWRULE, int(Flags.CREATE) | _NLM_F_APPEND, _HEADER + body
-        case ["table", "inet", table, "{", "set", name, "{", "type", *key, "};", "}"]:
-            kind, flags, body = _NEWSET, Flags.CREATE, _pack_set(table, name, key, number)
-        case ["delete", "set", "inet", table, name]:
-            kind, flags, body = _DELSET, Flags.ACK, _pack_fields(table, name)
-        case _:
+class _Batch:
+    """Collects requests. The id of a new set is the index of the request that creates it."""
+
+    def __init__(self) -> None:
+        self.requests: list[RequestMessage] = []
+
+    def add_command(self, words: list[str]) -> None:
+        match words:
+            case ["add", "chain", "inet", table, name]:
+                self._add(_NEWCHAIN, Flags.CREATE, table, None, name)
+            case ["flush", "chain", "inet", table, name]:
+                self._add(_DELRULE, Flags.ACK, table, name)
+            case ["delete", "chain", "inet", table, name]:
+                self._add(_DELCHAIN, Flags.ACK, table, None, name)
+            case ["add", "rule", "inet", table, chain, *rule]:
+                expressions = b"".join(_pack_rule(rule, partial(self._add_port_set, table)))
+                self._add(_NEWRULE, Flags.CREATE | _NLM_F_APPEND, table, chain, None, expressions)
+            case ["table", "inet", table, "{", "set", name, "{", "type", *key, "};", "}"]:
+                self._add_set(table, name, " ".join(key).removesuffix(";").split(" . "))
+            case ["delete", "set", "inet", table, name]:
+                self._add(_DELSET, Flags.ACK, table, name)
+            case _:
+                raise UnsupportedCommandError
+
+    def _add_port_set(self, table: str, ports: list[bytes]) -> int:
+        """Create an anonymous set of ports, and return its id."""
+        id_ = self._add_set(table, _ANONYMOUS_NAME, ["inet_service"], _ANONYMOUS_FLAGS, len(ports))
+        elements = b"".join(_pack_fields(_pack_fields(_pack_fields(port))) for port in ports)
+        self._add(_NEWSETELEM, Flags.CREATE, table, _ANONYMOUS_NAME, elements, id_)
+        return id_
+
+    def _add_set(self, table: str, name: str, key: list[str], flags: int = 0, size: int = 0) -> int:
+        if not _TYPES.keys() >= set(key):
             raise UnsupportedCommandError
-    return kind, int(flags), _HEADER + body
+        id_, key_type, key_bytes = len(self.requests), 0, 0
+        for number, field_bytes in map(_TYPES.__getitem__, key):
+            key_type = key_type << _TYPE_BITS | number
+            # The fields of a concatenation are padded to whole registers.
+            key_bytes += field_bytes if len(key) == 1 else max(field_bytes, 4)
+        description = _pack_fields(size) if size else None
+        fields = table, name, flags, key_type, key_bytes, None, None, None, description, id_
+        self._add(_NEWSET, Flags.CREATE, *fields, None, None, _BIG_ENDIAN_KEYS)
+        return id_
+
+    def _add(self, kind: int, flags: int, *fields: _Field) -> None:
+        self.requests.append((kind, int(flags), _HEADER + _pack_fields(*fields)))
 
 
-def _pack_set(table: str, name: str, key: list[str], id_: int) -> bytes:
-    types = [each.removesuffix(";") for each in key[::2]]
-    if not (_TYPES.keys() >= set(types) and types[0].endswith("_addr") and {*key[1::2]} <= {"."}):
-        raise UnsupportedCommandError
-    type_number = size = 0
-    for each in types:
-        type_number, size = type_number << _TYPE_BITS | _TYPES[each][0], size + _TYPES[each][1]
-    body = _pack_fields(table, name, None, type_number, size) + pack_attr(_SET_ID, id_.to_bytes(4))
-    return body + pack_attr(_SET_USERDATA, _BIG_ENDIAN_KEYS)
-
-
-def _pack_rule(words: list[str]) -> Iterator[bytes]:
+def _pack_rule(words: list[str], add_port_set: Callable[[list[bytes]], int]) -> Iterator[bytes]:
     """Yield the expressions of a rule, which matches addresses and ports, and has a verdict."""
     family = ""
     while True:
@@ -110,8 +133,13 @@ def _pack_rule(words: list[str]) -> Iterator[bytes]:
                 yield _pack_meta(_META_L4PROTO)
                 yield _pack_comparison(_EQUAL, bytes([_PROTOCOLS[name]]))
                 words = rest
-            case ["th", "dport", ports, *rest]:
-                yield _pack_port_match(ports)
+            case ["th", "dport", "{", *ports, "}", "accept"] if 1 < len(ports) <= _MAX_PORTS:
+                id_ = add_port_set([_pack_port(each.removesuffix(",")) for each in ports])
+                yield _pack_payload(_TRANSPORT_HEADER, 2, 2)
+                yield _pack_expression("lookup", _ANONYMOUS_NAME, _REGISTER, None, id_)
+                words = ["accept"]
+            case ["th", "dport", port, *rest]:
+                yield _pack_payload(_TRANSPORT_HEADER, 2, 2) + _pack_port_match(port)
                 words = rest
             case ["accept" | "drop"] | ["jump" | "goto", _]:
                 verdict = _pack_fields(None, _pack_fields(_VERDICTS[words[0]], *words[1:]))
@@ -142,14 +170,17 @@ def _pack_address_match(offset: int, size: int, value: str, *, is_negated: bool)
 
 
 def _pack_port_match(text: str) -> bytes:
-    match [int(each).to_bytes(2) if each.isdecimal() else None for each in text.split("-")]:
-        case [bytes(port)]:
-            comparisons = _pack_comparison(_EQUAL, port)
-        case [bytes(first), bytes(last)]:
-            comparisons = _pack_comparison(_AT_LEAST, first) + _pack_comparison(_AT_MOST, last)
-        case _:
-            raise UnsupportedCommandError
-    return _pack_payload(_TRANSPORT_HEADER, 2, 2) + comparisons
+    first, is_range, last = text.partition("-")
+    if not is_range:
+        return _pack_comparison(_EQUAL, _pack_port(first))
+    lower_bound = _pack_comparison(_AT_LEAST, _pack_port(first))
+    return lower_bound + _pack_comparison(_AT_MOST, _pack_port(last))
+
+
+def _pack_port(text: str) -> bytes:
+    if not text.isdecimal():
+        raise UnsupportedCommandError
+    return int(text).to_bytes(2)
 
 
 def _pack_lookup(reference: str, *, is_negated: bool) -> bytes:
@@ -170,11 +201,11 @@ def _pack_comparison(operator: int, value: bytes) -> bytes:
     return _pack_expression("cmp", _REGISTER, operator, _pack_fields(value))
 
 
-def _pack_expression(name: str, *fields: str | int | bytes | None) -> bytes:
+def _pack_expression(name: str, *fields: _Field) -> bytes:
     return _pack_fields(_pack_fields(name, _pack_fields(*fields)))
 
 
-def _pack_fields(*fields: str | int | bytes | None) -> bytes:
+def _pack_fields(*fields: _Field) -> bytes:
     """Encode netlink attributes whose types count from 1. None stands for an absent one."""
     packed = []
     for kind, field in enumerate(fields, 1):
