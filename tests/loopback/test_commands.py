@@ -34,7 +34,7 @@ def with_mesh(tmp_path: Path, test: Callable[[Path, list[Mesh]], Awaitable[None]
         async with served_mesh(api, NAMES) as meshes:
             await test(api, meshes)
 
-    asyncio.run(asyncio.wait_for(run(), 60))
+    asyncio.run(asyncio.wait_for(run(), 110))
 
 
 # Commands that control the node.

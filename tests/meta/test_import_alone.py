@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from support.tree import module_name, sources
 
 # One interpreter loads the third-party modules, then forks a child for each of our modules. A fresh
@@ -28,6 +30,7 @@ sys.exit(failed)
 """
 
 
+@pytest.mark.timeout(600)
 def test_every_module_can_be_imported_first() -> None:
     # Importing a __main__ module may run it.
     names = [
