@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from meshnet.aio.mesh import Mesh
 from meshnet.features import load
 from meshnet.features.fastpath.stale_tunnels import remove_tunnels
+from meshnet.features.services import supports_services
 from meshnet.ids import ENFORCES_POLICY, SUPPORTS_SERVICES, Interface, PeerName
 from meshnet.linux.monitor import LinkCache
 from meshnet.linux.routing.rules import MARK
@@ -104,7 +105,9 @@ async def _serve(
             host_network.refresh()
         mesh = Mesh(config.mesh, port, state)
         mesh.socket_mark, mesh.psk_cache = MARK, successor.psk_cache
-        mesh.capabilities = ENFORCES_POLICY | SUPPORTS_SERVICES
+        mesh.capabilities = ENFORCES_POLICY
+        if supports_services(config.settings):
+            mesh.capabilities |= SUPPORTS_SERVICES
         mesh.inherited_fast_path = successor.fast_path
         reloader = Reloader(mesh, config, lambda: targets.exclude_forgotten(read()))
 

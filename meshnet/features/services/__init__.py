@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING
 from meshnet.feature import Feature, Metric, Node, Parts
 from meshnet.features.attach import provide_admission
 from meshnet.features.endpoints import endpoints_of
+from meshnet.features.ipam import RANGE
 
 if TYPE_CHECKING:
     import click
 
     from meshnet.features.services.balancer.balancer import Balancer
     from meshnet.features.services.library import Services
+    from meshnet.settings.setting import Settings
 
 TOPIC = "meshnet.services"
 """The RPC topic on which a node reports whether it balances a service."""
@@ -56,6 +58,11 @@ _METRICS = (
         labels=("network", "project", "service"),
     ),
 )
+
+
+def supports_services(settings: Settings) -> bool:
+    """Return True if a node with these settings takes part in services, which depend on IPAM."""
+    return settings[RANGE] is not None
 
 
 @asynccontextmanager

@@ -8,10 +8,17 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from meshnet.errors import MeshError
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_admission
 from meshnet.features.endpoints import endpoints_of
-from meshnet.features.services import ROUTES, TOPIC, provide_balancer, provide_services
+from meshnet.features.services import (
+    ROUTES,
+    TOPIC,
+    provide_balancer,
+    provide_services,
+    supports_services,
+)
 from meshnet.features.services.balancer import has_tables
 from meshnet.ids import SERVICES
 
@@ -25,8 +32,11 @@ if TYPE_CHECKING:
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Run the services feature in a node, providing its API routes, RPC topic, report and task."""
     services, balancer = node.shared(provide_services), node.shared(provide_balancer)
-    if node.mesh.has_channel(*SERVICES) or has_tables(node.mesh.interface):
-        await balancer.start()  # DNS and the firewall must know the stored services from the start.
+    is_enabled = supports_services(node.settings)
+    if is_enabled and (node.mesh.has_channel(*SERVICES) or has_tables(node.mesh.interface)):
+        # DNS and the firewall must know the stored services from the start.
+        with contextlib.suppress(MeshError):  # `_work` hits the same error, and reports it.
+            await balancer.start()
 
     async def handle(request: Request) -> object:
         from meshnet.features.services.api import handle_request
@@ -52,7 +62,8 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     hooks.append(declare)
     try:
         async with node.mesh.answer(TOPIC, answer):
-            yield Parts(report=report, routes=dict.fromkeys(ROUTES, handle), work=_work(node))
+            work = _work(node) if is_enabled else _serve_names(node)
+            yield Parts(report=report, routes=dict.fromkeys(ROUTES, handle), work=work)
     finally:
         hooks.remove(declare)
 
@@ -72,6 +83,17 @@ async def _work(node: Node) -> None:
     services, balancer = await shared.start(), await node.shared(provide_balancer).start()
     node.mesh.troubles.follow("services", partial(iter_troubles, services, balancer))
     await balancer.run()
+
+
+async def _serve_names(node: Node) -> None:
+    """Have the DNS of a node without IPAM, which cannot balance, answer with the backends."""
+    await node.mesh.wait_for_channel(*SERVICES)
+    from meshnet.features.endpoints.catalog import get_catalog
+    from meshnet.features.services.names import CatalogReader
+
+    get_catalog(node.mesh).set_balancing(False)
+    async with CatalogReader(node.mesh):
+        await asyncio.Event().wait()
 
 
 async def _wait_for_declaration(node: Node) -> None:

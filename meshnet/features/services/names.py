@@ -32,13 +32,13 @@ class Names(names.Names):
 
     async def __aenter__(self) -> Self:
         async with contextlib.AsyncExitStack() as stack:
-            await stack.enter_async_context(_CatalogReader(self.mesh))
+            await stack.enter_async_context(CatalogReader(self.mesh))
             await super().__aenter__()
             self._stack.push_async_exit(stack.pop_all())
         return self
 
 
-class _CatalogReader:
+class CatalogReader:
     """Fills the catalog of a mesh that has no `Services`. It writes nothing to the mesh."""
 
     def __init__(self, mesh: Mesh) -> None:
