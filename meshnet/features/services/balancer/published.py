@@ -128,19 +128,17 @@ async def find_policy_troubles(
         accepts_hosts = any([(await policy.judge("ingress", s, *end)).is_allowed for s in sources])
         name = f"{port.host_port}/{port.protocol}"
         clients = f"outside clients of the published port {name} of the service {service}"
-        if accepts_hosts and not (await policy.judge("ingress", _OUTSIDER, *end)).is_allowed:
-            id_ = "service-policy-bypassed"
-            text = f"{clients} reach {target.backend.name} despite its policy, which accepts hosts"
-            remedy = "stop publishing it, or remove the rule that accepts hosts"
-        elif not accepts_hosts and not prefers_local:
-            id_ = "service-policy-refuses"
-            text = f"the policy of {target.backend.name} refuses {clients} on other hosts"
-            remedy = "use --prefer-local, and send clients only to hosts that have a backend"
-        else:
-            continue
+        about = f"{service} {name}"
         advice = (
             "Other hosts masquerade such clients, so a policy cannot tell them from those hosts. "
-            f"If port {number} is public, accept it from 0.0.0.0/0. Otherwise, {remedy}."
+            f"If port {number} is public, accept it from 0.0.0.0/0. Otherwise, "
         )
-        troubles.append(Trouble(id_, text, f"{service} {name}", advice))
+        if accepts_hosts and not (await policy.judge("ingress", _OUTSIDER, *end)).is_allowed:
+            text = f"{clients} reach {target.backend.name} despite its policy, which accepts hosts"
+            advice += "stop publishing it, or remove the rule that accepts hosts."
+            troubles.append(Trouble("service-policy-bypassed", text, about, advice))
+        elif not accepts_hosts and not prefers_local:
+            text = f"the policy of {target.backend.name} refuses {clients} on other hosts"
+            advice += "use --prefer-local, and send clients only to hosts that have a backend."
+            troubles.append(Trouble("service-policy-refuses", text, about, advice))
     return troubles
