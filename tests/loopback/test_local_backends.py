@@ -309,3 +309,33 @@ def test_full_record_keeps_its_names_and_its_oldest_memberships():
             assert one.endpoints.table.get(one.mesh.name, "a").names == ("web", *names)
 
     asyncio.run(test())
+
+
+def test_service_returns_with_its_vip_when_a_takeover_is_removed():
+    async def test():
+        async with host("one") as one, host("two", one) as two:
+            await put(one, "a", since=1, name="web", ports="80:1")
+            await until(lambda: get_targets(two) == [1])
+            vips = (await two.create("web", "80:2")).vips
+            await put(two, "b", since=2, name="web", ports="80:1")
+            await wait_states(one, a="ready", b="ready")
+            await until(lambda: list_troubles(one) and list_troubles(two))
+            await two.remove("web")
+            await until(lambda: get_targets(one) == get_targets(two) == [1])
+            assert one.find("web").vips == two.find("web").vips == vips
+
+    asyncio.run(test())
+
+
+def test_takeover_that_would_drop_the_declaring_containers_is_refused():
+    async def test():
+        async with host("one") as one:
+            await put(one, "a", name="front", ports="80")
+            await until(lambda: one.directory.services)
+            with pytest.raises(ValueError, match="--select") as refusal:
+                await one.create("front", "80")
+            await one.create("front", "80", select=str(refusal.value).split()[-1])
+            await until(lambda: [each.ports for each in one.list_backends("front")] == [()])
+            assert not list_troubles(one)
+
+    asyncio.run(test())

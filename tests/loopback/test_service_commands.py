@@ -274,7 +274,10 @@ def test_a_declared_service_can_be_tested_and_taken_over_but_not_removed(with_si
 
         error = await site.refuse("service rm web.shop")
         assert (error.code, "web-h2 on h2" in str(error)) == ("conflict", True)
-        taken = await site.read("service create web.shop --port 80")
+        takeover = "service create web.shop --port 80"
+        assert "--select" in str(await site.refuse(takeover))
+        taken = await site.read(f"{takeover} --select meshnet.service.name=web")
+        assert taken["selected"] == 2
         assert (taken["is_new"], taken["service"]["is_declared"]) == (False, False)
         assert vip in taken["service"]["addresses"]
         removal = await site.read("service rm web.shop")

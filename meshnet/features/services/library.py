@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from typing import Self
 
+from meshnet.features.attach.labels import DECLARATION_PREFIX
 from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.service_lookup import match_services
@@ -100,7 +101,21 @@ class Services:
         VIP, so an ``address`` that does not match it is refused.
         """
         await self._registry.wait_synced(force=force)
+        if not definition.is_declared and not definition.selector:
+            self._check_takeover(id_)
         return await self._registry.put(id_, definition, address)
+
+    def _check_takeover(self, id_: ServiceId) -> None:
+        """Raise ValueError if selecting by name would drop a container that declares a service."""
+        for each in self.directory.list_backends(id_):
+            entry = self.endpoints.table.get(each.host, each.id) if each.ports else None
+            if entry is not None and id_.name not in map(str.lower, entry.names):
+                key, labels = f"{DECLARATION_PREFIX}name", dict(entry.labels)
+                selector = f"{key}={labels[key]}" if labels.get(key) else f"service={id_.name}"
+                raise ValueError(
+                    f"{id_} would lose {each.name}, which declares it by labels but is not named "
+                    f"{id_.name}: add --select {selector}"
+                )
 
     async def remove(self, service: ServiceId | str, *, force: bool = False) -> bool:
         """Remove a service, given by id or as for `find`. Return False if it does not exist."""

@@ -21,6 +21,8 @@ from meshnet.troubles import Trouble
 _CONFLICT_GRACE_S = 300.0
 # Covers a node's first sync, and a request for address space.
 _ERROR_GRACE_S = 15.0
+# When a command's service is removed, all declaring containers are announced within this time.
+_ELECTION_S = 1.0
 _ERRORS = (ValueError, TimeoutError, MeshError)
 
 
@@ -37,6 +39,8 @@ class Declarer:
         """The services that have a task."""
         self._vacant: set[ServiceId] = set()
         """The services that are waiting to expire, as they have no container."""
+        self._returning: dict[ServiceId, tuple[Address, float]] = {}
+        """The VIP of each removed service of a command, and the end of the wait for other hosts."""
         self._troubles: dict[ServiceId, Trouble] = {}
 
     def update(self, id_: ServiceId, *, is_commanded: bool) -> None:
@@ -47,6 +51,10 @@ class Declarer:
             self._wakeups[id_] = asyncio.Event()
             self._tasks.spawn(self._follow(id_))
         self._wakeups[id_].set()
+
+    def expect_return(self, id_: ServiceId, vip: Address) -> None:
+        """Note the removal of a command's service that local containers declare."""
+        self._returning[id_] = vip, clock.now() + _ELECTION_S
 
     async def declare_early(self, declaration: Declaration, subnet: Network | None) -> None:
         """Create the service of a container that has yet to start, which retries on a failure."""
@@ -63,6 +71,8 @@ class Declarer:
         wakeup = self._wakeups[id_]
         try:
             while True:
+                if id_ in self._returning:
+                    await asyncio.sleep(self._returning[id_][1] - clock.now())
                 wakeup.clear()
                 candidates = await self._list_candidates(id_)
                 if candidates and id_ in self._vacant:
@@ -110,7 +120,8 @@ class Declarer:
             elif id_ in self._services.directory.services:
                 await self._services.put(id_, own.definition)
             else:
-                await self._create(id_, own, plan.former_vip)
+                former_vip = self._returning[id_][0] if id_ in self._returning else plan.former_vip
+                await self._create(id_, own, former_vip)
         except _ERRORS as error:
             if plan.candidate is not None:
                 text = f"cannot write the service {id_} that labels declare: {reason_of(error)}"
@@ -147,6 +158,7 @@ class Declarer:
 
     def _settle(self, id_: ServiceId, candidates: list[Candidate]) -> None:
         self._vacant.discard(id_)
+        self._returning.pop(id_, None)
         self._troubles.pop(id_, None)
         reachable = [each for each in candidates if each.is_reachable]
         newest = max(reachable, default=None)

@@ -35,6 +35,7 @@ from meshnet.features.services.backends.readiness import (
 )
 from meshnet.features.services.backends.store import ServiceStore
 from meshnet.features.services.model import READY, Definition, ServiceId
+from meshnet.ids import Address
 from meshnet.troubles import Trouble
 
 # The status of a bridge port that the node has not read yet.
@@ -165,11 +166,17 @@ class LocalBackends:
 
     async def _follow_services(self) -> None:
         services = self._services.directory.services
+        commanded_vips: dict[ServiceId, Address] = {}
         async for ids in self._services.changes():
             async for id_ in iter_cooperatively(ids):
                 service = services.get(id_)
                 is_commanded = service is not None and not service.definition.is_declared
                 self._put_definition(id_, service.definition if service and is_commanded else None)
+                former_vip = commanded_vips.pop(id_, None)
+                if service is not None and is_commanded and service.vips:
+                    commanded_vips[id_] = service.vips[0]
+                elif service is None and former_vip is not None and id_ in self._declaring:
+                    self._declarer.expect_return(id_, former_vip)
                 self._declarer.update(id_, is_commanded=is_commanded)
             if self._matcher.label_keys.keys() != self.label_keys:
                 self.label_keys = frozenset(self._matcher.label_keys)
