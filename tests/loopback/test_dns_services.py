@@ -60,12 +60,14 @@ def test_library_and_api_follow_a_service_and_the_ability_to_balance():
             vip, twin = vips = list(services.find("web.shop").advertised)
             served, omitted = (dict.fromkeys(map(str, vips), each) for each in ("ok", "omitted"))
             backends = {str(ONE): "ok", str(TWO): "omitted"}
-            assert one.names.lookup("web") == one.names.lookup("web", project="shop") == vips
+            assert one.names.lookup("web") == one.names.lookup("web", project="shop") == [vip]
             assert one.names.names_of(twin) == ["web.shop"]
             assert await look_up(str(vip)) == {str(vip): "ok"}
             assert await look_up("tasks.web") == await look_up("tasks.web.shop") == backends
             assert await look_up("192-168-1-1.tasks.web") == {str(ONE): "ok"}
-            assert await list_vips() == await look_up("web.shop") == served
+            assert await list_vips() == served
+            # No backend has an IPv6 address.
+            assert await look_up("web.shop") == served | {str(twin): "omitted"}
             get_catalog(one.mesh).set_balancing(False)
             await until(lambda: one.names.lookup("web") == [ONE])
             assert await look_up("web") == backends | omitted

@@ -20,6 +20,7 @@ from meshnet.errors import ApiError
 from meshnet.features import attach, dns, endpoints, ipam, policy, services
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
 from meshnet.features.services import hosts, syntax
 from meshnet.features.services.balancer.balancer import Balancer
 from meshnet.ids import ENFORCES_POLICY, SERVICES, SUPPORTS_SERVICES
@@ -27,6 +28,7 @@ from meshnet.node.api.server import ApiServer
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.core import STATE_DIR
 from meshnet.settings.setting import Settings
+from meshnet.troubles import Trouble
 from support.served import leave_stub, reload_stub
 
 FEATURES = [each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach)]
@@ -192,6 +194,69 @@ def test_create_is_idempotent_and_reports_changes_and_warnings(with_site, monkey
         assert (await site.read("service rm web"))["removed"] == ["web"]
         assert (await site.refuse("service rm web")).code == "not_found"
         assert (await site.read("service show web"))["service"]["project"] == "shop"
+
+    with_site(test)
+
+
+def test_create_and_show_print_the_dns_name_and_note_that_docker_shadows_it(with_site):
+    async def test(site):
+        async def show(name, backends):
+            await site.wait_for(
+                f"service show {name}", lambda r: r["service"]["backends"] == backends
+            )
+            return (await site.run("service show", name)).stdout
+
+        scope = {"project": "shop", "network": "front"}
+        await site.add("h2", "process", "web", **scope)
+        await site.add("h2", f"{DOCKER_PREFIX}1", "other", labels={"app": "api"}, **scope)
+        created = await site.run("service create web.shop.front --port 80")
+        assert "web.shop.mesh.internal" in created.stdout
+        await site.read("service create api --port 80 --select app=api")
+        assert "ndots:1" not in await show("web", 1) + await show("api", 1)
+
+        await site.add("h2", f"{DOCKER_PREFIX}2", "Web", **scope)
+        shown = await show("web", 2)
+        assert "web.shop.mesh.internal" in shown
+        assert "ndots:1" in shown
+        await site.add("h2", "namesake", "web", project="shop", network="back")
+        assert (await site.read("service show web"))["dns_name"] == "web.shop.front.mesh.internal"
+
+    with_site(test)
+
+
+def test_a_qualifier_is_a_network_unless_it_is_a_project_and_unknown_scopes_are_named(with_site):
+    async def test(site):
+        await site.add("h2", "cli", network="mesh")
+        await site.add("h2", "db", project="shop", network="shop")
+        for arguments, scope in {
+            "cli.mesh": ("", "mesh"),
+            "db.shop": ("shop", ""),
+            "db.later": ("later", ""),
+            "db --project mesh": ("mesh", ""),
+        }.items():
+            service = (await site.read(f"service create {arguments} --port 80"))["service"]
+            assert (service["project"], service["network"]) == scope
+        vip = service["addresses"][0]
+        assert "the service db.mesh" in str(
+            await site.refuse("service create y --port 80 --address", vip)
+        )
+        mistyped = await site.read("service create x --port 80 --project shop --network mseh")
+        assert "network mseh" in mistyped["warnings"][0]
+        assert "project shop" not in mistyped["warnings"][0]
+        assert "shpo" in (await site.run("service ls --project shpo")).stdout
+
+    with_site(test)
+
+
+def test_create_and_show_name_the_host_that_does_not_publish_a_port(with_site, monkeypatch):
+    async def test(site):
+        h2 = site.nodes["h2"].shared(services.provide_balancer)
+        taken = Trouble("service-port-taken", "this host does not publish 9000", "web 9000/tcp")
+        monkeypatch.setattr(Balancer, "troubles", lambda self: [taken] * (self is h2.running))
+        await site.add("h2", "web")
+        for command in ("create web --port 80 --publish 9000:80", "show web"):
+            warnings = (await site.read(f"service {command}"))["warnings"]
+            assert "host h2: it does not publish 9000" in warnings
 
     with_site(test)
 

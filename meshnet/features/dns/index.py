@@ -183,7 +183,7 @@ class NameIndex:
             backends = self._select_backends(services)
             others = self._select([each for each in records if each not in services])
             return Resolution([*records, *backends.records], [*backends.answers, *others.answers])
-        answers = [(r, a) for r in records for a in r.addresses if self.get_state(r, a) == "ok"]
+        answers = [(r, a) for r in records for a in self._list_served(r)]
         if len(records) > 1 and answers:
             if not self._merges_hosts and any(r.kind not in (HOST, ADDED) for r, _ in answers):
                 answers = [each for each in answers if each[0].kind != HOST]
@@ -234,6 +234,8 @@ class NameIndex:
         return [each for each in ready if each.host not in self._restarting] or ready
 
     def _list_served(self, record: NameRecord) -> tuple[bytes, ...]:
+        if record.kind == SERVICE:
+            return self._services.list_vips(record)
         return tuple(each for each in record.addresses if self.get_state(record, each) == "ok")
 
     def _iter_targets(self, service: NameRecord, derived: DerivedName) -> Iterator[Target]:
@@ -241,7 +243,7 @@ class NameIndex:
         name = split_labels(qualified) if is_valid_name(qualified) else derived.service
         if self._is_balanced(service) and not derived.is_tasks:
             for _, port, _ in filter(derived.matches, service.ports):
-                yield Target(port, name, service.addresses)
+                yield Target(port, name, self._list_served(service))
             return
         offered = {each[:2] for each in service.ports}
         for backend in self._list_eligible(service):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -106,6 +107,8 @@ class ServiceTable:
         self._by_name: dict[Labels, dict[tuple[str, str], NameRecord]] = {}
         """The services by name, and then by project and network."""
         self._members: dict[str, list[NameRecord]] = {}
+        self._address_counts: Counter[tuple[str, int]] = Counter()
+        """The number of the members' addresses, by the service's key and the address length."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ServiceTable) and vars(self) == vars(other)
@@ -118,6 +121,7 @@ class ServiceTable:
             by_scope[record.project, record.network] = record
         for key in _get_live_memberships(record):
             self._members.setdefault(key, []).append(record)
+        self._address_counts.update(_iter_address_keys(record))
 
     def remove(self, removed: Collection[NameRecord]) -> None:
         """Undo `add` for each of the records."""
@@ -128,6 +132,19 @@ class ServiceTable:
                 del self._by_name[name]
         keys = {key for each in removed for key in _get_live_memberships(each)}
         remove_records(self._members, keys, set(map(id, removed)))
+        for counted in (key for each in removed for key in _iter_address_keys(each)):
+            self._address_counts[counted] -= 1
+            if not self._address_counts[counted]:
+                del self._address_counts[counted]
+
+    def list_vips(self, service: NameRecord) -> tuple[bytes, ...]:
+        """Return the VIPs of the IP versions that the members have, or all without any member.
+
+        The members' states are irrelevant, so that a failing health check never changes the answer.
+        """
+        if service.key not in self._members:
+            return service.addresses
+        return tuple(a for a in service.addresses if (service.key, len(a)) in self._address_counts)
 
     def list_members(self, service: NameRecord) -> Sequence[NameRecord]:
         """Return the containers that a service selects, whatever their state."""
@@ -175,6 +192,10 @@ def _select_closest(services: Collection[NameRecord], scope: Scope) -> list[Name
     return [
         s for s in services if s.project not in alike or bool(s.network) == bool(scope.networks)
     ]
+
+
+def _iter_address_keys(record: NameRecord) -> Iterator[tuple[str, int]]:
+    return ((key, len(address)) for key in record.memberships for address in record.addresses)
 
 
 def _get_live_memberships(record: NameRecord) -> Iterable[str]:

@@ -38,7 +38,7 @@ from meshnet.features.ipam.messages import (
 )
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.ownership import Ownership
-from meshnet.features.ipam.reserved_ids import is_service
+from meshnet.features.ipam.reserved_ids import describe_holder, is_service
 from meshnet.ids import Address, Network, PeerName
 from meshnet.values import Value
 
@@ -183,7 +183,7 @@ class Allocator:
         # Equal ids on two hosts are two users, except that a service is the same on all hosts.
         is_remote = self.uses.find(address) is None
         if holder != id_ or (is_remote and not is_service(id_)):
-            raise AddressInUse(f"{address} is in use by {holder}")
+            raise AddressInUse(f"{address} is in use by {describe_holder(holder)}")
         return True
 
     def adopt(self, use: Use) -> None:

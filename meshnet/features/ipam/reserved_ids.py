@@ -28,3 +28,11 @@ def is_service(id_: str) -> bool:
 def is_reserved(id_: str) -> bool:
     is_port = id_.startswith((PORT_ID_PREFIX, OBSERVED_PREFIX))
     return id_ in (HOST, STATIC) or is_port or is_service(id_)
+
+
+def describe_holder(id_: str) -> str:
+    """Return an allocation's id for a message, or for a VIP, its service's qualified name."""
+    if not is_service(id_):
+        return id_
+    scoped = id_.removeprefix(SERVICE_PREFIX).split("/")
+    return f"the service {'.'.join(filter(None, reversed(scoped)))}"

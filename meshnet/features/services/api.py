@@ -159,9 +159,15 @@ async def _show(node: Node, request: Request) -> reports.DetailReport:
         warnings.append(
             f"this host cannot balance, and answers DNS with the backends: {balancer.error}"
         )
-    containers = await listing.list_containers(directory, services.endpoints, service, networks)
+    endpoints = services.endpoints
+    if service.definition.published:  # Only each host knows whether it could publish the ports.
+        warnings += await hosts.check_hosts(node, endpoints.table, service)
+    containers = await listing.list_containers(directory, endpoints, service, networks)
     return {
         "service": listing.describe_service(directory, service),
+        "dns_name": await listing.build_dns_name(endpoints, service, node.settings[DOMAIN]),
+        "domain": node.settings[DOMAIN],
+        "is_shadowed_by_docker": await listing.is_shadowed_by_docker(directory, endpoints, id_),
         "containers": containers,
         "warnings": warnings,
     }
@@ -178,15 +184,14 @@ async def _create(node: Node, request: Request) -> reports.CreationReport:
         prefer_local=body.prefer_local,
         publish=body.publish,
     )
-    address, previous = syntax.parse_vip(body.address), None
+    address = syntax.parse_vip(body.address)
     host_ports.check_node_ports(node, definition.published)
     if definition.published:
         await asyncio.to_thread(host_ports.check_listeners, definition.published)
     # An invalid request must not start the feature.
-    if (services := await _open_if_used(node)) is not None:
-        id_ = _find_existing(node, body, id_)
-        previous = services.directory.services.get(id_)
-    services = services or await _open(node)
+    services = await _open(node)
+    id_ = await _resolve_scope(node, services, body, id_)
+    previous = services.directory.services.get(id_)
     service = await services.put(id_, definition, address, force=body.force)
     unbalanced = await hosts.check_hosts(node, services.endpoints.table, service)
     selected, warnings = await listing.explain_selection(services.endpoints, service)
@@ -200,6 +205,9 @@ async def _create(node: Node, request: Request) -> reports.CreationReport:
     before = listing.describe_service(services.directory, previous) if previous else after
     return {
         "service": after,
+        "dns_name": await listing.build_dns_name(
+            services.endpoints, service, node.settings[DOMAIN]
+        ),
         "is_new": previous is None,
         "changes": listing.list_changes(before, after),
         "selected": selected,
@@ -207,16 +215,25 @@ async def _create(node: Node, request: Request) -> reports.CreationReport:
     }
 
 
-def _find_existing(node: Node, body: _CreateRequest, parsed: ServiceId) -> ServiceId:
-    """Return the service that a qualified name already denotes, or else ``parsed``.
+async def _resolve_scope(
+    node: Node, services: Services, body: _CreateRequest, parsed: ServiceId
+) -> ServiceId:
+    """Return the service that a qualified name already denotes, or else the one to create.
 
     ``web.shop`` thus changes the service that a Compose project has declared on its own network.
+    As in DNS, a single qualifier denotes a network if no project has that name.
     """
     if not parsed.project:
         return parsed
     matches = _match(node, body.name, body.project, body.network)
     same_scope = [each for each in matches if each.project == parsed.project or not each.project]
-    return _choose(body.name, same_scope) if same_scope else parsed
+    if same_scope:
+        return _choose(body.name, same_scope)
+    if body.project or parsed.network:
+        return parsed
+    projects, networks = await listing.collect_scopes(services.endpoints)
+    is_network = parsed.project in networks - projects
+    return ServiceId(parsed.name, network=parsed.project) if is_network else parsed
 
 
 async def _remove(node: Node, request: Request) -> reports.RemovalReport:

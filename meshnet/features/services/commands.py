@@ -94,7 +94,8 @@ def service() -> None:
 def create(client: Client, as_json: bool, **options: Any) -> None:
     """Create a service for the whole mesh, or replace its options.
 
-    The VIP of an existing service stays. NAME is one DNS label, or NAME.PROJECT[.NETWORK].
+    The VIP of an existing service stays. NAME is one DNS label, or NAME.PROJECT[.NETWORK],
+    or NAME.NETWORK.
     """
     _post(client, "create", options, as_json, rendering.format_creation)
 
@@ -108,7 +109,7 @@ def list_services(client: Client, as_json: bool, watch_s: float | None, **scope:
 
     def fetch() -> object:
         rows = client.call("GET", "/v1/services", scope)["services"]
-        return rows if as_json else rendering.render_services(rows)
+        return rows if as_json else rendering.render_services(rows, **scope)
 
     show(fetch, as_json, watch_s)
 

@@ -78,6 +78,7 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
     else:
         taken = (each for each in balancer.troubles() if each.id == "service-port-taken")
         warning = next((each.text for each in taken if each.concerns(str(id_))), "")
+        warning = warning.replace("this host", "it", 1)  # Another host prints the warning.
     published = known.definition.published if known is not None else ()
     own = [str(each.address) for each in published if each.address and _is_local(each.address)]
     return json.dumps({"warning": warning, "addresses": own}).encode()

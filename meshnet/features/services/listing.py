@@ -9,8 +9,11 @@ from itertools import product
 
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.features.attach.labels import find_project
+from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.service_lookup import match_services
+from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
 from meshnet.features.policy.model import NAME
 from meshnet.features.services import model, reports, syntax
 from meshnet.features.services.backends.labels import parse_declaration
@@ -45,6 +48,36 @@ def describe_service(directory: Directory, service: Service) -> ServiceReport:
         "backends": sum(counts.values()),
         "ready": counts.get(model.READY, 0),
     }
+
+
+async def build_dns_name(endpoints: Endpoints, service: Service, domain: str) -> str:
+    """Return a service's FQDN, without the network if the project alone identifies the service."""
+    id_ = service.id
+    if id_.project and id_.network:
+        short = f"{id_.name}.{id_.project}"
+        is_unique = match_services(get_catalog(endpoints.mesh).services, short) == [id_.key]
+        namesakes = [entry async for _, entry in _iter_candidates(endpoints, service)]
+        networks = {e.network.lower() for e in namesakes if _get_project(e) == id_.project}
+        if is_unique and networks <= {id_.network}:
+            return f"{short}.{domain}"
+    return f"{id_}.{domain}"
+
+
+async def is_shadowed_by_docker(directory: Directory, endpoints: Endpoints, id_: ServiceId) -> bool:
+    """Return True if a backend on a Docker network has the service's name as one of its own."""
+    async for backend in iter_cooperatively(directory.list_backends(id_)):
+        is_docker = backend.id.startswith(DOCKER_PREFIX)
+        entry = endpoints.table.get(backend.host, backend.id) if is_docker else None
+        if entry is not None and id_.name in map(str.lower, (*entry.names, entry.hostname)):
+            return True
+    return False
+
+
+async def collect_scopes(endpoints: Endpoints) -> tuple[set[str], set[str]]:
+    """Return the projects and the networks of the mesh's containers."""
+    entries = iter_cooperatively(endpoints.listed())
+    scopes = {(_get_project(entry), entry.network.lower()) async for _, entry in entries}
+    return {project for project, _ in scopes}, {network for _, network in scopes}
 
 
 async def list_containers(
@@ -103,6 +136,11 @@ async def explain_selection(endpoints: Endpoints, service: Service) -> tuple[int
     if count := sum(each.state in (reports.PENDING, model.UNREACHABLE) for each, _ in candidates):
         return count, []
     text = "no container is selected, so connections are refused until one is"
+    known_projects, known_networks = await collect_scopes(endpoints)
+    if service.id.project not in {"", *known_projects}:
+        text += f"; no container is in the project {service.id.project}"
+    if service.id.network not in {"", *known_networks}:
+        text += f"; no container is on the network {service.id.network}"
     projects = {_get_project(e) for each, e in candidates if each.state == reports.OTHER_SCOPE}
     if others := sorted(projects - {"", service.id.project}):
         options = " or ".join(f"--project {each}" for each in others[:_MAX_NAMED])

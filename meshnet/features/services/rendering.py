@@ -14,10 +14,14 @@ from meshnet.features.services.reports import ContainerReport, ServiceReport
 from meshnet.wire.cursor import sanitise
 
 
-def render_services(rows: Sequence[ServiceReport]) -> Listing | str:
-    """Render the `meshnet service ls` table."""
+def render_services(
+    rows: Sequence[ServiceReport], project: str | None = None, network: str | None = None
+) -> Listing | str:
+    """Render the `meshnet service ls` table of the services in a project and on a network."""
     if not rows:
-        return "No services."
+        scope = f" in the project {project}" if project else ""
+        scope += f" on the network {network}" if network else ""
+        return sanitise(f"No services{scope}.")
     table = Listing("NAME", "VIP", "READY", "PORTS", "OPTIONS")
     for row in rows:
         ready = Text(f"{row['ready']}/{row['backends']}", "" if row["ready"] else "bold red")
@@ -57,6 +61,7 @@ def render_detail(report: reports.DetailReport) -> Group:
     balancing += ["local backends first"] if service["prefer_local"] else []
     rows = {
         "Name": service["qualified_name"],
+        "DNS name": report["dns_name"],
         "VIP": ", ".join(service["addresses"]) or "none; see `meshnet status`",
         "Ports": ", ".join(service["ports"]),
         "Published": ", ".join(service["publish"]),
@@ -68,10 +73,21 @@ def render_detail(report: reports.DetailReport) -> Group:
     for title, text in rows.items():
         if text:
             add_row(table, title, sanitise(text))
+    if report["is_shadowed_by_docker"]:
+        add_row(table, "Note", sanitise(_describe_shadowing(report)))
     for warning in report["warnings"]:
         add_row(table, "Warning", Text(sanitise(warning), "bold red"))
     containers = report["containers"]
     return Group(table, "", _render_containers(containers)) if containers else Group(table)
+
+
+def _describe_shadowing(report: reports.DetailReport) -> str:
+    service, dns_name = report["service"], report["dns_name"]
+    return (
+        f"On a host that has a backend, Docker resolves the short name {service['name']} to that "
+        f"container, which bypasses the VIP. Use {dns_name}, or start the clients with "
+        f"`--dns-search {report['domain']} --dns-opt ndots:1` (in Compose, dns_search and dns_opt)."
+    )
 
 
 def _describe_selection(service: ServiceReport) -> str:
@@ -101,11 +117,12 @@ def _render_containers(rows: Sequence[ContainerReport]) -> Listing:
 
 
 def format_creation(report: reports.CreationReport) -> list[str]:
-    """Format a service's name and VIP, what has changed, and how many containers it selects."""
+    """Format a service's names and VIP, what has changed, and how many containers it selects."""
     service, count = report["service"], report["selected"]
     outcome = "created" if report["is_new"] else "changed" if report["changes"] else "unchanged"
     selected = f"{count} container{'' if count == 1 else 's'} selected"
     lines = [f"{service['qualified_name']} {_get_vip(service)} {outcome}; {selected}"]
+    lines.append(f"  DNS name: {report['dns_name']}")
     for change in report["changes"]:
         if change["option"] == "is_declared":
             lines.append("  labels no longer define it")

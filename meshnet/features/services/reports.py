@@ -19,7 +19,7 @@ class ServiceReport(TypedDict):
     network: str
     qualified_name: str
     addresses: list[str]
-    """All VIPs and their IPv6 twins. DNS answers with the first of each IP version."""
+    """All VIPs and their IPv6 twins. DNS answers with the first of each IP version in use."""
     ports: list[str]
     select: list[str]
     check: str
@@ -53,6 +53,11 @@ class DetailReport(TypedDict):
     """The result of ``GET /v1/services/show``."""
 
     service: ServiceReport
+    dns_name: str
+    """The fully qualified name that clients should use."""
+    domain: str
+    is_shadowed_by_docker: bool
+    """True if Docker's embedded DNS server answers the short name with backends of its host."""
     containers: list[ContainerReport]
     warnings: list[str]
 
@@ -69,6 +74,7 @@ class CreationReport(TypedDict):
     """The result of ``POST /v1/services/create``. ``selected`` counts the matching containers."""
 
     service: ServiceReport
+    dns_name: str
     is_new: bool
     changes: list[ChangeReport]
     selected: int

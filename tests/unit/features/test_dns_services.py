@@ -63,7 +63,7 @@ def server():
         service("//web", 200, "10.32.1.201", twins=["fd00::200"]),
         container("web", 1, "//web"),
         container("other", 2, "//web", ports=[[False, 80, 9090], [False, 81, 81]]),
-        container("web", 3, "//web", is_ready=False),
+        build_entry("web", "10.32.0.3", "fd00::3", memberships=[["//web", False, []]]),
         container("web", 4),
     )
 
@@ -75,6 +75,34 @@ def test_name_gives_only_the_advertised_vips_even_without_backends(server):
         assert server.read("web", "MX") == []
         server.apply("reachable", [])
     assert server.resolve("tasks.web") is None
+
+
+@pytest.mark.parametrize(
+    ("backends", "types"),
+    [
+        ([], {"A", "AAAA"}),
+        (["10.32.0.1"], {"A"}),
+        (["fd00::1"], {"AAAA"}),
+        (["10.32.0.1", "fd00::1"], {"A", "AAAA"}),
+    ],
+)
+def test_name_gives_nodata_for_an_ip_version_that_no_backend_has(backends, types):
+    server = Server(service("//web", 200, twins=["fd00::200"]))
+    entries = {
+        each: build_entry("x", each, memberships=[["//web", False, []]]) for each in backends
+    }
+    server.apply("listed", ["two", entries])  # That host is unreachable.
+    for type_, vip in {"A": "10.32.1.200", "AAAA": "fd00::200"}.items():
+        assert server.read("web", type_) == ([vip] if type_ in types else [])
+    assert {each.rdtype.name for each in server.ask("web", "SRV").additional} == types
+    server.apply("listed", ["two", dict.fromkeys(entries)])
+    assert (server.resolve("web"), server.read("web", "AAAA")) == ([200], ["fd00::200"])
+
+
+def test_name_exists_even_if_no_vip_has_the_ip_version_of_the_backends():
+    backend = build_entry("x", "fd00::1", memberships=[["//web", True, []]])
+    server = Server(service("//web", 200), backend)
+    assert server.read("web") == server.read("web", "AAAA") == []
 
 
 def test_containers_regain_the_name_of_a_removed_service(server):
