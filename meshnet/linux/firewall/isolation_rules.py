@@ -82,6 +82,15 @@ chain fragments {{
   iifname "{interface}" ip frag-off & 0x3fff != 0 {from_overlay} {to_overlay} goto bridged_fragments
 }}
 """
+# A promiscuous bridge clears the conntrack state of the multicast packets that it passes up
+# (br_nf_local_in in Linux). ufw and firewalld would drop them as invalid, and containers could not
+# resolve the host's address. Conntrack itself leaves neighbour discovery untracked.
+_NEIGHBOUR_DISCOVERY = """
+chain neighbour_discovery {{
+  type filter hook input priority raw;
+  iifname "{interface}" icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} notrack
+}}
+"""
 # The chain runs after source NAT, so that it also accepts what the operator's own rules translate.
 # A wide exposed network, such as 172.16.0.0/12, does not open the container bridges inside it.
 _OUTBOUND = """
@@ -218,6 +227,8 @@ def build_isolation_tables(
                 template += _OVERSIZED_FRAGMENTS
             elif not boundary.tracks_fragments:
                 template += _BRIDGED_FRAGMENTS
+        if version == 6 and host.overlay.kind == "bridge" and boundary.filters_bridge:
+            template += _NEIGHBOUR_DISCOVERY
         scopes = {"inbound_scope": fields["to_overlay"], "outbound_scope": fields["from_overlay"]}
         if boundary.covers_transit:
             scopes = dict.fromkeys(scopes, "")
