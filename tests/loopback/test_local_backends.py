@@ -226,7 +226,8 @@ def test_drain_by_a_prefix_of_the_id_covers_all_records_of_the_container():
             for text in ("0", "", "9"):
                 with pytest.raises(ValueError, match="container"):
                     await one.drain(text)
-            for text in ("01", "0123456789ab" + "c" * 52, "b"):
+            await one.endpoints.put(one.endpoints.get("a").replaced(names=("a", "web", "0f")))
+            for text in ("01", "0f", "0123456789ab" + "c" * 52, "b"):
                 await one.drain(text)
                 await wait_states(one, a="draining", b="draining", c="ready")
                 await one.drain(text, undo=True)

@@ -22,7 +22,7 @@ _MAX_SHOWN_CHARACTERS = 80
 def find_records(endpoints: Endpoints, text: str) -> list[Entry]:
     """Return all records of the local container that ``text`` names. Raises ValueError.
 
-    As in Docker, an id precedes a name, and a name precedes an id's prefix. An alias comes last.
+    An id precedes a name, then an alias, and last an id's prefix, as an alias may be hexadecimal.
     """
     containers: dict[str, list[Entry]] = {}
     runtime_ids = set()
@@ -37,8 +37,8 @@ def find_records(endpoints: Endpoints, text: str) -> list[Entry]:
         return (
             name in (key, entry.id, entry.id.removeprefix(PORT_ID_PREFIX)),
             name in entry.names[:1],
-            key in runtime_ids and key.startswith(name[:SHORT_ID_CHARACTERS]),
             name.lower() in map(str.lower, entry.names),
+            key in runtime_ids and key.startswith(name[:SHORT_ID_CHARACTERS]),
         )
 
     ranks = {
