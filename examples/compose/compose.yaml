@@ -1,11 +1,14 @@
 # A shop over several hosts. Every host runs this same file; see docs/guides/compose.md.
-# The project is the DNS scope: within it, web.mesh.internal means its own replicas.
+# The project is the DNS scope: within it, web.mesh.internal means its own service.
 name: ${COMPOSE_PROJECT_NAME:-shop}
 
 x-mesh: &mesh
   networks: [mesh]
   dns: 169.254.32.53 # meshnet's DNS server, on every host.
-  dns_opt: ["attempts:5"] # Retransmit queries more often while a node restarts.
+  dns_search: mesh.internal
+  dns_opt:
+    - ndots:1 # Resolve a short name such as `web` in the mesh, not to this host's replicas.
+    - attempts:5 # Retransmit queries more often while a node restarts.
   restart: always
 
 services:
@@ -27,7 +30,10 @@ services:
       CACHE_HOST: cache.${COMPOSE_PROJECT_NAME}.mesh.internal
     deploy:
       replicas: 2
-    # DNS omits a replica until this check passes, and again when it fails.
+    # This label declares the service `web`: one virtual IP for the replicas of all hosts.
+    labels:
+      meshnet.service.ports: "8000"
+    # A replica receives connections only while Docker reports it as healthy.
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:8000/health"]
       interval: 2s

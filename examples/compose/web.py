@@ -7,11 +7,8 @@ import socket
 import sys
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 
 DATABASE, CACHE = (os.environ["DB_HOST"], 6379), (os.environ["CACHE_HOST"], 11211)
-DRAIN = Path("/drain")
-"""While this file exists, the health check fails, which removes the replica from DNS."""
 
 
 def call(server: tuple[str, int], request: str) -> str:
@@ -28,7 +25,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Respond with the name of this replica and the number of visits."""
         if self.path == "/health":
-            self._respond(HTTPStatus.SERVICE_UNAVAILABLE if DRAIN.exists() else HTTPStatus.OK, {})
+            self._respond(HTTPStatus.OK, {})
             return
         replica = socket.gethostname()
         try:
@@ -48,4 +45,6 @@ class Handler(BaseHTTPRequestHandler):
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # PID 1 has no default handler.
-    ThreadingHTTPServer(("", 8000), Handler).serve_forever()
+    with ThreadingHTTPServer(("", 8000), Handler) as http_server:
+        http_server.daemon_threads = False  # Complete the open requests before exiting.
+        http_server.serve_forever()

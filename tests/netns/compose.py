@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import re
 import shutil
 import threading
 from pathlib import Path
@@ -71,9 +72,16 @@ class ComposeHost(RuntimeHost):
 
     def compose(self, arguments, project="", port=8080):
         """Run Compose in the example's directory, for the example's project or another one."""
+        return self.run_commands(f"docker compose {arguments}", project, port)
+
+    def run_commands(self, script, project="", port=8080):
+        """Run commands of the guide in the example's directory, and return their output."""
+        if self._is_v1:  # It lacks `--wait`, and joins the parts of a name by underscores.
+            script = script.replace(" --wait", "").replace("shop-web-", "shop_web_")
+        script = script.replace("docker compose", self._program)
         project = project or "shop" * self._is_v1
         variables = f"PORT={port}" + f" COMPOSE_PROJECT_NAME={project}" * bool(project)
-        return self.check_output(f"cd {self._project} && {variables} {self._program} {arguments}")
+        return self.check_output(f"set -e; cd {self._project}; export {variables}\n{script}")
 
     def shut_down(self):
         """Stop dockerd and the node, and delete the state that a reboot would lose."""
@@ -91,6 +99,13 @@ class ComposeHost(RuntimeHost):
         labels = {"project": project, "service": service}
         filters = (f"-f label=com.docker.compose.{key}={value}" for key, value in labels.items())
         return self.check_output(f"docker ps -q {' '.join(filters)}").split()
+
+
+def read_guide_commands(heading):
+    """Return the shell blocks in one section of the Compose guide."""
+    guide = (ROOT / "docs/guides/compose.md").read_text()
+    section = guide.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
 
 def visit(namespace, address, port=8080):

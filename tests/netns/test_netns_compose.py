@@ -6,20 +6,20 @@ The tests share one deployment, which release 3f6db9c has started and the fixtur
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import time
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from netns.attaching import Site
-from netns.compose import ComposeHost, Visitor, find_skip_reason, visit
+from netns.compose import ComposeHost, Visitor, find_skip_reason, read_guide_commands, visit
+from netns.docker_cluster import map_concurrently
 from netns.test_netns_install import COMMAND
 from netns.test_netns_upgrade import unpack_previous_release
 from netns.tools import in_namespace, wait_until
+from support.matrix import IS_DEEP, sample
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -28,11 +28,6 @@ pytestmark = [
 
 ADDRESSES = [Underlay.ipv4(number) for number in (1, 2, 3)]
 REPLICAS = 6
-
-
-def on_each(hosts, function):
-    with ThreadPoolExecutor() as pool:
-        return list(pool.map(function, hosts))
 
 
 def start_docker(host):
@@ -82,6 +77,36 @@ def list_replicas(shop):
     return [each for host in shop.hosts for each in host.list_containers("web")]
 
 
+def get_vip(host, project):
+    """Return the IPv4 VIP of a project's service `web`, or None."""
+    rows = host.call_api(f"services?project={project}")["services"]
+    return next((row["addresses"][0] for row in rows if row["name"] == "web"), None)
+
+
+def list_backends(host):
+    """Return the addresses to which a host sends the new connections of the shop's service."""
+    rows = (
+        host.call_api("services/show?name=web.shop")["containers"] if get_vip(host, "shop") else []
+    )
+    return {row["addresses"][0] for row in rows if row["is_used"]}
+
+
+def wait_for_backends(shop, replicas):
+    """Wait until every host sends new connections to exactly these replicas."""
+    inspect = "docker inspect -f '{{.NetworkSettings.Networks.mesh.IPAddress}}'"
+    expected = {
+        host.check_output(f"{inspect} {each}").strip()
+        for host in shop.hosts
+        for each in host.list_containers("web")
+        if each in replicas
+    }
+    wait_until(
+        lambda: all(list_backends(host) == expected for host in shop.hosts),
+        120,
+        f"the backends {expected}",
+    )
+
+
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory):
     with Site(tmp_path_factory.mktemp("c"), 4) as site:
@@ -96,9 +121,9 @@ def shop(tmp_path_factory):
             options = f"--docker --password-file {password} --nickname host-{number}"
             peer = ADDRESSES[0] if number > 1 else ""
             host.check_output(f"{previous} {COMMAND} install {options} {peer}")
-        on_each(hosts, start_docker)
+        map_concurrently(start_docker, hosts)
         hosts[0].compose("--profile data up -d")
-        on_each(hosts[1:], lambda host: host.compose("up -d"))
+        map_concurrently(lambda host: host.compose("up -d"), hosts[1:])
 
         [db] = wait_until(lambda: hosts[0].get_endpoints("db"), 60, "the database's address")
         connections = [
@@ -111,6 +136,7 @@ def shop(tmp_path_factory):
             assert all(map(ping_redis, connections))
             host.check_output(f"{COMMAND} install")
         found = SimpleNamespace(hosts=hosts, client=client, connections=connections)
+        wait_for_backends(found, list_replicas(found))
         for address in ADDRESSES:
             wait_for_replicas(found, address, list_replicas(found))
         yield found
@@ -160,16 +186,14 @@ def test_every_proxy_balances_over_the_replicas_of_all_hosts(shop):
 def test_unhealthy_replica_receives_no_requests_until_it_recovers(shop):
     host = shop.hosts[1]
     replica = host.list_containers("web")[0]
-
-    def count_unhealthy():
-        return [row["health"] for row in shop.hosts[0].get_endpoints("web")].count("unhealthy")
-
     with assert_no_request_fails(shop) as collect:
-        host.check_output(f"docker exec {replica} touch /drain")
-        wait_until(count_unhealthy, 60, "the unhealthy replica in `meshnet ps`")
-        time.sleep(3)  # The TTL is 1 s, and nginx rounds it up.
-        wait_until(lambda: replica not in collect(4 * REPLICAS), 30, "the drained replica")
-        host.check_output(f"docker exec {replica} rm /drain")
+        # The health check runs wget.
+        host.check_output(f"docker exec {replica} ln -sf /usr/bin/false /box/wget")
+        wait_for_backends(shop, set(list_replicas(shop)) - {replica})
+        assert "unhealthy" in [row["health"] for row in shop.hosts[0].get_endpoints("web")]
+        collect()
+        assert replica not in collect(4 * REPLICAS)
+        host.check_output(f"docker exec {replica} ln -sf busybox /box/wget")
         wait_until(lambda: replica in collect(), 60, "the recovered replica")
 
 
@@ -185,6 +209,9 @@ def test_second_project_with_the_same_names_stays_separate(shop):
             [db] = [row for row in host.get_endpoints("db") if row["project"] == project]
             client = host.list_containers("web", project)[0]
             assert resolve(host, client, "db.mesh.internal") == db["addresses"]
+            for name in ("web", "web.mesh.internal"):
+                assert resolve(host, client, name) == [get_vip(host, project)]
+        assert get_vip(host, "shop") != get_vip(host, "blog")
         wait_until(lambda: "docker-name-collision" in list_troubles(host), 30, "the trouble")
         host.compose("--profile data down", "blog")
     assert {each["replica"] for each in visits} <= theirs
@@ -209,7 +236,35 @@ def test_containers_return_after_a_reboot_with_a_late_node(shop):
     booted_at = time.monotonic()
     host.start("dockerd")
     assert host.list_containers("web") == []
-    if os.environ.get("DEEP"):
+    if IS_DEEP:
         time.sleep(max(0, booted_at + 60 - time.monotonic()))
     host.check_output("meshnet install")
     wait_for_replicas(shop, ADDRESSES[2], replicas)
+    wait_for_backends(shop, replicas)
+
+
+# The following tests replace the replicas whose connections the tests above use.
+
+
+def test_rolling_deployment_of_the_guide_fails_no_request(shop):
+    [commands] = read_guide_commands("Rolling deployment")
+    previous, vip = list_replicas(shop), get_vip(shop.hosts[0], "shop")
+    hosts = sample(shop.hosts, 1)
+    with assert_no_request_fails(shop) as collect:
+        for host in hosts:
+            host.run_commands(commands)
+            wait_for_backends(shop, list_replicas(shop))
+        replicas = set(list_replicas(shop))
+        wait_until(lambda: collect() == replicas, 60, "responses from all new replicas")
+    assert len(replicas) == REPLICAS
+    assert len(replicas - set(previous)) == REPLICAS * len(hosts) // len(shop.hosts)
+    assert {get_vip(host, "shop") for host in shop.hosts} == {vip}
+
+
+def test_scaling_commands_of_the_guide_fail_no_request(shop):
+    scale_up, remove_one = read_guide_commands("Scaling and draining")
+    with assert_no_request_fails(shop):
+        for commands, count in ((scale_up, REPLICAS + 2), (remove_one, REPLICAS + 1)):
+            shop.hosts[1].run_commands(commands)
+            assert len(replicas := list_replicas(shop)) == count
+            wait_for_backends(shop, replicas)
