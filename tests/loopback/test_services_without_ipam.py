@@ -40,7 +40,7 @@ async def run_scenario(tmp_path):
             await asyncio.to_thread(stack.enter_context, running)
             try:
                 await mesh.wait_connected(timeout_s=TIMEOUT_S)
-                while str(address) not in str(await asyncio.to_thread(resolve)):  # noqa: ASYNC110
+                while str(address) not in str(await asyncio.to_thread(resolve)):
                     await asyncio.sleep(0.05)
                 assert await services.drain("replica")
                 await services.drain("replica", undo=True)

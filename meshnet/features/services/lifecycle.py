@@ -12,6 +12,7 @@ from meshnet.errors import MeshError
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_admission
 from meshnet.features.endpoints import endpoints_of
+from meshnet.features.firewall import provide_firewall
 from meshnet.features.services import (
     ROUTES,
     TOPIC,
@@ -21,11 +22,15 @@ from meshnet.features.services import (
 )
 from meshnet.features.services.balancer import has_tables
 from meshnet.ids import SERVICES
+from meshnet.linux.firewall.tables import Ruleset
 
 if TYPE_CHECKING:
     from meshnet.aio.rpc import Question
     from meshnet.features.endpoints.entry import Entry
     from meshnet.http.messages import Request
+
+# The balancer declares its needs under the name of the feature, and only if it finds its table.
+_FIREWALL_KEY = "balancer"
 
 
 @contextlib.asynccontextmanager
@@ -33,10 +38,12 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Run the services feature in a node, providing its API routes, RPC topic, report and task."""
     services, balancer = node.shared(provide_services), node.shared(provide_balancer)
     is_enabled = supports_services(node.settings)
-    if is_enabled and (node.mesh.has_channel(*SERVICES) or has_tables(node.mesh.interface)):
+    has_rules = has_tables(node.mesh.interface)
+    if is_enabled and (has_rules or node.mesh.has_channel(*SERVICES)):
         # DNS and the firewall must know the stored services from the start.
-        with contextlib.suppress(MeshError):  # `_work` hits the same error, and reports it.
-            await balancer.start()
+        async with _defer_firewall(node) if has_rules else contextlib.nullcontext():
+            with contextlib.suppress(MeshError):  # `_work` hits the same error, and reports it.
+                await balancer.start()
 
     async def handle(request: Request) -> object:
         from meshnet.features.services.api import handle_request
@@ -66,6 +73,21 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             yield Parts(report=report, routes=dict.fromkeys(ROUTES, handle), work=work)
     finally:
         hooks.remove(declare)
+
+
+@contextlib.asynccontextmanager
+async def _defer_firewall(node: Node) -> AsyncIterator[None]:
+    """Keep br_netfilter and forwarding for an earlier run's table while the balancer starts.
+
+    The node does not wait for a slow feature, so the firewall's first pass may precede it.
+    """
+    firewall = await node.shared(provide_firewall).start()
+    firewall.expect(_FIREWALL_KEY)
+    try:
+        yield
+    finally:
+        firewall.declare(_FIREWALL_KEY, lambda *_: Ruleset())
+    await firewall.apply()
 
 
 async def _work(node: Node) -> None:
