@@ -194,12 +194,14 @@ def test_a_process_and_a_container_keep_a_port_that_a_service_publishes(lab):
     with contextlib.ExitStack() as stack:
         box = attach_with_published_port(lab.b, lab.site.box(), 8011, 8080)
         stack.enter_context(Backend(box, "mapped"))
+        stack.enter_context(Backend(lab.a.namespace, "daemon", 8010))
         with Backend(lab.b.namespace, "process", 8010):
             ports = ["8010:80", "8011:80"]
-            create_service(lab.hosts, "rival", "role=near", publish=ports)
+            create_service([lab.c, lab.a, lab.b], "rival", "role=near", publish=ports)
             wait_until(lambda: len(find_troubles()) == 2, TIMEOUT_S, "two troubles")
             names = [query_tcp(lab.outsider, b, port).name for port in (8010, 8011)]
             assert names == ["process", "mapped"]
+            assert query_tcp(lab.far, lab.a.address(), 8010).name == "daemon"
         wait_until(lambda: connects(lab.outsider, b, 8010), TIMEOUT_S, "the released port")
         assert query_tcp(lab.outsider, b, 8010).name == "near"
         # The rules of a container's own mapping hide no client of a service.

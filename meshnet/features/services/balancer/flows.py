@@ -93,7 +93,7 @@ class FlowJudge(NamedTuple):
         keys = (address + port, port) if is_host else (address + port,)
         frontend = next(filter(None, map(self.frontends.get, keys)), None)
         is_udp = flow.protocol == PROTOCOLS["udp"]
-        if is_local and port in self.taken:
+        if is_host and port in self.taken:
             is_ours = frontend is not None and flow.reply.source in frontend.members
             return Verdict.DELETE if is_udp and is_ours else Verdict.KEEP
         if frontend is not None and (is_host or not frontend.is_published):

@@ -61,7 +61,10 @@ class PortConflicts:
             text = (
                 f"this host does not publish port {name} of the service {service}: {user} uses it"
             )
-            advice = "Free the port, or publish the service on another port or host address."
+            advice = (
+                "Free the port, or publish the service on another port or host address. Meanwhile, "
+                "other hosts may send connections for this host's overlay address to the service."
+            )
             yield Trouble("service-port-taken", text, f"{service} {name}", advice)
 
     def _find_container(self, port: PublishedPort) -> str:

@@ -113,7 +113,8 @@ chain to_vip{v} {{
 # kube-proxy and the containers' own published ports.
 #
 # A frame from the mesh cannot be bridged back into it, so the client's host also translates the
-# published ports of the other hosts' overlay addresses.
+# published ports of the other hosts' overlay addresses. It knows only its own taken ports, which
+# covers the daemons that every host runs.
 #
 # What still has a VIP after NAT has no backend. If its frontend has one by then, the packet has
 # crossed a transaction, and its retransmission will succeed. A client outside the overlay is
@@ -126,6 +127,8 @@ chain to_vip{v} {{
 # follows kube-proxy's, which must first clear its packet mark.
 _SKELETON = """
 chain to_host {{
+  meta l4proto . th dport @taken return
+  ip daddr . meta l4proto . th dport @taken_on_loopback return
   jump balance4
   goto balance_any
 }}
@@ -133,20 +136,15 @@ chain translate {{
   {ip} daddr @vips{v} goto to_vip{v}
   ip daddr @hosts goto to_host
 }}
-chain to_local {{
-  meta l4proto . th dport @taken return
-  ip daddr . meta l4proto . th dport @taken_on_loopback return
-  goto to_host
-}}
 chain nat_prerouting {{
   type nat hook prerouting priority -110;
   jump translate
-  ip daddr != 127.0.0.0/8 fib daddr type local goto to_local
+  ip daddr != 127.0.0.0/8 fib daddr type local goto to_host
 }}
 chain nat_output {{
   type nat hook output priority -110;
   jump translate
-  meta nfproto ipv4 fib daddr type local goto to_local
+  meta nfproto ipv4 fib daddr type local goto to_host
 }}
 chain refuse {{
   ct state invalid drop
