@@ -180,6 +180,7 @@ class Compiler:
         suffix, elements = rules.get_suffix(key[: -rules.PORT.size]), built.elements
         if slots := selection.assign_slots(targets, service.definition, self._host):
             elements.add((f"frontends{suffix}", key, rules.get_chain(suffix, len(slots))))
+            elements.add((f"served{suffix}", key, ""))
             name = f"backends{suffix}"
             elements.update((name, key + rules.SLOT.pack(n), t.data) for n, t in enumerate(slots))
         for backend, address, _ in targets:

@@ -60,6 +60,7 @@ def _iter_sets() -> Iterator[tuple[str, SetType]]:
     for suffix, (version, key, types) in _FAMILIES.items():
         typeof = f"{key} . numgen random mod 1 : {IP_FAMILIES[version]} daddr . th dport"
         data = f"ipv{version}_addr", "inet_service"
+        yield f"served{suffix}", SetType(types)
         yield f"frontends{suffix}", SetType(types, is_verdict_map=True)
         yield f"backends{suffix}", SetType((*types, "integer"), typeof=typeof, data=data)
     for version in IP_FAMILIES:
@@ -76,6 +77,7 @@ def _iter_sets() -> Iterator[tuple[str, SetType]]:
 SETS = dict(_iter_sets())
 """The table's sets. Besides the maps, they are:
 
+- ``served``: the frontends that have a backend, as Linux 6.1 cannot use a map as a set;
 - ``retired``: the VIPs of recently removed services;
 - ``itself``: each local backend's address, twice;
 - ``hosts``: the other hosts' overlay addresses;
@@ -148,7 +150,7 @@ chain nat_output {{
 }}
 chain refuse {{
   ct state invalid drop
-  {ip} daddr . meta l4proto . th dport . numgen random mod 1 @backends{v} drop
+  {ip} daddr . meta l4proto . th dport @served{v} drop
   meta l4proto tcp reject with tcp reset
   meta l4proto udp reject
 }}
