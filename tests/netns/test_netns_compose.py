@@ -266,5 +266,6 @@ def test_scaling_commands_of_the_guide_fail_no_request(shop):
     with assert_no_request_fails(shop):
         for commands, count in ((scale_up, REPLICAS + 2), (remove_one, REPLICAS + 1)):
             shop.hosts[1].run_commands(commands)
-            assert len(replicas := list_replicas(shop)) == count
+            replicas = list_replicas(shop)
+            assert len(replicas) == count
             wait_for_backends(shop, replicas)
