@@ -116,18 +116,27 @@ def measure_rules():
             assert not writer.check()
             return elapsed_s
 
-        load_s = time_update(lambda: directory.services)
+        def load():
+            writer.write()  # As the balancer does, it creates the table before it fills it.
+            return directory.services
+
+        load_s = time_update(load)
         leave_s = time_update(lambda: put_backend(directory, 0, model.DRAINING))
         assert len(nftables.read_elements(compiler.table.id, "backends6")) == BACKENDS - 1
         join_s = time_update(lambda: put_backend(directory, 0))
+    compiler = Compiler(directory, PEERS[0], "meshbr0")
+    compiler.set_addresses(OWN_ADDRESSES)
+    with contextlib.closing(ModelWriter([compiler.table])) as writer:
+        replace_s = time_update(lambda: directory.services)
     nftables.remove_table(compiler.table.id)
-    return load_s, leave_s, join_s
+    return load_s, leave_s, join_s, replace_s
 
 
 def test_1000_services_load_within_a_second_and_a_backend_changes_within_10_ms(site):
     rounds = [in_namespace(site.underlay.hosts[0], measure_rules) for _ in range(ROUNDS)]
-    labels = "load 1,000 services", "a backend leaves", "a backend joins"
-    load_s, *changes_s = map(report_ms, labels, zip(*rounds, strict=True))
+    labels = "load 1,000 services", "a backend leaves", "a backend joins", "replace the table"
+    # An earlier run's table keeps balancing while it is replaced.
+    load_s, *changes_s, _ = map(report_ms, labels, zip(*rounds, strict=True))
     assert load_s <= MAX_LOAD_S
     assert max(changes_s) <= MAX_CHANGE_S
 
