@@ -90,6 +90,11 @@ def format_verdict(report: reports.VerdictReport) -> str:
     if len(flows) > 1:
         counts = Counter(flow["verdict"] for flow in flows)
         lines.append(f"{len(flows)} flows: " + ", ".join(f"{n} {v}" for v, n in counts.items()))
+    if "service" in report and not all(flow["source"]["host"] for flow in flows):
+        lines.append(
+            "If this client connects to a published port of another host than the backend's, the "
+            "backend sees that host instead: test from that host too."
+        )
     return _join_lines(lines)
 
 
