@@ -30,7 +30,7 @@ def open_stored_state(tmp_path: Path) -> FileState:
 def test_stored_services_stay_readable(tmp_path: Path) -> None:
     async def check(state: FileState) -> None:
         async with Mesh(CONFIG, state=state) as mesh, Addresses(mesh) as addresses:
-            assert addresses.lookup("service///web") == (ip_address("10.32.0.80"),)
+            assert addresses.lookup("meshnet.service///web") == (ip_address("10.32.0.80"),)
             async with Endpoints(addresses) as endpoints, Services(endpoints) as services:
                 db, web = services.list_services()
                 assert list(services.troubles()) == []

@@ -19,7 +19,7 @@ from meshnet.ids import SERVICES
 from support.matrix import sample
 from support.service_world import CAPACITY, RANGE, Node, World, simulate, simulated, wait_until
 
-WEB = "service///web"
+WEB = "meshnet.service///web"
 
 
 async def assert_protected(node: Node, *vips) -> None:
@@ -111,9 +111,10 @@ async def test_a_put_wins_over_a_concurrent_removal(world: World, successor: str
     assert (new == vip) == (successor == "none")
     assert (vip in seen) == (successor != "container")
     assert (WEB, new) in world.list_allocations()
-    assert owner.addresses.user_of(vip) == {"container": "app", "service": "service///zebra"}.get(
-        successor, WEB
-    )
+    assert owner.addresses.user_of(vip) == {
+        "container": "app",
+        "service": "meshnet.service///zebra",
+    }.get(successor, WEB)
     assert owner.list_troubles() == other.list_troubles() == []
 
 
@@ -222,13 +223,13 @@ async def test_a_released_vip_is_reused_last(world: World) -> None:
 async def test_an_allocation_without_a_record_is_released(world: World) -> None:
     [node] = await world.add_many(1)
     await node.addresses.allocate(WEB)
-    users = await node.addresses.allocate("service/web")
+    users = await node.addresses.allocate("service/a/b/web")
     await node.crash()
     await node.start()
     await asyncio.sleep(ORPHAN_GRACE_S - 1)
     assert node.addresses.lookup(WEB), "another peer may have the record"
     await wait_until(lambda: not node.addresses.lookup(WEB))
-    assert node.addresses.lookup("service/web") == (users,)
+    assert node.addresses.lookup("service/a/b/web") == (users,)
 
 
 @simulated
@@ -433,13 +434,15 @@ class RandomRun:
     async def check_final_state(self) -> None:
         world, first = self.world, self.world.running[0]
         for node in world.running:  # Make room for the services that have lost their VIPs.
-            for name in [id_ for id_ in node.addresses.ids() if not id_.startswith("service/")][:2]:
+            for name in [
+                id_ for id_ in node.addresses.ids() if not id_.startswith("meshnet.service/")
+            ][:2]:
                 node.containers[name] = None
                 await node.stop_container(name)
 
         def is_settled() -> bool:
             services = first.get_services().values()
-            vips = sorted((f"service/{s.id.key}", vip) for s in services for vip in s.vips)
+            vips = sorted((f"meshnet.service/{s.id.key}", vip) for s in services for vip in s.vips)
             return all(s.vips for s in services) and vips == world.list_allocations()
 
         await wait_until(is_settled, hold_s=3)

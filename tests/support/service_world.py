@@ -53,7 +53,7 @@ class Node:
         add = uses.add
 
         def add_checked(use: Use) -> None:
-            if not use.id.startswith("service/") and index.list_services(use.address):
+            if not use.id.startswith("meshnet.service/") and index.list_services(use.address):
                 self.stolen.append(use)
             add(use)
 
@@ -146,7 +146,9 @@ class World:
     def list_allocations(self) -> list[tuple[str, Address]]:
         """Return the IPAM allocations of VIPs on all running nodes."""
         uses = (use for node in self.running for use in node.addresses.uses)
-        return sorted((use.id, use.address) for use in uses if use.id.startswith("service/"))
+        return sorted(
+            (use.id, use.address) for use in uses if use.id.startswith("meshnet.service/")
+        )
 
 
 async def wait_until(condition: Callable[[], object], *, hold_s: float = 0.0) -> None:

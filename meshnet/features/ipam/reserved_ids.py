@@ -16,12 +16,12 @@ OBSERVED_PREFIX = "seen/"
 """The prefix, followed by a device name, for static addresses observed behind that device."""
 UNDERLAY_PREFIX = "underlay/"
 """The prefix for addresses that a host uses outside the mesh. An operator may release them."""
-SERVICE_PREFIX = "service/"
-"""The prefix for the VIPs of services, which is followed by ``NETWORK/PROJECT/NAME``."""
+SERVICE_PREFIX = "meshnet.service/"
+"""The prefix for VIPs, followed by ``NETWORK/PROJECT/NAME``. Users may have ids ``service/*``."""
 
 
 def is_service(id_: str) -> bool:
-    """Return True for the id of a VIP. An id such as ``service/web`` remains available to users."""
+    """Return True for the id of a VIP."""
     return id_.startswith(SERVICE_PREFIX) and id_.count("/") == 3
 
 
