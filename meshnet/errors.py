@@ -99,10 +99,12 @@ class ListenError(MeshError):
 class DeliveryError(MeshError):
     """A message or request to another peer was not delivered, or was not answered in time.
 
-    ``code`` is `NO_HANDLER` if the peer has no reader or handler for the topic, else empty.
+    ``code`` is `NO_HANDLER` if the peer has no reader or handler for the topic, `NOT_SYNCED` if a
+    write needs the mesh's state and no peer has sent it, and otherwise empty.
     """
 
     NO_HANDLER = "no_handler"
+    NOT_SYNCED = "not_synced"
     NOBODY = "nobody there"
     """The marker by which peers of all releases report `NO_HANDLER` in an error text."""
 

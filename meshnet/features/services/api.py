@@ -9,7 +9,7 @@ from ipaddress import ip_interface
 from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.errors import StateError
+from meshnet.errors import DeliveryError, StateError
 from meshnet.feature import Node
 from meshnet.features.dns import DOMAIN
 from meshnet.features.endpoints.catalog import get_catalog
@@ -90,6 +90,10 @@ async def handle_request(node: Node, request: Request) -> object:
         raise Refused(BUSY, str(error) or "the request timed out; try again") from None
     except StateError as error:
         raise Refused(CONFLICT, f"cannot store the change: {error}", "not_kept") from None
+    except DeliveryError as error:
+        if error.code != DeliveryError.NOT_SYNCED:
+            raise
+        raise Refused(CONFLICT, str(error), error.code) from None
 
 
 async def _open(node: Node) -> Services:

@@ -13,7 +13,7 @@ from meshnet.aio.record_store import Changes, RecordStore
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.crdt.record_map import RecordMap
-from meshnet.errors import ConfigError, MeshError
+from meshnet.errors import ConfigError, DeliveryError
 from meshnet.events import ChannelChanged, PeerReachable, PeerRelayed
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.index import Slot
@@ -147,7 +147,7 @@ class Registry:
         return True
 
     async def wait_synced(self, *, force: bool) -> None:
-        """Wait briefly for the first sync, and without ``force`` raise MeshError if it is missing.
+        """Wait briefly for the first sync. Without ``force``, raise DeliveryError if it fails.
 
         An update by a peer that was restored from a backup would otherwise retract the updates
         that the backup lacks.
@@ -157,9 +157,10 @@ class Registry:
                 async with asyncio.timeout(_SYNC_TIMEOUT_S):
                     await self._mesh.wait_synced()
         if self._awaits_sync() and not force:
-            raise MeshError(
+            raise DeliveryError(
                 "nothing was changed, because this peer has not synced with the mesh since it "
-                "started, and its services may be outdated: try again, or use --force"
+                "started, and its services may be outdated: try again, or use --force",
+                code=DeliveryError.NOT_SYNCED,
             )
         if self._channel.is_behind:
             await self._store.wait_merged()
