@@ -61,7 +61,7 @@ class Directory:
         if (previous := self._services.get(id_)) == service:
             return set()
         affected = {id_}
-        for address in self._services.pop(id_).addresses if previous else ():
+        for address in set(self._services.pop(id_).addresses) if previous else ():
             self._by_address[address].discard(id_)
             affected |= self._by_address[address]
             if not self._by_address[address]:
