@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import asynccontextmanager
+import socketserver
+import threading
+from contextlib import asynccontextmanager, suppress
 from ipaddress import ip_address, ip_interface
 
 import pytest
@@ -41,14 +43,23 @@ async def host(nickname, *peers, state=None):
 
 @asynccontextmanager
 async def serve(respond):
-    """Yield the port of a server that answers each request with ``respond(request)``."""
+    """Yield the port of a server that answers each request with ``respond(request)``.
 
-    async def handle(reader, writer):
-        writer.write(respond(await reader.read(4096)))
-        writer.close()
+    It runs in threads, as an asyncio server leaks the connections that are open when its loop ends.
+    """
 
-    async with await asyncio.start_server(handle, str(LOOPBACK), 0) as server:
-        yield server.sockets[0].getsockname()[1]
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self):
+            self.request.settimeout(30)
+            with suppress(OSError):
+                self.request.sendall(respond(self.request.recv(4096)))
+
+    server = socketserver.ThreadingTCPServer((str(LOOPBACK), 0), Handler)
+    threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+    try:
+        yield server.server_address[1]
+    finally:
+        await asyncio.to_thread(lambda: (server.shutdown(), server.server_close()))
 
 
 async def until(condition):
