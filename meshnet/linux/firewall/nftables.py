@@ -209,14 +209,10 @@ def remove_table(table: TableId) -> None:
         load(f"delete table {table.family} {table.name}\n")
 
 
-def change_elements(changes: Iterable[ElementChange], reused: socket.socket | None = None) -> None:
-    """Apply changes to the elements of nftables sets in one transaction. Raises OSError.
-
-    Closing a socket after a deletion waits for an RCU grace period (nft_rcv_nl_event in Linux), so
-    a frequent caller passes a ``reused`` one from `open_batch_socket`.
-    """
+def change_elements(changes: Iterable[ElementChange]) -> None:
+    """Apply changes to the elements of nftables sets in one transaction. Raises OSError."""
     if requests := pack_element_changes(changes):
-        run_transaction(requests, reused)
+        run_transaction(requests)
 
 
 def pack_element_changes(changes: Iterable[ElementChange]) -> list[RequestMessage]:
@@ -237,7 +233,11 @@ def pack_element_changes(changes: Iterable[ElementChange]) -> list[RequestMessag
 def run_transaction(
     requests: Sequence[RequestMessage], reused: socket.socket | None = None
 ) -> None:
-    """Run nftables requests atomically. Raises OSError."""
+    """Run nftables requests atomically. Raises OSError.
+
+    Closing a socket after a deletion waits for an RCU grace period (nft_rcv_nl_event in Linux), so
+    a frequent caller passes a ``reused`` one from `open_batch_socket`.
+    """
     header = _HEADER.pack(0, 0, _SUBSYSTEM)
     begin, end = ((kind, int(Flags.ACK), header) for kind in (_BATCH_BEGIN, _BATCH_END))
     with contextlib.ExitStack() as stack:
