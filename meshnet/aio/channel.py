@@ -103,6 +103,10 @@ class Channel(Generic[LatticeT]):
             if tree
         }
 
+    def measure_fragments(self) -> dict[PeerName, int]:
+        """Return the size in bytes of each writer's fragment, as the limits on state count it."""
+        return {writer: tree.size_bytes for writer, tree in self._opened.trees.items() if tree}
+
     async def update(
         self,
         mutator: Callable[Concatenate[LatticeT, Origin, P], LatticeT],

@@ -264,9 +264,23 @@ def test_declared_service_follows_the_newest_container_and_expires(monkeypatch):
                 await one.remove("web")
                 await until(lambda: get_targets(one) == [8080])
                 assert one.find("web").vips == vips
-            monkeypatch.setattr(planner, "LINGER_S", 0.1)
+                monkeypatch.setattr(planner, "LINGER_S", 0.1)
+                await one.endpoints.remove("old")
+                await until(lambda: not one.directory.services)
+
+    asyncio.run(test())
+
+
+def test_declared_service_has_each_port_while_a_replica_declares_it():
+    async def test():
+        async with host("one") as one, host("two", one) as two:
+            await put(one, "old", since=1, name="web", ports="80:1, 53:2/udp")
+            await until(lambda: get_targets(two) == [1, 2])
+            await put(two, "new", since=2, name="web", ports="81:3, 53:4/udp")
+            await until(lambda: 3 in get_targets(one))
+            await until(lambda: get_targets(one) == [3, 4, 1])
             await one.endpoints.remove("old")
-            await until(lambda: not one.directory.services)
+            await until(lambda: get_targets(one) == [3, 4])
 
     asyncio.run(test())
 

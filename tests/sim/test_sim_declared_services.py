@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import random
 from ipaddress import ip_address
+from types import SimpleNamespace
 
 import pytest
 
 from meshnet.features.services.backends.planner import LINGER_S, Candidate, Planner
 from meshnet.features.services.model import Service, ServiceId
-from meshnet.features.services.syntax import build_definition
+from meshnet.features.services.syntax import MAX_PORTS, build_definition
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 
 ID, VIP = ServiceId("web"), ip_address("10.32.0.9")
 HOSTS = [PeerName(bytes([n]) * PEER_NAME_BYTES) for n in range(4)]
-DEFINITIONS = [build_definition(f"80:{port}", is_declared=True) for port in (1, 2, 3)]
+DEFINITIONS = [build_definition(f"80:{port}, {port}", is_declared=True) for port in (1, 2, 3)]
 STEP_S = 0.5
+PEERS = SimpleNamespace(may_run_elsewhere=lambda _: False, count_preceding=lambda: 0)
 
 
 class World:
@@ -23,7 +25,7 @@ class World:
 
     def __init__(self, seed):
         self.rng, self.now, self.writes = random.Random(seed), 0.0, 0
-        self.planners = {host: Planner(host) for host in HOSTS}
+        self.planners = {host: Planner(host, PEERS) for host in HOSTS}
         self.services = dict.fromkeys(HOSTS, ((0, 0), None))
         self.records = {host: dict.fromkeys(HOSTS, (0, ())) for host in HOSTS}
         self.cuts, self.suspects = set(), set()
@@ -90,7 +92,21 @@ def test_definition_converges_to_the_newest_container_and_writes_end(seed):
         world.run(40)
         assert world.writes == writes
         world.suspects = set()
-    assert world.get_definitions() == {DEFINITIONS[0]}
+    [definition] = world.get_definitions()
+    running = [each for host in HOSTS for each in world.records[host][host][1]]
+    assert definition.ports[:2] == DEFINITIONS[0].ports
+    assert set(definition.ports[1:]) == {each.definition.ports[1] for each in running}
+
+
+def test_newer_and_reachable_containers_have_priority_at_the_limit_on_ports():
+    def declare(since, ports, *, is_reachable=True):
+        definition = build_definition(map(str, ports), is_declared=True)
+        return Candidate(since, HOSTS[0], str(since), definition, is_reachable)
+
+    own = range(100, 100 + MAX_PORTS - 1)
+    candidates = declare(1, [1]), declare(2, [2]), declare(3, [3], is_reachable=False)
+    plan = Planner(HOSTS[0], PEERS).plan(ID, None, [*candidates, declare(4, own)], 0.0)
+    assert [each.port for each in plan.candidate.definition.ports] == [*own, 2]
 
 
 def test_service_outlasts_its_last_container_by_the_linger_time():

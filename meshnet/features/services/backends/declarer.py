@@ -10,6 +10,7 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.errors import MeshError, reason_of
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.services.backends.expiry import ExpiryGuard
 from meshnet.features.services.backends.labels import Declaration, parse_declaration
 from meshnet.features.services.backends.planner import Candidate, Plan, Planner
 from meshnet.features.services.backends.store import ServiceStore
@@ -29,12 +30,12 @@ _ERRORS = (ValueError, TimeoutError, MeshError)
 class Declarer:
     """Carries out the plans of a `Planner`. A write that waits for a VIP delays no other."""
 
-    def __init__(self, services: ServiceStore, tasks: Tasks) -> None:
+    def __init__(self, services: ServiceStore, tasks: Tasks, guard: ExpiryGuard) -> None:
         self._services = services
         self._endpoints = services.endpoints
         self._host = services.endpoints.mesh.name
         self._tasks = tasks
-        self._planner = Planner(self._host)
+        self._planner = Planner(self._host, guard)
         self._wakeups: dict[ServiceId, asyncio.Event] = {}
         """The services that have a task."""
         self._vacant: set[ServiceId] = set()
@@ -165,7 +166,8 @@ class Declarer:
         for each in reachable:
             if newest and each.host == self._host and each.definition != newest.definition:
                 one, other = self._describe(each), self._describe(newest)
-                text = f"{one} declares the service {id_} differently from {other}, which prevails"
+                text = f"{one} declares the service {id_} differently from {other}: each serves "
+                text += "its own ports, and the other options are those of the latter"
                 advice = "Give all its containers the same labels, or different service names."
                 self._troubles[id_] = Trouble(
                     "service-labels-conflict", text, id_.key, advice, "", _CONFLICT_GRACE_S

@@ -20,6 +20,7 @@ from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.services.backends import barrier
 from meshnet.features.services.backends.declarer import Declarer
 from meshnet.features.services.backends.drains import DrainStore, find_records
+from meshnet.features.services.backends.expiry import ExpiryGuard
 from meshnet.features.services.backends.labels import Declaration, agrees_with, parse_declaration
 from meshnet.features.services.backends.matcher import Matcher, collect_facts, list_terms
 from meshnet.features.services.backends.probes import Prober
@@ -87,7 +88,8 @@ class LocalBackends:
         self._tasks = Tasks("services")
         self._matcher = Matcher()
         self._drains = DrainStore()
-        self._declarer = Declarer(services, self._tasks)
+        self._guard = ExpiryGuard(self._mesh)
+        self._declarer = Declarer(services, self._tasks, self._guard)
         self._barrier = barrier.DrainBarrier(services, self.flushes)
         self._definitions: dict[ServiceId, Definition] = {}
         """The services that commands have created."""
@@ -107,6 +109,7 @@ class LocalBackends:
         self._stack.push_async_callback(self._tasks.cancel_all)
         self._endpoints.on_local_change.append(self._mark_dirty)
         self._stack.callback(self._endpoints.on_local_change.remove, self._mark_dirty)
+        self._tasks.spawn(self._guard.watch_peers())
         self._tasks.spawn(self._follow_services())
         self._tasks.spawn(self._process_changes())
         return self
@@ -168,8 +171,10 @@ class LocalBackends:
         services = self._services.directory.services
         commanded_vips: dict[ServiceId, Address] = {}
         async for ids in self._services.changes():
+            is_initial = not self._is_indexed.is_set()
             async for id_ in iter_cooperatively(ids):
                 service = services.get(id_)
+                self._guard.update(id_, exists=service is not None, is_initial=is_initial)
                 is_commanded = service is not None and not service.definition.is_declared
                 self._put_definition(id_, service.definition if service and is_commanded else None)
                 former_vip = commanded_vips.pop(id_, None)

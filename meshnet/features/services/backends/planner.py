@@ -2,18 +2,20 @@
 
 All hosts rank the declaring containers alike, and only the host of the newest reachable one writes
 the definition. Hosts that disagree about reachability cannot overwrite each other in a loop, as a
-host overrides a newer, unreachable container only once.
+host overrides a newer, unreachable container only once. The definition has the ports of all
+declaring containers, so a rolling deployment can change them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, Protocol
 
 import attrs
 
 from meshnet.backoff import compute_backoff_s
-from meshnet.features.services.model import Definition, Service, ServiceId
+from meshnet.features.services.model import Definition, Service, ServiceId, ServicePort
+from meshnet.features.services.syntax import MAX_PORTS
 from meshnet.ids import Address, PeerName
 
 # Long enough for `docker compose down` and `up`, with a build or a pull in between.
@@ -23,6 +25,15 @@ TAKEOVER_S = 2.0
 # Spaces the retries, and the rewrites while a newer container's record is still in flight.
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.25, 10.0
 _STABLE_AFTER_S = 60.0
+_PARTITION_POLL_S = 30.0
+
+
+class Peers(Protocol):
+    """The part of `ExpiryGuard`, which documents these methods, that the planner uses."""
+
+    def may_run_elsewhere(self, id_: ServiceId) -> bool: ...
+
+    def count_preceding(self) -> int: ...
 
 
 class Candidate(NamedTuple):
@@ -48,7 +59,9 @@ class Plan(NamedTuple):
 
 @attrs.define
 class _History:
-    vacant_since: float | None = None
+    expires_at: float | None = None
+    has_turn: bool = False
+    """True if this host ran the last container, or has already deferred to the preceding hosts."""
     absent_since: float | None = None
     vip: Address | None = None
     overridden: tuple[Candidate, Candidate] | None = None
@@ -60,8 +73,9 @@ class _History:
 class Planner:
     """Plans the writes of one host."""
 
-    def __init__(self, host: PeerName) -> None:
+    def __init__(self, host: PeerName, peers: Peers) -> None:
         self._host = host
+        self._peers = peers
         self._histories: dict[ServiceId, _History] = {}
 
     def plan(
@@ -80,24 +94,50 @@ class Planner:
         if service is not None:
             history.absent_since, history.vip = None, next(iter(service.vips), None)
         if not candidates:
-            if history.vacant_since is None:
-                history.vacant_since = now
-            return _throttle(Plan("remove"), history, now, history.vacant_since + LINGER_S)
-        history.vacant_since = None
+            return _throttle(Plan("remove"), history, now, self._schedule_expiry(id_, history, now))
+        history.expires_at, history.has_turn = None, True
         own = max(each for each in candidates if each.host == self._host)
         is_leader = own == max(each for each in candidates if each.is_reachable)
+        is_newest = own == (newest := max(candidates))
+        own = own._replace(definition=_merge_ports(own.definition, candidates))
         if service is None:
             if history.absent_since is None:
                 history.absent_since = now
             due_at = history.absent_since + (0.0 if is_leader else TAKEOVER_S)
             return _throttle(Plan("put", own, history.vip), history, now, due_at)
-        rivals = (own, newest) if (newest := max(candidates)) != own and is_leader else None
+        rivals = (own, newest) if is_leader and not is_newest else None
         if not is_leader or service.definition == own.definition:
             history.overridden = rivals
             return Plan()
         if rivals is not None and rivals == history.overridden:
             return Plan()
         return _throttle(Plan("put", own), history, now, now)
+
+    def _schedule_expiry(self, id_: ServiceId, history: _History, now: float) -> float:
+        """Return the time at which to remove a service that has no container."""
+        if history.expires_at is None:
+            history.expires_at = now + LINGER_S
+        elif now >= history.expires_at:
+            # Removal releases the VIP, which a container on this side could then take.
+            if self._peers.may_run_elsewhere(id_):
+                history.expires_at = now + _PARTITION_POLL_S
+            elif not history.has_turn:  # Each host that removes it stores tombstones permanently.
+                history.has_turn = True
+                history.expires_at = now + TAKEOVER_S * (1 + self._peers.count_preceding())
+        return history.expires_at
+
+
+def _merge_ports(definition: Definition, candidates: Sequence[Candidate]) -> Definition:
+    """Append the ports that only other containers declare. At the limit, newer ones have priority.
+
+    Unreachable containers rank last but count, so both sides of a partition keep all ports.
+    """
+    ports: dict[tuple[str, int], ServicePort] = {each[:2]: each for each in definition.ports}
+    for candidate in sorted(candidates, key=lambda each: (each.is_reachable, each), reverse=True):
+        for port in candidate.definition.ports:
+            ports.setdefault(port[:2], port)
+    added = list(ports.values())[len(definition.ports) : MAX_PORTS]
+    return definition._replace(ports=(*definition.ports, *sorted(added)))
 
 
 def _throttle(plan: Plan, history: _History, now: float, due_at: float) -> Plan:
