@@ -27,7 +27,7 @@ from netns.services import TIMEOUT_S, Backend, Reply, query_tcp, query_udp
 from netns.tools import raw_socket, wait_until
 from support.matrix import sample
 
-POLICY = '[far]\nselect = "role=far"\naccept = [{{ from = "{}", ports = [8080] }}]\n'
+POLICY = '[far]\nselect = "role=far"\naccept = [{{ from = "{}", ports = [8080, "8080/udp"] }}]\n'
 on_one_path = pytest.mark.parametrize("lab", sample(DATA_PATHS, 1), indirect=True)
 on_both_paths = pytest.mark.parametrize("lab", DATA_PATHS, indirect=True)
 
@@ -226,14 +226,23 @@ def test_policies_judge_the_backend_and_the_real_client(lab):
         refused = (lab.near, far[0], 80), (lab.c.namespace, far[1], 80), (lab.outsider, a, 8002)
         assert not any(connects(*each, timeout_s=0.2) for each in refused)
         lab.b.trouble("service-policy-refuses")
-        assert "service-policy-bypassed" not in lab.b.troubles()
 
-        apply(POLICY.format("kind=host"))
-        assert query_tcp(lab.c.namespace, far[0]).name == "far"
-        assert not connects(lab.client, far[0], 80, timeout_s=0.2)
-        assert query_tcp(lab.outsider, a, 8002).name == "far"
-        lab.b.trouble("service-policy-bypassed")
+        for hosts in ("kind=host", "10.32.0.0/12"):
+            apply(POLICY.format(hosts))
+            assert query_tcp(lab.c.namespace, far[0]).name == "far"
+            assert query_both(lab.a.namespace, "127.0.0.1", 8002).name == "far"
+            if hosts == "kind=host":
+                assert not connects(lab.client, far[0], 80, timeout_s=0.2)
+            assert not connects(lab.outsider, a, 8002, timeout_s=0.2)
+            with UdpFlow(lab.outsider, a, 8002) as flow:
+                # Only the first datagram passes the NAT chains.
+                assert [flow.exchange(), flow.exchange(4000)] == ["", ""]
+        lab.b.trouble("service-policy-refuses")
+
+        apply(POLICY.format("0.0.0.0/0"))
+        assert query_both(lab.outsider, a, 8002) == Reply("far", lab.a.address())
+        wait_until(lambda: not lab.b.troubles(), TIMEOUT_S, "the end of the trouble")
+        apply(POLICY.format("role=client"))
     finally:
         post_policy(lab.a, "")
-    wait_until(lambda: not lab.b.troubles(), TIMEOUT_S, "the end of the trouble")
     wait_until(lambda: connects(lab.near, far[0], 80), TIMEOUT_S, "the end of the policy")

@@ -30,6 +30,7 @@ def iter_rules():
         values = (*NETWORKS[ip], f"@{ip}_peers")
         peers = ("", *(f"{address} {value}" for value in values))
         peers += tuple(f"{address} {values[1]} {address} != {value}" for value in values)
+        peers += tuple(f"{address} {value} ip dscp != 7" for value in values if ip == "ip")
         ports = ("", named_port, *(f"meta l4proto {each}" for each in PORTS))
         yield from (f"{peer} {port} accept" for peer, port in product(peers, ports))
 

@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.features.services.balancer import rules
+from meshnet.features.services.balancer.compiler import RETIRED_S
 from meshnet.features.services.model import PublishedPort
 from support.balancing import PORTS, Bench
 
@@ -20,8 +21,8 @@ STEPS = st.one_of(
 
 
 def describe(compiler):
-    names = (name for name in rules.SETS if not name.startswith("retired"))
-    elements = {name: compiler.table.list_elements(name) for name in names}
+    compiler.expire(RETIRED_S)
+    elements = {name: compiler.table.list_elements(name) for name in rules.SETS}
     indexes = compiler.publications, compiler.local_backends, compiler.unreachable_hosts
     return elements, compiler.frontends, *indexes
 

@@ -91,10 +91,11 @@ def test_a_backend_is_reached_in_the_subnet_of_the_vip_and_never_outside_the_ove
     assert bench.list_slots() == [(near, 8080)]
 
 
-def test_a_removed_vip_is_retired_for_a_limited_time():
-    bench = create_bench()
+def test_a_removed_vip_is_retired_and_outside_clients_stay_marked_for_a_limited_time():
+    bench = create_bench(published=(PublishedPort("udp", 8000, 80),))
     bench.remove_service(0)
     bench.compiler.expire(RETIRED_S - 1)
+    assert bench.compiler.table.has_element("remote_published", get_address(1).packed)
     assert bench.compiler.table.has_element("retired4", get_vip(0).packed)
     bench.compiler.expire(RETIRED_S)
     assert not any(map(bench.compiler.table.list_elements, rules.SETS))

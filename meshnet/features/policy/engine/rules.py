@@ -20,6 +20,8 @@ from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.policy.engine.address_sets import AddressSets, Source
 from meshnet.features.policy.model import (
     DIRECTIONS,
+    IS_POD,
+    KIND,
     MAX_PORT,
     Block,
     Direction,
@@ -28,11 +30,13 @@ from meshnet.features.policy.model import (
     Policy,
     PortRange,
     Rule,
+    Selector,
+    Workload,
 )
 from meshnet.ids import Network
 from meshnet.linux.firewall.incremental.model import SetType
 from meshnet.linux.firewall.probes import PROBE_MAC
-from meshnet.linux.firewall.tables import IP_FAMILIES, format_list
+from meshnet.linux.firewall.tables import IP_FAMILIES, OUTSIDER_DSCP, format_list
 
 REFUSED, AUDITED = "refused", "audited"
 LOG_TIMEOUT_S = 24 * 3600
@@ -180,6 +184,7 @@ chain {name} {{
 LOG_OPTIONS = f"flags dynamic, timeout; timeout {LOG_TIMEOUT_S}s; size {MAX_LOGGED_FLOWS}; counter;"
 MLD_TYPES = "{ mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report }"
 _ANY_NETWORK = {4: "0.0.0.0/0", 6: "::/0"}
+_ANY_HOST = Workload("", {KIND: ("host",), IS_POD: ("no",)}, (), is_pending=True)
 
 
 def get_log_name(outcome: str, direction: Direction) -> str:
@@ -245,13 +250,22 @@ def _match_peers(
     if peers is None:
         yield ""
     for peer in peers or ():
+        is_exclusive = address == "ip saddr" and _must_exclude_outsiders(peer)
+        dscp = f" ip dscp != {OUTSIDER_DSCP}" if is_exclusive else ""
         if not isinstance(peer, Block):
-            yield f"{address} @{sets.get_name(peer, version)}"
+            yield f"{address} @{sets.get_name(peer, version)}{dscp}"
         elif peer.network.version == version:
             excepted = _format_networks(each for each in peer.excepted if each.version == version)
             nodes = f"@{sets.get_name(peer.excepted_nodes, version)}" if peer.excepted_nodes else ""
             exclusions = (f" {address} != {each}" for each in (excepted, nodes) if each)
-            yield f"{address} {peer.network}{''.join(exclusions)}"
+            yield f"{address} {peer.network}{''.join(exclusions)}{dscp}"
+
+
+def _must_exclude_outsiders(peer: Peer) -> bool:
+    """Return True if a peer may match a host's address, but does not stand for every client."""
+    if isinstance(peer, Block):
+        return bool(peer.network.prefixlen or peer.excepted)
+    return not isinstance(peer, Selector) or peer.evaluate(_ANY_HOST) is not False
 
 
 def _match_ports(rule: Rule, version: int, sets: AddressSets) -> Iterator[str]:

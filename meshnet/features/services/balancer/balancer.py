@@ -216,13 +216,10 @@ class Balancer:
     async def _watch_policy(self) -> NoReturn:
         policy = await self._node.shared(provide_policy).started()
         while True:
-            hosts, local = (
-                self._compiler.table.list_elements("hosts"),
-                self._host.list_local_addresses(),
-            )
-            publications = self._list_publications() if policy.has_policies else []
+            is_relevant = policy.has_policies and self._compiler.table.list_elements("hosts")
+            publications = self._list_publications() if is_relevant else []
             self._policy_troubles = await published.find_policy_troubles(
-                policy, publications, hosts, local
+                policy, publications, self._host.list_local_addresses()
             )
             await asyncio.sleep(_POLL_INTERVAL_S)
 

@@ -64,7 +64,8 @@ class Compiler:
         self._compiled: dict[ServiceId, _Compiled] = {}
         self._claims: dict[bytes, dict[ServiceId, Frontend]] = {}
         """Two services have the same frontend while it passes from one to the other."""
-        self._retired_until: dict[bytes, float] = {}
+        self._held_until: dict[tuple[str, bytes], float] = {}
+        """The set and the key of each element that has outlived its service or backend."""
 
     def set_addresses(self, addresses: Iterable[Interface]) -> set[ServiceId]:
         """Replace the host's overlay addresses, and return the services to compile again.
@@ -97,6 +98,8 @@ class Compiler:
         if (service := self._directory.services.get(id_)) is not None:
             after = self._compiled[id_] = self._build(service)
         for element in before.elements - after.elements:
+            if element[0] == "remote_published":  # Its flows last until the next conntrack sweep.
+                self._hold(*element[:2], now)
             self.table.remove_element(*element)
         for element in after.elements - before.elements:
             self.table.add_element(*element)
@@ -109,18 +112,21 @@ class Compiler:
 
     def retire(self, vip: bytes, now: float) -> None:
         """Reset the connections that a removed service's packed VIP still receives."""
-        if self._retired_until.pop(vip, None) is None:
-            self.table.add_element(f"retired{rules.get_suffix(vip)}", vip)
-        self._retired_until[vip] = now + RETIRED_S
+        self._hold(f"retired{rules.get_suffix(vip)}", vip, now)
 
     def expire(self, now: float) -> None:
-        """Forget the VIPs that were retired `RETIRED_S` ago."""
-        while self._retired_until:
-            vip, deadline = next(iter(self._retired_until.items()))
+        """Remove the elements that have been held for `RETIRED_S`."""
+        while self._held_until:
+            element, deadline = next(iter(self._held_until.items()))
             if now < deadline:
                 break
-            del self._retired_until[vip]
-            self.table.remove_element(f"retired{rules.get_suffix(vip)}", vip)
+            del self._held_until[element]
+            self.table.remove_element(*element)
+
+    def _hold(self, name: str, key: bytes, now: float) -> None:
+        if self._held_until.pop((name, key), None) is None:
+            self.table.add_element(name, key)
+        self._held_until[name, key] = now + RETIRED_S
 
     def _put_frontend(self, key: bytes, id_: ServiceId, frontend: Frontend | None) -> None:
         before, claims = self.frontends.pop(key, None), self._claims.pop(key, {})
@@ -162,6 +168,8 @@ class Compiler:
             key = (published.address.packed if published.address else b"") + pack_port(published)
             self._add_frontend(built, service, key, targets, is_published=True)
             built.elements.update(("published_backends", each.address, "") for each in targets)
+            remote = (each for each in targets if each.backend.host != self._host)
+            built.elements.update(("remote_published", each.address, "") for each in remote)
             local = (each for each in targets if each.backend.host == self._host)
             ready = (each for each in local if each.backend.state == model.READY)
             yield Publication(

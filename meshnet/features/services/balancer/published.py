@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator, Sequence
 from ipaddress import IPv4Address, ip_address
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import iter_cooperatively
@@ -24,8 +23,6 @@ if TYPE_CHECKING:
 
 # An address that a policy is unlikely to name (RFC 5737).
 _OUTSIDER = "203.0.113.255"
-# Each costs a request to the policy's enforcer, and policies rarely tell hosts apart.
-_MAX_JUDGED_HOSTS = 8
 
 
 class PortConflicts:
@@ -112,36 +109,25 @@ async def list_host_addresses(endpoints: Endpoints) -> set[bytes]:
 
 
 async def find_policy_troubles(
-    policy: PolicyService,
-    publications: Sequence[Publication],
-    hosts: Collection[bytes],
-    local: Collection[bytes],
+    policy: PolicyService, publications: Sequence[Publication], local: Collection[bytes]
 ) -> list[Trouble]:
-    """Return a trouble for each published port whose local backend misjudges outside clients.
-
-    Another host masquerades the outside clients of a published port, so they pass as that host.
-    """
+    """Return a trouble for each published port whose local backend refuses masqueraded clients."""
     troubles = []
-    sources = [str(ip_address(each)) for each in islice(sorted(hosts), _MAX_JUDGED_HOSTS)]
-    for service, port, target, prefers_local in publications if sources else ():
-        if target is None or (port.address is not None and port.address.packed in local):
+    for service, port, target, prefers_local in publications:
+        if target is None or prefers_local or (port.address and port.address.packed in local):
             continue
         [number] = rules.TARGET_PORT.unpack(target.data[len(target.address) :])
         end = str(ip_address(target.address)), port.protocol, number
-        accepts_hosts = any([(await policy.judge("ingress", s, *end)).is_allowed for s in sources])
-        name = f"{port.host_port}/{port.protocol}"
-        clients = f"outside clients of the published port {name} of the service {service}"
-        about = f"{service} {name}"
-        advice = (
-            "Other hosts masquerade such clients, so a policy cannot tell them from those hosts. "
-            f"If port {number} is public, accept it from 0.0.0.0/0. Otherwise, "
-        )
-        if accepts_hosts and not (await policy.judge("ingress", _OUTSIDER, *end)).is_allowed:
-            text = f"{clients} reach {target.backend.name} despite its policy, which accepts hosts"
-            advice += "stop publishing it, or remove the rule that accepts hosts."
-            troubles.append(Trouble("service-policy-bypassed", text, about, advice))
-        elif not accepts_hosts and not prefers_local:
-            text = f"the policy of {target.backend.name} refuses {clients} on other hosts"
-            advice += "use --prefer-local, and send clients only to hosts that have a backend."
-            troubles.append(Trouble("service-policy-refuses", text, about, advice))
+        if not (await policy.judge("ingress", _OUTSIDER, *end)).is_allowed:
+            name = f"{port.host_port}/{port.protocol}"
+            text = (
+                f"the policy of {target.backend.name} refuses outside clients of the published "
+                f"port {name} of the service {service} on other hosts"
+            )
+            advice = (
+                "Other hosts masquerade such clients, so only a rule for any source accepts them. "
+                f"If port {number} is public, accept it from 0.0.0.0/0. Otherwise, "
+                "use --prefer-local, and send clients only to hosts that have a backend."
+            )
+            troubles.append(Trouble("service-policy-refuses", text, f"{service} {name}", advice))
     return troubles

@@ -17,7 +17,13 @@ from meshnet.features.services.model import Protocol
 from meshnet.ids import Address, Network
 from meshnet.linux.firewall.incremental.model import SetType
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.tables import IP_FAMILIES, SERVICES, build_table_id, format_list
+from meshnet.linux.firewall.tables import (
+    IP_FAMILIES,
+    OUTSIDER_DSCP,
+    SERVICES,
+    build_table_id,
+    format_list,
+)
 
 MAX_SLOTS = 64
 """The number of backends to which one host sends a frontend's connections, without affinity."""
@@ -68,7 +74,7 @@ def _iter_sets() -> Iterator[tuple[str, SetType]]:
         yield f"vips{version}", SetType((address,))
         yield f"retired{version}", SetType((address,))
         yield f"itself{version}", SetType((address, address))
-    for name in ("hosts", "published_backends", "via_host"):
+    for name in ("hosts", "published_backends", "remote_published", "via_host"):
         yield name, SetType(("ipv4_addr",))
     yield "taken", SetType(_PORT_TYPES)
     yield "taken_on_loopback", SetType(("ipv4_addr", *_PORT_TYPES))
@@ -81,6 +87,7 @@ SETS = dict(_iter_sets())
 - ``retired``: the VIPs of recently removed services;
 - ``itself``: each local backend's address, twice;
 - ``hosts``: the other hosts' overlay addresses;
+- ``remote_published``: the current and recent backends of published ports on other hosts;
 - ``via_host``: the local backends whose default gateway is this host;
 - ``taken``: the published ports that something else on this host uses;
 - ``taken_on_loopback``: the loopback addresses at which a process listens on a published port.
@@ -127,6 +134,9 @@ chain to_vip{v} {{
 # A backend must reply through this host's conntrack entry. It does so for a client on the bridge or
 # on this host, whose packets have no input interface, and if this host is its gateway. The chain
 # follows kube-proxy's, which must first clear its packet mark.
+#
+# A masqueraded client of a published port must not pass a remote backend's policy as this host. A
+# filter chain marks its packets, because a NAT chain does not see a retransmitted SYN.
 _SKELETON = """
 chain to_host {{
   meta l4proto . th dport @taken return
@@ -177,6 +187,15 @@ chain translated {{
   ct original {ip} daddr @vips{v} masquerade
   ip daddr @published_backends masquerade
 }}
+chain mark_outsider {{
+  ct original ip daddr @vips4 accept
+  meta iif 0 {ip} saddr {overlay} accept
+  fib saddr type != local ip dscp set {dscp}
+}}
+chain before_masquerading {{
+  type filter hook postrouting priority srcnat - 5;
+  ip daddr @remote_published ct status dnat ct direction original goto mark_outsider
+}}
 chain postrouting {{
   type nat hook postrouting priority srcnat + 5;
   ct status dnat oifname "{interface}" goto translated
@@ -211,6 +230,7 @@ def build_skeleton(interface: str, own: Collection[Address], overlay: Collection
                 "ip": ip,
                 "icmp": "icmp" if version == 4 else "icmpv6",
                 "interface": interface,
+                "dscp": OUTSIDER_DSCP,
                 "own": next((each for each in own if each.version == version), _OMITTED),
                 "overlay": format_list(merged) if merged else _OMITTED,
             }

@@ -129,6 +129,10 @@ def _pack_rule(words: list[str], add_port_set: Callable[[list[bytes]], int]) -> 
             case [ip, ("saddr" | "daddr") as field, value, *rest] if ip == family:
                 yield _pack_address_match(*_ADDRESSES[ip, field], value, is_negated=False)
                 words = rest
+            case ["ip", "dscp", "!=", value, *rest] if family == "ip" and value.isdecimal():
+                yield _pack_payload(_NETWORK_HEADER, 1, 1) + _pack_mask(b"\xfc")
+                yield _pack_comparison(_NOT_EQUAL, bytes([int(value) << 2]))
+                words = rest
             case ["meta", "l4proto", name, *rest] if name in _PROTOCOLS:
                 yield _pack_meta(_META_L4PROTO)
                 yield _pack_comparison(_EQUAL, bytes([_PROTOCOLS[name]]))
@@ -163,10 +167,14 @@ def _pack_address_match(offset: int, size: int, value: str, *, is_negated: bool)
     if network.prefixlen and not network.prefixlen % 8:
         prefix = prefix[: network.prefixlen // 8]
     else:
-        operands = _pack_fields(network.netmask.packed), _pack_fields(bytes(size))
-        mask = _pack_expression("bitwise", _REGISTER, _REGISTER, size, *operands)
+        mask = _pack_mask(network.netmask.packed)
     comparison = _pack_comparison(_NOT_EQUAL if is_negated else _EQUAL, prefix)
     return _pack_payload(_NETWORK_HEADER, offset, len(prefix)) + mask + comparison
+
+
+def _pack_mask(mask: bytes) -> bytes:
+    operands = _pack_fields(mask), _pack_fields(bytes(len(mask)))
+    return _pack_expression("bitwise", _REGISTER, _REGISTER, len(mask), *operands)
 
 
 def _pack_port_match(text: str) -> bytes:
