@@ -190,6 +190,13 @@ def test_a_process_and_a_container_keep_a_port_that_a_service_publishes(lab):
         rows = lab.b.report()["troubles"]
         return [row for row in rows if row["id"] == "service-port-taken"]
 
+    def wait_for_reply(name, client, host, port):
+        def has_replied():
+            with contextlib.suppress(ConnectionError):
+                return query_tcp(client, host.address(), port).name == name
+
+        wait_until(has_replied, TIMEOUT_S, f"a reply of {name}")
+
     b = Underlay.ipv4(2)
     with contextlib.ExitStack() as stack:
         box = attach_with_published_port(lab.b, lab.site.box(), 8011, 8080)
@@ -201,9 +208,14 @@ def test_a_process_and_a_container_keep_a_port_that_a_service_publishes(lab):
             wait_until(lambda: len(find_troubles()) == 2, TIMEOUT_S, "two troubles")
             names = [query_tcp(lab.outsider, b, port).name for port in (8010, 8011)]
             assert names == ["process", "mapped"]
-            assert query_tcp(lab.far, lab.a.address(), 8010).name == "daemon"
+            wait_for_reply("daemon", lab.far, lab.a, 8010)
+            for client in (lab.client, lab.c.namespace):
+                wait_for_reply("process", client, lab.b, 8010)
+                wait_for_reply("mapped", client, lab.b, 8011)
+            wait_for_reply("near", lab.far, lab.c, 8010)
         wait_until(lambda: connects(lab.outsider, b, 8010), TIMEOUT_S, "the released port")
         assert query_tcp(lab.outsider, b, 8010).name == "near"
+        wait_for_reply("near", lab.c.namespace, lab.b, 8010)
         # The rules of a container's own mapping hide no client of a service.
         vip, _ = create_service([lab.b], "mapped", "name=web")
         assert query_tcp(lab.far, vip) == Reply("mapped", lab.far.address)

@@ -31,6 +31,13 @@ def test_entry_round_trips(entry):
     assert parse_entry(pack_entry(entry)) == entry
 
 
+@given(ENTRIES | st.just(Entry("host")), st.lists(st.tuples(st.booleans(), PORT), max_size=3))
+def test_taken_ports_round_trip_and_only_append_to_a_record(entry, ports):
+    extended = entry.replaced(taken_ports=tuple(ports))
+    assert parse_entry(packed := pack_entry(extended)) == extended
+    assert packed.startswith(pack_entry(entry))
+
+
 @given(ENTRIES)
 def test_reader_without_memberships_finds_a_services_name_only_at_ready_backends(entry):
     read = parse_entry(pack_entry(entry)[:-1])

@@ -18,6 +18,7 @@ _MAX_TEXT_BYTES = 255
 MAX_ITEMS = 255
 _MAC_BYTES = 6
 _PORT = struct.Struct(">?HH")
+_TAKEN_PORT = struct.Struct(">?H")
 _FAMILIES: dict[int, type[Address]] = {4: IPv4Address, 16: IPv6Address}
 
 READY = "ready"
@@ -68,6 +69,8 @@ class Entry(Value):
     """The container's addresses on a bridge of its own host, such as ``docker_gwbridge``."""
     memberships: tuple[Membership, ...] = ()
     """The services that select the endpoint. Only `Endpoints.set_memberships` changes them."""
+    taken_ports: tuple[tuple[bool, int], ...] = ()
+    """The services' published ports that a host leaves to another user: is UDP, and the number."""
 
 
 def pack_entry(entry: Entry) -> bytes:
@@ -75,6 +78,7 @@ def pack_entry(entry: Entry) -> bytes:
     if not _is_mac(entry.mac):
         raise ValueError(f"{entry.mac.hex(':')} is not a valid unicast MAC address")
     names, name_edits = _edit_names(entry)
+    taken = [_TAKEN_PORT.pack(*each) for each in entry.taken_ports]
     packed = b"".join(
         (
             *(_pack_string(entry.id), _pack_string(entry.kind), _pack_bytes(entry.mac)),
@@ -83,6 +87,7 @@ def pack_entry(entry: Entry) -> bytes:
             _pack_list([_pack_string(key) + _pack_string(value) for key, value in entry.labels]),
             *(_pack_string(entry.image), max(0, entry.since).to_bytes(8, "big")),
             *(_pack_extension(entry), name_edits),
+            _pack_list(taken) if taken else b"",
         )
     )
     if len(packed) > MAX_ENDPOINT_BYTES:
@@ -116,7 +121,7 @@ def parse_entry(packed: bytes) -> Entry:
         own_names = _restore_names(cursor, names, memberships) if memberships else names
     except MalformedError:
         return Entry(*extended)
-    entry = Entry(*extended, memberships)
+    entry = Entry(*extended, memberships, _read_taken_ports(cursor))
     return entry if own_names == names else entry.replaced(names=own_names)
 
 
@@ -132,10 +137,11 @@ def _is_mac(mac: bytes) -> bool:
 def _pack_extension(entry: Entry) -> bytes:
     """Encode the fields that older releases ignore, or nothing if all of them are empty."""
     texts = entry.health, entry.network, entry.project, entry.hostname
-    if not any(texts) and not entry.local_addresses and not entry.memberships:
+    has_lists = entry.memberships or entry.taken_ports
+    if not any(texts) and not entry.local_addresses and not has_lists:
         return b""
     packed = b"".join(map(_pack_string, texts)) + _pack_addresses(entry.local_addresses)
-    if entry.memberships:
+    if has_lists:
         packed += _pack_list([_pack_membership(each) for each in entry.memberships])
     return packed
 
@@ -179,6 +185,13 @@ def _read_membership(cursor: Cursor) -> Membership:
     service, state, reason = (cursor.read_text(_MAX_TEXT_BYTES) for _ in range(3))
     ports = _PORT.iter_unpack(cursor.read_bytes(cursor.read_u8() * _PORT.size))
     return Membership(service, state, reason, tuple(ports))
+
+
+def _read_taken_ports(cursor: Cursor) -> tuple[tuple[bool, int], ...]:
+    size = cursor.read_u8() * _TAKEN_PORT.size if cursor.remaining else 0
+    if not 0 < size <= cursor.remaining:
+        return ()
+    return tuple(_TAKEN_PORT.iter_unpack(cursor.read_bytes(size)))
 
 
 def _pack_addresses(addresses: Sequence[Address]) -> bytes:

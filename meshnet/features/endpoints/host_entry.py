@@ -4,35 +4,46 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterable
 
 from meshnet.errors import StateError
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.entry import MAX_ITEMS, Entry
 from meshnet.features.ipam.host import HostAddresses
 from meshnet.linux.links import find_link
 from meshnet.linux.watcher import ChangeWatcher, poll
 
-_ID = "host"
+HOST_ID = "host"
 
 
 async def publish_host_entry(endpoints: Endpoints, host: HostAddresses) -> None:
     """Republish this host's record in the mesh-wide registry whenever its IP addresses change."""
     mesh = endpoints.mesh
-    previous = endpoints.get(_ID)
+    previous = endpoints.get(HOST_ID)
     since = previous.since if previous is not None else int(time.time())
 
     def read() -> Entry:
         device = find_link(mesh.interface) if mesh.interface else None
         addresses = tuple(address.ip for address in host.all)
         names = (mesh.config.nickname,) if mesh.config.nickname else ()
-        return Entry(_ID, "host", device.mac if device else b"", addresses, names, since=since)
+        return Entry(HOST_ID, "host", device.mac if device else b"", addresses, names, since=since)
 
     with ChangeWatcher(
         lambda changes: changes.addresses or mesh.interface in changes.devices
     ) as watcher:
         async for entry in poll(read, watcher):
-            if host.needs_address and not entry.addresses and endpoints.get(_ID) is None:
+            current = endpoints.get(HOST_ID)
+            if host.needs_address and not entry.addresses and current is None:
                 continue  # An address is about to be allocated; avoid gossiping two updates.
+            taken_ports = current.taken_ports if current is not None else ()
             # Reported as a trouble, and retried on the next poll.
             with contextlib.suppress(StateError):
-                await endpoints.put(entry)
+                await endpoints.put(entry.replaced(taken_ports=taken_ports))
+
+
+async def publish_taken_ports(endpoints: Endpoints, ports: Iterable[tuple[bool, int]]) -> None:
+    """Replace the `Entry.taken_ports` of this host's record, if it exists. Raises StateError."""
+    # Daemons tend to have low ports, so those are kept if the list is too long.
+    taken_ports = tuple(sorted(ports, key=lambda port: port[::-1])[:MAX_ITEMS])
+    if (entry := endpoints.get(HOST_ID)) is not None and entry.taken_ports != taken_ports:
+        await endpoints.put(entry.replaced(taken_ports=taken_ports))

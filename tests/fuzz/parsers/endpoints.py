@@ -16,8 +16,9 @@ COVERS = ("meshnet.features.endpoints.entry:parse_entry", "meshnet.linux.attachm
 def check(data: bytes) -> None:
     with contextlib.suppress(MalformedError):
         entry = parse_entry(data)
-        if entry.memberships:
-            # A writer may list other names for older releases, and so need fewer bytes.
+        if entry.memberships or entry.taken_ports:
+            # A writer may list other names for older releases, and so need fewer bytes. It also
+            # writes every true flag as 1.
             with contextlib.suppress(ValueError):
                 assert parse_entry(pack_entry(entry)) == entry
         else:
@@ -36,6 +37,8 @@ def seeds() -> Iterator[bytes]:
     memberships = Membership("//web", "ready", "", ((False, 80, 8080),)), Membership("//www", "")
     backend = pack_entry(parse_entry(whole).replaced(memberships=memberships))
     yield from (backend, backend[:-1], backend[:-3] + b"\7\0\0")
+    host = pack_entry(Entry("host", "host", taken_ports=((False, 22), (True, 123))))
+    yield from (host, host[:-1])
     alias = pack_alias(
         Attachment("web", "7", mac, 7, (ip_interface("10.32.0.7/12"),), addresses[0])
     )

@@ -32,14 +32,15 @@ def list_backends(bench, **frontend):
     return [int(address) - int(get_address(0)) for address, _ in bench.list_slots(**frontend)]
 
 
-def judge(bench, protocol, server, *, to=FRONTEND, has_reply=True, taken=(), lost=()):
+def judge(bench, protocol, server, *, to=FRONTEND, has_reply=True, **state):
     """Judge a flow from `CLIENT` that conntrack translates to the address ``server``."""
     port = to[1] if server == to[0] else 8080
     original = Direction(CLIENT.packed, 999, to[0].packed, to[1])
     reply = Direction(server.packed, port, CLIENT.packed, 999)
     removed = bench.compiler.invalidation.removed
-    state = FlowJudge(bench.compiler.frontends, removed, {LOCAL.packed}, (), taken, lost)
-    return state.judge(Flow(rules.PROTOCOLS[protocol], original, reply, has_reply))
+    state = dict.fromkeys(("hosts", "taken", "taken_at", "lost"), ()) | state
+    desired = FlowJudge(bench.compiler.frontends, removed, {LOCAL.packed}, **state)
+    return desired.judge(Flow(rules.PROTOCOLS[protocol], original, reply, has_reply))
 
 
 def test_restarting_backends_get_connections_only_while_none_is_ready():
@@ -145,3 +146,17 @@ def test_the_flows_of_a_taken_port_are_left_to_its_user():
     options = {"to": (LOCAL, 8000), "taken": {rules.PORT.pack(17, 8000)}}
     assert judge(bench, "udp", get_address(9), **options) is KEEP
     assert judge(bench, "udp", get_address(1), **options) is DELETE
+
+
+def test_the_flows_to_another_host_depend_only_on_the_ports_that_are_taken_there():
+    bench, port = (
+        create_bench(published=(PublishedPort("udp", 8000, 80),)),
+        rules.PORT.pack(17, 8000),
+    )
+    options = {"to": (REMOTE, 8000), "hosts": {REMOTE.packed}}
+    for state, verdicts in (
+        ({"taken": {port}}, [DELETE, KEEP]),
+        ({"taken_at": {REMOTE.packed + port}}, [KEEP, DELETE]),
+    ):
+        servers = REMOTE, get_address(1)
+        assert [judge(bench, "udp", each, **options, **state) for each in servers] == verdicts

@@ -65,7 +65,7 @@ class Balancer:
         self._obstacle: Obstacle | None = None
         self._policy_troubles: list[Trouble] = []
         self._changed: set[ServiceId] = set()
-        self._have_hosts_changed = True
+        self._others = published.OtherHosts(services.endpoints)
         self._polled_at = -math.inf
         self._polled_ports: list[object] = []
         self._unneeded_at = -math.inf
@@ -208,10 +208,17 @@ class Balancer:
             self._wakeup.set()
 
     async def _watch_hosts(self) -> None:
-        """Note that a host's address may have changed. The next poll reads the addresses."""
+        """Poll immediately if a host's record has changed, as it may list a taken port."""
         async for event in watch_events(self._mesh, ChannelChanged, PeerRemoved):
-            if not isinstance(event, ChannelChanged) or event.channel == ENDPOINTS:
-                self._have_hosts_changed = True
+            if not isinstance(event, ChannelChanged):
+                self._others.invalidate(())
+            elif (
+                event.channel == ENDPOINTS
+                and self._polled_ports
+                and self._others.invalidate(change.host for change in event.changes)
+            ):
+                self._polled_at = -math.inf
+                self._wakeup.set()
 
     async def _watch_policy(self) -> NoReturn:
         policy = await self._node.shared(provide_policy).started()
@@ -265,27 +272,25 @@ class Balancer:
         self._compiler.expire(clock.now())
 
     async def _describe_host(self) -> None:
-        """Update the sets that depend on this host and on the other hosts' addresses."""
+        """Update the sets that depend on this host and on the other hosts' records."""
         compiler, publications = self._compiler, self._list_publications()
         compiler.set_elements("via_host", self._host.list_via_host(compiler.local_backends))
         ports: list[object] = [each.port for each in publications]
         if ports == self._polled_ports and clock.now() < self._polled_at + _POLL_INTERVAL_S / 2:
             return
-        self._have_hosts_changed |= bool(ports) != bool(self._polled_ports)
         self._polled_ports, self._polled_at = ports, clock.now()
-        conflicts = self._conflicts
+        conflicts, others = self._conflicts, self._others
         await conflicts.update(publications, self._host.list_local_addresses())
-        compiler.set_elements("taken_on_loopback", conflicts.taken_on_loopback)
+        await conflicts.announce(self._services.endpoints)
+        await others.update(is_needed=bool(ports))
         was_taken = compiler.table.list_elements("taken")
         for key in [key for key in compiler.invalidation.removed if key in was_taken]:
             del compiler.invalidation.removed[key]  # The flows belong to the port's other user.
-        for key in compiler.set_elements("taken", conflicts.taken):
+        changed = compiler.set_elements("taken", conflicts.taken)
+        changed |= compiler.set_elements("taken_at", conflicts.taken_on_loopback | others.taken)
+        for key in changed:
             compiler.invalidation.add_frontend(key)
-        if self._have_hosts_changed:
-            self._have_hosts_changed = False
-            endpoints = self._services.endpoints
-            hosts = await published.list_host_addresses(endpoints) if ports else set()
-            compiler.invalidation.hints |= compiler.set_elements("hosts", hosts)
+        compiler.invalidation.hints |= compiler.set_elements("hosts", others.addresses)
 
     async def _write(self) -> str:
         """Write the table, and have conntrack follow it; return the reason for a failure, or ""."""

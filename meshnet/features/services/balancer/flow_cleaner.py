@@ -82,9 +82,13 @@ class FlowCleaner:
             self._pending.hints |= gone
 
     async def _sweep(self, pending: Invalidation) -> None:
-        hosts, taken = map(self._compiler.table.list_elements, ("hosts", "taken"))
+        hosts, taken, taken_at = map(
+            self._compiler.table.list_elements, ("hosts", "taken", "taken_at")
+        )
         frontends, local = self._compiler.frontends.copy(), self._list_local()
-        judge = FlowJudge(frontends, pending.removed, local, hosts, taken, self._lost).judge
+        judge = FlowJudge(
+            frontends, pending.removed, local, hosts, taken, taken_at, self._lost
+        ).judge
         stale: list[conntrack.Entry] = []
         by_server: dict[bytes, list[conntrack.Entry]] = {}
 

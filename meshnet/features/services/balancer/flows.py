@@ -72,8 +72,9 @@ class FlowJudge(NamedTuple):
     """The desired state against which conntrack entries are checked. Addresses are packed.
 
     ``local`` holds this host's addresses, and ``hosts`` the other hosts' overlay addresses.
-    ``taken`` holds the published ports that this host leaves to something else. The ``lost`` hosts
-    have been unreachable for so long that their connections are reset.
+    ``taken`` holds the published ports that this host leaves to something else, and ``taken_at``
+    those that are left to something else at one address. The ``lost`` hosts have been unreachable
+    for so long that their connections are reset.
     """
 
     frontends: Mapping[bytes, Frontend]
@@ -81,6 +82,7 @@ class FlowJudge(NamedTuple):
     local: Collection[bytes]
     hosts: Collection[bytes]
     taken: Collection[bytes]
+    taken_at: Collection[bytes]
     lost: Collection[PeerName]
 
     def judge(self, flow: Flow) -> Verdict:
@@ -93,7 +95,7 @@ class FlowJudge(NamedTuple):
         keys = (address + port, port) if is_host else (address + port,)
         frontend = next(filter(None, map(self.frontends.get, keys)), None)
         is_udp = flow.protocol == PROTOCOLS["udp"]
-        if is_host and port in self.taken:
+        if (is_local and port in self.taken) or address + port in self.taken_at:
             is_ours = frontend is not None and flow.reply.source in frontend.members
             return Verdict.DELETE if is_udp and is_ours else Verdict.KEEP
         if frontend is not None and (is_host or not frontend.is_published):

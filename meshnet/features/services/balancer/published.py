@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Sequence
+import contextlib
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import IPv4Address, ip_address
 from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.errors import StateError
 from meshnet.features.attach.ports import Ports
 from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.host_entry import HOST_ID, publish_taken_ports
 from meshnet.features.services.balancer import rules
 from meshnet.features.services.balancer.compiler import Publication, pack_port
 from meshnet.features.services.model import PublishedPort
+from meshnet.ids import SUPPORTS_SERVICES, PeerName
 from meshnet.linux import sock_diag
 from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.linux.sock_diag import Listener
@@ -52,16 +57,19 @@ class PortConflicts:
         self._conflicts = [(publication, user) for publication, user in users if user]
         self.taken = {pack_port(publication.port) for publication, _ in self._conflicts}
 
+    async def announce(self, endpoints: Endpoints) -> None:
+        """Tell the other hosts which ports this host does not publish."""
+        ports = {(p.port.protocol == "udp", p.port.host_port) for p, _ in self._conflicts}
+        with contextlib.suppress(StateError):  # Reported as a trouble; the next poll retries.
+            await publish_taken_ports(endpoints, ports)
+
     def iter_troubles(self) -> Iterator[Trouble]:
         for (service, port, *_), user in self._conflicts:
             name = f"{port.host_port}/{port.protocol}"
             text = (
                 f"this host does not publish port {name} of the service {service}: {user} uses it"
             )
-            advice = (
-                "Free the port, or publish the service on another port or host address. Meanwhile, "
-                "other hosts may send connections for this host's overlay address to the service."
-            )
+            advice = "Free the port, or publish the service on another port or host address."
             yield Trouble("service-port-taken", text, f"{service} {name}", advice)
 
     def _find_container(self, port: PublishedPort) -> str:
@@ -94,18 +102,46 @@ class PortConflicts:
         return {port: self._owners[each] for port, each in found.items()}, on_loopback
 
 
-async def list_host_addresses(endpoints: Endpoints) -> set[bytes]:
-    """Return the packed IPv4 overlay addresses of the other hosts."""
-    table, addresses = endpoints.table, set[bytes]()
-    others = endpoints.mesh.nicknames().keys() - {endpoints.mesh.name}
-    async for host in iter_cooperatively(others):
-        entry = next((each for each in table.of(host) if each.kind == "host"), None)
-        addresses.update(
-            each.packed
-            for each in (entry.addresses if entry is not None else ())
-            if each.version == 4 and endpoints.holder_of(each) in (host, None)
-        )
-    return addresses
+class OtherHosts:
+    """Tracks the overlay addresses at which the other hosts publish ports, and the exceptions."""
+
+    def __init__(self, endpoints: Endpoints) -> None:
+        self.addresses: set[bytes] = set()
+        """The packed IPv4 addresses. A host without services publishes no port."""
+        self.taken: set[bytes] = set()
+        """The keys of the ports that are not published at those addresses."""
+        self._endpoints = endpoints
+        self._capabilities: dict[PeerName, int] = {}
+        self._records: dict[PeerName, Entry | None] = {}
+        self._is_stale = True
+
+    def invalidate(self, hosts: Iterable[PeerName]) -> bool:
+        """Note that these hosts' endpoints have changed; return True if a host's own record has."""
+        self._is_stale, table = True, self._endpoints.table
+        return any(self._records.get(host) != table.get(host, HOST_ID) for host in hosts)
+
+    async def update(self, *, is_needed: bool) -> None:
+        """Read the hosts' records if they may have changed."""
+        endpoints = self._endpoints
+        capabilities = endpoints.mesh.get_capabilities() if is_needed else {}
+        if not self._is_stale and capabilities == self._capabilities:
+            return
+        self._is_stale, self._capabilities = False, capabilities
+        self.addresses, self.taken, self._records = set(), set(), {}
+        async for host, bits in iter_cooperatively(capabilities.items()):
+            record = self._records[host] = endpoints.table.get(host, HOST_ID)
+            if record is not None and host != endpoints.mesh.name and bits & SUPPORTS_SERVICES:
+                self._add_host(host, record)
+
+    def _add_host(self, host: PeerName, record: Entry) -> None:
+        ports = [
+            rules.PORT.pack(rules.PROTOCOLS["udp" if is_udp else "tcp"], number)
+            for is_udp, number in record.taken_ports
+        ]
+        for address in record.addresses:
+            if address.version == 4 and self._endpoints.holder_of(address) in (host, None):
+                self.addresses.add(address.packed)
+                self.taken.update(address.packed + port for port in ports)
 
 
 async def find_policy_troubles(

@@ -77,7 +77,7 @@ def _iter_sets() -> Iterator[tuple[str, SetType]]:
     for name in ("hosts", "published_backends", "remote_published", "via_host"):
         yield name, SetType(("ipv4_addr",))
     yield "taken", SetType(_PORT_TYPES)
-    yield "taken_on_loopback", SetType(("ipv4_addr", *_PORT_TYPES))
+    yield "taken_at", SetType(("ipv4_addr", *_PORT_TYPES))
 
 
 SETS = dict(_iter_sets())
@@ -86,11 +86,11 @@ SETS = dict(_iter_sets())
 - ``served``: the frontends that have a backend, as Linux 6.1 cannot use a map as a set;
 - ``retired``: the VIPs of recently removed services;
 - ``itself``: each local backend's address, twice;
-- ``hosts``: the other hosts' overlay addresses;
+- ``hosts``: the overlay addresses of the other hosts that publish ports;
 - ``remote_published``: the current and recent backends of published ports on other hosts;
 - ``via_host``: the local backends whose default gateway is this host;
 - ``taken``: the published ports that something else on this host uses;
-- ``taken_on_loopback``: the loopback addresses at which a process listens on a published port.
+- ``taken_at``: the other hosts' taken ports, and those that are taken only on a loopback address.
 """
 
 # A transaction is not atomic for a packet in flight. The packet may draw a slot by the old number
@@ -122,8 +122,7 @@ chain to_vip{v} {{
 # kube-proxy and the containers' own published ports.
 #
 # A frame from the mesh cannot be bridged back into it, so the client's host also translates the
-# published ports of the other hosts' overlay addresses. It knows only its own taken ports, which
-# covers the daemons that every host runs.
+# published ports of the other hosts' overlay addresses.
 #
 # What still has a VIP after NAT has no backend. If its frontend has one by then, the packet has
 # crossed a transaction, and its retransmission will succeed. A client outside the overlay is
@@ -139,10 +138,13 @@ chain to_vip{v} {{
 # filter chain marks its packets, because a NAT chain does not see a retransmitted SYN.
 _SKELETON = """
 chain to_host {{
-  meta l4proto . th dport @taken return
-  ip daddr . meta l4proto . th dport @taken_on_loopback return
+  ip daddr . meta l4proto . th dport @taken_at return
   jump balance4
   goto balance_any
+}}
+chain to_this_host {{
+  meta l4proto . th dport @taken return
+  goto to_host
 }}
 chain translate {{
   {ip} daddr @vips{v} goto to_vip{v}
@@ -151,12 +153,12 @@ chain translate {{
 chain nat_prerouting {{
   type nat hook prerouting priority -110;
   jump translate
-  ip daddr != 127.0.0.0/8 fib daddr type local goto to_host
+  ip daddr != 127.0.0.0/8 fib daddr type local goto to_this_host
 }}
 chain nat_output {{
   type nat hook output priority -110;
   jump translate
-  meta nfproto ipv4 fib daddr type local goto to_host
+  meta nfproto ipv4 fib daddr type local goto to_this_host
 }}
 chain refuse {{
   ct state invalid drop
