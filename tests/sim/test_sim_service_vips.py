@@ -335,6 +335,32 @@ async def test_labels_and_repeated_puts_change_nothing(world: World, monkeypatch
     assert (await node.services.create("web", "81")).vips == web.vips
 
 
+@pytest.mark.parametrize("limit", ["MAX_HOST_BYTES", "MAX_CHANNEL_BYTES"])
+@simulated
+async def test_tombstones_at_their_limit_refuse_only_new_services(world, monkeypatch, limit):
+    monkeypatch.setattr(registry, limit, 2000)
+    ci, other = await world.add_many(2)
+    for name in ("web", "db"):
+        await other.services.create(name, "80")
+    await world.converge()
+
+    async def run_jobs():
+        for number in range(20):
+            await ci.services.remove((await ci.services.create(f"job{number}", "80")).id)
+
+    with pytest.raises(ValueError, match="removed services"):
+        await run_jobs()
+    await ci.services.create("web", "81")
+    assert await ci.services.remove("db")
+    await world.converge()
+    assert [each.definition.ports[0].port for each in other.get_services().values()] == [81]
+    if limit == "MAX_HOST_BYTES":
+        await other.services.create("new", "80")
+    else:
+        with pytest.raises(ValueError, match="removed services"):
+            await other.services.create("new", "80")
+
+
 @simulated
 async def test_records_that_are_not_understood_are_reported_and_removable(world: World) -> None:
     node, later = await world.add(), await world.add(is_old=True)

@@ -60,7 +60,7 @@ def test_a_service_without_ports_or_with_an_invalid_selector_is_unusable(fields:
     [
         Definition(()),
         Definition((HTTP, HTTP)),
-        Definition(tuple(ServicePort("tcp", n, n) for n in range(1, records.MAX_PORTS + 2))),
+        Definition(tuple(ServicePort("tcp", n, n) for n in range(1, records.MAX_STORED_PORTS + 2))),
         PLAIN._replace(check="grpc"),
         PLAIN._replace(selector=(("name", "x" * 20_000),)),
     ],

@@ -10,6 +10,7 @@ from ipaddress import IPv4Address, ip_address, ip_network
 from typing import NamedTuple, TypeVar
 
 from meshnet.crdt.base import MAX_VALUE_BYTES
+from meshnet.features.policy.model import MAX_PORT
 from meshnet.features.services.model import (
     Definition,
     Protocol,
@@ -21,8 +22,8 @@ from meshnet.ids import Address, Network
 
 T = TypeVar("T")
 
-MAX_PORTS = 255
-"""The maximum number of a service's ports, and of its published ports, as in a membership."""
+MAX_STORED_PORTS = 255
+"""The format's limit on ports, and on published ports. Users get the lower `syntax.MAX_PORTS`."""
 MAX_ID_BYTES = 199
 """The maximum length of `ServiceId.key`, which leaves room for an IPv6 VIP in a record's name."""
 
@@ -30,7 +31,6 @@ _NAME = re.compile(r"[a-z0-9_-]{1,63}")
 _SCOPE = re.compile(r"[a-z0-9_.-]*")
 # The path becomes part of an HTTP request line.
 _CHECK = re.compile(r"(tcp|http:/[!-~]*)?")
-_MAX_PORT_NUMBER = 65535
 
 
 class Record(NamedTuple):
@@ -76,8 +76,11 @@ def parse_key(key: str) -> tuple[ServiceId, Address | None]:
 def pack_record(record: Record) -> bytes:
     """Encode a record. Raises ValueError unless peers will decode the same record."""
     definition = record.definition
-    if not 0 < len(definition.ports) <= MAX_PORTS or len(definition.published) > MAX_PORTS:
-        raise ValueError(f"a service needs 1 to {MAX_PORTS} ports, and can publish as many")
+    if (
+        not 0 < len(definition.ports) <= MAX_STORED_PORTS
+        or len(definition.published) > MAX_STORED_PORTS
+    ):
+        raise ValueError(f"a service needs 1 to {MAX_STORED_PORTS} ports, and can publish as many")
     fields = {
         "ports": definition.ports,
         "select": definition.selector,
@@ -110,7 +113,7 @@ def parse_record(packed: bytes) -> Record | None:
         fields = json.loads(packed.decode())
         if not isinstance(fields, dict):
             return None
-        selector = tuple(map(_parse_term, _check_type(fields.get("select", []), list)))
+        selector = tuple(map(_parse_term, _require_type(fields.get("select", []), list)))
     except (ValueError, RecursionError):
         return None
     reader = _FieldReader(fields)
@@ -155,9 +158,9 @@ class _FieldReader:
         self, name: str, parse: Callable[[object], T], identify: Callable[[T], object]
     ) -> tuple[T, ...]:
         """Read the valid items of a list; of those with the same identity, only the first."""
-        values: list[object] = self.read(name, lambda value: _check_type(value, list), [])
+        values: list[object] = self.read(name, lambda value: _require_type(value, list), [])
         items: dict[object, T] = {}
-        for value in values[:MAX_PORTS]:
+        for value in values[:MAX_STORED_PORTS]:
             with contextlib.suppress(ValueError):
                 item = parse(value)
                 items.setdefault(identify(item), item)
@@ -166,35 +169,35 @@ class _FieldReader:
         return tuple(items.values())
 
 
-def _check_type(value: object, kind: type[T]) -> T:
+def _require_type(value: object, kind: type[T]) -> T:
     if type(value) is not kind:  # `isinstance` would accept a bool as an int.
         raise ValueError(f"expected {kind.__name__}")
     return value
 
 
 def _parse_flag(value: object) -> bool:
-    return _check_type(value, bool)
+    return _require_type(value, bool)
 
 
 def _parse_subnet(value: object) -> Network:
-    address, _, length = _check_type(value, str).partition("/")
+    address, _, length = _require_type(value, str).partition("/")
     return ip_network(f"{_parse_address(address)}/{length}")
 
 
 def _parse_address(value: object) -> Address:
-    if "%" in (text := _check_type(value, str)):
+    if "%" in (text := _require_type(value, str)):
         raise ValueError("a VIP has no zone")
     return ip_address(text)
 
 
 def _parse_check(value: object) -> str:
-    if not _CHECK.fullmatch(check := _check_type(value, str)):
+    if not _CHECK.fullmatch(check := _require_type(value, str)):
         raise ValueError("unknown health check")
     return check
 
 
 def _parse_term(value: object) -> tuple[str, str]:
-    key, text = (_check_type(each, str) for each in _check_type(value, list))
+    key, text = (_require_type(each, str) for each in _require_type(value, list))
     if not (key + text).isprintable():
         raise ValueError("a selector's term is not printable")
     return key, text
@@ -206,19 +209,21 @@ def _parse_protocol(value: object) -> Protocol:
     return "tcp" if value == "tcp" else "udp"
 
 
-def _parse_number(value: object) -> int:
-    if not 0 < (number := _check_type(value, int)) <= _MAX_PORT_NUMBER:
+def _parse_port_number(value: object) -> int:
+    if not 0 < (number := _require_type(value, int)) <= MAX_PORT:
         raise ValueError("invalid port number")
     return number
 
 
 def _parse_port(value: object) -> ServicePort:
-    protocol, port, target = _check_type(value, list)
-    return ServicePort(_parse_protocol(protocol), _parse_number(port), _parse_number(target))
+    protocol, port, target = _require_type(value, list)
+    return ServicePort(
+        _parse_protocol(protocol), _parse_port_number(port), _parse_port_number(target)
+    )
 
 
 def _parse_published(value: object) -> PublishedPort:
-    protocol, host_port, port, text = _check_type(value, list)
-    address = IPv4Address(text) if _check_type(text, str) else None
-    numbers = _parse_number(host_port), _parse_number(port)
+    protocol, host_port, port, text = _require_type(value, list)
+    address = IPv4Address(text) if _require_type(text, str) else None
+    numbers = _parse_port_number(host_port), _parse_port_number(port)
     return PublishedPort(_parse_protocol(protocol), *numbers, address)

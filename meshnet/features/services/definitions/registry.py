@@ -39,6 +39,11 @@ from meshnet.troubles import Trouble
 
 MAX_SERVICES = 10_000
 """A peer refuses to create more. Typical records then fill a quarter of one writer's fragment."""
+# The tombstones of removed services are permanent. Only new services are refused at these limits.
+MAX_HOST_BYTES = 15 * 1024 * 1024
+"""Leaves 1 MiB of a host's fragment for changes and removals."""
+MAX_CHANNEL_BYTES = 48 * 1024 * 1024
+"""Leaves most of the 128 MiB that all channels share to the endpoints, IPAM and the policies."""
 # Enough for the first anti-entropy exchange.
 _SYNC_TIMEOUT_S = 5.0
 # A lost VIP is replaced within this time, unless the range is exhausted.
@@ -195,8 +200,8 @@ class Registry:
 
     def _check_put(self, id_: ServiceId, definition: Definition) -> None:
         records = self._index.records
-        if id_ not in records and len(records) >= MAX_SERVICES:
-            raise ValueError(f"the mesh has {MAX_SERVICES} services, the limit: remove some")
+        if id_ not in records:
+            self._check_capacity()
         existing = records.get(id_)
         is_declared = existing is not None and existing.definition.is_declared
         if definition.is_declared and id_ in records and not is_declared:
@@ -206,6 +211,19 @@ class Registry:
                 continue  # This service has won the port in a concurrent clash.
             remedy = "choose another port, or change that service"
             raise ValueError(f"the service {other} already publishes {_describe(port)}: {remedy}")
+
+    def _check_capacity(self) -> None:
+        """Raise ValueError if the channel has no room for a new service."""
+        if len(self._index.records) >= MAX_SERVICES:
+            raise ValueError(f"the mesh has {MAX_SERVICES} services, the limit: remove some")
+        sizes = self._channel.measure_fragments()
+        cause = "no room for a new service, as the records of existing and removed services fill"
+        if sum(sizes.values()) >= MAX_CHANNEL_BYTES:
+            remedy = "change an existing service instead, or start a new mesh"
+            raise ValueError(f"{cause} the mesh's {MAX_CHANNEL_BYTES >> 20} MiB: {remedy}")
+        if sizes.get(self._mesh.name, 0) >= MAX_HOST_BYTES:
+            remedy = "create it on another host"
+            raise ValueError(f"{cause} this host's {MAX_HOST_BYTES >> 20} MiB: {remedy}")
 
     def _list_kept_vips(
         self, id_: ServiceId, subnet: Network | None, vip: Address | None
