@@ -197,6 +197,15 @@ def test_drain_waits_for_the_other_hosts_balancer(monkeypatch):
                     await one.drain("a")
             applied.set()
             assert await drain == [WEB]
+
+            async def fail():
+                raise DeliveryError("no nft")
+
+            for each, nickname in ((one, "one"), (two, "two")):
+                each.backends.flushes.append(fail)
+                with pytest.raises(DeliveryError, match=rf"{nickname} \(no nft\)"):
+                    await one.drain("a")
+                each.backends.flushes.remove(fail)
             with pytest.raises(ValueError, match="one"):
                 await two.drain("a")
             with pytest.raises(DeliveryError):
@@ -249,24 +258,23 @@ def test_drain_by_a_prefix_of_the_id_covers_all_records_of_the_container():
 
 def test_declared_service_follows_the_newest_container_and_expires(monkeypatch):
     async def test():
-        async with host("one") as one:
-            async with host("two", one) as two:
-                await put(one, "old", since=1, name="web", ports="80:8080")
-                await until(lambda: get_targets(two) == [8080])
-                vips = two.find("web").vips
-                await put(two, "new", since=2, name="web", ports="80:9090")
-                await until(lambda: get_targets(one) == [9090])
-                await wait_states(one, old="ready", new="ready")
-                assert [each.ports[0].target for each in one.list_backends(WEB)] == [9090, 8080]
-                await until(lambda: list_troubles(one) == {"service-labels-conflict"})
-                await two.endpoints.remove("new")
-                await until(lambda: get_targets(two) == [8080] and not list_troubles(one))
-                await one.remove("web")
-                await until(lambda: get_targets(one) == [8080])
-                assert one.find("web").vips == vips
-                monkeypatch.setattr(planner, "LINGER_S", 0.1)
-                await one.endpoints.remove("old")
-                await until(lambda: not one.directory.services)
+        async with host("one") as one, host("two", one) as two:
+            await put(one, "old", since=1, name="web", ports="80:8080")
+            await until(lambda: get_targets(two) == [8080])
+            vips = two.find("web").vips
+            await put(two, "new", since=2, name="web", ports="80:9090")
+            await until(lambda: get_targets(one) == [9090])
+            await wait_states(one, old="ready", new="ready")
+            assert [each.ports[0].target for each in one.list_backends(WEB)] == [9090, 8080]
+            await until(lambda: list_troubles(one) == {"service-labels-conflict"})
+            await two.endpoints.remove("new")
+            await until(lambda: get_targets(two) == [8080] and not list_troubles(one))
+            await one.remove("web")
+            await until(lambda: get_targets(one) == [8080])
+            assert one.find("web").vips == vips
+            monkeypatch.setattr(planner, "LINGER_S", 0.1)
+            await one.endpoints.remove("old")
+            await until(lambda: not one.directory.services)
 
     asyncio.run(test())
 

@@ -23,6 +23,7 @@ from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
 from meshnet.features.services import hosts, syntax
 from meshnet.features.services.balancer.balancer import Balancer
+from meshnet.features.services.definitions import registry
 from meshnet.ids import ENFORCES_POLICY, SERVICES, SUPPORTS_SERVICES
 from meshnet.node.api.server import ApiServer
 from meshnet.node.feature_supervisor import FeatureSupervisor
@@ -316,9 +317,47 @@ def test_show_says_why_each_container_is_left_out(with_site):
         states = get_states(await site.read("service show web --host h2"))
         assert states["[bold]here"] == ("h1", "draining", False)
         assert get_states(await site.read("service show web"))["there"] == ("h2", "ready", True)
-        await site.read("service drain [bold]here --undo")
+        for state in ("no longer draining", "was not draining"):
+            assert state in (await site.run("service drain [bold]here --undo")).stdout
         await site.wait_ready("web.shop.front", 2)
         assert (await site.refuse("service drain there")).code == "bad_request"
+
+    with_site(test)
+
+
+def test_show_and_ls_explain_the_invalid_labels_of_another_hosts_container(with_site):
+    async def test(site):
+        name = {"meshnet.service.name": "web"}
+        await site.add("h2", "typo", labels=name | {PORTS_LABEL: "eighty"}, project="shop")
+        for query in ("web", "web.shop.mesh.internal", "web --project shop"):
+            assert re.search("typo on h2.*eighty", str(await site.refuse(f"service show {query}")))
+        assert "typo" not in str(await site.refuse("service show web.blog"))
+        assert re.search("typo on h2.*eighty", (await site.run("service ls")).stderr)
+        assert not (await site.run("service ls --project blog")).stderr
+        assert site.nodes["h1"].shared(services.provide_services).running is None
+
+        await site.add("h1", "good", labels=name | {PORTS_LABEL: "80"}, project="shop")
+        await site.add("h2", "unlabelled", "web", project="shop")
+        detail = await site.wait_ready("web.shop", 1)
+        assert get_states(detail) == {
+            "good": ("h1", "ready", True),
+            "typo": ("h2", "invalid-labels", False),
+            "unlabelled": ("h2", "not-selected", False),
+        }
+        assert "eighty" in detail["containers"][1]["reason"]
+        [warning] = (await site.run("service ls")).stderr.splitlines()
+        assert "typo" in warning
+
+    with_site(test)
+
+
+def test_show_says_that_a_declaring_containers_host_cannot_create_the_service(
+    with_site, monkeypatch
+):
+    async def test(site):
+        monkeypatch.setattr(registry, "MAX_SERVICES", 0)
+        await site.add("h2", "web", labels={PORTS_LABEL: "80"})
+        assert "web on h2 declares" in str(await site.refuse("service show web"))
 
     with_site(test)
 

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
+from meshnet.errors import ApiError
 from meshnet.features.services.balancer.flow_cleaner import MAX_OUTAGE_S
 from meshnet.node.reset import clean_up_peer
 from netns.attaching import AUTO
@@ -36,6 +37,17 @@ from meshnet.linux.firewall import br_netfilter
 br_netfilter.is_loaded = Path({sysctl!r}).exists
 br_netfilter.load_module = lambda **_: ""
 FEATURE = Feature("no_module")
+"""
+FAILING_WRITES = """
+from pathlib import Path
+from meshnet.features.services.balancer import balancer
+
+def write(writer, original=balancer._write_and_repair):
+    if Path({flag!r}).exists():
+        raise OSError("injected failure")
+    original(writer)
+
+balancer._write_and_repair = write
 """
 
 
@@ -167,10 +179,11 @@ def test_a_host_without_a_bridge_says_that_it_cannot_balance(site):
     assert not read_elements(a, "vips4")
 
 
-def test_a_host_balances_once_br_netfilter_is_loaded(site):
+def test_a_host_balances_once_br_netfilter_is_loaded_and_reports_a_failed_drain(site):
     # The module cannot be unloaded here, so the node looks for a file in place of its sysctl.
     sysctl, feature = site.directory / "sysctl", site.directory / "no_module.py"
-    feature.write_text(NO_MODULE.format(sysctl=str(sysctl)))
+    flag = site.directory / "fail"
+    feature.write_text(NO_MODULE.format(sysctl=str(sysctl)) + FAILING_WRITES.format(flag=str(flag)))
     [host] = start_hosts(site, 1, "user", "--feature", str(feature))
     backend = start_backend(site, host, site.box(), "one")
     vip, _ = create_service([host], "web", "role=one")
@@ -179,3 +192,15 @@ def test_a_host_balances_once_br_netfilter_is_loaded(site):
     sysctl.touch()
     wait_until(lambda: vip in host.run_cli("dns", "lookup", "web").stdout, TIMEOUT_S, "the VIP")
     assert query_tcp(backend, vip).name == "one"
+
+    flag.touch()
+    with pytest.raises(ApiError, match=r"host-1 .*injected failure"):
+        host.call_api("POST", "services/drain", container="one")
+    assert query_tcp(backend, vip).name == "one"
+    flag.unlink()
+    host.call_api("POST", "services/drain", container="one")
+    assert not read_elements(host, "backends4")
+    # Without a table, the host sends no connection to any backend.
+    flag.touch()
+    host.namespace.nft("flush ruleset")
+    host.call_api("POST", "services/drain", container="one")

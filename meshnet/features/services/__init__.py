@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
 
+from meshnet.errors import DeliveryError
 from meshnet.feature import Feature, Metric, Node, Parts
 from meshnet.features.attach import provide_admission
 from meshnet.features.endpoints import endpoints_of
@@ -68,10 +69,15 @@ def supports_services(settings: Settings) -> bool:
 @asynccontextmanager
 async def provide_services(node: Node) -> AsyncIterator[Services]:
     """Open the mesh's services, as a resource shared between features (`Node.shared`)."""
+    from meshnet.features.services.balancer import has_tables
     from meshnet.features.services.library import Services
 
     async def wait_applied() -> None:
-        await (await node.shared(provide_balancer).started()).wait_applied()
+        balancer = await node.shared(provide_balancer).started()
+        await balancer.wait_applied()
+        # A host without a table has no outdated rules, and its DNS answers with the ready backends.
+        if balancer.write_error and has_tables(node.mesh.interface):
+            raise DeliveryError(f"it cannot update its nftables rules: {balancer.write_error}")
 
     admission = await node.shared(provide_admission).start()
     services = Services(await node.shared(endpoints_of).start())

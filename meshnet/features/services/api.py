@@ -12,7 +12,8 @@ from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import DeliveryError, StateError
 from meshnet.feature import Node
 from meshnet.features.dns import DOMAIN
-from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints import endpoints_of
+from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
 from meshnet.features.endpoints.service_lookup import match_services
 from meshnet.features.services import (
     host_ports,
@@ -23,6 +24,7 @@ from meshnet.features.services import (
     reports,
     syntax,
 )
+from meshnet.features.services.backends.diagnosis import diagnose_labels
 from meshnet.features.services.model import Service, ServiceId
 from meshnet.http.json_stream import stream_json
 from meshnet.http.messages import BAD_REQUEST, BUSY, CONFLICT, NOT_FOUND, Refused, Request
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
 # Enough for the first anti-entropy exchange of a node that has just started.
 _LOAD_TIMEOUT_S = 5.0
 _MAX_SHOWN_CHARACTERS = 80
+_MAX_LABEL_WARNINGS = 8
 _FIREWALL_WARNING = (
     "published ports bypass the input rules of the host's firewall, such as ufw's, on every host "
     "that publishes them"
@@ -121,39 +124,56 @@ def _match(node: Node, text: str, project: str, network: str) -> list[ServiceId]
 
 
 def _choose(text: str, matches: list[ServiceId]) -> ServiceId:
-    """Return the only one of the services that ``text`` matches. Raises Refused."""
-    if not matches:
-        raise _build_not_found(text)
+    """Return the service that ``text`` matches. Raises Refused if there are several."""
     if len(matches) > 1:
-        names = listing.join_names(list(map(str, matches)))
+        names = syntax.join_names(list(map(str, matches)))
         raise Refused(CONFLICT, f"{text!r} matches {names}: use one of these names, or a VIP")
     return matches[0]
 
 
-def _build_not_found(text: str) -> Refused:
-    shown = text[:_MAX_SHOWN_CHARACTERS]
-    remedy = "see `meshnet service ls`, or for labels, `meshnet status` on the container's host"
-    return Refused(NOT_FOUND, f"no service matches {shown!r}: {remedy}")
+def _build_not_found(text: str, hint: str = "see `meshnet service ls`") -> Refused:
+    return Refused(NOT_FOUND, f"no service matches {text[:_MAX_SHOWN_CHARACTERS]!r}: {hint}")
+
+
+async def _diagnose_labels(node: Node) -> list[tuple[ServiceId, str]]:
+    """Run `diagnose_labels` without starting the feature, which invalid labels leave idle here."""
+    endpoints = node.shared(endpoints_of).running
+    return await diagnose_labels(endpoints, get_catalog(node.mesh).services) if endpoints else []
+
+
+async def _explain_absence(node: Node, query: _ShowRequest) -> Refused:
+    """Return the error for a missing service, with the cause if labels were meant to declare it."""
+    warnings = {id_.key: (id_, text) for id_, text in await _diagnose_labels(node)}
+    intended = {key: ServiceSummary(*id_, (), (), ()) for key, (id_, _) in warnings.items()}
+    keys = match_services(intended, _strip_domain(node, query.name), query.project, query.network)
+    return _build_not_found(query.name, *(warnings[key][1] for key in keys[:1]))
 
 
 async def _list(node: Node, request: Request) -> _Report:
     scope = request.read(_ListRequest)
-    if (services := await _open_if_used(node)) is None:
-        return {"services": []}
-    directory, project, network = services.directory, scope.project.lower(), scope.network.lower()
-    rows = [
-        listing.describe_service(directory, service)
-        async for id_, service in iter_cooperatively(sorted(directory.services.items()))
-        if project in ("", id_.project) and network in ("", id_.network)
-    ]
-    return {"services": rows}
+    project, network, rows = scope.project.lower(), scope.network.lower(), []
+
+    def is_in_scope(id_: ServiceId) -> bool:
+        return project in ("", id_.project) and network in ("", id_.network)
+
+    if (services := await _open_if_used(node)) is not None:
+        rows = [
+            listing.describe_service(services.directory, service)
+            async for service in iter_cooperatively(services.list_services())
+            if is_in_scope(service.id)
+        ]
+    warnings = [text for id_, text in await _diagnose_labels(node) if is_in_scope(id_)]
+    if (more := len(warnings) - _MAX_LABEL_WARNINGS) > 0:
+        warnings[_MAX_LABEL_WARNINGS:] = [f"the labels of {more} more containers have no effect"]
+    return {"services": rows, "warnings": warnings}
 
 
 async def _show(node: Node, request: Request) -> reports.DetailReport:
     query = request.read(_ShowRequest)
-    if (services := await _open_if_used(node)) is None:
-        raise _build_not_found(query.name)
-    id_ = _choose(query.name, _match(node, query.name, query.project, query.network))
+    services = await _open_if_used(node)
+    if services is None or not (matches := _match(node, query.name, query.project, query.network)):
+        raise await _explain_absence(node, query)
+    id_ = _choose(query.name, matches)
     directory, service = services.directory, services.directory.services[id_]
     own = (ip_interface(each).network for each in node.report().get("overlay_networks", ()))
     networks = [each for each in own if not each.is_link_local]
@@ -276,7 +296,7 @@ async def _check_labels(services: Services, service: Service) -> str:
     mesh = services.mesh
     nicknames, reachable = mesh.nicknames(), {mesh.name, *mesh.connected_peers()}
     names = sorted(f"{name} on {nicknames.get(host, host.short)}" for host, name in declaring)
-    cause = f"the label meshnet.service.ports of {listing.join_names(names)} declares it"
+    cause = f"the label meshnet.service.ports of {syntax.join_names(names)} declares it"
     if service.definition.is_declared and any(host in reachable for host, _ in declaring):
         remedy = "remove those containers, or recreate them without the label"
         text = f"nothing was removed: {service.id} would return, because {cause}; {remedy}"
@@ -288,6 +308,7 @@ async def _drain(node: Node, request: Request) -> reports.DrainReport:
     body = request.read(_DrainRequest)
     if (services := await _open_if_used(node)) is None:
         raise Refused(NOT_FOUND, "the mesh has no service: see `meshnet service create --help`")
+    was_draining = services.backends.is_drained(body.container)
     ids = await services.drain(body.container, undo=body.undo)
     warnings = [
         f"{id_} has no ready backend now, so its new connections are refused"
@@ -296,6 +317,7 @@ async def _drain(node: Node, request: Request) -> reports.DrainReport:
     ]
     return {
         "container": body.container,
+        "was_draining": was_draining,
         "is_draining": not body.undo,
         "services": sorted(map(str, ids)),
         "warnings": warnings,

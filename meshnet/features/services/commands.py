@@ -20,8 +20,11 @@ _force_option = click.option(
 )
 
 
-def _take_one(_context: object, option: click.Parameter, values: Sequence[str]) -> str | None:
-    """Return an option's only value. Click would ignore all but the last, and the API a blank."""
+def _get_only_value(_context: object, option: click.Parameter, values: Sequence[str]) -> str | None:
+    """Return an option's only value.
+
+    Click would ignore all but the last value, and the API would treat an empty one as omitted.
+    """
     if len(set(values)) > 1:
         raise click.BadParameter("it takes one value, but is repeated.", param=option)
     if values and not values[0].strip():
@@ -30,7 +33,7 @@ def _take_one(_context: object, option: click.Parameter, values: Sequence[str]) 
 
 
 def _single_option(name: str, metavar: str, text: str) -> Callable[[_Command], _Command]:
-    return click.option(name, multiple=True, callback=_take_one, metavar=metavar, help=text)
+    return click.option(name, multiple=True, callback=_get_only_value, metavar=metavar, help=text)
 
 
 def _scope_options(command: _Command) -> _Command:
@@ -45,6 +48,7 @@ def _post(
     as_json: bool,
     format_lines: Callable[[Any], Iterable[str]],
 ) -> None:
+    """Call a route that changes the mesh, and print its report and warnings."""
     body = {key: value for key, value in options.items() if value is not None}
     report = client.call("POST", f"/v1/services/{action}", body)
     if as_json:
@@ -77,7 +81,7 @@ def service() -> None:
     help="Select the containers that match all of these (default: those named NAME).",
 )
 @_single_option(
-    "--check", "tcp|http:/PATH", "Check each backend's TCP ports, or a URL on the first."
+    "--check", "tcp|http:/PATH", "Connect to each backend's TCP ports, or GET PATH from the first."
 )
 @click.option("--affinity", is_flag=True, help="Send each client address to the same backend.")
 @click.option("--prefer-local", is_flag=True, help="Prefer the backends on the client's host.")
@@ -106,9 +110,13 @@ def create(client: Client, as_json: bool, **options: Any) -> None:
 @reading_options
 def list_services(client: Client, as_json: bool, watch_s: float | None, **scope: Any) -> None:
     """List the services, with their VIPs and the number of ready backends."""
+    printed: set[str] = set()  # With --watch, each warning is printed once.
 
     def fetch() -> object:
-        rows = client.call("GET", "/v1/services", scope)["services"]
+        report = client.call("GET", "/v1/services", scope)
+        print_warnings(each for each in report["warnings"] if each not in printed)
+        printed.update(report["warnings"])
+        rows = report["services"]
         return rows if as_json else rendering.render_services(rows, **scope)
 
     show(fetch, as_json, watch_s)
@@ -139,7 +147,7 @@ def show_service(client: Client, as_json: bool, watch_s: float | None, **query: 
 @node_options
 def remove(client: Client, as_json: bool, **options: Any) -> None:
     """Remove services from the whole mesh, and release their VIPs."""
-    _post(client, "remove", options, as_json, lambda r: (f"{n}: removed" for n in r["removed"]))
+    _post(client, "remove", options, as_json, rendering.format_removal)
 
 
 @service.command()

@@ -18,8 +18,8 @@ from meshnet.feature import Node
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.services import TOPIC, provide_balancer, provide_services
 from meshnet.features.services.definitions.records import Record, pack_record
-from meshnet.features.services.listing import join_names
 from meshnet.features.services.model import Service, ServiceId
+from meshnet.features.services.syntax import join_names
 from meshnet.http.bodies import parse_known_fields
 from meshnet.ids import SERVICES, SUPPORTS_SERVICES, PeerName
 from meshnet.values import Value

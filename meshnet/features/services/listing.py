@@ -16,7 +16,7 @@ from meshnet.features.endpoints.service_lookup import match_services
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
 from meshnet.features.policy.model import NAME
 from meshnet.features.services import model, reports, syntax
-from meshnet.features.services.backends.labels import parse_declaration
+from meshnet.features.services.backends.labels import find_intended_id, parse_declaration
 from meshnet.features.services.backends.matcher import Term, collect_facts, list_terms
 from meshnet.features.services.balancer import selection
 from meshnet.features.services.directory import Directory
@@ -24,8 +24,7 @@ from meshnet.features.services.model import Backend, Service, ServiceId
 from meshnet.features.services.reports import ContainerReport, ServiceReport
 from meshnet.ids import SUPPORTS_SERVICES, Network, PeerName
 
-# Limits the length of a message.
-_MAX_NAMED = 4
+_MAX_SUGGESTED_PROJECTS = 4
 _ALL_NETWORKS = ip_network("0.0.0.0/0"), ip_network("::/0")
 
 
@@ -85,7 +84,8 @@ async def list_containers(
 ) -> list[ContainerReport]:
     """Return a service's backends, and the containers that only match or share its name.
 
-    ``networks`` are the subnets in which this host balances; none if it does not.
+    ``networks`` are the subnets in which this host balances. If it does not balance, they are
+    empty, and backends in all subnets count, because its DNS answers with them.
     """
     mesh, backends = endpoints.mesh, directory.list_backends(service.id)
     nicknames, members = mesh.nicknames(), {(each.host, each.id) for each in backends}
@@ -119,7 +119,7 @@ async def _find_usage(
         if not service.vips:
             return "the service has no VIP"
         if backend not in usable:
-            return "it is outside this host's overlay subnets, or its labels omit the ports"
+            return "it is outside this host's overlay subnets, or has none of the service's ports"
         if is_local_only and backend.host != host:
             return "--prefer-local: this host has a ready backend"
         return "there are more ready backends than one host uses"
@@ -143,7 +143,7 @@ async def explain_selection(endpoints: Endpoints, service: Service) -> tuple[int
         text += f"; no container is on the network {service.id.network}"
     projects = {_get_project(e) for each, e in candidates if each.state == reports.OTHER_SCOPE}
     if others := sorted(projects - {"", service.id.project}):
-        options = " or ".join(f"--project {each}" for each in others[:_MAX_NAMED])
+        options = " or ".join(f"--project {each}" for each in others[:_MAX_SUGGESTED_PROJECTS])
         text += f"; matching containers are in a Compose project: use {options}"
     elif candidates:
         text += f"; `meshnet service show {service.id}` says why some are left out"
@@ -159,7 +159,9 @@ async def _iter_candidates(
     reachable, selector = {mesh.name, *mesh.connected_peers()}, service.definition.selector
     async for host, entry in iter_cooperatively(endpoints.listed()):
         facts = collect_facts(entry, nicknames.get(host, ""))
-        if entry.kind == "host" or not (named in facts or (selector and facts >= set(selector))):
+        intended = find_intended_id(entry)
+        has_name = named in facts or (intended is not None and intended.name == service.id.name)
+        if entry.kind == "host" or not (has_name or (selector and facts.issuperset(selector))):
             continue
         is_too_old = host != mesh.name and not capabilities.get(host, 0) & SUPPORTS_SERVICES
         state, reason = _explain_omission(service, entry, facts, is_too_old=is_too_old)
@@ -171,20 +173,27 @@ async def _iter_candidates(
 def _explain_omission(
     service: Service, entry: Entry, facts: frozenset[Term], *, is_too_old: bool
 ) -> tuple[str, str]:
-    id_, definition = service.id, service.definition
+    """Return the state of a container that is not a backend, and the reason."""
+    id_, definition, project = service.id, service.definition, _get_project(entry)
     if not facts.issuperset(definition.selector):
         return reports.NOT_SELECTED, "it has the service's name, but does not match the selector"
-    if not facts.issuperset(list_terms(id_._replace(network=""), definition)):
-        project = _get_project(entry)
+    if project != id_.project and (id_.project or not definition.selector):
         where = f"in the project {project}" if project else "in no Compose project"
         return reports.OTHER_SCOPE, f"it is {where}"
     if is_too_old:  # Such a host does not publish a container's network.
         return reports.TOO_OLD, "its host runs an older release; upgrade that host"
-    if not facts.issuperset(list_terms(id_, definition)):
+    if entry.network.lower() != id_.network and (id_.network or definition.is_declared):
         where = f"on the network {entry.network}" if entry.network else "on no named network"
         return reports.OTHER_SCOPE, f"it is {where}"
-    if definition.is_declared and not _declares(entry, id_):
-        return reports.NOT_SELECTED, "it has the service's name, but its labels do not declare it"
+    if definition.is_declared:
+        try:
+            declaration = parse_declaration(entry)
+        except ValueError as error:
+            return reports.INVALID_LABELS, str(error)
+        if declaration is None or declaration.id != id_:
+            return reports.NOT_SELECTED, "its labels do not declare the service"
+    elif not facts.issuperset(list_terms(id_, definition)):
+        return reports.NOT_SELECTED, "only its labels name the service, which a command has created"
     return reports.PENDING, "its host has not listed it yet; see `meshnet status` there"
 
 
@@ -199,7 +208,7 @@ def _get_project(entry: Entry) -> str:
 def _declares(entry: Entry, id_: ServiceId) -> bool:
     try:
         declaration = parse_declaration(entry)
-    except ValueError:  # The container's own host reports invalid labels.
+    except ValueError:
         return False
     return declaration is not None and declaration.id == id_
 
@@ -229,9 +238,3 @@ async def list_declaring(endpoints: Endpoints, id_: ServiceId) -> list[tuple[Pee
     """Return the host and the name of each container whose labels declare a service."""
     records = iter_cooperatively(endpoints.listed())
     return [(host, _get_name(entry)) async for host, entry in records if _declares(entry, id_)]
-
-
-def join_names(names: Sequence[str], limit: int = _MAX_NAMED) -> str:
-    """Join the first ``limit`` names, and count the others."""
-    more = f" and {len(names) - limit} more" if len(names) > limit else ""
-    return ", ".join(names[:limit]) + more

@@ -138,8 +138,16 @@ def _format_value(value: object) -> str:
     return (", ".join(value) if isinstance(value, list) else str(value)) or "none"
 
 
+def format_removal(report: reports.RemovalReport) -> list[str]:
+    """Format one line for each removed service."""
+    return [f"{name}: removed" for name in report["removed"]]
+
+
 def format_drain(report: reports.DrainReport) -> list[str]:
     """Format the result of draining a container, or of undoing that."""
-    state = "draining" if report["is_draining"] else "no longer draining"
+    if report["is_draining"]:
+        state = "already draining" if report["was_draining"] else "draining"
+    else:
+        state = "no longer draining" if report["was_draining"] else "was not draining"
     services = ", ".join(report["services"]) or "none"
     return [f"{report['container']}: {state}; its services: {services}"]

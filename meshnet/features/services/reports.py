@@ -9,6 +9,7 @@ PENDING = "pending"
 TOO_OLD = "too-old"
 OTHER_SCOPE = "other-scope"
 NOT_SELECTED = "not-selected"
+INVALID_LABELS = "invalid-labels"
 
 
 class ServiceReport(TypedDict):
@@ -92,6 +93,7 @@ class DrainReport(TypedDict):
     """The result of ``POST /v1/services/drain``, with the container's services."""
 
     container: str
+    was_draining: bool
     is_draining: bool
     services: list[str]
     warnings: list[str]

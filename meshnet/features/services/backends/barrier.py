@@ -1,7 +1,8 @@
 """The RPC by which `drain` waits until the other hosts have stopped using a container.
 
-A request is a JSON object that maps service keys to ids of the caller's records. The response is
-empty, and follows once the host sends no new connections to these backends.
+A request is a JSON object that maps service keys to ids of the caller's records. An empty response
+confirms that the host sends no new connections to these backends. Any other is the reason why the
+host could not apply the drain.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError
 from meshnet.features.services.backends.store import ServiceStore
 from meshnet.features.services.model import READY, RESTARTING, ServiceId
+from meshnet.features.services.syntax import join_names
 from meshnet.ids import SUPPORTS_SERVICES, PeerName
+from meshnet.wire.cursor import sanitise
 
 TOPIC = "meshnet.drain"
 # Exceeds the time in which a failed host becomes unreachable.
@@ -23,7 +26,7 @@ TIMEOUT_S = 20.0
 _ATTEMPT_TIMEOUT_S = 3.0
 _RETRY_DELAY_S = 0.1
 _MAX_CONCURRENT = 64
-_MAX_NAMED = 4
+_MAX_REASON_BYTES = 300
 
 Drained = Mapping[ServiceId, Sequence[str]]
 
@@ -40,30 +43,27 @@ class DrainBarrier:
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
 
     async def wait(self, drained: Drained) -> None:
-        """Wait for this host and all reachable ones. Raises DeliveryError on a timeout."""
+        """Wait for this host and all reachable ones. Raises DeliveryError unless all confirm."""
         capabilities = self._mesh.get_capabilities()
         peers = [
             p for p in self._mesh.connected_peers() if capabilities.get(p, 0) & SUPPORTS_SERVICES
         ]
-        pending = {self._mesh.name, *peers}
+        failures = dict.fromkeys((self._mesh.name, *peers), "no confirmation")
 
         async def confirm(peer: PeerName) -> None:
-            await (
-                self._wait_applied(peer, drained) if peer not in peers else self._ask(peer, drained)
-            )
-            pending.remove(peer)
+            is_local = peer == self._mesh.name
+            failures[peer] = await (self._wait_applied if is_local else self._ask)(peer, drained)
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
-                for peer in (self._mesh.name, *peers):
+                for peer in failures:
                     group.create_task(confirm(peer))
-        if pending:
+        if any(failures.values()):
             nicknames = self._mesh.nicknames()
-            names = sorted(nicknames.get(peer) or peer.short for peer in pending)
-            more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
+            hosts = [f"{nicknames.get(p, p.short)} ({why})" for p, why in failures.items() if why]
             raise DeliveryError(
-                f"the container is drained, but {', '.join(names[:_MAX_NAMED])}{more} did not "
-                "confirm it, and may still use it: see `meshnet status` there, and drain it again"
+                f"the container is drained, but {join_names(sorted(hosts))} may still send "
+                "connections to it: see `meshnet status` there, and drain it again"
             )
 
     async def handle_rpc(self, question: Question) -> bytes:
@@ -75,23 +75,28 @@ class DrainBarrier:
             raise DeliveryError("malformed message: expected service keys and record ids") from None
         try:
             async with asyncio.timeout(_ATTEMPT_TIMEOUT_S):
-                await self._wait_applied(question.peer, drained)
+                return (await self._wait_applied(question.peer, drained)).encode()
         except TimeoutError:
             raise DeliveryError("the drain has not been applied yet") from None
-        return b""
 
-    async def _ask(self, peer: PeerName, drained: Drained) -> None:
+    async def _ask(self, peer: PeerName, drained: Drained) -> str:
+        """Return why a peer could not apply a drain, or "" if it has, or is now unreachable."""
         request = json.dumps({id_.key: ids for id_, ids in drained.items()}).encode()
         while peer in self._mesh.connected_peers():
             try:
                 async with self._slots:
-                    await self._mesh.ask(peer, TOPIC, request, timeout_s=_ATTEMPT_TIMEOUT_S)
+                    reason = await self._mesh.ask(
+                        peer, TOPIC, request, timeout_s=_ATTEMPT_TIMEOUT_S
+                    )
             except DeliveryError:  # A starting node has the rules of its last run, but no handler.
                 await asyncio.sleep(_RETRY_DELAY_S)
             else:
-                return
+                return sanitise(reason[:_MAX_REASON_BYTES].decode(errors="replace"))
+        return ""
 
-    async def _wait_applied(self, host: PeerName, drained: Drained) -> None:
+    async def _wait_applied(self, host: PeerName, drained: Drained) -> str:
+        """Wait until this host has applied a drain. Return the reason for a failure, or ""."""
+
         def is_in_use() -> bool:
             return any(
                 each.host == host and each.id in ids and each.state in (READY, RESTARTING)
@@ -102,5 +107,9 @@ class DrainBarrier:
         async for _ in self._services.changes():
             if not is_in_use():
                 break
-        for flush in tuple(self._flushes):
-            await flush()
+        try:
+            for flush in tuple(self._flushes):
+                await flush()
+        except DeliveryError as error:
+            return str(error)
+        return ""

@@ -15,6 +15,7 @@ from meshnet.features.endpoints.entry import Entry
 from meshnet.features.services import syntax
 from meshnet.features.services.model import Definition, ServiceId
 
+_NAME_LABEL = f"{DECLARATION_PREFIX}name"
 _OPTIONS = ("ports", "name", "check", "affinity", "prefer-local")
 # YAML 1.1 turns an unquoted `yes` or `on` into a boolean, so users expect these to work in quotes.
 _BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True)
@@ -32,17 +33,26 @@ class Declaration(NamedTuple):
 
 def parse_declaration(entry: Entry) -> Declaration | None:
     """Return the service that a record declares, or None. Raises ValueError for invalid labels."""
-    labels = dict(entry.labels)
     own = tuple(each for each in entry.labels if each[0].startswith(DECLARATION_PREFIX))
     if not own or (definition := _parse_definition(own)) is None:
         return None
-    keys = (f"{DECLARATION_PREFIX}name", *COMPOSE_SERVICE_LABELS)
-    name = next(filter(None, (*map(labels.get, keys), *entry.names[:1])), "")
     try:
-        name = syntax.parse_name(name)
+        name = syntax.parse_name(_get_name(entry))
     except ValueError as error:
-        raise ValueError(f"{error} (label {keys[0]})") from None
+        raise ValueError(f"{error} (label {_NAME_LABEL})") from None
     return Declaration(syntax.parse_id(name, entry.project, entry.network), definition)
+
+
+def find_intended_id(entry: Entry) -> ServiceId | None:
+    """Return the service that a record's labels refer to, even if they are invalid, or None."""
+    if not any(key.startswith(DECLARATION_PREFIX) for key, _ in entry.labels):
+        return None
+    return ServiceId(_get_name(entry).lower(), entry.project.lower(), entry.network.lower())
+
+
+def _get_name(entry: Entry) -> str:
+    names = map(dict(entry.labels).get, (_NAME_LABEL, *COMPOSE_SERVICE_LABELS))
+    return next(filter(None, (*names, *entry.names[:1])), "")
 
 
 def agrees_with(declaration: Declaration, definition: Definition) -> bool:

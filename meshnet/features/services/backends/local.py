@@ -81,7 +81,7 @@ class LocalBackends:
         """Called when `label_keys` has changed."""
         self.flushes: list[Callable[[], Awaitable[object]]] = []
         """Awaited before a drain is confirmed. Each returns once its owner, such as the balancer,
-        has applied the directory's current state."""
+        has applied the directory's current state, and raises DeliveryError if it cannot."""
         self._services = services
         self._endpoints = services.endpoints
         self._mesh = services.endpoints.mesh
@@ -134,6 +134,11 @@ class LocalBackends:
         if drained and not undo:
             await self._barrier.wait(drained)
         return sorted(drained)
+
+    def is_drained(self, container: str) -> bool:
+        """Return True if a container is drained. Raises ValueError as `drain` does."""
+        entries = find_records(self._endpoints, container)
+        return any(self._drains.is_drained(each, self._get_status(each.id)) for each in entries)
 
     async def declare_early(self, neighbour: str, entries: Iterable[Entry]) -> None:
         """Create the services of containers that will join the network of the record ``neighbour``.

@@ -55,6 +55,8 @@ class Balancer:
     def __init__(self, node: Node, services: Services) -> None:
         self.on_change: list[Callable[[], None]] = []
         """Called whenever `error` has changed."""
+        self.write_error = ""
+        """Why the last pass could not write the table, or ""."""
         self._node = node
         self._mesh = node.mesh
         self._services = services
@@ -248,7 +250,7 @@ class Balancer:
             if not is_ready or host.addresses != self._addresses:
                 return False
         await self._describe_host()
-        error = await self._write()
+        error = self.write_error = await self._write()
         if not is_needed:
             await host.release()
         self._set_obstacle(host.find_obstacle(error) if has_services else None)
