@@ -170,17 +170,21 @@ def test_a_vip_serves_most_of_the_direct_request_rate(site, path):
         set_br_netfilter(namespace, False)
     hosts = start_hosts(site, "user" if path == "local" else path)
     server = attach_labelled(hosts[0], site.box(), name="web")
-    client, proxy = (attach_labelled(hosts[path != "local"], site.box()) for _ in range(2))
+    client_host = hosts[path != "local"]
+    proxy = attach_labelled(client_host, site.box())
     start_haproxy(site, server, SERVER)
     start_haproxy(site, proxy, PROXY.format(address=server.address))
     rates = defaultdict(list)
 
     def measure(label, address):
-        wait_until(lambda: serves(address), TIMEOUT_S, label)
+        # A client's TCP timestamps have an offset for each destination. After DNAT, the backend
+        # would reject (PAWS) each SYN that meets a TIME-WAIT socket of an earlier measurement.
+        client = attach_labelled(client_host, site.box())
+        wait_until(lambda: serves(client, address), TIMEOUT_S, label)
         for kind, options in REQUEST_KINDS.items():
             rates[kind, label].append(measure_rate(client, address, options))
 
-    def serves(address):
+    def serves(client, address):
         return client.run("bash", "-c", f": </dev/tcp/{address}/8080").returncode == 0
 
     for _ in range(ROUNDS):
