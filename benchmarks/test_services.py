@@ -193,6 +193,7 @@ def test_a_vip_serves_most_of_the_direct_request_rate(site, path):
         measure("direct", server.address)
         output = hosts[0].run_cli("service", "create", "web", "--port=8080").stdout
         measure("VIP", ip_address(re.search(r"\d+(\.\d+){3}", output)[0]))
+        measure("direct, while the service exists", server.address)
         hosts[0].call_api("POST", "services/remove", names=["web"])
     ratios = {}
     for (kind, label), own in rates.items():

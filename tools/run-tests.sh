@@ -61,6 +61,7 @@ tier() {
   skipped=$(($(number skipped "$summary") + $(number xfailed "$summary")))
 
   sed -nE "s/^(FAILED|ERROR) (tests.*)$/$name: \2/p" "$log" >>"$failures"
+  sed -nE "s/^([^ ]+\.py:[0-9]+): ([A-Za-z]+)$/$name: \2 at \1/p" "$log" >>"$failures"
   if [ "$status" != 0 ] && [ "$failed" = 0 ]; then
     echo "$name: pytest exited with status $status" >>"$failures"
     failed=1

@@ -512,8 +512,10 @@ def running_mesh(**settings: Any) -> Iterator[LabMesh]:
 
 
 def assert_no_traceback(log: str) -> None:
-    assert "Traceback" not in log, log
-    assert "exception" not in log.lower(), log
+    """Fail with the errors on the message's first line, as pytest's summary shows no other."""
+    errors = re.findall(r"^  File (.*)\n(?: {4}.*\n)*([^ ].*)", log, re.MULTILINE)
+    errors = errors or re.findall(r"^.*(?:Traceback|(?i:exception)).*", log, re.MULTILINE)
+    assert not errors, f"{errors}\n{log}"
 
 
 def stop_node(host: LabHost) -> None:

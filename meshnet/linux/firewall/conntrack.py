@@ -60,7 +60,8 @@ class Entry(NamedTuple):
 def delete_flows(is_stale: Callable[[Flow], bool], hints: Collection[bytes] = ()) -> int:
     """Delete the conntrack entries that ``is_stale`` selects; return their number. Raises OSError.
 
-    `iter_entries` explains the ``hints``.
+    `iter_entries` explains the ``hints``. A flush with CTA_FILTER would be much faster than the
+    dump, but many kernels invert that filter for IPv6, and would delete all other entries.
     """
     return delete_entries(entry for entry in iter_entries(hints) if is_stale(entry.flow))
 
