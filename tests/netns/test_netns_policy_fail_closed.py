@@ -9,6 +9,7 @@ import shutil
 import signal
 import sys
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -215,6 +216,16 @@ def test_last_policy_leaves_no_table_process_or_option_even_after_a_restart(site
         assert setup.host.run_cli("policy", "rm", "db").returncode == 0
         setup.wait_for_no_remains()
         setup.prober.check(setup.allowed + setup.refused)
+
+
+def test_the_report_has_its_policy_section_while_the_enforcer_stops(site):
+    setup = Setup(site)
+    setup.enforce()
+    with ThreadPoolExecutor() as pool:
+        removal = pool.submit(post_policy, setup.host, "")
+        while not removal.done() or setup.list_enforcers():
+            assert "pid" in setup.host.report()["policy"]
+        removal.result()
 
 
 def test_fragments_are_judged_as_whole_packets_and_arrive(site):

@@ -151,9 +151,9 @@ class PolicyService:
     async def _enforce(self) -> None:
         """Run the enforcer until it has removed all rules. Start over whenever it restarts."""
         refusals_path = self._node.settings[STATE_DIR] / _REFUSALS_FILE
-        self.waiting_for = "its enforcer process"
-        try:
-            async with run_enforcer(refusals_path) as self.enforcer:
+        async with run_enforcer(refusals_path) as self.enforcer:
+            self.waiting_for = "its enforcer process"
+            try:
                 # This overlaps with the process's start. An earlier run's rules must not wait.
                 if self.has_policies and not self._host.has_rules:
                     await self._host.start_filtering()
@@ -162,8 +162,8 @@ class PolicyService:
                 while not is_finished:
                     self.enforcer.started.clear()
                     is_finished = await self._run_session(self.enforcer)
-        finally:
-            self.enforcer, self.waiting_for = None, ""
+            finally:  # A stopping helper has no report.
+                self.enforcer, self.waiting_for = None, ""
         with contextlib.suppress(OSError):
             await asyncio.to_thread(refusals_path.unlink)
         await self._host.stop_filtering()
