@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Container, Iterator
 
 import attrs
 
-from meshnet.errors import CloseCode
+from meshnet.errors import CloseCode, DropReason
 from meshnet.events import (
     AddressConflict,
     ContentIgnored,
@@ -16,6 +17,7 @@ from meshnet.events import (
     LinkEstablished,
     LinkRefused,
     LoopSuspected,
+    PeerDiscovered,
     SessionEstablished,
     SessionMoved,
 )
@@ -26,6 +28,9 @@ from meshnet.ids import Endpoint, PeerName, Remote
 CONFLICT_TTL_S = 600.0
 # An ongoing storm is reported once a minute, and a loop more often.
 STORM_TTL_S = 90.0
+# After a peer has joined or a partition has healed, other peers may consider a live peer departed
+# for this long, and send its removal in good faith.
+CONVERGENCE_S = 10.0
 # Only forged events exceed these limits.
 MAX_SYMPTOMS = 256
 MAX_HOSTS_PER_PEER = 8
@@ -50,10 +55,15 @@ class Symptoms:
         self._symptoms: dict[_Kind, _Symptom] = {}
         self._hosts: dict[PeerName, dict[str, None]] = {}
         """The IP addresses at which each peer with an identity conflict has been seen."""
+        self._joined_at = -math.inf
 
     def record(self, event: Event, now: float) -> None:
         """Retain an engine event that indicates a fault, or record the peer address in it."""
         subject: object
+        if isinstance(event, LinkEstablished | PeerDiscovered):
+            self._record_join(now)
+        elif _is_rejected_removal(event) and now - self._joined_at < CONVERGENCE_S:
+            return
         match event:
             case AddressConflict(subject, _) | LoopSuspected(subject) | FloodLimited(subject):
                 pass
@@ -78,6 +88,13 @@ class Symptoms:
         """Discard the suspected loops that concern these MAC addresses."""
         for kind, symptom in list(self._symptoms.items()):
             if isinstance(symptom.event, LoopSuspected) and symptom.event.mac in macs:
+                self._forget(kind)
+
+    def _record_join(self, now: float) -> None:
+        """Note a new link or peer. A returning peer's removal may arrive before its record."""
+        self._joined_at = now
+        for kind, symptom in list(self._symptoms.items()):
+            if _is_rejected_removal(symptom.event) and now - symptom.at < CONVERGENCE_S:
                 self._forget(kind)
 
     def _record_host(self, peer: PeerName, remote: Remote) -> None:
@@ -113,6 +130,13 @@ class Symptoms:
         event = self._symptoms.pop(kind).event
         if isinstance(event, IdentityConflict):
             self._hosts.pop(event.peer, None)
+
+
+def _is_rejected_removal(event: Event) -> bool:
+    match event:
+        case ContentIgnored(_, DropReason.NOT_GONE, _):
+            return True
+    return False
 
 
 def _get_suspects(event: Event) -> list[PeerName]:

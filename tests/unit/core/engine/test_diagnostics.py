@@ -7,7 +7,10 @@ from ipaddress import IPv4Address
 import pytest
 
 from meshnet.core.engine.diagnostics import find_troubles
-from meshnet.core.engine.symptoms import CONFLICT_TTL_S, Symptoms
+from meshnet.core.engine.symptoms import CONFLICT_TTL_S, CONVERGENCE_S, Symptoms
+from meshnet.crdt import LwwMap
+from meshnet.errors import DropReason
+from meshnet.events import ContentIgnored, PeerDiscovered
 from meshnet.testing import Cluster, Host
 from meshnet.troubles import Trouble, TroubleTable
 from support.samples import OTHER_PSK
@@ -239,3 +242,37 @@ def test_identity_conflict_is_reported_with_both_addresses(cluster: Cluster) -> 
     assert trouble.id == "identity-conflict"
     assert all(host.address.host in trouble.text for host in copies)
     assert "identity-conflict" in {each.id for each in at_copy.poll()}
+
+
+@pytest.mark.parametrize("partitioned", [1, 2], ids=["alone", "with another host"])
+def test_return_of_a_removed_peer_is_no_trouble(cluster: Cluster, partitioned: int) -> None:
+    remover, *_, removed = hosts = meshed(cluster, 4)
+    removed.update(removed.channel("names", LwwMap), LwwMap.put, "www", b"10.32.0.5")
+    cluster.run_for(1.0)
+    cluster.partition(hosts[-partitioned:])
+    cluster.run_for(60.0)
+    remover.engine.remove_peer(removed.name, cluster.now, data=True)
+    remover.drain()
+    cluster.run_for(1.0)
+    watchers = [Watcher(host) for host in hosts]
+    for watcher in watchers:
+        watcher.poll()
+    cluster.run_for(2 * CONVERGENCE_S)
+    cluster.mend()
+    cluster.run_until(cluster.meshed, within_s=60.0)
+    cluster.run_for(POLL_INTERVAL_S)
+    assert any(host.engine.counters.drops[DropReason.NOT_GONE] for host in hosts)
+    assert [each for w in watchers for each in w.poll() if each.id == "content-ignored"] == []
+
+
+def test_removal_of_a_live_peer_is_a_trouble_unless_a_peer_joins(cluster: Cluster) -> None:
+    host, other = meshed(cluster)
+    watcher, removal = Watcher(host), ContentIgnored(other.name, DropReason.NOT_GONE, "a removal")
+    watcher.after(2 * CONVERGENCE_S)
+    # A removal may overtake the record of the peer that has returned.
+    host.events += removal, PeerDiscovered(other.name, other.nickname, False)
+    assert watcher.after(2 * CONVERGENCE_S) == []
+    host.events.append(removal)
+    assert watcher.only().id == "content-ignored"
+    host.events.append(PeerDiscovered(other.name, other.nickname, False))
+    assert watcher.only().id == "content-ignored"
