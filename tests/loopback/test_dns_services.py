@@ -128,9 +128,8 @@ def test_ps_shows_services_and_the_states_of_their_backends():
     [
         {"labels": (("meshnet.service.ports", "80"),), "image": "i"},
         {"memberships": (Membership(KEY, "ready"),), "image": "i"},
-        {},
     ],
-    ids=["labels", "membership", "undescribed"],
+    ids=["labels", "membership"],
 )
 def test_service_is_expected_from_before_its_replica_resolves(fields, outcome, monkeypatch):
     monkeypatch.setattr(service_feed, "MAX_EXPECTATION_S", 600.0 if outcome == "created" else 0.1)
@@ -159,6 +158,28 @@ def test_service_is_expected_from_before_its_replica_resolves(fields, outcome, m
                     service = ServiceSummary("web", "shop", "", (TWO,), (TWO,), ())
                     get_catalog(one.mesh).put(KEY, service)
             assert index.find_addresses(name) == [(TWO if outcome == "created" else ONE).packed]
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("image", ["", "i"], ids=["undescribed", "described"])
+def test_no_service_is_expected_for_a_container_without_service_labels(image):
+    container = Entry(DOCKER_PREFIX + "a", "container", b"", (ONE,), ("web",), image=image)
+
+    async def test():
+        index, name = NameIndex(), (b"web",)
+        async with (
+            host() as one,
+            NameChannels(one.mesh) as channels,
+            ChangeFeed(channels) as feed,
+            asyncio.timeout(30),
+        ):
+            await one.endpoints.put(container.replaced(since=int(time.time())))
+            while not index.find_addresses(name):
+                await feed.wait()
+                async for change in feed.changes():
+                    index.apply(*change)
+                    assert not index.expects_service(name)
 
     asyncio.run(test())
 

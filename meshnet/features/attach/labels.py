@@ -7,14 +7,13 @@ from collections.abc import Collection, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Any
 
+from meshnet.features.endpoints.entry import COMPOSE_SERVICE_LABELS, DECLARATION_PREFIX
 from meshnet.ids import Address
 from meshnet.values import Value
 from meshnet.wire.cursor import is_clean
 
 Labels = tuple[tuple[str, str], ...]
 
-COMPOSE_SERVICE_LABELS = ("com.docker.compose.service", "io.podman.compose.service")
-"""Labels that name a container's service within its Compose project."""
 SERVICE_LABELS = (
     *COMPOSE_SERVICE_LABELS,
     "com.docker.swarm.service.name",
@@ -30,10 +29,8 @@ POD_UID = "io.kubernetes.pod.uid"
 """The label keys that kubelet uses."""
 POD_WORKLOAD = "meshnet.workload"
 """The label that names a pod's top-level controller, such as ``Deployment/web``."""
-DECLARATION_PREFIX = "meshnet.service."
-"""The prefix of the labels by which a container declares a service."""
 UNPUBLISHABLE = "(unpublishable)"
-"""Replaces a value of such a label that a record cannot hold, so that the node can report it."""
+"""Replaces a declaring label's value that a record cannot hold, so that the node can report it."""
 
 _PRIORITY_LABELS = frozenset((*SERVICE_LABELS, POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD))
 # Every host stores the labels, and some images have labels with long descriptions.

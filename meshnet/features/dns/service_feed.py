@@ -10,8 +10,7 @@ from meshnet.features.dns.hostnames import is_servable_name
 from meshnet.features.dns.index import Change
 from meshnet.features.dns.records import NO_HOST, SERVICE
 from meshnet.features.endpoints.catalog import ServiceCatalog, ServiceSummary
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
+from meshnet.features.endpoints.entry import DECLARATION_PREFIX, Entry, find_declared_name
 
 # A service that has not appeared by then probably never will, for example for an invalid label.
 MAX_EXPECTATION_S = 5.0
@@ -19,9 +18,6 @@ MAX_EXPECTATION_S = 5.0
 _MAX_NEW_AGE_S = 15
 # Encoding this many services takes about 1 ms, during which frames are delayed.
 _BATCH = 100
-# As in services/backends/labels.py, which this package cannot import.
-_PORTS_LABEL = "meshnet.service.ports"
-_NAME_LABELS = "meshnet.service.name", "com.docker.compose.service", "io.podman.compose.service"
 
 
 class _Expectation(NamedTuple):
@@ -116,16 +112,13 @@ class ServiceFeed:
 
 
 def _list_implied_keys(entry: Entry | None) -> frozenset[str]:
-    """Return the keys of the services that a container backs, declares, or may yet declare."""
+    """Return the keys of the services that a container backs or declares."""
     if entry is None:
         return frozenset()
     keys = {each.service for each in entry.memberships}
-    if entry.since > time.time() - _MAX_NEW_AGE_S:
-        labels = dict(entry.labels)
-        names: tuple[str, ...] = ()
-        if labels.get(_PORTS_LABEL):
-            names = (*filter(None, map(labels.get, _NAME_LABELS)), *entry.names)[:1]
-        elif entry.id.startswith(DOCKER_PREFIX) and not entry.image:
-            names = entry.names  # Docker reports a container's names before its labels.
-        keys.update(f"{entry.network}/{entry.project}/{name}".lower() for name in names)
+    is_new = entry.since > time.time() - _MAX_NEW_AGE_S
+    # A runtime's names for a container are published together with its labels, or after them.
+    is_declaring = is_new and dict(entry.labels).get(f"{DECLARATION_PREFIX}ports")
+    if is_declaring and (name := find_declared_name(entry)):
+        keys.add(f"{entry.network}/{entry.project}/{name}".lower())
     return frozenset(keys)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 
 from meshnet.features.attach.docker_client import DockerApi, format_filters
-from meshnet.features.attach.labels import DECLARATION_PREFIX, Labels, select_labels
+from meshnet.features.attach.labels import Labels, select_labels
 from meshnet.features.dns.hostnames import select_names
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.entry import DECLARATION_PREFIX, Entry
 
 _PROJECT_LABEL, _SERVICE_LABEL = "com.docker.compose.project", "com.docker.compose.service"
 

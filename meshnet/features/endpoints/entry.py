@@ -23,6 +23,10 @@ _FAMILIES: dict[int, type[Address]] = {4: IPv4Address, 16: IPv6Address}
 
 READY = "ready"
 """The state of a membership in which the endpoint accepts new connections."""
+DECLARATION_PREFIX = "meshnet.service."
+"""The prefix of the labels by which a container declares a service."""
+COMPOSE_SERVICE_LABELS = ("com.docker.compose.service", "io.podman.compose.service")
+"""Labels that name a container's service within its Compose project."""
 
 
 class Membership(NamedTuple):
@@ -71,6 +75,12 @@ class Entry(Value):
     """The services that select the endpoint. Only `Endpoints.set_memberships` changes them."""
     taken_ports: tuple[tuple[bool, int], ...] = ()
     """The services' published ports that a host leaves to another user: is UDP, and the number."""
+
+
+def find_declared_name(entry: Entry) -> str:
+    """Return the name of the service that a container would declare, or "" if it has none."""
+    keys = f"{DECLARATION_PREFIX}name", *COMPOSE_SERVICE_LABELS
+    return next(filter(None, (*map(dict(entry.labels).get, keys), *entry.names[:1])), "")
 
 
 def pack_entry(entry: Entry) -> bytes:

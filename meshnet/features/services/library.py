@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from typing import Self
 
-from meshnet.features.attach.labels import DECLARATION_PREFIX
 from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints.entry import DECLARATION_PREFIX
 from meshnet.features.endpoints.service_lookup import match_services
 from meshnet.features.services import syntax
 from meshnet.features.services.backends import LocalBackends

@@ -121,7 +121,7 @@ async def _serve_names(node: Node) -> None:
 async def _wait_for_declaration(node: Node) -> None:
     """Wait until a local container has a label that declares a service."""
     endpoints = await node.shared(endpoints_of).started()
-    from meshnet.features.attach.labels import DECLARATION_PREFIX
+    from meshnet.features.endpoints.entry import DECLARATION_PREFIX
 
     changed: asyncio.Queue[str] = asyncio.Queue()
     for id_ in endpoints.ids():

@@ -5,13 +5,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from meshnet.features.attach.labels import (
-    COMPOSE_SERVICE_LABELS,
-    DECLARATION_PREFIX,
-    UNPUBLISHABLE,
-    Labels,
-)
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.attach.labels import UNPUBLISHABLE, Labels
+from meshnet.features.endpoints.entry import DECLARATION_PREFIX, Entry, find_declared_name
 from meshnet.features.services import syntax
 from meshnet.features.services.model import Definition, ServiceId
 
@@ -37,7 +32,7 @@ def parse_declaration(entry: Entry) -> Declaration | None:
     if not own or (definition := _parse_definition(own)) is None:
         return None
     try:
-        name = syntax.parse_name(_get_name(entry))
+        name = syntax.parse_name(find_declared_name(entry))
     except ValueError as error:
         raise ValueError(f"{error} (label {_NAME_LABEL})") from None
     return Declaration(syntax.parse_id(name, entry.project, entry.network), definition)
@@ -47,12 +42,9 @@ def find_intended_id(entry: Entry) -> ServiceId | None:
     """Return the service that a record's labels refer to, even if they are invalid, or None."""
     if not any(key.startswith(DECLARATION_PREFIX) for key, _ in entry.labels):
         return None
-    return ServiceId(_get_name(entry).lower(), entry.project.lower(), entry.network.lower())
-
-
-def _get_name(entry: Entry) -> str:
-    names = map(dict(entry.labels).get, (_NAME_LABEL, *COMPOSE_SERVICE_LABELS))
-    return next(filter(None, (*names, *entry.names[:1])), "")
+    return ServiceId(
+        find_declared_name(entry).lower(), entry.project.lower(), entry.network.lower()
+    )
 
 
 def agrees_with(declaration: Declaration, definition: Definition) -> bool:
