@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from meshnet.features.endpoints.entry import Entry, Membership
 from meshnet.features.endpoints.index import Slot
 from meshnet.features.services import model
+from meshnet.features.services.balancer.selection import Target, assign_slots
 from meshnet.features.services.definitions.index import RecordIndex
 from meshnet.features.services.definitions.records import Record, format_key, pack_record
 from meshnet.features.services.directory import Directory
@@ -104,5 +105,7 @@ def test_restarting_backends_are_eligible_only_if_none_is_ready(state, reachable
         )
     directory.set_reachability(reachable, restarting)
     ready = {host for host, each in states.items() if each == model.READY}
-    eligible = {backend.host for backend in directory.list_eligible(ServiceId("web"))}
+    targets = [Target(each, b"", b"") for each in directory.list_backends(ServiceId("web"))]
+    eligible = {each.backend.host for each in assign_slots(targets, Definition(()), HOSTS[0])}
     assert eligible == (ready & reachable or ready & restarting)
+    assert directory.has_eligible(ServiceId("web")) == bool(eligible)

@@ -15,8 +15,8 @@ from itertools import count
 from typing import Self
 
 from meshnet.aio import clock
-from meshnet.aio.tasks import Tasks, watch_events
-from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
+from meshnet.aio.tasks import Tasks
+from meshnet.events import ChannelChanged, PeerReachable
 from meshnet.features.dns import ADDED_NAMES
 from meshnet.features.dns.hostnames import is_servable_name
 from meshnet.features.dns.index import Change
@@ -169,27 +169,20 @@ class ChangeFeed:
         self._wakeup.set()
 
     async def _watch_events(self) -> None:
-        kinds = ChannelChanged, PeerReachable, PeerGone, PeerRemoved
-        async for event in watch_events(self._mesh, *kinds):
+        async for event in self._peers.watch():
             match event:
                 case None:  # Events were dropped; reachability is replayed next.
-                    self._peers.reset(clock.now())
                     self._owners_changed = True
                     self._changed.update(host for _, host in self._sent_slots)
                     for source in self._sources.values():
                         self._changed.update(source.value.hosts())
-                case PeerReachable(peer):
-                    self._peers.mark_reachable(peer, clock.now())
+                case PeerReachable():
                     self._polled_at = 0.0
-                case PeerGone(peer):
-                    self._peers.mark_gone(peer, clock.now())
-                case PeerRemoved(peer):
-                    self._peers.mark_removed(peer)
                 case ChannelChanged(channel) if channel == BOOK:
                     self._owners_changed = True
                 case ChannelChanged(channel, changes) if channel in _RECORD_CHANNELS:
                     self._changed.update(change.host for change in changes)
-                case _:
+                case ChannelChanged():
                     continue
             self._wakeup.set()
 

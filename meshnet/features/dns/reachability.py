@@ -6,9 +6,12 @@ keep running. NXDOMAIN is final and gets cached, so the names outlast a shutdown
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 
+from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.tasks import watch_events
+from meshnet.events import ChannelChanged, MeshEvent, PeerGone, PeerReachable, PeerRemoved
 from meshnet.ids import PeerName
 
 # A node restarts and reconnects in 2 to 4 s on an idle host.
@@ -37,7 +40,26 @@ class Reachability:
         """The peers among ``_gone_at`` that are expected to return."""
         self._synced_at = 0.0
 
-    def reset(self, now: float) -> None:
+    async def watch(self) -> AsyncIterator[MeshEvent | None]:
+        """Track the peers' events, and yield them and `ChannelChanged` as `watch_events` does."""
+        kinds = ChannelChanged, PeerReachable, PeerGone, PeerRemoved
+        async for event in watch_events(self._mesh, *kinds):
+            match event:
+                case None:
+                    self._reset(clock.now())
+                case PeerReachable(peer):
+                    self._forget_absence(peer)
+                    self.reachable.add(peer)
+                    self._synced_at = min(self._synced_at, clock.now() + _SYNC_S)
+                case PeerGone(peer):
+                    self.reachable.discard(peer)
+                    self._gone_at[peer] = clock.now()
+                case PeerRemoved(peer):
+                    self._forget_absence(peer)
+                    self.reachable.discard(peer)
+            yield event
+
+    def _reset(self, now: float) -> None:
         """Forget which peers are reachable, before the mesh replays their status."""
         mesh = self._mesh
         has_restarted = mesh.state is not None and mesh.state.generation > 1
@@ -62,19 +84,6 @@ class Reachability:
                     if not connected:
                         synced_at = now + _RECONNECT_TIMEOUT_S - absent_s
                         self._synced_at = max(self._synced_at, synced_at)
-
-    def mark_reachable(self, peer: PeerName, now: float) -> None:
-        self._forget_absence(peer)
-        self.reachable.add(peer)
-        self._synced_at = min(self._synced_at, now + _SYNC_S)
-
-    def mark_gone(self, peer: PeerName, now: float) -> None:
-        self.reachable.discard(peer)
-        self._gone_at[peer] = now
-
-    def mark_removed(self, peer: PeerName) -> None:
-        self._forget_absence(peer)
-        self.reachable.discard(peer)
 
     def is_syncing(self, now: float) -> bool:
         """Return True while this node, just started, awaits the changes that it has missed."""

@@ -313,7 +313,7 @@ async def _drain(node: Node, request: Request) -> reports.DrainReport:
     warnings = [
         f"{id_} has no ready backend now, so its new connections are refused"
         for id_ in ids
-        if not body.undo and not services.directory.list_eligible(id_)
+        if not body.undo and not services.directory.has_eligible(id_)
     ]
     return {
         "container": body.container,

@@ -47,14 +47,9 @@ class Directory:
             counts = self._counts[id_] = Counter(each.state for each in self.list_backends(id_))
         return counts or {}
 
-    def list_eligible(self, id_: ServiceId) -> list[Backend]:
-        """Return the backends for new connections: the ready ones, or else the restarting ones.
-
-        A retransmission reaches a restarting host's container, whereas a refusal is final.
-        """
-        backends = self.list_backends(id_)
-        ready = [each for each in backends if each.state == model.READY]
-        return ready or [each for each in backends if each.state == model.RESTARTING]
+    def has_eligible(self, id_: ServiceId) -> bool:
+        """Return True if a service has a backend that can receive new connections."""
+        return not self.count_backends(id_).keys().isdisjoint((model.READY, model.RESTARTING))
 
     def put_service(self, id_: ServiceId, service: Service | None) -> set[ServiceId]:
         """Add, change or, for None, remove a service."""

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Collection, Iterable
 from typing import NoReturn, Protocol, Self
 
 from meshnet.aio import clock
-from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
-from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
+from meshnet.aio.tasks import Tasks, iter_cooperatively
+from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
 from meshnet.features.dns.reachability import Reachability
 from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
 from meshnet.features.endpoints.endpoints import CHANNEL, Endpoints
@@ -107,23 +107,15 @@ class Follower:
             subscription.wakeup.set()
 
     async def _watch_events(self) -> None:
-        kinds = ChannelChanged, PeerReachable, PeerGone, PeerRemoved
-        async for event in watch_events(self._mesh, *kinds):
+        async for event in self._peers.watch():
             match event:
                 case None:  # Events were dropped; reachability is replayed next.
-                    self._peers.reset(clock.now())
                     self._changed_hosts.update(self._endpoints.table.hosts(), self._indexed)
-                case PeerReachable(peer):
-                    self._peers.mark_reachable(peer, clock.now())
-                    self._changed_hosts.add(peer)
-                case PeerGone(peer):
-                    self._peers.mark_gone(peer, clock.now())
-                case PeerRemoved(peer):
-                    self._peers.mark_removed(peer)
+                case PeerReachable(peer) | PeerRemoved(peer):
                     self._changed_hosts.add(peer)
                 case ChannelChanged(channel, changes) if channel == CHANNEL:
                     self._changed_hosts.update(change.host for change in changes)
-                case _:
+                case ChannelChanged():
                     continue
             self._wakeup.set()
 

@@ -49,6 +49,7 @@ def list_targets(
 
 def assign_slots(targets: Sequence[Target], definition: Definition, host: PeerName) -> list[Target]:
     """Return the target of each slot on ``host``; the list is empty if no backend is eligible."""
+    # A retransmission reaches a restarting host's container, whereas a refusal is final.
     ready = [each for each in targets if each.backend.state == model.READY]
     eligible = ready or [each for each in targets if each.backend.state == model.RESTARTING]
     if definition.prefers_local:
