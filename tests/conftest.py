@@ -5,12 +5,15 @@ from __future__ import annotations
 import gc
 import os
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 from support.engines import add_unpacked_to_environment
 from support.matrix import IS_DEEP
 
 add_unpacked_to_environment()
+# This module holds tests, whose failed assertions would otherwise not show their values.
+pytest.register_assert_rewrite("netns.fast_path")
 
 # With the default threshold of 700, `unit` spends a sixth of its time scanning long-lived objects.
 gc.set_threshold(20_000)

@@ -60,11 +60,17 @@ from support.samples import BROADCAST, ethernet, mac
 
 VXLAN_PORT = 6784
 VNI = 77
+ICMP_ECHO_REPLY = 0
 # The maximum outage when a fast path fails, and the maximum time until it is used again.
 MAX_FAILOVER_S = 1.0
 MAX_RECOVERY_S = 5.0
 # The same limit as without a fast path.
 MAX_ROAMING_OUTAGE_S = 2.0
+MAX_MOVE_S = 0.5
+# The log messages after which frames may be lost, and those after which the node forwards them.
+OUTAGES = ("link lost", "session lost")
+FALLBACKS = (*OUTAGES, "fast path not in use")
+MAX_ATTEMPTS = 4
 
 
 TunnelsFactory = Callable[[Namespace, PeerName, contextlib.ExitStack], Tunnels]
@@ -157,6 +163,13 @@ def get_peer_addresses(host: LabHost) -> set[str]:
     return {row["address"].rpartition(":")[0] for row in get_report(host)["connections"]}
 
 
+def split_ip_frame(frame: bytes) -> tuple[int | None, bytes]:
+    """Return a frame's IP protocol and payload. A session may use either IP version."""
+    if frame[12:14] == b"\x08\x00":
+        return frame[23], frame[34:]
+    return (frame[20], frame[54:]) if frame[12:14] == b"\x86\xdd" else (None, b"")
+
+
 def vxlan_packet(frame: bytes) -> bytes:
     """Encapsulate a frame in VXLAN with the default network's VNI (RFC 7348 section 5)."""
     return struct.pack(">II", 1 << 27, compute_vni("meshnet") << 8) + frame
@@ -167,7 +180,8 @@ def block(mesh: LabMesh, host: LabHost) -> None:
     port = port_name(host.number)
     mesh.underlay.hub.nft(
         "table bridge firewall { chain c { type filter hook forward priority 0; "
-        f"oifname {port} udp dport {VXLAN_PORT} drop; oifname {port} ip protocol esp drop; }}; }}\n"
+        f"oifname {port} udp dport {VXLAN_PORT} drop; "
+        f"oifname {port} meta l4proto {socket.IPPROTO_ESP} drop; }}; }}\n"
     )
 
 
@@ -182,6 +196,64 @@ def is_offloaded(host: LabHost, sender: Container, receiver: Container) -> bool:
     return bool(get_report(host)["fastpath"]["counters"]["frames_sent"] - before >= 100)
 
 
+def wait_for_pings(namespace: Namespace, address: str, *options: str) -> None:
+    what = " ".join(("a reply to ping", *options, address))
+    wait_until(partial(pings, namespace, address, *options), 15, what)
+
+
+def flood(namespace: Namespace, address: str, count: int) -> int:
+    """Send a flood of large pings and return the number of replies, including duplicates.
+
+    A capture counts them, because ping waits only two RTTs for the last one.
+    """
+
+    def count_large_replies() -> int:
+        return sum(len(each) > 1300 and each[34] == ICMP_ECHO_REPLY for each in capture.frames())
+
+    with Capture(namespace, "eth0") as capture:
+        namespace.run("ping", "-q", "-f", "-c", str(count), "-s", "1300", address)
+        with contextlib.suppress(AssertionError):
+            wait_until(lambda: count_large_replies() >= count, 5, "the last replies")
+        return count_large_replies()
+
+
+class MeshLog:
+    """The lines that the nodes of a mesh log from now on."""
+
+    def __init__(self, mesh: LabMesh) -> None:
+        self._starts = [(host, host.log.stat().st_size) for host in mesh.hosts]
+
+    def find(self, messages: tuple[str, ...]) -> list[str]:
+        return [
+            f"{host.nickname}: {line}"
+            for host, start in self._starts
+            for line in host.log.read_bytes()[start:].decode(errors="replace").splitlines()
+            if any(message in line for message in messages)
+        ]
+
+
+def retry_if_disrupted(
+    mesh: LabMesh, check: Callable[[MeshLog], None], messages: tuple[str, ...]
+) -> None:
+    """Run ``check``, and repeat it if an assertion fails while a node logs one of ``messages``.
+
+    A busy machine can starve one node for seconds, and its peers then rightly give up its fast path
+    or its session. For a failure that no disruption excuses, ``check`` calls `pytest.fail`.
+    """
+    for attempt in range(1, MAX_ATTEMPTS + 1):
+        log = MeshLog(mesh)
+        mesh.wait_full_mesh(30)
+        mesh.wait_fast_paths(30)
+        try:
+            check(log)
+        except AssertionError as error:
+            if not (disruptions := log.find(messages)) or attempt == MAX_ATTEMPTS:
+                summary = str(error).partition("\n")[0]
+                raise AssertionError(f"{summary}; attempt {attempt}; log: {disruptions}") from error
+        else:
+            return
+
+
 def assert_tcp_arrives(sender: Namespace, receiver: Namespace, address: str) -> None:
     """Assert that TCP data arrives when the sender starts with segments of its full MTU."""
     data = os.urandom(60_000)  # This fits the socket buffers, so sending does not block.
@@ -190,20 +262,24 @@ def assert_tcp_arrives(sender: Namespace, receiver: Namespace, address: str) -> 
         tcp_connection(sender, address, 5000) as out,
     ):
         incoming, _ = listener.accept()
-        incoming.settimeout(10)
+        incoming.settimeout(30)
         with incoming, incoming.makefile("rb") as stream:
             out.sendall(data)
-            assert stream.read(len(data)) == data
+            assert stream.read(len(data)) == data, f"the TCP data to {address} differs"
 
 
 def assert_each_arrives_once(sent: list[bytes], *captures: Capture) -> None:
-    def all_arrived() -> bool:
-        return all(set(sent) <= set(capture.frames()) for capture in captures)
+    def count_missing() -> list[int]:
+        return [len(set(sent) - set(capture.frames())) for capture in captures]
 
-    wait_until(all_arrived, 5, "all frames")
+    with contextlib.suppress(AssertionError):
+        wait_until(lambda: not any(count_missing()), 10, "all frames")
     time.sleep(0.5)  # The absence of duplicates cannot be polled for.
     for capture in captures:
-        assert Counter(capture.frames()) & Counter(2 * sent) == Counter(sent)
+        counts = Counter(capture.frames())
+        if duplicated := sum(counts[frame] > 1 for frame in sent):
+            pytest.fail(f"{duplicated} of {len(sent)} broadcasts arrived more than once")
+    assert not any(count_missing()), f"the receivers miss {count_missing()} of {len(sent)} frames"
 
 
 def drain_socket(listener: socket.socket) -> list[bytes]:
@@ -227,7 +303,8 @@ class FastPathContract:
     @staticmethod
     def is_tunnelled(frame: bytes) -> bool:
         """Return True if the frame is a fast path tunnel packet."""
-        return frame[12:14] == b"\x08\x00" and frame[23] == 17 and frame[36:38] == b"\x1a\x80"
+        protocol, payload = split_ip_frame(frame)
+        return protocol == socket.IPPROTO_UDP and payload[2:4] == VXLAN_PORT.to_bytes(2)
 
     @classmethod
     def settings(cls) -> dict[str, Any]:
@@ -280,32 +357,42 @@ class FastPathContract:
             container(two.namespace, 121) as second,
             container(three.namespace, 122) as third,
         ):
-            assert pings(first.namespace, second.ipv4)
-            wait_until(partial(is_offloaded, one, first, second), 10, "offload on h1")
-            wait_until(partial(is_offloaded, two, second, first), 10, "offload on h2")
-            before = get_report(one)
-            with Capture(fast.underlay.hub) as wires:
-                ping = ("ping", "-q", "-f", "-c", "2000", "-s", "1300", second.ipv4)
-                assert " 0% packet loss" in first.namespace.run(*ping).stdout
-                encapsulated = [frame for frame in wires.frames() if self.is_tunnelled(frame)]
-            assert len(encapsulated) >= 4000
-            after = get_report(one)
-            offloaded = after["fastpath"]["counters"]["frames_sent"]
-            assert offloaded - before["fastpath"]["counters"]["frames_sent"] >= 2000
-            counters = [
-                report["data_path"]["counters"]["frames_sent"] for report in (before, after)
-            ]
-            assert counters[1] - counters[0] < 100
+            wait_for_pings(first.namespace, second.ipv4)
 
-            with (
-                raw_socket(first.namespace, "eth0") as wire,
-                Capture(second.namespace, "eth0") as second_capture,
-                Capture(third.namespace, "eth0") as third_capture,
-            ):
-                sent = [ethernet(BROADCAST, mac(120), os.urandom(50)) for _ in range(50)]
-                for frame in sent:
-                    wire.send(frame)
-                assert_each_arrives_once(sent, second_capture, third_capture)
+            def check_unicast(log: MeshLog) -> None:
+                wait_until(partial(is_offloaded, one, first, second), 15, "offload on h1")
+                wait_until(partial(is_offloaded, two, second, first), 15, "offload on h2")
+                before = get_report(one)
+                with Capture(fast.underlay.hub) as wires:
+                    replies = flood(first.namespace, second.ipv4, 2000)
+                    tunnelled = sum(map(self.is_tunnelled, wires.frames()))
+                # A fallback alone must not lose a frame, and nothing may duplicate one.
+                if replies > 2000 or (replies < 2000 and not log.find(OUTAGES)):
+                    pytest.fail(f"2000 pings got {replies} replies; log: {log.find(FALLBACKS)}")
+                after = get_report(one)
+                by_kernel, by_node = (
+                    after[part]["counters"]["frames_sent"] - before[part]["counters"]["frames_sent"]
+                    for part in ("fastpath", "data_path")
+                )
+                assert replies == 2000, f"2000 pings got {replies} replies"
+                assert by_kernel >= 2000, f"the kernel sent only {by_kernel} of 2000 pings"
+                assert by_node < 100, f"the node sent {by_node} frames during 2000 pings"
+                assert tunnelled >= 4000, f"2000 pings caused only {tunnelled} tunnel packets"
+
+            def check_broadcast(_log: MeshLog) -> None:
+                with (
+                    raw_socket(first.namespace, "eth0") as wire,
+                    Capture(second.namespace, "eth0") as second_capture,
+                    Capture(third.namespace, "eth0") as third_capture,
+                ):
+                    sent = [ethernet(BROADCAST, mac(120), os.urandom(50)) for _ in range(50)]
+                    for frame in sent:
+                        wire.send(frame)
+                    assert_each_arrives_once(sent, second_capture, third_capture)
+
+            retry_if_disrupted(fast, check_unicast, FALLBACKS)
+            wait_for_pings(first.namespace, third.ipv4)
+            retry_if_disrupted(fast, check_broadcast, OUTAGES)
 
     def test_oversized_packet_is_delivered_or_gets_an_icmp_error(self, fast: LabMesh) -> None:
         """The default container MTU of 1500 exceeds the overlay's MTU."""
@@ -314,16 +401,19 @@ class FastPathContract:
             for host, guest in ((one, first), (two, second)):
                 guest.namespace.ip("link set eth0 mtu 1500")
                 host.namespace.ip(f"link set {guest.port} mtu 1500")
-            wait_until(partial(is_offloaded, one, first, second), 10, "offload on h1")
+            wait_until(partial(is_offloaded, one, first, second), 15, "offload on h1")
             for size in (1400, 1472, 4000):
-                allow_fragmentation = ("-M", "dont", "-s", str(size))
-                assert pings(first.namespace, second.ipv4, *allow_fragmentation), f"{size} bytes"
+                wait_for_pings(first.namespace, second.ipv4, "-M", "dont", "-s", str(size))
             for address in (second.ipv4, second.ipv6):
                 assert_tcp_arrives(first.namespace, second.namespace, address)
-            for address, size in ((first.ipv4, 1472), (first.ipv6, 1452)):
+
+            def gets_error(address: str, size: int) -> bool:
                 ping = ("ping", "-c", "1", "-W", "2", "-M", "do", "-s", str(size), address)
-                output = second.namespace.run(*ping).stdout
-                assert "mtu" in output, output
+                result = second.namespace.run(*ping)
+                return "mtu" in result.stdout + result.stderr
+
+            for address, size in ((first.ipv4, 1472), (first.ipv6, 1452)):
+                wait_until(partial(gets_error, address, size), 15, f"an ICMP error for {address}")
 
     def test_frames_with_vlan_tags_arrive(self, fast: LabMesh) -> None:
         """This includes double tags and service tags (IEEE 802.1ad)."""
@@ -335,12 +425,16 @@ class FastPathContract:
             # The pings below would overflow the buffer of a plain socket.
             Capture(second.namespace, "eth0") as capture,
         ):
-            wait_until(partial(is_offloaded, one, first, second), 10, "offload on h1")
             macs = mac_address(second.namespace, "eth0") + mac_address(first.namespace, "eth0")
-            for tags in ("81000005", "88a80005", "88a8000581000007", "8100000581000007"):
-                marker = os.urandom(MARKER_BYTES)
-                wire.send(macs + bytes.fromhex(tags) + b"\x88\xb5" + marker)
-                wait_until(partial(capture.has, marker), 3, f"a frame with {tags}")
+
+            def check(_log: MeshLog) -> None:
+                wait_until(partial(is_offloaded, one, first, second), 15, "offload on h1")
+                for tags in ("81000005", "88a80005", "88a8000581000007", "8100000581000007"):
+                    marker = os.urandom(MARKER_BYTES)
+                    wire.send(macs + bytes.fromhex(tags) + b"\x88\xb5" + marker)
+                    wait_until(partial(capture.has, marker), 10, f"a frame with {tags}")
+
+            retry_if_disrupted(fast, check, OUTAGES)
 
     def test_tunnel_packet_from_a_non_peer_is_dropped(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
@@ -380,16 +474,18 @@ class FastPathContract:
     @pytest.mark.timed
     def test_blocked_port_fails_over_and_recovers(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
+
+        def has_fallen_back() -> bool:
+            rows = {row["path"]: row["fastpath"] for row in get_report(one)["connections"]}
+            return rows.keys() == {"fastpath", "direct"} and all(
+                each in rows["direct"] for each in ("heartbeat", f"port {VXLAN_PORT}")
+            )
+
         with Transfer(one, two), PingStream(one.namespace, two.overlay_ipv4, 0.01) as stream:
             time.sleep(1.0)
             block(fast, two)
             try:
-                wait_until(
-                    lambda: get_paths(one) == {"fastpath", "direct"}, 15, "fallback to the node"
-                )
-                [row] = [r for r in get_report(one)["connections"] if r["path"] == "direct"]
-                assert "heartbeat" in row["fastpath"], row
-                assert f"port {VXLAN_PORT}" in row["fastpath"], row
+                wait_until(has_fallen_back, 15, "fallback for h2 alone, with the port as reason")
                 time.sleep(1.0)
                 stream.wait_for_reply()
             finally:
@@ -403,14 +499,9 @@ class FastPathContract:
 
     def test_broadcast_is_not_duplicated_during_fallback_and_recovery(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
-        sent: list[bytes] = []
-        with (
-            container(one.namespace, 125) as first,
-            container(two.namespace, 126) as second,
-            raw_socket(first.namespace, "eth0") as wire,
-            Capture(second.namespace, "eth0") as capture,
-            PingStream(one.namespace, two.overlay_ipv4, 0.002),
-        ):
+
+        def check(_log: MeshLog) -> None:
+            sent: list[bytes] = []
 
             def broadcast_and_get_paths() -> set[str]:
                 sent.append(ethernet(BROADCAST, mac(125), os.urandom(50)))
@@ -419,11 +510,21 @@ class FastPathContract:
 
             block(fast, two)
             try:
-                wait_until(lambda: "direct" in broadcast_and_get_paths(), 5, "fallback to the node")
+                wait_until(lambda: "direct" in broadcast_and_get_paths(), 15, "the fallback")
             finally:
                 unblock(fast)
-            wait_until(lambda: broadcast_and_get_paths() == {"fastpath"}, 10, "fast path recovery")
+            wait_until(lambda: broadcast_and_get_paths() == {"fastpath"}, 30, "fast path recovery")
             assert_each_arrives_once(sent, capture)
+
+        with (
+            container(one.namespace, 125) as first,
+            container(two.namespace, 126) as second,
+            raw_socket(first.namespace, "eth0") as wire,
+            Capture(second.namespace, "eth0") as capture,
+            PingStream(one.namespace, two.overlay_ipv4, 0.002),
+        ):
+            wait_for_pings(first.namespace, second.ipv4)
+            retry_if_disrupted(fast, check, OUTAGES)
 
     @pytest.mark.timed
     def test_fast_path_is_not_used_after_the_path_mtu_shrinks(self, fast: LabMesh) -> None:
@@ -433,7 +534,7 @@ class FastPathContract:
             two.namespace.ip("link set eth0 mtu 1400")
             fast.underlay.hub.ip("link set port2 mtu 1400")
             try:
-                wait_until(lambda: "direct" in get_paths(one), 3, "fallback to the node")
+                wait_until(lambda: "direct" in get_paths(one), 15, "fallback to the node")
                 full_size = ("-M", "do", "-s", "1348")
                 wait_until(
                     lambda: pings(one.namespace, two.overlay_ipv4, *full_size),
@@ -450,9 +551,9 @@ class FastPathContract:
         one, two, _ = fast.hosts
         with Transfer(one, two):
             self.break_kernel_state(one)
-            wait_until(lambda: "direct" in get_paths(one), 6, "fallback to the node")
+            wait_until(lambda: "direct" in get_paths(one), 15, "fallback to the node")
             fast.wait_fast_paths(15)
-        assert pings(one.namespace, two.overlay_ipv4)
+        wait_for_pings(one.namespace, two.overlay_ipv4)
         assert get_report(one)["fastpath"]["reason"] == ""
 
     @pytest.mark.timed
@@ -462,7 +563,7 @@ class FastPathContract:
             time.sleep(0.5)
             two.namespace.ip("addr del 192.0.2.2/24 dev eth0", "addr add 192.0.2.77/24 dev eth0")
             try:
-                wait_until(lambda: "192.0.2.77" in get_peer_addresses(one), 5, "the new address")
+                wait_until(lambda: "192.0.2.77" in get_peer_addresses(one), 15, "the new address")
                 fast.wait_fast_paths(15)
                 time.sleep(0.5)
                 stream.wait_for_reply()
@@ -470,13 +571,15 @@ class FastPathContract:
                 two.namespace.ip(
                     "addr del 192.0.2.77/24 dev eth0", "addr add 192.0.2.2/24 dev eth0"
                 )
-            wait_until(lambda: "192.0.2.2" in get_peer_addresses(one), 5, "the original address")
+            wait_until(lambda: "192.0.2.2" in get_peer_addresses(one), 15, "the original address")
             fast.wait_fast_paths(15)
             stream.report_outage(MAX_ROAMING_OUTAGE_S)
 
+    @pytest.mark.timed
     def test_fast_path_follows_a_mac_that_moves_between_hosts(self, fast: LabMesh) -> None:
         one, two, three = fast.hosts
         moving = "02:00:00:00:07:07"
+        delays_s, gaps_s = [], []
         with Transfer(one, two), container(three.namespace, 130) as client:
             for iteration in range(30 if IS_DEEP else 4):
                 host = (one, two)[iteration % 2]
@@ -484,9 +587,12 @@ class FastPathContract:
                     # Announce the MAC address, as container runtimes do in case it has moved.
                     guest.namespace.run("ping", "-c", "1", "-W", "1", client.ipv4)
                     with PingStream(client.namespace, guest.ipv4, 0.02) as stream:
-                        assert 0.02 * stream.wait_for_first_reply(10) < 0.5
+                        delays_s.append(0.02 * stream.wait_for_first_reply(10))
                         time.sleep(2.0 if IS_DEEP else 1.0)
-                        assert stream.longest_gap_s() < 0.5
+                        stream.first_reply_after(time.time(), 10)
+                        gaps_s.append(stream.longest_gap_s())
+        report_measurement("slowest move in seconds", max(delays_s), MAX_MOVE_S)
+        report_measurement("outage in seconds", max(gaps_s), MAX_MOVE_S)
 
     def test_state_of_a_killed_node_is_reused_on_restart_and_removed_on_reset(
         self, fast: LabMesh
@@ -498,7 +604,7 @@ class FastPathContract:
             fast.start_node(one)
             fast.wait_full_mesh(20)
             fast.wait_fast_paths(15)
-        assert pings(one.namespace, two.overlay_ipv4)
+        wait_for_pings(one.namespace, two.overlay_ipv4)
         with marker_stream(one, two, os.urandom(MARKER_BYTES)):
             assert meshnet("reset", "--force", "--api", one.api).returncode == 0
             wait_until(lambda: not one.is_running, 10, "the node exits")

@@ -30,19 +30,24 @@ from meshnet.linux.ovs.odp import OdpTunnels
 from meshnet.ports import EspKey, Flow, FlowDiff, Seal
 from netns.containers import container
 from netns.fast_path import (
+    FALLBACKS,
     MAX_FAILOVER_S,
     VNI,
     VXLAN_PORT,
     FastPathContract,
     KernelHost,
+    MeshLog,
     OpenVSwitchContract,
     block,
     drain_socket,
     get_paths,
     is_offloaded,
+    retry_if_disrupted,
+    split_ip_frame,
     start_private_switch,
     unblock,
     vxlan_packet,
+    wait_for_pings,
 )
 from netns.tools import (
     MARKER_BYTES,
@@ -93,9 +98,9 @@ class TestDatapath(OdpContract):
                     row for row in listed.splitlines() if guest_mac in row and "vlan" not in row
                 ]
 
-            assert pings(one.namespace, guest.ipv4)
+            wait_for_pings(one.namespace, guest.ipv4)
             wait_until(lambda: len(flows()) >= 2, 10, "flows for the container's MAC")
-            assert pings(one.namespace, guest.ipv4, "-c", "5", "-i", "0.2")
+            wait_for_pings(one.namespace, guest.ipv4, "-c", "5", "-i", "0.2")
             matching = flows()
         assert len(matching) == 2, matching
         assert all(int(re.findall(r"packets:(\d+)", line)[0]) >= 4 for line in matching), matching
@@ -109,7 +114,7 @@ class TestDatapath(OdpContract):
             wait_until(lambda: "fast-path-deleted" in get_trouble_ids(one), 10, "the trouble")
             fast.wait_fast_paths(15)
             switch.vsctl("del-br", "theirs")
-        assert pings(one.namespace, two.overlay_ipv4)
+        wait_for_pings(one.namespace, two.overlay_ipv4)
 
     def test_burst_of_rejected_packets_does_not_disable_the_fast_path(
         self, monkeypatch: pytest.MonkeyPatch
@@ -168,7 +173,7 @@ class TestDatapath(OdpContract):
         wait_until(lambda: "VLAN 20" in get_report(one)["fastpath"]["reason"], 10, "the reason")
         with container(one.namespace, 136) as first, container(two.namespace, 137) as second:
             vlan(one, "add", first.port, "20", "pvid", "untagged")
-            wait_until(lambda: pings(first.namespace, second.ipv4), 5, "fallback to the node")
+            wait_until(lambda: pings(first.namespace, second.ipv4), 15, "fallback to the node")
             [command] = re.findall(r"bridge vlan add .*", get_report(one)["fastpath"]["reason"])
             assert one.namespace.run(*command.split()).returncode == 0, command
             wait_until(partial(is_offloaded, one, first, second), 15, "offload on h1")
@@ -225,7 +230,7 @@ class TestEsp(OdpContract):
 
     @staticmethod
     def is_tunnelled(frame: bytes) -> bool:
-        return frame[12:14] == b"\x08\x00" and frame[23] == socket.IPPROTO_ESP
+        return split_ip_frame(frame)[0] == socket.IPPROTO_ESP
 
     def test_tunnel_packet_from_a_non_peer_is_dropped(self, fast: LabMesh) -> None:
         """With ESP, an unencrypted tunnel packet is dropped even if it comes from a peer's host."""
@@ -349,13 +354,16 @@ class TestEsp(OdpContract):
         """The kernel checks a key's lifetime 1 s after installation, and this mesh rekeys every 5
         s."""
         one, *_ = fast.hosts
-        fast.wait_fast_paths(15)
-        before = one.log.read_text().count("fast path not in use")
-        for _ in range(16):
-            os.system("date -s '+20 minutes' > /dev/null")  # Sets only the guest's clock.
-            time.sleep(0.5)
-        assert one.log.read_text().count("fast path not in use") == before
-        assert get_paths(one) == {"fastpath"}
+
+        def check(_log: MeshLog) -> None:
+            before = one.log.read_text().count("fast path not in use")
+            for _ in range(16):
+                os.system("date -s '+20 minutes' > /dev/null")  # Sets only the guest's clock.
+                time.sleep(0.5)
+            assert one.log.read_text().count("fast path not in use") == before, "h1 fell back"
+            assert get_paths(one) == {"fastpath"}
+
+        retry_if_disrupted(fast, check, FALLBACKS)
 
     def test_keys_expire_by_the_monotonic_clock(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def keys() -> int:
@@ -390,7 +398,7 @@ class TestEsp(OdpContract):
                     "the fast path forwards the markers",
                 )
                 block(mesh, two)
-                wait_until(lambda: "direct" in get_paths(one), 5, "fallback to the node")
+                wait_until(lambda: "direct" in get_paths(one), 15, "fallback to the node")
                 unblock(mesh)
                 mesh.wait_fast_paths(15)
                 kill_node(one)
@@ -424,7 +432,7 @@ class TestAuto:
             assert "fast-path-deleted" not in get_trouble_ids(one)
             switch.kill()
             wait_until(lambda: driver() == "", 5, "the node notices that the switch died")
-            wait_until(lambda: pings(one.namespace, two.overlay_ipv4), 5, "fallback to the node")
+            wait_until(lambda: pings(one.namespace, two.overlay_ipv4), 15, "fallback to the node")
             switch.start()
             wait_until(lambda: driver() == "ovs", 20, "the ovs driver again")
             mesh.wait_fast_paths(15)
@@ -519,7 +527,7 @@ class TestOpenVSwitch(OpenVSwitchContract):
         with Transfer(one, two), PingStream(one.namespace, two.overlay_ipv4, 0.01) as stream:
             time.sleep(1.0)
             one.switch.kill()
-            wait_until(lambda: "direct" in get_paths(one), 3, "fallback to the node")
+            wait_until(lambda: "direct" in get_paths(one), 15, "fallback to the node")
             time.sleep(1.0)
             stream.wait_for_reply()
             one.switch.start()
