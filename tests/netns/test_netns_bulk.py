@@ -15,6 +15,7 @@ import pytest
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from netns.tools import get_report, memory_bytes, tcp_connection, tcp_listener
+from support.limits import report_measurement
 from support.matrix import IS_DEEP
 
 BLOCK_BYTES = 1 << 20
@@ -75,6 +76,7 @@ def exchange(one: LabHost, other: LabHost, count: int) -> float:
 
 
 # The amount is fixed, so the timeout must allow for the throughput of a busy machine.
+@pytest.mark.timed
 @pytest.mark.timeout(3600 if IS_DEEP else 600)
 def test_gigabytes_arrive_intact_across_rekeys() -> None:
     with LabMesh(2, options=("--rekey-after", f"{REKEY_S:.0f}s")) as mesh:
@@ -83,7 +85,7 @@ def test_gigabytes_arrive_intact_across_rekeys() -> None:
         exchange(one, other, WARM_UP_BLOCKS)
         before = [memory_bytes(host) for host in mesh.hosts]
         started_at = time.monotonic()
-        assert exchange(one, other, BLOCKS_EACH_WAY) <= MAX_STALL_S
+        report_measurement("stall in seconds", exchange(one, other, BLOCKS_EACH_WAY), MAX_STALL_S)
         expected_rekeys = (time.monotonic() - started_at) / REKEY_S
         for host, bytes_before in zip(mesh.hosts, before, strict=True):
             assert memory_bytes(host) - bytes_before < MAX_GROWTH_BYTES
@@ -92,6 +94,7 @@ def test_gigabytes_arrive_intact_across_rekeys() -> None:
             assert report["data_path"]["drops"].get("bad_tag", 0) == 0
 
 
+@pytest.mark.timed
 def test_stopped_peer_does_not_stall_traffic_between_others() -> None:
     with LabMesh(3) as mesh:
         mesh.wait_full_mesh(30)
@@ -108,6 +111,7 @@ def test_stopped_peer_does_not_stall_traffic_between_others() -> None:
                 with contextlib.suppress(BlockingIOError):
                     while True:
                         stuck.send(bytes(BLOCK_BYTES))
-                assert exchange(one, other, BLOCKS_WITH_STOPPED_PEER) <= MAX_STALL_S
+                stall_s = exchange(one, other, BLOCKS_WITH_STOPPED_PEER)
+                report_measurement("stall in seconds", stall_s, MAX_STALL_S)
             finally:
                 stopped.node.send_signal(signal.SIGCONT)

@@ -252,6 +252,7 @@ def read_log(host: LabHost) -> str:
     return host.log.read_text(errors="replace")
 
 
+@pytest.mark.timed
 def test_spoofing_the_macs_of_a_host_does_not_divert_its_frames() -> None:
     """The spoofed addresses are the bridge's MAC and the fast path heartbeat MAC."""
     with running_mesh(fastpath="vxlan") as mesh:
@@ -271,7 +272,7 @@ def test_spoofing_the_macs_of_a_host_does_not_divert_its_frames() -> None:
                 for address in own:
                     raw.send(ethernet(BROADCAST, address))
             time.sleep(1.5)
-            assert stream.longest_gap_s() < 1.0
+            stream.report_outage(1.0)
         mesh.wait_fast_paths(15)
         assert pings(two.namespace, one.overlay_ipv4)
         assert pings(three.namespace, one.overlay_ipv4)

@@ -10,6 +10,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabHost, LabMesh
+from meshnet.errors import CloseCode
 from netns.tools import (
     Node,
     PingStream,
@@ -17,16 +18,20 @@ from netns.tools import (
     get_report,
     kill_node,
     list_listening_sockets,
+    list_log_lines,
     wait_until,
 )
+from support.limits import report_measurement
 
 HEALED_WITHIN_S = 3.0
+MAX_REPLIES_IN_FLIGHT = 10
 SEED, JOINER = 0, 1
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("dead_s", [0.0, 5.0], ids=["immediate restart", "restart after 5 s"])
 @pytest.mark.parametrize("victim", [SEED, JOINER], ids=["no configured peer", "configured peer"])
-def test_pings_resume_within_3_s_of_restarting_a_killed_node(
+def test_pings_resume_after_a_killed_node_restarts(
     mesh: LabMesh, victim: int, dead_s: float
 ) -> None:
     host = mesh.hosts[victim]
@@ -39,24 +44,23 @@ def test_pings_resume_within_3_s_of_restarting_a_killed_node(
         streams = (from_near, from_far, between)
         for stream in streams:
             stream.first_reply_after(0, 5)
+        lost_sessions = list_log_lines(near, "session lost", far)
         kill_node(host)
         died = time.time()
         time.sleep(dead_s)  # The node's downtime.
         restarted = time.time()
-        # Only pings that were in flight when the node died can have got a reply.
-        assert all(
-            answer < died + 0.5 for answer in (*from_near.reply_times(), *from_far.reply_times())
-        )
-        mesh.start_node(host)
         for stream in (from_near, from_far):
-            healed = stream.first_reply_after(restarted, 15)
-            assert healed - restarted < HEALED_WITHIN_S
-        # Traffic between the other two hosts is unaffected.
-        assert between.longest_gap_s() < 1.0
+            assert sum(reply > died for reply in stream.reply_times()) <= MAX_REPLIES_IN_FLIGHT
+        mesh.start_node(host)
+        healed = max(stream.first_reply_after(restarted, 15) for stream in (from_near, from_far))
+        report_measurement("recovery in seconds", healed - restarted, HEALED_WITHIN_S)
+        between.report_outage(1.0, label="outage between the other hosts")
+        assert list_log_lines(near, "session lost", far) == lost_sessions
     mesh.wait_full_mesh(10)
 
 
-def test_graceful_shutdown_is_detected_immediately(mesh: LabMesh) -> None:
+@pytest.mark.timed
+def test_graceful_shutdown_is_announced_to_the_peers(mesh: LabMesh) -> None:
     host = mesh.hosts[JOINER]
     assert host.node is not None
     host.node.terminate()
@@ -70,10 +74,11 @@ def test_graceful_shutdown_is_detected_immediately(mesh: LabMesh) -> None:
             if row["nickname"] == host.nickname
         )
 
-    for other in mesh.hosts:
-        if other is not host:
-            wait_until(lambda: is_disconnected(other), 5, f"{other.nickname} notices")  # noqa: B023
-    assert time.monotonic() - stopped < 1.0
+    others = [other for other in mesh.hosts if other is not host]
+    wait_until(lambda: all(map(is_disconnected, others)), 5, "the peers notice")
+    report_measurement("detection in seconds", time.monotonic() - stopped, 1.0)
+    for other in others:
+        assert CloseCode.SHUTDOWN.text in list_log_lines(other, "session lost", host)[-1]
     mesh.start_node(host)
     mesh.wait_full_mesh(10)
 

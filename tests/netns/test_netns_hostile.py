@@ -13,10 +13,11 @@ import re
 import socket
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 import pytest
 
-from meshnet.cli.lab.hosts import Underlay
+from meshnet.cli.lab.hosts import LabError, Underlay
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.core.gossip.state.codec import pack_delta
 from meshnet.core.gossip.state.fragments import (
@@ -59,11 +60,16 @@ from netns.tools import (
     get_drops,
     get_report,
     kill_node,
+    list_log_lines,
     memory_bytes,
     tcp_connection,
     udp_socket,
     wait_until,
 )
+from support.limits import report_measurement
+
+# The fixture `victim` reports the outages.
+pytestmark = pytest.mark.timed
 
 NETWORK_ID = network_id("meshnet")
 ATTACKER, ATTACKER_IPV6 = "192.0.2.250", "2001:db8:1::250"
@@ -108,10 +114,13 @@ def victim(attacked: LabMesh) -> Iterator[LabHost]:
         streams = (from_near, from_far, to_near)
         for stream in streams:
             stream.first_reply_after(0, 5)
+        lost_sessions = [list_log_lines(one, "session lost", peer) for peer in (near, far)]
         yield one
         for stream in streams:
-            stream.first_reply_after(time.time(), 2)
-            assert stream.longest_gap_s() < MAX_GAP_S
+            stream.wait_for_reply()
+        outage_s = max(stream.longest_gap_s() for stream in streams)
+        report_measurement("outage in seconds", outage_s, MAX_GAP_S)
+    assert [list_log_lines(one, "session lost", peer) for peer in (near, far)] == lost_sessions
     rows = get_report(one)["connections"]
     assert {row["nickname"] for row in rows} == {near.nickname, far.nickname}
     assert {row["state"] for row in rows} == {"established"}
@@ -191,7 +200,7 @@ def test_invalid_link_input_is_rejected_with_one_log_line(
         with contextlib.suppress(ConnectionError):
             connection.sendall(data)
         response = read_until_closed(connection)
-        assert time.monotonic() - started < CLOSED_WITHIN_S
+        report_measurement("closure in seconds", time.monotonic() - started, CLOSED_WITHIN_S)
     if code := CLOSE_CODES.get(reason):
         assert response == hello() + frame(FrameKind.CLOSE, bytes((code,)))
     if not data.startswith(MAGIC):
@@ -211,10 +220,9 @@ def test_truncated_handshake_is_rejected_with_one_log_line(
             connection.sendall(whole[:size])
             connection.shutdown(socket.SHUT_WR)
             read_until_closed(connection)
-        lines = wait_until(
-            lambda: log_lines(victim, address),
-            *(CLOSED_WITHIN_S, "a line in the log"),
-        )
+        closed = time.monotonic()
+        lines = wait_until(partial(log_lines, victim, address), 10, "a line in the log")
+        report_measurement("logging in seconds", time.monotonic() - closed, CLOSED_WITHIN_S)
         assert len(lines) == 1
         assert "link refused" in lines[0]
         assert "other end closed" in lines[0]
@@ -233,7 +241,8 @@ def test_stalled_handshakes_time_out_without_affecting_the_mesh(
         started = time.monotonic()
         for connection, _ in opened:
             read_until_closed(connection)
-        assert time.monotonic() - started < HANDSHAKE_TIMEOUT_S + CLOSED_WITHIN_S
+        limit_s = HANDSHAKE_TIMEOUT_S + CLOSED_WITHIN_S
+        report_measurement("closure in seconds", time.monotonic() - started, limit_s)
         refused = [line for _, address in opened for line in log_lines(victim, address)]
         assert all("link refused" in line for line in refused)
         assert all("timed out" in line for line in refused)
@@ -245,12 +254,28 @@ def test_stalled_handshakes_time_out_without_affecting_the_mesh(
 def test_peer_can_join_while_stalled_handshakes_are_open(attacked: LabMesh) -> None:
     host = attacked.hosts[1]
     with contextlib.ExitStack() as stack:
+
+        def replace_stalled_handshakes() -> None:
+            with stack.pop_all():
+                for _ in range(300):
+                    connection, _ = stack.enter_context(connected(attacked))
+                    connection.sendall(hello())
+
+        def has_joined() -> bool:
+            """The handshakes never time out, so the peer cannot join by outlasting them."""
+            try:
+                attacked.wait_full_mesh(HANDSHAKE_TIMEOUT_S / 2)
+            except LabError:
+                replace_stalled_handshakes()
+                return False
+            return True
+
         kill_node(host)
-        for _ in range(300):
-            connection, _ = stack.enter_context(connected(attacked))
-            connection.sendall(hello())
+        replace_stalled_handshakes()
         attacked.start_node(host)
-        assert attacked.wait_full_mesh(10) < HANDSHAKE_TIMEOUT_S
+        started = time.monotonic()
+        wait_until(has_joined, 20, "a full mesh")
+        report_measurement("join in seconds", time.monotonic() - started, HANDSHAKE_TIMEOUT_S)
 
 
 class RoguePeer:
@@ -614,7 +639,7 @@ def test_replayed_handshake_gets_no_response(attacked: LabMesh) -> None:
                 udp.sendto(handshake.payload, (handshake.destination, PORT))
             wait_until(lambda: get_drops(host).get("old_stamp") == expected, 5, "the drops")
             assert_no_response(udp)
-        assert stream.longest_gap_s() < MAX_GAP_S
+        stream.report_outage(MAX_GAP_S)
 
 
 def test_flood_from_many_sources_does_not_grow_memory(attacked: LabMesh, victim: LabHost) -> None:

@@ -17,13 +17,19 @@ from netns.tools import (
     drop_underlay_traffic,
     get_report,
     kill_node,
+    list_log_lines,
     running_mesh,
     wait_until,
 )
+from support.limits import report_measurement
+
+pytestmark = pytest.mark.timed
 
 SILENT_FAILURE_S = 1.5
 KILLED_RELAY_OUTAGE_S = 0.3
 STREAM_INTERVAL_S = 0.01
+# Without the failure detector, a session has a grace period of 10 s, and a link lasts even longer.
+DETECTION_TIMEOUT_S = 9.0
 
 
 @pytest.fixture
@@ -47,6 +53,13 @@ def is_connected(host: LabHost, other: LabHost) -> bool:
         for row in get_report(host)["connections"]
         if row["nickname"] == other.nickname
     )
+
+
+def wait_for_detection(host: LabHost, dead: LabHost) -> float:
+    """Wait until ``host`` reports no connection to ``dead``, and return the monotonic time."""
+    what = f"{host.nickname} detects the failure of {dead.nickname}"
+    wait_until(lambda: not is_connected(host, dead), DETECTION_TIMEOUT_S, what)
+    return time.monotonic()
 
 
 def find_relay(one: LabHost, other: LabHost, mesh: LabMesh) -> LabHost:
@@ -73,19 +86,18 @@ def test_silent_failure_of_a_neighbour_is_detected(own_mesh: LabMesh) -> None:
         time.sleep(2.0)
         drop_underlay_traffic(dead.namespace)
         died = time.monotonic()
-        wait_until(lambda: not is_connected(one, dead), SILENT_FAILURE_S, "detection by the sender")
-        wait_until(
-            lambda: not is_connected(other, dead),
-            died + 2 * SILENT_FAILURE_S - time.monotonic(),
-            "detection by the peer that sent it no traffic",
-        )
+        sender_s, idle_s = (wait_for_detection(host, dead) - died for host in (one, other))
+        report_measurement("detection by the sender in seconds", sender_s, SILENT_FAILURE_S)
+        report_measurement("detection by the idle peer in seconds", idle_s, 2 * SILENT_FAILURE_S)
         time.sleep(1.0)
-        assert max(between.longest_gap_s(), back.longest_gap_s()) <= SILENT_FAILURE_S
+        between.report_outage(SILENT_FAILURE_S, label="outage from the sender")
+        back.report_outage(SILENT_FAILURE_S, label="outage from the idle peer")
+        assert "nothing received for" in list_log_lines(one, "session lost", dead)[-1]
         assert is_connected(one, other)
         assert is_connected(other, one)
 
 
-def test_silent_relay_failure_causes_an_outage_of_at_most_1_5_s(ring: LabMesh) -> None:
+def test_traffic_bypasses_a_relay_that_fails_silently(ring: LabMesh) -> None:
     one, _, other = ring.hosts[:3]
     with PingStream(one.namespace, other.overlay_ipv4, STREAM_INTERVAL_S) as stream:
         time.sleep(2.0)
@@ -93,12 +105,12 @@ def test_silent_relay_failure_causes_an_outage_of_at_most_1_5_s(ring: LabMesh) -
         died = time.time()
         drop_underlay_traffic(relay.namespace)
         time.sleep(4.0)
-        assert stream.longest_gap_s(died - 1.0) <= SILENT_FAILURE_S
+        wait_for_detection(one, relay)
+        stream.report_outage(SILENT_FAILURE_S, died - 1.0)
     assert relay is ring.hosts[1]
-    assert not is_connected(one, relay)
 
 
-def test_killed_relay_causes_an_outage_of_at_most_0_3_s(ring: LabMesh) -> None:
+def test_traffic_bypasses_a_killed_relay_once_its_link_is_reset(ring: LabMesh) -> None:
     one, _, other = ring.hosts[:3]
     with PingStream(one.namespace, other.overlay_ipv4, STREAM_INTERVAL_S) as stream:
         time.sleep(2.0)
@@ -106,8 +118,11 @@ def test_killed_relay_causes_an_outage_of_at_most_0_3_s(ring: LabMesh) -> None:
         died = time.time()
         kill_node(relay)
         time.sleep(3.0)
-        assert stream.longest_gap_s(died - 1.0) <= KILLED_RELAY_OUTAGE_S
+        stream.report_outage(KILLED_RELAY_OUTAGE_S, died - 1.0)
     assert relay is ring.hosts[1]
+    # The loss of the link precedes the failure detector's verdict on the session.
+    lines = list_log_lines(one, " lost ", relay)
+    assert "link lost" in lines[-2], lines
 
 
 def test_killed_node_is_not_reported_as_connected(own_mesh: LabMesh) -> None:
@@ -116,8 +131,7 @@ def test_killed_node_is_not_reported_as_connected(own_mesh: LabMesh) -> None:
     time.sleep(2.0)
     kill_node(dead)
     died = time.monotonic()
-    for other in others:
-        remaining_s = died + SILENT_FAILURE_S - time.monotonic()
-        wait_until(lambda: not is_connected(other, dead), remaining_s, "detection")  # noqa: B023
+    detected = max(wait_for_detection(other, dead) for other in others)
+    report_measurement("detection in seconds", detected - died, SILENT_FAILURE_S)
     own_mesh.start_node(dead)
     own_mesh.wait_full_mesh(10)

@@ -22,8 +22,13 @@ from netns.tools import (
     running_mesh,
     wait_until,
 )
+from support.limits import report_measurement
+
+pytestmark = pytest.mark.timed
 
 HEALED_WITHIN_S = 2.0
+# Unless a host reacts to its new address, its links last for at least 15 s.
+RECOVERY_TIMEOUT_S = 10.0
 STREAM_INTERVAL_S = 0.01
 RECOVERED_REPLIES = 50
 
@@ -35,8 +40,8 @@ def own_mesh() -> Iterator[LabMesh]:
         yield mesh
 
 
-def wait_for_recovery(*streams: PingStream) -> float:
-    """Wait until the ping streams have recovered, and return their longest outage in seconds."""
+def wait_for_recovery(*streams: PingStream, limit_s: float = HEALED_WITHIN_S) -> None:
+    """Wait until the ping streams have recovered, and report their longest outage."""
     started = time.time()
     time.sleep(HEALED_WITHIN_S + 1.0)
 
@@ -45,10 +50,11 @@ def wait_for_recovery(*streams: PingStream) -> float:
 
     wait_until(
         lambda: all(count_replies(stream) > RECOVERED_REPLIES for stream in streams),
-        30,
+        RECOVERY_TIMEOUT_S,
         "steady ping replies",
     )
-    return max(stream.longest_gap_s(started - 0.5) for stream in streams)
+    outage_s = max(stream.longest_gap_s(started - 0.5) for stream in streams)
+    report_measurement("outage in seconds", outage_s, limit_s)
 
 
 def all_linked(mesh: LabMesh) -> bool:
@@ -81,11 +87,13 @@ def test_peers_follow_a_host_whose_address_changes(own_mesh: LabMesh, mover: int
         )
         moved = time.monotonic()
         wait_until(
-            lambda: count_stale_link_closures(host) == 2, HEALED_WITHIN_S, "the stale links close"
+            lambda: count_stale_link_closures(host) == 2,
+            RECOVERY_TIMEOUT_S,
+            "stale links close",
         )
-        remaining_s = moved + HEALED_WITHIN_S - time.monotonic()
-        wait_until(lambda: all_linked(own_mesh), remaining_s, "links use the new address")
-        assert wait_for_recovery(outbound, inbound) < HEALED_WITHIN_S
+        wait_until(lambda: all_linked(own_mesh), RECOVERY_TIMEOUT_S, "links use the new address")
+        report_measurement("new links in seconds", time.monotonic() - moved, HEALED_WITHIN_S)
+        wait_for_recovery(outbound, inbound)
     [row] = [row for row in get_report(other)["connections"] if row["nickname"] == host.nickname]
     addresses = get_report(host)["addresses"]
     assert "192.0.2.77:6783" in addresses
@@ -108,10 +116,9 @@ def test_peers_follow_a_roaming_host_that_only_receives(own_mesh: LabMesh) -> No
     with PingStream(other.namespace, host.overlay_ipv4, STREAM_INTERVAL_S):
         time.sleep(2.0)
         host.namespace.ip("addr del 192.0.2.1/24 dev eth0", "addr add 192.0.2.77/24 dev eth0")
-        before, deadline = frames(), time.monotonic() + HEALED_WITHIN_S
-        wait_until(
-            lambda: frames() > before + 30, deadline - time.monotonic(), "frames to flow again"
-        )
+        before, moved = frames(), time.monotonic()
+        wait_until(lambda: frames() > before + 30, RECOVERY_TIMEOUT_S, "frames to flow again")
+        report_measurement("recovery in seconds", time.monotonic() - moved, HEALED_WITHIN_S)
 
 
 @pytest.mark.parametrize("stopped_s", [5.0])
@@ -131,9 +138,10 @@ def test_suspended_node_does_not_declare_its_peers_dead(
         time.sleep(stopped_s)
         host.node.send_signal(signal.SIGCONT)
         resumed = time.time()
-        assert stream.first_reply_after(resumed, 10) - resumed < HEALED_WITHIN_S
-        assert wait_for_recovery(stream, between) < stopped_s + HEALED_WITHIN_S
-        assert between.longest_gap_s() < 0.5
+        recovered = stream.first_reply_after(resumed, RECOVERY_TIMEOUT_S)
+        report_measurement("recovery in seconds", recovered - resumed, HEALED_WITHIN_S)
+        wait_for_recovery(stream, between, limit_s=stopped_s + HEALED_WITHIN_S)
+        between.report_outage(0.5, label="outage between the other hosts")
     # The failure detector's reason for dropping a session.
     assert "nothing received for" not in host.log.read_text()
     names = {host.nickname: get_report(host)["name"][:8]}
@@ -199,7 +207,7 @@ def test_nat_rebinding_causes_only_a_short_outage(
         time.sleep(1.0)
         [before] = behind.outside.report()["connections"]
         rebind(behind.router)
-        assert wait_for_recovery(stream) < HEALED_WITHIN_S
+        wait_for_recovery(stream)
         [after] = behind.outside.report()["connections"]
     assert after["address"] != before["address"]
     assert "roamed" in behind.outside.log_text()

@@ -32,10 +32,13 @@ from netns.tools import (
     running_mesh,
     wait_until,
 )
+from support.limits import report_measurement
 from support.precedence import set_priority
 
 HEALED_WITHIN_S = 3.0
 FOLLOWED_WITHIN_S = 0.5
+# Without an announcement, a stale neighbour entry lasts for at least 15 s (RFC 4861 section 6.3.2).
+RECOVERY_TIMEOUT_S = 10.0
 MOVING_MAC = "02:00:00:00:aa:01"
 
 
@@ -49,8 +52,9 @@ def bridged() -> Iterator[LabMesh]:
 # Hosts that return with a different MAC address.
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("options", [(), ("--bridge", BRIDGE)], ids=["TAP", "bridge"])
-def test_host_that_lost_its_state_is_reachable_again_within_3_s(options: tuple[str, ...]) -> None:
+def test_host_that_lost_its_state_is_reachable_again(options: tuple[str, ...]) -> None:
     with LabMesh(3, options=options) as mesh:
         mesh.wait_full_mesh(30)
         lost, near, far = mesh.hosts
@@ -66,8 +70,10 @@ def test_host_that_lost_its_state_is_reachable_again_within_3_s(options: tuple[s
             shutil.rmtree(lost.directory / "state")
             restarted = time.time()
             mesh.start_node(lost)
-            for stream in (by_ipv4, by_ipv6):
-                assert stream.first_reply_after(restarted, 60) - restarted < HEALED_WITHIN_S
+            healed = max(
+                each.first_reply_after(restarted, RECOVERY_TIMEOUT_S) for each in (by_ipv4, by_ipv6)
+            )
+            report_measurement("recovery in seconds", healed - restarted, HEALED_WITHIN_S)
             assert mac_address(lost.namespace, interface) != mac
             # The IP address moved and is not duplicated, so no node may report a conflict.
             for host in mesh.hosts:
@@ -91,6 +97,7 @@ def test_duplicate_ip_address_is_logged_on_both_hosts(mesh: LabMesh) -> None:
         one.namespace.ip(f"addr del {two.overlay_ipv4}/24 dev mesh0")
 
 
+@pytest.mark.timed
 def test_address_added_at_runtime_is_announced(mesh: LabMesh) -> None:
     """The address belonged to another host, whose MAC is still in the neighbours' ARP caches."""
     one, two, three = mesh.hosts
@@ -101,13 +108,15 @@ def test_address_added_at_runtime_is_announced(mesh: LabMesh) -> None:
     two.namespace.ip(f"addr add {address}/24 dev mesh0")
     added = time.time()
     with PingStream(three.namespace, address) as stream:
-        assert stream.first_reply_after(added, 60) - added < HEALED_WITHIN_S
+        healed = stream.first_reply_after(added, RECOVERY_TIMEOUT_S)
+    report_measurement("recovery in seconds", healed - added, HEALED_WITHIN_S)
     two.namespace.ip(f"addr del {address}/24 dev mesh0")
 
 
 # MAC moves.
 
 
+@pytest.mark.timed
 def test_traffic_follows_a_moved_mac_after_its_first_frame(bridged: LabMesh) -> None:
     """An idle container moves to another host, back, and then to the host that pings it.
 
@@ -121,6 +130,7 @@ def test_traffic_follows_a_moved_mac_after_its_first_frame(bridged: LabMesh) -> 
         stream = stack.enter_context(PingStream(three.namespace, f"10.32.0.{number}"))
         stream.first_reply_after(0, 5)
         moves = get_report(three)["data_path"]["counters"]["mac_moves"]
+        delays_s = []
         for home, destination in ((two, one), (one, two), (three, one), (two, one)):
             current_container.close()
             guest = current_container.enter_context(
@@ -128,8 +138,8 @@ def test_traffic_follows_a_moved_mac_after_its_first_frame(bridged: LabMesh) -> 
             ).namespace
             arrived = time.time()
             send_one_frame(guest, destination)
-            followed = stream.first_reply_after(arrived, 20)
-            assert followed - arrived < FOLLOWED_WITHIN_S
+            delays_s.append(stream.first_reply_after(arrived, RECOVERY_TIMEOUT_S) - arrived)
+        report_measurement("slowest move in seconds", max(delays_s), FOLLOWED_WITHIN_S)
         assert get_report(three)["data_path"]["counters"]["mac_moves"] >= moves + 4
 
 

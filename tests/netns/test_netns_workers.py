@@ -31,6 +31,7 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
+from support.limits import report_measurement
 
 PORT = 7000
 FLOWS = 4
@@ -138,6 +139,7 @@ def test_both_processes_forward_a_share_of_the_traffic(pair: tuple[LabHost, LabH
     assert min(forwarded) >= MIN_SHARE * sum(forwarded)
 
 
+@pytest.mark.timed
 def test_killed_worker_is_replaced_without_data_loss(
     pair: tuple[LabHost, LabHost],
 ) -> None:
@@ -152,9 +154,9 @@ def test_killed_worker_is_replaced_without_data_loss(
         time.sleep(0.5)
         os.kill(killed["pid"], signal.SIGKILL)
         for sent, received in transfers:
-            digest, stall_s = received.result()
-            assert digest == sent.result()
-            assert stall_s <= MAX_STALL_S
+            assert received.result()[0] == sent.result()
+        stall_s = max(received.result()[1] for _, received in transfers)
+        report_measurement("stall in seconds", stall_s, MAX_STALL_S)
     wait_until(lambda: get_worker(one)["lanes"] == 1, READY_WITHIN_S, "the new worker's lane")
     replaced = get_worker(one)
     assert replaced["pid"] != killed["pid"]

@@ -336,10 +336,10 @@ class PingStream:
         """Assert that pings get replies from now on."""
         self.first_reply_after(time.time(), 30)
 
-    def report_outage(self, limit_s: float) -> None:
+    def report_outage(self, limit_s: float, since: float = 0.0, label: str = "outage") -> None:
         """Assert that pings get replies again, and report the longest gap to the benchmark."""
         self.wait_for_reply()
-        report_measurement("outage in seconds", self.longest_gap_s(), limit_s)
+        report_measurement(f"{label} in seconds", self.longest_gap_s(since), limit_s)
 
     def longest_gap_s(self, since: float = 0.0) -> float:
         """Return the longest gap between replies, from the first reply after ``since`` until
@@ -484,6 +484,13 @@ def get_report(host: LabHost) -> Report:
 
 def get_drops(host: LabHost) -> Mapping[str, int]:
     return get_report(host)["data_path"]["drops"]
+
+
+def list_log_lines(host: LabHost, message: str, about: LabHost) -> list[str]:
+    """Return the lines of a host's log that have ``message`` and concern the peer ``about``."""
+    [name] = {p["name"] for p in get_report(host)["peers"] if p["nickname"] == about.nickname}
+    lines = host.log.read_text(errors="replace").splitlines()
+    return [line for line in lines if message in line and f"peer={name[:8]}" in line]
 
 
 def memory_bytes(host: LabHost) -> int:
