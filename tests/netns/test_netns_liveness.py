@@ -108,6 +108,7 @@ def test_traffic_bypasses_a_relay_that_fails_silently(ring: LabMesh) -> None:
         wait_for_detection(one, relay)
         stream.report_outage(SILENT_FAILURE_S, died - 1.0)
     assert relay is ring.hosts[1]
+    assert "nothing received for" in list_log_lines(one, "session lost", relay)[-1]
 
 
 def test_traffic_bypasses_a_killed_relay_once_its_link_is_reset(ring: LabMesh) -> None:
@@ -118,6 +119,7 @@ def test_traffic_bypasses_a_killed_relay_once_its_link_is_reset(ring: LabMesh) -
         died = time.time()
         kill_node(relay)
         time.sleep(3.0)
+        wait_for_detection(one, relay)
         stream.report_outage(KILLED_RELAY_OUTAGE_S, died - 1.0)
     assert relay is ring.hosts[1]
     # The loss of the link precedes the failure detector's verdict on the session.
