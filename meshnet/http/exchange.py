@@ -67,7 +67,7 @@ class Exchange:
             if event is h11.NEED_DATA:
                 if self._connection.they_are_waiting_for_100_continue:
                     interim = h11.InformationalResponse(status_code=100, headers=[])
-                    self._writer.write(self._connection.send(interim) or b"")
+                    self._write(self._connection.send(interim))
                 self._connection.receive_data(await self._reader.read(_READ_BYTES))
             elif isinstance(event, h11.Request):
                 self._head = event
@@ -91,15 +91,19 @@ class Exchange:
         length = ("Content-Length", str(len(response.body)))
         out = self._pack_head(response.status, response.content_type, length, *response.headers)
         async with asyncio.timeout(self._timeout_s):
-            self._writer.write(out + self._pack_body(response.body))
+            self._write(out + self._pack_body(response.body))
             await self._writer.drain()
         if not self._is_read:
             await self._linger()
 
     async def send_stream(self, stream: Stream) -> None:
         """Send a streaming response until it ends or the client disconnects."""
-        self._set_user_timeout()
-        self._writer.write(self._pack_head(HTTPStatus.OK, stream.content_type, *stream.headers))
+        try:
+            self._write(self._pack_head(HTTPStatus.OK, stream.content_type, *stream.headers))
+            self._set_user_timeout()
+        except OSError:
+            await stream.parts.aclose()
+            raise
         sending = asyncio.ensure_future(self._send_parts(stream))
         disconnect = asyncio.ensure_future(self._wait_for_disconnect(stream))
         both = (sending, disconnect)
@@ -119,9 +123,15 @@ class Exchange:
                 return
             async for part in parts:
                 async with asyncio.timeout(self._timeout_s):
-                    self._writer.write(self._connection.send(h11.Data(data=part)) or b"")
+                    self._write(self._connection.send(h11.Data(data=part)))
                     await self._writer.drain()
-        self._writer.write(self._connection.send(h11.EndOfMessage()) or b"")
+        self._write(self._connection.send(h11.EndOfMessage()))
+
+    def _write(self, data: bytes | None) -> None:
+        """Queue data for the client. After a reset, uvloop's transport would raise RuntimeError."""
+        if self._writer.is_closing():
+            raise ConnectionResetError("the client has disconnected")
+        self._writer.write(data or b"")
 
     def _pack_head(self, status: int, content_type: str, *headers: tuple[str, str]) -> bytes:
         """Serialise the response's status line and headers."""

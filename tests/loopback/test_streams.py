@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import struct
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from meshnet.client import Client, StreamEvent
 from meshnet.errors import ApiError
@@ -57,6 +59,30 @@ class Subscriber:
     async def next(self) -> tuple[str, object]:
         event = await asyncio.to_thread(next, self._events)
         return event.name, event.value
+
+
+@pytest.mark.parametrize("path", [PATH, "/quick"])
+def test_client_that_resets_before_the_response_logs_nothing(path, caplog) -> None:
+    async def test() -> None:
+        is_answered = asyncio.Event()
+
+        async def respond(routes, request):
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            client.close()
+            await asyncio.sleep(0.1)
+            is_answered.set()
+            return await http.respond(routes, request)
+
+        server = HttpServer(routes(Feed()), respond=respond)
+        await server.start(listener := socket.create_server(("127.0.0.1", 0)))
+        with socket.create_connection(listener.getsockname()) as client:
+            client.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+            await is_answered.wait()
+        await asyncio.sleep(0.1)
+        await server.stop()
+
+    uvloop.run(test())
+    assert not caplog.records
 
 
 def test_new_subscriber_gets_a_resync_event_and_then_each_change(tmp_path: Path) -> None:
