@@ -106,14 +106,14 @@ class Inventory:
     async def _refresh_endpoints(self, table: EndpointTable) -> None:
         hosts = {str(host): host for host in table.hosts()}
         async for peer in iter_cooperatively(hosts.keys() | self._slots.keys()):
-            old = self._slots.get(peer, {})
+            slots = self._slots.setdefault(peer, {})
             new = table.slots_of(hosts[peer]) if peer in hosts else {}
-            if new == old:
-                continue
-            self._slots[peer] = new
-            changed = [slot for slot in old | new if old.get(slot) != new.get(slot)]
+            changed = [] if new == slots else [s for s in slots | new if slots.get(s) != new.get(s)]
+            # A subscriber that leaves cancels its refresh, so each change is logged as it is made.
             async for slot in iter_cooperatively(changed):
-                previous = _decode_endpoint(peer, old.get(slot))
+                previous = _decode_endpoint(peer, slots.pop(slot, None))
+                if slot in new:
+                    slots[slot] = new[slot]
                 key = _build_endpoint_key(peer, slot)
                 self.change_log.append(Change(clock.now(), key, previous))
             if not new:
