@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 import socketserver
@@ -57,6 +58,20 @@ def test_outage_links_to_other_views_and_page_reconnects(show: Show, start_view:
     browser.wait_for_reconnect(page)
     expect_details(page, "Host", "birch")
     assert (get_positions(page), page.url) == (before, address)
+
+
+def test_page_reloads_only_if_the_server_has_other_files(show: Show, small: View) -> None:
+    page = show(small, f"on={get_peer_name('birch')}")
+    snapshot = json.loads(small.snapshot())
+    deliver = "(snapshot) => liveView.stream.handlers.snapshot(snapshot)"
+    page.evaluate("window.isOldPage = true")
+    page.evaluate(deliver, snapshot)
+    expect_details(page, "Host", "birch")
+    assert page.evaluate("window.isOldPage")
+    with page.expect_navigation():
+        page.evaluate(deliver, snapshot | {"build": snapshot["build"] + "0"})
+    expect_details(page, "Host", "birch")
+    assert not page.evaluate("window.isOldPage")
 
 
 def test_idle_timeout_is_detected_and_stream_resumes(show: Show, small: View) -> None:

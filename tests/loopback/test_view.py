@@ -43,10 +43,11 @@ def two(tmp_path_factory):
     """Provide two nodes: ``ash`` with `meshnet view`, and ``birch`` with a persistent view."""
     one, other = tmp_path_factory.mktemp("a"), tmp_path_factory.mktemp("b")
     nodes = SimpleNamespace(ash=Client(one / "api.sock"), birch=Client(other / "api.sock"))
-    with node(one, "--nickname", "ash"):
+    domain = "--dns-domain", "corp.test"
+    with node(one, "--nickname", "ash", *domain):
         nodes.address = nodes.ash.report()["listen"]
         options = ("--nickname", "birch", "--label", "site = a, b", "--view", LOCAL, nodes.address)
-        with node(other, *options), run_view(nodes.ash.path) as nodes.view:
+        with node(other, *domain, *options), run_view(nodes.ash.path) as nodes.view:
             yield nodes
 
 
@@ -64,6 +65,9 @@ def test_data_routes_require_token(two, path, token):
         ("[::1]:9", 200),
         ("10.32.0.1", 200),
         ("ash.mesh.internal", 200),
+        ("ash.corp.test", 200),
+        ("Ash.host.corp.test.:4040", 200),
+        ("birch.corp.test", 403),
         (socket.gethostname().upper(), 200),
         ("evil.example:4040", 403),
         ("127.0.0.1.evil.example", 403),
@@ -158,6 +162,8 @@ def test_persistent_view_has_own_token_and_is_linked_from_other_hosts(two):
     address = run_cli("view", "--lasting", "--api", two.birch.path).stdout.strip()
     assert ViewClient(address).token != two.view.token
     assert ViewClient(address).now().rest["self"] == two.birch.report()["name"]
+    with ViewClient(address).open_response("/", {"Host": "birch.corp.test"}) as response:
+        assert response.status == 200
     two.view.wait_for(lambda s: s.named("hosts")["birch"].get("page") == address, "the link")
     refused = run_cli("view", "--lasting", "--api", two.ash.path)
     assert (refused.returncode, "--view :4040" in refused.stderr) == (1, True)

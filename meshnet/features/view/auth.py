@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import secrets
+import socket
 from collections.abc import Collection
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
+from meshnet.features.dns import DEFAULT_DOMAIN
 from meshnet.ids import join_host_port
 
 TOKEN_VARIABLE = "MESHNET_VIEW_TOKEN"
@@ -24,6 +26,12 @@ def build_url(host: str, port: int, token: str) -> str:
 def is_valid_token(candidate: str, token: str) -> bool:
     """Compare a client's token with the expected token in constant time."""
     return secrets.compare_digest(candidate.encode(errors="replace"), token.encode())
+
+
+def list_host_names(nickname: str, domain: str) -> set[str]:
+    """Return this host's names in lower case, also as the mesh's DNS ``domain`` qualifies them."""
+    suffixes = "", f".{domain}", f".host.{domain}", f".{DEFAULT_DOMAIN}"
+    return {(name + each).lower() for name in (nickname, socket.gethostname()) for each in suffixes}
 
 
 def is_allowed_host(header: str, names: Collection[str]) -> bool:

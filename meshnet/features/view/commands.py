@@ -18,8 +18,9 @@ import click
 from meshnet.cli.options import node_options
 from meshnet.client import Client
 from meshnet.errors import ApiError, ListenError
+from meshnet.features.dns import DEFAULT_DOMAIN
 from meshnet.features.kubernetes import NODE_NAME
-from meshnet.features.view.auth import build_url, generate_token
+from meshnet.features.view.auth import build_url, generate_token, list_host_names
 
 _DEFAULT_PORT = 4040
 _LOOPBACK = "127.0.0.1"
@@ -61,11 +62,12 @@ def view(port: int | None, no_browser: bool, lasting: bool, client: Client, as_j
             click.echo("Press Ctrl-C to stop.", err=True)
         if has_display and not no_browser:
             stack.enter_context(_open_in_browser(address))
-        serve(listener, token, client, [view_info["nickname"]])
+        domain = view_info.get("dns_domain", DEFAULT_DOMAIN)  # An older node omits it.
+        serve(listener, token, client, list_host_names(view_info["nickname"], domain))
 
 
 def _fetch_view_info(client: Client) -> dict[str, str]:
-    """Fetch the node's view URL and nickname. Raises ApiError if no node supports the view."""
+    """Fetch the node's view URL and names. Raises ApiError if no node supports the view."""
     try:
         return dict(client.call("GET", "/v1/view"))
     except ApiError as error:

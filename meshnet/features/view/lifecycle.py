@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from meshnet.feature import Node, Parts
+from meshnet.features.dns import DOMAIN
 from meshnet.features.view import VIEW
 from meshnet.features.view.recorder import Recorder
 
@@ -37,7 +38,8 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         return Stream(Collector(node.mesh, recorder, TOPIC).events(), EVENT_STREAM)
 
     async def get_view_info(_request: Request) -> object:
-        return {"address": recorder.page_url, "nickname": node.mesh.config.nickname}
+        nickname, domain = node.mesh.config.nickname, node.settings[DOMAIN]
+        return {"address": recorder.page_url, "nickname": nickname, "dns_domain": domain}
 
     def report() -> object:
         """Return the view's status. It omits the token, as `--status-addr` is unauthenticated."""

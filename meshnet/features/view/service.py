@@ -15,8 +15,9 @@ from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import wait_readable
 from meshnet.errors import ListenError
 from meshnet.feature import Node
+from meshnet.features.dns import DOMAIN
 from meshnet.features.view import VIEW
-from meshnet.features.view.auth import TOKEN_VARIABLE, build_url, generate_token
+from meshnet.features.view.auth import TOKEN_VARIABLE, build_url, generate_token, list_host_names
 from meshnet.features.view.recorder import Recorder
 from meshnet.ports import StatePort
 from meshnet.settings.core import API
@@ -88,7 +89,7 @@ class ViewService:
         await wait_readable([fd])
         command = [sys.executable, "-m", "meshnet.features.view.server", str(fd)]
         variables = {API.variable: str(self._node.settings[API]), TOKEN_VARIABLE: token}
-        command += [nickname, self._configured_host]
+        command += [*list_host_names(nickname, self._node.settings[DOMAIN]), self._configured_host]
         helper = HelperProcess(command, name="live view", variables=variables, fds=[fd])
         async with helper:
             self._helper = helper

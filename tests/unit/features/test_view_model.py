@@ -1,6 +1,7 @@
 """The live view's data model, built from the records of all hosts."""
 
 import json
+from itertools import combinations
 
 import pytest
 
@@ -9,7 +10,7 @@ from meshnet.features.view.facts import AddressFact, EndpointFact
 from meshnet.features.view.model.cluster_state import INVENTORY
 from meshnet.features.view.model.deltas import DeltaEncoder
 from meshnet.features.view.model.entities import get_service_name
-from meshnet.features.view.model.snapshot import MAX_HOSTS
+from meshnet.features.view.model.snapshot import MAX_HOSTS, MAX_LINKS
 from meshnet.features.view.model.timeline import build_timeline
 from meshnet.features.view.model.traffic import TrafficModel
 from meshnet.features.view.record import MAX_FLOWS, MAX_LOGGED_CHANGES, STEPS, FactStore, Record
@@ -333,12 +334,25 @@ def test_large_mesh_draws_troubled_and_busiest_hosts_but_searches_all():
     page = cluster.build_page_state()
     omitted = {name for name, host in page.named("hosts").items() if "drawn" in host}
     assert omitted == set(names[2:22])
-    assert page.rest["left_out"] == {"hosts": 20, "things": 20, "flows": 20, "rate": 230e6}
+    assert page.rest["left_out"] == dict.fromkeys(("hosts", "things", "flows"), 20) | {
+        "links": 0,
+        "rate": 230e6,
+    }
     assert "c5" not in page.named("things")
     encoder = DeltaEncoder()
     encoder.update(cluster.build_state(), with_rates=True)
     found = encoder.search.find("TIER=t1 h5 !c53")
     assert {endpoint["name"] for endpoint in found["things"]} == {"c5", "c51", "c55", "c57", "c59"}
+
+
+def test_omitted_links_are_counted():
+    names = [f"h{number}" for number in range(60)]
+    cluster, pairs = FakeCluster(*names), list(combinations(names, 2))
+    for pair in pairs:
+        cluster.link(*pair)
+    page = cluster.build_page_state()
+    assert len(page.items["links"]) == MAX_LINKS
+    assert page.rest["left_out"]["links"] == len(pairs) - MAX_LINKS
 
 
 def test_deltas_add_up_to_the_snapshot(cluster: FakeCluster):

@@ -41,7 +41,7 @@ class Graph:
         active = {end for flow in self.flows for end in flow[:2]}
         unlisted = {id_: candidates[id_] for id_ in active - state.endpoints.keys()}
         self.endpoints = state.endpoints | unlisted
-        self.omitted = {"hosts": 0, "things": 0, "flows": 0, "rate": 0}
+        self.omitted = {"hosts": 0, "things": 0, "links": 0, "flows": 0, "rate": 0}
 
     def truncate(self, drawn_before: Collection[str] = ()) -> None:
         """Cap the live view graph's size, keeping items with a warning or the most traffic."""
@@ -99,6 +99,7 @@ class Graph:
             return is_healthy, -pairs[frozenset((link["a"], link["b"]))], link["id"]
 
         selected = sorted(self.links.values(), key=rank)[:MAX_LINKS]
+        self.omitted["links"] = len(self.links) - len(selected)
         self.links = {each["id"]: each for each in selected}
 
     def items(self) -> dict[str, Items]:

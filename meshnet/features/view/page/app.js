@@ -26,6 +26,8 @@ const narrowScreen = matchMedia("(max-width: 760px)");
 
 /** The current mesh, or null until the first snapshot. */
 let live = null;
+/** Identifies the page's files on the server, as of the first snapshot. */
+let build = null;
 let options = readOptions();
 /** The default view, chosen once from the first snapshot and the screen width. */
 let defaultView = null;
@@ -53,6 +55,8 @@ const graph = new GraphView(element("graph"), {
 
 const stream = new LiveStream({
   snapshot(snapshot) {
+    // After an upgrade, these scripts may not understand the server's data. The URL preserves the view's state.
+    if (snapshot.build !== (build ??= snapshot.build)) return location.reload();
     live = new Mesh(snapshot);
     update();
   },

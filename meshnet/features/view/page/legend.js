@@ -15,6 +15,7 @@ export function drawLegend({ mesh, live, view, options, found }, lines) {
   const reasons = [...describeUnsampledHosts(mesh), cause];
   const notes = [
     describeOmitted(mesh, found, { view, rows: options.rows, isLive: mesh === live }),
+    describeOmittedLinks(mesh),
     lines && describeLines(lines, found),
   ];
   render(element("legend"), [
@@ -66,6 +67,10 @@ function describeEmptySearch(mesh, found, view) {
   const isFound = (flow) => found.ids.has(flow.from) || found.ids.has(flow.to);
   if (view === "list" || mesh.traffic.some(isFound)) return "";
   return `The search results in the graph have no traffic. ${remedy}`;
+}
+
+function describeOmittedLinks({ omitted: { links } }) {
+  return links > 0 && `Omitted: ${pluralise(links, "connection")} between hosts, the healthy and idle ones first.`;
 }
 
 function describeOmitted(mesh, found, { view, rows, isLive }) {

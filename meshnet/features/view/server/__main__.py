@@ -1,6 +1,6 @@
 """Entry point that the node runs for ``--view``: ``python -m ...view.server FD NAME...``.
 
-FD is the listening socket, and each NAME is an additional allowed Host header.
+FD is the listening socket, and each NAME is an allowed Host header.
 """
 
 from __future__ import annotations

@@ -37,11 +37,13 @@ _TIMELINE_DELAY_FACTOR = 10
 class NodeWatcher:
     """The live view's telemetry subscription, which ends once it is idle or the node is lost."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, build: str = "") -> None:
+        """Subscribe to the node. ``build`` identifies the page's files in each snapshot."""
         self.cluster = ClusterState()
         self.encoder = DeltaEncoder()
         self.feed = Feed(
-            kept_bytes=_REPLAY_BUFFER_BYTES, anew=lambda: ("snapshot", self.encoder.snapshot())
+            kept_bytes=_REPLAY_BUFFER_BYTES,
+            anew=lambda: ("snapshot", self.encoder.snapshot() | {"build": build}),
         )
         self.has_ended = False
         self._client = client

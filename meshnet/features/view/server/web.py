@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gzip
+import hashlib
 import os
 import signal
 import socket
@@ -18,7 +19,6 @@ import uvloop
 
 from meshnet.client import Client
 from meshnet.errors import ApiError
-from meshnet.features.dns import DEFAULT_DOMAIN
 from meshnet.features.view.auth import is_allowed_host, is_valid_token
 from meshnet.features.view.model.deltas import build_snapshot_at
 from meshnet.features.view.model.entities import Item, MeshState
@@ -75,11 +75,12 @@ class WebApp:
     def __init__(self, token: str, client: Client, names: Collection[str]) -> None:
         self._token = token
         self._client = client
-        own = [name.lower() for name in (*names, socket.gethostname())]
-        self._names = {*own, *(f"{name}.{DEFAULT_DOMAIN}" for name in own)}
+        self._names = {name.lower() for name in names}
         self._watcher: NodeWatcher | None = None
         paths = (path for path in PAGE_DIRECTORY.iterdir() if path.suffix in _CONTENT_TYPES)
         files = {f"/{path.name}": path for path in paths}
+        content = b"".join(path.read_bytes() for _, path in sorted(files.items()))
+        self._build = hashlib.sha256(content).hexdigest()[:16]
         # Static files are identical in every installation, so they need no token.
         self._public = set(files)
         files["/"] = PAGE_DIRECTORY / "index.html"
@@ -119,7 +120,7 @@ class WebApp:
     async def _ensure_watcher(self) -> NodeWatcher:
         """Start or reuse the telemetry subscription and await it. Raises Refused without a node."""
         if self._watcher is None or self._watcher.has_ended:
-            self._watcher = NodeWatcher(self._client)
+            self._watcher = NodeWatcher(self._client, self._build)
         watcher = self._watcher
         try:
             await watcher.ready()
@@ -185,7 +186,7 @@ async def _compress_chunks(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerato
 
 
 def serve(listener: socket.socket, token: str, client: Client, names: Collection[str]) -> None:
-    """Serve the view until SIGINT or SIGTERM. ``names`` are additional allowed Host headers."""
+    """Serve the view until SIGINT or SIGTERM. ``names`` are the allowed Host headers."""
 
     async def run() -> None:
         web, stop_requested = WebApp(token, client, names), asyncio.Event()
