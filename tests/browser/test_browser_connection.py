@@ -61,15 +61,17 @@ def test_outage_links_to_other_views_and_page_reconnects(show: Show, start_view:
 
 
 def test_page_reloads_only_if_the_server_has_other_files(show: Show, small: View) -> None:
-    page = show(small, f"on={get_peer_name('birch')}")
+    page = show(small, f"on={get_peer_name('birch')}", fake_clock=True)
     snapshot = json.loads(small.snapshot())
     deliver = "(snapshot) => liveView.stream.handlers.snapshot(snapshot)"
     page.evaluate("window.isOldPage = true")
     page.evaluate(deliver, snapshot)
+    page.clock.run_for(6000)
     expect_details(page, "Host", "birch")
     assert page.evaluate("window.isOldPage")
     with page.expect_navigation():
         page.evaluate(deliver, snapshot | {"build": snapshot["build"] + "0"})
+        page.clock.run_for(5000)
     expect_details(page, "Host", "birch")
     assert not page.evaluate("window.isOldPage")
 

@@ -21,6 +21,8 @@ import { hideTooltip, showTooltip } from "./tooltip.js";
 import { TroubleBanner, findTroubles, getSubject } from "./troubles.js";
 
 const ZOOM_STEP = 1.4;
+// A starting node changes its host's addresses, which makes a browser on that host abort its requests.
+const RELOAD_DELAY_MS = 5000;
 // Must match the breakpoint in style.css.
 const narrowScreen = matchMedia("(max-width: 760px)");
 
@@ -55,8 +57,8 @@ const graph = new GraphView(element("graph"), {
 
 const stream = new LiveStream({
   snapshot(snapshot) {
-    // After an upgrade, these scripts may not understand the server's data. The URL preserves the view's state.
-    if (snapshot.build !== (build ??= snapshot.build)) return location.reload();
+    // The server has been upgraded. The URL preserves the view's state.
+    if (snapshot.build !== (build ??= snapshot.build)) setTimeout(() => location.reload(), RELOAD_DELAY_MS);
     live = new Mesh(snapshot);
     update();
   },
