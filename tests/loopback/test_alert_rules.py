@@ -44,7 +44,7 @@ def healthy(tmp_path_factory):
         exposition = get(served["metrics"], "/metrics")[2]
     rows = re.findall(r"^(meshnet_\w+)(\{.*\})? (.*)$", exposition, re.M)
     series = {name + (labels or "{}"): f"{value}+0" for name, labels, value in rows}
-    del series['meshnet_troubles{id="open-network"}']  # The node of a test has no password.
+    series.pop('meshnet_troubles{id="open-network"}', None)  # A test's node has no password.
     return series | {"up{}": "1+0"}
 
 
