@@ -116,7 +116,8 @@ def test_connections_outlast_restarts_a_flush_and_a_short_outage(site):
     a, b = hosts = start_hosts(site, 2)
     client = attach_labelled(a, site.box())
     start_backend(site, b, site.box(), "far", app="web")
-    vip, _ = create_service(hosts, "web", "app=web")
+    vip, _ = create_service(hosts, "web", "app=web", publish=["8000:80"])
+    [marked] = read_elements(a, "remote_published")
     tcp = site.enter_context(open_stream(client, vip)[0])
     flow = site.enter_context(UdpFlow(client, vip))
     flow.wait_for("far")
@@ -128,6 +129,9 @@ def test_connections_outlast_restarts_a_flush_and_a_short_outage(site):
     assert query_tcp(client, vip).name == "near"
     a.start()
     a.call_api("POST", "services/create", name="other", ports=["80"])
+    wait_until(lambda: len(read_elements(a, "vips4")) == 2, TIMEOUT_S, "the new node's table")
+    # The flows of a port that is no longer published last until the new node's first sweep.
+    assert marked in read_elements(a, "remote_published")
     assert query_stream(tcp).name == flow.find_backend() == "far"
     assert query_tcp(near, vip).name == "near"
     b.stop()

@@ -325,6 +325,8 @@ class Balancer:
         for vip in inheritance.vips:
             if not compiler.table.has_element(f"vips{rules.get_suffix(vip)}", vip):
                 compiler.retire(vip, clock.now())
+        for backend in inheritance.remote_published:
+            compiler.keep_marking(backend, clock.now())
 
     def _set_obstacle(self, obstacle: Obstacle | None) -> None:
         if obstacle != self._obstacle:

@@ -98,8 +98,8 @@ class Compiler:
         if (service := self._directory.services.get(id_)) is not None:
             after = self._compiled[id_] = self._build(service)
         for element in before.elements - after.elements:
-            if element[0] == "remote_published":  # Its flows last until the next conntrack sweep.
-                self._hold(*element[:2], now)
+            if element[0] == "remote_published":
+                self.keep_marking(element[1], now)
             self.table.remove_element(*element)
         for element in after.elements - before.elements:
             self.table.add_element(*element)
@@ -113,6 +113,10 @@ class Compiler:
     def retire(self, vip: bytes, now: float) -> None:
         """Reset the connections that a removed service's packed VIP still receives."""
         self._hold(f"retired{rules.get_suffix(vip)}", vip, now)
+
+    def keep_marking(self, backend: bytes, now: float) -> None:
+        """Keep marking a former backend's outside clients, whose flows last until a sweep."""
+        self._hold("remote_published", backend, now)
 
     def expire(self, now: float) -> None:
         """Remove the elements that have been held for `RETIRED_S`."""

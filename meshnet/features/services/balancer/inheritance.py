@@ -18,6 +18,7 @@ class Inheritance(NamedTuple):
     backends: dict[bytes, set[bytes]]
     hairpin_ports: frozenset[str]
     has_published_ports: bool
+    remote_published: frozenset[bytes]
 
 
 def read_inheritance(interface: str) -> Inheritance:
@@ -35,6 +36,7 @@ def read_inheritance(interface: str) -> Inheritance:
         backends,
         frozenset(pair.partition(b"\0")[0].decode() for pair in pairs),
         bool(_read(table, "published_backends")),
+        frozenset(_read(table, "remote_published")),
     )
 
 
