@@ -7,7 +7,7 @@ policy for that direction selects it. It then allows only what some rule of thos
 from __future__ import annotations
 
 from collections.abc import Mapping
-from ipaddress import ip_address
+from ipaddress import IPv4Address, ip_address
 from typing import Literal, NamedTuple
 
 from meshnet.ids import Network
@@ -17,6 +17,8 @@ DIRECTIONS: tuple[Direction, ...] = ("ingress", "egress")
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 """The IP protocol numbers of the protocols that have ports."""
 MAX_PORT = 65535
+MASQUERADED_CLIENT = IPv4Address(0)
+"""As the source of a judged connection, an outside client that another host has masqueraded."""
 
 # The keys of `Workload.attributes`.
 KIND = "kind"
@@ -127,6 +129,11 @@ class Block(NamedTuple):
     network: Network
     excepted: tuple[Network, ...] = ()
     excepted_nodes: NodeSelector | None = None
+
+    @property
+    def is_universal(self) -> bool:
+        """True if the block has every address of its IP version."""
+        return not self.network.prefixlen and not self.excepted
 
     def covers(self, packed: bytes) -> bool:
         """Return True if the networks include an address, regardless of ``excepted_nodes``."""

@@ -264,7 +264,7 @@ def _match_peers(
 def _must_exclude_outsiders(peer: Peer) -> bool:
     """Return True if a peer may match a host's address, but does not stand for every client."""
     if isinstance(peer, Block):
-        return bool(peer.network.prefixlen or peer.excepted)
+        return not peer.is_universal
     return not isinstance(peer, Selector) or peer.evaluate(_ANY_HOST) is not False
 
 

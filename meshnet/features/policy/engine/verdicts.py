@@ -10,6 +10,7 @@ from meshnet.features.policy.engine.address_sets import AddressSets, pack_servic
 from meshnet.features.policy.engine.compiler import Compiler, Subject
 from meshnet.features.policy.model import (
     KIND,
+    MASQUERADED_CLIENT,
     Block,
     Direction,
     NamedPort,
@@ -87,6 +88,8 @@ def _find_exemption(client: Workload, server: Workload, *, is_dns: bool) -> Reas
 
 
 def _matches_peer(sets: AddressSets, peer: Peer, address: bytes) -> bool:
+    if address == MASQUERADED_CLIENT.packed:
+        return isinstance(peer, Block) and peer.is_universal and peer.covers(address)
     if not isinstance(peer, Block):
         return sets.contains(peer, address)
     nodes = peer.excepted_nodes

@@ -14,6 +14,7 @@ from meshnet.features.attach.ports import Ports
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.host_entry import HOST_ID, publish_taken_ports
+from meshnet.features.policy.model import MASQUERADED_CLIENT
 from meshnet.features.services.balancer import rules
 from meshnet.features.services.balancer.compiler import Publication, pack_port
 from meshnet.features.services.model import PublishedPort
@@ -25,9 +26,6 @@ from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
     from meshnet.features.policy.service import PolicyService
-
-# An address that a policy is unlikely to name (RFC 5737).
-_OUTSIDER = "203.0.113.255"
 
 
 class PortConflicts:
@@ -154,7 +152,7 @@ async def find_policy_troubles(
             continue
         [number] = rules.TARGET_PORT.unpack(target.data[len(target.address) :])
         end = str(ip_address(target.address)), port.protocol, number
-        if not (await policy.judge("ingress", _OUTSIDER, *end)).is_allowed:
+        if not (await policy.judge("ingress", str(MASQUERADED_CLIENT), *end)).is_allowed:
             name = f"{port.host_port}/{port.protocol}"
             text = (
                 f"the policy of {target.backend.name} refuses outside clients of the published "
