@@ -124,3 +124,15 @@ def test_service_outlasts_its_last_container_by_the_linger_time():
     assert world.get_definitions() == {DEFINITIONS[0]}
     world.run(40)
     assert all(world.services[host][1] is None for host in HOSTS[1:])
+
+
+def test_expiry_waits_for_the_records_of_a_host_that_has_just_returned():
+    peers = SimpleNamespace(may_run_elsewhere=lambda _: True, count_preceding=lambda: 0)
+    planner, service = Planner(HOSTS[0], peers), Service(ID, DEFINITIONS[0], (VIP,), ())
+    planner.plan(ID, service, [Candidate(0, HOSTS[0], "web", DEFINITIONS[0])], 0.0)
+    planner.plan(ID, service, [], 0.0)
+    healed_at = planner.plan(ID, service, [], LINGER_S).due_at
+    peers.may_run_elsewhere = lambda _: False
+    plan = planner.plan(ID, service, [], healed_at)
+    assert not plan.action
+    assert planner.plan(ID, service, [], plan.due_at).action == "remove"

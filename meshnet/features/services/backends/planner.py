@@ -62,6 +62,8 @@ class _History:
     expires_at: float | None = None
     has_turn: bool = False
     """True if this host ran the last container, or has already deferred to the preceding hosts."""
+    is_deferred: bool = False
+    """True if the last attempt to expire the service found an unreachable host that may run it."""
     absent_since: float | None = None
     vip: Address | None = None
     overridden: tuple[Candidate, Candidate] | None = None
@@ -119,7 +121,9 @@ class Planner:
             history.expires_at = now + LINGER_S
         elif now >= history.expires_at:
             # Removal releases the VIP, which a container on this side could then take.
-            if self._peers.may_run_elsewhere(id_):
+            was_deferred = history.is_deferred
+            history.is_deferred = self._peers.may_run_elsewhere(id_)
+            if history.is_deferred or was_deferred:  # A host is reachable before its records sync.
                 history.expires_at = now + _PARTITION_POLL_S
             elif not history.has_turn:  # Each host that removes it stores tombstones permanently.
                 history.has_turn = True
