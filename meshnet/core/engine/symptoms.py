@@ -67,8 +67,11 @@ class Symptoms:
         match event:
             case AddressConflict(subject, _) | LoopSuspected(subject) | FloodLimited(subject):
                 pass
-            case IdentityConflict(subject) | ContentIgnored(subject, _, _):
+            case IdentityConflict(subject):
                 pass
+            case ContentIgnored(source, _, _):
+                # A join discards a rejected removal, so that must not replace another symptom.
+                subject = source, _is_rejected_removal(event)
             case LinkRefused(remote, _, _, CloseCode.SAME_IDENTITY, False):
                 subject = remote.host
             case LinkEstablished(peer, at) | SessionEstablished(peer, at) | SessionMoved(peer, at):

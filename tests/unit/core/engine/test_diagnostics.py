@@ -276,3 +276,15 @@ def test_removal_of_a_live_peer_is_a_trouble_unless_a_peer_joins(cluster: Cluste
     assert watcher.only().id == "content-ignored"
     host.events.append(PeerDiscovered(other.name, other.nickname, False))
     assert watcher.only().id == "content-ignored"
+
+
+def test_stale_removal_does_not_erase_the_senders_other_trouble(cluster: Cluster) -> None:
+    host, other = meshed(cluster)
+    watcher = Watcher(host)
+    watcher.after(2 * CONVERGENCE_S)
+    host.events.append(ContentIgnored(other.name, DropReason.BAD_ENTRY, "a malformed entry"))
+    removal = ContentIgnored(other.name, DropReason.NOT_GONE, "a removal")
+    host.events += removal, PeerDiscovered(other.name, other.nickname, False)
+    assert "a malformed entry" in watcher.only().text
+    host.events.append(removal)
+    assert watcher.only().id == "content-ignored"
