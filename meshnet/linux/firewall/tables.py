@@ -19,10 +19,11 @@ GATEWAY_BRIDGE = "docker_gwbridge"
 POLICY, SERVICES = "policy", "services"
 INCREMENTAL_KINDS = (POLICY, SERVICES)
 """The kinds of table that their features write, and that `HostFirewall` only removes."""
-OUTSIDER_DSCP = 7
+OUTSIDER_DSCP = 11
 """Tells a backend's policy that a host's address stands for an outside client of a published port.
 
-It is in the pool for local use (RFC 2474, section 6). A sender gains nothing by forging it.
+It is in the pool for local use (RFC 2474, section 6). Lower values of that pool are combinations of
+the TOS bits that old applications set (RFC 1349). A sender gains nothing by forging it.
 """
 
 # Only these kinds of table are meshnet's, because an operator may use similar names.
