@@ -30,6 +30,31 @@ async def assert_protected(node: Node, *vips) -> None:
     assert await node.fill_range() == set(RANGE.hosts()) - set(vips)
 
 
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("remedy", ["reconnect", "rmpeer"])
+@simulated
+async def test_hosts_without_a_share_do_not_take_the_range_after_an_isolated_restart(
+    world: World, count: int, remedy: str
+) -> None:
+    owner = await world.add()
+    web = await owner.services.create("web", "80")
+    others = await world.add_many(count)
+    await world.partition(owner)
+    for node in others:
+        await node.crash()
+    for node in others:
+        await node.start()
+    with pytest.raises(TimeoutError):
+        await others[0].run_container("app", timeout_s=60)
+    if remedy == "rmpeer":
+        await owner.crash()
+        await others[0].remove_peer(owner, data=False)
+        assert await others[0].run_container("app", timeout_s=60) in RANGE
+    else:
+        await world.converge()
+        await assert_protected(others[0], *web.vips)
+
+
 @pytest.mark.parametrize("departure", ["rmpeer", "rmpeer --data", "reset"])
 @simulated
 async def test_a_service_outlives_its_creator(world: World, departure: str) -> None:

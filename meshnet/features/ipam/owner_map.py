@@ -15,7 +15,7 @@ from meshnet.crdt import Lattice, MalformedError
 from meshnet.crdt.base import pack_u64, read_counter
 from meshnet.crdt.dots import Origin
 from meshnet.features.ipam import BOOK
-from meshnet.features.ipam.range_map import Move, OwnerRecord, RangeMap, add_move
+from meshnet.features.ipam.range_map import NO_OWNER, Move, OwnerRecord, RangeMap, add_move
 from meshnet.ids import PEER_NAME_BYTES, Network, PeerName
 from meshnet.values import Value
 from meshnet.wire.cursor import Cursor
@@ -49,6 +49,16 @@ class OwnerMap(Lattice[Moved]):
     def __getitem__(self, range_: Network) -> RangeMap:
         """Return an IP range's read-only ownership records; empty for an unknown range."""
         return self._ranges.get(range_) or RangeMap()
+
+    def sample_owner(self) -> Self:
+        """Return the record of one address that has an owner, or an empty map if none has."""
+        for range_ in self:
+            for record in self[range_]:
+                if record.owner != NO_OWNER:
+                    return type(self)(
+                        {range_: RangeMap([record.slice(record.first, record.first)])}
+                    )
+        return type(self)()
 
     def write(self, _origin: Origin, delta: Self) -> Self:
         """Return ``delta`` unchanged: the CRDT mutator for prepared IP ownership records."""

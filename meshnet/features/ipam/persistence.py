@@ -25,8 +25,10 @@ class OwnerBackup:
     """A second copy of the ownership records that this peer has written to the channel.
 
     A peer whose replicated state was damaged would otherwise not know which addresses it has
-    transferred, and would allocate them again until it reconnects. Methods block on disk I/O, and
-    raise StateError. A record is an entry's key, followed by its value.
+    transferred, and would allocate them again until it reconnects. A peer that has written none
+    keeps one record of another owner, as it would otherwise initialise the range again after a
+    restart in a partition. Methods block on disk I/O, and raise StateError. A record is an entry's
+    key, followed by its value.
     """
 
     def __init__(self, state: StatePort, me: PeerName) -> None:
@@ -82,6 +84,8 @@ class Persister:
                     self._allocator.acknowledge_write(delta)
                     self._unsaved.apply(delta)
                     await self._write_backup()
+                if self._backup is not None and self._backup.records == OwnerMap():
+                    self._unsaved.apply(self._channel.value.sample_owner())
                 await self._write_backup()
                 if self._journal is None:
                     self._allocator.records.clear()
