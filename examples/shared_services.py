@@ -31,7 +31,7 @@ async def main() -> None:
             web = await there.create("web", ports=["80:8080"])
             print("web has the VIP", web.vips[0])
             async for _ in there.changes():
-                if there.directory.list_eligible(web.id):
+                if there.directory.has_eligible(web.id):
                     break
         print("web outlived its creator:", here.find("web").vips[0])
 

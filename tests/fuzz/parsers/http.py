@@ -42,6 +42,9 @@ class _Writer:
     async def drain(self) -> None:
         pass
 
+    def is_closing(self) -> bool:
+        return False
+
     def write_eof(self) -> None:
         pass
 
