@@ -7,7 +7,7 @@ trouble is damped, so that it does not flood subscribers.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 
 from meshnet.backoff import compute_backoff_s
 from meshnet.values import Mutable, Value
@@ -150,3 +150,9 @@ def _limit_troubles(troubles: Iterable[Trouble], known: Container[_Key]) -> dict
     text = f"{len(reported) - len(listed)} more troubles of these kinds are not listed"
     lasts_s = max(trouble.lasts_s for trouble in reported.values())
     return listed | {(MORE, ""): Trouble(MORE, text, lasts_s=lasts_s)}
+
+
+def join_names(names: Sequence[str], limit: int = 4) -> str:
+    """Join the first ``limit`` names for a message, and count the others."""
+    more = f" and {len(names) - limit} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from meshnet.aio.mesh import Mesh
@@ -13,11 +13,10 @@ from meshnet.features.policy.native.hosts import list_older_hosts
 from meshnet.features.policy.service import PolicyService
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.tables import POLICY, build_table_id
-from meshnet.troubles import Trouble
+from meshnet.troubles import Trouble, join_names
 
 # Longer than a start of the enforcer, and than a runtime takes to describe a container.
 _GRACE_S = 10.0
-_MAX_NAMED = 4
 
 
 def build_report(service: PolicyService, mesh: Mesh) -> dict[str, Any]:
@@ -63,12 +62,13 @@ def iter_troubles(service: PolicyService, mesh: Mesh) -> Iterator[Trouble]:
             remedy = "Use a kernel with nftables' inet family, conntrack and fib.", ""
         yield Trouble("policy-containers-blocked", text, "", *remedy)
     if status.pending:
-        text = f"a policy may select {_join(status.pending)}, whose labels are unknown, and "
+        text = f"a policy may select {join_names(status.pending)}, whose labels are unknown, and "
         text += "isolates them meanwhile"
         advice = "Let the node read the runtime's API; for podman, enable podman.socket."
         yield Trouble("policy-labels-unknown", text, "", advice, "", _GRACE_S)
     if status.invalid:
-        text = f"parts of the policy {_join(status.invalid)} are not understood, and allow nothing"
+        names = join_names(status.invalid)
+        text = f"parts of the policy {names} are not understood, and allow nothing"
         yield Trouble(
             "policy-not-understood", text, "", "Upgrade this host, or correct the policy."
         )
@@ -79,8 +79,3 @@ def iter_troubles(service: PolicyService, mesh: Mesh) -> Iterator[Trouble]:
                 text = f"{nicknames.get(peer, peer.short)} runs an older release, which neither "
                 text += "enforces policies on its containers nor guards their ports"
                 yield Trouble("policy-host-too-old", text, str(peer), "Upgrade that host.")
-
-
-def _join(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
-    return ", ".join(names[:_MAX_NAMED]) + more

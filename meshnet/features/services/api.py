@@ -29,6 +29,7 @@ from meshnet.features.services.model import Service, ServiceId
 from meshnet.http.json_stream import stream_json
 from meshnet.http.messages import BAD_REQUEST, BUSY, CONFLICT, NOT_FOUND, Refused, Request
 from meshnet.ids import SERVICES
+from meshnet.troubles import join_names
 from meshnet.values import Value
 
 if TYPE_CHECKING:
@@ -126,7 +127,7 @@ def _match(node: Node, text: str, project: str, network: str) -> list[ServiceId]
 def _choose(text: str, matches: list[ServiceId]) -> ServiceId:
     """Return the service that ``text`` matches. Raises Refused if there are several."""
     if len(matches) > 1:
-        names = syntax.join_names(list(map(str, matches)))
+        names = join_names(list(map(str, matches)))
         raise Refused(CONFLICT, f"{text!r} matches {names}: use one of these names, or a VIP")
     return matches[0]
 
@@ -296,7 +297,7 @@ async def _check_labels(services: Services, service: Service) -> str:
     mesh = services.mesh
     nicknames, reachable = mesh.nicknames(), {mesh.name, *mesh.connected_peers()}
     names = sorted(f"{name} on {nicknames.get(host, host.short)}" for host, name in declaring)
-    cause = f"the label meshnet.service.ports of {syntax.join_names(names)} declares it"
+    cause = f"the label meshnet.service.ports of {join_names(names)} declares it"
     if service.definition.is_declared and any(host in reachable for host, _ in declaring):
         remedy = "remove those containers, or recreate them without the label"
         text = f"nothing was removed: {service.id} would return, because {cause}; {remedy}"

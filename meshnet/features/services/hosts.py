@@ -19,9 +19,9 @@ from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.services import TOPIC, provide_balancer, provide_services
 from meshnet.features.services.definitions.records import Record, pack_record
 from meshnet.features.services.model import Service, ServiceId
-from meshnet.features.services.syntax import join_names
 from meshnet.http.bodies import parse_known_fields
 from meshnet.ids import SERVICES, SUPPORTS_SERVICES, PeerName
+from meshnet.troubles import join_names
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
 

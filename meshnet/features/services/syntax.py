@@ -7,7 +7,7 @@ gives an equal result.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address
 
 from meshnet.features.attach.address_spec import parse_address_spec
@@ -37,7 +37,6 @@ MAX_SCOPE_CHARACTERS = 95
 MAX_OPTION_CHARACTERS = 2048
 
 _MAX_SHOWN_CHARACTERS = 60
-_MAX_NAMED = 4
 # The default of --listen. Publishing it would divert the links between the hosts.
 _NODE_PORT = 6783
 # DNS answers `tasks.NAME` with the backends of the service NAME.
@@ -270,12 +269,6 @@ def format_published(published: Iterable[PublishedPort]) -> str:
 def format_selector(terms: Terms) -> str:
     """Format a selector. Without terms, the result is empty."""
     return policy_syntax.format_selector(terms) if terms else ""
-
-
-def join_names(names: Sequence[str], limit: int = _MAX_NAMED) -> str:
-    """Join the first ``limit`` names for a message, and count the others."""
-    more = f" and {len(names) - limit} more" if len(names) > limit else ""
-    return ", ".join(names[:limit]) + more
 
 
 def _append_protocol(text: str, protocol: Protocol) -> str:

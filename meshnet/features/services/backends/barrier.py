@@ -16,8 +16,8 @@ from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError
 from meshnet.features.services.backends.store import ServiceStore
 from meshnet.features.services.model import READY, RESTARTING, ServiceId
-from meshnet.features.services.syntax import join_names
 from meshnet.ids import SUPPORTS_SERVICES, PeerName
+from meshnet.troubles import join_names
 from meshnet.wire.cursor import sanitise
 
 TOPIC = "meshnet.drain"
