@@ -28,6 +28,15 @@ def get_ready_transitions(cluster):
     return [each["lastTransitionTime"] for each in conditions]
 
 
+def is_ready(node):
+    return get_condition(node, "Ready")["status"] == "True"
+
+
+def list_lease_renewals(cluster):
+    leases = cluster.get("leases", "--namespace=kube-node-lease")
+    return {(each["metadata"]["name"], each["spec"]["renewTime"]) for each in leases}
+
+
 def check_new_pod(add_on, node, client):
     """Check that the node gives a new pod a network, and learns its labels from the API server."""
     pod = start_pod(add_on.cluster, "new", node)
@@ -84,10 +93,14 @@ def test_pods_keep_their_network_during_an_api_server_outage(add_on, pods):
         restarted.wait_until_flowing()
         assert wait_for_response(pods["d"], "10.96.1.3") == ("c", pods["d"].address)
         cluster.start_api_server()
+        renewals = list_lease_renewals(cluster)
         undisturbed.wait_until_flowing()
     assert undisturbed.list_pauses_s() == []
     check_new_pod(add_on, "n2", pods["a"])
     wait_until(lambda: not any(map(add_on.list_troubles, DEFAULT_NODES)), "the troubles to end")
+    # After a long outage, the expired leases would make the Nodes NotReady during the next test.
+    wait_until(lambda: renewals.isdisjoint(list_lease_renewals(cluster)), "renewed leases")
+    wait_until(lambda: all(map(is_ready, cluster.get("nodes"))), "Ready Nodes")
 
 
 @pytest.mark.usefixtures("isolation")
