@@ -82,6 +82,14 @@ def test_host_header_allows_tunnels_and_rejects_foreign_names(two, host, status)
         assert response.headers["Referrer-Policy"] == "no-referrer"
 
 
+def test_name_in_the_view_option_is_allowed_with_the_dns_domain(tmp_path):
+    with node(tmp_path, "--nickname", "ash", "--view", "localhost:0"):
+        client = Client(tmp_path / "api.sock")
+        view = ViewClient(wait_for(lambda: client.call("GET", "/v1/view")["address"], "the view"))
+        with view.open_response("/", {"Host": "localhost.mesh.internal"}) as response:
+            assert response.status == 200
+
+
 def test_invalid_token_on_index_returns_403_with_page(two):
     with two.view.open_response("/", token="old") as response:
         assert (response.status, response.headers.get_content_type()) == (403, "text/html")

@@ -28,10 +28,11 @@ def is_valid_token(candidate: str, token: str) -> bool:
     return secrets.compare_digest(candidate.encode(errors="replace"), token.encode())
 
 
-def list_host_names(nickname: str, domain: str) -> set[str]:
+def list_host_names(*names: str, domain: str) -> set[str]:
     """Return this host's names in lower case, also as the mesh's DNS ``domain`` qualifies them."""
     suffixes = "", f".{domain}", f".host.{domain}", f".{DEFAULT_DOMAIN}"
-    return {(name + each).lower() for name in (nickname, socket.gethostname()) for each in suffixes}
+    own = filter(None, (*names, socket.gethostname()))
+    return {(name + each).lower() for name in own for each in suffixes}
 
 
 def is_allowed_host(header: str, names: Collection[str]) -> bool:

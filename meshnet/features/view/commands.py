@@ -63,7 +63,7 @@ def view(port: int | None, no_browser: bool, lasting: bool, client: Client, as_j
         if has_display and not no_browser:
             stack.enter_context(_open_in_browser(address))
         domain = view_info.get("dns_domain", DEFAULT_DOMAIN)  # An older node omits it.
-        serve(listener, token, client, list_host_names(view_info["nickname"], domain))
+        serve(listener, token, client, list_host_names(view_info["nickname"], domain=domain))
 
 
 def _fetch_view_info(client: Client) -> dict[str, str]:

@@ -89,7 +89,8 @@ class ViewService:
         await wait_readable([fd])
         command = [sys.executable, "-m", "meshnet.features.view.server", str(fd)]
         variables = {API.variable: str(self._node.settings[API]), TOKEN_VARIABLE: token}
-        command += [*list_host_names(nickname, self._node.settings[DOMAIN]), self._configured_host]
+        domain = self._node.settings[DOMAIN]
+        command += list_host_names(nickname, self._configured_host, domain=domain)
         helper = HelperProcess(command, name="live view", variables=variables, fds=[fd])
         async with helper:
             self._helper = helper
