@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 
 from meshnet.features.view.codec import RecordEncoder, RecordReplica, parse_line
 from meshnet.features.view.facts import AddressFact
-from meshnet.features.view.record import STEP_S, STEPS, Record, sum_series
+from meshnet.features.view.record import Record, sum_series
+from meshnet.features.view.series import STEP_S, STEPS
 
 FLOWS = [f"tcp 10.0.0.1 10.0.0.2 {port}" for port in (1, 2, 3)]
 RATE = st.integers(1000, 10**11)

@@ -42,17 +42,9 @@ from meshnet.features.view.facts import (
     PeerFact,
     TroubleFact,
 )
-from meshnet.features.view.record import (
-    _UNIT_BITS,
-    STEP_S,
-    STEPS,
-    FactStore,
-    Rates,
-    RateSeries,
-    Record,
-    compute_step,
-)
+from meshnet.features.view.record import _UNIT_BITS, FactStore, Rates, RateSeries, Record
 from meshnet.features.view.recorder import POLL_INTERVAL_S
+from meshnet.features.view.series import STEP_S, STEPS, compute_step
 from meshnet.http.streams import EVENT_STREAM, pack_event
 from meshnet.version import __version__
 

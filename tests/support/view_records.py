@@ -20,7 +20,8 @@ from meshnet.features.view.facts import (
 from meshnet.features.view.model.cluster_state import INVENTORY, ClusterState
 from meshnet.features.view.model.deltas import DeltaEncoder, build_snapshot_at
 from meshnet.features.view.model.entities import MeshState
-from meshnet.features.view.record import STEP_S, Record, compute_step
+from meshnet.features.view.record import Record
+from meshnet.features.view.series import STEP_S, compute_step
 from support.view_client import PageState
 
 WALL_CLOCK_OFFSET_S = 1_800_000_000

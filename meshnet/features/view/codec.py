@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar
 
 from meshnet.features.view.facts import KINDS, Fact
+from meshnet.features.view.failures.log import OUTCOMES, Failure
 from meshnet.features.view.record import (
     MAX_FLOWS,
     MAX_RATE_BITS,
@@ -22,10 +23,12 @@ from meshnet.features.view.record import (
     Rates,
     RateSeries,
     Record,
-    compute_step,
 )
+from meshnet.features.view.series import RETENTION_S, Series, SeriesTable, compute_step
+from meshnet.features.view.usage.log import MAX_SAMPLE_INTERVAL_S
 from meshnet.http.bodies import ValidationError, parse_known_fields
-from meshnet.wire.cursor import sanitise_json
+from meshnet.values import Value
+from meshnet.wire.cursor import sanitise, sanitise_json
 
 T = TypeVar("T")
 
@@ -36,6 +39,7 @@ MAX_FACTS_PER_HOST = 8192
 _ITEMS_PER_LINE = 50
 _MAX_UPTIME_S = 1e10
 _FLOW_KEY = re.compile(r"\w{1,8}( ([0-9a-f.:]{2,45}|outside)){2} \d{1,5}", re.ASCII)
+_MAX_TEXT_CHARACTERS = 255
 
 
 class FactSource(Protocol):
@@ -61,7 +65,12 @@ class RecordTooLarge(ValueError):
 
 
 def encode_line(now: float, kind: str, value: object = None) -> bytes:
-    return json.dumps([round(now, 3), kind, value], separators=(",", ":")).encode() + b"\n"
+    line = json.dumps([round(now, 3), kind, value], separators=(",", ":"), default=_list_fields)
+    return line.encode() + b"\n"
+
+
+def _list_fields(value: Value) -> dict[str, object]:
+    return {name: getattr(value, name) for name in value.__match_args__}
 
 
 class RecordEncoder:
@@ -72,21 +81,24 @@ class RecordEncoder:
         self._record = record or Record()
         self._count = facts.change_log.count
         self._step = self._record.step
+        self._tables_sent_at = 0.0
 
     def encode_initial(self, now: float) -> Iterator[bytes]:
         """Yield a live view's initial sync: current state, ``ready``, then past flow rates."""
         keys, changes = self._facts.keys(), list(self._facts.change_log.changes)
         yield encode_line(now, "begin")
         for batch in _split_into_batches(keys):
-            yield encode_line(now, "facts", self._serialise_facts(batch))
-        for old in _split_into_batches(changes):
-            past = [[at, key, _serialise_fact(previous)] for at, key, previous in old]
+            yield encode_line(now, "facts", self._get_facts(batch))
+        for past in _split_into_batches(changes):
             yield encode_line(now, "past", past)
         yield self.rates(now, self._record.get_rates(self._step))
+        yield from self._encode_table(now, "failures", self._record.failures)
         yield encode_line(now, "ready")
         for flows in _split_into_batches(list(self._record.flows.items())):
             packed = {flow: [s.last, base64.b64encode(s.packed).decode()] for flow, s in flows}
             yield encode_line(now, "series", packed)
+        yield from self._encode_table(now, "usage", self._record.usage)
+        self._tables_sent_at = now
 
     def encode_updates(self, now: float) -> Iterator[bytes]:
         """Yield state changes and flow rates for the view. Raises ChangeLogOverflow on a gap."""
@@ -95,25 +107,35 @@ class RecordEncoder:
             raise ChangeLogOverflow
         self._count = self._facts.change_log.count
         for batch in _split_into_batches(keys):
-            yield encode_line(now, "changes", self._serialise_facts(batch))
+            yield encode_line(now, "changes", self._get_facts(batch))
         while self._step < self._record.step:
             self._step = max(self._step + 1, self._record.step - 2)
             rates = _round_rates(self._record.get_rates(self._step))
             yield encode_line(now, "step", [self._step, rates])
+        yield from self._encode_table(now, "failures", self._record.failures)
+        yield from self._encode_table(now, "usage", self._record.usage)
+        self._tables_sent_at = now
 
     def rates(self, now: float, rates: Rates) -> bytes:
         return encode_line(now, "rates", _round_rates(rates))
 
-    def _serialise_facts(self, keys: Iterable[str]) -> dict[str, object]:
-        return {key: _serialise_fact(self._facts.get(key)) for key in keys}
+    def _encode_table(self, now: float, kind: str, table: SeriesTable[Any]) -> Iterator[bytes]:
+        """Yield the ends of the series that have changed since the previous call."""
+        first = compute_step(self._tables_sent_at - MAX_SAMPLE_INTERVAL_S)
+        changed = list(table.iter_updated_since(self._tables_sent_at))[::-1]
+        for batch in _split_into_batches(changed):
+            rows = [
+                [key, each.updated_at, base64.b64encode(each.get_tail(first).packed).decode()]
+                for key, each in batch
+            ]
+            yield encode_line(now, kind, rows)
+
+    def _get_facts(self, keys: Iterable[str]) -> dict[str, Fact | None]:
+        return {key: self._facts.get(key) for key in keys}
 
 
 def _split_into_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[at : at + _ITEMS_PER_LINE] for at in range(0, len(items), _ITEMS_PER_LINE))
-
-
-def _serialise_fact(fact: Fact | None) -> object:
-    return None if fact is None else {name: getattr(fact, name) for name in fact.__match_args__}
 
 
 def _round_rates(rates: Rates) -> dict[str, tuple[int, int]]:
@@ -172,6 +194,35 @@ class RecordReplica(Record):
                 if not (series.is_valid and _FLOW_KEY.fullmatch(flow)):
                     raise ValueError("series: invalid flow key or rates")
                 self.flows[flow] = series
+        elif kind == "failures":
+            for fields, *row in value:
+                if (failure := _parse_failure(fields)).outcome in OUTCOMES:
+                    self.failures.merge(failure, _parse_series(self.failures.width, row, now))
+        elif kind == "usage":
+            for key, *row in value:
+                self.usage.merge(_parse_text(key), _parse_series(self.usage.width, row, now))
+
+
+def _parse_text(text: Any) -> str:
+    if not isinstance(text, str):
+        raise ValueError("expected a string")
+    return sanitise(text[:_MAX_TEXT_CHARACTERS])
+
+
+def _parse_failure(fields: Any) -> Failure:
+    outcome, protocol, client, server, port, detail, *_ = fields
+    if type(port) is not int or not 0 <= port <= 0xFFFF:
+        raise ValueError("failures: invalid port")
+    outcome, protocol, client, server = map(_parse_text, (outcome, protocol, client, server))
+    return Failure(outcome, protocol, client, server, port, _parse_text(detail))
+
+
+def _parse_series(width: int, row: Sequence[Any], now: float) -> Series:
+    series = Series(width, float(row[0]), base64.b64decode(row[1]))
+    # A row may be updated while the preceding lines of the same batch are sent.
+    if not (series.is_valid and 0 <= series.updated_at <= now + RETENTION_S):
+        raise ValueError("invalid time series")
+    return series
 
 
 def _parse_facts(items: Iterable[Sequence[Any]]) -> Iterator[tuple[str, Fact | None]]:

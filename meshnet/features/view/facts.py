@@ -8,6 +8,7 @@ from __future__ import annotations
 from meshnet.values import Value
 
 HOST = "host"
+MACHINE = "machine"
 
 
 class HostFact(Value):
@@ -21,6 +22,54 @@ class HostFact(Value):
     page: str = ""
     measures_since: float | None = None
     blind: str = ""
+
+
+class MachineFact(Value):
+    """A host's capacity. ``error`` says why its containers' usage is not measured."""
+
+    cpus: int
+    memory_bytes: int
+    kernel: str = ""
+    error: str = ""
+
+
+class Process(Value):
+    """``count`` processes of a container that have the same name, which is the kernel's comm."""
+
+    name: str
+    count: int = 1
+
+
+class Listener(Value):
+    """A listening TCP socket, or a bound and unconnected UDP socket."""
+
+    protocol: str
+    address: str
+    port: int
+
+
+class ContainerFact(Value):
+    """What only its own host knows about the endpoint with the id ``id``. A limit of 0 is none.
+
+    ``processes`` and ``listeners`` are None until they have been read. ``error`` says why they, or
+    the usage, cannot be read.
+    """
+
+    id: str
+    restarts: int = 0
+    cpu_limit: float = 0.0
+    memory_limit: int = 0
+    processes: tuple[Process, ...] | None = None
+    listeners: tuple[Listener, ...] | None = None
+    error: str = ""
+
+
+class TranslationFact(Value):
+    """The client of the flow with the key ``flow`` connects to a VIP, which DNAT translates."""
+
+    flow: str
+    vip: str
+    port: int
 
 
 class LinkFact(Value):
@@ -93,19 +142,54 @@ class EndpointFact(Value):
     names: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
     image: str = ""
+    health: str = ""
+    project: str = ""
+
+
+class ServicePort(Value):
+    """A service's port, and the backends' port for it, which is 0 if unknown."""
+
+    protocol: str
+    port: int
+    target: int = 0
+
+
+class Backend(Value):
+    """A service's backend. ``state`` is ``ready``, or else a word that ``reason`` may explain."""
+
+    address: str
+    state: str
+    reason: str = ""
+
+
+class ServiceFact(Value):
+    """A meshnet service, whose ``scope`` is its project, or a Kubernetes Service in a namespace."""
+
+    key: str
+    name: str
+    scope: str = ""
+    is_kubernetes: bool = False
+    addresses: tuple[str, ...] = ()
+    ports: tuple[ServicePort, ...] = ()
+    backends: tuple[Backend, ...] = ()
 
 
 NETWORK = "network"
 
-Fact = HostFact | LinkFact | TroubleFact | AddressFact | NetworkFact | PeerFact | EndpointFact
+_HostFacts = HostFact | MachineFact | LinkFact | TroubleFact | AddressFact | TranslationFact
+Fact = _HostFacts | ContainerFact | NetworkFact | PeerFact | EndpointFact | ServiceFact
 
 KINDS: dict[str, type[Fact]] = {
     HOST: HostFact,
+    MACHINE: MachineFact,
+    "container": ContainerFact,
+    "translation": TranslationFact,
     "link": LinkFact,
     "trouble": TroubleFact,
     "address": AddressFact,
     NETWORK: NetworkFact,
     "peer": PeerFact,
     "thing": EndpointFact,
+    "service": ServiceFact,
 }
 """Fact classes by the first segment of the key."""

@@ -132,6 +132,5 @@ def _decode_endpoint(peer: str, slot: bytes | None) -> EndpointFact | None:
     if (entry := decode_slot(slot)) is None:
         return None
     addresses, labels = tuple(map(str, entry.addresses)), dict(entry.labels)
-    return EndpointFact(
-        peer, entry.id, entry.kind, entry.since, labels, entry.names, addresses, entry.image
-    )
+    fields = entry.id, entry.kind, entry.since, labels, entry.names, addresses, entry.image
+    return EndpointFact(peer, *fields, entry.health, entry.project)

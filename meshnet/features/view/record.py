@@ -9,10 +9,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from meshnet.features.view.facts import Fact
+from meshnet.features.view.failures.log import FailureLog
+from meshnet.features.view.series import RETENTION_S, STEP_S, STEPS
+from meshnet.features.view.usage.log import UsageLog
 
-RETENTION_S = 900.0
-STEP_S = 5.0
-STEPS = int(RETENTION_S / STEP_S) + 1
 # Memory bounds: about 0.5 MB of changes and 1 MB of rates.
 MAX_LOGGED_CHANGES = 2048
 MAX_FLOWS = 1024
@@ -24,11 +24,6 @@ Rates = dict[str, tuple[float, float]]
 _UNIT_BITS = 8e6
 MAX_RATE_BITS = 65504 * _UNIT_BITS
 _PAIR = struct.Struct(">ee")
-
-
-def compute_step(time: float) -> int:
-    """Return the number of the last traffic measurement interval that is complete at ``time``."""
-    return int(time // STEP_S)
 
 
 class Change(NamedTuple):
@@ -142,17 +137,21 @@ def sum_series(series: Iterable[RateSeries], last: int) -> list[float]:
 
 
 class Record:
-    """A host's live view telemetry: its state facts and the time series of its traffic flows."""
+    """A host's live view telemetry: its facts, flows, failures and resource usage."""
 
     def __init__(self) -> None:
         self.facts = FactStore()
         self.flows: dict[str, RateSeries] = {}
         """Series by flow key, least recently active first."""
+        self.failures = FailureLog()
+        self.usage = UsageLog()
         self.step = 0
 
     def add_step(self, step: int, rates: Rates) -> None:
         """Append an interval's flow rates. Over the flow limit, evict idle and then small flows."""
         self.step = step
+        self.failures.expire(step * STEP_S)
+        self.usage.expire(step * STEP_S)
         for flow in sorted(rates, key=lambda flow: sum(rates[flow])):
             series = self.flows.pop(flow, None) or RateSeries(step - 1, b"")
             self.flows[flow] = series.with_step(step, rates[flow]) if step > series.last else series

@@ -14,8 +14,9 @@ from meshnet.features.view.facts import HOST, AddressFact, HostFact, TroubleFact
 from meshnet.features.view.flow_meter import FlowCounter
 from meshnet.features.view.inventory import Inventory
 from meshnet.features.view.links import LinkTracker
-from meshnet.features.view.record import STEP_S, Rates, Record, compute_step
+from meshnet.features.view.record import Rates, Record
 from meshnet.features.view.sampler import Sampler
+from meshnet.features.view.series import STEP_S, compute_step
 from meshnet.ids import PeerName
 from meshnet.version import __version__
 

@@ -13,7 +13,8 @@ from meshnet.features.view.model.entities import get_service_name
 from meshnet.features.view.model.snapshot import MAX_HOSTS, MAX_LINKS
 from meshnet.features.view.model.timeline import build_timeline
 from meshnet.features.view.model.traffic import TrafficModel
-from meshnet.features.view.record import MAX_FLOWS, MAX_LOGGED_CHANGES, STEPS, FactStore, Record
+from meshnet.features.view.record import MAX_FLOWS, MAX_LOGGED_CHANGES, FactStore, Record
+from meshnet.features.view.series import STEPS
 from support.view_client import PageState
 from support.view_records import FakeCluster, get_peer_name
 

@@ -9,7 +9,7 @@ from meshnet.features.view.model.entities import Item, Items, MeshState
 from meshnet.features.view.model.search import SearchIndex
 from meshnet.features.view.model.snapshot import Graph
 from meshnet.features.view.model.traffic import Flow, round_rate
-from meshnet.features.view.record import STEP_S, STEPS
+from meshnet.features.view.series import STEP_S, STEPS
 
 # Sampling detects a low-rate flow only intermittently. Retain it so its edge does not flicker.
 _IDLE_FLOW_RETENTION_S = 30.0

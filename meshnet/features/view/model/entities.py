@@ -31,7 +31,7 @@ from meshnet.features.view.facts import (
 )
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.model.cluster_state import INVENTORY, ClusterState
-from meshnet.features.view.record import STEP_S
+from meshnet.features.view.series import STEP_S
 
 FactT = TypeVar("FactT", bound=Fact)
 

@@ -22,7 +22,7 @@ from meshnet.features.view.model.troubles import (
     format_marker,
     get_severity,
 )
-from meshnet.features.view.record import RETENTION_S, STEP_S
+from meshnet.features.view.series import RETENTION_S, STEP_S
 
 # More markers would overlap.
 _MAX_MARKERS = 100

@@ -17,7 +17,8 @@ from typing import NamedTuple, TypeVar
 from meshnet.features.view.facts import HOST, HostFact
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.model.entities import Item, Items, MeshState, filter_facts
-from meshnet.features.view.record import STEP_S, STEPS, RateSeries, compute_step, sum_series
+from meshnet.features.view.record import RateSeries, sum_series
+from meshnet.features.view.series import STEP_S, STEPS, compute_step
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from meshnet.features.view.model.cluster_state import ClusterState
 from meshnet.features.view.model.deltas import DeltaEncoder
 from meshnet.features.view.model.entities import Item, MeshState
 from meshnet.features.view.model.timeline import build_timeline
-from meshnet.features.view.record import RETENTION_S, STEP_S
+from meshnet.features.view.series import RETENTION_S, STEP_S
 from meshnet.http.streams import Feed
 
 IDLE_TIMEOUT_S = 60.0

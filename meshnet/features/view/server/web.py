@@ -23,7 +23,7 @@ from meshnet.features.view.auth import is_allowed_host, is_valid_token
 from meshnet.features.view.model.deltas import build_snapshot_at
 from meshnet.features.view.model.entities import Item, MeshState
 from meshnet.features.view.model.traffic import TrafficModel, round_rate
-from meshnet.features.view.record import RETENTION_S, STEP_S
+from meshnet.features.view.series import RETENTION_S, STEP_S
 from meshnet.features.view.server.watch import NodeWatcher
 from meshnet.http.messages import (
     BAD_GATEWAY,
