@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 from meshnet.feature import Node, Parts
 from meshnet.features.dns import DOMAIN
 from meshnet.features.view import VIEW
+from meshnet.features.view.failures.sources import follow_failures
 from meshnet.features.view.recorder import Recorder
+from meshnet.features.view.usage.monitor import monitor_usage
 
 if TYPE_CHECKING:
     from meshnet.aio.rpc import Question
@@ -51,10 +53,15 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             "flows": len(recorder.record.flows),
         }
 
+    def is_watched() -> bool:
+        return recorder.watchers > 0
+
     async def work() -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(recorder.sampler.run())
             tasks.create_task(recorder.run())
+            tasks.create_task(follow_failures(node, recorder.record.failures, is_watched))
+            tasks.create_task(monitor_usage(node, recorder.record, is_watched))
             if (address := node.settings[VIEW]) is not None:
                 from meshnet.features.view.service import ViewService
 
