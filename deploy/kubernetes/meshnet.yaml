@@ -28,9 +28,9 @@ rules:
   # The UID of kube-system identifies the cluster.
   - {apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [get]}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
-  # For `meshnet policy test` to a Service. The Service `kubernetes` also reveals the Service range.
-  - {apiGroups: [""], resources: [services], verbs: [get]}
-  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list]}
+  # For the live view, and for `meshnet policy test` to a Service. The Service `kubernetes` also reveals the Service range.
+  - {apiGroups: [""], resources: [services], verbs: [get, list, watch]}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   # To detect an overlap with the Service range.
   - {apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list]}
 ---
