@@ -1,13 +1,13 @@
 """The names and VIPs of a mesh's services, for DNS, `meshnet ps` and the live view.
 
 The feature `services` writes the catalog. It depends on some of the readers, which therefore cannot
-import it. The backends are not listed here, because their own records hold their memberships.
+import it. The backends are not stored here, because their own records hold their memberships.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -28,6 +28,14 @@ class ServiceSummary(NamedTuple):
     ports: tuple[tuple[bool, int, int], ...]
 
 
+class BackendSummary(NamedTuple):
+    """A backend's addresses, and its state as this host's balancer sees it."""
+
+    addresses: tuple[Address, ...]
+    state: str
+    reason: str
+
+
 class ServiceCatalog:
     """The services of one mesh, by the key that `Membership.service` holds."""
 
@@ -43,6 +51,10 @@ class ServiceCatalog:
         """None until the balancer has found out."""
         self.on_change: list[Callable[[Collection[str]], None]] = []
         """Callbacks that receive the keys of the changed services."""
+        self.list_backends: Callable[[str], Sequence[BackendSummary]] = lambda _key: ()
+        """Returns the backends of the service with a key, while `has_follower` is true."""
+        self.on_backend_change: list[Callable[[Collection[str]], None]] = []
+        """Callbacks that receive the keys of the services whose backends may have changed."""
 
     def put(self, key: str, service: ServiceSummary | None) -> None:
         """Add, change or, for None, remove a service."""

@@ -11,7 +11,7 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
 from meshnet.features.dns.reachability import Reachability
-from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
+from meshnet.features.endpoints.catalog import BackendSummary, ServiceSummary, get_catalog
 from meshnet.features.endpoints.endpoints import CHANNEL, Endpoints
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.index import Slot
@@ -69,6 +69,7 @@ class Follower:
     async def __aenter__(self) -> Self:
         await self._channel.wait_consistent()
         self._catalog.has_follower = self._catalog.is_loading = True
+        self._catalog.list_backends = self._list_backends
         for key in self._catalog.services.keys() - {id_.key for id_ in self.directory.services}:
             self._catalog.put(key, None)
         self._tasks.spawn(self._watch_events())
@@ -101,7 +102,13 @@ class Follower:
         finally:
             self._subscriptions.remove(subscription)
 
+    def _list_backends(self, key: str) -> list[BackendSummary]:
+        backends = self.directory.list_backends(ServiceId.from_key(key))
+        return [BackendSummary(each.addresses, each.state, each.reason) for each in backends]
+
     def _announce(self, ids: set[ServiceId]) -> None:
+        for callback in self._catalog.on_backend_change if ids else ():
+            callback([id_.key for id_ in ids])
         for subscription in self._subscriptions if ids else ():
             subscription.changed |= ids
             subscription.wakeup.set()

@@ -1,4 +1,4 @@
-"""The live view's inventory of all hosts and endpoints (containers), with 15 minutes of history.
+"""The live view's inventory of all hosts, endpoints and services, with 15 minutes of history.
 
 It comes from replicated state, so it also covers unreachable hosts and older releases.
 """
@@ -14,6 +14,7 @@ from meshnet.aio.config import DEFAULT_PORT
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.feature import Node
 from meshnet.features.endpoints import endpoints_of
+from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.view.facts import NETWORK, EndpointFact, Fact, NetworkFact, PeerFact
 from meshnet.features.view.record import Change, FactStore
 from meshnet.ids import PeerName
@@ -22,6 +23,7 @@ from meshnet.settings.core import NETWORK as NETWORK_SETTING
 
 if TYPE_CHECKING:
     from meshnet.features.endpoints.table import EndpointTable
+    from meshnet.features.view.services import ServiceTracker
 
 # Grace period for a newly discovered host to become reachable before it is listed as down.
 _DISCOVERY_GRACE_S = 4.0
@@ -29,7 +31,7 @@ _SUGGESTED_PASSWORD_FILE = "/root/meshnet.password"
 
 
 class Inventory:
-    """Lists hosts and containers for the live view, decoding containers lazily to avoid copies."""
+    """Lists hosts, containers and services, decoding containers lazily to avoid copies."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -39,6 +41,7 @@ class Inventory:
         self._last_peer_state: object = None
         self._discovered_at: dict[PeerName, float] = {}
         self._slots: dict[str, dict[bytes, bytes]] = {}
+        self._services: ServiceTracker | None = None
         self._lock = asyncio.Lock()
 
     def keys(self) -> list[str]:
@@ -59,6 +62,18 @@ class Inventory:
             self._refresh_peers(clock.now())
             if (endpoints := self._node.shared(endpoints_of).running) is not None:
                 await self._refresh_endpoints(endpoints.table)
+            await self._refresh_services()
+
+    async def _refresh_services(self) -> None:
+        catalog = get_catalog(self._node.mesh)
+        # Until the follower has loaded the backends, every service would appear to have none.
+        if not catalog.has_follower or catalog.is_loading:
+            return
+        if self._services is None:
+            from meshnet.features.view.services import ServiceTracker
+
+            self._services = ServiceTracker(catalog, self._facts)
+        await self._services.refresh()
 
     def _build_network_fact(self) -> NetworkFact:
         mesh, settings = self._node.mesh, self._node.settings
