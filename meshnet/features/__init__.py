@@ -31,6 +31,7 @@ BUILT_IN = (
     "status",
     "metrics",
     "view",
+    "diagnose",
     "firewall",  # Last, so that it knows which features have rules from an earlier run.
 )
 """The packages of the built-in features, in start order."""

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import terminate
+from meshnet.client import Client
 from netns.attaching import AUTO, Site
 from netns.tools import list_listening_sockets, pings, tcp_connection, udp_socket, wait_until
 from support.view_client import PageState, ViewClient, run_view
@@ -84,6 +85,23 @@ def test_stream_counts_once_and_within_ten_percent_of_iperf3(lab):
         later.wait_for(lambda s: sum(s.rest["history"]["total"]) * 5 / 8 == expected, "the history")
         then = PageState(later.get("/v1/live/at", t=ended_at))
         assert then.flows()["web", "db", "tcp", 45000][0] > arrived_bytes / 10
+
+
+def test_diagnose_names_the_first_failing_check(lab):
+    def diagnose(destination):
+        ends = {"source": "web", "destination": destination}
+        report = Client(lab.two.api).call("GET", "/v1/diagnose", ends)
+        return [
+            (row["check"], row["cause"]) for row in report["checks"] if row["status"] == "failed"
+        ]
+
+    with contextlib.ExitStack() as stack:
+        options = ("--port", "5432"), ("--port", "5433", "--bind", "127.0.0.1")
+        stack.callback(terminate, [lab.db.start("iperf3", "--server", *each) for each in options])
+        wait_until(lambda: list_listening_sockets(lab.db).count(":543") == 2, 10, "the servers")
+        assert diagnose("db:5432") == []
+        assert diagnose("db:5433") == [("listener", "loopback-only")]
+        assert diagnose("dbb:5432") == [("name", "unknown-name")]
 
 
 def test_same_host_udp_ping_and_egress_flows_are_sampled(lab):

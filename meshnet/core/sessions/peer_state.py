@@ -30,6 +30,7 @@ class Probe(Value):
     for_user: bool
     is_sample: bool
     """True for a periodic probe. Only those measure the path, as burst losses are correlated."""
+    is_in_burst: bool = False
 
 
 @attrs.define(eq=False, repr=False)

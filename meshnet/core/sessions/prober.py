@@ -34,6 +34,9 @@ PROBE_TIMEOUT_S = 2.0
 MAX_PROBES_IN_FLIGHT = 64
 # User pings queued per peer while there is no session. The oldest is dropped first.
 MAX_WAITING_PINGS = 16
+# Pings that follow each other this closely stay out of the loss window. Their losses expire
+# together, after all their acks, and would look like an outage.
+_BURST_GAP_S = 0.05
 # Weight of the newest sample in the smoothed RTT.
 _RTT_GAIN = 0.25
 
@@ -86,7 +89,8 @@ class Prober:
             probe_id = self._allocate_id()
         if len(state.probes) >= MAX_PROBES_IN_FLIGHT:
             del state.probes[next(iter(state.probes))]
-        state.probes[probe_id] = Probe(now, for_user, is_sample)
+        is_in_burst = for_user and 0 < now - state.probed_at < _BURST_GAP_S
+        state.probes[probe_id] = Probe(now, for_user, is_sample, is_in_burst)
         state.probed_at = now
         state.checked_counter += 1  # Probes do not count as traffic.
         self._transmitter.send_probe(session, probe_id, now)
@@ -169,6 +173,7 @@ class Prober:
 
     def _record_result(self, state: PeerState, probe: Probe, rtt_s: float | None) -> None:
         """Record the outcome of a UDP probe to a peer; ``rtt_s`` is None if it was lost."""
-        state.record_probe(answered=rtt_s is not None)
+        if not probe.is_in_burst:
+            state.record_probe(answered=rtt_s is not None)
         if probe.is_sample and state.path == "direct":
             self._signals.measured.append((state.peer, rtt_s))

@@ -114,7 +114,7 @@ async def _lookup(node: Node, request: Request) -> object:
     body = request.read(_LookupRequest)
     if (address := _try_parse_address(body.name)) is None:
         name = strip_domain(body.name, node.settings[DOMAIN])
-        return await _look_up_name(node, name, build_scope(body.project, body.network))
+        return await look_up_name(node, name, build_scope(body.project, body.network))
     if body.project or body.network:
         raise ValueError(f"{body.name} is an address, which has the same names in every scope")
     index, nicknames = await _load_index(node, [address.packed]), _get_nicknames(node)
@@ -127,7 +127,8 @@ async def _lookup(node: Node, request: Request) -> object:
     return sorted(rows, key=_get_sort_key)
 
 
-async def _look_up_name(node: Node, name: str, scope: Scope = MESH_WIDE) -> list[NameReport]:
+async def look_up_name(node: Node, name: str, scope: Scope = MESH_WIDE) -> list[NameReport]:
+    """Return the records that a name denotes for a client in ``scope``, served or not."""
     labels = split_labels(name)
     # A record encodes a name after its length. A prefix of the query may be a name that the rest
     # qualifies, or the first label of a host's nickname; the feed includes all hosts.
@@ -251,7 +252,7 @@ async def _remove(node: Node, request: Request) -> object:
             removed += entry.addresses
     if removed or was_reserved:
         return _build_result(node, name, removed)
-    remaining = [row for row in await _look_up_name(node, name) if row["address"]]
+    remaining = [row for row in await look_up_name(node, name) if row["address"]]
     locations = sorted(set(map(_describe_location, remaining)))
     detail = f"it has {', '.join(locations[:_MAX_SHOWN])}" if locations else "the name is unknown"
     warning = f"no record of {name} was removed: {detail}"

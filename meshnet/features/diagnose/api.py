@@ -1,0 +1,151 @@
+"""The handler of ``GET /v1/diagnose``, which gathers the evidence and runs the checks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from meshnet.errors import PolicyError
+from meshnet.feature import Node
+from meshnet.features.diagnose import checks, rpc
+from meshnet.features.diagnose.checks import Evidence
+from meshnet.features.diagnose.client import TIMEOUT_S, call_host
+from meshnet.features.diagnose.model import (
+    DiagnosisReport,
+    Finding,
+    Target,
+    Workload,
+    build_report,
+    parse_destination,
+)
+from meshnet.features.diagnose.resolver import Resolver
+from meshnet.features.endpoints.endpoints import CHANNEL
+from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.policy import responder as policy_responder
+from meshnet.features.policy.native.directory import Member
+from meshnet.features.policy.native.hosts import Failure, Hosts
+from meshnet.features.policy.native.judging import judge_flows
+from meshnet.http.messages import BAD_REQUEST, Refused, Request
+from meshnet.ids import POLICIES, PeerName
+from meshnet.values import Value
+
+T = TypeVar("T")
+# Longer than any DNS name with a port.
+_MAX_END_CHARACTERS = 400
+
+
+class _DiagnoseRequest(Value):
+    source: str
+    destination: str
+
+
+class _PolicyHosts(Hosts):
+    """Queries the hosts' policies, without waiting again for a host that has not responded."""
+
+    def __init__(self, node: Node, evidence: Evidence) -> None:
+        table = node.mesh.channel(CHANNEL.name, EndpointTable).value
+        super().__init__(node.mesh, table, partial(policy_responder.serve_request, node))
+        self._responses = evidence.hosts
+
+    def find_obstacle(self, peer: PeerName) -> Failure | None:
+        response = self._responses.get(peer)
+        if isinstance(response, Finding) and response.cause == "no-response":
+            return Failure("pending", "it did not respond")
+        return super().find_obstacle(peer)
+
+    async def gather(
+        self,
+        peers: Iterable[PeerName],
+        query: Callable[[PeerName], Awaitable[T]],
+        timeout_s: float = TIMEOUT_S,
+    ) -> dict[PeerName, T | Failure]:
+        return await super().gather(peers, query, timeout_s)
+
+
+async def handle_request(node: Node, request: Request) -> DiagnosisReport:
+    """Diagnose a connection. Raises Refused if an end is invalid, or the source is unknown."""
+    query = request.read(_DiagnoseRequest)
+    try:
+        if not all(
+            0 < len(e.strip()) <= _MAX_END_CHARACTERS for e in (query.source, query.destination)
+        ):
+            raise ValueError(f"FROM and TO must have 1 to {_MAX_END_CHARACTERS} characters")
+        return await _diagnose(node, query.source.strip(), query.destination.strip())
+    except (ValueError, PolicyError) as error:
+        raise Refused(BAD_REQUEST, str(error)) from None
+
+
+async def _diagnose(node: Node, source: str, destination: str) -> DiagnosisReport:
+    parsed, resolver = parse_destination(destination), Resolver(node)
+    await resolver.load()
+    clients = await resolver.find_sources(source)
+    resolution = await resolver.resolve(clients, parsed)
+    findings, live = resolution.findings, [each for each in clients if each.is_reachable]
+    for client in (each for each in clients if not each.is_reachable):
+        resolution.add(
+            "endpoint", checks.report_unreachable(client, "degraded" if live else "failed")
+        )
+    sources = _sample(live, lambda each: each.peer, rpc.MAX_SOURCES)
+    targets = _sample(resolution.targets, lambda each: each.workload.peer, rpc.MAX_TARGETS)
+    if omitted := len(live) + len(resolution.targets) - len(sources) - len(targets):
+        detail = f"{omitted} more replicas were not checked"
+        resolution.add("endpoint", Finding("unknown", detail, "too-many", "Write NAME@HOST."))
+    if sources and targets:
+        evidence = await _gather_evidence(node, sources, targets)
+        findings["endpoint"] += checks.check_endpoints(evidence)
+        findings["path"] += checks.check_paths(evidence)
+        findings["mtu"] += checks.check_mtu(evidence)
+        findings["policy"] += await _test_policy(node, evidence, parsed.protocol, parsed.port)
+        findings["listener"] += checks.check_listeners(evidence, parsed.protocol)
+    return build_report(source, destination, findings)
+
+
+def _sample(items: Sequence[T], get_host: Callable[[T], PeerName], limit: int) -> list[T]:
+    """Return up to ``limit`` items, taken from the hosts in round-robin order."""
+    seen, ranks = Counter[PeerName](), []
+    for item in items:
+        ranks.append(seen[get_host(item)])
+        seen[get_host(item)] += 1
+    return [items[at] for at in sorted(range(len(items)), key=ranks.__getitem__)[:limit]]
+
+
+async def _gather_evidence(node: Node, sources: list[Workload], targets: list[Target]) -> Evidence:
+    ends = Evidence(sources, targets, {})
+    workloads, pairs = ends.list_workloads(), ends.list_host_pairs()
+
+    async def inspect(end: Workload) -> rpc.HostState | Finding:
+        ids = tuple(each.entry.id for each in workloads if each.peer == end.peer)
+        others = (b if a.peer == end.peer else a for a, b in pairs if end.peer in (a.peer, b.peer))
+        request = rpc.InspectRequest(ids, tuple(str(each.peer) for each in others))
+        return await call_host(node, end, request, rpc.HostState)
+
+    hosts = {each.peer: each for each in workloads}
+    responses = await asyncio.gather(*map(inspect, hosts.values()))
+    return ends._replace(hosts=dict(zip(hosts, responses, strict=True)))
+
+
+async def _test_policy(node: Node, evidence: Evidence, protocol: str, port: int) -> list[Finding]:
+    # A policy test would start the enforcer on hosts that need none.
+    if not node.mesh.has_channel(*POLICIES) and not any(
+        isinstance(each, Finding) or each.has_policies for each in evidence.hosts.values()
+    ):
+        return [Finding("ok", "there is no network policy")]
+    if not port:
+        return [checks.NO_PORT]
+    hosts, members = _PolicyHosts(node, evidence), defaultdict[int, list[Member]](list)
+    for workload, addresses, target_port in evidence.targets:
+        members[target_port].append(Member(workload.name, workload.peer, addresses))
+
+    async def judge(source: Workload) -> list[Finding]:
+        member = Member(source.name, source.peer, source.entry.addresses)
+        try:
+            return list(
+                checks.check_policy(await judge_flows(hosts, [member], members, protocol, port))
+            )
+        except PolicyError as error:
+            return [Finding("unknown", str(error), "not-reached")]
+
+    return [each for group in await asyncio.gather(*map(judge, evidence.sources)) for each in group]

@@ -1,0 +1,240 @@
+"""The checks that judge what the hosts of both ends have reported. Sans-IO."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import IPv6Address, ip_address, ip_network
+from itertools import product
+from typing import NamedTuple
+
+from meshnet.features.diagnose.model import Finding, Status, Target, Workload
+from meshnet.features.diagnose.rpc import EndpointState, HostState, PathState
+from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
+from meshnet.features.policy.native.reports import VerdictReport
+from meshnet.features.view.facts import Listener
+from meshnet.ids import Address, PeerName
+from meshnet.report import ExplainCause
+from meshnet.troubles import join_names
+
+NO_PORT = Finding("unknown", "no port was given", "no-port-given", "Write TO:PORT.")
+# One lost probe is within what a busy host causes.
+_MIN_LOST_PROBES = 2
+_MAX_NAMED_PORTS = 8
+_UDP_REMEDY = "Allow the mesh's UDP port (6783 by default) between the two hosts."
+
+
+class Evidence(NamedTuple):
+    """Both ends, and the response of each host or the finding that explains its absence."""
+
+    sources: Sequence[Workload]
+    targets: Sequence[Target]
+    hosts: Mapping[PeerName, HostState | Finding]
+
+    def list_workloads(self) -> list[Workload]:
+        """Return the workloads of both ends, each once."""
+        return list(dict.fromkeys([*self.sources, *(each.workload for each in self.targets)]))
+
+    def get_state(self, workload: Workload) -> EndpointState | Finding:
+        """Return the state of a workload, or the finding that explains its absence."""
+        if isinstance(host := self.hosts[workload.peer], Finding):
+            return host
+        gone = Finding("failed", f"{workload} has just stopped", "stopped", "Start it.")
+        return host.endpoints.get(workload.entry.id, gone)
+
+    def list_host_pairs(self) -> list[tuple[Workload, Workload]]:
+        """Return one source and one destination for each pair of different hosts."""
+        pairs = product(self.sources, (each.workload for each in self.targets))
+        return list(
+            {frozenset((a.peer, b.peer)): (a, b) for a, b in pairs if a.peer != b.peer}.values()
+        )
+
+
+def report_unreachable(workload: Workload, status: Status) -> Finding:
+    """Return the finding for a workload whose host is down or partitioned."""
+    detail = f"{workload.name} is on host {workload.host}, which is unreachable"
+    if workload.entry.kind == "host":
+        detail = f"{workload} is unreachable"
+    remedy = f"Start {workload.host}, or find the cause with `meshnet explain {workload.host}`."
+    return Finding(status, detail, "host-unreachable", remedy)
+
+
+def check_endpoints(evidence: Evidence) -> Iterator[Finding]:
+    """Check that both ends run, are healthy, and can address each other."""
+    destinations = [each.workload for each in evidence.targets]
+    for workload in evidence.list_workloads():
+        if isinstance(state := evidence.get_state(workload), Finding):
+            yield state
+        elif state.stopping:
+            detail = f"{workload} is not running: {state.stopping}"
+            yield Finding("failed", detail, "stopped", "Start or unpause it.")
+        elif not state.is_up:
+            detail = f"the mesh interface of {workload} is down"
+            yield Finding("failed", detail, "port-down", "Restart or reattach it.")
+        if workload.entry.health in ("starting", "unhealthy"):
+            yield report_health(workload, "failed" if workload in destinations else "degraded")
+    for source, target in product(evidence.sources, evidence.targets):
+        yield from _check_addressing(source, evidence.get_state(source), target)
+    if destinations:
+        names = (join_names(list(map(str, end)), 3) for end in (evidence.sources, destinations))
+        yield Finding("ok", "from {} to {}".format(*names))
+
+
+def report_health(workload: Workload, status: Status) -> Finding:
+    """Return the finding for a container whose health check has not passed."""
+    health = workload.entry.health
+    remedy = f"Read its log and the output of its health check on {workload.host}."
+    return Finding(status, f"{workload} is {health}", health, remedy)
+
+
+def _check_addressing(
+    source: Workload, state: EndpointState | Finding, target: Target
+) -> Iterator[Finding]:
+    if not (addresses := _list_usable(source, target)):
+        detail = f"{source} and {target.workload} have no addresses of the same IP version"
+        yield Finding("failed", detail, "wrong-family", "Use an address that `meshnet ps` lists.")
+    elif isinstance(state, EndpointState) and source.entry.id.startswith(DOCKER_PREFIX):
+        # Only Docker's internal networks lack a route to the rest of the range.
+        subnets = [ip_network(each, strict=False) for each in state.subnets]
+        if subnets and not any(a in subnet for a, subnet in product(addresses, subnets)):
+            detail = f"{target.workload} is outside {subnets[0]}, the subnet of {source}"
+            detail += ", and so is unreachable if that network is internal"
+            yield Finding("unknown", detail, "other-subnet", "Connect both to one network.")
+
+
+def _list_usable(source: Workload, target: Target) -> list[Address]:
+    versions = {each.version for each in source.entry.addresses}
+    return [each for each in target.addresses if each.version in versions]
+
+
+def check_paths(evidence: Evidence) -> Iterator[Finding]:
+    """Check the path between each pair of hosts, as the worse of the two ends sees it."""
+    if evidence.targets:
+        yield Finding("skipped", "both ends are on one host")
+    for source, destination in evidence.list_host_pairs():
+        views = [
+            _judge_path(near, far, host.paths[str(far.peer)])
+            for near, far in ((source, destination), (destination, source))
+            if isinstance(host := evidence.hosts[near.peer], HostState)
+            and str(far.peer) in host.paths
+        ]
+        if views:
+            yield min(views, key=lambda each: ("failed", "degraded", "ok").index(each.status))
+        else:
+            ends = evidence.hosts[source.peer], evidence.hosts[destination.peer]
+            yield from (each for each in ends if isinstance(each, Finding))
+    yield from _report_troubles(evidence, "bridge-filtered", "failed")
+
+
+def _judge_path(near: Workload, far: Workload, path: PathState) -> Finding:
+    between = f"{near.host} and {far.host}"
+    explain = f"`meshnet explain {far.host} --host {near.host}`"
+    if path.lost >= path.sent:
+        if path.has_route and ExplainCause.NO_UDP_ANSWER in path.causes:
+            detail = f"no frames pass between {between}: {path.causes[ExplainCause.NO_UDP_ANSWER]}"
+            return Finding("failed", detail, "no-frames", _UDP_REMEDY)
+        detail = f"host {far.host} is unreachable from {near.host}: no probe got a reply"
+        return Finding("failed", detail, "unreachable", f"Start {far.host}, or run {explain}.")
+    if path.lost >= _MIN_LOST_PROBES:
+        detail = f"{path.lost / path.sent:.0%} packet loss between {between}"
+        detail += f" ({path.lost} of {path.sent} probes)"
+        return Finding("degraded", detail, "loss", f"Check the underlay network between {between}.")
+    if relayed := path.causes.get(ExplainCause.RELAYED):
+        return Finding("degraded", f"between {between}, {relayed}", "relayed", _UDP_REMEDY)
+    return Finding("ok", f"{near.host} to {far.host} is direct, RTT {path.rtt_ms:.1f} ms")
+
+
+def _report_troubles(evidence: Evidence, id_: str, status: Status) -> Iterator[Finding]:
+    for workload in evidence.list_workloads():
+        if isinstance(host := evidence.hosts[workload.peer], HostState):
+            for each in (trouble for trouble in host.troubles if trouble.id == id_):
+                yield Finding(status, f"on {workload.host}, {each.text}", id_, each.remedy)
+
+
+def check_mtu(evidence: Evidence) -> Iterator[Finding]:
+    """Check that both ends and their hosts have the same MTU."""
+    mtus = {}
+    for workload in evidence.list_workloads() if evidence.targets else ():
+        if isinstance(host := evidence.hosts[workload.peer], Finding):
+            yield host
+            continue
+        mtus[workload.host] = host.mtu
+        state = evidence.get_state(workload)
+        if isinstance(state, EndpointState) and state.mtu > host.mtu:
+            detail = f"{workload} has the MTU {state.mtu}, above the overlay's {host.mtu}"
+            yield Finding("degraded", detail, "mtu-outdated", "Restart or reattach it.")
+    if len(set(mtus.values())) > 1:
+        values = ", ".join(f"{mtu} on {host}" for host, mtu in mtus.items())
+        remedy = "Set the same --mtu on all hosts."
+        yield Finding("degraded", f"the overlay MTU differs: {values}", "mtu-differs", remedy)
+    elif mtus:
+        yield Finding("ok", f"the overlay MTU is {max(mtus.values())} at both ends")
+        yield from _report_troubles(evidence, "long-packets", "degraded")
+
+
+def check_policy(report: VerdictReport) -> Iterator[Finding]:
+    """Convert the verdicts of `meshnet policy test`."""
+    for flow in report["flows"]:
+        ends = flow["source"], flow["destination"]
+        label = f"{ends[0]['name']} to {ends[1]['name']} on {flow['port']}/{report['protocol']}"
+        for end, direction in zip(ends, ("egress", "ingress"), strict=True):
+            if end["verdict"] == "refused":
+                remedy = f"Add an {direction} rule for it to {' or '.join(end['policies'])}."
+                if end["reason"] != "isolated":
+                    remedy = f"See `meshnet status --host {end['host']}`."
+                yield Finding("failed", f"{label} is denied: {end['detail']}", "denied", remedy)
+            elif end["verdict"] == "unknown":
+                yield Finding("unknown", end["detail"], "no-response")
+            elif end["reason"] == "audited":
+                remedy = "Add a rule for it before the audit ends; see `meshnet policy suggest`."
+                yield Finding("degraded", f"{label}: {end['detail']}", "audited", remedy)
+            else:
+                yield Finding("ok", end["detail"] if end["policies"] else f"{direction} is allowed")
+
+
+def check_listeners(evidence: Evidence, protocol: str) -> Iterator[Finding]:
+    """Check that each target listens on its port, at an address that the sources can reach."""
+    for target in evidence.targets:
+        if isinstance(state := evidence.get_state(target.workload), Finding):
+            yield state
+        elif state.listeners is None:
+            detail = f"cannot read the sockets of {target.workload}: {state.error}"
+            yield Finding("unknown", detail, "unreadable")
+        elif not target.port:
+            yield NO_PORT._replace(detail=f"no port was given; {_describe_open(state.listeners)}")
+        else:
+            for source in evidence.sources:
+                if addresses := _list_usable(source, target):
+                    yield _judge_listener(target, addresses, protocol, state.listeners)
+
+
+def _judge_listener(
+    target: Target, addresses: Sequence[Address], protocol: str, listeners: Sequence[Listener]
+) -> Finding:
+    workload, port = target.workload, f"{target.port}/{protocol}"
+    bound = [_parse_bound(e) for e in listeners if (e.protocol, e.port) == (protocol, target.port)]
+    if not bound:
+        detail = f"nothing listens on {port} in {workload}; {_describe_open(listeners)}"
+        remedy = "Correct the port in the client or the service, or start the server."
+        return Finding("failed", detail, "no-listener", remedy)
+    for own, address in product(bound, addresses):
+        # An IPv6 wildcard also accepts IPv4, unless the socket has IPV6_V6ONLY (RFC 3493, 5.3).
+        if own == address or (own.is_unspecified and own.version >= address.version):
+            return Finding("ok", f"{workload.name} listens on {port} at {own}")
+    detail = f"{workload} listens on {port} at {join_names(list(map(str, bound)))} only"
+    remedy = f"Bind the server to {'0.0.0.0' if addresses[0].version == 4 else '::'}."
+    if all(each.is_loopback for each in bound):
+        return Finding("failed", detail, "loopback-only", remedy)
+    is_family = {each.version for each in bound}.isdisjoint(each.version for each in addresses)
+    detail += f", but the client connects to {addresses[0]}"
+    return Finding("failed", detail, "wrong-family" if is_family else "wrong-address", remedy)
+
+
+def _parse_bound(listener: Listener) -> Address:
+    address = ip_address(listener.address)
+    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+
+
+def _describe_open(listeners: Sequence[Listener]) -> str:
+    ports = sorted({(e.protocol, e.port) for e in listeners if not _parse_bound(e).is_loopback})
+    names = [f"{port}/{protocol}" for protocol, port in ports]
+    return f"open ports: {join_names(names, _MAX_NAMED_PORTS) or 'none'}"

@@ -1,0 +1,56 @@
+"""``meshnet diagnose``: find out why a connection fails."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from meshnet.cli.options import reading_options
+from meshnet.cli.output import show
+from meshnet.client import Client
+from meshnet.wire.cursor import sanitise
+
+if TYPE_CHECKING:
+    from meshnet.features.diagnose.model import DiagnosisReport
+
+_COLOURS = {"ok": "green", "failed": "red", "degraded": "yellow", "unknown": "yellow"}
+
+
+@click.command()
+@click.argument("source", metavar="FROM")
+@click.argument("destination", metavar="TO[:PORT]")
+@reading_options
+def diagnose(client: Client, as_json: bool, **ends: str) -> None:
+    """Find out why FROM cannot connect to TO.
+
+    It checks the name, the endpoints, the path between their hosts, the MTU, the policy, the
+    service's backends and the listener. An end is a container, a service, a host, an address,
+    NAMESPACE/POD or a Kubernetes Service; NAME@HOST selects the replicas of one host. Write UDP
+    as PORT/udp, and IPv6 as [ADDRESS]:PORT. The exit status is 1 if a check fails.
+    """
+    report: DiagnosisReport = client.call("GET", "/v1/diagnose", ends)
+    if as_json:
+        show(lambda: report, as_json)
+    else:
+        for row in report["checks"]:
+            status = click.style(f"{row['status']:<8}", _COLOURS.get(row["status"]))
+            click.echo(f"{row['check']:<8}  {status}  {sanitise(row['detail'])}")
+        click.echo("\n".join(["", *map(sanitise, _conclude(report))]))
+    if report["verdict"] == "failed":
+        raise SystemExit(1)
+
+
+def _conclude(report: DiagnosisReport) -> list[str]:
+    """Return the first failure or else each degradation, with remedies, and the checks not made."""
+    lines = []
+    for row in report["checks"]:
+        if row["status"] == report["verdict"] == "degraded" or (
+            row["status"] == "failed" and row["check"] == report["first"]
+        ):
+            verb = "failed" if row["status"] == "failed" else "found a degradation"
+            lines += [f"The {row['check']} check {verb}: {row['detail']}.", row["remedy"]]
+    unknown = [row["check"] for row in report["checks"] if row["status"] == "unknown"]
+    if unknown and report["verdict"] != "failed":
+        lines.append(f"No check failed, but these could not be made: {', '.join(unknown)}.")
+    return lines or ["All checks passed."]

@@ -1,0 +1,337 @@
+"""Resolves both ends of a connection, which yields the findings on its name and its backends."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from difflib import get_close_matches
+from ipaddress import ip_address
+
+import attrs
+
+from meshnet.aio.tasks import iter_cooperatively
+from meshnet.feature import Node
+from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, find_project
+from meshnet.features.diagnose.checks import report_health, report_unreachable
+from meshnet.features.diagnose.client import call_host
+from meshnet.features.diagnose.model import Destination, Finding, Target, Workload, parse_address
+from meshnet.features.diagnose.rpc import ServiceRequest, ServiceResponse
+from meshnet.features.dns import DOMAIN
+from meshnet.features.dns.api import look_up_name
+from meshnet.features.dns.hostnames import strip_domain
+from meshnet.features.dns.records import MESH_WIDE, SERVICE, Scope, build_scope
+from meshnet.features.endpoints import endpoints_of
+from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints.endpoints import CHANNEL
+from meshnet.features.endpoints.entry import READY, Entry
+from meshnet.features.endpoints.service_lookup import format_service_name, match_services
+from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.policy.native.directory import Directory
+from meshnet.ids import Address
+from meshnet.troubles import join_names
+
+_CLUSTER_NAME = re.compile(r"([a-z0-9-]+)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[a-z0-9.-]+)?)?)?")
+_NOT_A_NAME = Finding("skipped", "the destination is not a DNS name")
+_NO_SERVICE = Finding("skipped", "the destination is not a service")
+
+
+@attrs.define
+class Resolution:
+    """The workloads that receive a client's connections, and the findings so far by check."""
+
+    targets: list[Target] = attrs.field(factory=list)
+    findings: defaultdict[str, list[Finding]] = attrs.field(factory=lambda: defaultdict(list))
+
+    def add(self, check: str, *findings: Finding) -> Resolution:
+        self.findings[check] += findings
+        return self
+
+
+class Resolver:
+    """Resolves what users type, against a snapshot of the mesh's endpoint records."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._directory = Directory()
+        self._workloads: list[Workload] = []
+        self._by_address: dict[Address, Workload] = {}
+        self._services = dict(get_catalog(node.mesh).services)
+
+    async def load(self) -> None:
+        """Take the snapshot, in batches so as not to delay frames."""
+        mesh = self._node.mesh
+        table, nicknames = mesh.channel(CHANNEL.name, EndpointTable).value, mesh.nicknames()
+        connected, unlisted = {mesh.name, *mesh.connected_peers()}, mesh.addresses_of_hosts()
+        entries = ((peer, e) for peer in table.hosts() if peer in nicknames for e in table.of(peer))
+        async for peer, entry in iter_cooperatively(entries):
+            is_up = peer in connected or mesh.is_alive(peer)
+            self._add(Workload(_get_name(entry), peer, nicknames[peer], entry, is_up))
+            if entry.kind == "host":
+                unlisted.pop(peer, None)
+        for peer in unlisted.keys() & nicknames.keys():
+            addresses = tuple(a for a in map(ip_address, unlisted[peer]) if not a.is_link_local)
+            entry = Entry("host", "host", b"", addresses, (nicknames[peer],))
+            self._add(Workload(nicknames[peer], peer, nicknames[peer], entry, peer in connected))
+
+    def _add(self, workload: Workload) -> None:
+        self._workloads.append(workload)
+        self._directory.add(workload.peer, workload.host, workload.entry)
+        for address in workload.entry.addresses:
+            if workload.is_reachable or address not in self._by_address:
+                self._by_address[address] = workload
+
+    def _find_owners(self, addresses: Iterable[Address]) -> list[Workload]:
+        return list(dict.fromkeys(filter(None, map(self._by_address.get, addresses))))
+
+    async def find_sources(self, text: str) -> list[Workload]:
+        """Return the clients that FROM denotes. Raises ValueError or PolicyError."""
+        name, _, host = text.partition("@")
+        members = self._directory.resolve(str(parse_address(name) or name))
+        found = self._find_owners(address for each in members for address in each.addresses)
+        found = found or [e for e in self._workloads if e.name.partition("/")[2] == name]
+        if not found:
+            resolution = await self.resolve([], Destination(name))
+            found = [each.workload for each in resolution.targets]
+            if not found:
+                findings = (each for group in resolution.findings.values() for each in group)
+                cause = next((f"{e.detail}. {e.remedy}" for e in findings if e.remedy), "")
+                raise ValueError(f"cannot diagnose from {name}: {cause or 'see `meshnet ps`'}")
+        if not (found := _select_host(found, host)):
+            raise ValueError(f"{name} is not on host {host}: see `meshnet ps`")
+        if len(scopes := sorted({_get_project(e) or _get_namespace(e) for e in found})) > 1:
+            names = join_names([each or "(none)" for each in scopes])
+            remedy = f"write {name}.{scopes[-1]} or {name}@HOST"
+            raise ValueError(f"{name} exists in the projects or namespaces {names}: {remedy}")
+        return found
+
+    async def resolve(self, sources: Sequence[Workload], destination: Destination) -> Resolution:
+        """Resolve TO as ``sources`` do. Raises ValueError for an invalid name."""
+        name, _, host = destination.name.partition("@")
+        destination = destination._replace(name=name.lower())
+        if (address := parse_address(name)) is not None:
+            result = await self._resolve_address(sources, destination, address)
+            result.findings["name"] = [_NOT_A_NAME]
+        else:
+            result = await self._resolve_name(sources, destination)
+        if result.targets:
+            selected = _select_host([each.workload for each in result.targets], host)
+            if not selected:
+                raise ValueError(f"no replica of {name} on {host} is in use: see `meshnet ps`")
+            result.targets = [each for each in result.targets if each.workload in selected]
+            result.findings.setdefault("backends", [_NO_SERVICE])
+        return result
+
+    async def _resolve_address(
+        self, sources: Sequence[Workload], destination: Destination, address: Address
+    ) -> Resolution:
+        if keys := match_services(self._services, str(address)):
+            return self._add_service(Resolution(), keys[0], destination, {address.version})
+        if (owner := self._by_address.get(address)) is not None:
+            return Resolution([Target(owner, (address,), destination.port)])
+        endpoints = self._node.shared(endpoints_of).running
+        if endpoints is not None and endpoints.holder_of(address) is not None:
+            detail = f"no container, host or service has the address {address}"
+            remedy = "Use a name, or an address that `meshnet ps` lists."
+            return Resolution().add("endpoint", Finding("failed", detail, "no-endpoint", remedy))
+        query = ServiceRequest("", "", str(address), destination.protocol, destination.port)
+        response = await self._query_cluster(sources, query)
+        if isinstance(response, Finding):
+            return Resolution().add("endpoint", response)
+        if response.name:
+            return self._resolve_cluster_service(response, destination)
+        detail = f"{address} is outside the overlay"
+        return Resolution().add("endpoint", Finding("unknown", detail, "external"))
+
+    async def _resolve_name(
+        self, sources: Sequence[Workload], destination: Destination
+    ) -> Resolution:
+        text, own = (
+            destination.name.removesuffix("."),
+            _get_namespace(sources[0]) if sources else "",
+        )
+        pods = [e for e in self._workloads if "/" in e.name and e.name in (text, f"{own}/{text}")]
+        namespace, slash, name = text.partition("/")
+        if not slash:
+            found = _CLUSTER_NAME.fullmatch(text)
+            name, namespace = (found[1], found[2] or own) if found else ("", "")
+        query = ServiceRequest(namespace, name, "", destination.protocol, destination.port)
+        response: ServiceResponse | Finding = ServiceResponse({})
+        mesh_result = None if slash else await self._resolve_mesh_name(sources, destination)
+        # A pod queries the cluster's DNS first, and any other client the mesh's.
+        if namespace and not (slash and pods) and (own or mesh_result is None):
+            response = await self._query_cluster(sources, query)
+        if isinstance(response, ServiceResponse) and response.name:
+            return self._resolve_cluster_service(response, destination)
+        if pods:
+            targets = [Target(each, each.entry.addresses, destination.port) for each in pods]
+            return Resolution(targets).add("name", _NOT_A_NAME)
+        if mesh_result is not None:
+            return mesh_result
+        if isinstance(response, Finding):
+            return Resolution().add("name", response)
+        return Resolution().add("name", await self._report_unknown(sources, text, response.similar))
+
+    async def _resolve_mesh_name(
+        self, sources: Sequence[Workload], destination: Destination
+    ) -> Resolution | None:
+        name = strip_domain(destination.name, self._node.settings[DOMAIN])
+        if not (rows := await look_up_name(self._node, name, _build_scope(sources))):
+            return None
+        result = Resolution()
+        served = [ip_address(r["address"]) for r in rows if r["state"] == "ok" and r["address"]]
+        vips = [row["address"] for row in rows if row["kind"] == SERVICE]
+        keys = dict.fromkeys(key for vip in vips for key in match_services(self._services, vip))
+        for key in keys:
+            self._add_service(result, key, destination, {a.version for a in served} or {4, 6})
+        if served or keys:
+            answers = join_names(list(map(str, dict.fromkeys(served)))) or "a service"
+            result.add("name", Finding("ok", f"{name} resolves to {answers}"))
+        if keys:
+            return result
+        for workload in self._find_owners(served):
+            addresses = tuple(each for each in workload.entry.addresses if each in served)
+            result.targets.append(Target(workload, addresses, destination.port))
+        if served and not result.targets:
+            detail = f"{served[0]} is not the address of a container or host of the mesh"
+            result.add("endpoint", Finding("unknown", detail, "external"))
+        for row in (each for each in rows if each["state"] != "ok"):
+            owner = self._by_address.get(ip_address(row["address"])) if row["address"] else None
+            if row["state"] == "stopped" and not served:
+                detail = f"{name} belongs to a stopped container on {row['host']}"
+                result.add("name", Finding("failed", detail, "stopped", "Start the container."))
+            elif owner is not None and row["state"] == "out of reach":
+                result.add("name", report_unreachable(owner, "degraded" if served else "failed"))
+            elif owner is not None and owner.entry.health in ("starting", "unhealthy"):
+                result.add("endpoint", report_health(owner, "degraded"))
+            elif not served:
+                detail = f"the record of {name} on {row['host']} is {row['state']}"
+                result.add("name", Finding("failed", detail, "not-served", "See `meshnet status`."))
+        return result
+
+    async def _report_unknown(
+        self, sources: Sequence[Workload], text: str, similar: str
+    ) -> Finding:
+        suffix, scope = f".{self._node.settings[DOMAIN]}", _build_scope(sources)
+        name, known = text.removesuffix(suffix), set[str]()
+        async for workload in iter_cooperatively(self._workloads):
+            names, project = {workload.name, *workload.entry.names}, _get_project(workload)
+            known |= names | {f"{each}.{project}" for each in names if project and "." in name}
+        known |= {each.name for each in self._services.values()}
+        known |= {format_service_name(each) for each in self._services.values()}
+        async for batch in iter_cooperatively([] if similar else _split(sorted(known - {name}))):
+            similar = next(iter(get_close_matches(name, [similar, *batch], 1)), "")
+        if not similar and "." in name and not text.endswith(suffix) and ".svc" not in name:
+            detail = f"{name} is not a name of the mesh, so upstream DNS servers resolve it"
+            return Finding("unknown", detail, "external")
+        where = f" for the project {scope.project}" if scope.project else ""
+        remedy = "Check the name in `meshnet dns list`, and that its container is running."
+        if similar:
+            remedy = f"Did you mean {similar}?"
+        return Finding("failed", f"the name {name} does not exist{where}", "unknown-name", remedy)
+
+    def _add_service(
+        self, result: Resolution, key: str, destination: Destination, versions: set[int]
+    ) -> Resolution:
+        service, wanted = self._services[key], (destination.protocol == "udp", destination.port)
+        name, states = format_service_name(service), []
+        ports = [f"{port}/{'udp' if is_udp else 'tcp'}" for is_udp, port, _ in service.ports]
+        remedy = f"Start or repair a backend; see `meshnet service show {name}`."
+        if finding := _check_port(name, ports, destination):
+            return result.add("backends", finding)
+        for workload in self._workloads:
+            for member in (each for each in workload.entry.memberships if each.service == key):
+                port = next((p[2] for p in member.ports or service.ports if p[:2] == wanted), 0)
+                addresses = tuple(a for a in workload.entry.addresses if a.version in versions)
+                if not workload.is_reachable:
+                    states.append(report_unreachable(workload, "degraded"))
+                elif member.state != READY:
+                    detail = f"{workload} is {member.state} ({member.reason})".removesuffix(" ()")
+                    states.append(Finding("degraded", detail, member.state, remedy))
+                elif port or not destination.port:
+                    result.targets.append(Target(workload, addresses, port))
+        return result.add("backends", _count_backends(name, len(result.targets), remedy), *states)
+
+    def _resolve_cluster_service(
+        self, service: ServiceResponse, destination: Destination
+    ) -> Resolution:
+        answers = ", ".join(service.addresses) or service.external_name or "its pods"
+        result = Resolution().add("name", Finding("ok", f"{service.name} resolves to {answers}"))
+        if service.external_name:
+            detail = f"{service.external_name} is outside the cluster"
+            return result.add("endpoint", Finding("unknown", detail, "external"))
+        if service.addresses and (finding := _check_port(service.name, service.ports, destination)):
+            return result.add("backends", finding)
+        namespace, _, name = service.name.partition("/")
+        remedy = f"Check its selector and pods: `kubectl -n {namespace} describe service {name}`."
+        result.add("backends", _count_backends(service.name, len(service.backends), remedy))
+        for text in (*service.backends, *service.unready):
+            address = parse_address(text)
+            owner = self._by_address.get(address) if address else None
+            if text in service.unready:
+                detail = f"{owner or text} is not ready"
+                result.add("backends", Finding("degraded", detail, "unhealthy", remedy))
+            elif address and owner:
+                result.targets.append(Target(owner, (address,), service.backends[text]))
+            else:
+                detail = f"the backend {text} is outside the overlay"
+                result.add("endpoint", Finding("unknown", detail, "external"))
+        return result
+
+    async def _query_cluster(
+        self, sources: Sequence[Workload], query: ServiceRequest
+    ) -> ServiceResponse | Finding:
+        """Query the host of a pod. A mesh can span clusters, so a source's host is preferred."""
+        ours = self._node.mesh.name
+        pods = [each for each in sources if _get_namespace(each) and each.is_reachable]
+        pods = pods or [e for e in self._workloads if _get_namespace(e) and e.is_reachable]
+        if not pods:
+            return ServiceResponse({})
+        pod = min(pods, key=lambda each: each.peer != ours)
+        return await call_host(self._node, pod, query, ServiceResponse)
+
+
+def _check_port(name: str, ports: Sequence[str], destination: Destination) -> Finding | None:
+    port = f"{destination.port}/{destination.protocol}"
+    if not destination.port or port in ports:
+        return None
+    detail = f"the service {name} has no port {port}; its ports: {join_names(ports)}"
+    return Finding(
+        "failed", detail, "no-port", "Correct the client's port, or add it to the service."
+    )
+
+
+def _count_backends(name: str, ready: int, remedy: str) -> Finding:
+    if not ready:
+        return Finding("failed", f"the service {name} has no ready backend", "no-backend", remedy)
+    return Finding("ok", f"the service {name} has {ready} ready backend{'s' * (ready > 1)}")
+
+
+def _split(names: Sequence[str]) -> Iterable[Sequence[str]]:
+    """Yield batches whose comparison with a name takes about 1 ms."""
+    return (names[at : at + 20] for at in range(0, len(names), 20))
+
+
+def _select_host(workloads: list[Workload], host: str) -> list[Workload]:
+    return [each for each in workloads if host.lower() in ("", each.host.lower())]
+
+
+def _build_scope(sources: Sequence[Workload]) -> Scope:
+    if not sources:
+        return MESH_WIDE
+    return build_scope(_get_project(sources[0]), *(each.entry.network for each in sources))
+
+
+def _get_project(workload: Workload) -> str:
+    return (workload.entry.project or find_project(dict(workload.entry.labels))).lower()
+
+
+def _get_namespace(workload: Workload) -> str:
+    return workload.name.rpartition("/")[0] if POD_UID in dict(workload.entry.labels) else ""
+
+
+def _get_name(entry: Entry) -> str:
+    if POD_UID in (labels := dict(entry.labels)):
+        return f"{labels.get(POD_NAMESPACE)}/{labels.get(POD_NAME)}"
+    return next(iter(entry.names), entry.id.removeprefix(PORT_ID_PREFIX))

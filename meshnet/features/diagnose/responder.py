@@ -1,0 +1,103 @@
+"""The server side of the diagnose RPC."""
+
+from __future__ import annotations
+
+import asyncio
+from statistics import median
+
+from meshnet.aio.mesh import Mesh
+from meshnet.errors import DeliveryError, reason_of
+from meshnet.feature import Node
+from meshnet.features.attach import provide_ports
+from meshnet.features.diagnose import rpc
+from meshnet.features.diagnose.cluster import fetch_service
+from meshnet.features.diagnose.listeners import read_listeners
+from meshnet.features.endpoints import endpoints_of
+from meshnet.features.endpoints.host_entry import HOST_ID
+from meshnet.features.endpoints.status import ContainerStatus
+from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.kubernetes import provide_cluster
+from meshnet.features.policy import provide_policy
+from meshnet.features.policy.native.rpc import load_message, pack_message, read_message
+from meshnet.ids import PeerName
+
+# This many probes miss a loss of 10 % in 3 % of all runs, and fit in the prober's table.
+_PROBES = 50
+_PROBE_INTERVAL_S = 0.01
+_PROBE_TIMEOUT_S = 1.0
+_TROUBLES = ("bridge-filtered", "long-packets")
+
+
+async def serve_request(node: Node, payload: bytes) -> bytes:
+    """Return the response to an encoded request. Raises MeshError on failure."""
+    fields = load_message(payload)
+    request = read_message(rpc.InspectRequest, fields)
+    if request.method == "inspect":
+        return pack_message(await _inspect(node, request))
+    if request.method != "service":
+        raise DeliveryError("malformed message: its method is unknown")
+    if (cluster := node.shared(provide_cluster).running) is None:
+        raise DeliveryError("it does not run the Kubernetes add-on")
+    query = read_message(rpc.ServiceRequest, fields)
+    return pack_message(await fetch_service(cluster.request, query))
+
+
+async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
+    if max(len(request.ids), len(request.peers)) > rpc.MAX_SOURCES + rpc.MAX_TARGETS:
+        raise DeliveryError("malformed message: it names too many endpoints or peers")
+    mesh = node.mesh
+    peers = [p for p in mesh.nicknames() if str(p) in request.peers and p != mesh.name]
+    paths = await asyncio.gather(*(_measure_path(mesh, peer) for peer in peers))
+    states = {id_: await _inspect_endpoint(node, id_) for id_ in request.ids}
+    return rpc.HostState(
+        mesh.config.mtu,
+        {id_: state for id_, state in states.items() if state is not None},
+        dict(zip(map(str, peers), paths, strict=True)),
+        tuple(
+            rpc.HostTrouble(each.id, each.text, f"{each.advice} {each.command}".strip())
+            for each in mesh.troubles.current()
+            if each.id in _TROUBLES
+        ),
+        node.shared(provide_policy).running is not None,
+    )
+
+
+async def _measure_path(mesh: Mesh, peer: PeerName) -> rpc.PathState:
+    """Probe a peer, because the periodic probes take minutes to measure a loss rate."""
+
+    async def probe(number: int) -> float | None:
+        await asyncio.sleep(number * _PROBE_INTERVAL_S)
+        return await mesh.ping(peer, timeout_s=_PROBE_TIMEOUT_S)
+
+    rtts_s = [
+        each for each in await asyncio.gather(*map(probe, range(_PROBES))) if each is not None
+    ]
+    explanation = mesh.explain(peer)
+    causes = {str(each["cause"]): each["text"] for each in explanation["causes"]}
+    has_route, rtt_ms = explanation["route"] is not None, median(rtts_s or [0.0]) * 1e3
+    return rpc.PathState(_PROBES, _PROBES - len(rtts_s), causes, has_route, rtt_ms)
+
+
+async def _inspect_endpoint(node: Node, id_: str) -> rpc.EndpointState | None:
+    endpoints, ports = node.shared(endpoints_of).running, node.shared(provide_ports).running
+    if id_ != HOST_ID and (endpoints is None or endpoints.get(id_) is None):
+        return None
+    status = (endpoints and endpoints.get_status(id_)) or ContainerStatus()
+    names = ports.find_names(id_.removeprefix(PORT_ID_PREFIX)) if ports else []
+    mtu = ports.attached[names[0]].link.mtu if ports and names else 0
+    process = "self" if id_ == HOST_ID else ""
+    if ports and names:
+        attachment = ports.attached[names[0]].attachment
+        run = ports.run_states.get(attachment.id)
+        process = (
+            str(run.pid) if run and run.pid else attachment.target * attachment.target.isdecimal()
+        )
+    listeners, error = None, "the node does not know its process"
+    if process:
+        addresses = [each.ip for each in status.interfaces]
+        try:
+            listeners, error = await asyncio.to_thread(read_listeners, process, addresses), ""
+        except OSError as failure:
+            error = reason_of(failure)
+    subnets = tuple(map(str, status.interfaces))
+    return rpc.EndpointState(status.stopping or "", status.is_up, subnets, mtu, listeners, error)

@@ -1,0 +1,76 @@
+"""The decisions of `meshnet diagnose`."""
+
+from ipaddress import ip_address
+
+import pytest
+
+from meshnet.features.diagnose import checks
+from meshnet.features.diagnose.model import (
+    Finding,
+    Target,
+    Workload,
+    build_report,
+    parse_destination,
+)
+from meshnet.features.diagnose.rpc import EndpointState, HostState, PathState
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.view.facts import Listener
+from meshnet.ids import PeerName
+
+
+def build_workload(name, number):
+    entry = Entry(name, "container", addresses=(ip_address(f"10.32.0.{number}"),))
+    return Workload(name, PeerName.parse(f"{number:02x}" * 16), f"host{number}", entry)
+
+
+WEB, DB = build_workload("web", 1), build_workload("db", 2)
+
+
+def diagnose(bound="0.0.0.0", port=5432, lost=0, causes=(), mtu=1376, db_host=None):
+    path = PathState(50, lost, dict.fromkeys(causes, "text"))
+    state = EndpointState(listeners=(Listener("tcp", bound, 5432),))
+    hosts = {
+        WEB.peer: HostState(1376, {"web": EndpointState()}, {str(DB.peer): path}),
+        DB.peer: db_host or HostState(mtu, {"db": state}, {}),
+    }
+    evidence = checks.Evidence([WEB], [Target(DB, DB.entry.addresses, port)], hosts)
+    findings = {check: [Finding("ok", "")] for check in ("name", "policy", "backends")} | {
+        "endpoint": checks.check_endpoints(evidence),
+        "path": checks.check_paths(evidence),
+        "mtu": checks.check_mtu(evidence),
+        "listener": checks.check_listeners(evidence, "tcp"),
+    }
+    report = build_report("web", "db", findings)
+    cause = next((c["cause"] for c in report["checks"] if c["check"] == report["first"]), "")
+    return report["verdict"], report["first"], cause
+
+
+@pytest.mark.parametrize(
+    ("fault", "expected"),
+    [
+        ({}, ("ok", "", "")),
+        ({"bound": "::"}, ("ok", "", "")),
+        ({"bound": "::ffff:127.0.0.1"}, ("failed", "listener", "loopback-only")),
+        ({"bound": "fd00::2"}, ("failed", "listener", "wrong-family")),
+        ({"bound": "172.17.0.2"}, ("failed", "listener", "wrong-address")),
+        ({"port": 5433, "lost": 10}, ("failed", "listener", "no-listener")),
+        ({"port": 0}, ("incomplete", "listener", "no-port-given")),
+        ({"lost": 10}, ("degraded", "path", "loss")),
+        ({"lost": 50, "port": 5433}, ("failed", "path", "unreachable")),
+        ({"lost": 50, "causes": ["no_udp_answer"]}, ("failed", "path", "no-frames")),
+        ({"causes": ["relayed"]}, ("degraded", "path", "relayed")),
+        ({"mtu": 1280}, ("degraded", "mtu", "mtu-differs")),
+        ({"db_host": Finding("unknown", "", "old")}, ("incomplete", "endpoint", "old")),
+    ],
+)
+def test_the_first_of_the_most_severe_findings_decides(fault, expected):
+    assert diagnose(**fault) == expected
+
+
+def test_destination_syntax():
+    assert parse_destination("dns:53/udp") == ("dns", "udp", 53)
+    assert parse_destination("[fd00::7]:80") == ("[fd00::7]", "tcp", 80)
+    assert parse_destination("fd00::7:80") == ("fd00::7:80", "tcp", 0)
+    for text in ("db:", ":80", "db:0", "db:1-2", "db:80/sctp", "a:b:80"):
+        with pytest.raises(ValueError, match="invalid destination"):
+            parse_destination(text)
