@@ -45,6 +45,7 @@ const panel = new DetailsPanel(new SeriesCache(() => live.at, draw));
 const graph = new GraphView(element("graph"), {
   select: (id) => select(id),
   getRelatedIds,
+  onToggle: (id) => actions.toggleGroup(id),
   hover(id, event) {
     if (id && event.pointerType !== "touch") showTooltip(state.mesh, id, event);
     else hideTooltip();
@@ -94,7 +95,7 @@ function draw() {
   if (view === "list") {
     list.draw(state);
   } else {
-    const model = groupMesh(mesh, options.by);
+    const model = groupMesh(mesh, options);
     graph.show({ model, network: mesh.network, isLive, foundIds: found?.ids, selected: options.on });
   }
   writeOptions(options);
@@ -131,6 +132,7 @@ function setQuery(query) {
   actions.find(query);
 }
 
+const toggle = (items, item) => (items.includes(item) ? items.filter((each) => each !== item) : [...items, item]);
 const viewElement = () => element(state.view === GRAPH_VIEW ? "graph" : "list");
 
 const actions = {
@@ -176,6 +178,11 @@ const actions = {
     if (movesFocus) document.querySelector(`[data-choice=${choice}][aria-checked=true]`).focus();
   },
   nextGrouping: () => actions.cycleOption(getSecondaryOption(state.view), 1),
+
+  toggleGroup(id) {
+    options.collapsed = toggle(options.collapsed, id);
+    draw();
+  },
 
   find(query) {
     options.find = query.trim();

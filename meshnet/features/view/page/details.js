@@ -31,7 +31,7 @@ export class DetailsRenderer {
     const trouble = mesh.troubles.get(parseTroubleId(id));
     if (trouble) return { kind: "Trouble", name: trouble.mark, body: "" };
 
-    const model = groupMesh(mesh, getGrouping(id));
+    const model = groupMesh(mesh, { by: getGrouping(id) });
     if (model.groups.has(id)) return this.#renderGroup(model, model.groups.get(id));
     const ends = parseTrafficId(id);
     return ends?.every((end) => model.groups.has(end)) ? this.#renderTraffic(model, id, ends) : null;

@@ -28,6 +28,29 @@ export function formatShortRate(rate) {
   return `${digits}\u2009${prefix || "b"}`;
 }
 
+/** Format bytes with a binary prefix, as Docker and Kubernetes do, such as "1.5 GiB". */
+export function formatBytes(bytes) {
+  if (bytes == null) return PLACEHOLDER;
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const power = Math.min(units.length - 1, Math.floor(Math.log2(Math.max(1, bytes) * 1.024) / 10));
+  const value = bytes / 1024 ** power;
+  return `${Number(value.toFixed(value < 9.95 ? 1 : 0))} ${units[power]}`;
+}
+
+/** Format cores as a percentage of one core, as `docker stats` and top do. */
+export function formatCores(cores) {
+  if (cores == null) return PLACEHOLDER;
+  return `${Number((cores * 100).toFixed(cores < 0.0995 ? 1 : 0))} %`;
+}
+
+export const formatLoad = (load) => (load == null ? PLACEHOLDER : load.toFixed(2));
+
+/** Format a protocol and port as "tcp/5432", or as "icmp" for a protocol without ports. */
+export function formatPort({ proto, port }) {
+  if (port > 0) return `${proto}/${port}`;
+  return /^\d+$/.test(proto) ? `protocol ${proto}` : proto;
+}
+
 export const formatNumber = new Intl.NumberFormat("en").format;
 
 export function pluralise(count, one, more = `${one}s`) {

@@ -1,37 +1,48 @@
-// Client-side ids for services, images, inter-group traffic and troubles, which have none from the server. Names may
-// contain any character, so the parsers never split on a separator.
+// Client-side ids for groups, inter-group traffic and troubles, which have none from the server. Names may contain any
+// character, so the parsers never split on a separator.
+
+import { FIXED_DIMENSIONS, getLabelKey, labelDimension } from "./dimensions.js";
 
 /** The id of the block for endpoints whose host is unknown. */
 export const NO_HOST = "host:";
 
-export const groupId = (by, name) => `${by}:${name}`;
+export function groupId(by, name) {
+  const key = getLabelKey(by);
+  return key === null ? `${by}:${name}` : `label:${JSON.stringify([key, name])}`;
+}
+
 export const trafficId = (from, to) => `traffic:${JSON.stringify([from, to])}`;
 export const troubleId = (trouble) => `trouble:${trouble.id}`;
+/** Return the id of the group for a name or address that only failures refer to. */
+export const ghostId = (target) => `target:${target}`;
 
 function after(prefix, id) {
   return id.startsWith(prefix) ? id.slice(prefix.length) : null;
 }
 
-/** Parse a service or image id into {by, name}, or return null. */
-export function parseGroupId(id) {
-  for (const by of ["service", "image"]) {
-    const name = after(`${by}:`, id);
-    if (name !== null) return { by, name };
-  }
-  return null;
-}
-
-/** Parse a traffic id into [from, to], or return null. The id may be arbitrary text from the URL. */
-export function parseTrafficId(id) {
+/** Parse the JSON pair of strings that follows `prefix`, or return null. The id may be arbitrary text from the URL. */
+function parsePair(prefix, id) {
+  if (!id.startsWith(prefix)) return null;
   try {
-    const [from, to] = JSON.parse(after("traffic:", id));
-    return typeof from === "string" && typeof to === "string" ? [from, to] : null;
+    const [first, second] = JSON.parse(after(prefix, id));
+    return typeof first === "string" && typeof second === "string" ? [first, second] : null;
   } catch {
     return null;
   }
 }
 
+/** Parse the result of `groupId` into {by, name}, or return null. */
+export function parseGroupId(id) {
+  const label = parsePair("label:", id);
+  if (label) return label[0] ? { by: labelDimension(label[0]), name: label[1] } : null;
+  const by = FIXED_DIMENSIONS.find((each) => id.startsWith(`${each}:`));
+  return by ? { by, name: after(`${by}:`, id) } : null;
+}
+
+/** Parse a traffic id into [from, to], or return null. */
+export const parseTrafficId = (id) => parsePair("traffic:", id);
 export const parseTroubleId = (id) => after("trouble:", id);
+export const parseGhostId = (id) => after("target:", id);
 
 /** Return the grouping in which the given group or inter-group traffic is visible. */
 export function getGrouping(id) {

@@ -1,15 +1,29 @@
 // The client-side model of the mesh at one time: the server's data and totals derived from it.
 
-import { NO_HOST, parseGroupId } from "./ids.js";
+import { getNoun } from "./dimensions.js";
+import { NO_HOST, parseGhostId, parseGroupId } from "./ids.js";
+import { getWorseLevel } from "./severity.js";
 
 // The collection for each JSON key.
-const KINDS = { hosts: "hosts", things: "endpoints", links: "links", flows: "flows", troubles: "troubles" };
+const KINDS = {
+  hosts: "hosts",
+  things: "endpoints",
+  links: "links",
+  flows: "flows",
+  services: "services",
+  failures: "failures",
+  troubles: "troubles",
+};
 const NOTHING_OMITTED = { hosts: 0, things: 0, flows: 0, rate: 0 };
 
 export const LOSS_THRESHOLD = 0.02;
+/** The fraction of throttled CFS periods from which a container counts as being at its CPU limit. */
+export const THROTTLING_THRESHOLD = 0.25;
 
 /** Return true unless the endpoint is a host's own address or an unregistered address. */
 export const isContainer = (endpoint) => endpoint.kind === "container" || endpoint.kind === "process";
+
+export const isReady = (backend) => backend.state === "ready";
 
 export const byRateDescending = (one, other) => other.rate - one.rate;
 
@@ -18,15 +32,20 @@ export class Mesh {
   endpoints = new Map();
   links = new Map();
   flows = new Map();
+  services = new Map();
+  failures = new Map();
   troubles = new Map();
   omitted = NOTHING_OMITTED;
   /** Incremented on every change, to invalidate derived caches. */
   version = 0;
   #linksByEnds = new Map();
+  /** {cpu, memory, pressure} by the id of an endpoint or host. */
+  #usage = new Map();
 
   constructor(snapshot) {
     this.network = snapshot.network;
     this.self = snapshot.self;
+    this.window = snapshot.window;
     const everything = Object.fromEntries(Object.keys(KINDS).map((key) => [key, { put: snapshot[key] }]));
     this.apply({ ...snapshot, ...everything });
   }
@@ -40,23 +59,54 @@ export class Mesh {
     this.history = delta.history ?? this.history;
     this.omitted = delta.left_out ?? this.omitted;
     for (const [key, kind] of Object.entries(KINDS)) {
-      for (const id of delta[key]?.gone ?? []) this[kind].delete(id);
+      for (const id of delta[key]?.gone ?? []) {
+        this[kind].delete(id);
+        this.#usage.delete(id);
+      }
       for (const item of delta[key]?.put ?? []) this.#put(kind, item);
     }
-    const rates = delta.rates ?? [];
-    for (let index = 0; index < rates.length; index += 3) {
-      const flow = this.flows.get(rates[index]);
-      if (flow) flow.rate = rates[index + 1] + rates[index + 2];
-    }
+    this.#applyMeasurements(delta);
     if (delta.links) this.#indexLinks();
-    this.#assignLevels();
     this.#computeTotals();
+    if (delta.things || delta.hosts) this.#qualifyNames();
+    this.#assignLevels();
   }
 
   #put(kind, item) {
-    if (kind === "flows") this.flows.set(item.n, { ...item, rate: this.flows.get(item.n)?.rate ?? 0 });
-    else if (kind === "hosts") this.hosts.set(item.id, { ...item, reportedRate: item.rate });
-    else this[kind].set(item.id, item);
+    if (kind === "flows") {
+      const { current = 0, mean = 0, idleSince = 0 } = this.flows.get(item.n) ?? {};
+      const ports = { port: item.service_port || item.port, backendPort: item.port };
+      this.flows.set(item.n, { ...item, ...ports, current, mean, idleSince });
+    } else if (kind === "hosts") {
+      this.hosts.set(item.id, { ...item, reportedRate: item.rate });
+    } else {
+      this[kind].set(item.id, item);
+    }
+  }
+
+  #applyMeasurements({ rates = [], means = [], usage = {} }) {
+    for (let index = 0; index < rates.length; index += 3) {
+      const flow = this.flows.get(rates[index]);
+      if (flow) flow.current = rates[index + 1] + rates[index + 2];
+    }
+    for (let index = 0; index < means.length; index += 3) {
+      const flow = this.flows.get(means[index]);
+      if (flow) [flow.mean, flow.idleSince] = [means[index + 1], means[index + 2]];
+    }
+    for (const [id, values] of Object.entries(usage)) {
+      if (values) this.#usage.set(id, { cpu: values[0], memory: values[1], pressure: values[2] });
+      else this.#usage.delete(id);
+    }
+  }
+
+  /** Set each endpoint's `fullName`, which includes its host if another endpoint has the same name. */
+  #qualifyNames() {
+    const counts = new Map();
+    for (const { name } of this.endpoints.values()) counts.set(name, (counts.get(name) ?? 0) + 1);
+    for (const endpoint of this.endpoints.values()) {
+      const { name, hostItem } = endpoint;
+      endpoint.fullName = counts.get(name) > 1 && hostItem ? `${name} on ${hostItem.name}` : name;
+    }
   }
 
   #indexLinks() {
@@ -75,7 +125,19 @@ export class Mesh {
       const leftCleanly = host.left && !troubled.has(host.id);
       host.level = host.state === "up" || leftCleanly ? "" : "bad";
     }
-    for (const endpoint of this.endpoints.values()) endpoint.level = endpoint.state === "up" ? "" : "bad";
+    const levelsBySubject = new Map();
+    for (const { about, level } of this.troubles.values()) {
+      levelsBySubject.set(about[0], getWorseLevel(levelsBySubject.get(about[0]) ?? "", level));
+    }
+    for (const endpoint of this.endpoints.values()) {
+      [endpoint.level, endpoint.status] = assessEndpoint(endpoint, levelsBySubject.get(endpoint.id));
+    }
+    for (const service of this.services.values()) {
+      const hasBackend = service.backends.some(isReady);
+      service.status = hasBackend ? "" : "no backend";
+      service.level = levelsBySubject.get(service.id) ?? (hasBackend ? "" : "warn");
+    }
+    for (const failure of this.failures.values()) failure.level = failure.active ? "bad" : "warn";
     for (const link of this.links.values()) link.level = getLinkLevel(link, troubled.has(link.id));
   }
 
@@ -83,6 +145,8 @@ export class Mesh {
     for (const host of this.hosts.values()) {
       host.endpoints = [];
       host.rate = 0;
+      host.mean = 0;
+      host.usage = this.#usage.get(host.id);
       if (host.drawn !== false) host.count = 0;
     }
     for (const link of this.links.values()) link.rate = 0;
@@ -90,6 +154,8 @@ export class Mesh {
     this.containers = this.omitted.things;
     for (const endpoint of this.endpoints.values()) {
       endpoint.rate = 0;
+      endpoint.mean = 0;
+      endpoint.usage = this.#usage.get(endpoint.id);
       endpoint.flowCount = 0;
       endpoint.hostItem = this.hosts.get(endpoint.host);
       endpoint.hostItem?.endpoints.push(endpoint);
@@ -99,11 +165,14 @@ export class Mesh {
     }
 
     this.total = this.omitted.rate;
-    /** The active flows between known endpoints, busiest first. */
+    /** The flows of the window between known endpoints, busiest first. */
     this.traffic = [];
     for (const flow of this.flows.values()) {
       flow.client = this.endpoints.get(flow.from);
       flow.server = this.endpoints.get(flow.to);
+      flow.isIdle = flow.current === 0;
+      // A mean below 1 bit/s must not make the flow disappear before the window ends.
+      flow.rate = flow.current || Math.max(flow.mean, flow.idleSince > 0 ? 1 : 0);
       if (flow.client && flow.server && flow.rate > 0) this.#addFlow(flow);
     }
     this.traffic.sort(byRateDescending);
@@ -113,11 +182,11 @@ export class Mesh {
 
   /** Add a flow to each total once, even if both of its ends belong to that total. */
   #addFlow(flow) {
-    const { client, server, rate } = flow;
+    const { client, server, current: rate } = flow;
     this.traffic.push(flow);
     this.total += rate;
-    addTo(client, server, rate);
-    addTo(client.hostItem, server.hostItem, rate);
+    addTo(client, server, flow);
+    addTo(client.hostItem, server.hostItem, flow);
     client.flowCount++;
     if (server !== client) server.flowCount++;
     const link = this.linkBetween(client.host, server.host);
@@ -133,26 +202,47 @@ export class Mesh {
   }
 
   has(id) {
-    return this.hosts.has(id) || this.endpoints.has(id) || this.links.has(id);
+    return [this.hosts, this.endpoints, this.links, this.services, this.failures].some((items) => items.has(id));
   }
 
   /** Return a display name for any id, including one that is not in the mesh. */
   name(id) {
-    const named = this.hosts.get(id) ?? this.endpoints.get(id);
-    if (named) return named.name;
+    const name = this.hosts.get(id)?.name ?? this.endpoints.get(id)?.fullName ?? this.services.get(id)?.group;
+    if (name !== undefined) return name;
+    const failure = this.failures.get(id);
+    if (failure) return `${this.name(failure.from)} → ${this.nameTarget(failure)}`;
     const link = this.links.get(id);
     if (link) return `${this.name(link.a)} – ${this.name(link.b)}`;
-    const group = parseGroupId(id);
-    if (group) return group.name || `no ${group.by}`;
     if (id === NO_HOST || !id) return "unknown";
+    const group = parseGroupId(id);
+    if (group) return group.name || `no ${getNoun(group.by)}`;
     // Abbreviate a peer name as the CLI does.
-    return /^[0-9a-f]{32}$/.test(id) ? id.slice(0, 8) : id;
+    return /^[0-9a-f]{32}$/.test(id) ? id.slice(0, 8) : (parseGhostId(id) ?? id);
+  }
+
+  /** Return the name of the endpoint or service that a failure refers to, or else the address or name it used. */
+  nameTarget({ to, target }) {
+    return this.has(to) ? this.name(to) : target;
   }
 }
 
-function addTo(one, other, rate) {
-  if (one) one.rate += rate;
-  if (other && other !== one) other.rate += rate;
+function addTo(one, other, { current, mean }) {
+  for (const item of one === other ? [one] : [one, other]) {
+    if (!item) continue;
+    item.rate += current;
+    item.mean += mean;
+  }
+}
+
+/** Return an endpoint's [level, status]. `troubleLevel` is that of the worst trouble whose subject it is, if any. */
+export function assessEndpoint({ state, health, hostItem, usage, restarts }, troubleLevel) {
+  if (state === "stopped") return ["bad", "stopped"];
+  if (hostItem?.state === "gone") return hostItem.level ? ["bad", "host down"] : ["", "host left"];
+  if (state !== "up") return ["bad", state];
+  if (health === "unhealthy") return ["bad", health];
+  if (usage?.pressure >= THROTTLING_THRESHOLD) return ["warn", "CPU limit"];
+  if (troubleLevel && restarts > 0) return ["warn", "restarting"];
+  return ["", health === "starting" ? health : ""];
 }
 
 function getLinkLevel(link, isTroubled) {

@@ -1,29 +1,57 @@
 // The user's view options, mirrored in the URL fragment so that a view can be shared.
 
+import { isDimension } from "./dimensions.js";
+import { METRICS } from "./heat.js";
+import { parseGroupId } from "./ids.js";
+
 export const GRAPH_VIEW = "picture";
 /** The enumerated options, with a label for each URL value. */
 export const CHOICES = {
   view: { [GRAPH_VIEW]: "Graph", list: "List" },
   by: { host: "by host", service: "by service", image: "by image" },
   rows: { things: "Containers", hosts: "Hosts", links: "Connections" },
+  window: { 15: "15 s", 60: "1 min", 300: "5 min", 900: "15 min" },
 };
 
-// If `view` is unset, the page chooses one by screen width and mesh size.
-const DEFAULTS = { view: "", by: "host", rows: "things", on: "", find: "" };
+// If `view` is unset, the page chooses one by screen width and mesh size. An array is a repeatable option.
+const DEFAULTS = {
+  view: "",
+  by: "host",
+  rows: "things",
+  window: "60",
+  colour: "",
+  system: "",
+  only: [],
+  collapsed: [],
+  on: "",
+  find: "",
+};
 
-/** Parse {view, by, rows, on, find} from the URL. `on` is the selected id, and `find` the search query. */
+const VALIDATORS = new Map([
+  ["by", isDimension],
+  ["colour", (value) => METRICS.has(value)],
+  ["system", (value) => value === "hide"],
+  ["only", (value) => parseGroupId(value) !== null],
+]);
+
+function isValid(name, value) {
+  if (VALIDATORS.has(name)) return VALIDATORS.get(name)(value);
+  return Object.hasOwn(CHOICES, name) ? Object.hasOwn(CHOICES[name], value) : Object.hasOwn(DEFAULTS, name);
+}
+
+/** Parse the options from the URL. `on` is the selected id, `find` the search query, and `only` the filter. */
 export function readOptions() {
-  const entries = new URLSearchParams(location.hash.slice(1));
   const options = { ...DEFAULTS };
-  for (const [name, value] of entries) {
-    const isValid = Object.hasOwn(CHOICES, name) ? Object.hasOwn(CHOICES[name], value) : Object.hasOwn(DEFAULTS, name);
-    if (isValid) options[name] = value;
+  for (const [name, value] of new URLSearchParams(location.hash.slice(1))) {
+    if (!isValid(name, value)) continue;
+    options[name] = Array.isArray(DEFAULTS[name]) ? [...new Set([...options[name], value])] : value;
   }
   return options;
 }
 
 export function writeOptions(options) {
-  const changed = Object.entries(options).filter(([name, value]) => value !== DEFAULTS[name]);
+  const entries = Object.entries(options).flatMap(([name, value]) => [value].flat().map((each) => [name, each]));
+  const changed = entries.filter(([name, value]) => value !== DEFAULTS[name]);
   const hash = changed.length > 0 ? `#${new URLSearchParams(changed)}` : "";
   if (hash !== location.hash) history.replaceState(null, "", location.pathname + location.search + hash);
 }

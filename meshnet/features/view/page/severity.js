@@ -16,6 +16,10 @@ export function bySeverity(one, other) {
   return SEVERITY_ORDER.indexOf(one.level) - SEVERITY_ORDER.indexOf(other.level);
 }
 
+export function getWorseLevel(one, other) {
+  return SEVERITY_ORDER.indexOf(one) <= SEVERITY_ORDER.indexOf(other) ? one : other;
+}
+
 /** Render the icon for a severity level, or nothing for a healthy item. */
 export function icon(level, size = 13) {
   if (!Object.hasOwn(ICONS, level)) return "";

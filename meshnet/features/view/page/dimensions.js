@@ -1,0 +1,38 @@
+// The dimensions by which endpoints are grouped and filtered: six fixed ones, and "label:KEY" for each label.
+
+const LABEL = "label:";
+
+const qualifyWorkload = ({ namespace, workload }) => (workload && namespace ? `${namespace}/${workload}` : workload);
+
+const FIXED = new Map([
+  ["host", { title: "Host", getValue: (endpoint) => endpoint.hostItem?.name }],
+  ["service", { title: "Service", getValue: (endpoint) => endpoint.service }],
+  ["image", { title: "Image", getValue: (endpoint) => endpoint.image }],
+  ["project", { title: "Project", getValue: (endpoint) => endpoint.project }],
+  ["namespace", { title: "Namespace", getValue: (endpoint) => endpoint.namespace }],
+  ["workload", { title: "Workload", getValue: qualifyWorkload }],
+]);
+
+export const FIXED_DIMENSIONS = [...FIXED.keys()];
+
+export const labelDimension = (key) => LABEL + key;
+
+/** Return the key of a label's dimension, or null for a fixed dimension. */
+export const getLabelKey = (by) => (by.startsWith(LABEL) ? by.slice(LABEL.length) : null);
+
+export const isDimension = (by) => FIXED.has(by) || Boolean(getLabelKey(by));
+
+export const getTitle = (by) => FIXED.get(by)?.title ?? getLabelKey(by);
+
+/** Return the dimension's name for use within a sentence. */
+export const getNoun = (by) => getLabelKey(by) ?? by;
+
+/** Return an item's own label. A key such as "constructor" must not match an inherited property. */
+export const getLabel = (item, key) => (item && Object.hasOwn(item.labels, key) ? item.labels[key] : undefined);
+
+/** Return an endpoint's value in a dimension, or "". An endpoint inherits the labels of its host. */
+export function getValue(endpoint, by) {
+  if (FIXED.has(by)) return FIXED.get(by).getValue(endpoint) ?? "";
+  const key = getLabelKey(by);
+  return getLabel(endpoint, key) ?? getLabel(endpoint.hostItem, key) ?? "";
+}

@@ -1,0 +1,29 @@
+// Text for failed connections and DNS look-ups.
+
+import { formatPort, pluralise } from "./format.js";
+
+const OUTCOMES = new Map([
+  ["no-backend", "no backend"],
+  ["lookup", "lookup failed"],
+]);
+
+export const formatOutcome = ({ outcome }) => OUTCOMES.get(outcome) ?? outcome;
+
+/** Return a failure's short description, such as "refused tcp/6380" or "lookup failed: NXDOMAIN". */
+export function describeFailure(failure) {
+  if (failure.outcome === "lookup") return [formatOutcome(failure), failure.detail].filter(Boolean).join(": ");
+  return `${formatOutcome(failure)} ${formatPort(failure)}`.trim();
+}
+
+/** Return one description for several failures between the same ends. Active ones take precedence. */
+export function summariseFailures(failures) {
+  const active = failures.filter((failure) => failure.active);
+  const relevant = active.length > 0 ? active : failures;
+  const texts = [...new Set(relevant.map(describeFailure))];
+  if (texts.length === 1) return texts[0];
+  const outcomes = [...new Set(relevant.map(formatOutcome))].join(", ");
+  const ports = [...new Set(relevant.filter((failure) => failure.outcome !== "lookup").map(formatPort))];
+  return `${outcomes} ${ports.length > 1 ? pluralise(ports.length, "port") : ports.join("")}`.trim();
+}
+
+export const byActiveThenRecent = (one, other) => other.active - one.active || other.last - one.last;
