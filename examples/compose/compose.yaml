@@ -27,7 +27,9 @@ services:
     # A qualified name never means another project's container, even before this one's has started.
     environment:
       DB_HOST: db.${COMPOSE_PROJECT_NAME:?export it for podman-compose}.mesh.internal
+      DB_PORT: "6379"
       CACHE_HOST: cache.${COMPOSE_PROJECT_NAME}.mesh.internal
+      CACHE_PORT: "11211"
     deploy:
       replicas: 2
     # This label declares the service `web`: one virtual IP for the replicas of all hosts.
@@ -37,6 +39,7 @@ services:
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:8000/health"]
       interval: 2s
+      timeout: 5s # With the default of 30s, a hung replica would receive connections for a minute.
       retries: 2
 
   # Only the host that is started with `--profile data` runs these two.

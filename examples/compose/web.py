@@ -8,7 +8,8 @@ import sys
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-DATABASE, CACHE = (os.environ["DB_HOST"], 6379), (os.environ["CACHE_HOST"], 11211)
+DATABASE = os.environ["DB_HOST"], int(os.environ["DB_PORT"])
+CACHE = os.environ["CACHE_HOST"], int(os.environ["CACHE_PORT"])
 
 
 def call(server: tuple[str, int], request: str) -> str:

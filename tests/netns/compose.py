@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import os
@@ -9,13 +10,19 @@ import re
 import shutil
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
-from meshnet.cli.lab.hosts import terminate
+from meshnet.cli.lab.hosts import Underlay, terminate
 from netns import engines
+from netns.docker_cluster import map_concurrently
 from netns.engines import BUSYBOX, RuntimeHost
+from netns.test_netns_install import COMMAND
 from netns.tools import in_namespace, wait_until
 from support.engines import find_unpacked
 from support.tree import ROOT
+
+ADDRESSES = [Underlay.ipv4(number) for number in (1, 2, 3)]
+REPLICAS = 6
 
 _TREE = find_unpacked("compose")
 _COMPOSE = find_unpacked(
@@ -83,6 +90,25 @@ class ComposeHost(RuntimeHost):
         variables = f"PORT={port}" + f" COMPOSE_PROJECT_NAME={project}" * bool(project)
         return self.check_output(f"set -e; cd {self._project}; export {variables}\n{script}")
 
+    @contextlib.contextmanager
+    def edit_compose_file(self, old, new):
+        """Replace text in this host's compose.yaml for the duration of the block."""
+        path = self._project / "compose.yaml"
+        original = path.read_text()
+        assert original.count(old) == 1, old
+        path.write_text(original.replace(old, new))
+        try:
+            yield
+        finally:
+            path.write_text(original)
+
+    def get_api_path(self):
+        """Return the path of the node's socket for processes outside the host's mount namespace."""
+        return f"/proc/{self._holder.pid}/root/run/meshnet/meshnet.sock"
+
+    def inspect(self, container, field):
+        return self.check_output(f"docker inspect -f '{{{{{field}}}}}' {container}").strip()
+
     def shut_down(self):
         """Stop dockerd and the node, and delete the state that a reboot would lose."""
         terminate([self._daemons.pop("dockerd")], timeout_s=60)
@@ -108,9 +134,9 @@ def read_guide_commands(heading):
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
 
-def visit(namespace, address, port=8080):
+def visit(namespace, address, port=8080, timeout_s=60):
     """Request the shop's page, and return the response's JSON. Raises OSError on any failure."""
-    connection = http.client.HTTPConnection(address, port, timeout=60)
+    connection = http.client.HTTPConnection(address, port, timeout=timeout_s)
     try:
         in_namespace(namespace, connection.connect)
         connection.request("GET", "/")
@@ -144,3 +170,88 @@ class Visitor(threading.Thread):
     def close(self):
         self._stopping.set()
         self.join()
+
+
+def deploy_shop(site, command_prefix=""):
+    """Start the example on the first three hosts of ``site``; the fourth is the visitors' machine.
+
+    ``command_prefix`` precedes `meshnet install`, and may select another release.
+    """
+    *networks, client = site.underlay.hosts
+    hosts = [
+        site.enter_context(contextlib.closing(ComposeHost(each, f"{site.directory}/{number}")))
+        for number, each in enumerate(networks, 1)
+    ]
+    (password := site.directory / "password").write_text("a password for the shop\n")
+    for number, host in enumerate(hosts, 1):
+        options = f"--docker --password-file {password} --nickname host-{number}"
+        peer = ADDRESSES[0] if number > 1 else ""
+        host.check_output(f"{command_prefix} {COMMAND} install {options} {peer}")
+    map_concurrently(_start_docker, hosts)
+    hosts[0].compose("--profile data up -d")
+    map_concurrently(lambda host: host.compose("up -d"), hosts[1:])
+    return SimpleNamespace(hosts=hosts, client=client, underlay=site.underlay)
+
+
+def _start_docker(host):
+    host.start("dockerd")
+    host.import_images()
+    host.check_output("meshnet docker network")
+
+
+def wait_until_serving(shop):
+    """Wait until every proxy has served responses from the replicas of all hosts."""
+    replicas = list_replicas(shop)
+    wait_for_backends(shop, replicas)
+    for address in ADDRESSES:
+        wait_for_replicas(shop, address, replicas)
+
+
+def try_visit(shop, address, port=8080):
+    with contextlib.suppress(OSError):
+        return visit(shop.client, address, port)
+    return None
+
+
+def wait_for_replicas(shop, address, expected):
+    """Wait until a proxy has served responses from all the expected replicas."""
+    seen = set()
+
+    def has_seen_all():
+        seen.add((try_visit(shop, address) or {}).get("replica"))
+        return seen >= set(expected)
+
+    wait_until(has_seen_all, 120, f"responses from {expected}")
+
+
+def list_replicas(shop):
+    return [each for host in shop.hosts for each in host.list_containers("web")]
+
+
+def get_vip(host, project):
+    """Return the IPv4 VIP of a project's service `web`, or None."""
+    rows = host.call_api(f"services?project={project}")["services"]
+    return next((row["addresses"][0] for row in rows if row["name"] == "web"), None)
+
+
+def list_backends(host):
+    """Return the addresses to which a host sends the new connections of the shop's service."""
+    rows = (
+        host.call_api("services/show?name=web.shop")["containers"] if get_vip(host, "shop") else []
+    )
+    return {row["addresses"][0] for row in rows if row["is_used"]}
+
+
+def wait_for_backends(shop, replicas):
+    """Wait until every host sends new connections to exactly these replicas."""
+    expected = {
+        host.inspect(each, ".NetworkSettings.Networks.mesh.IPAddress")
+        for host in shop.hosts
+        for each in host.list_containers("web")
+        if each in replicas
+    }
+    wait_until(
+        lambda: all(list_backends(host) == expected for host in shop.hosts),
+        120,
+        f"the backends {expected}",
+    )

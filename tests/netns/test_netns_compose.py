@@ -12,10 +12,22 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshnet.cli.lab.hosts import Underlay
 from netns.attaching import Site
-from netns.compose import ComposeHost, Visitor, find_skip_reason, read_guide_commands, visit
-from netns.docker_cluster import map_concurrently
+from netns.compose import (
+    ADDRESSES,
+    REPLICAS,
+    Visitor,
+    deploy_shop,
+    find_skip_reason,
+    get_vip,
+    list_replicas,
+    read_guide_commands,
+    try_visit,
+    visit,
+    wait_for_backends,
+    wait_for_replicas,
+    wait_until_serving,
+)
 from netns.test_netns_install import COMMAND
 from netns.test_netns_upgrade import unpack_previous_release
 from netns.tools import in_namespace, wait_until
@@ -26,19 +38,10 @@ pytestmark = [
     pytest.mark.timeout(600),
 ]
 
-ADDRESSES = [Underlay.ipv4(number) for number in (1, 2, 3)]
-REPLICAS = 6
-
-
-def start_docker(host):
-    host.start("dockerd")
-    host.import_images()
-    host.check_output("meshnet docker network")
-
 
 def connect_from(host, container, address):
     """Open a TCP connection from a container's network namespace."""
-    pid = int(host.check_output(f"docker inspect -f '{{{{.State.Pid}}}}' {container}"))
+    pid = int(host.inspect(container, ".State.Pid"))
     return in_namespace(SimpleNamespace(pid=pid), lambda: socket.create_connection(address, 60))
 
 
@@ -56,89 +59,22 @@ def list_troubles(host):
     return {each["id"] for each in host.call_api("report")["troubles"]}
 
 
-def try_visit(shop, address, port=8080):
-    with contextlib.suppress(OSError):
-        return visit(shop.client, address, port)
-    return None
-
-
-def wait_for_replicas(shop, address, expected):
-    """Wait until a proxy has served responses from all the expected replicas."""
-    seen = set()
-
-    def has_seen_all():
-        seen.add((try_visit(shop, address) or {}).get("replica"))
-        return seen >= set(expected)
-
-    wait_until(has_seen_all, 120, f"responses from {expected}")
-
-
-def list_replicas(shop):
-    return [each for host in shop.hosts for each in host.list_containers("web")]
-
-
-def get_vip(host, project):
-    """Return the IPv4 VIP of a project's service `web`, or None."""
-    rows = host.call_api(f"services?project={project}")["services"]
-    return next((row["addresses"][0] for row in rows if row["name"] == "web"), None)
-
-
-def list_backends(host):
-    """Return the addresses to which a host sends the new connections of the shop's service."""
-    rows = (
-        host.call_api("services/show?name=web.shop")["containers"] if get_vip(host, "shop") else []
-    )
-    return {row["addresses"][0] for row in rows if row["is_used"]}
-
-
-def wait_for_backends(shop, replicas):
-    """Wait until every host sends new connections to exactly these replicas."""
-    inspect = "docker inspect -f '{{.NetworkSettings.Networks.mesh.IPAddress}}'"
-    expected = {
-        host.check_output(f"{inspect} {each}").strip()
-        for host in shop.hosts
-        for each in host.list_containers("web")
-        if each in replicas
-    }
-    wait_until(
-        lambda: all(list_backends(host) == expected for host in shop.hosts),
-        120,
-        f"the backends {expected}",
-    )
-
-
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory):
     with Site(tmp_path_factory.mktemp("c"), 4) as site:
-        *networks, client = site.underlay.hosts
-        hosts = [
-            site.enter_context(contextlib.closing(ComposeHost(each, f"{site.directory}/{number}")))
-            for number, each in enumerate(networks, 1)
-        ]
-        previous = " ".join(unpack_previous_release(site))
-        (password := site.directory / "password").write_text("a password for the shop\n")
-        for number, host in enumerate(hosts, 1):
-            options = f"--docker --password-file {password} --nickname host-{number}"
-            peer = ADDRESSES[0] if number > 1 else ""
-            host.check_output(f"{previous} {COMMAND} install {options} {peer}")
-        map_concurrently(start_docker, hosts)
-        hosts[0].compose("--profile data up -d")
-        map_concurrently(lambda host: host.compose("up -d"), hosts[1:])
-
+        found = deploy_shop(site, " ".join(unpack_previous_release(site)))
+        hosts = found.hosts
         [db] = wait_until(lambda: hosts[0].get_endpoints("db"), 60, "the database's address")
-        connections = [
+        found.connections = [
             site.enter_context(
                 connect_from(host, host.list_containers("web")[0], (db["addresses"][0], 6379))
             )
             for host in hosts
         ]
         for host in hosts:
-            assert all(map(ping_redis, connections))
+            assert all(map(ping_redis, found.connections))
             host.check_output(f"{COMMAND} install")
-        found = SimpleNamespace(hosts=hosts, client=client, connections=connections)
-        wait_for_backends(found, list_replicas(found))
-        for address in ADDRESSES:
-            wait_for_replicas(found, address, list_replicas(found))
+        wait_until_serving(found)
         yield found
 
 

@@ -1,0 +1,182 @@
+"""Ten faults for the Compose example, and the steady traffic under which they are planted.
+
+Each fault is a context manager. It enters when the fault has taken effect, and repairs it on exit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from meshnet.cli.lab.partitions import port_name
+from netns.compose import ADDRESSES, list_replicas, visit, wait_for_backends
+from netns.docker_cluster import map_concurrently
+from netns.tools import wait_until
+
+_VISIT_INTERVAL_S = 0.5
+_VISIT_TIMEOUT_S = 5.0
+_LOSS_PERCENT = 20
+_POLICY = """
+[protect-db]
+select = "service=db"
+accept = [{ from = "service=api", ports = [6379] }]
+"""
+
+
+class SteadyVisitor(contextlib.ExitStack):
+    """Requests the page from each proxy in turn, twice a second, however slow the responses are.
+
+    ``outcomes`` holds the duration of each completed request, and its error or None.
+    """
+
+    def __init__(self, shop):
+        super().__init__()
+        self.outcomes = []
+        self._client, self._stopping = shop.client, threading.Event()
+        self._pool = self.enter_context(ThreadPoolExecutor(16))
+        self.callback(self._pool.submit(self._run).result)
+        self.callback(self._stopping.set)
+
+    def _run(self):
+        for address in itertools.cycle(ADDRESSES):
+            if self._stopping.wait(_VISIT_INTERVAL_S):
+                return
+            self._pool.submit(self._visit, address)
+
+    def _visit(self, address):
+        started_at, failure = time.monotonic(), None
+        try:
+            visit(self._client, address, timeout_s=_VISIT_TIMEOUT_S)
+        except OSError as error:
+            failure = str(error)
+        self.outcomes.append((time.monotonic() - started_at, failure))
+
+
+@contextlib.contextmanager
+def kill_host(shop):
+    """Isolate host-3, which then sends no FIN, RST or ARP reply, like a host without power."""
+    shop.underlay.cut(3)
+    try:
+        yield
+    finally:
+        shop.underlay.heal()
+
+
+@contextlib.contextmanager
+def stop_database(shop):
+    shop.hosts[0].compose("--profile data stop db")
+    try:
+        yield
+    finally:
+        shop.hosts[0].compose("--profile data start db")
+
+
+def use_wrong_port(shop):
+    return _redeploy_web(shop, 'DB_PORT: "6379"', 'DB_PORT: "6380"')
+
+
+def misspell_name(shop):
+    return _redeploy_web(shop, "CACHE_HOST: cache.", "CACHE_HOST: cahce.")
+
+
+@contextlib.contextmanager
+def deny_by_policy(shop):
+    """Apply a policy that admits only a service `api` to the database, and so omits `web`."""
+    host = shop.hosts[0]
+    host.check_output(f"echo '{_POLICY}' > /run/policy.toml; meshnet policy apply /run/policy.toml")
+    try:
+        yield
+    finally:
+        host.check_output("meshnet policy rm protect-db")
+
+
+@contextlib.contextmanager
+def hang_replica(shop):
+    """Stop the process of a replica on host-2, and wait until Docker reports it as unhealthy."""
+    host = shop.hosts[1]
+    replica = host.list_containers("web")[0]
+    pid = int(host.inspect(replica, ".State.Pid"))
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        wait_until(
+            lambda: host.inspect(replica, ".State.Health.Status") == "unhealthy", 90, "unhealthy"
+        )
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+@contextlib.contextmanager
+def exhaust_cpu_limit(shop):
+    """Limit the database to a tenth of a core, and start a runaway job in its container."""
+    host = shop.hosts[0]
+    [db] = host.list_containers("db")
+    job = "import os\nopen('/run/job', 'w').close()\nwhile os.path.exists('/run/job'): pass"
+    marker = f"/proc/{host.inspect(db, '.State.Pid')}/root/run/job"
+    host.check_output(f'docker update --cpus 0.1 {db} && docker exec -d {db} python3 -c "{job}"')
+    try:
+        wait_until(lambda: not host.run(f"test -e {marker}").returncode, 60, "the job's start")
+        yield
+    finally:
+        # `docker update` cannot remove a limit.
+        host.check_output(f"rm -f {marker}; docker update --cpus $(nproc) {db}")
+
+
+@contextlib.contextmanager
+def stop_all_replicas(shop):
+    map_concurrently(lambda host: host.compose("stop web"), shop.hosts)
+    try:
+        yield
+    finally:
+        map_concurrently(lambda host: host.compose("start web"), shop.hosts)
+        wait_for_backends(shop, list_replicas(shop))
+
+
+@contextlib.contextmanager
+def drop_packets(shop):
+    """Drop a fifth of the underlay's packets between host-1 and host-2, in both directions."""
+    one, two = port_name(1), port_name(2)
+    shop.underlay.hub.nft(
+        "table bridge loss { chain c { type filter hook forward priority 0; "
+        f"iifname . oifname {{ {one} . {two}, {two} . {one} }} "
+        f"numgen random mod 100 < {_LOSS_PERCENT} drop; }}; }}\n"
+    )
+    try:
+        yield
+    finally:
+        shop.underlay.hub.nft("delete table bridge loss\n")
+
+
+@contextlib.contextmanager
+def listen_on_loopback(shop):
+    """Redeploy memcached with the listen address of Debian's memcached.conf."""
+    host, image = shop.hosts[0], "    image: memcached:1-alpine\n"
+    command = "    command: [memcached, -u, root, -l, 127.0.0.1]\n"
+    try:
+        with host.edit_compose_file(image, image + command):
+            host.compose("--profile data up -d --no-deps cache")
+        yield
+    finally:
+        host.compose("--profile data up -d --no-deps cache")
+
+
+@contextlib.contextmanager
+def _redeploy_web(shop, old, new):
+    """Deploy a mistake in compose.yaml to host-2, as the first step of a rolling deployment."""
+    host = shop.hosts[1]
+
+    def deploy():
+        host.compose("up -d --no-deps web")
+        wait_for_backends(shop, list_replicas(shop))
+
+    try:
+        with host.edit_compose_file(old, new):
+            deploy()
+        yield
+    finally:
+        deploy()
