@@ -177,7 +177,9 @@ def test_health_summary_reflects_link_states(show: Show, start_view: StartView) 
         "Healthy: all 3 hosts reach each other directly, "
         "and 1 of 3 connections between hosts is not encrypted."
     )
-    view.mesh.change_link("ash", "cedar", path="relay", via=get_peer_name("birch"))
+    view.mesh.change_link("ash", "cedar", loss=0.2)
+    expect(line).to_contain_text(re.compile("^Degraded: 1 lossy link|20 % packet loss"))
+    view.mesh.change_link("ash", "cedar", loss=0.0, path="relay", via=get_peer_name("birch"))
     expect(line).to_contain_text("Healthy: 2 of 3 connections between hosts are direct,")
     view.mesh.lose_host("cedar", has_left=True)
     expect(line).to_have_text(

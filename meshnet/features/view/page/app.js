@@ -47,7 +47,7 @@ const graph = new GraphView(element("graph"), {
   getRelatedIds,
   onToggle: (id) => actions.toggleGroup(id),
   hover(id, event) {
-    if (id && event.pointerType !== "touch") showTooltip(state.mesh, id, event);
+    if (id && event.pointerType !== "touch") showTooltip(state.mesh, id, event, groupMesh(state.mesh, options));
     else hideTooltip();
   },
   drawn(lines) {

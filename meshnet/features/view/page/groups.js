@@ -20,7 +20,7 @@ const cache = new WeakMap();
  *
  * - `groups` maps ids to {id, name, note, state, level, endpoints, rate, isCollapsed, isGhost, service?, heat?}. Its
  *   endpoints are copies with `label` and `heat?`.
- * - An edge is {id, a, b, rate, isIdle, ports, flows}, plus its link's `level` and `via` if by host.
+ * - An edge is {id, a, b, rate, isIdle, ports, flows}, plus `link` and its `level` and `via` if by host.
  * - A flow through a VIP has `toGroup` if by service.
  * - A failure is {id, a, b, from, to?, level, isActive, text, items}, for all failures from one client to one target.
  */
@@ -199,8 +199,9 @@ class EdgeSet {
     if (!this.#byEnds.has(a)) this.#byEnds.set(a, new Map());
     const fromA = this.#byEnds.get(a);
     if (!fromA.has(b)) {
-      const id = this.mesh.linkBetween(a, b)?.id ?? trafficId(a, b);
-      fromA.set(b, { id, a, b, rate: 0, isIdle: false, ports: [], flows: [], level: "", via: [] });
+      const link = this.mesh.linkBetween(a, b);
+      const id = link?.id ?? trafficId(a, b);
+      fromA.set(b, { id, a, b, link, rate: 0, isIdle: false, ports: [], flows: [], level: "", via: [] });
       this.all.push(fromA.get(b));
     }
     return fromA.get(b);

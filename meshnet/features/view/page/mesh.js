@@ -170,7 +170,7 @@ export class Mesh {
     for (const flow of this.flows.values()) {
       flow.client = this.endpoints.get(flow.from);
       flow.server = this.endpoints.get(flow.to);
-      flow.isIdle = flow.current === 0;
+      flow.isIdle = flow.idleSince > 0;
       // A mean below 1 bit/s must not make the flow disappear before the window ends.
       flow.rate = flow.current || Math.max(flow.mean, flow.idleSince > 0 ? 1 : 0);
       if (flow.client && flow.server && flow.rate > 0) this.#addFlow(flow);

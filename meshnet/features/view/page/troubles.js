@@ -1,6 +1,6 @@
 // The banner of troubles (health warnings), or a one-line health summary if there are none.
 
-import { formatDuration, formatNumber, pluralise } from "./format.js";
+import { formatDuration, formatNumber, joinList, pluralise } from "./format.js";
 import { troubleId } from "./ids.js";
 import { announce, button, element, html, render } from "./markup.js";
 import { bySeverity, icon } from "./severity.js";
@@ -36,13 +36,13 @@ export function getSubject(mesh, trouble) {
 
 /** Return the troubles whose subject is `id`, followed by those that only mention it. */
 export function findTroubles(mesh, id) {
-  const all = [...mesh.troubles.values()].sort(bySeverityThenAge);
+  const all = [...mesh.troubles.values()].sort(byRankThenAge);
   const own = all.filter((trouble) => getSubject(mesh, trouble) === id || troubleId(trouble) === id);
   return [...own, ...all.filter((trouble) => trouble.about.includes(id) && !own.includes(trouble))];
 }
 
-function bySeverityThenAge(one, other) {
-  return bySeverity(one, other) || other.since - one.since;
+function byRankThenAge(one, other) {
+  return (one.rank ?? 0) - (other.rank ?? 0) || bySeverity(one, other) || other.since - one.since;
 }
 
 export class TroubleBanner {
@@ -86,7 +86,7 @@ export class TroubleBanner {
     // Resolved troubles never displace active ones.
     const capacity = this.isExpanded ? Infinity : Math.max(0, MAX_SHOWN - active.length);
     const resolved = mesh === live ? [...this.#resolved.values()].slice(0, capacity) : [];
-    const all = [...active, ...resolved].sort(bySeverityThenAge);
+    const all = [...active, ...resolved].sort(byRankThenAge);
     if (all.length === 0) {
       render(element("troubles"), html`<p>${summariseHealth(mesh)}</p>`);
       return;
@@ -120,6 +120,8 @@ function summariseHealth(mesh) {
   // An unreachable host becomes a trouble only after a grace period.
   const unreachable = gone.filter((host) => !host.left).length;
   if (unreachable > 0) return `${pluralise(unreachable, "host is", "hosts are")} unreachable.`;
+  const symptoms = listSymptoms(mesh);
+  if (symptoms.length > 0) return `Degraded: ${joinList(symptoms).join("")}.`;
   const departures = gone.length > 0 ? ` ${pluralise(gone.length, "host has", "hosts have")} left.` : "";
   const links = [...mesh.links.values()].filter((link) => isUp(link.a) && isUp(link.b));
   if (links.length === 0) return `Healthy.${departures}`;
@@ -138,6 +140,21 @@ function summariseHealth(mesh) {
   else if (unencrypted > 0) encryption = `, and ${formatShare(unencrypted, links.length)} not encrypted`;
   else if (established.length === links.length) encryption = ", and all traffic between them is encrypted";
   return `Healthy: ${paths}${encryption}.${departures}`;
+}
+
+/** List the problems that are in the data, but for which the server has not raised a trouble. */
+function listSymptoms({ failures, endpoints, links, services }) {
+  const count = (items, matches, noun) => {
+    const total = [...items.values()].filter(matches).length;
+    return total > 0 && pluralise(total, noun);
+  };
+  return [
+    count(failures, () => true, "recent failure"),
+    count(endpoints, ({ health }) => health === "unhealthy", "unhealthy container"),
+    count(endpoints, ({ status }) => status === "CPU limit", "throttled container"),
+    count(services, ({ level }) => level, "unavailable service"),
+    count(links, ({ level }) => level === "warn", "lossy link"),
+  ].filter(Boolean);
 }
 
 function formatShare(count, all) {
