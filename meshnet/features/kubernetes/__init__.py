@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     import click
 
     from meshnet.features.kubernetes.cluster import Cluster
+    from meshnet.features.kubernetes.service_watch import ServiceWatch
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _EXTRA_MODULES = ("httpx2", "msgspec", "yaml")
@@ -113,6 +114,16 @@ async def provide_cluster(node: Node) -> AsyncIterator[Cluster]:
         settings[NODE_NAME], settings[API_SERVER], settings[CREDENTIALS], resources
     ) as cluster:
         yield cluster
+
+
+@asynccontextmanager
+async def provide_service_watch(node: Node) -> AsyncIterator[ServiceWatch]:
+    """Share the watch of the cluster's Services between features."""
+    from meshnet.features.kubernetes.service_watch import ServiceWatch
+
+    watch = ServiceWatch(await node.shared(provide_cluster).start())
+    node.mesh.troubles.follow("kubernetes.services", watch.iter_troubles)
+    yield watch
 
 
 def _check_settings(settings: Settings) -> None:

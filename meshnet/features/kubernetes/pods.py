@@ -1,4 +1,4 @@
-"""Copies the labels, image and workload of this Node's pods into their endpoint records.
+"""Copies the labels, image, workload and health of this Node's pods into their endpoint records.
 
 CNI passes only a pod's name, namespace and UID. The records are replicated, so every host of the
 mesh can describe the pods, also one without access to the API server. A running pod that has no
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shlex
+import time
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
@@ -107,7 +108,20 @@ def describe_pod(entry: Entry, pod: KubernetesPod) -> Entry:
     labels |= {key: value for key, value in reserved.items() if value}
     # A long registry path and a digest together can exceed the size of a record's field.
     images = (pod.image, pod.image.partition("@")[0], "")
-    return entry.replaced(labels=select_labels(labels), image=next(filter(is_publishable, images)))
+    image = next(filter(is_publishable, images))
+    return entry.replaced(labels=select_labels(labels), image=image, health=_get_health(entry, pod))
+
+
+def _get_health(entry: Entry, pod: KubernetesPod) -> str:
+    # A pod that shuts down is not ready, but not unhealthy either.
+    if pod.is_terminating or pod.is_finished:
+        return entry.health
+    return "unhealthy" if 0 < pod.starting_until <= time.time() else pod.health
+
+
+def _compute_startup_delay_s(pods: Iterable[KubernetesPod], now: float) -> float | None:
+    """Return the time until the next starting pod becomes unhealthy, or None."""
+    return min((pod.starting_until - now for pod in pods if pod.starting_until > now), default=None)
 
 
 async def run_pod_metadata(node: Node, cluster: Cluster) -> None:
@@ -118,12 +132,16 @@ async def run_pod_metadata(node: Node, cluster: Cluster) -> None:
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(_watch_pods(cluster, is_stale))
         tasks.create_task(_watch_endpoints(node.mesh, is_stale))
+        delay_s = None
         while True:
-            await is_stale.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(delay_s):
+                    await is_stale.wait()
             await asyncio.sleep(_DEBOUNCE_S)
             is_stale.clear()
             try:
                 pods = list(cluster.pods.values())
+                delay_s = _compute_startup_delay_s(pods, time.time())
                 attached = await _update_endpoints(endpoints, PodIndex(pods))
             except StateError:  # Already reported as a trouble.
                 await asyncio.sleep(_RETRY_DELAY_S)

@@ -6,7 +6,9 @@ It comes from replicated state, so it also covers unreachable hosts and older re
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shlex
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
@@ -15,6 +17,7 @@ from meshnet.aio.tasks import iter_cooperatively
 from meshnet.feature import Node
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.kubernetes import NODE_NAME, provide_service_watch
 from meshnet.features.view.facts import NETWORK, EndpointFact, Fact, NetworkFact, PeerFact
 from meshnet.features.view.record import Change, FactStore
 from meshnet.ids import PeerName
@@ -23,6 +26,7 @@ from meshnet.settings.core import NETWORK as NETWORK_SETTING
 
 if TYPE_CHECKING:
     from meshnet.features.endpoints.table import EndpointTable
+    from meshnet.features.view.kubernetes_services import KubernetesServiceTracker
     from meshnet.features.view.services import ServiceTracker
 
 # Grace period for a newly discovered host to become reachable before it is listed as down.
@@ -42,6 +46,7 @@ class Inventory:
         self._discovered_at: dict[PeerName, float] = {}
         self._slots: dict[str, dict[bytes, bytes]] = {}
         self._services: ServiceTracker | None = None
+        self._kubernetes: KubernetesServiceTracker | None = None
         self._lock = asyncio.Lock()
 
     def keys(self) -> list[str]:
@@ -55,6 +60,19 @@ class Inventory:
             return self._facts.get(key)
         _, peer, slot = key.split("/")
         return _decode_endpoint(peer, self._slots.get(peer, {}).get(bytes.fromhex(slot)))
+
+    @contextlib.asynccontextmanager
+    async def watch(self) -> AsyncIterator[None]:
+        """Also list what only a subscribed view justifies: the Services of a Kubernetes cluster."""
+        if not self._node.settings[NODE_NAME]:
+            yield
+            return
+        from meshnet.features.view.kubernetes_services import KubernetesServiceTracker
+
+        watch = await self._node.shared(provide_service_watch).start()
+        self._kubernetes = self._kubernetes or KubernetesServiceTracker(watch, self._facts)
+        async with self._kubernetes.track():
+            yield
 
     async def refresh(self) -> None:
         async with self._lock:

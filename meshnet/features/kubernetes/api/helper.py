@@ -28,6 +28,7 @@ from meshnet.features.kubernetes.api.errors import ApiStatusError
 from meshnet.features.kubernetes.api.feed import FactFeed
 from meshnet.features.kubernetes.api.messages import CODEC, Request, Response, WatchStatus
 from meshnet.features.kubernetes.api.reflector import Reflector, Resource
+from meshnet.features.kubernetes.api.service_feed import ServiceFeed
 
 R = TypeVar("R", bound=tuple[Any, ...])
 
@@ -160,6 +161,7 @@ def main(fd: str, node_name: str, server: str, credentials: str, *resources: str
             reflector = Reflector(api, resource, forwarder)
             threading.Thread(target=_reflect, args=[reflector, retry], daemon=True).start()
     threading.Thread(target=_flush_counters, args=[forwarders], daemon=True).start()
+    services: ServiceFeed | None = None
     with ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS) as pool:
         for line in node.lines:
             match CODEC.parse(line):
@@ -170,6 +172,12 @@ def main(fd: str, node_name: str, server: str, credentials: str, *resources: str
                     feed.handle_pull(subscription)
                 case messages.Barrier() as barrier:
                     feed.handle_barrier(barrier)
+                case messages.WatchServices(subscription):
+                    if services is not None:
+                        services.stop()
+                    services = ServiceFeed(api, subscription, node.send) if subscription else None
+                    if services is not None:
+                        services.start()
                 case messages.Retry():
                     for retry in retries:
                         retry.set()

@@ -8,6 +8,7 @@ from meshnet.aio.process.messages import MessageCodec
 
 NODES, PODS, NAMESPACES, NETWORK_POLICIES = "nodes", "pods", "namespaces", "networkpolicies"
 NETWORKING_PREFIX = "/apis/networking.k8s.io/v1"
+DISCOVERY_PREFIX = "/apis/discovery.k8s.io/v1"
 # The largest message is a response with one API object.
 MAX_MESSAGE_BYTES = 16 * 2**20
 
@@ -100,8 +101,32 @@ class Facts(NamedTuple):
     has_overflowed: bool = False
 
 
+class WatchServices(NamedTuple):
+    """Replaces the subscription to Services with a new one; 0 only ends it."""
+
+    subscription: int
+
+
+class ServiceUpdated(NamedTuple):
+    """A Service or its backends have changed, or it was deleted if ``record`` is None."""
+
+    subscription: int
+    key: str
+    record: tuple[Any, ...] | None
+
+
+class ServicesStatus(NamedTuple):
+    """Whether all Services have been sent, and a watch's ``error`` with its HTTP ``status``."""
+
+    subscription: int
+    is_synced: bool = False
+    error: str = ""
+    status: int = 0
+
+
 CODEC = MessageCodec(
-    Started, Updated, Listed, WatchStatus, Request, Response, Retry, Pull, Barrier, Facts
+    *(Started, Updated, Listed, WatchStatus, Request, Response, Retry, Pull, Barrier, Facts),
+    *(WatchServices, ServiceUpdated, ServicesStatus),
 )
 
 

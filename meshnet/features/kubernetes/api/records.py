@@ -9,15 +9,18 @@ import json
 import re
 import sys
 from collections.abc import Mapping
+from datetime import datetime
 from functools import lru_cache
 from ipaddress import ip_address
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, NamedTuple, NotRequired, TypedDict
 
 Labels = tuple[tuple[str, str], ...]
 
 # The CronJob controller appends the scheduled time, in minutes since 1970, to the name of a Job.
 # The pattern covers the years 2021 to 2065, and so excludes a date such as 20260131.
 _SCHEDULED_JOB = re.compile(r"(.+)-(2[7-9]|[34][0-9])[0-9]{6}")
+# A waiting container's reason, such as ErrImagePull, CrashLoopBackOff or CreateContainerError.
+_FAILURE = re.compile(r"Err|BackOff|Invalid")
 # The pods of a workload share their named ports, and the helper holds all pods of the cluster.
 _MAX_SHARED_PORTS = 1024
 
@@ -54,6 +57,13 @@ class KubernetesPod(NamedTuple):
     """True in the phases Succeeded and Failed, in which another pod may have ``addresses``."""
     ports: tuple[tuple[str, str, int], ...] = ()
     """The name, the protocol in lower case, and the number of each named container port."""
+    health: str = ""
+    """As in `Entry.health`. A ready pod without a readiness probe has none."""
+    starting_until: float = 0.0
+    """The Unix time at which a ``starting`` pod becomes unhealthy, or 0 if unknown."""
+    restarts: int = 0
+    """The sum of its containers' restart counts."""
+    is_terminating: bool = False
 
 
 class KubernetesNamespace(NamedTuple):
@@ -100,6 +110,7 @@ class _NodeAddress(TypedDict):
 class _Condition(TypedDict):
     type: str
     status: str
+    lastTransitionTime: NotRequired[str | None]
 
 
 class _NodeSpec(TypedDict, total=False):
@@ -125,10 +136,18 @@ class _ContainerPort(TypedDict, total=False):
     containerPort: int
 
 
+class _Probe(TypedDict, total=False):
+    initialDelaySeconds: int
+    periodSeconds: int
+    failureThreshold: int
+
+
 class _Container(TypedDict, total=False):
     name: str
     image: str
     ports: list[_ContainerPort] | None
+    readinessProbe: _Probe | None
+    startupProbe: _Probe | None
 
 
 class _PodSpec(TypedDict, total=False):
@@ -142,7 +161,22 @@ class _PodAddress(TypedDict):
     ip: str
 
 
+class _StateDetails(TypedDict, total=False):
+    reason: str
+    startedAt: str | None
+
+
+class _ContainerStatus(TypedDict, total=False):
+    name: str
+    ready: bool
+    restartCount: int
+    state: dict[str, _StateDetails | None]
+
+
 class _PodStatus(TypedDict, total=False):
+    conditions: list[_Condition] | None
+    containerStatuses: list[_ContainerStatus] | None
+    initContainerStatuses: list[_ContainerStatus] | None
     phase: str
     podIPs: list[_PodAddress] | None
 
@@ -189,22 +223,71 @@ def parse_pod(pod: PodObject) -> KubernetesPod:
     containers = spec.get("containers") or [{}]
     default = annotations.get("kubectl.kubernetes.io/default-container")
     main = next((each for each in containers if each.get("name") == default), containers[0])
-    phase = pod.get("status", {}).get("phase")
+    status = pod.get("status", {})
+    phase, everything = status.get("phase"), [*containers, *(spec.get("initContainers") or ())]
+    runs = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
     # The pods of a workload share most of their strings, so those are interned.
     return KubernetesPod(
         sys.intern(metadata["namespace"]),
         metadata["name"],
         _find_static_uid(annotations) or metadata["uid"],
         sys.intern(node),
-        tuple(each["ip"] for each in pod.get("status", {}).get("podIPs") or ()),
+        tuple(each["ip"] for each in status.get("podIPs") or ()),
         _intern_labels(metadata.get("labels") or {}),
         sys.intern(main.get("image", "")),
         sys.intern(_find_workload(metadata)),
         spec.get("hostNetwork", False),
         phase == "Running" and not metadata.get("deletionTimestamp"),
         phase in ("Succeeded", "Failed"),
-        _list_named_ports([*containers, *(spec.get("initContainers") or ())]),
+        _list_named_ports(everything),
+        *_judge_health(everything, runs, status),
+        sum(each.get("restartCount", 0) for each in runs),
+        bool(metadata.get("deletionTimestamp")),
     )
+
+
+def _judge_health(
+    containers: list[_Container], runs: list[_ContainerStatus], status: _PodStatus
+) -> tuple[str, float]:
+    """Return a pod's `health` and `starting_until`.
+
+    Kubernetes reports only readiness. As in Docker, a container that has never been ready is
+    starting until its probes have had their configured number of attempts.
+    """
+    unready = [each for each in runs if not each.get("ready") and _get_reason(each) != "Completed"]
+    if not unready:
+        return "healthy" if runs and any(c.get("readinessProbe") for c in containers) else "", 0.0
+    conditions = (c for c in status.get("conditions") or () if c["type"] == "ContainersReady")
+    unready_since = max((_parse_time(c.get("lastTransitionTime")) for c in conditions), default=0)
+    specs, deadline = {each.get("name"): each for each in containers}, 0.0
+    for run in unready:
+        state = run.get("state", {})
+        if run.get("restartCount") or "terminated" in state or _FAILURE.search(_get_reason(run)):
+            return "unhealthy", 0.0
+        if started_at := _parse_time((state.get("running") or {}).get("startedAt")):
+            spec = specs.get(run.get("name"), {})
+            probes = [p for p in (spec.get("startupProbe"), spec.get("readinessProbe")) if p]
+            if probes and unready_since > started_at:  # It has been ready before.
+                return "unhealthy", 0.0
+            if probes:
+                deadline = max(deadline, started_at + sum(map(_compute_grace_s, probes)))
+    return "starting", deadline
+
+
+def _get_reason(run: _ContainerStatus) -> str:
+    return "".join((each or {}).get("reason", "") for each in run.get("state", {}).values())
+
+
+def _compute_grace_s(probe: _Probe) -> int:
+    attempts_s = probe.get("periodSeconds", 10) * probe.get("failureThreshold", 3)
+    return probe.get("initialDelaySeconds", 0) + attempts_s
+
+
+def _parse_time(text: str | None) -> float:
+    try:
+        return datetime.fromisoformat(text or "").timestamp()
+    except ValueError:
+        return 0.0
 
 
 def parse_namespace(namespace: NamespaceObject) -> KubernetesNamespace:

@@ -116,6 +116,8 @@ class Reflector(Generic[R]):
         self.records: dict[str, R] = {}
         """The records by ``NAMESPACE/NAME``, or by name for a cluster-scoped resource."""
         self.status = WatchStatus(resource.name)
+        self.is_stopped = False
+        """Another thread sets this to close the watch at its next event."""
         self._api = api
         self._resource = resource
         self._path = f"{resource.prefix}/{resource.name}"
@@ -194,6 +196,8 @@ class Reflector(Generic[R]):
             opened_at = time.monotonic()
             try:
                 for line in lines:
+                    if self.is_stopped:
+                        return
                     self._handle_event(msgspec.json.decode(line, type=_Event))
             finally:
                 self._is_stable = time.monotonic() - opened_at >= _STABLE_AFTER_S

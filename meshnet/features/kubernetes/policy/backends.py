@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import quote, urlencode
 
+from meshnet.features.kubernetes.api.messages import DISCOVERY_PREFIX
 from meshnet.features.kubernetes.objects import Request, fetch_optional
-
-_DISCOVERY_PREFIX = "/apis/discovery.k8s.io/v1"
 
 
 async def fetch_backends(
@@ -30,7 +29,7 @@ async def fetch_backends(
     if not (port_names or is_headless):
         return []
     query = urlencode({"labelSelector": f"kubernetes.io/service-name={name}"})
-    page = await request("GET", f"{_DISCOVERY_PREFIX}/{scope}/endpointslices?{query}", None)
+    page = await request("GET", f"{DISCOVERY_PREFIX}/{scope}/endpointslices?{query}", None)
     backends: set[tuple[str, int]] = set()
     for item in page.get("items") or ():
         # A named target port can have another number in each EndpointSlice.
