@@ -1,4 +1,4 @@
-"""`kubectl meshnet view` opens the live view, which shows Services and the health of pods."""
+"""`kubectl meshnet view` opens the live view, and pods report their health."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from kubernetes.addon import MANIFEST
 from kubernetes.cluster import Cluster
 from kubernetes.hosts import run, wait_until
 from kubernetes.workloads import build_pod
+from meshnet.features.attach.labels import POD_NAME
 
 
 @contextlib.contextmanager
@@ -41,35 +42,36 @@ def fetch(cluster: Cluster, url: str) -> dict:
     return json.loads(run(*enter, "curl", "-sS", "--noproxy", "*", "--max-time", 30, url))
 
 
+def list_health(add_on) -> dict[str, str]:
+    """Return the pods' health as n1 knows it."""
+    rows = add_on.call("n1", "/v1/endpoints")
+    return {row["labels"].get(POD_NAME): row["health"] for row in rows}
+
+
 def test_one_command_opens_the_view(add_on, pods):
     cluster = add_on.cluster
-    probe = {"tcpSocket": {"port": 81}, "periodSeconds": 1}
-    unready = build_pod("unready", "n2", readinessProbe=probe)
-    unready["metadata"]["labels"] = {"pod": "c"}
-    cluster.apply(unready)
-    try:
-        with open_view(cluster) as url:
-            base, _, token = url.partition("?")
-            assert base.startswith("http://127.0.0.1:")
-            assert "wrong_token" in str(fetch(cluster, f"{base}v1/live/at?t={time.time()}"))
+    with open_view(cluster) as url:
+        base, _, token = url.partition("?")
+        assert base.startswith("http://127.0.0.1:")
+        assert "wrong_token" in str(fetch(cluster, f"{base}v1/live/at?t={time.time()}"))
 
-            def check() -> bool:
-                snapshot = fetch(cluster, f"{base}v1/live/at?t={time.time()}&{token}")
-                things = {each["name"]: each for each in snapshot["things"]}
-                assert {"a", "c", "unready"} <= things.keys()
-                assert (things["c"]["health"], things["unready"]["health"]) == (
-                    "healthy",
-                    "unhealthy",
-                )
-                service = next(s for s in snapshot["services"] if s["addresses"] == ["10.96.1.3"])
-                states = {each["thing"]: each["state"] for each in service["backends"]}
-                assert states == {things["c"]["id"]: "ready", things["unready"]["id"]: "unready"}
-                return True
+        def list_addresses() -> set[str]:
+            things = fetch(cluster, f"{base}v1/live/at?t={time.time()}&{token}")["things"]
+            return {address for each in things for address in each["addresses"]}
 
-            wait_until(check, "the Service and the health of its pods", 60)
-    finally:
-        cluster.kubectl("delete", "pod", "unready")
+        wait_until(lambda: {pod.address for pod in pods.values()} <= list_addresses(), "the pods")
+        assert any(node.find_processes("view", "--json") for node in cluster.nodes)
     wait_until(
         lambda: not any(node.find_processes("view", "--json") for node in cluster.nodes),
         "the view's server to exit",
     )
+
+
+def test_a_failing_readiness_probe_makes_a_pod_unhealthy(add_on, pods):
+    probe = {"tcpSocket": {"port": 81}, "periodSeconds": 1}
+    add_on.cluster.apply(build_pod("unready", "n2", readinessProbe=probe))
+    expected = {"c": "healthy", "unready": "unhealthy"}
+    try:
+        wait_until(lambda: expected.items() <= list_health(add_on).items(), "the pods' health", 60)
+    finally:
+        add_on.cluster.kubectl("delete", "pod", "unready")

@@ -265,7 +265,7 @@ def _judge_health(
         if run.get("restartCount") or "terminated" in state or _FAILURE.search(_get_reason(run)):
             return "unhealthy", 0.0
         if started_at := _parse_time((state.get("running") or {}).get("startedAt")):
-            spec = specs.get(run.get("name"), {})
+            spec: _Container = specs.get(run.get("name"), {})
             probes = [p for p in (spec.get("startupProbe"), spec.get("readinessProbe")) if p]
             if probes and unready_since > started_at:  # It has been ready before.
                 return "unhealthy", 0.0
