@@ -187,7 +187,7 @@ def test_hosts_are_subscribed_only_while_page_is_open(tmp_path, monkeypatch):
     async def test():
         watcher = watch.NodeWatcher(ash)
         await watcher.ready()
-        async with contextlib.aclosing(watcher.feed.follow().parts) as parts:
+        async with contextlib.aclosing(watcher.open_stream().feed.follow().parts) as parts:
             await anext(parts)
             await asyncio.to_thread(wait_for, lambda: watchers() == [1, 1], "both subscribed")
         await asyncio.to_thread(wait_for, lambda: watchers() == [0, 0], "both unsubscribed")

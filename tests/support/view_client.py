@@ -10,7 +10,7 @@ import sys
 import tempfile
 from urllib.parse import parse_qs, urlencode, urlsplit
 
-KINDS = ("hosts", "things", "links", "flows", "troubles")
+KINDS = ("hosts", "things", "links", "flows", "troubles", "services", "failures")
 
 
 class PageState:
@@ -19,6 +19,8 @@ class PageState:
     def __init__(self, snapshot):
         self.items = {kind: {} for kind in KINDS}
         self.rates = {}
+        self.means = {}
+        self.usage = {}
         self.rest = {}
         self.apply(snapshot | {kind: {"put": snapshot[kind], "gone": []} for kind in KINDS})
 
@@ -31,13 +33,18 @@ class PageState:
         rates = delta["rates"]
         self.rates |= {rates[at]: rates[at + 1 : at + 3] for at in range(0, len(rates), 3)}
         self.rates = {n: each for n, each in self.rates.items() if n in self.items["flows"]}
-        self.rest |= {key: delta[key] for key in delta.keys() - {*KINDS, "rates"}}
+        means = delta.get("means", ())
+        self.means |= {means[at]: means[at + 1 : at + 3] for at in range(0, len(means), 3)}
+        self.means = {n: each for n, each in self.means.items() if n in self.items["flows"]}
+        self.usage = {i: each for i, each in (self.usage | delta.get("usage", {})).items() if each}
+        self.rest |= {key: delta[key] for key in delta.keys() - {*KINDS, "rates", "means", "usage"}}
 
     def named(self, kind):
         return {item["name"]: item for item in self.items[kind].values()}
 
     def name(self, id_):
         found = self.items["hosts"].get(id_) or self.items["things"].get(id_)
+        found = found or self.items["services"].get(id_)
         return found["name"] if found else id_
 
     def flows(self):
@@ -46,6 +53,13 @@ class PageState:
             (self.name(flow["from"]), self.name(flow["to"]), flow["proto"], flow["port"]): rates
             for number, flow in self.items["flows"].items()
             if any(rates := self.rates[number])
+        }
+
+    def failures(self):
+        """Return the failures by (outcome, client, server or else target, port)."""
+        return {
+            (f["outcome"], self.name(f["from"]), self.name(f["to"]) or f["target"], f["port"]): f
+            for f in self.items["failures"].values()
         }
 
     def trouble_messages(self):
@@ -99,9 +113,9 @@ class ViewClient:
         with contextlib.closing(self.events()) as events:
             return PageState(next(events)[2])
 
-    def wait_for(self, condition, what, timeout_s=30):
+    def wait_for(self, condition, what, timeout_s=30, **query):
         """Apply stream events until ``condition`` holds for the page state, and return it."""
-        with contextlib.closing(self.events()) as events:
+        with contextlib.closing(self.events(**query)) as events:
             state = PageState(next(events)[2])
             deadline = state.rest["at"] + timeout_s
             while not condition(state):

@@ -108,11 +108,11 @@ class FakeCluster:
         self.sync()
         return MeshState(self.state, self.time)
 
-    def build_page_state(self, ago_s=None):
+    def build_page_state(self, ago_s=None, window_s=30):
         if ago_s is not None:
             self.sync()
-            return PageState(build_snapshot_at(self.state, self.time, self.time - ago_s))
-        encoder = DeltaEncoder()
+            return PageState(build_snapshot_at(self.state, self.time, self.time - ago_s, window_s))
+        encoder = DeltaEncoder(window_s)
         encoder.update(self.build_state(), with_rates=True)
         return PageState(encoder.snapshot())
 

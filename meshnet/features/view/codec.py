@@ -64,6 +64,10 @@ class RecordTooLarge(ValueError):
     """A host sent the live view more state facts or traffic flows than the per-host limit."""
 
 
+def is_flow_key(text: str) -> bool:
+    return _FLOW_KEY.fullmatch(text) is not None
+
+
 def encode_line(now: float, kind: str, value: object = None) -> bytes:
     line = json.dumps([round(now, 3), kind, value], separators=(",", ":"), default=_list_fields)
     return line.encode() + b"\n"
@@ -191,7 +195,7 @@ class RecordReplica(Record):
         elif kind == "series":
             for flow, (last, packed) in value.items():
                 series = RateSeries(_parse_step(last, now), base64.b64decode(packed))
-                if not (series.is_valid and _FLOW_KEY.fullmatch(flow)):
+                if not (series.is_valid and is_flow_key(flow)):
                     raise ValueError("series: invalid flow key or rates")
                 self.flows[flow] = series
         elif kind == "failures":
@@ -246,6 +250,6 @@ def _parse_rates(raw: Any) -> Rates:
         raise ValueError("too many flows for one host")
     for flow, (out, back) in raw.items():
         in_range = 0 <= out <= MAX_RATE_BITS and 0 <= back <= MAX_RATE_BITS
-        if not (in_range and _FLOW_KEY.fullmatch(flow)):
+        if not (in_range and is_flow_key(flow)):
             raise ValueError("invalid flow key or rates")
     return {flow: (out, back) for flow, (out, back) in raw.items()}

@@ -118,6 +118,7 @@ class NetworkFact(Value):
     command: str = ""
     file: str = ""
     note: str = ""
+    dns_domain: str = "mesh.internal"
 
 
 class PeerFact(Value):

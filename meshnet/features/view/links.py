@@ -69,8 +69,8 @@ def _apply_report(tracked: _TrackedLink | None, row: ConnectionReport, now: floa
     if tracked is None or (tracked.link.state, tracked.link.path) != (row["state"], row["path"]):
         return _TrackedLink(_build_link_fact(row, now), now)
     link = tracked.link
-    properties = link.cipher, link.mtu, link.rtt_ms is None, _is_lossy(link.loss)
-    if properties != (row["cipher"], row["mtu"], row["rtt_ms"] is None, _is_lossy(row["loss"])):
+    properties = link.cipher, link.mtu, link.rtt_ms is None, is_lossy(link.loss)
+    if properties != (row["cipher"], row["mtu"], row["rtt_ms"] is None, is_lossy(row["loss"])):
         return _TrackedLink(_build_link_fact(row, link.since), now)
     if now - tracked.measured_at >= _METRICS_INTERVAL_S and (
         _differs_significantly(link.rtt_ms, row["rtt_ms"], _MIN_RTT_CHANGE_MS)
@@ -96,12 +96,12 @@ def _build_link_fact(row: ConnectionReport, since: float) -> LinkFact:
     )
 
 
-def _is_lossy(loss: float | None) -> bool:
+def is_lossy(loss: float | None) -> bool:
     return loss is not None and loss > _LOSS_THRESHOLD
 
 
 def _is_healthy(link: LinkFact) -> bool:
-    return link.path in ("direct", "fastpath") and not _is_lossy(link.loss)
+    return link.path in ("direct", "fastpath") and not is_lossy(link.loss)
 
 
 def _differs_significantly(reported: float | None, value: float | None, min_change: float) -> bool:

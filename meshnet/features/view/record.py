@@ -123,6 +123,16 @@ class RateSeries(NamedTuple):
         out, back = _PAIR.unpack_from(self.packed, offset)
         return out * _UNIT_BITS, back * _UNIT_BITS
 
+    def sum_steps(self, first: int, last: int) -> tuple[float, int]:
+        """Return the sum of both bit rates over these steps, and the last step with traffic."""
+        start, end = (
+            len(self.packed) - (self.last - step) * _PAIR.size for step in (first - 1, last)
+        )
+        part = self.packed[max(0, start) : max(0, end)]
+        idle_steps = (len(part) - len(part.rstrip(b"\0"))) // _PAIR.size
+        total = sum(struct.unpack(f">{len(part) // 2}e", part)) * _UNIT_BITS
+        return total, min(last, self.last) - idle_steps
+
 
 def sum_series(series: Iterable[RateSeries], last: int) -> list[float]:
     """Sum all flows' bit rates, both directions, for each retained interval up to ``last``."""

@@ -59,6 +59,12 @@ class Series(NamedTuple):
         offset = (step - self.first) * self._step_bytes
         return struct.unpack_from(f">{self.width}f", self.packed, offset)
 
+    def get_range(self, first: int, last: int) -> dict[int, tuple[float, ...]]:
+        """Return the values of the steps from ``first`` to ``last`` that the series covers."""
+        tail = self.get_tail(first)
+        steps = range(max(first, self.first), last + 1)
+        return dict(zip(steps, struct.iter_unpack(f">{self.width}f", tail.packed), strict=False))
+
     def get_tail(self, first: int) -> Series:
         """Return the part of the series from step ``first`` on."""
         return self._replace(packed=self.packed[max(0, first - self.first) * self._step_bytes :])

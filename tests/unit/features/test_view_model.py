@@ -33,7 +33,7 @@ def cluster():
 
 def total(cluster: FakeCluster):
     return [
-        round(value, -4) for value in TrafficModel(cluster.build_state()).series(lambda _end: True)
+        round(value, -4) for value in TrafficModel(cluster.build_state(), {}).series(lambda _end: True)
     ]
 
 
@@ -91,7 +91,7 @@ class TestTraffic:
 
     def test_past_traffic_stays_with_previous_address_holder(self, cluster: FakeCluster):
         def get_series(service):
-            series = TrafficModel(cluster.build_state()).series(
+            series = TrafficModel(cluster.build_state(), {}).series(
                 lambda endpoint: endpoint["service"] == service
             )
             return [round(value, -4) for value in series[-5:]]

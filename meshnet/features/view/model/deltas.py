@@ -2,41 +2,51 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from itertools import count
 
 from meshnet.features.view.model.cluster_state import INVENTORY, ClusterState
 from meshnet.features.view.model.entities import Item, Items, MeshState
+from meshnet.features.view.model.history import FlowHistory
 from meshnet.features.view.model.search import SearchIndex
 from meshnet.features.view.model.snapshot import Graph
 from meshnet.features.view.model.traffic import Flow, round_rate
 from meshnet.features.view.series import STEP_S, STEPS
+from meshnet.features.view.usage.log import Usage
 
-# Sampling detects a low-rate flow only intermittently. Retain it so its edge does not flicker.
-_IDLE_FLOW_RETENTION_S = 30.0
+DEFAULT_WINDOW_S = 30
+"""The window of a stream whose client chooses none."""
+# A shorter pause is normal for a low-rate flow, whose edge would flicker.
+_MIN_IDLE_S = 10.0
 # Together with the sampling and rounding errors, this keeps displayed rates within 10 %.
 _MIN_RATE_CHANGE = 0.05
+_MIN_MEAN_CHANGE = 0.2
 
 
 class DeltaEncoder:
     """Tracks the mesh state last published to live view pages, and computes deltas against it."""
 
-    def __init__(self) -> None:
-        self._items: dict[str, Items] = {"hosts": {}, "things": {}, "links": {}, "troubles": {}}
+    def __init__(self, window_s: int = DEFAULT_WINDOW_S) -> None:
+        self.history = FlowHistory(window_s)
+        self._items: dict[str, Items] = defaultdict(dict)
         self._numbers: dict[Flow, int] = {}
         self._next_number = count(1)
         self._rates: dict[int, tuple[int, int]] = {}
         self.search = SearchIndex({}, {}, {})
         """An index of the state at the last delta, including the items omitted from the graph."""
-        self._active_at: dict[Flow, float] = {}
+        self._means: dict[int, tuple[int, int]] = {}
+        self._usage: dict[str, Usage] = {}
         self._fields: Item = {"seq": 0}
         """Top-level fields, each of which is resent in full when it changes."""
 
     def update(self, state: MeshState, *, with_rates: bool, history: Item | None = None) -> Item:
         """Return the live view's delta to ``state``; ``with_rates`` adds existing flows' rates."""
-        idle_flows = [
-            flow for flow, at in self._active_at.items() if at > state.time - _IDLE_FLOW_RETENTION_S
-        ]
-        graph = Graph(state, idle_flows)
+        graph = Graph(state, self.history)
+        for id_ in graph.troubles.keys() & self._items["troubles"].keys():
+            # A derived trouble has no start of its own, so it dates from its first appearance.
+            trouble = graph.troubles[id_]
+            if trouble["since"] == round(state.time):
+                trouble["since"] = self._items["troubles"][id_]["since"]
         self.search = SearchIndex(graph.hosts, graph.endpoints, graph.flows)
         graph.truncate([id_ for id_, host in self._items["hosts"].items() if "drawn" not in host])
         network = state.network
@@ -47,6 +57,7 @@ class DeltaEncoder:
             "since": round(network.since + state.cluster.replicas[INVENTORY].clock_offset_s),
             "join": {"file": network.file, "command": network.command, "note": network.note},
             "left_out": graph.omitted,
+            "window": self.history.window_s,
             "history": history or self._fields.get("history") or _build_empty_history(state),
         }
         delta = {key: value for key, value in fields.items() if value != self._fields.get(key)}
@@ -56,16 +67,31 @@ class DeltaEncoder:
             published, self._items[kind] = self._items[kind], items
             put = [item for id_, item in items.items() if item != published.get(id_)]
             delta |= _build_changes(kind, put, [*published.keys() - items.keys()])
-        return delta | self._update_flows(graph, with_rates=with_rates)
+        delta |= self._update_flows(graph, with_rates=with_rates)
+        delta |= self._update_means(state.time)
+        return delta | (self._update_usage(graph.usage) if with_rates else {})
+
+    def _update_usage(self, usage: dict[str, Usage]) -> Item:
+        published, self._usage = self._usage, usage
+        changed = {i: usage.get(i) for i in published | usage if usage.get(i) != published.get(i)}
+        return {"usage": changed} if changed else {}
+
+    def _update_means(self, now: float) -> Item:
+        changed: list[int] = []
+        for flow, number in self._numbers.items():
+            mean, last = self.history.activities[flow]
+            idle_since = round(last) if last < now - _MIN_IDLE_S else 0
+            known_mean, known_idle_since = self._means.get(number, (-1, 0))
+            is_close = abs(mean - known_mean) <= max(1, _MIN_MEAN_CHANGE * known_mean)
+            if known_mean < 0 or not is_close or bool(idle_since) != bool(known_idle_since):
+                self._means[number] = max(1, round_rate(mean)), idle_since
+                changed += number, *self._means[number]
+        return {"means": changed} if changed else {}
 
     def _update_flows(self, graph: Graph, *, with_rates: bool) -> Item:
         removed = [self._numbers.pop(flow) for flow in self._numbers.keys() - graph.flows.keys()]
         for removed_number in removed:
-            del self._rates[removed_number]
-        self._active_at = {
-            flow: graph.state.time if any(rates) else self._active_at.get(flow, 0.0)
-            for flow, rates in graph.flows.items()
-        }
+            del self._rates[removed_number], self._means[removed_number]
         put: list[Item] = []
         rates: list[int] = []
         for flow, (out, back) in graph.flows.items():
@@ -85,19 +111,25 @@ class DeltaEncoder:
             **self._fields,
             **{kind: list(items.values()) for kind, items in self._items.items()},
             "flows": [_build_flow_item(flow, number) for flow, number in self._numbers.items()],
-            "rates": [each for number, rates in self._rates.items() for each in (number, *rates)],
+            "rates": _flatten(self._rates),
+            "means": _flatten(self._means),
+            "usage": self._usage,
         }
 
 
-def build_snapshot_at(cluster: ClusterState, now: float, time: float) -> Item:
+def build_snapshot_at(cluster: ClusterState, now: float, time: float, window_s: int = 0) -> Item:
     """Build the live view's snapshot of the mesh at a past ``time``."""
-    encoder = DeltaEncoder()
+    encoder = DeltaEncoder(window_s)
     encoder.update(MeshState(cluster, now, time), with_rates=True)
     return {key: value for key, value in encoder.snapshot().items() if key != "history"}
 
 
 def _build_empty_history(state: MeshState) -> Item:
     return {"step": STEP_S, "until": round(state.time), "total": [0] * STEPS, "marks": []}
+
+
+def _flatten(pairs: dict[int, tuple[int, int]]) -> list[int]:
+    return [each for number, pair in pairs.items() for each in (number, *pair)]
 
 
 def _build_changes(kind: str, put: list[Item], removed: list[str] | list[int]) -> Item:
@@ -109,10 +141,12 @@ def _is_within_tolerance(published: tuple[int, int], out: float, back: float) ->
 
 
 def _build_flow_item(flow: Flow, number: int) -> Item:
+    service = {"service": flow.service, "service_port": flow.service_port} if flow.service else {}
     return {
         "n": number,
         "from": flow.client,
         "to": flow.server,
         "proto": flow.protocol,
         "port": flow.port,
+        **service,
     }

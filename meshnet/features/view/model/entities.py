@@ -20,12 +20,15 @@ from meshnet.features.attach.labels import (
 from meshnet.features.view.codec import RecordReplica
 from meshnet.features.view.facts import (
     HOST,
+    MACHINE,
     NETWORK,
     AddressFact,
+    ContainerFact,
     EndpointFact,
     Fact,
     HostFact,
     LinkFact,
+    MachineFact,
     NetworkFact,
     PeerFact,
 )
@@ -41,6 +44,10 @@ Items = dict[str, Item]
 
 STARTUP_GRACE_S = 10.0
 """State that a node learns within two polls of its start is assumed to predate the start."""
+
+SYSTEM_LABEL = "meshnet.system"
+"""With the value ``true``, this label marks a container that users can hide."""
+DNS_SERVICE = "meshnet DNS"
 
 # Kubernetes suffixes have no vowels: see `alphanums` in k8s.io/apimachinery/pkg/util/rand.
 _POD_SUFFIX = re.compile(r"(-[b-df-hj-np-tv-xz24-9]{8,10})?-[b-df-hj-np-tv-xz24-9]{5}$")
@@ -65,7 +72,16 @@ def get_endpoint_name(endpoint: EndpointFact) -> str:
 def get_service_name(endpoint: EndpointFact) -> str:
     """Return a container's service. That of a pod outside ``default`` ends with its namespace."""
     name, namespace = _infer_service(endpoint), endpoint.labels.get(POD_NAMESPACE, "default")
-    return f"{name}.{namespace}" if POD_UID in endpoint.labels and namespace != "default" else name
+    return qualify_by_namespace(name, namespace) if POD_UID in endpoint.labels else name
+
+
+def qualify_by_namespace(name: str, namespace: str) -> str:
+    return name if namespace == "default" else f"{name}.{namespace}"
+
+
+def is_system_namespace(namespace: str) -> bool:
+    """Return True for the add-on's namespace, and for those with the prefix that is reserved."""
+    return namespace == "meshnet" or namespace.startswith("kube-")
 
 
 def _infer_service(endpoint: EndpointFact) -> str:
@@ -102,6 +118,14 @@ class AddressHolder(NamedTuple):
     endpoint: Item
 
 
+def _append_holder(holders: list[AddressHolder], until: float, endpoint: Item) -> None:
+    """Append the next holder, or extend the last if only its record changed, as with its health."""
+    if holders and holders[-1].endpoint["id"] == endpoint["id"]:
+        holders.append(AddressHolder(holders.pop().since, until, endpoint))
+    else:
+        holders.append(AddressHolder(holders[-1].until if holders else -math.inf, until, endpoint))
+
+
 class MeshState:
     """The hosts, endpoints and links of the mesh at a past ``time``, or ``now`` if it is None."""
 
@@ -111,20 +135,30 @@ class MeshState:
         self.is_live = time is None
         self.network = get_network_fact(cluster)
         inventory = cluster.replicas[INVENTORY]
-        inventory_facts = inventory.facts.now
+        self.inventory = inventory.facts.now
         if time is not None:
             earliest = self.network.since + STARTUP_GRACE_S
-            inventory_facts = inventory.facts.at(max(time - inventory.clock_offset_s, earliest))
+            self.inventory = inventory.facts.at(max(time - inventory.clock_offset_s, earliest))
         self.facts: dict[str, dict[str, Fact]] = {}
         """Facts by peer, for each host that is up and streaming its record."""
         self.hosts: Items = {}
-        for peer in filter_facts(PeerFact, inventory_facts.values()):
+        for peer in filter_facts(PeerFact, self.inventory.values()):
             self.hosts[peer.peer] = self._build_host_item(peer, inventory.clock_offset_s)
         self.endpoints: Items = {}
         self.unlisted: Items = {}
         """Host endpoints and unregistered addresses, which are shown only if they have traffic."""
         self._by_address: dict[str, Item] = {}
-        self._index_addresses(filter_facts(EndpointFact, inventory_facts.values()))
+        self._index_addresses(filter_facts(EndpointFact, self.inventory.values()))
+        self.containers: dict[str, ContainerFact] = {}
+        """What the hosts report about their ``endpoints``, by the same ids."""
+        for host, facts in self.facts.items():
+            for fact in filter_facts(ContainerFact, facts.values()):
+                if (id_ := compute_id(host, fact.id)) in self.endpoints:
+                    self.containers[id_] = fact
+                    self.endpoints[id_] |= _summarise_container(fact)
+
+    def is_up(self, peer: str) -> bool:
+        return peer in self.hosts and self.hosts[peer]["state"] == "up"
 
     def _build_host_item(self, peer: PeerFact, clock_offset_s: float) -> Item:
         item: Item = {
@@ -153,6 +187,9 @@ class MeshState:
                 item["since"] = round(host.since + replica.clock_offset_s)
                 item |= {"blind": host.blind} if host.blind else {}
                 item |= {"page": host.page} if _PAGE_URL.fullmatch(host.page) else {}
+        for machine in filter_facts(MachineFact, [facts.get(MACHINE)]):
+            item |= {"cpus": machine.cpus, "memory": machine.memory_bytes, "kernel": machine.kernel}
+            item |= {"usage_error": machine.error} if machine.error else {}
         return item
 
     def _get_facts(self, replica: RecordReplica) -> dict[str, Fact]:
@@ -178,7 +215,7 @@ class MeshState:
             self._by_address |= dict.fromkeys(addresses, host_endpoint)
         for endpoint in listed:
             if endpoint.kind != "host":
-                item = _build_endpoint_item(endpoint)
+                item = build_endpoint_item(endpoint)
                 self.endpoints[item["id"]] = item
                 self._by_address |= dict.fromkeys(endpoint.addresses, item)
 
@@ -198,8 +235,23 @@ class MeshState:
                 "addresses": [name] if addresses is None else addresses,
                 "labels": {},
                 "since": self.hosts[peer]["since"],
+                **dict.fromkeys(("health", "project", "namespace", "workload"), ""),
+                "system": False,
             }
         return self.unlisted[id_]
+
+    def ensure_address(self, address: str, seen_by: str) -> Item:
+        """Return an item for an address that no container or host has."""
+        return self._ensure_unlisted(seen_by, "address", address)
+
+    def ensure_dns_server(self, peer: str) -> Item:
+        """Return an item for a host's DNS server, as distinct from the host's other servers."""
+        item = self._ensure_unlisted(peer, "host", DNS_SERVICE, self.hosts[peer]["overlay"])
+        item |= {"service": DNS_SERVICE, "system": True}
+        return item
+
+    def find_container(self, address: str) -> Item | None:
+        return self._by_address[address] if self._is_listed(address) else None
 
     def resolve_address(self, address: str, seen_by: str) -> Item:
         """Return the container or host with an IP address, or else ``seen_by``'s "outside" item."""
@@ -216,7 +268,8 @@ class MeshState:
         if not holders:
             return [AddressHolder(-math.inf, math.inf, self.resolve_address(address, seen_by))]
         if self._is_listed(address):
-            return [*holders, AddressHolder(holders[-1].until, math.inf, self._by_address[address])]
+            _append_holder(holders, math.inf, self._by_address[address])
+            return holders
         return [*holders[:-1], holders[-1]._replace(until=math.inf)]
 
     def find_released_addresses(self) -> set[str]:
@@ -231,17 +284,24 @@ class MeshState:
         return address in self._by_address and self._by_address[address]["id"] in self.endpoints
 
     @cached_property
-    def _past_holders(self) -> dict[str, list[AddressHolder]]:
+    def past_endpoints(self) -> list[tuple[float, EndpointFact]]:
+        """The containers' former records and when each was changed or removed, oldest first."""
         inventory = self.cluster.replicas[INVENTORY]
+        return [
+            (until, endpoint)
+            for at, _, endpoint in inventory.facts.change_log.changes
+            if isinstance(endpoint, EndpointFact) and endpoint.kind != "host"
+            if (until := at + inventory.clock_offset_s) <= self.time
+        ]
+
+    @cached_property
+    def _past_holders(self) -> dict[str, list[AddressHolder]]:
         found: dict[str, list[AddressHolder]] = {}
-        for at, _, endpoint in inventory.facts.change_log.changes:
-            until = at + inventory.clock_offset_s
-            is_past = until <= self.time
-            if is_past and isinstance(endpoint, EndpointFact) and endpoint.kind != "host":
-                for address in endpoint.addresses:
-                    holders = found.setdefault(address, [])
-                    since = holders[-1].until if holders else -math.inf
-                    holders.append(AddressHolder(since, until, _build_endpoint_item(endpoint)))
+        for until, endpoint in self.past_endpoints:
+            item = build_endpoint_item(endpoint)
+            item = self.endpoints.get(item["id"], item)
+            for address in endpoint.addresses:
+                _append_holder(found.setdefault(address, []), until, item)
         return found
 
     def build_links(self) -> Items:
@@ -278,7 +338,9 @@ def _rank_severity(link: LinkFact) -> tuple[bool, bool, float]:
     return link.state != "established", link.path == "relay", link.loss or 0.0
 
 
-def _build_endpoint_item(endpoint: EndpointFact) -> Item:
+def build_endpoint_item(endpoint: EndpointFact) -> Item:
+    namespace = endpoint.labels.get(POD_NAMESPACE, "")
+    is_marked = endpoint.labels.get(SYSTEM_LABEL, "").lower() == "true"
     return {
         "id": compute_id(endpoint.peer, endpoint.id),
         "name": get_endpoint_name(endpoint),
@@ -291,4 +353,21 @@ def _build_endpoint_item(endpoint: EndpointFact) -> Item:
         # A UID would match many short search terms.
         "labels": {key: value for key, value in endpoint.labels.items() if key != POD_UID},
         "since": endpoint.since,
+        "health": endpoint.health,
+        "project": endpoint.project,
+        "namespace": namespace,
+        "workload": endpoint.labels.get(POD_WORKLOAD, ""),
+        "system": is_marked or is_system_namespace(namespace),
     }
+
+
+def _summarise_container(fact: ContainerFact) -> Item:
+    item: Item = {"restarts": fact.restarts}
+    item |= {"cpu_limit": fact.cpu_limit} if fact.cpu_limit else {}
+    item |= {"memory_limit": fact.memory_limit} if fact.memory_limit else {}
+    if fact.processes is not None:
+        item["processes"] = sum(each.count for each in fact.processes)
+    if fact.listeners is not None:
+        ports = sorted({(each.protocol, each.port) for each in fact.listeners})
+        item["ports"] = [f"{protocol}/{port}" for protocol, port in ports]
+    return item

@@ -7,14 +7,18 @@ from collections import Counter
 from collections.abc import Collection
 
 from meshnet.features.view.model.entities import Item, Items, MeshState, is_container
+from meshnet.features.view.model.failures import Failures
+from meshnet.features.view.model.findings import Findings
+from meshnet.features.view.model.history import FlowHistory
+from meshnet.features.view.model.services import Services
 from meshnet.features.view.model.traffic import (
-    Flow,
     Flows,
     TrafficModel,
     round_rate,
     sum_rates_by_id,
 )
 from meshnet.features.view.model.troubles import merge_troubles
+from meshnet.features.view.model.usage import build_usage
 
 # These limits keep a snapshot within 2 MB, and the page at 30 fps without a GPU.
 MAX_HOSTS = 150
@@ -26,22 +30,37 @@ _HYSTERESIS_FACTOR = 2.0
 
 
 class Graph:
-    """The live view's hosts, containers, links, health warnings and flows, including idle ones."""
+    """All that the live view shows, with the flows and failures of the last ``window_s``."""
 
-    def __init__(self, state: MeshState, idle_flows: Collection[Flow] = ()) -> None:
+    def __init__(self, state: MeshState, history: FlowHistory) -> None:
         self.state = state
+        services = Services(state)
+        self.services = services.items
         self.links = state.build_links()
-        self.flows = TrafficModel(state).flows()
+        self.usage = build_usage(state)
+        traffic = TrafficModel(state, services.by_vip)
+        self.flows = traffic.flows()
+        history.update(traffic, self.flows, state.time)
+        failures = Failures(state, services, history.window_s)
+        self.failures = failures.items
         self.troubles = merge_troubles(state, self.links)
         self.hosts = state.hosts
-        candidates = state.endpoints | state.unlisted
-        for flow in idle_flows:
+        candidates = state.endpoints | state.unlisted | failures.stopped
+        for flow in history.activities:
             if flow.client in candidates and flow.server in candidates:
                 self.flows.setdefault(flow, (0.0, 0.0))
         active = {end for flow in self.flows for end in flow[:2]}
-        unlisted = {id_: candidates[id_] for id_ in active - state.endpoints.keys()}
-        self.endpoints = state.endpoints | unlisted
-        self.omitted = {"hosts": 0, "things": 0, "links": 0, "flows": 0, "rate": 0}
+        active |= {each[end] for each in self.failures.values() for end in ("from", "to")}
+        unlisted = (active & candidates.keys()) - state.endpoints.keys()
+        self.endpoints = state.endpoints | {id_: candidates[id_] for id_ in unlisted}
+        findings = Findings(state, self.endpoints, self.services)
+        for finding in (
+            *findings.describe_failures(self.failures),
+            *findings.describe_containers(self.usage, history.window_s),
+        ):
+            self.troubles[finding["id"]] = finding
+        self.omitted = dict.fromkeys(("hosts", "things", "links", "flows", "rate"), 0)
+        self.omitted["failures"] = failures.omitted
 
     def truncate(self, drawn_before: Collection[str] = ()) -> None:
         """Cap the live view graph's size, keeping items with a warning or the most traffic."""
@@ -88,6 +107,11 @@ class Graph:
             for flow, rates in self.flows.items()
             if flow.client in self.endpoints and flow.server in self.endpoints
         }
+        self.usage = {i: u for i, u in self.usage.items() if i in drawn or i in self.endpoints}
+        hidden = endpoints.keys() - self.endpoints.keys()
+        shown = {i: f for i, f in self.failures.items() if hidden.isdisjoint((f["from"], f["to"]))}
+        self.omitted["failures"] += len(self.failures) - len(shown)
+        self.failures = shown
 
     def _truncate_links(self) -> None:
         pairs: Counter[frozenset[str]] = Counter()
@@ -104,7 +128,11 @@ class Graph:
 
     def items(self) -> dict[str, Items]:
         kinds = {"hosts": self.hosts, "things": self.endpoints, "links": self.links}
-        return kinds | {"troubles": self.troubles}
+        return kinds | {
+            "troubles": self.troubles,
+            "services": self.services,
+            "failures": self.failures,
+        }
 
 
 def _sum_rates(flows: Flows) -> float:

@@ -44,7 +44,7 @@ def build_timeline(state: MeshState) -> Item:
     return {
         "step": STEP_S,
         "until": round(state.time),
-        "total": [*map(round, TrafficModel(state).series(lambda _end: True))],
+        "total": [*map(round, TrafficModel(state, {}).series(lambda _end: True))],
         "marks": [{"at": round(at), "level": level, "text": text} for at, level, text in recent],
     }
 

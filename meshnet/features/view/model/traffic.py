@@ -14,7 +14,9 @@ from functools import lru_cache
 from itertools import product
 from typing import NamedTuple, TypeVar
 
-from meshnet.features.view.facts import HOST, HostFact
+from meshnet.features import dns
+from meshnet.features.view.codec import is_flow_key
+from meshnet.features.view.facts import HOST, HostFact, TranslationFact
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.model.entities import Item, Items, MeshState, filter_facts
 from meshnet.features.view.record import RateSeries, sum_series
@@ -24,12 +26,24 @@ T = TypeVar("T")
 
 
 class Flow(NamedTuple):
-    """A traffic flow from a client to a server, each given by its container's or host's id."""
+    """A traffic flow from a client to a server, each given by its container's or host's id.
+
+    If the client connects to a VIP, ``service`` is the id of its service.
+    """
 
     client: str
     server: str
     protocol: str
     port: int
+    service: str = ""
+    service_port: int = 0
+
+
+class Activity(NamedTuple):
+    """A flow's mean bit rate within a window, and the last time at which it had traffic."""
+
+    mean: float
+    last: float
 
 
 Flows = dict[Flow, tuple[float, float]]
@@ -44,7 +58,7 @@ def round_rate(rate: float, count: int = 2) -> int:
 def sum_rates_by_id(flows: Flows, endpoints: Items) -> Counter[str]:
     """Return the total bit rate of each endpoint (container) and each host, by id."""
     found: Counter[str] = Counter()
-    for (client, server, _, _), rates in flows.items():
+    for (client, server, *_), rates in flows.items():
         for id_ in {client, server, endpoints[client]["host"], endpoints[server]["host"]}:
             found[id_] += round(sum(rates))
     return found
@@ -81,7 +95,7 @@ def _parse_flow_key(flow: str) -> _FlowKey:
 class TrafficModel:
     """Computes deduplicated flow rates for one mesh state and the 15 minutes before it."""
 
-    def __init__(self, state: MeshState) -> None:
+    def __init__(self, state: MeshState, services_by_vip: Items) -> None:
         self._state = state
         self._replicas = {
             p: replica for p, replica in state.cluster.replicas.items() if p in state.hosts
@@ -99,6 +113,12 @@ class TrafficModel:
             address.rpartition(":")[0].strip("[]")
             for host in state.hosts.values()
             for address in host["underlay"]
+        }
+        self._translations = {
+            _parse_flow_key(fact.flow): (services_by_vip[fact.vip]["id"], fact.port)
+            for facts in state.facts.values()
+            for fact in filter_facts(TranslationFact, facts.values())
+            if fact.vip in services_by_vip and is_flow_key(fact.flow)
         }
         self._pairs: dict[str, set[str]] = {}
         self._gateways: dict[str, set[str]] = defaultdict(set)
@@ -127,11 +147,41 @@ class TrafficModel:
                 server = state.resolve_address(flow.server, peer)
                 override = self._find_override(peer, flow, client, server)
                 if not override.since <= state.time < override.until:
-                    key = Flow(client["id"], server["id"], flow.protocol, flow.port)
+                    key = self._build_flow(flow, client, server)
                     # Sum parallel flows, such as IPv4 and IPv6.
                     previous = found.get(key, (0.0, 0.0))
                     found[key] = previous[0] + out, previous[1] + back
         return found
+
+    def find_recent(self, window_s: float) -> dict[Flow, Activity]:
+        """Return the flows that had traffic in the window, between their addresses' holders."""
+        found: dict[Flow, Activity] = {}
+        state = self._state
+        for peer, replica in self._replicas.items():
+            last = compute_step(state.time - replica.clock_offset_s)
+            first = last - round(window_s / STEP_S) + 1
+            recent = {key: series for key, series in replica.flows.items() if series.last >= first}
+            for flow, series in self._filter_flows(peer, recent):
+                client = state.get_holders(flow.client, peer)[-1]
+                server = state.get_holders(flow.server, peer)[-1]
+                since = max(client.since, server.since) - replica.clock_offset_s
+                total, step = series.sum_steps(max(first, compute_step(max(since, 0)) + 1), last)
+                at = step * STEP_S + replica.clock_offset_s
+                override = self._find_override(peer, flow, client.endpoint, server.endpoint)
+                if total and not override.since <= at < override.until:
+                    key = self._build_flow(flow, client.endpoint, server.endpoint)
+                    mean, latest = found.get(key, (0.0, at))
+                    found[key] = Activity(mean + total * STEP_S / window_s, max(latest, at))
+        return found
+
+    def _build_flow(self, flow: _FlowKey, client: Item, server: Item) -> Flow:
+        server = self._find_server(flow, server)
+        service = self._translations.get(flow, ("", 0))
+        return Flow(client["id"], server["id"], flow.protocol, flow.port, *service)
+
+    def _find_server(self, flow: _FlowKey, holder: Item) -> Item:
+        is_dns = flow.port == dns.PORT and holder["kind"] == "host"
+        return self._state.ensure_dns_server(holder["host"]) if is_dns else holder
 
     def series(self, matches: Callable[[Item], bool]) -> list[float]:
         """Return a time series of the total bit rate of flows with an end that ``matches``."""
@@ -161,7 +211,7 @@ class TrafficModel:
         for flow, series in self._filter_flows(peer, self._replicas[peer].flows):
             holders = product(get_holders(flow.client, peer), get_holders(flow.server, peer))
             for client, server in holders:
-                if matches(client.endpoint) or matches(server.endpoint):
+                if matches(client.endpoint) or matches(self._find_server(flow, server.endpoint)):
                     since, until = max(client.since, server.since), min(client.until, server.until)
                     override = self._find_override(peer, flow, client.endpoint, server.endpoint)
                     groups[since, until, override].append(series)

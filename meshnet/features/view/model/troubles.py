@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from meshnet.features.view.facts import TroubleFact
+from meshnet.features.view.links import is_lossy
 from meshnet.features.view.model.entities import (
     Item,
     Items,
@@ -19,6 +20,8 @@ from meshnet.features.view.model.entities import (
     filter_facts,
 )
 
+RANKS = {"bad": 10, "warn": 20, "note": 30}
+"""The position in the list, by level. A lost host comes first, as it explains much of the rest."""
 # Severity by trouble id. All other troubles are "bad".
 _LEVELS = {
     "relayed": "note",
@@ -38,7 +41,7 @@ _PAIR_TROUBLES = frozenset({"relayed", "no-frames", "packets-lost", "mtu-differs
 _SHARED_TROUBLES = frozenset(
     {
         *("peer-lost", "address-not-held", "mac-conflict", "flood", "content-ignored"),
-        *("no-answer", "link-refused"),
+        *("no-answer", "link-refused", "service-no-backend"),
     }
 )
 # Instances of these troubles differ only in the hosts that they name.
@@ -92,6 +95,8 @@ def merge_troubles(state: MeshState, links: Items) -> Items:
     for report in sorted(_iter_reports(state), key=lambda each: (each.peer != local, each.peer)):
         known = first.setdefault(compute_dedup_key(report), report)
         first[compute_dedup_key(report)] = known._replace(since=min(known.since, report.since))
+    for report in _iter_lossy_links(state, links):
+        first.setdefault(compute_dedup_key(report), report)
     formatter = _TroubleFormatter(state, links)
     kinds: dict[str, list[Item]] = defaultdict(list)
     for key, report in first.items():
@@ -111,7 +116,16 @@ def _iter_reports(state: MeshState) -> Iterator[TroubleReport]:
             yield TroubleReport(trouble.since + clock_offset_s, peer, trouble)
 
 
-def _escape_braces(text: str) -> str:
+def _iter_lossy_links(state: MeshState, links: Items) -> Iterator[TroubleReport]:
+    """Yield a trouble for each link that is drawn as lossy. Nodes report only a higher loss."""
+    for link in links.values():
+        if link["state"] == "established" and is_lossy(link["loss"]):
+            advice = "Check the network between the two hosts."
+            trouble = TroubleFact("packets-lost", 0.0, "", link["b"], advice)
+            yield TroubleReport(state.time, link["a"], trouble)
+
+
+def escape_braces(text: str) -> str:
     """Escape braces, so that untrusted text cannot contain placeholders."""
     return text.replace("{", "{{").replace("}", "}}")
 
@@ -125,9 +139,10 @@ class _TroubleFormatter:
     def build_item(self, report: TroubleReport) -> Item:
         trouble, name = report.trouble, self._hosts[report.peer]["name"]
         others = [each for each in trouble.about.split() if each in self._hosts]
-        text = _escape_braces(trouble.text.rstrip("."))
+        text = escape_braces(trouble.text.rstrip("."))
         item: Item = {
             "level": get_severity(trouble),
+            "rank": 0 if trouble.id == "peer-lost" else RANKS[get_severity(trouble)],
             "since": round(report.since),
             "about": [report.peer, *others],
             "text": f"{{0}}: {text}.",
@@ -161,7 +176,7 @@ class _TroubleFormatter:
         link = self._links.get(build_link_id(*pair))
         if link is None:
             return {}
-        text = f"{{1}}: {_escape_braces(trouble.text)}."
+        text = f"{{1}}: {escape_braces(trouble.text)}."
         item: Item = {"about": [link["id"], *pair], "text": text}
         if trouble.id == "relayed" and link["via"]:
             item["about"] += link["via"]
@@ -197,9 +212,9 @@ class _TroubleFormatter:
         for endpoint in endpoints:
             endpoint["state"] = "conflict"
         about = [*(endpoint["id"] for endpoint in endpoints), *others, report.peer]
-        text = f"{_escape_braces(report.trouble.text[:1].upper() + report.trouble.text[1:])}."
+        text = f"{escape_braces(report.trouble.text[:1].upper() + report.trouble.text[1:])}."
         if len(endpoints) == 2:
-            escaped = _escape_braces(address)
+            escaped = escape_braces(address)
             text = f"{{0}} and {{1}} both use {escaped}, so traffic flaps between them."
         return {"about": about, "text": text, "mark": f"address conflict on {address}"}
 
@@ -213,7 +228,7 @@ class _TroubleFormatter:
         if kind == "peer-lost":
             sites = Counter(self._hosts[id_]["labels"].get("site") for id_ in item["about"])
             is_one_site = len(sites) == 1 and all(sites)
-            where = f" at site {_escape_braces(next(iter(sites)))}" if is_one_site else ""
+            where = f" at site {escape_braces(next(iter(sites)))}" if is_one_site else ""
             item["text"] = f"{count} hosts{where} are unreachable, {{0}} for {{ago}}."
         else:
             noun = "pairs of hosts" if kind in _PAIR_TROUBLES else "cases"

@@ -12,7 +12,7 @@ from meshnet.client import Client, StreamEvent
 from meshnet.errors import ApiError
 from meshnet.features.view.codec import RATE_INTERVAL_S
 from meshnet.features.view.model.cluster_state import ClusterState
-from meshnet.features.view.model.deltas import DeltaEncoder
+from meshnet.features.view.model.deltas import DEFAULT_WINDOW_S, DeltaEncoder
 from meshnet.features.view.model.entities import Item, MeshState
 from meshnet.features.view.model.timeline import build_timeline
 from meshnet.features.view.series import RETENTION_S, STEP_S
@@ -34,18 +34,37 @@ _BATCH_DELAY_S = 0.03
 _TIMELINE_DELAY_FACTOR = 10
 
 
+class WindowStream:
+    """The snapshot and the deltas for the pages that have chosen one window."""
+
+    def __init__(self, window_s: int, build: str) -> None:
+        self.encoder = DeltaEncoder(window_s)
+        self.feed = Feed(
+            kept_bytes=_REPLAY_BUFFER_BYTES,
+            anew=lambda: ("snapshot", self.encoder.snapshot() | {"build": build}),
+        )
+        self.used_at = time.monotonic()
+
+    @property
+    def is_idle(self) -> bool:
+        return min(self.feed.left_alone_s, time.monotonic() - self.used_at) >= IDLE_TIMEOUT_S
+
+    def publish(self, state: MeshState, history: Item | None, *, with_rates: bool) -> None:
+        delta = self.encoder.update(state, with_rates=with_rates, history=history)
+        if with_rates or delta.keys() - {"seq", "at", "rates"}:
+            self.feed.tell("delta", delta)
+
+
 class NodeWatcher:
     """The live view's telemetry subscription, which ends once it is idle or the node is lost."""
 
     def __init__(self, client: Client, build: str = "") -> None:
         """Subscribe to the node. ``build`` identifies the page's files in each snapshot."""
         self.cluster = ClusterState()
-        self.encoder = DeltaEncoder()
-        self.feed = Feed(
-            kept_bytes=_REPLAY_BUFFER_BYTES,
-            anew=lambda: ("snapshot", self.encoder.snapshot() | {"build": build}),
-        )
         self.has_ended = False
+        self._build = build
+        self._streams: dict[int, WindowStream] = {}
+        self._timeline: Item | None = None
         self._client = client
         self._error = ApiError(f"the node at {client.path} does not respond", "no_answer")
         self._is_ready = asyncio.Event()
@@ -64,6 +83,15 @@ class NodeWatcher:
         if self.has_ended:
             raise self._error
 
+    def open_stream(self, window_s: int | None = None) -> WindowStream:
+        """Return the stream for a window, or for any if that is None. The watcher must be ready."""
+        window_s = window_s or next(iter(self._streams), DEFAULT_WINDOW_S)
+        if (stream := self._streams.get(window_s)) is None:
+            stream = self._streams[window_s] = WindowStream(window_s, self._build)
+            stream.publish(MeshState(self.cluster, time.time()), self._timeline, with_rates=True)
+        stream.used_at = time.monotonic()
+        return stream
+
     async def stop(self) -> None:
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
@@ -81,7 +109,8 @@ class NodeWatcher:
         finally:
             self.has_ended = True
             self._is_ready.set()
-            self.feed.end()
+            for stream in self._streams.values():
+                stream.feed.end()
 
     def _read_events(self, receive: Callable[[StreamEvent | ApiError], None]) -> None:
         """Read the node's event stream. This runs in a thread, because the client blocks."""
@@ -106,7 +135,7 @@ class NodeWatcher:
         elif event.name == "said":
             kind = self.cluster.receive(event.value[0], event.value[1], now)
             self._has_backfill |= kind == "series"
-            if kind in ("ready", "changes"):
+            if kind in ("ready", "changes", "failures"):
                 self._changed.set()
 
     async def _publish_loop(self) -> None:
@@ -131,11 +160,12 @@ class NodeWatcher:
 
     def _should_continue(self) -> bool:
         now = time.monotonic()
-        idle_s = min(self.feed.left_alone_s, now - self._used_at)
+        self._streams = {key: each for key, each in self._streams.items() if not each.is_idle}
+        is_in_use = bool(self._streams) or now - self._used_at < IDLE_TIMEOUT_S
         # All stored timestamps are wall-clock time, so a clock step forces a resync.
         has_clock_stepped = abs(time.time() - now - self._wall_clock_offset_s) > _MAX_CLOCK_STEP_S
         is_node_alive = now - self._received_at < _NODE_TIMEOUT_S
-        return idle_s < IDLE_TIMEOUT_S and is_node_alive and not has_clock_stepped
+        return is_in_use and is_node_alive and not has_clock_stepped
 
     async def _wait_for_change(self, timeout_s: float) -> bool:
         with contextlib.suppress(TimeoutError):
@@ -147,11 +177,13 @@ class NodeWatcher:
         self._changed.clear()
         now = time.time()
         self.cluster.expire_before(now - RETENTION_S)
-        history = self._build_timeline_if_due(now)
-        state = MeshState(self.cluster, now)
-        delta = self.encoder.update(state, with_rates=with_rates, history=history)
-        if with_rates or delta.keys() - {"seq", "at", "rates"}:
-            self.feed.tell("delta", delta)
+        had_backfill = self._has_backfill
+        self._timeline = self._build_timeline_if_due(now) or self._timeline
+        for stream in self._streams.values():
+            if had_backfill and not self._has_backfill:
+                stream.encoder.history.invalidate()
+            # Building a graph modifies the state, so the streams cannot share one.
+            stream.publish(MeshState(self.cluster, now), self._timeline, with_rates=with_rates)
 
     def _build_timeline_if_due(self, now: float) -> Item | None:
         """Rebuild the traffic timeline when due or backfilled, but not for the first snapshot."""

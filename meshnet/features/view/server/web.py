@@ -20,9 +20,12 @@ import uvloop
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.view.auth import is_allowed_host, is_valid_token
-from meshnet.features.view.model.deltas import build_snapshot_at
+from meshnet.features.view.model.deltas import DEFAULT_WINDOW_S, build_snapshot_at
 from meshnet.features.view.model.entities import Item, MeshState
+from meshnet.features.view.model.history import WINDOWS_S
+from meshnet.features.view.model.services import Services
 from meshnet.features.view.model.traffic import TrafficModel, round_rate
+from meshnet.features.view.model.usage import build_details
 from meshnet.features.view.series import RETENTION_S, STEP_S
 from meshnet.features.view.server.watch import NodeWatcher
 from meshnet.http.messages import (
@@ -56,8 +59,18 @@ _MAX_QUERY_CHARACTERS = 1000
 _MAX_TIME_OFFSET_S = 7 * 86400
 
 
+class _StreamQuery(Value):
+    window: int | None = None
+
+
 class _SnapshotQuery(Value):
     t: float
+    window: int | None = None
+
+
+class _DetailsQuery(Value):
+    of: str
+    until: float | None = None
 
 
 class _SeriesQuery(Value):
@@ -89,6 +102,7 @@ class WebApp:
             ("GET", "/v1/live"): self._stream_events,
             ("GET", "/v1/live/at"): self._get_snapshot,
             ("GET", "/v1/live/series"): self._get_series,
+            ("GET", "/v1/live/details"): self._get_details,
             ("GET", "/v1/live/find"): self._search,
         }
 
@@ -130,30 +144,55 @@ class WebApp:
 
     async def _stream_events(self, request: Request) -> object:
         cursor = request.last_event_id or request.query.get("last_event_id", "")
-        return (await self._ensure_watcher()).feed.follow(cursor)
+        window_s = _check_window(request.read(_StreamQuery).window) or DEFAULT_WINDOW_S
+        return (await self._ensure_watcher()).open_stream(window_s).feed.follow(cursor)
 
     async def _get_snapshot(self, request: Request) -> object:
         query, cluster = request.read(_SnapshotQuery), (await self._ensure_watcher()).cluster
-        return build_snapshot_at(cluster, time.time(), _clamp_to_retention(query.t))
+        window_s = _check_window(query.window)
+        return build_snapshot_at(cluster, time.time(), _clamp_to_retention(query.t), window_s)
+
+    async def _build_state(self, until: float | None) -> MeshState:
+        cluster = (await self._ensure_watcher()).cluster
+        return MeshState(
+            cluster, time.time(), None if until is None else _clamp_to_retention(until)
+        )
+
+    async def _get_details(self, request: Request) -> object:
+        query = request.read(_DetailsQuery)
+        return build_details(await self._build_state(query.until), query.of)
 
     async def _get_series(self, request: Request) -> object:
-        query, cluster = request.read(_SeriesQuery), (await self._ensure_watcher()).cluster
+        query = request.read(_SeriesQuery)
         selectors = {*query.of, *(id_ for ids in query.of for id_ in ids.split(","))}
 
         def matches(endpoint: Item) -> bool:
-            groups = f"service:{endpoint['service']}", f"image:{endpoint['image']}"
+            unqualified = endpoint["service"].removesuffix(f".{endpoint['project']}")
+            groups = (
+                f"service:{endpoint['service']}",
+                f"service:{unqualified}",
+                f"image:{endpoint['image']}",
+            )
             keys = endpoint["id"], endpoint["name"], endpoint["host"], *groups
             return not selectors.isdisjoint(keys)
 
-        until = None if query.until is None else _clamp_to_retention(query.until)
-        values = TrafficModel(MeshState(cluster, time.time(), until)).series(matches)
+        state = await self._build_state(query.until)
+        values = TrafficModel(state, Services(state).by_vip).series(matches)
         return {"step": STEP_S, "values": [round_rate(value, 3) for value in values]}
 
     async def _search(self, request: Request) -> object:
         query = request.read(_SearchQuery)
         if len(query.q) > _MAX_QUERY_CHARACTERS:
             raise Refused(BAD_REQUEST, f"q is too long: {_MAX_QUERY_CHARACTERS} characters at most")
-        return (await self._ensure_watcher()).encoder.search.find(query.q)
+        return (await self._ensure_watcher()).open_stream().encoder.search.find(query.q)
+
+
+def _check_window(window_s: int | None) -> int:
+    """Return a query's window, or 0 if it has none. Raises Refused."""
+    if window_s not in (None, *WINDOWS_S):
+        valid = ", ".join(map(str, WINDOWS_S))
+        raise Refused(BAD_REQUEST, f"invalid window {window_s}: expected one of {valid} (seconds)")
+    return window_s or 0
 
 
 def _clamp_to_retention(requested: float) -> float:

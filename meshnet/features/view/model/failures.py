@@ -1,0 +1,212 @@
+"""Merges the failed connections and look-ups that hosts report, and attributes them.
+
+Both hosts of a connection may report it. A denial also looks like a refusal or a timeout on the
+wire, so only the most specific outcome is kept.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cached_property
+from typing import NamedTuple
+
+from meshnet.features.view.facts import EndpointFact
+from meshnet.features.view.failures.log import (
+    DENIED,
+    LOOKUP,
+    NO_BACKEND,
+    REFUSED,
+    UNANSWERED,
+    Failure,
+)
+from meshnet.features.view.flow_meter import OUTSIDE
+from meshnet.features.view.model.entities import (
+    Item,
+    Items,
+    MeshState,
+    build_endpoint_item,
+    compute_id,
+    filter_facts,
+)
+from meshnet.features.view.model.services import Services, has_ready_backend
+from meshnet.features.view.series import STEP_S, Series, compute_step
+
+MAX_FAILURES = 500
+ACTIVE_S = 15.0
+"""A failure counts as ongoing for this long after its last occurrence."""
+
+
+class _Report(NamedTuple):
+    """A host's count of one failure within the window, and the last time on the local clock."""
+
+    attempts: float
+    last: float
+    peer: str
+
+
+class Failures:
+    """The failures of the last ``window_s`` seconds, at most `MAX_FAILURES` of the latest."""
+
+    def __init__(self, state: MeshState, services: Services, window_s: float) -> None:
+        self._state = state
+        self._services = services
+        self.items: Items = {}
+        self.stopped: Items = {}
+        """The removed containers that the failures refer to."""
+        reports = self._drop_symptoms(self._merge_reports(max(window_s, ACTIVE_S)))
+        latest = heapq.nlargest(MAX_FAILURES, reports.items(), key=lambda each: each[1].last)
+        self.omitted = len(reports) - len(latest)
+        for failure, report in reversed(latest):
+            item = self._build_item(failure, report)
+            # The IPv4 and IPv6 addresses of a container give the same item.
+            item["count"] += self.items.get(item["id"], {}).get("count", 0)
+            self.items[item["id"]] = item
+
+    def _merge_reports(self, window_s: float) -> dict[Failure, _Report]:
+        merged: dict[Failure, _Report] = {}
+        for peer, replica in self._state.cluster.replicas.items():
+            if peer not in self._state.hosts:
+                continue
+            until = self._state.time - replica.clock_offset_s
+            for failure, series in replica.failures.rows.items():
+                if (counted := _count(series, until - window_s, until)) is not None:
+                    report = _Report(counted[0], counted[1] + replica.clock_offset_s, peer)
+                    known = merged.get(failure, report)
+                    merged[failure] = max(known, report)._replace(last=max(known.last, report.last))
+        return merged
+
+    def _drop_symptoms(self, reports: dict[Failure, _Report]) -> dict[Failure, _Report]:
+        """Drop each failure for which a more specific one between the same ends is as recent."""
+        explained: dict[tuple[str, str, int], float] = defaultdict(float)
+        for failure, report in reports.items():
+            ends = list(self._list_ends(failure)) if failure.outcome == DENIED else []
+            if failure.port:  # An unanswered ARP request has no port.
+                ends.append((failure.client, failure.server, 0))
+            for each in ends:
+                explained[each] = max(explained[each], report.last)
+        return {
+            failure: report
+            for failure, report in reports.items()
+            if failure.outcome not in (REFUSED, UNANSWERED)
+            or explained[failure.client, failure.server, failure.port] < report.last - ACTIVE_S
+        }
+
+    def _list_ends(self, failure: Failure) -> Iterator[tuple[str, str, int]]:
+        """Yield a failure's client, server and port, also as they may have been before NAT."""
+        clients = [failure.client, *([] if self._state.is_known(failure.client) else [OUTSIDE])]
+        servers = [failure.server, *([] if self._state.is_known(failure.server) else [OUTSIDE])]
+        yield from ((client, server, failure.port) for client in clients for server in servers)
+        for service in self._services_by_backend.get(failure.server, ()):
+            for port in service["ports"]:
+                if port["target"] in (0, failure.port):
+                    yield from ((failure.client, a, port["port"]) for a in service["addresses"])
+
+    @cached_property
+    def _services_by_backend(self) -> dict[str, list[Item]]:
+        found = defaultdict(list)
+        for service in self._services.items.values():
+            for backend in service["backends"]:
+                found[backend["address"]].append(service)
+        return found
+
+    def _build_item(self, failure: Failure, report: _Report) -> Item:
+        state, outcome = self._state, failure.outcome
+        client = self._find_holder(failure.client, report)
+        client = client or state.ensure_address(failure.client, report.peer)
+        if outcome == LOOKUP:
+            server = self._find_named(failure.server, client)
+        elif server := self._services.by_vip.get(failure.server):
+            outcome = _classify_vip_failure(failure, server)
+        else:
+            server = self._find_holder(failure.server, report)
+        to = server["id"] if server else ""
+        target = failure.server if outcome == LOOKUP else to or failure.server
+        fields = outcome, client["id"], target, failure.protocol, str(failure.port), failure.detail
+        return {
+            "id": compute_id("failure", *fields),
+            "outcome": outcome,
+            "from": client["id"],
+            "to": to,
+            "target": failure.server,
+            "proto": failure.protocol,
+            "port": failure.port,
+            "detail": failure.detail,
+            "count": max(1, round(report.attempts)),
+            "last": round(report.last),
+            "active": report.last > state.time - ACTIVE_S,
+        }
+
+    def _find_holder(self, address: str, report: _Report) -> Item | None:
+        """Return the container or host that had an address when the failure last occurred."""
+        if not self._state.is_known(address):
+            return None
+        holders = self._state.get_holders(address, report.peer)
+        holder = next(each for each in holders if report.last < each.until).endpoint
+        is_current = holder["id"] in self._state.endpoints or holder["id"] in self._state.unlisted
+        return holder if is_current else self._add_stopped(holder)
+
+    def _add_stopped(self, endpoint: Item) -> Item | None:
+        if endpoint["host"] not in self._state.hosts:
+            return None
+        service = self._services.qualify(endpoint["service"], endpoint["project"])
+        stopped = endpoint | {"state": "stopped", "health": "", "service": service}
+        return self.stopped.setdefault(endpoint["id"], stopped)
+
+    def _find_named(self, name: str, client: Item) -> Item | None:
+        """Return the service or container that a name which did not resolve used to denote."""
+        domain = f".{self._state.network.dns_domain}"
+        if "." in name and not name.endswith(domain):
+            return None
+        label, *scope = name.removesuffix(domain).split(".")
+        projects = scope[:1] or [client["project"], ""]
+        for service in self._services.items.values():
+            if service["name"] == label and service["scope"] in projects:
+                return None if has_ready_backend(service) else service
+        for fact in self._containers_by_name.get(label, ()):
+            if fact.project in projects:
+                item = build_endpoint_item(fact)
+                return self._state.endpoints.get(item["id"]) or self._add_stopped(item)
+        return None
+
+    @cached_property
+    def _containers_by_name(self) -> dict[str, list[EndpointFact]]:
+        """The containers that DNS omits: unhealthy, unreachable, and then removed ones."""
+        state, found = self._state, defaultdict(list)
+        current = list(filter_facts(EndpointFact, state.inventory.values()))
+        omitted = [
+            fact
+            for fact in current
+            if fact.health in ("starting", "unhealthy") or not state.is_up(fact.peer)
+        ]
+        present = {(fact.project, name) for fact in current for name in fact.names}
+        for fact in omitted:
+            for name in fact.names:
+                found[name.lower()].append(fact)
+        for _, fact in reversed(state.past_endpoints):
+            for name in fact.names:
+                if (fact.project, name) not in present:
+                    found[name.lower()].append(fact)
+        return found
+
+
+def _classify_vip_failure(failure: Failure, service: Item) -> str:
+    """Return the outcome for a VIP, which rejects unknown ports as it does without a backend."""
+    if failure.outcome == DENIED:
+        return DENIED
+    ports = {(port["proto"], port["port"]) for port in service["ports"]}
+    if failure.port and ports and (failure.protocol, failure.port) not in ports:
+        return REFUSED if failure.outcome == NO_BACKEND else failure.outcome
+    return failure.outcome if has_ready_backend(service) else NO_BACKEND
+
+
+def _count(series: Series, since: float, until: float) -> tuple[float, float] | None:
+    """Return the attempts within an interval and the time of the last, or None without any."""
+    if series.updated_at <= since:
+        return None
+    counts = series.get_range(compute_step(since) + 1, compute_step(until) + 1)
+    last = max((step for step, (count,) in counts.items() if count), default=None)
+    if last is None:
+        return None
+    return sum(count for (count,) in counts.values()), min(last * STEP_S, series.updated_at, until)

@@ -1,0 +1,250 @@
+"""Derives troubles of the application from its failures and from its containers' state.
+
+No node can report these, because each needs the records of several hosts. A finding covers all
+replicas of a service. Its text is a template, as in `troubles`.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from difflib import get_close_matches
+from ipaddress import ip_address
+
+from meshnet.features.view.facts import ContainerFact, Listener
+from meshnet.features.view.failures.log import DENIED, LOOKUP, NO_BACKEND, REFUSED
+from meshnet.features.view.flow_meter import OUTSIDE
+from meshnet.features.view.model.entities import Item, Items, MeshState, compute_id
+from meshnet.features.view.model.troubles import RANKS, escape_braces
+from meshnet.features.view.usage.log import Usage
+from meshnet.troubles import join_names
+
+# A container that stays well below its limit is still throttled in a few periods.
+_MIN_THROTTLED_FRACTION = 0.25
+_MIN_MEMORY_FRACTION = 0.95
+_CRASH_LOOP_RESTARTS = 3
+_MAX_FINDINGS_PER_KIND = 8
+_MAX_SUGGESTION_CANDIDATES = 500
+
+
+class Findings:
+    """Builds the troubles for a graph's ``endpoints`` and ``services``."""
+
+    def __init__(self, state: MeshState, endpoints: Items, services: Items) -> None:
+        self._state = state
+        self._endpoints = endpoints
+        self._services = services
+
+    def describe_failures(self, failures: Items) -> Iterator[Item]:
+        """Yield one trouble for each combination of client service, target, port and outcome."""
+        groups: dict[tuple[str, ...], list[Item]] = defaultdict(list)
+        for failure in sorted(failures.values(), key=lambda each: (not each["active"], each["id"])):
+            client, server = self._endpoints[failure["from"]], self._endpoints.get(failure["to"])
+            target = server["service"] if server else failure["to"] or failure["target"]
+            kind = failure["outcome"], failure["proto"], str(failure["port"]), failure["detail"]
+            groups[client["service"], target, *kind].append(failure)
+        # A port scan has many groups with one attempt each.
+        keys = sorted(groups, key=lambda key: (not groups[key][0]["active"], -_weigh(groups[key])))
+        for key in keys[:_MAX_FINDINGS_PER_KIND]:
+            yield self._describe_failure(compute_id(*key), groups[key])
+        if rest := [groups[key][0] for key in keys[_MAX_FINDINGS_PER_KIND:]]:
+            text = f"Connections or look-ups fail in {len(rest)} more ways."
+            level = "warn" if rest[0]["active"] else "note"
+            item = self._build_item("more-failures", level, [rest[0]["id"]], text, "List them all:")
+            yield item | {"command": "meshnet flows --failed", "on": "any host"}
+
+    def _describe_failure(self, id_: str, group: list[Item]) -> Item:
+        failure, client = group[0], self._endpoints[group[0]["from"]]
+        clients = {each["from"] for each in group if each["active"] == failure["active"]}
+        subject = "{1}" + _mention_others(len(clients) - 1)
+        if failure["outcome"] == LOOKUP:
+            action = f"resolve {escape_braces(failure['target'])}"
+            cause, remedy = self._explain_lookup(failure)
+        else:
+            target = "{2}" if failure["to"] else escape_braces(failure["target"])
+            port = f" on {escape_braces(_format_port(failure))}" if failure["port"] else ""
+            action = f"connect to {target}{port}"
+            cause, remedy = self._explain_connection(failure)
+        text = f"{subject} {'cannot' if failure['active'] else 'could not'} {action}: {cause}."
+        is_outside = client["name"] == OUTSIDE  # Anyone on the Internet may cause these.
+        level = "note" if not failure["active"] else "warn" if is_outside else "bad"
+        about = [failure["id"], failure["from"], failure["to"], *(f["id"] for f in group[1:])]
+        item = self._build_item(id_, level, about, text, remedy)
+        item["mark"] = f"{client['service']}: {failure['outcome']}"
+        if not is_outside and failure["target"] != OUTSIDE:
+            item |= {"command": _format_diagnose_command(client, failure), "on": "any host"}
+        return item
+
+    def _explain_lookup(self, failure: Item) -> tuple[str, str]:
+        if explanation := self._explain_absence(failure["to"]):
+            return explanation
+        if failure["to"] in self._endpoints:
+            return "{2} is not healthy", "Find out why its health check fails."
+        if failure["detail"] != "NXDOMAIN":
+            cause = f"the look-up failed with {escape_braces(failure['detail'])}"
+            return cause, "Check the upstream DNS servers of its host."
+        label, dot, rest = failure["target"].partition(".")
+        names = sorted({each["service"].partition(".")[0] for each in self._endpoints.values()})
+        is_ours = not dot or rest.endswith(self._state.network.dns_domain)
+        similar = get_close_matches(label, names[:_MAX_SUGGESTION_CANDIDATES], 1, cutoff=0.5)
+        remedy = "Correct the name, or start the container that has it."
+        if is_ours and similar and similar != [label]:
+            remedy = f"Check the spelling: the nearest name is {similar[0]}{dot}{rest}."
+        return "the name does not exist", remedy
+
+    def _explain_connection(self, failure: Item) -> tuple[str, str]:
+        if failure["outcome"] == DENIED:
+            policies = escape_braces(failure["detail"])
+            cause = f"denied by the policy {policies}" if policies else "denied by network policy"
+            return cause, "If it needs this connection, allow it in that policy."
+        if failure["outcome"] == NO_BACKEND:
+            return (
+                "the service has no ready backend",
+                "Start a backend, or repair its health check.",
+            )
+        if explanation := self._explain_absence(failure["to"]):
+            return explanation
+        service = self._services.get(failure["to"])
+        ports = [_format_port(each) for each in service["ports"]] if service else []
+        if failure["port"] and ports and _format_port(failure) not in ports:
+            cause = f"the service has only {escape_braces(join_names(ports))}"
+            return cause, "Correct the port in the client or in the service."
+        if failure["outcome"] == REFUSED:
+            return _explain_refusal(failure, self._state.containers.get(failure["to"]))
+        return "no answer", "Check the address, and the firewalls and the path between the two."
+
+    def _explain_absence(self, id_: str) -> tuple[str, str] | None:
+        if id_ in self._services:
+            if any(each["state"] == "ready" for each in self._services[id_]["backends"]):
+                return None
+            return (
+                "the service has no ready backend",
+                "Start a backend, or repair its health check.",
+            )
+        if (server := self._endpoints.get(id_)) is None:
+            return None
+        host = escape_braces(self._state.hosts[server["host"]]["name"])
+        if server["state"] == "stopped":
+            return f"{{2}} on {host} has stopped", "Start it again, and see its log for the cause."
+        if not self._state.is_up(server["host"]):
+            return f"{{2}} is on {host}, which is unreachable", "Restore the host, or move it."
+        return None
+
+    def describe_containers(self, usage: Mapping[str, Usage], window_s: float) -> Iterator[Item]:
+        """Yield the troubles of unhealthy, restarting, throttled and nearly full containers."""
+        groups: dict[str, dict[str, list[Item]]] = defaultdict(lambda: defaultdict(list))
+        restarted = self._find_restarted(self._state.time - window_s)
+        for id_, endpoint in sorted(self._state.endpoints.items()):
+            if not self._state.is_up(endpoint["host"]):
+                continue
+            _, memory, throttled = usage.get(id_, (0, 0, 0))
+            conditions = {
+                "unhealthy": endpoint["health"] == "unhealthy",
+                "restarted": id_ in restarted,
+                "cpu-limit": throttled >= _MIN_THROTTLED_FRACTION,
+                "memory-limit": 0 < _MIN_MEMORY_FRACTION * endpoint.get("memory_limit", 0) < memory,
+            }
+            for kind in filter(conditions.get, conditions):
+                groups[kind][endpoint["service"]].append(endpoint)
+        for kind, services in groups.items():
+            affected = sorted(services.items(), key=lambda each: (-len(each[1]), each[0]))
+            for service, endpoints in affected[:_MAX_FINDINGS_PER_KIND]:
+                item = self._describe_condition(kind, endpoints)
+                yield item | {"id": compute_id(kind, service), "mark": f"{service}: {kind}"}
+            if rest := affected[_MAX_FINDINGS_PER_KIND:]:
+                item = self._describe_condition(kind, [e for _, each in rest for e in each])
+                yield item | {"id": compute_id(kind), "mark": kind}
+
+    def _describe_condition(self, kind: str, endpoints: list[Item]) -> Item:
+        first, level = endpoints[0], "warn"
+        host = escape_braces(self._state.hosts[first["host"]]["name"])
+        subject = f"{{0}} on {host}{_mention_others(len(endpoints) - 1)}"
+        verb, owner = ("is", "its") if len(endpoints) == 1 else ("are", "their")
+        if kind == "unhealthy":
+            text, remedy = f"{subject} {verb} unhealthy.", "Find out why the health check fails."
+        elif kind == "restarted":
+            count = max(each["restarts"] for each in endpoints)
+            text = f"{subject} restarted ({count} {'time' if count == 1 else 'times'} so far)."
+            remedy = "See the container's log for the cause."
+            level = "warn" if count >= _CRASH_LOOP_RESTARTS else "note"
+        elif kind == "cpu-limit":
+            limit = f" of {first['cpu_limit']:g} cores" if first.get("cpu_limit") else ""
+            text = f"{subject} {verb} throttled at {owner} CPU limit{limit}."
+            remedy = "Raise the limit, or add replicas."
+        else:
+            limit = f"{first['memory_limit'] / 2**20:.0f} MiB"
+            text = f"{subject} {verb} close to {owner} memory limit of {limit}."
+            remedy = "Raise the limit, before the kernel kills a process."
+        return self._build_item(kind, level, [each["id"] for each in endpoints], text, remedy)
+
+    def _find_restarted(self, since: float) -> set[str]:
+        """Return the containers that have restarted, in place or with a new endpoint."""
+        state = self._state
+        ever = {id_: each for id_, each in state.endpoints.items() if each.get("restarts")}
+        found = {id_ for id_, each in ever.items() if each["since"] > since}
+        for peer in {each["host"] for each in ever.values()}:
+            replica = state.cluster.replicas[peer]
+            for at, _, previous in reversed(replica.facts.change_log.changes):
+                if at + replica.clock_offset_s <= since:
+                    break
+                if at + replica.clock_offset_s <= state.time and isinstance(
+                    previous, ContainerFact
+                ):
+                    id_ = compute_id(peer, previous.id)
+                    if id_ in ever and previous.restarts < ever[id_]["restarts"]:
+                        found.add(id_)
+        return found
+
+    def _build_item(self, id_: str, level: str, about: list[str], text: str, todo: str) -> Item:
+        # A finding ranks below the nodes' troubles of its level, which are often its cause.
+        fields = {"id": id_, "level": level, "rank": RANKS[level] + 1, "about": about}
+        return fields | {"since": round(self._state.time), "text": text, "todo": todo, "mark": ""}
+
+
+def _weigh(group: list[Item]) -> int:
+    """Return the order of magnitude of the attempts, which changes rarely."""
+    return len(str(sum(each["count"] for each in group)))
+
+
+def _mention_others(count: int) -> str:
+    return f" and {count} more" if count else ""
+
+
+def _format_port(item: Item) -> str:
+    return f"{item['proto']}/{item['port']}"
+
+
+def _explain_refusal(failure: Item, server: ContainerFact | None) -> tuple[str, str]:
+    if server is None or server.listeners is None:
+        return "refused", "Check the port, and that the server listens on it."
+    listeners = [each for each in server.listeners if each.protocol == failure["proto"]]
+    matching = [each for each in listeners if each.port == failure["port"]]
+    if matching and all(map(_is_loopback, matching)):
+        cause = f"refused, because it listens on {escape_braces(matching[0].address)} only"
+        return cause, "Make the server listen on 0.0.0.0."
+    if matching:
+        return "refused", "Check the server's address family, and its own firewall."
+    if ports := sorted({each.port for each in listeners if not _is_loopback(each)}):
+        cause = f"refused, because it listens on {join_names([*map(str, ports)])} instead"
+        return cause, "Correct the port in the client or in the server."
+    return "refused, because nothing listens there", "Start the server, and see its log."
+
+
+def _is_loopback(listener: Listener) -> bool:
+    try:
+        address = ip_address(listener.address)
+    except ValueError:
+        return False
+    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+
+
+def _format_diagnose_command(client: Item, failure: Item) -> str:
+    """Name the client by its address, as replicas on different hosts may have the same name."""
+    target = failure["target"]
+    if failure["port"]:
+        suffix = "" if failure["proto"] == "tcp" else f"/{failure['proto']}"
+        target = f"{f'[{target}]' if ':' in target else target}:{failure['port']}{suffix}"
+    ends = [next(iter(client["addresses"]), client["name"]), target]
+    separator = ["--"] if any(each.startswith("-") for each in ends) else []
+    return shlex.join(["meshnet", "diagnose", *separator, *ends])
