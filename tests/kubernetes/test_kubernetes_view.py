@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kubernetes.addon import MANIFEST
-from kubernetes.cluster import Cluster
+from kubernetes.cluster import API_ADDRESS, Cluster
 from kubernetes.hosts import run, wait_until
 from kubernetes.workloads import build_pod
 from meshnet.features.attach.labels import POD_NAME
@@ -75,3 +75,17 @@ def test_a_failing_readiness_probe_makes_a_pod_unhealthy(add_on, pods):
         wait_until(lambda: expected.items() <= list_health(add_on).items(), "the pods' health", 60)
     finally:
         add_on.cluster.kubectl("delete", "pod", "unready")
+
+
+def test_the_inventory_lists_services_with_their_backends(add_on, pods):
+    socket = add_on.cluster.host("n1").path("/run/meshnet/meshnet.sock")
+    options = "-sN", "--noproxy", "*", "--max-time", 4, "--unix-socket", socket
+    stream = run("curl", *options, "http://localhost/v1/view/records", check=False)
+    events = [json.loads(line[5:]) for line in stream.splitlines() if line.startswith("data:")]
+    lines = [json.loads(text) for peer, text in events if not peer]
+    facts = {k: v for _, kind, value in lines if kind == "facts" for k, v in value.items()}
+    service = facts["service/default/c"]
+    assert service["addresses"] == ["10.96.1.3"]
+    assert service["ports"] == [{"protocol": "tcp", "port": 80, "target": 80}]
+    assert service["backends"] == [{"address": pods["c"].address, "state": "ready", "reason": ""}]
+    assert facts["service/default/kubernetes"]["backends"][0]["address"] == API_ADDRESS

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar
 
 from meshnet.features.view.facts import KINDS, Fact
-from meshnet.features.view.failures.log import OUTCOMES, Failure
+from meshnet.features.view.failure_log import OUTCOMES, Failure
 from meshnet.features.view.record import (
     MAX_FLOWS,
     MAX_RATE_BITS,
@@ -25,7 +25,7 @@ from meshnet.features.view.record import (
     Record,
 )
 from meshnet.features.view.series import RETENTION_S, Series, SeriesTable, compute_step
-from meshnet.features.view.usage.log import MAX_SAMPLE_INTERVAL_S
+from meshnet.features.view.usage_log import MAX_SAMPLE_INTERVAL_S
 from meshnet.http.bodies import ValidationError, parse_known_fields
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise, sanitise_json

@@ -135,8 +135,9 @@ class Collector:
             self._subscriptions[peer] = tasks.create_task(self._subscribe(peer, len(reachable) + 1))
 
     async def _forward_inventory(self) -> NoReturn:
-        while True:
-            await self._forward("", _stream_inventory(self._recorder))
+        async with self._recorder.inventory.watch():
+            while True:
+                await self._forward("", _stream_inventory(self._recorder))
 
     async def _forward_local_record(self) -> NoReturn:
         while True:

@@ -9,9 +9,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from meshnet.features.view.facts import Fact
-from meshnet.features.view.failures.log import FailureLog
+from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.series import RETENTION_S, STEP_S, STEPS
-from meshnet.features.view.usage.log import UsageLog
+from meshnet.features.view.usage_log import UsageLog
 
 # Memory bounds: about 0.5 MB of changes and 1 MB of rates.
 MAX_LOGGED_CHANGES = 2048

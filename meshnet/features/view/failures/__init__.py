@@ -1,1 +1,1 @@
-"""Counts the connections and DNS look-ups that fail on this host. Each source adds to the `log`."""
+"""Counts the connections and DNS look-ups that fail on this host."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from meshnet.feature import Node
-from meshnet.features.view.failures.log import FailureLog
+from meshnet.features.view.failure_log import FailureLog
 
 
 async def follow_failures(node: Node, log: FailureLog, is_watched: Callable[[], bool]) -> None:

@@ -12,7 +12,7 @@ from meshnet.features.view.model.search import SearchIndex
 from meshnet.features.view.model.snapshot import Graph
 from meshnet.features.view.model.traffic import Flow, round_rate
 from meshnet.features.view.series import STEP_S, STEPS
-from meshnet.features.view.usage.log import Usage
+from meshnet.features.view.usage_log import Usage
 
 DEFAULT_WINDOW_S = 30
 """The window of a stream whose client chooses none."""

@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from meshnet.features.view.facts import EndpointFact
-from meshnet.features.view.failures.log import (
+from meshnet.features.view.failure_log import (
     DENIED,
     LOOKUP,
     NO_BACKEND,

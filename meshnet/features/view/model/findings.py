@@ -13,11 +13,11 @@ from difflib import get_close_matches
 from ipaddress import ip_address
 
 from meshnet.features.view.facts import ContainerFact, Listener
-from meshnet.features.view.failures.log import DENIED, LOOKUP, NO_BACKEND, REFUSED
+from meshnet.features.view.failure_log import DENIED, LOOKUP, NO_BACKEND, REFUSED
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.model.entities import Item, Items, MeshState, compute_id
 from meshnet.features.view.model.troubles import RANKS, escape_braces
-from meshnet.features.view.usage.log import Usage
+from meshnet.features.view.usage_log import Usage
 from meshnet.troubles import join_names
 
 # A container that stays well below its limit is still throttled in a few periods.

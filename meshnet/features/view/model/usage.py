@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.features.view.facts import ContainerFact
 from meshnet.features.view.model.entities import Item, MeshState, compute_id
 from meshnet.features.view.series import STEP_S, STEPS, Series, compute_step
-from meshnet.features.view.usage.log import HOST_KEY, MAX_SAMPLE_INTERVAL_S, Usage
+from meshnet.features.view.usage_log import HOST_KEY, MAX_SAMPLE_INTERVAL_S, Usage
 
 
 def build_usage(state: MeshState) -> dict[str, Usage]:
