@@ -33,7 +33,7 @@ test-system: ## Run the tests that use real kernels, container runtimes, Kuberne
 	@tools/engines.sh system
 	@tools/run-tests.sh system
 
-deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPAM simulations, 20 GB across rekeys, every path MTU, every host firewall, services on both data paths, 10,000 NetworkPolicy clusters, 100 pods (root). Or simulate seeds: make deep SEEDS=1..3000 [PEERS=50]
+deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPAM simulations, 20 GB across rekeys, every path MTU, every host firewall, every fast path under User-Mode Linux, services on both data paths, 10,000 NetworkPolicy clusters, 100 pods (root). Or simulate seeds: make deep SEEDS=1..3000 [PEERS=50]
 	@tools/bootstrap.sh test
 	@if [ -n "$(SEEDS)" ]; then \
 	  cd tests && PYTHONPATH=../benchmarks ../.venv/bin/python -m support.deep $(SEEDS) \
@@ -45,6 +45,7 @@ deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPA
 	    tests/netns/test_netns_fastpath.py tests/netns/test_netns_firewall_matrix.py \
 	    tests/netns/test_netns_compose.py tests/netns/test_netns_policy_{oracle,churn,tables,firewalls}.py \
 	    tests/netns/test_netns_balancer{,_failures,_firewalls}.py && \
+	  DEEP=1 .venv/bin/pytest tests/uml && \
 	  DEEP=1 .venv/bin/pytest tests/kubernetes; \
 	fi
 

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from meshnet.cli.lab import mesh
+from support.matrix import IS_DEEP
 from uml.machine import SHARE_VARIABLE, find_skip_reason, run_in_guest
 from uml.starting import use_starter
 
@@ -43,7 +44,17 @@ def _low_overhead_labs() -> Iterator[None]:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    # A class names in `deep_only` the inherited tests that CI runs for a similar data path. The
+    # benchmark of the time limits selects by marker, and needs every data path.
+    if _SHARE is None and not IS_DEEP and not config.option.markexpr:
+        repeated = [
+            item
+            for item in _select_uml_items(items)
+            if item.originalname in getattr(item.cls, "deep_only", ())
+        ]
+        config.hook.pytest_deselected(items=repeated)
+        items[:] = [item for item in items if item not in repeated]
     reason = find_skip_reason()
     for item in _select_uml_items(items) if _SHARE is None else ():
         item.add_marker(pytest.mark.timeout(0))

@@ -70,6 +70,15 @@ from netns.tools import (
 from support.inner_frames import reference_sum
 from support.samples import ethernet, mac
 
+_SLOW_CONTRACT_TESTS = (
+    "test_oversized_packet_is_delivered_or_gets_an_icmp_error",
+    "test_blocked_port_fails_over_and_recovers",
+    "test_broadcast_is_not_duplicated_during_fallback_and_recovery",
+    "test_fast_path_is_not_used_after_the_path_mtu_shrinks",
+    "test_fast_path_follows_a_roaming_peer",
+    "test_fast_path_follows_a_mac_that_moves_between_hosts",
+)
+
 
 class OdpContract(FastPathContract):
     driver = "odp"
@@ -87,6 +96,9 @@ class OdpContract(FastPathContract):
 
 
 class TestDatapath(OdpContract):
+    # TestEsp runs these with the same driver, and the netns tier runs them without ESP.
+    deep_only = _SLOW_CONTRACT_TESTS
+
     def test_kernel_flow_table_has_the_flows_and_counts_their_packets(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
         with container(two.namespace, 124) as guest:
@@ -506,6 +518,8 @@ def udp_frame(sender: LabHost, receiver: LabHost, payload: bytes) -> bytes:
 
 
 class TestOpenVSwitch(OpenVSwitchContract):
+    # The netns tier runs these with the same driver, on Open vSwitch's userspace datapath.
+    deep_only = (*_SLOW_CONTRACT_TESTS, "test_ipv6_tunnel_reaches_a_host_without_open_vswitch")
     foreign_devices = {"ovs-system"}  # noqa: RUF012  (a ClassVar of the base)
 
     def test_foreign_bridges_survive_a_node_crash_and_restart(self, fast: LabMesh) -> None:
