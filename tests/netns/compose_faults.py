@@ -7,16 +7,22 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import signal
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 from meshnet.cli.lab.partitions import port_name
 from netns.compose import ADDRESSES, list_replicas, visit, wait_for_backends
 from netns.docker_cluster import map_concurrently
 from netns.tools import wait_until
+from support.browser import launch_chromium, open_page
+from support.symptoms import Symptom
+from support.view_client import run_view
 
 _VISIT_INTERVAL_S = 0.5
 _VISIT_TIMEOUT_S = 5.0
@@ -41,6 +47,15 @@ class SteadyVisitor(contextlib.ExitStack):
         self._pool = self.enter_context(ThreadPoolExecutor(16))
         self.callback(self._pool.submit(self._run).result)
         self.callback(self._stopping.set)
+
+    def wait_until_served(self):
+        """Wait until a further request to each proxy has succeeded, without a failure between."""
+        start, count = len(self.outcomes), len(ADDRESSES)
+
+        def is_served():
+            return [error for _, error in self.outcomes[start:][-count:]] == [None] * count
+
+        wait_until(is_served, 120, "successful requests")
 
     def _run(self):
         for address in itertools.cycle(ADDRESSES):
@@ -180,3 +195,102 @@ def _redeploy_web(shop, old, new):
         yield
     finally:
         deploy()
+
+
+class Fault(NamedTuple):
+    """A fault, and what each tool must report for it.
+
+    ``connection`` holds the arguments of `meshnet diagnose`, and ``cause`` the cause that it must
+    name first. ``failure`` holds the outcome and port that `meshnet flows --failed` must list.
+    """
+
+    plant: Callable
+    symptom: Symptom
+    connection: str = ""
+    cause: str = ""
+    failure: tuple[str, int] | None = None
+
+
+# The first two are the sample for CI: they restart no container, and so take the least time.
+FAULTS = {
+    "denying-policy": Fault(
+        deny_by_policy,
+        Symptom(("web", "db", "protect-db"), "web -> db: denied"),
+        "web@host-2 db:6379",
+        "denied",
+        ("denied", 6379),
+    ),
+    "cpu-limit": Fault(exhaust_cpu_limit, Symptom(("db", "CPU limit"), "db: CPU limit")),
+    "dead-host": Fault(
+        kill_host,
+        Symptom(("host-3", "unreachable"), "web: host down"),
+        "web@host-2 proxy@host-3:80",
+        "host-unreachable",
+    ),
+    "stopped-database": Fault(
+        stop_database,
+        Symptom(("web", "db", "stopped"), "web -> db"),
+        "web@host-2 db.shop.mesh.internal:6379",
+        "stopped",
+        ("lookup", 0),
+    ),
+    "wrong-port": Fault(
+        use_wrong_port,
+        Symptom(("web", "db", "6380", "refuse"), "web -> db: refused tcp/6380"),
+        "web@host-2 db:6380",
+        "no-listener",
+        ("refused", 6380),
+    ),
+    "misspelt-name": Fault(
+        misspell_name,
+        Symptom(("web", "cahce"), "web -> cahce"),
+        "web@host-2 cahce.shop.mesh.internal:11211",
+        "unknown-name",
+        ("lookup", 0),
+    ),
+    "unhealthy-replica": Fault(
+        hang_replica,
+        Symptom(("web", "host-2", "unhealthy"), "web: unhealthy"),
+        "proxy@host-1 web:8000",
+        "unhealthy",
+    ),
+    "no-backends": Fault(
+        stop_all_replicas,
+        Symptom(("web", "no (ready )?backend"), "proxy -> web: no backend"),
+        "proxy@host-1 web:8000",
+        "no-backend",
+        ("no-backend", 8000),
+    ),
+    "loopback-listener": Fault(
+        listen_on_loopback,
+        Symptom(("web", "cache", r"127\.0\.0\.1"), "web -> cache: refused tcp/11211"),
+        "web@host-2 cache:11211",
+        "loopback-only",
+        ("refused", 11211),
+    ),
+    "lossy-link": Fault(
+        drop_packets,
+        Symptom(("host-1", "host-2", "loss"), "host-1 - host-2: loss", by="host"),
+        "web@host-2 db:6379",
+        "loss",
+    ),
+}
+
+
+def diagnose(shop, connection):
+    """Return the cause that `meshnet diagnose` names first on host-1, or "" if it finds none."""
+    result = shop.hosts[0].run(f"meshnet diagnose {connection} --json")
+    assert result.stdout, result.stderr
+    report = json.loads(result.stdout)
+    return next((row["cause"] for row in report["checks"] if row["check"] == report["first"]), "")
+
+
+@contextlib.contextmanager
+def open_view(shop, **options):
+    """Serve the view from host-1, and yield its page. ``options`` are those of `open_page`."""
+    with (
+        run_view(shop.hosts[0].get_api_path()) as view,
+        launch_chromium() as chromium,
+        open_page(chromium, view.address, **options) as page,
+    ):
+        yield page

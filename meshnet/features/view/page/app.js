@@ -34,6 +34,7 @@ let options = readOptions();
 /** The default view, chosen once from the first snapshot and the screen width. */
 let defaultView = null;
 let state = null;
+let model = null;
 let drawnLines = null;
 
 const playback = new Playback(draw);
@@ -95,7 +96,7 @@ function draw() {
   if (view === "list") {
     list.draw(state);
   } else {
-    const model = groupMesh(mesh, options);
+    model = groupMesh(mesh, options);
     graph.show({ model, network: mesh.network, isLive, foundIds: found?.ids, selected: options.on });
   }
   writeOptions(options);
@@ -242,4 +243,4 @@ element("find").value = options.find;
 stream.open();
 
 // Hooks for browser tests and benchmarks.
-window.liveView = { graph, stream, mesh: () => state?.mesh };
+window.liveView = { graph, stream, mesh: () => state?.mesh, model: () => model };
