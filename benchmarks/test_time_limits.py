@@ -22,10 +22,20 @@ ROUNDS = 5
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("tier", ["loopback", "netns", "uml"])
 def test_the_median_of_each_measurement_is_within_its_limit(tier):
+    check_medians(tier, ["-m", "timed", f"tests/{tier}"])
+
+
+@pytest.mark.timeout(3600)
+def test_the_page_shows_each_planted_fault_within_its_limit(monkeypatch):
+    monkeypatch.setenv("DEEP", "1")
+    check_medians("planted faults", ["tests/netns/test_netns_compose.py::TestPlantedFaults"])
+
+
+def check_medians(title, selection):
     values = defaultdict(list)
     for number in range(1, ROUNDS + 1):
-        print(f"\n{tier}: run {number} of {ROUNDS}", end="", flush=True)
-        command = [sys.executable, "-m", "pytest", "-m", "timed", "-rP", f"tests/{tier}"]
+        print(f"\n{title}: run {number} of {ROUNDS}", end="", flush=True)
+        command = [sys.executable, "-m", "pytest", "-rP", *selection]
         result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stdout
         for line in result.stdout.splitlines():
@@ -33,7 +43,7 @@ def test_the_median_of_each_measurement_is_within_its_limit(tier):
                 label, value, limit = json.loads(line.removeprefix(PREFIX))
                 values[label, limit].append(value)
         if not values:
-            pytest.skip(f"not on this machine: the tier {tier} skips its timed tests")
+            pytest.skip(f"not on this machine: the timed tests of {title} are skipped")
     medians = {key: statistics.median(each) for key, each in values.items()}
     for (label, limit), median in medians.items():
         print(f"\n{label}: {median:.3f} (limit {limit})", end="")

@@ -6,6 +6,7 @@ The tests share one deployment, which release 3f6db9c has started and the fixtur
 from __future__ import annotations
 
 import contextlib
+import json
 import socket
 import time
 from types import SimpleNamespace
@@ -28,10 +29,13 @@ from netns.compose import (
     wait_for_replicas,
     wait_until_serving,
 )
+from netns.compose_faults import FAULTS, SteadyVisitor, diagnose, open_view
 from netns.test_netns_install import COMMAND
 from netns.test_netns_upgrade import unpack_previous_release
 from netns.tools import in_namespace, wait_until
+from support.limits import report_measurement
 from support.matrix import IS_DEEP, sample
+from support.symptoms import expect_quiet, expect_symptom, set_options
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -180,6 +184,38 @@ def test_containers_return_after_a_reboot_with_a_late_node(shop):
 
 
 # The following tests replace the replicas whose connections the tests above use.
+
+
+@pytest.fixture(scope="class")
+def visitor(shop):
+    with SteadyVisitor(shop) as running:
+        yield running
+
+
+@pytest.fixture(scope="class")
+def page(shop, visitor):
+    with open_view(shop) as opened:
+        yield opened
+
+
+class TestPlantedFaults:
+    @pytest.mark.parametrize("name", sample(FAULTS, 2))
+    def test_page_and_commands_name_the_fault(self, shop, visitor, page, name):
+        fault = FAULTS[name]
+        set_options(page, by=fault.symptom.by, window=15)
+        visitor.wait_until_served()
+        expect_quiet(page)
+        with fault.plant(shop):
+            planted_at = time.monotonic()
+            expect_symptom(page, fault.symptom)
+            report_measurement("time to the page, in s", time.monotonic() - planted_at, 5.0)
+            if fault.connection:
+                assert diagnose(shop, fault.connection) == fault.cause
+            if fault.failure:
+                rows = json.loads(shop.hosts[0].check_output("meshnet flows --failed --json"))
+                assert fault.failure in [(row["outcome"], row["port"]) for row in rows]
+        visitor.wait_until_served()
+        expect_quiet(page)
 
 
 def test_rolling_deployment_of_the_guide_fails_no_request(shop):
