@@ -224,7 +224,7 @@ FAULTS = {
     "dead-host": Fault(
         kill_host,
         Symptom(("host-3", "unreachable"), "web: host down"),
-        "web@host-2 proxy@host-3:80",
+        "proxy@host-1 web:8000",
         "host-unreachable",
     ),
     "stopped-database": Fault(
