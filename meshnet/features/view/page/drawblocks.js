@@ -2,17 +2,21 @@
 // `frame` is {painter, camera, scene, highlight, foundIds, selected, fade}; `fade(item, key, target)` eases a numeric
 // property towards its target and returns the new value.
 
-import { formatRate, formatShortRate, formatState } from "./format.js";
-import { HEADER_HEIGHT, PADDING, ROW_HEIGHT } from "./layout.js";
+import { formatRate, formatShortRate, formatState, pluralise } from "./format.js";
+import { HEADER_HEIGHT, NOTE_HEIGHT, PADDING, ROW_HEIGHT } from "./layout.js";
+import { isContainer } from "./mesh.js";
+import { bySeverity } from "./severity.js";
 
 // Minimum sizes in pixels at which a header or cell shows its name, and a block its short or full rate.
 const MIN_LABELLED_HEADER_HEIGHT = 9;
-const MIN_LABELLED_ROW_HEIGHT = 13.5;
+const MIN_LABELLED_ROW_HEIGHT = 10.5;
+const MIN_NOTE_HEIGHT = 7.5;
+export const MIN_TOGGLE_HEADER_HEIGHT = 17;
 const MIN_LABELLED_CELL_WIDTH = 44;
 const MIN_RATE_WIDTH = 96;
 const MIN_FULL_RATE_WIDTH = 210;
-// In pixels: the width reserved for a name next to a state label, and the gap between them.
-const MIN_NAME_WIDTH = 80;
+// The share of a row that is reserved for a name next to a status, and the gap between them in pixels.
+const MIN_NAME_SHARE = 0.3;
 const GAP = 6;
 
 const clamp = (min, value, max) => Math.min(max, Math.max(min, value));
@@ -56,24 +60,28 @@ function toScreenBox(camera, { left, top, width, height }) {
 
 function drawBlock(frame, block) {
   const { context, colours } = frame.painter;
-  const { state, level } = block.group;
+  const { state, level, isGhost, isCollapsed, heat } = block.group;
   const box = toScreenBox(frame.camera, block);
-  const isDown = state !== "up";
+  const isHollow = state !== "up" || isGhost;
   const isSelected = block.id === frame.selected;
 
   context.beginPath();
   context.roundRect(box.x - 0.5, box.y - 0.5, box.width + 1, box.height + 1, 3);
   context.globalAlpha = block.opacity;
-  context.fillStyle = colours.surface;
-  if (!isDown) context.fillRect(box.x, box.y, box.width, box.height);
-  context.globalAlpha = block.opacity * block.brightness;
-  context.strokeStyle = isDown ? colours[level || "fg-2"] : colours["line-2"];
-  if (isSelected) context.strokeStyle = colours.accent;
+  context.fillStyle = isHollow ? colours.bg : colours.surface;
+  context.fillRect(box.x, box.y, box.width, box.height);
+  const alpha = block.opacity * block.brightness;
+  const header = { ...box, height: block.header.height * frame.camera.scale - 2 };
+  if (heat) drawHeat(frame.painter, heat, header, alpha, true);
+  context.globalAlpha = alpha;
+  context.strokeStyle = colours[isSelected ? "accent" : level || (isHollow ? "fg-2" : "line-2")];
   context.lineWidth = isSelected ? 2 : 1;
-  if (isDown) context.setLineDash([4, 3]);
+  if (isHollow) context.setLineDash([4, 3]);
   context.stroke();
-  if (isDown) context.setLineDash([]);
+  if (isHollow) context.setLineDash([]);
   drawHeader(frame, block.group, box);
+  drawNote(frame, block.group, box);
+  if (isCollapsed && block.body !== block.header) drawSummary(frame, block);
 }
 
 function drawHeader({ painter, camera }, group, box) {
@@ -83,27 +91,80 @@ function drawHeader({ painter, camera }, group, box) {
   const inset = Math.max(4, PADDING * camera.scale);
   const right = box.x + box.width - inset;
   let left = box.x + inset;
+  if (height > MIN_TOGGLE_HEADER_HEIGHT && group.endpoints.length > 0) {
+    drawToggle(painter, group.isCollapsed, left + size * 0.3, baseline - size * 0.36, size * 0.28);
+    left += size * 0.6 + 5;
+  }
   if (group.level) {
     painter.drawIcon(group.level, left + size / 2, baseline - size * 0.36, size + 1);
     left += size + 5;
   }
   if (height <= MIN_LABELLED_HEADER_HEIGHT) return;
 
-  const isDown = group.state !== "up";
-  const nameStyle = { size, weight: 600, colour: isDown ? "fg-2" : "fg" };
-  const noteStyle = { size: Math.min(13, size - 1), colour: "fg-2", align: "right", noTruncate: true };
-  const maxWidth = right - left;
-  // A state label may truncate a long name, whereas a rate only gets the remaining width.
+  const isDown = group.state !== "up" && !group.isGhost;
+  const name = { text: group.name, style: { size, weight: 600, colour: isDown ? "fg-2" : "fg" } };
+  const style = { size: Math.min(13, size - 1), colour: "fg-2" };
+  let aside = null;
   if (isDown || (group.blind && group.rate === 0)) {
-    const rest = maxWidth - Math.min(MIN_NAME_WIDTH, painter.measure(group.name, nameStyle)) - GAP;
-    const style = { ...noteStyle, colour: group.level || "fg-2" };
-    const taken = painter.drawText(isDown ? formatState(group.state) : "not sampled", right, baseline, rest, style);
-    painter.drawText(group.name, left, baseline, taken > 0 ? maxWidth - taken - GAP : maxWidth, nameStyle);
-  } else {
-    const rest = maxWidth - painter.drawText(group.name, left, baseline, maxWidth, nameStyle) - GAP;
-    const rate = box.width > MIN_FULL_RATE_WIDTH ? formatRate(group.rate) : formatShortRate(group.rate);
-    if (box.width > MIN_RATE_WIDTH) painter.drawText(rate, right, baseline, rest, noteStyle);
+    const text = isDown ? formatState(group.state) : "not sampled";
+    aside = { text, style: { ...style, colour: group.level || "fg-2" }, isUrgent: true };
+  } else if (group.heat) {
+    aside = { text: group.heat.text, style: { ...style, colour: "fg" } };
+  } else if (box.width > MIN_RATE_WIDTH && group.endpoints.length > 0) {
+    aside = { text: (box.width > MIN_FULL_RATE_WIDTH ? formatRate : formatShortRate)(group.rate), style };
   }
+  drawPair(painter, name, aside, { left, right, baseline });
+}
+
+/** Draw a name on the left and an aside on the right. An urgent aside may truncate the name; any other must fit. */
+function drawPair(painter, name, aside, { left, right, baseline }) {
+  const width = right - left;
+  const reserved = Math.min(painter.measure(name.text, name.style), aside?.isUrgent ? width * MIN_NAME_SHARE : width);
+  const style = aside && { ...aside.style, align: "right", noTruncate: true };
+  const taken = aside ? painter.drawText(aside.text, right, baseline, width - reserved - GAP, style) : 0;
+  painter.drawText(name.text, left, baseline, taken > 0 ? width - taken - GAP : width, name.style);
+}
+
+/** Draw a chevron that points right if the block is collapsed, and down otherwise. */
+function drawToggle({ context, colours }, isCollapsed, x, y, radius) {
+  Object.assign(context, { strokeStyle: colours["fg-2"], lineWidth: 1.5, lineCap: "round" });
+  context.beginPath();
+  for (const across of [-radius, 0, radius]) {
+    const along = radius / 2 - Math.abs(across);
+    context.lineTo(x + (isCollapsed ? along : across), y + (isCollapsed ? across : along));
+  }
+  context.stroke();
+}
+
+/** Draw the second title, such as a VIP, and the number of a service's ready backends. */
+function drawNote({ painter, camera }, { note, service, isGhost }, box) {
+  if (!(note || service) || NOTE_HEIGHT * camera.scale < MIN_NOTE_HEIGHT) return;
+  const inset = Math.max(4, PADDING * camera.scale);
+  const style = { size: clamp(9, NOTE_HEIGHT * camera.scale * 0.7, 12), colour: "fg-2" };
+  const baseline = box.y + (HEADER_HEIGHT + NOTE_HEIGHT / 2) * camera.scale;
+  let aside = null;
+  if (service && !isGhost) {
+    const total = service.backends.length;
+    const ready = service.backends.filter(({ state }) => state === "ready").length;
+    const colour = ready === 0 ? "bad" : ready < total ? "warn" : "fg-2";
+    aside = { text: `${ready}/${total} ready`, style: { ...style, colour }, isUrgent: ready < total };
+  }
+  const bounds = { left: box.x + inset, right: box.x + box.width - inset, baseline };
+  drawPair(painter, { text: note ?? "", style }, aside, bounds);
+}
+
+/** Draw the one row of a collapsed block: the number of its endpoints, and the worst of their states. */
+function drawSummary(frame, { group: { endpoints }, body }) {
+  const row = { left: body.left + PADDING, top: body.top, width: body.width - 2 * PADDING, height: ROW_HEIGHT };
+  const box = toScreenBox(frame.camera, row);
+  const [worst = { level: "" }] = endpoints.filter(({ level }) => level).sort(bySeverity);
+  const count = endpoints.filter(({ status }) => status === worst.status).length;
+  const status = worst.status && `${count} ${worst.status}`;
+  const isRoomy = box.width > MIN_FULL_RATE_WIDTH - 20 || (!status && box.width > MIN_RATE_WIDTH - 20);
+  const noun = endpoints.every(isContainer) ? "container" : "endpoint";
+  const label = isRoomy ? pluralise(endpoints.length, noun) : `× ${endpoints.length}`;
+  if (box.height >= MIN_LABELLED_HEADER_HEIGHT) drawRow(frame, { label, level: worst.level, status }, box);
+  else if (worst.level) frame.painter.drawIcon(worst.level, box.x + box.width / 2, box.y + box.height / 2, 9);
 }
 
 function drawCell(frame, cell) {
@@ -112,17 +173,23 @@ function drawCell(frame, cell) {
   const { block, endpoint } = cell;
   const box = toScreenBox(camera, cell);
   const isLabelled = ROW_HEIGHT * camera.scale >= MIN_LABELLED_ROW_HEIGHT && box.width >= MIN_LABELLED_CELL_WIDTH;
-  const isDown = block.group.state !== "up";
   const alpha = cell.opacity * block.opacity * Math.min(block.brightness, getCellBrightness(frame, cell));
   const outline = (colour, lineWidth, padX, padY) => {
     Object.assign(context, { strokeStyle: colours[colour], lineWidth });
     context.strokeRect(box.x - padX, box.y - padY, box.width + 2 * padX, box.height + 2 * padY);
   };
 
-  if (!isDown) drawLoad(frame, cell, box, { alpha, isLabelled });
+  const padded = isLabelled ? { ...box, x: box.x - 2, width: box.width + 4 } : box;
+  if (endpoint.heat) {
+    drawHeat(painter, endpoint.heat, padded, alpha, isLabelled);
+  } else if (endpoint.level) {
+    Object.assign(context, { fillStyle: colours[endpoint.level], globalAlpha: alpha * (isLabelled ? 0.1 : 0.25) });
+    context.fillRect(padded.x, padded.y, padded.width, padded.height);
+  } else {
+    drawLoad(frame, cell, box, { alpha, isLabelled });
+  }
   context.globalAlpha = alpha;
-  if (isDown) outline("line-2", 1, -0.5, -0.5);
-  if (isLabelled) drawCellText(frame, cell, box);
+  if (isLabelled) drawRow(frame, endpoint, box);
   else if (endpoint.level) painter.drawIcon(endpoint.level, box.x + box.width / 2, box.y + box.height / 2, 9);
 
   const isReplica = highlight?.service && highlight.service === endpoint.service;
@@ -132,10 +199,19 @@ function drawCell(frame, cell) {
   else outline("accent", 1, isLabelled ? 2.5 : -0.5, -0.5);
 }
 
+/** Return the opacity of the heat colour for a share from 0 to 1. Behind text it is weaker, for contrast. */
+export const getHeatOpacity = (share, hasText) => 0.06 + (hasText ? 0.44 : 0.9) * Math.min(1, share);
+
+function drawHeat({ context, colours }, { share }, { x, y, width, height }, alpha, hasText) {
+  Object.assign(context, { fillStyle: colours.heat, globalAlpha: alpha * getHeatOpacity(share, hasText) });
+  context.fillRect(x, y, width, height);
+}
+
 /** Draw a cell's load: a linear bar if labelled, else a tint on a square-root scale to keep low rates visible. */
 function drawLoad({ painter, scene, highlight }, cell, { x, y, width, height }, { alpha, isLabelled }) {
   const { context, colours } = painter;
-  const load = cell.endpoint.rate / scene.fullScaleRate;
+  // While the cells show heat, a tint for traffic would be mistaken for it.
+  const load = scene.hasHeat ? 0 : cell.endpoint.rate / scene.fullScaleRate;
   const isHighlighted = highlight?.endpoints.has(cell.id);
   context.fillStyle = isHighlighted ? colours.accent : colours.fg;
   if (isLabelled) {
@@ -144,28 +220,31 @@ function drawLoad({ painter, scene, highlight }, cell, { x, y, width, height }, 
     context.globalAlpha = alpha * 0.6;
     if (load > 0) context.fillRect(x, y + height, Math.max(1, width * load), 2);
   } else {
-    const heat = Math.min(1, 1.6 * Math.sqrt(load));
-    context.globalAlpha = alpha * (isHighlighted ? 0.45 + 0.5 * heat : 0.09 + 0.66 * heat);
+    const strength = Math.min(1, 1.6 * Math.sqrt(load));
+    context.globalAlpha = alpha * (isHighlighted ? 0.45 + 0.5 * strength : 0.09 + 0.66 * strength);
     context.fillRect(x, y, width, height);
   }
 }
 
-function drawCellText({ painter, camera }, { endpoint, block }, box) {
-  const isDown = block.group.state !== "up";
-  const size = clamp(10, ROW_HEIGHT * camera.scale * 0.56, 14);
+/** Draw a row's icon and label, and on the right its status, or else its heat or its rate. */
+function drawRow({ painter, camera, scene }, { label, level, status, heat, rate }, box) {
+  const size = clamp(9.5, ROW_HEIGHT * camera.scale * 0.62, 14);
   const middle = box.y + box.height / 2;
-  const baseline = middle + size * 0.3;
-  const right = box.x + box.width;
-  let left = box.x + (isDown ? 5 : 0);
-  if (endpoint.level) {
-    painter.drawIcon(endpoint.level, left + 6, middle, clamp(9, box.height * 0.8, 13));
-    left += 16;
+  const bounds = { left: box.x, right: box.x + box.width, baseline: middle + size * 0.33 };
+  if (level) {
+    painter.drawIcon(level, box.x + size / 2, middle, size);
+    bounds.left += size + 3;
   }
-  left += painter.drawText(endpoint.name, left, baseline, right - left, { size, colour: isDown ? "fg-2" : "fg" });
-  if (isDown || right - left < 50) return;
-  const rate = box.width > MIN_FULL_RATE_WIDTH - 20 ? formatRate(endpoint.rate) : formatShortRate(endpoint.rate);
-  const style = { size: size - 1, colour: "fg-2", align: "right", noTruncate: true };
-  painter.drawText(rate, right, baseline, right - left - 8, style);
+  const style = { size: Math.max(9, size - 1), colour: "fg-2" };
+  let aside = null;
+  if (status) {
+    aside = { text: status, style: { ...style, weight: 600, colour: level || "fg-2" }, isUrgent: true };
+  } else if (heat) {
+    aside = { text: heat.text, style: { ...style, colour: "fg" }, isUrgent: box.width > MIN_RATE_WIDTH };
+  } else if (rate !== undefined && !scene.hasHeat && box.width > MIN_RATE_WIDTH - 20) {
+    aside = { text: (box.width > MIN_FULL_RATE_WIDTH - 20 ? formatRate : formatShortRate)(rate), style };
+  }
+  drawPair(painter, { text: label, style: { size } }, aside, bounds);
 }
 
 /** Draw site names inside the ring, for zoom levels at which host names are unreadable. */

@@ -4,7 +4,10 @@
 const TAP_SLOP = 4;
 const PIXELS_PER_WHEEL_LINE = 32;
 
-/** Dispatch gestures to `handlers`: hover(pixel or null, event), tap(pixel), drag(dx, dy), zoom(factor, pixel). */
+/**
+ * Dispatch gestures to `handlers`: hover(pixel or null, event), tap(pixel), doubleTap(pixel), drag(dx, dy),
+ * zoom(factor, pixel), and toggle() for the space bar.
+ */
 export function watchGestures(canvas, handlers) {
   const pressed = new Map();
   let travelled = 0;
@@ -45,7 +48,12 @@ export function watchGestures(canvas, handlers) {
   });
   canvas.addEventListener("pointercancel", (event) => pressed.delete(event.pointerId));
   canvas.addEventListener("pointerleave", (event) => handlers.hover(null, event));
-  canvas.addEventListener("dblclick", (event) => handlers.zoom(2, getPixel(event)));
+  canvas.addEventListener("dblclick", (event) => handlers.doubleTap(getPixel(event)));
+  canvas.addEventListener("keydown", (event) => {
+    if (event.key !== " ") return;
+    event.preventDefault();
+    handlers.toggle();
+  });
 
   const onWheel = (event) => {
     event.preventDefault();

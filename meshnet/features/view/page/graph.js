@@ -1,12 +1,13 @@
 // The graph view. It combines scene, camera and gestures, and draws only on a change or during an animation.
 
 import { Camera } from "./camera.js";
-import { drawBlocks, getBlockBrightness, getCellBrightness } from "./drawblocks.js";
-import { FEW_LINES, drawLines } from "./drawlines.js";
+import { MIN_TOGGLE_HEADER_HEIGHT, drawBlocks, getBlockBrightness, getCellBrightness } from "./drawblocks.js";
+import { drawLines, drawStubs } from "./drawlines.js";
 import { watchGestures } from "./gestures.js";
+import { drawLabels, findLabelAt, getLabelRoom, placeLabels } from "./labels.js";
 import { HEADER_HEIGHT } from "./layout.js";
 import { LineLayer } from "./linelayer.js";
-import { computeHighlight, findLineAt } from "./lines.js";
+import { buildOverview, computeHighlight, findLineAt } from "./lines.js";
 import { Painter, readTheme } from "./painter.js";
 import { Placement } from "./placement.js";
 import { Scene, getCentre } from "./scene.js";
@@ -17,6 +18,8 @@ const DOTS_MS = 5000;
 const EASING_MS = 75;
 // A gesture counts as ongoing for this long after its last event.
 const GESTURE_MS = 120;
+// Above this number of lines, animated dots would be clutter.
+const MAX_DOTTED_LINES = 12;
 const MIN_READABLE_HEADER_HEIGHT = 12;
 
 const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
@@ -26,6 +29,9 @@ export class GraphView {
   #camera = new Camera();
   #lineLayer = new LineLayer();
   #scene = null;
+  #overview = null;
+  /** The placed labels, and the base lines and the highlight for which they were placed. */
+  #labels = { placed: [] };
   #placementsByKey = new Map();
   #painter;
   #theme;
@@ -38,7 +44,7 @@ export class GraphView {
   #drawnAt = 0;
   #isQueued = false;
 
-  /** `handlers` has select(id or null), hover(id or null, event), getRelatedIds(id) and drawn(lines). */
+  /** `handlers` has select(id or null), hover(id or null, event), onToggle(id), getRelatedIds(id) and drawn(lines). */
   constructor(canvas, handlers) {
     this.handlers = handlers;
     this.#painter = new Painter(canvas);
@@ -46,7 +52,9 @@ export class GraphView {
     new ResizeObserver(() => this.#update()).observe(canvas);
     watchGestures(canvas, {
       hover: (pixel, event) => this.#hover(pixel && this.#idAt(pixel), event),
-      tap: (pixel) => handlers.select(this.#idAt(pixel)),
+      tap: (pixel) => this.#tap(pixel),
+      doubleTap: (pixel) => this.#findToggleAt(pixel) || this.zoom(2, pixel),
+      toggle: () => this.#toggleSelection(),
       drag: (dx, dy) => this.#move(() => this.#camera.drag(dx, dy)),
       zoom: (factor, pixel) => this.zoom(factor, pixel),
     });
@@ -61,7 +69,10 @@ export class GraphView {
 
   fit() {
     this.#camera.autoFit = true;
-    if (this.#scene?.present.length > 0) this.#camera.animateTo(this.#scene.present, { maxScale: 2.7, margin: 26 });
+    if (this.#scene?.present.length > 0) {
+      const boxes = [...this.#scene.present, ...getLabelRoom(this.#overview.lines)];
+      this.#camera.animateTo(boxes, { maxScale: 2.7, margin: 26 });
+    }
     this.#queueFrame();
   }
 
@@ -72,7 +83,8 @@ export class GraphView {
   /** Pan and zoom just enough to make the given items visible and readable. */
   bringIntoView(ids) {
     const camera = this.#camera;
-    const blocks = [...new Set(ids.map((id) => this.#scene?.findBlock(id)))].filter(Boolean);
+    const ends = this.#scene?.failures.filter(({ id }) => ids.includes(id)).flatMap(({ a, b }) => [a, b]) ?? [];
+    const blocks = [...new Set([...ids, ...ends].map((id) => this.#scene?.findBlock(id)))].filter(Boolean);
     const isReadable = HEADER_HEIGHT * camera.scale > MIN_READABLE_HEADER_HEIGHT;
     const areVisible = camera.autoFit || blocks.every((block) => camera.encloses(block));
     if (blocks.length === 0 || (isReadable && areVisible)) return;
@@ -137,6 +149,7 @@ export class GraphView {
       const placement = this.#getPlacement();
       placement.assign(model, { width, height });
       this.#scene.update(model, placement);
+      this.#overview = buildOverview(this.#scene);
     }
     if (isNew || this.#camera.autoFit) this.fit();
     if (isNew) this.#camera.animate(1);
@@ -155,7 +168,27 @@ export class GraphView {
   #idAt(pixel) {
     if (!this.#scene) return null;
     const point = this.#camera.toGraph(pixel);
-    return this.#scene.at(point) ?? findLineAt(this.#lineLayer.drawn.lines, point, this.#camera.scale);
+    return (
+      this.#scene.at(point) ??
+      findLabelAt(this.#labels.placed, point, this.#camera.scale) ??
+      findLineAt(this.#lineLayer.drawn.lines, point, this.#camera.scale)
+    );
+  }
+
+  #findToggleAt(pixel) {
+    const isDrawn = HEADER_HEIGHT * this.#camera.scale > MIN_TOGGLE_HEADER_HEIGHT;
+    return isDrawn && this.#scene?.findToggleAt(this.#camera.toGraph(pixel));
+  }
+
+  #tap(pixel) {
+    const toggled = this.#findToggleAt(pixel);
+    if (toggled) this.handlers.onToggle(toggled);
+    else this.handlers.select(this.#idAt(pixel));
+  }
+
+  #toggleSelection() {
+    const block = this.#scene?.findBlock(this.#props.selected);
+    if (block?.group.endpoints.length > 0) this.handlers.onToggle(block.id);
   }
 
   #hover(id, event) {
@@ -175,7 +208,7 @@ export class GraphView {
   #updateHighlight() {
     const id = this.#hovered ?? this.#props.selected;
     if (id !== this.#highlight?.id) this.#highlightedAt = performance.now();
-    this.#highlight = id ? computeHighlight(this.#scene, id, this.handlers.getRelatedIds(id)) : null;
+    this.#highlight = id ? computeHighlight(this.#scene, this.#overview, id, this.handlers.getRelatedIds(id)) : null;
     this.#queueFrame();
   }
 
@@ -206,19 +239,32 @@ export class GraphView {
     const { foundIds, selected } = this.#props;
     const highlight = this.#highlight;
     const [painter, camera, scene] = [this.#painter, this.#camera, this.#scene];
-    const frame = { painter, camera, scene, highlight, foundIds, selected, fade };
+    const frame = { painter, camera, scene, overview: this.#overview, highlight, foundIds, selected, fade };
 
     const isAnimating = this.#camera.animate(step);
     const linesBefore = this.#lineLayer.drawn;
     this.#painter.begin(this.#camera, this.#theme);
     const isExact = this.#lineLayer.draw(frame, this.#theme, isAnimating || now - this.#movedAt < GESTURE_MS);
     drawBlocks(frame);
-    const hasFewLines = highlight?.lines.length > 0 && highlight.lines.length <= FEW_LINES;
-    // A line between two hosts represents both directions.
-    const hasDirection = highlight?.endpoints.size > 0 || this.#scene.by !== "host";
-    const hasDots = hasFewLines && hasDirection && !reducedMotion.matches && now - this.#highlightedAt < DOTS_MS;
+    drawStubs(frame, this.#lineLayer.drawn.lines);
+    const isDotted = highlight?.lines.length <= MAX_DOTTED_LINES && highlight.lines.some((line) => line.hasDots);
+    const hasDots = isDotted && !reducedMotion.matches && now - this.#highlightedAt < DOTS_MS;
     if (highlight) drawLines(frame, highlight.lines, { isHighlighted: true, dotsAt: hasDots ? now : null });
+    drawLabels(frame, this.#getLabels(frame));
     if (this.#lineLayer.drawn !== linesBefore) this.handlers.drawn(this.#lineLayer.drawn);
     return isAnimating || isFading || hasDots || !isExact;
+  }
+
+  #getLabels(frame) {
+    const { highlight } = frame;
+    const { drawn } = this.#lineLayer;
+    const { base, placed } = this.#labels;
+    if (drawn === this.#labels.drawn && highlight === this.#labels.highlight) return placed;
+    const own = drawn === this.#labels.drawn ? base : placeLabels(frame, drawn.lines);
+    // A label keeps its place while it is highlighted, so that it stays under the pointer.
+    const kept = own.filter(({ line }) => !highlight || line.level || highlight.lines.includes(line));
+    const added = highlight ? placeLabels(frame, highlight.lines, kept) : [];
+    this.#labels = { drawn, highlight, base: own, placed: [...kept, ...added] };
+    return this.#labels.placed;
   }
 }

@@ -3,14 +3,14 @@
 export const BLOCK_WIDTH = 104;
 export const HEADER_HEIGHT = 18;
 export const ROW_HEIGHT = 10.5;
+export const NOTE_HEIGHT = 8;
 export const PADDING = 4;
 
-/** From this number of hosts, the ring is a rounded rectangle instead of an oval. */
-export const MANY_HOSTS = 14;
+/** Up to this number of groups, ghosts aside, the layout leaves room for lanes and labels. */
+export const FEW_GROUPS = 12;
 
 // [maximum number of cells, columns]
 const GRIDS = [
-  [5, 1],
   [10, 2],
   [18, 3],
   [32, 4],
@@ -18,23 +18,60 @@ const GRIDS = [
   [Infinity, 8],
 ];
 const OUTLINE_POINTS = 2880;
-const GAP = 20;
-// The dependency graph may have cycles, so ranks are capped.
-const MAX_RANK = 6;
+// The vertical distance between blocks, and the width of the channel between two columns.
+const SPACING = {
+  few: { minGap: 32, maxGap: 52, minChannel: 80 },
+  many: { minGap: 20, maxGap: 20, minChannel: 64 },
+};
+const MAX_CHANNEL = 170;
+const MAX_COLUMNS = 7;
 const SWEEPS = 6;
 
-export function computeGrid(cells) {
-  const [, columns] = GRIDS.find(([max]) => cells <= max);
-  const rows = Math.max(1, Math.ceil(cells / columns));
-  return { columns, height: HEADER_HEIGHT + rows * ROW_HEIGHT + PADDING };
+const clamp = (min, value, max) => Math.min(max, Math.max(min, value));
+
+/** Return true if a group stands for a failure's target alone, and thus comes and goes with the failure. */
+export const isSatellite = (group, by) => Boolean(group.isGhost || (by !== "service" && group.service));
+
+/** Return the number of cells up to which a block lists them in one column, in a graph of `count` blocks. */
+export function getMaxRows(count) {
+  if (count > FEW_GROUPS) return 5;
+  return count > 3 ? 10 : 18;
 }
 
-/** Return `taken` points clockwise on a ring, so that lines cross no block, then about 5 % spares at the bottom. */
-export function layoutRing(taken, aspect, blockHeight) {
-  const spare = taken < MANY_HOSTS ? Number(taken > 2) : Math.ceil(taken / 20);
+/** Return the {columns, height} of a block. */
+export function computeGrid(cells, maxRows, hasNote) {
+  const columns = Math.min(Math.ceil(cells / maxRows) || 1, GRIDS.find(([max]) => cells <= max)[1]);
+  const rows = Math.ceil(cells / columns);
+  return { columns, height: HEADER_HEIGHT + (hasNote ? NOTE_HEIGHT : 0) + rows * ROW_HEIGHT + PADDING };
+}
+
+/**
+ * Return {points, step} for few hosts: `taken` points clockwise on a ring, and spares at the bottom. The points stand
+ * in columns that are `step` apart, as routing.js requires.
+ */
+export function layoutSmallRing(taken, aspect, blockHeight) {
+  const { minGap, minChannel } = SPACING.few;
+  const count = taken + Number(taken > 2);
+  const perSide = count > 10 ? 3 : 1 + Number(count > 6);
+  const perRow = Math.max(0, Math.ceil(count / 2) - perSide);
+  const pitch = blockHeight + minGap;
+  const rowY = Math.max(((perSide - 1) * pitch) / 2 + minGap, blockHeight / 2 + 1.5 * minGap);
+  const channel = ((2 * rowY + blockHeight) * aspect - BLOCK_WIDTH) / (perRow + 1) - BLOCK_WIDTH;
+  const step = BLOCK_WIDTH + clamp(minChannel + 20, channel, MAX_CHANNEL);
+  const centre = (index, length) => index - (length - 1) / 2;
+  const half = [
+    ...Array.from({ length: perSide }, (_, at) => ({ x: (-step * (perRow + 1)) / 2, y: -pitch * centre(at, perSide) })),
+    ...Array.from({ length: perRow }, (_, at) => ({ x: step * centre(at, perRow), y: -rowY })),
+  ];
+  return { points: [...half, ...half.map(({ x, y }) => ({ x: -x, y: -y }))], step };
+}
+
+/** Return {points, step} for many hosts: `taken` points clockwise on a ring, then about 5 % spares at the bottom. */
+export function layoutLargeRing(taken, aspect, blockHeight) {
+  const spare = Math.ceil(taken / 20);
   const count = taken + spare;
   const [width, height] = [BLOCK_WIDTH + 10, blockHeight + 9];
-  const outline = superellipse(aspect, count < MANY_HOSTS ? 2.2 : 8);
+  const outline = superellipse(aspect, 8);
 
   // Measure the arc length in blocks, which are wider than they are high.
   const distances = [0];
@@ -45,11 +82,12 @@ export function layoutRing(taken, aspect, blockHeight) {
   }
   const length = distances.at(-1);
   const scale = Math.max(count / length, height * 1.15, (width * 1.4) / aspect);
-  return Array.from({ length: count }, (_, index) => {
+  const points = Array.from({ length: count }, (_, index) => {
     const share = ((index + (spare + 1) / 2) / count) % 1;
     const { x, y } = outline[distances.findIndex((distance) => distance >= share * length)];
     return { x: x * scale, y: y * scale };
   });
+  return { points, step: BLOCK_WIDTH + MAX_CHANNEL };
 }
 
 /** Sample a superellipse clockwise from the bottom. A higher power is more rectangular. */
@@ -62,55 +100,79 @@ function superellipse(aspect, power) {
   });
 }
 
-/** Compute a layered layout with clients left of their servers. Map each id in `heights` to a point. */
-export function layoutColumns(heights, edges, aspect) {
+/**
+ * Compute a layered layout with clients left of their servers. `calls` are {a, b}, the most important first. Return
+ * {points, step}: a point for each id in `heights`, and the distance between the columns.
+ */
+export function layoutColumns(heights, calls, aspect, isFew) {
+  const { minGap, maxGap, minChannel } = SPACING[isFew ? "few" : "many"];
   const ids = [...heights.keys()];
-  const ranks = assignRanks(ids, edges);
-  const byRank = Array.from({ length: MAX_RANK + 1 }, (_, each) => ids.filter((id) => ranks.get(id) === each));
-  reduceCrossings(byRank, edges);
+  const ranks = assignRanks(ids, calls);
+  // A longer chain of calls is folded, so that some consecutive ranks share a column.
+  const fold = Math.min(1, MAX_COLUMNS / (Math.max(...ranks.values()) + 1));
+  const byRank = Array.from({ length: MAX_COLUMNS }, () => []);
+  for (const id of ids) byRank[Math.floor(ranks.get(id) * fold)].push(id);
+  reduceCrossings(byRank, calls);
+  for (const column of byRank) column.sort((one, other) => ranks.get(one) - ranks.get(other));
   // Split long columns, which occur when there are few edges.
-  const maxLength = Math.max(8, Math.ceil(Math.sqrt(2 * ids.length)));
+  const maxLength = isFew ? 6 : Math.max(8, Math.ceil(Math.sqrt(2 * ids.length)));
   const all = byRank.flatMap((column) => split(column, maxLength));
 
-  const getHeight = (column) => column.reduce((sum, id) => sum + heights.get(id) + GAP, -GAP);
-  const fillingStep = (Math.max(...all.map(getHeight)) * aspect - BLOCK_WIDTH) / (all.length - 1 || 1);
-  const step = Math.min(BLOCK_WIDTH + 230, Math.max(BLOCK_WIDTH + 64, fillingStep));
+  const getHeight = (column, gap) => column.reduce((sum, id) => sum + heights.get(id) + gap, -gap);
+  const minHeight = Math.max(...all.map((column) => getHeight(column, minGap)));
+  const channel = (minHeight * aspect - BLOCK_WIDTH) / (all.length - 1 || 1) - BLOCK_WIDTH;
+  const step = BLOCK_WIDTH + clamp(minChannel, channel, MAX_CHANNEL);
+  const height = ((all.length - 1) * step + BLOCK_WIDTH) / aspect;
   const points = new Map();
   all.forEach((column, index) => {
-    let top = -getHeight(column) / 2;
+    const gap = clamp(minGap, (0.85 * height - getHeight(column, 0)) / (column.length - 1 || 1), maxGap);
+    let top = -getHeight(column, gap) / 2;
     for (const id of column) {
       points.set(id, { x: (index - (all.length - 1) / 2) * step, y: top + heights.get(id) / 2 });
-      top += heights.get(id) + GAP;
+      top += heights.get(id) + gap;
     }
   });
-  return points;
+  return { points, step };
 }
 
-/** Return the position for a new block below the last column of `blocks` ({x, y, height}). */
-export function placeBelow(blocks, height) {
-  const x = Math.max(...blocks.map((block) => block.x));
-  const bottom = Math.max(...blocks.filter((block) => block.x === x).map((block) => block.y + block.height / 2));
-  return { x, y: bottom + GAP + height / 2 };
+/** Return the free position nearest to `point` in its column, for a block of this height. */
+export function placeNear(point, height, blocks) {
+  const column = blocks.filter((block) => Math.abs(block.x - point.x) < BLOCK_WIDTH);
+  const getReach = (block) => (block.height + height) / 2 + SPACING.few.minGap;
+  const [y] = [point.y, ...column.flatMap((block) => [block.y + getReach(block), block.y - getReach(block)])]
+    .filter((candidate) => column.every((block) => Math.abs(candidate - block.y) > getReach(block) - 0.01))
+    .sort((one, other) => Math.abs(one - point.y) - Math.abs(other - point.y));
+  return { x: point.x, y };
 }
 
-export function overlaps(one, other) {
-  return Math.abs(one.x - other.x) < BLOCK_WIDTH && Math.abs(one.y - other.y) < (one.height + other.height) / 2;
+export function overlaps(one, other, gap = 0) {
+  return Math.abs(one.x - other.x) < BLOCK_WIDTH && Math.abs(one.y - other.y) < (one.height + other.height) / 2 + gap;
 }
 
-function assignRanks(ids, edges) {
+/** Rank each id by its longest chain of clients. A call that would close a cycle is ignored. */
+function assignRanks(ids, calls) {
+  const servers = new Map(ids.map((id) => [id, []]));
   const ranks = new Map(ids.map((id) => [id, 0]));
-  for (let round = 0; round <= MAX_RANK; round++) {
-    for (const { a, b } of edges) {
-      if (ranks.get(b) <= ranks.get(a) && ranks.get(a) < MAX_RANK) ranks.set(b, ranks.get(a) + 1);
-    }
+  const reaches = (from, to) => {
+    const seen = new Set([from]);
+    for (const id of seen) servers.get(id).forEach((server) => seen.add(server));
+    return seen.has(to);
+  };
+  const raise = (id, rank) => {
+    if (ranks.get(id) >= rank) return;
+    ranks.set(id, rank);
+    for (const server of servers.get(id)) raise(server, rank + 1);
+  };
+  for (const { a, b } of calls) {
+    if (ranks.get(b) <= ranks.get(a) && reaches(b, a)) continue;
+    servers.get(a).push(b);
+    raise(b, ranks.get(a) + 1);
   }
   // Place a pure client next to its nearest server instead of at the far left.
-  const servers = new Set(edges.map((edge) => edge.b));
-  const nearest = new Map();
-  for (const { a, b } of edges) {
-    if (!servers.has(a)) nearest.set(a, Math.min(nearest.get(a) ?? Infinity, ranks.get(b) - 1));
+  for (const [id, own] of servers) {
+    if (ranks.get(id) === 0 && own.length > 0) ranks.set(id, Math.min(...own.map((server) => ranks.get(server))) - 1);
   }
-  return new Map([...ranks, ...nearest]);
+  return ranks;
 }
 
 /** Reduce edge crossings by sorting each column by its neighbours' mean row (barycentre heuristic). */

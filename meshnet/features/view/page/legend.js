@@ -1,7 +1,9 @@
 // The legend explains what the graph or list omits. An empty view has three causes that look alike: there is no
 // traffic, a host is not sampling, or the search hides it.
 
+import { getHeatOpacity } from "./drawblocks.js";
 import { formatNumber, formatRate, formatTime, joinList, pluralise } from "./format.js";
+import { METRICS } from "./heat.js";
 import { element, html, render } from "./markup.js";
 import { GRAPH_VIEW } from "./options.js";
 import { icon } from "./severity.js";
@@ -17,11 +19,21 @@ export function drawLegend({ mesh, live, view, options, found }, lines) {
     describeOmitted(mesh, found, { view, rows: options.rows, isLive: mesh === live }),
     describeOmittedLinks(mesh),
     lines && describeLines(lines, found),
+    lines && describeHeat(METRICS.get(options.colour)),
   ];
   render(element("legend"), [
     reasons.filter(Boolean).map((reason) => html`<p class="reason">${reason}</p>`),
     notes.filter(Boolean).map((note) => html`<p>${note}</p>`),
   ]);
+}
+
+function describeHeat(metric) {
+  if (!metric) return "";
+  const steps = [0, 1, 2, 3, 4].map(
+    (step) => html`<rect x="${14 * step}" width="14" height="10" fill-opacity="${getHeatOpacity(step / 4, false)}"/>`,
+  );
+  const ramp = html`<svg class="ramp" width="70" height="10" aria-hidden="true">${steps}</svg>`;
+  return html`<b>${metric.title}</b> ${ramp} Strongest colour: ${metric.scale}`;
 }
 
 const getUpHosts = (mesh) => [...mesh.hosts.values()].filter((host) => host.state === "up");
@@ -54,7 +66,7 @@ function describeHistoryGap({ at, since }) {
 function describeNoTraffic(mesh) {
   const hosts = getUpHosts(mesh);
   const sampling = hosts.filter((host) => !host.blind).length;
-  if (mesh.total > 0 || sampling === 0) return "";
+  if (mesh.total > 0 || mesh.traffic.length > 0 || mesh.failures.size > 0 || sampling === 0) return "";
   const where = sampling < hosts.length ? " on the hosts that sample" : "";
   return `No traffic${where}. Send packets to a mesh address to see them here.`;
 }

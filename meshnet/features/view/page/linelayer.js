@@ -42,10 +42,10 @@ export class LineLayer {
   }
 
   #render(frame, theme) {
-    const { camera, scene, foundIds } = frame;
+    const { camera, scene, overview, foundIds } = frame;
     // The browser rasterises lazily, so `tookMs` is known only after the first copy.
     this.#rendered = { x: camera.x, y: camera.y, scale: camera.scale, at: performance.now() };
-    this.drawn = selectBaseLines(scene, camera, foundIds);
+    this.drawn = selectBaseLines(scene, overview, camera, foundIds);
     this.#painter.begin(camera, theme);
     drawLines({ ...frame, painter: this.#painter }, this.drawn.lines, { isHighlighted: false });
   }

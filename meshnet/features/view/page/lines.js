@@ -1,108 +1,208 @@
-// Selects the lines to draw: the base set, search results, and the highlight of the selected or hovered item. A line is
-// {id, rate, share, level, segments, isFlow, isWithinBlock}. A relayed line has several curve `segments`; `share` is
-// its rate relative to the highest.
+// Selects the lines to draw: the overview, search results, and the highlight of the selected or hovered item.
+//
+// A line is {key, ids, stops, level, words, isDirected} and what routing.js adds. `ids` are the selectable items that
+// it stands for, and `words` the parts of its label. A traffic line also has `rate`, `share` (its rate relative to the
+// highest), `isIdle` and `flows`; a failure's line has `isFailure` and `failures`.
 
-import { getPointAt, routeBetweenBlocks, routeBetweenCells } from "./curves.js";
+import { formatPercent, formatPort, formatRate } from "./format.js";
 import { ROW_HEIGHT } from "./layout.js";
 import { byRateDescending } from "./mesh.js";
+import { routeLines, samplePoints } from "./routing.js";
 
-// More lines add clutter, not information.
+// More traffic lines add clutter, not information. Failures and unhealthy links are exempt.
 const MAX_LINES = 100;
-/** Up to this number of flows, each is drawn individually at any zoom level. */
-export const FEW_FLOWS = 24;
+// Up to this number of flows, each is drawn between its cells at any zoom level.
+const FEW_FLOWS = 24;
 // Otherwise, individual flows are drawn from this row height in pixels.
 const MIN_FLOW_ROW_HEIGHT = 26;
+// The cells of these groupings are replicas, whose flows would repeat one another.
+const REPLICA_GROUPINGS = ["service", "image", "workload"];
+const MAX_PORTS = 2;
 // Hit testing, in pixels: the tolerance, and the distance between sampled points.
 const HIT_TOLERANCE = 7;
 const HIT_STEP = 6;
 
-function buildEdgeLine(scene, edge, maxRate) {
-  const stops = [edge.a, ...edge.via, edge.b].map((id) => scene.blocks.get(id)).filter(Boolean);
-  const segments = stops.slice(1).map((stop, index) => routeBetweenBlocks(scene, stops[index], stop));
-  return { id: edge.id, rate: edge.rate, share: edge.rate / (maxRate || 1), level: edge.level, segments };
-}
-
-function buildFlowLine(scene, flow) {
-  const [from, to] = [scene.cells.get(flow.from), scene.cells.get(flow.to)];
-  const segments = [routeBetweenCells(from, to)];
-  const share = flow.rate / scene.flows[0].rate;
-  return { rate: flow.rate, share, level: "", segments, isFlow: true, isWithinBlock: from.block === to.block };
-}
-
 const sumRates = (items) => items.reduce((sum, item) => sum + item.rate, 0);
+const touches = (item, ids) => ids.has(item.from) || ids.has(item.to);
 
-/** Return true if the base lines are individual flows, and therefore depend on the viewport. */
-export function showsFlows(scene, camera) {
-  return scene.flows.length <= FEW_FLOWS || ROW_HEIGHT * camera.scale >= MIN_FLOW_ROW_HEIGHT;
-}
-
-/** Select the busiest lines and all unhealthy ones. Return {lines, shown, all, share, areFlows}. */
-export function selectBaseLines(scene, camera, foundIds) {
-  const areFlows = showsFlows(scene, camera) && !(foundIds && scene.flows.length > FEW_FLOWS);
-  const all = areFlows ? getVisibleFlows(scene, camera, foundIds) : getActiveEdges(scene, foundIds);
-  const busiest = all.slice(0, MAX_LINES);
-  const maxRate = areFlows ? scene.edges[0]?.rate : all[0]?.rate;
-  const lines = busiest.map((item) => (areFlows ? buildFlowLine(scene, item) : buildEdgeLine(scene, item, maxRate)));
-  if (!foundIds) {
-    const drawn = new Set(busiest);
-    const troubled = scene.edges.filter((edge) => edge.level && !drawn.has(edge));
-    lines.push(...troubled.map((edge) => buildEdgeLine(scene, edge, maxRate)));
+function groupBy(items, getKey) {
+  const groups = new Map();
+  for (const item of items) {
+    const key = getKey(item);
+    if (!groups.has(key)) groups.set(key, []);
+    groups.get(key).push(item);
   }
-  return { lines, shown: busiest.length, all: all.length, share: sumRates(busiest) / sumRates(all), areFlows };
+  return [...groups];
 }
 
-const touches = (flow, ids) => ids.has(flow.from) || ids.has(flow.to);
+/** Return the stop at the one cell that `ids` name, or else at the whole block. */
+function findStop(scene, block, ids) {
+  const cell = new Set(ids).size === 1 && scene.cells.get(ids[0]);
+  if (cell?.block === block) return { block, anchor: cell };
+  // A service's header is reserved for the traffic through its VIP.
+  return { block, anchor: block.group.service ? block.body : block };
+}
 
-function getVisibleFlows(scene, camera, foundIds) {
-  if (scene.flows.length <= FEW_FLOWS) return scene.flows.filter((flow) => !foundIds || touches(flow, foundIds));
-  const visible = new Set(scene.present.filter((block) => camera.intersects(block)));
-  return scene.flows.filter((flow) => {
-    const [from, to] = [scene.findBlock(flow.from), scene.findBlock(flow.to)];
-    return from !== to && (visible.has(from) || visible.has(to));
+const getHeaderStop = (block) => ({ block, anchor: block.header });
+
+function describeTraffic(flows, rate) {
+  const ports = [...new Set(flows.map(formatPort))].sort();
+  const named = ports.length > MAX_PORTS ? `${ports[0]} +${ports.length - 1}` : ports.join(", ");
+  const isIdle = flows.every((flow) => flow.isIdle);
+  return { flows, rate, isIdle, level: "", words: [named, isIdle ? "idle" : formatRate(rate)] };
+}
+
+function buildEdgeLine(scene, edge) {
+  const [client, server] = [scene.blocks.get(edge.a), scene.blocks.get(edge.b)];
+  const { flows } = edge;
+  // An edge between hosts stands for both directions.
+  const isDirected = scene.by !== "host";
+  const isThroughVip = flows.some((flow) => flow.toGroup === edge.b);
+  const stops = [findStop(scene, client, []), isThroughVip ? getHeaderStop(server) : findStop(scene, server, [])];
+  return { ...describeTraffic(flows, edge.rate), key: edge.id, ids: [edge.id], stops, isDirected, hasDots: isDirected };
+}
+
+/** Build one line for each pair of ends. The flows through a VIP share the service's header as their end. */
+function buildFlowLines(scene, flows) {
+  const findEnd = (id) => (scene.cells.has(id) ? id : scene.findBlock(id).id);
+  const findServer = (flow) => (scene.blocks.has(flow.toGroup) ? `VIP ${flow.toGroup}` : findEnd(flow.to));
+  // A collapsed block hides the flows within it.
+  const visible = flows.filter((flow) => findEnd(flow.from) !== findServer(flow));
+  return groupBy(visible, (flow) => `${findEnd(flow.from)} ${findServer(flow)}`).map(([key, merged]) => {
+    const { from, to, toGroup } = merged[0];
+    const service = scene.blocks.get(toGroup);
+    const end = service ? getHeaderStop(service) : findStop(scene, scene.findBlock(to), [to]);
+    const stops = [findStop(scene, scene.findBlock(from), [from]), end];
+    const traffic = describeTraffic(merged, sumRates(merged));
+    return { ...traffic, key, ids: [], stops, isFlow: true, isDirected: true, hasDots: true };
   });
 }
 
-/** Return the edges that have traffic, counting only the flows of search results during a search. */
-function getActiveEdges(scene, foundIds) {
-  const restrict = (edge) => ({ ...edge, rate: sumRates(edge.flows.filter((flow) => touches(flow, foundIds))) });
-  const edges = foundIds ? scene.edges.map(restrict).sort(byRateDescending) : scene.edges;
-  return edges.filter((edge) => edge.rate > 0);
+/** Build the line of an unhealthy link. It joins the hosts' headers and names them, as it concerns no container. */
+function buildLinkLine(scene, { id, a, b, via, level, link }) {
+  const stops = [a, ...via, b].filter((each) => scene.blocks.has(each)).map((each) => scene.blocks.get(each));
+  const problems = { bad: "link down", warn: `${formatPercent(link.loss)} loss`, note: "relayed" };
+  const words = [problems[level], `${stops[0].group.name} – ${stops.at(-1).group.name}`];
+  return { key: id, ids: [id], stops: stops.map(getHeaderStop), level, words, isDirected: false };
+}
+
+/** Build the failures' lines. Equal failures between two blocks share a line. */
+function buildFailureLines(scene) {
+  const getKey = ({ a, b, from, to, text }) => JSON.stringify([a, b, text, a === b && scene.cells.has(from) && to]);
+  return groupBy(scene.failures, getKey).map(([key, failures]) => {
+    const { a, b, text } = failures[0];
+    const [client, server] = [scene.blocks.get(a), scene.blocks.get(b)];
+    const pluck = (field) => failures.map((failure) => failure[field]);
+    const end = pluck("to").some(Boolean) ? findStop(scene, server, pluck("to")) : getHeaderStop(server);
+    const stops = [findStop(scene, client, pluck("from")), end];
+    const level = pluck("level").includes("bad") ? "bad" : "warn";
+    return { key, ids: pluck("id"), stops, level, words: [text], failures, isFailure: true, isDirected: true };
+  });
+}
+
+/** Limit and route traffic lines. Return {lines, shown, all, share, areFlows}. */
+function limitLines(scene, candidates, { areFlows, troubled = [] }) {
+  const busiest = candidates.sort(byRateDescending).slice(0, MAX_LINES);
+  const traffic = busiest.map((each) => (each.stops ? each : buildEdgeLine(scene, each)));
+  for (const line of traffic) line.share = line.rate / (traffic[0].rate || 1);
+  const lines = routeLines(scene, [...traffic, ...troubled]);
+  const share = sumRates(busiest) / sumRates(candidates);
+  return { lines, shown: busiest.length, all: candidates.length, share, areFlows };
+}
+
+const hasTraffic = (edge) => edge.flows.length > 0 && edge.a !== edge.b;
+
+/** Build the lines of the whole graph: the busiest traffic, and all failures and unhealthy links. */
+export function buildOverview(scene) {
+  const links = scene.edges.filter((edge) => edge.level).map((edge) => buildLinkLine(scene, edge));
+  const troubled = [...links, ...buildFailureLines(scene)];
+  if (scene.flows.length <= FEW_FLOWS && !REPLICA_GROUPINGS.includes(scene.by)) {
+    return limitLines(scene, buildFlowLines(scene, scene.flows), { areFlows: true, troubled });
+  }
+  const inner = scene.flows.filter((flow) => scene.findBlock(flow.from) === scene.findBlock(flow.to));
+  const innerLines = inner.length <= FEW_FLOWS && !scene.isRing ? buildFlowLines(scene, inner) : [];
+  return limitLines(scene, [...scene.edges.filter(hasTraffic), ...innerLines], { areFlows: false, troubled });
+}
+
+/** Select the lines for the current search and viewport. Return {lines, shown, all, share, areFlows}. */
+export function selectBaseLines(scene, overview, camera, foundIds) {
+  if (foundIds) return selectFoundLines(scene, overview, foundIds);
+  const isZoomedIn = !camera.autoFit && ROW_HEIGHT * camera.scale >= MIN_FLOW_ROW_HEIGHT;
+  // The copy tells the caller that the lines were selected again.
+  if (!isZoomedIn || scene.flows.length <= FEW_FLOWS) return { ...overview };
+  const visible = new Set(scene.present.filter((block) => camera.intersects(block)));
+  const flows = scene.flows.filter((flow) => {
+    const [from, to] = [scene.findBlock(flow.from), scene.findBlock(flow.to)];
+    return from !== to && (visible.has(from) || visible.has(to));
+  });
+  const selected = limitLines(scene, buildFlowLines(scene, flows), { areFlows: true });
+  selected.lines.push(...overview.lines.filter((line) => line.level));
+  return selected;
+}
+
+/** Select the traffic and the failures of the search results. */
+function selectFoundLines(scene, overview, foundIds) {
+  const isFound = (item) => touches(item, foundIds);
+  const restrict = (edge) => {
+    const flows = edge.flows.filter(isFound);
+    return { ...edge, flows, rate: sumRates(flows) };
+  };
+  const { areFlows } = overview;
+  const candidates = areFlows
+    ? buildFlowLines(scene, scene.flows.filter(isFound))
+    : scene.edges.map(restrict).filter(hasTraffic);
+  const selected = limitLines(scene, candidates, { areFlows });
+  selected.lines.push(...overview.lines.filter((line) => line.failures?.some(isFound)));
+  return selected;
 }
 
 /** Compute the highlight for `id` and its `related` ids, or null if it is not drawn. `service` outlines replicas. */
-export function computeHighlight(scene, id, related) {
+export function computeHighlight(scene, overview, id, related) {
   const highlight = { id, blocks: new Set(), endpoints: new Set(), lines: [], service: "" };
   const add = (each) => {
     if (scene.cells.has(each)) highlight.endpoints.add(each);
     if (scene.findBlock(each)) highlight.blocks.add(scene.findBlock(each).id);
   };
   [id, ...related].forEach(add);
-  if (scene.cells.has(id)) {
-    if (scene.by === "host") highlight.service = scene.cells.get(id).endpoint.service;
-    const flows = scene.flows.filter((flow) => flow.from === id || flow.to === id);
+  const isOwn = (item) => item.from === id || item.to === id;
+  const isEndpoint = !scene.blocks.has(id) && scene.findBlock(id);
+  const troubled = overview.lines.filter((line) => line.level);
+  if (isEndpoint) {
+    if (scene.by === "host") highlight.service = scene.cells.get(id)?.endpoint.service;
+    const flows = scene.flows.filter(isOwn);
     flows.flatMap((flow) => [flow.from, flow.to]).forEach(add);
-    highlight.lines = flows.slice(0, MAX_LINES).map((flow) => buildFlowLine(scene, flow));
+    const traffic = overview.areFlows
+      ? overview.lines.filter((line) => line.flows?.some(isOwn))
+      : limitLines(scene, buildFlowLines(scene, flows), {}).lines;
+    highlight.lines = [...traffic, ...troubled.filter((line) => line.failures?.some(isOwn))];
   } else {
     const edges = scene.edges.filter((edge) => edge.id === id || edge.a === id || edge.b === id);
-    edges.flatMap((edge) => [edge.a, edge.b, ...edge.via]).forEach(add);
-    const drawn = edges.filter((edge, index) => index < MAX_LINES || edge.level);
-    highlight.lines = drawn.map((edge) => buildEdgeLine(scene, edge, scene.edges[0].rate));
+    const flows = new Set(edges.flatMap((edge) => edge.flows));
+    const traffic =
+      overview.shown === overview.all
+        ? overview.lines.filter((line) => line.flows?.some((flow) => flows.has(flow)))
+        : limitLines(scene, edges.filter(hasTraffic), {}).lines;
+    const isNamed = (line) =>
+      line.ids.includes(id) ||
+      line.stops.some(({ block }) => block.id === id) ||
+      line.failures?.some(({ items }) => items.some((item) => item.id === id));
+    highlight.lines = [...traffic, ...troubled.filter(isNamed)];
+  }
+  for (const { stops, failures = [] } of highlight.lines) {
+    for (const { block } of stops) add(block.id);
+    const own = scene.blocks.has(id) ? [] : failures.filter((failure) => !isEndpoint || isOwn(failure));
+    own.flatMap((failure) => [failure.from, failure.to]).forEach(add);
   }
   return highlight.blocks.size > 0 ? highlight : null;
 }
 
-/** Return the id of the inter-block line nearest to `point`, or null if none is within tolerance. */
+/** Return the id of the selectable line nearest to `point`, or null if none is within tolerance. */
 export function findLineAt(lines, point, scale) {
   let nearest = { id: null, distance: HIT_TOLERANCE / scale };
-  for (const { id, segments } of lines.filter((line) => !line.isFlow)) {
-    for (const segment of segments) {
-      const pixels = Math.hypot(segment[3].x - segment[0].x, segment[3].y - segment[0].y) * scale;
-      const steps = Math.max(24, pixels / HIT_STEP);
-      for (let step = 1; step < steps; step++) {
-        const { x, y } = getPointAt(segment, step / steps);
-        const distance = Math.hypot(x - point.x, y - point.y);
-        if (distance < nearest.distance) nearest = { id, distance };
-      }
+  for (const { ids, legs } of lines.filter((line) => line.ids.length > 0)) {
+    for (const { x, y } of samplePoints(legs.flat(), HIT_STEP / scale)) {
+      const distance = Math.hypot(x - point.x, y - point.y);
+      if (distance < nearest.distance) nearest = { id: ids[0], distance };
     }
   }
   return nearest.id;

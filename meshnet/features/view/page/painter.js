@@ -2,7 +2,7 @@
 
 import { ICONS } from "./severity.js";
 
-const COLOURS = ["bg", "surface", "fg", "fg-2", "line-2", "accent", "bad", "warn", "note"];
+const COLOURS = ["bg", "surface", "fg", "fg-2", "line-2", "accent", "bad", "warn", "note", "heat"];
 // The width in pixels of one letter and an ellipsis.
 const MIN_TEXT_WIDTH = 14;
 const MAX_CACHED_WIDTHS = 10_000;
@@ -58,7 +58,7 @@ export class Painter {
     return Math.min(maxWidth, this.#measure(fitting));
   }
 
-  measure(text, { size, weight }) {
+  measure(text, { size, weight = 400 }) {
     this.#setFont(size, weight);
     return this.#measure(text);
   }

@@ -1,5 +1,6 @@
 // The tooltip for the graph item under the pointer.
 
+import { describeFailure } from "./failures.js";
 import { formatMs, formatPercent, formatRate, formatState, pluralise } from "./format.js";
 import { parseTrafficId } from "./ids.js";
 import { element, html, render } from "./markup.js";
@@ -27,7 +28,7 @@ function renderContent(mesh, id) {
   if (endpoint) {
     const where = endpoint.hostItem && ` on ${endpoint.hostItem.name}`;
     const kind = endpoint.image || formatKind(endpoint);
-    return html`${name} ${formatRate(endpoint.rate)}<br>${kind}${where}<br>${endpoint.addresses[0]}`;
+    return html`${name} ${endpoint.status || formatRate(endpoint.rate)}<br>${kind}${where}<br>${endpoint.addresses[0]}`;
   }
   const host = mesh.hosts.get(id);
   if (host) {
@@ -39,6 +40,8 @@ function renderContent(mesh, id) {
     const quality = `${formatMs(link.rtt_ms)}, loss ${formatPercent(link.loss)}`;
     return html`${name} ${formatRate(link.rate)}<br>${renderPath(mesh, link)}, ${quality}`;
   }
+  const failure = mesh.failures.get(id);
+  if (failure) return html`${name}<br>${describeFailure(failure)}, ${pluralise(failure.count, "time")}`;
   const ends = parseTrafficId(id);
   return ends ? html`<b>${mesh.name(ends[0])} → ${mesh.name(ends[1])}</b>` : name;
 }
