@@ -33,18 +33,29 @@ from meshnet.features.view.codec import RecordEncoder
 from meshnet.features.view.collector import RATE_INTERVAL_S
 from meshnet.features.view.facts import (
     HOST,
+    MACHINE,
     NETWORK,
+    Backend,
+    ContainerFact,
     EndpointFact,
     Fact,
     HostFact,
     LinkFact,
+    Listener,
+    MachineFact,
     NetworkFact,
     PeerFact,
+    Process,
+    ServiceFact,
+    ServicePort,
+    TranslationFact,
     TroubleFact,
 )
+from meshnet.features.view.failure_log import Failure
 from meshnet.features.view.record import _UNIT_BITS, FactStore, Rates, RateSeries, Record
 from meshnet.features.view.recorder import POLL_INTERVAL_S
 from meshnet.features.view.series import STEP_S, STEPS, compute_step
+from meshnet.features.view.usage_log import HOST_KEY, Usage
 from meshnet.http.streams import EVENT_STREAM, pack_event
 from meshnet.version import __version__
 
@@ -156,6 +167,11 @@ class EmulatedMesh:
         self._replicas: Counter[str] = Counter()
         self._flows: dict[str, list[_Flow]] = defaultdict(list)
         self._step: int | None = None
+        self.failures: dict[tuple[str, Failure], float] = {}
+        """The ongoing failures by host, in attempts per second."""
+        self.usage: dict[tuple[str, str], Usage] = {}
+        """The typical usage by host and `UsageLog` key."""
+        self._sampled_at = 0.0
 
         underlay = next(address for name, address, _ in hosts if name == own)
         join = f"meshnet install --password-file {_PASSWORD_FILE} {underlay}"
@@ -246,6 +262,51 @@ class EmulatedMesh:
                     self._add_flow(_Flow(*ends, flow.port, *rates, flow.wave, since=at_s))
             return new.name
 
+    def describe_container(self, name: str, usage: Usage, **fields: object) -> None:
+        """Set a container's usage, and the fields of its `ContainerFact`."""
+        host = self.containers[name].host
+        with self.lock:
+            self.usage[host, name] = usage
+            self._put(
+                self.records[host].facts, f"container/{name}", ContainerFact(name, **fields), 0
+            )
+
+    def add_service(self, name: str, vip: str, port: int, states: Mapping[str, str]) -> None:
+        """Add a service, whose backends have ``states``, and send their flows through its VIP."""
+        addresses = {self.containers[each].address: state for each, state in states.items()}
+        backends = tuple(Backend(address, state) for address, state in addresses.items())
+        ports = (ServicePort("tcp", port, port),)
+        fact = ServiceFact(name, name, "shop", False, (vip,), ports, backends)
+        self._put(self.inventory, f"service/{name}", fact, 0.0)
+        for host, flows in self._flows.items():
+            for flow in (
+                f for f in flows if f.server.address in addresses and f.client.host == host
+            ):
+                translation = TranslationFact(flow.key, vip, port)
+                self._put(self.records[host].facts, f"translation/{flow.key}", translation, 0.0)
+
+    def fail(self, outcome: str, client: str, server: str, port: int = 0, detail: str = "") -> None:
+        """Let a container's attempts fail. ``server`` is a container, an address or a DNS name."""
+        own, other = self.containers[client], self.containers.get(server)
+        protocol, target = (
+            "dns" if outcome == "lookup" else "tcp",
+            other.address if other else server,
+        )
+        with self.lock:
+            self.failures[
+                own.host, Failure(outcome, protocol, own.address, target, port, detail)
+            ] = 2
+
+    def _sample(self, at_s: float, interval_s: float) -> None:
+        self._sampled_at = at_s
+        for (host, failure), rate in self.failures.items():
+            if host in self.records:
+                self.records[host].failures.add(failure, rate * interval_s, at_s)
+        for number, ((host, key), usage) in enumerate(self.usage.items()):
+            share = 1.0 if key and usage.pressure else _WAVES[number % 7][int(at_s) % _PERIOD_S]
+            if host in self.records:
+                self.records[host].usage.add(key, usage._replace(cpu=usage.cpu * share), at_s)
+
     def add_trouble(
         self, host: str, kind: str, text: str, about: str = "", *, ago_s: float = 0.0, **more: str
     ) -> None:
@@ -271,10 +332,14 @@ class EmulatedMesh:
                 if flow.key not in cache:
                     cache[flow.key] = flow.series_until(self._step, steps)
                 record.flows[flow.key] = cache[flow.key]
+        for step in range(self._step - steps + 1, self._step + 1):
+            self._sample(step * STEP_S, STEP_S)
 
     def record_steps(self) -> None:
         """Record the steps that have completed since the last call."""
         assert self._step is not None, "call write_history first"
+        if (elapsed_s := self.now() - self._sampled_at) >= RATE_INTERVAL_S:
+            self._sample(self.now(), elapsed_s)
         while self._step < compute_step(self.now()):
             self._step += 1
             for host, record in self.records.items():
@@ -527,6 +592,55 @@ def small(*, has_traffic: bool = True) -> EmulatedMesh:
     if not has_traffic:
         services = {name: Service(each.image, each.where) for name, each in services.items()}
     return EmulatedMesh("home", "ash", hosts, services)
+
+
+def application(*, has_faults: bool = True) -> EmulatedMesh:
+    """Build a Compose project with usage and services, and one fault of each kind."""
+    names = ["ash", "birch", "cedar"]
+    hosts = [(name, f"192.0.2.{10 + n}", "home") for n, name in enumerate(names)]
+    specs = {
+        "proxy": ("nginx:1", names[:2], 80, {"web": (8000, 4)}),
+        "web": ("shop/web:2", names, 8000, {"db": (6379, 1), "cache": (11211, 0.5)}),
+        "worker": ("shop/web:2", ["birch"], 9000, {"db": (6379, 0.2)}),
+        "db": ("redis:7", ["cedar"], 6379, {}),
+        "cache": ("memcached:1", ["cedar"], 11211, {}),
+        "agent": ("agent:3", ["ash"], 9100, {"db": (6379, 0.01)}),
+    }
+    labels = {"com.docker.compose.project": "shop", "com.docker.compose.config-hash": "4e" * 32}
+    services = {
+        name: Service(image, where, calls, labels | {"com.docker.compose.service": name})
+        for name, (image, where, _, calls) in specs.items()
+    }
+    mesh = EmulatedMesh("shop", "ash", hosts, services)
+    for number, host in enumerate(names):
+        mesh.records[host].facts.now[MACHINE] = MachineFact(4, 8 << 30, "6.1.0")
+        mesh.usage[host, HOST_KEY] = Usage(0.6 * (1 + number), 2e9, 0.9 * (1 + number))
+    for name, container in mesh.containers.items():
+        image, _, port, _ = specs[container.service]
+        fields = {
+            "processes": (Process(image.partition(":")[0], 2),),
+            "listeners": (Listener("tcp", "127.0.0.1" if name == "worker" else "0.0.0.0", port),),
+        }
+        usage = Usage(0.03 * len(name), 2e7 * len(name), 0)
+        if has_faults and name == "cache":
+            usage, fields = Usage(0.1, 6e7, 0.8), fields | {"cpu_limit": 0.1, "restarts": 2}
+        mesh.describe_container(name, usage, memory_limit=256 << 20, **fields)
+        health = "healthy" if container.service == "web" else ""
+        mesh.change_container(name, ago_s=UPTIME_S, project="shop", health=health)
+    mesh.change_container("agent", ago_s=UPTIME_S, labels={"meshnet.system": "true"})
+    states = dict.fromkeys(("web-1", "web-2", "web-3"), "ready")
+    mesh.add_service(
+        "web", "10.34.0.1", 8000, states | ({"web-3": "unhealthy"} if has_faults else {})
+    )
+    if has_faults:
+        mesh.change_container("web-3", health="unhealthy")
+        mesh.add_service("search", "10.34.0.2", 9200, {})
+        mesh.fail("refused", "web-1", "db", 6380)
+        mesh.fail("refused", "proxy-1", "worker", 9000)
+        mesh.fail("denied", "proxy-2", "db", 6379, "db-only")
+        mesh.fail("no-backend", "web-2", "10.34.0.2", 9200)
+        mesh.fail("lookup", "worker", "cahce.shop.mesh.internal", detail="NXDOMAIN")
+    return mesh
 
 
 # By service: image, replicas, port, and the Mbit/s to each upstream service.

@@ -15,6 +15,7 @@ from meshnet.aio import clock
 from meshnet.aio.config import DEFAULT_PORT
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.feature import Node
+from meshnet.features.dns import DOMAIN
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.kubernetes import NODE_NAME, provide_service_watch
@@ -110,7 +111,8 @@ class Inventory:
         for address in mesh.advertised[:1]:
             argv.append(address.host if address.port == DEFAULT_PORT else str(address))
         command = shlex.join(argv)
-        return NetworkFact(mesh.config.network, str(mesh.name), self._since, command, file, note)
+        identity = mesh.config.network, str(mesh.name), self._since
+        return NetworkFact(*identity, command, file, note, settings[DOMAIN])
 
     def _refresh_peers(self, now: float) -> None:
         mesh = self._node.mesh

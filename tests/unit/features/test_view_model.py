@@ -33,7 +33,8 @@ def cluster():
 
 def total(cluster: FakeCluster):
     return [
-        round(value, -4) for value in TrafficModel(cluster.build_state(), {}).series(lambda _end: True)
+        round(value, -4)
+        for value in TrafficModel(cluster.build_state(), {}).series(lambda _end: True)
     ]
 
 
@@ -125,11 +126,8 @@ class TestTraffic:
         cluster.advance(1, ash={FLOW: (4e6, 0)})
         [flow] = encoder.update(cluster.build_state(), with_rates=True)["flows"]["put"]
         cluster.advance(1, ash={FLOW: (4.1e6, 0)})
-        assert encoder.update(cluster.build_state(), with_rates=True).keys() == {
-            "seq",
-            "at",
-            "rates",
-        }
+        delta = encoder.update(cluster.build_state(), with_rates=True)
+        assert (delta.keys(), delta["rates"]) == ({"seq", "at", "rates", "means"}, [])
         cluster.advance(1)
         assert encoder.update(cluster.build_state(), with_rates=True)["rates"] == [flow["n"], 0, 0]
         cluster.advance(6)
@@ -337,6 +335,7 @@ def test_large_mesh_draws_troubled_and_busiest_hosts_but_searches_all():
     assert omitted == set(names[2:22])
     assert page.rest["left_out"] == dict.fromkeys(("hosts", "things", "flows"), 20) | {
         "links": 0,
+        "failures": 0,
         "rate": 230e6,
     }
     assert "c5" not in page.named("things")

@@ -95,7 +95,8 @@ def merge_troubles(state: MeshState, links: Items) -> Items:
     for report in sorted(_iter_reports(state), key=lambda each: (each.peer != local, each.peer)):
         known = first.setdefault(compute_dedup_key(report), report)
         first[compute_dedup_key(report)] = known._replace(since=min(known.since, report.since))
-    for report in _iter_lossy_links(state, links):
+    is_cut_off = any(each.peer == local and each.trouble.id == "cut-off" for each in first.values())
+    for report in (*_iter_lossy_links(state, links), *([] if is_cut_off else _iter_lost(state))):
         first.setdefault(compute_dedup_key(report), report)
     formatter = _TroubleFormatter(state, links)
     kinds: dict[str, list[Item]] = defaultdict(list)
@@ -123,6 +124,14 @@ def _iter_lossy_links(state: MeshState, links: Items) -> Iterator[TroubleReport]
             advice = "Check the network between the two hosts."
             trouble = TroubleFact("packets-lost", 0.0, "", link["b"], advice)
             yield TroubleReport(state.time, link["a"], trouble)
+
+
+def _iter_lost(state: MeshState) -> Iterator[TroubleReport]:
+    """Yield a trouble for each host that is drawn as lost. Nodes first wait for its return."""
+    for id_, host in state.hosts.items():
+        if host["state"] == "gone" and not host.get("left") and state.network.peer in state.hosts:
+            trouble = TroubleFact("peer-lost", 0.0, "", id_, "Check that host and its network.")
+            yield TroubleReport(host["since"], state.network.peer, trouble)
 
 
 def escape_braces(text: str) -> str:
@@ -154,7 +163,8 @@ class _TroubleFormatter:
         if trouble.id == "peer-lost" and others:
             item |= self._describe_lost_peer(others[0])
             # A command supplied by another host must be run only on that host.
-            item |= {"on": "any host"} if report.peer == self._state.network.peer else {}
+            is_local = report.peer == self._state.network.peer
+            item |= {"on": "any host"} if is_local and trouble.command else {}
         elif trouble.id in _PAIR_TROUBLES and others:
             item |= self._describe_pair(report, others[0])
         elif trouble.id == "link-refused":
