@@ -1,6 +1,7 @@
 // Entry point of the live view. Stream events and user actions update the state here, and `draw` renders it.
 
 import { watchControls } from "./controls.js";
+import { Filter } from "./filter.js";
 import { GraphView } from "./graph.js";
 import { groupMesh } from "./groups.js";
 import { drawHeader, getSecondaryOption } from "./header.js";
@@ -71,6 +72,11 @@ const stream = new LiveStream({
   outage: drawConnection,
 });
 
+function applyWindow() {
+  stream.subscribe(options.window);
+  playback.setWindow(options.window);
+}
+
 function update() {
   banner.update(live);
   const isLarge = live.omitted.hosts > 0;
@@ -84,7 +90,9 @@ function draw() {
   const isLive = mesh === live;
   const view = options.view || defaultView;
   const found = search.find(mesh, options.find, { isLive });
-  state = { mesh, live, view, options, found, playbackTime: isLive ? null : mesh.at, isNarrow: narrowScreen.matches };
+  const filter = new Filter(mesh, options);
+  const playbackTime = isLive ? null : mesh.at;
+  state = { mesh, live, view, options, found, filter, playbackTime, isNarrow: narrowScreen.matches };
 
   document.body.dataset.view = view;
   drawConnection();
@@ -166,6 +174,7 @@ const actions = {
   setOption(choice, value) {
     const hadFocus = viewElement().contains(document.activeElement);
     options[choice] = value;
+    applyWindow();
     // Only endpoints exist in every grouping.
     if (choice === "by" && !state.mesh.endpoints.has(options.on)) options.on = "";
     hideTooltip();
@@ -237,10 +246,11 @@ watchControls(actions);
 narrowScreen.addEventListener("change", draw);
 addEventListener("hashchange", () => {
   options = readOptions();
+  applyWindow();
   setQuery(options.find);
 });
 element("find").value = options.find;
-stream.open();
+applyWindow();
 
 // Hooks for browser tests and benchmarks.
 window.liveView = { graph, stream, mesh: () => state?.mesh, model: () => model };

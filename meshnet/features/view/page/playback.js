@@ -15,6 +15,7 @@ export class Playback {
   /** The last snapshot received, which is displayed until the next arrives. */
   mesh = null;
   hasFailed = false;
+  #windowS = null;
   #requests;
 
   constructor(onChange) {
@@ -28,7 +29,13 @@ export class Playback {
   goTo(time) {
     this.time = time;
     this.hasFailed = false;
-    this.#requests.request({ t: Math.round(time) });
+    this.#requests.request({ t: Math.round(time), window: this.#windowS });
+  }
+
+  setWindow(windowS) {
+    if (windowS === this.#windowS) return;
+    this.#windowS = windowS;
+    if (this.time !== null) this.goTo(this.time);
   }
 
   leave() {

@@ -13,6 +13,7 @@ export class LiveStream {
   /** {waitS, isTimeout, isForbidden, reason} while disconnected. `waitS` counts down to the next attempt. */
   outage = null;
   #source = null;
+  #windowS = null;
   #lastEventId = null;
   #failures = 0;
   #timer = 0;
@@ -22,8 +23,18 @@ export class LiveStream {
     this.handlers = handlers;
   }
 
+  /** Subscribe to the stream of this window, unless that is the current one. */
+  subscribe(windowS) {
+    if (windowS === this.#windowS) return;
+    this.#windowS = windowS;
+    // An event id is valid only within the stream of one window.
+    this.#lastEventId = null;
+    this.#source?.close();
+    this.open();
+  }
+
   open() {
-    this.#source = new EventSource(buildUrl(PATH, { last_event_id: this.#lastEventId }));
+    this.#source = new EventSource(buildUrl(PATH, { window: this.#windowS, last_event_id: this.#lastEventId }));
     this.#source.addEventListener("snapshot", (event) => this.#receive(event));
     this.#source.addEventListener("delta", (event) => this.#receive(event));
     this.#source.addEventListener("error", () => this.#disconnect({ isTimeout: false }));
