@@ -67,8 +67,9 @@ def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
 
 def _commands() -> Sequence[click.Command]:
     from meshnet.features.view.commands import view
+    from meshnet.features.view.flows.command import flows
 
-    return [view]
+    return [view, flows]
 
 
 FEATURE = Feature(

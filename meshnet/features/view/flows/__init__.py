@@ -1,0 +1,1 @@
+"""``meshnet flows``: the flows and failures of the live view, for a terminal."""

@@ -1,0 +1,152 @@
+"""Lists and filters the flows and failures of a live view graph."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
+from typing import NamedTuple
+
+from meshnet.features.view.model.entities import Item
+from meshnet.features.view.model.history import FlowHistory
+from meshnet.features.view.model.snapshot import Graph
+from meshnet.features.view.model.traffic import round_rate
+
+OK = "ok"
+"""The outcome of a flow that carries traffic."""
+_SCOPES = ("host", "service", "image", "project", "namespace", "workload")
+
+
+class End(NamedTuple):
+    """A client or server. ``terms`` are the lower-case texts by which a filter selects it."""
+
+    name: str
+    host: str = ""
+    service: str = ""
+    addresses: tuple[str, ...] = ()
+    terms: frozenset[str] = frozenset()
+
+    def matches(self, text: str) -> bool:
+        """Return True for one of its names, all of a list of ``KEY=VALUE``, or a CIDR block."""
+        with contextlib.suppress(ValueError):
+            network = ip_network(text, strict=False)
+            return any(ip_address(each) in network for each in self.addresses)
+        text = text.lower()
+        return text in self.terms or {term.strip() for term in text.split(",")} <= self.terms
+
+    def report(self) -> Item:
+        return {name: getattr(self, name) for name in self._fields if name != "terms"}
+
+
+class Row(NamedTuple):
+    """A flow, with its mean ``rate`` in bit/s, or a failure, with its number of ``attempts``."""
+
+    outcome: str
+    source: End
+    destination: End
+    via: End | None
+    """The service to whose VIP the client connects."""
+    protocol: str
+    port: int
+    last_seen: int
+    detail: str = ""
+    rate: int = 0
+    attempts: int = 0
+
+    @property
+    def key(self) -> object:
+        return self.outcome, self.source, self.destination, self.protocol, self.port, self.detail
+
+    def report(self) -> Item:
+        ends = {"source": self.source.report(), "destination": self.destination.report()}
+        return self._asdict() | ends | {"via": self.via and self.via.report()}
+
+
+class Filter(NamedTuple):
+    """Selects rows. An empty field admits all, and ``ends`` must each match one of the two."""
+
+    source: str = ""
+    destination: str = ""
+    ends: tuple[str, ...] = ()
+    protocol: str = ""
+    ports: range | None = None
+    is_failed_only: bool = False
+
+    def admits(self, row: Row) -> bool:
+        servers = [row.destination, *filter(None, [row.via])]
+        return (
+            not (self.is_failed_only and row.outcome == OK)
+            and self.protocol in ("", row.protocol)
+            and (self.ports is None or row.port in self.ports)
+            and (not self.source or row.source.matches(self.source))
+            and (not self.destination or any(end.matches(self.destination) for end in servers))
+            and all(any(end.matches(text) for end in (row.source, *servers)) for text in self.ends)
+        )
+
+
+class FlowTable:
+    """The rows of one graph, failures first."""
+
+    def __init__(self, graph: Graph, history: FlowHistory) -> None:
+        self._ends = {
+            id_: _describe_endpoint(endpoint, graph.hosts[endpoint["host"]]["name"])
+            for id_, endpoint in (graph.state.unlisted | graph.endpoints).items()
+        }
+        self._ends |= {id_: _describe_service(each) for id_, each in graph.services.items()}
+        failures = sorted(self._list_failures(graph), key=lambda row: -row.attempts)
+        self.rows = failures + sorted(self._list_flows(graph, history), key=lambda row: -row.rate)
+
+    def is_known(self, text: str) -> bool:
+        """Return True if a filter's text selects anything in the mesh, or any row's target."""
+        ends = (*self._ends.values(), *(row.destination for row in self.rows))
+        return any(end.matches(text) for end in ends)
+
+    def _list_flows(self, graph: Graph, history: FlowHistory) -> Iterator[Row]:
+        for flow in graph.flows:
+            mean, last = history.activities[flow]
+            ends = self._ends[flow.client], self._ends[flow.server], self._ends.get(flow.service)
+            port = flow.service_port or flow.port
+            yield Row(OK, *ends, flow.protocol, port, round(last), rate=max(1, round_rate(mean)))
+
+    def _list_failures(self, graph: Graph) -> Iterator[Row]:
+        for each in graph.failures.values():
+            target = each["target"]
+            server = self._ends.get(each["to"]) or End("", addresses=_keep_addresses([target]))
+            if not server.name or each["proto"] == "dns":
+                server = server._replace(
+                    name=target, host="", terms=server.terms | {target.lower()}
+                )
+            fields = each["proto"], each["port"], each["last"], each["detail"]
+            client = self._ends[each["from"]]
+            yield Row(each["outcome"], client, server, None, *fields, attempts=each["count"])
+
+
+def _describe_endpoint(endpoint: Item, host: str) -> End:
+    name, service = endpoint["name"], endpoint["service"]
+    attributes = {key: endpoint[key] for key in _SCOPES} | {"host": host}
+    terms = [f"{key}={value}" for key, value in (endpoint["labels"] | attributes).items() if value]
+    terms += name, f"{name}@{host}", host, service, *_qualify(service, endpoint["project"])
+    addresses = _keep_addresses(endpoint["addresses"])
+    return End(name, host, service, addresses, frozenset(term.lower() for term in terms))
+
+
+def _describe_service(service: Item) -> End:
+    name, group, scope = service["name"], service["group"], service["scope"]
+    scope_kind = "namespace" if service["kubernetes"] else "project"
+    terms = group, f"service={group}", f"{scope_kind}={scope}", *_qualify(name, scope)
+    addresses = _keep_addresses(service["addresses"])
+    return End(group, "", group, addresses, frozenset(term.lower() for term in terms))
+
+
+def _qualify(name: str, scope: str) -> tuple[str, str]:
+    """Return a service's name without and with its scope."""
+    name = name.removesuffix(f".{scope}")
+    return name, f"{name}.{scope}"
+
+
+def _keep_addresses(texts: list[str]) -> tuple[str, ...]:
+    addresses = []
+    for text in texts:
+        with contextlib.suppress(ValueError):
+            addresses.append(str(ip_address(text)))
+    return tuple(addresses)

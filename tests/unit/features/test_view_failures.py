@@ -1,0 +1,326 @@
+"""The live view's model of failures, services, usage and the window."""
+
+import base64
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshnet.features.view.facts import (
+    Backend,
+    ContainerFact,
+    Listener,
+    ServiceFact,
+    ServicePort,
+    TranslationFact,
+)
+from meshnet.features.view.failure_log import (
+    MAX_FAILURES,
+    MAX_FAILURES_PER_CLIENT,
+    Failure,
+    FailureLog,
+)
+from meshnet.features.view.flows.rows import Filter, FlowTable
+from meshnet.features.view.model.cluster_state import INVENTORY
+from meshnet.features.view.model.deltas import DeltaEncoder
+from meshnet.features.view.model.history import FlowHistory
+from meshnet.features.view.model.snapshot import Graph
+from meshnet.features.view.model.usage import build_details
+from meshnet.features.view.series import STEPS, compute_step
+from meshnet.features.view.usage_log import HOST_KEY, Usage
+from support.view_client import PageState
+from support.view_records import FakeCluster, get_peer_name
+
+WEB, DB, VIP = "10.32.0.1", "10.32.0.2", "10.32.9.9"
+FLOW = f"tcp {WEB} {DB} 5432"
+
+
+@pytest.fixture
+def cluster():
+    fake = FakeCluster("ash", "birch", "cedar")
+    fake.add("ash", "web", WEB, project="shop")
+    fake.add("birch", "db", DB, project="shop", labels={"tier": "Data"})
+    fake.now += 1000
+    fake.sync()
+    return fake
+
+
+def fail(cluster, outcome, server=DB, port=5432, detail="", *, host="ash", client=WEB, count=1):
+    protocol = "dns" if outcome == "lookup" else "tcp"
+    failure = Failure(outcome, protocol, client, server, port, detail)
+    cluster.records[host].failures.add(failure, count, cluster.now)
+
+
+def add_service(cluster, *states):
+    backends = tuple(Backend(DB, state) for state in states)
+    ports = (ServicePort("tcp", 80, 5432),)
+    fact = ServiceFact("shop/sql", "sql", "shop", False, (VIP,), ports, backends)
+    cluster.put(INVENTORY, "service/shop/sql", fact)
+
+
+def list_levels(page):
+    return [t["level"] for t in sorted(page.items["troubles"].values(), key=lambda t: t["rank"])]
+
+
+class TestFailureLog:
+    @given(st.lists(st.tuples(st.floats(0, 40), st.integers(1, 1000)), min_size=1, max_size=20))
+    def test_replica_has_the_counts_of_its_host(self, events):
+        cluster, expected = FakeCluster("ash"), {}
+        for delay_s, count in events:
+            cluster.now += delay_s
+            fail(cluster, "refused", count=count)
+            step = compute_step(cluster.now) + 1
+            expected[step] = expected.get(step, 0) + count
+            if count % 2:
+                cluster.sync()
+        cluster.sync()
+        [series] = cluster.state.replicas[get_peer_name("ash")].failures.rows.values()
+        counts = series.get_range(0, series.last)
+        assert {step: count for step, (count,) in counts.items() if count} == expected
+
+    def test_port_scan_displaces_no_other_client_and_the_log_is_bounded(self):
+        log, other = FailureLog(), Failure("refused", "tcp", DB, WEB, 80)
+        log.add(other, 1, 0.0)
+        for port in range(2000):
+            log.add(Failure("refused", "tcp", WEB, DB, port), 1, 1.0)
+        assert other in log.rows
+        assert len(log.rows) == MAX_FAILURES_PER_CLIENT + 1
+        for number in range(2000):
+            log.add(other._replace(client=str(number)), 1, 2.0)
+        assert len(log.rows) == MAX_FAILURES
+        log.expire(1000.0)
+        assert not log.rows
+
+    @pytest.mark.parametrize(
+        "row",
+        [
+            [["refused", "tcp", WEB, DB, 70000, ""], 1.0, "P4AAAA=="],
+            [["refused", "tcp", WEB, 7, 1, ""], 1.0, "P4AAAA=="],
+            [["refused", "tcp", WEB, DB, 1, ""], 1e300, "P4AAAA=="],
+            [["refused", "tcp", WEB, DB, 1, ""], 1.0, base64.b64encode(b"\x7f\xc0\0\0").decode()],
+            [["refused", "tcp", WEB, DB, 1, ""], 1.0, ""],
+        ],
+    )
+    def test_invalid_row_is_reported(self, cluster, row):
+        line = json.dumps([cluster.now, "failures", [row]])
+        cluster.state.receive(get_peer_name("ash"), line, cluster.time)
+        page = cluster.build_page_state()
+        assert "blind" in page.named("hosts")["ash"]
+        assert not page.failures()
+
+
+class TestFailures:
+    def test_failure_that_both_hosts_report_counts_once(self, cluster):
+        fail(cluster, "refused", count=3)
+        fail(cluster, "refused", count=4, host="birch")
+        page = cluster.build_page_state()
+        assert page.failures()["refused", "web", "db", 5432]["count"] == 4
+        assert list_levels(page) == ["bad"]
+
+    def test_failure_becomes_a_note_and_then_leaves_the_window(self, cluster):
+        fail(cluster, "refused")
+        cluster.advance(8)
+        assert list_levels(cluster.build_page_state(window_s=60)) == ["note"]
+        assert list_levels(cluster.build_page_state(window_s=15)) == []
+        assert list_levels(cluster.build_page_state(ago_s=38, window_s=15)) == ["bad"]
+        assert list_levels(cluster.build_page_state(ago_s=60, window_s=15)) == []
+
+    @pytest.mark.parametrize(("server", "port"), [(DB, 5432), (VIP, 80), (DB, 0)])
+    def test_denial_replaces_its_symptom(self, cluster, server, port):
+        add_service(cluster, "ready")
+        fail(cluster, "unanswered", server, port)
+        fail(cluster, "denied", detail="db-only", host="birch")
+        fail(cluster, "refused", port=22)
+        page = cluster.build_page_state()
+        assert page.failures().keys() == {
+            ("denied", "web", "db", 5432),
+            ("refused", "web", "db", 22),
+        }
+        assert any("db-only" in message for message in page.trouble_messages())
+
+    @pytest.mark.parametrize(
+        ("states", "reported", "port", "shown"),
+        [
+            ((), "refused", 80, "no-backend"),
+            (("unhealthy",), "unanswered", 80, "no-backend"),
+            (("ready",), "refused", 80, "refused"),
+            (("ready",), "no-backend", 81, "refused"),
+        ],
+    )
+    def test_outcome_at_a_vip_depends_on_the_backends(self, cluster, states, reported, port, shown):
+        add_service(cluster, *states)
+        fail(cluster, reported, VIP, port)
+        assert cluster.build_page_state().failures().keys() == {(shown, "web", "sql", port)}
+
+    @pytest.mark.parametrize(
+        ("listeners", "expected"),
+        [([("127.0.0.1", 5432)], "127.0.0.1"), ([("::", 5433)], "5433"), ([], "nothing")],
+    )
+    def test_refusal_is_explained_by_the_listeners(self, cluster, listeners, expected):
+        listeners = tuple(Listener("tcp", *each) for each in listeners)
+        cluster.put("birch", "container/db", ContainerFact("db", listeners=listeners))
+        fail(cluster, "refused")
+        [message] = cluster.build_page_state().trouble_messages()
+        assert expected in message
+
+    @pytest.mark.parametrize("server", [DB, "db", "db.shop.mesh.internal"])
+    def test_failure_leads_to_the_stopped_container(self, cluster, server):
+        cluster.put(INVENTORY, "thing/birch/db", None)
+        assert "db" not in cluster.build_page_state().named("things")
+        cluster.now += 1
+        fail(cluster, "unanswered" if server == DB else "lookup", server, 0)
+        page = cluster.build_page_state()
+        assert [key[1:3] for key in page.failures()] == [("web", "db")]
+        assert page.named("things")["db"]["state"] == "stopped"
+
+    @pytest.mark.parametrize("name", ["db.example.org", "db.blog.mesh.internal"])
+    def test_name_of_another_scope_is_not_the_stopped_container(self, cluster, name):
+        cluster.put(INVENTORY, "thing/birch/db", None)
+        fail(cluster, "lookup", name, 0, "NXDOMAIN")
+        assert cluster.build_page_state().failures().keys() == {("lookup", "web", name, 0)}
+
+    def test_lost_host_comes_before_the_failures_that_it_causes(self, cluster):
+        cluster.trouble("cedar", "disk", "the disk is full")
+        cluster.lose("birch")
+        fail(cluster, "lookup", "db.shop.mesh.internal", 0, "NXDOMAIN")
+        page = cluster.build_page_state()
+        troubles = sorted(page.items["troubles"].values(), key=lambda each: each["rank"])
+        assert [page.name(each["about"][0]) for each in troubles[:2]] == ["birch", "cedar"]
+        assert page.name(troubles[2]["about"][2]) == "db"
+
+    def test_replicas_share_one_trouble_and_a_scan_yields_few(self, cluster):
+        cluster.add("cedar", "web", "10.32.0.3", project="shop")
+        fail(cluster, "refused", count=50)
+        fail(cluster, "refused", host="cedar", client="10.32.0.3")
+        assert len(cluster.build_page_state().trouble_messages()) == 1
+        for port in range(1, 30):
+            fail(cluster, "refused", WEB, port, host="birch", client=DB)
+        messages = cluster.build_page_state().trouble_messages()
+        assert len(messages) < 10
+        assert any("5432" in each for each in messages)
+
+    def test_untrusted_text_stays_text(self, cluster):
+        fail(cluster, "lookup", "-{0};$(id)\x1b", 0, "{1}", client="10.99.0.1")
+        page = cluster.build_page_state()
+        [message], [trouble] = page.trouble_messages(), page.items["troubles"].values()
+        assert "-{0};$(id)" in message
+        assert "\x1b" not in message
+        assert " -- 10.99.0.1 '-{0};$(id)" in trouble["command"]
+
+
+class TestWindow:
+    def test_burst_stays_for_the_window_with_its_mean(self, cluster):
+        cluster.advance(2, ash={FLOW: (3e6, 0)}, birch={FLOW: (3e6, 0)})
+        cluster.advance(8)
+        assert not cluster.build_page_state(window_s=15).items["flows"]
+        page = cluster.build_page_state(window_s=60)
+        [(mean, idle_since)] = page.means.values()
+        assert (mean, idle_since) == (5e5, cluster.time - 40)
+        assert not page.flows()
+
+    def test_flow_survives_a_change_of_health_but_not_of_the_holder(self, cluster):
+        cluster.advance(1, ash={FLOW: (3e6, 0)})
+        cluster.advance(2)
+        cluster.add("birch", "db", DB, health="unhealthy")
+        assert len(cluster.build_page_state().items["flows"]) == 1
+        cluster.put(INVENTORY, "thing/birch/db", None)
+        cluster.add("birch", "mail", DB)
+        assert not cluster.build_page_state().items["flows"]
+
+    def test_flow_through_a_vip_names_its_service_once(self, cluster):
+        add_service(cluster, "ready")
+        cluster.advance(1, ash={FLOW: (3e6, 0)})
+        encoder = DeltaEncoder()
+        encoder.update(cluster.build_state(), with_rates=True)
+        cluster.put("ash", f"translation/{FLOW}", TranslationFact(FLOW, VIP, 80))
+        encoder.update(cluster.build_state(), with_rates=True)
+        page = PageState(encoder.snapshot())
+        [flow] = page.items["flows"].values()
+        assert (page.name(flow["service"]), flow["service_port"]) == ("sql", 80)
+        assert page.named("things")["db"]["service"] == "sql"
+
+    def test_dns_traffic_has_a_system_service_of_its_own(self, cluster):
+        cluster.add("ash", "ash", "10.32.0.9", kind="host")
+        flows = {f"udp {WEB} 10.32.0.9 53": (1e3, 1e3), f"tcp {WEB} 10.32.0.9 22": (1e3, 1e3)}
+        cluster.advance(1, ash=flows)
+        page = cluster.build_page_state()
+        servers = {f["port"]: page.items["things"][f["to"]] for f in page.items["flows"].values()}
+        assert (servers[53]["system"], servers[22]["system"]) == (True, False)
+        assert servers[53]["service"] != servers[22]["service"]
+
+
+class TestContainers:
+    def test_services_of_two_projects_are_distinct(self, cluster):
+        cluster.add("cedar", "web-1", "10.32.0.3", project="blog")
+        services = {each["service"] for each in cluster.build_page_state().named("things").values()}
+        assert services == {"web.shop", "web.blog", "db"}
+
+    def test_usage_lasts_between_samples_and_has_gaps(self, cluster):
+        usage = cluster.records["birch"].usage
+        for delay_s, cpu in (0, 0.5), (20, 0.25), (100, 1.0):
+            cluster.now += delay_s
+            usage.add("db", Usage(cpu, 1e8, 0), cluster.now)
+            usage.add(HOST_KEY, Usage(2, 1e9, 3), cluster.now)
+            cluster.sync()
+        cluster.now += 10
+        page = cluster.build_page_state()
+        id_ = page.named("things")["db"]["id"]
+        assert page.usage == {id_: (1.0, 1e8, 0), get_peer_name("birch"): (2, 1e9, 3)}
+        values = build_details(cluster.build_state(), id_)["cpu"]
+        assert values == [*[None] * (STEPS - 27), 0.5, *[0.25] * 4, *[None] * 19, 1.0, 1.0, 1.0]
+        cluster.now += 60
+        assert not cluster.build_page_state().usage
+
+    @pytest.mark.parametrize(
+        ("usage", "levels"),
+        [
+            (Usage(0.1, 5e7, 0.05), []),
+            (Usage(0.1, 5e7, 0.9), ["warn"]),
+            (Usage(0, 99e6, 0), ["warn"]),
+        ],
+    )
+    def test_container_at_a_limit_is_reported(self, cluster, usage, levels):
+        cluster.put("birch", "container/db", ContainerFact("db", 0, 0.1, 100_000_000))
+        cluster.records["birch"].usage.add("db", usage, cluster.now)
+        assert list_levels(cluster.build_page_state()) == levels
+
+    def test_restart_is_reported_for_the_window(self, cluster):
+        cluster.put("birch", "container/db", ContainerFact("db", 4))
+        assert list_levels(cluster.build_page_state()) == []
+        cluster.put("birch", "container/db", ContainerFact("db", 5))
+        assert list_levels(cluster.build_page_state()) == ["warn"]
+        cluster.advance(10)
+        assert list_levels(cluster.build_page_state()) == []
+
+    def test_derived_troubles_keep_their_start(self, cluster):
+        cluster.add("birch", "db", DB, health="unhealthy")
+        cluster.link("ash", "cedar", loss=0.05)
+        encoder = DeltaEncoder()
+        assert len(encoder.update(cluster.build_state(), with_rates=True)["troubles"]["put"]) == 2
+        cluster.advance(3)
+        assert "troubles" not in encoder.update(cluster.build_state(), with_rates=True)
+
+
+@pytest.mark.parametrize(
+    ("selection", "outcomes"),
+    [
+        (Filter(), ["refused", "ok"]),
+        (Filter(is_failed_only=True), ["refused"]),
+        (Filter(source="WEB@ash", destination="tier=data,project=shop"), ["refused", "ok"]),
+        (Filter(source="db"), []),
+        (Filter(ends=("birch", "10.32.0.0/24")), ["refused", "ok"]),
+        (Filter(ends=("cedar",)), []),
+        (Filter(destination=VIP), ["ok"]),
+        (Filter(ports=range(80, 81)), ["ok"]),
+        (Filter(protocol="udp"), []),
+    ],
+)
+def test_flows_are_filtered(cluster, selection, outcomes):
+    add_service(cluster, "ready")
+    cluster.put("ash", f"translation/{FLOW}", TranslationFact(FLOW, VIP, 80))
+    cluster.advance(1, ash={FLOW: (3e6, 0)})
+    fail(cluster, "refused", port=22)
+    history = FlowHistory(60)
+    rows = FlowTable(Graph(cluster.build_state(), history), history).rows
+    assert [row.outcome for row in rows if selection.admits(row)] == outcomes
