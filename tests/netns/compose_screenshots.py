@@ -16,10 +16,13 @@ from netns.compose import deploy_shop, wait_until_serving
 from netns.compose_faults import FAULTS, SteadyVisitor, open_view
 from support.browser import expect_healthy
 from support.engines import add_unpacked_to_environment
+from support.graph_geometry import find_graph_defects
 from support.symptoms import expect_symptom, set_options
 
 # The edges of one fault leave the graph after this time, and so miss the next one's screenshot.
 _WINDOW_S = 15
+# Within this time, every replica has met the fault.
+_SETTLE_S = 6
 _CONTAINERS = 11
 
 
@@ -29,6 +32,7 @@ def save_screenshots(page, path):
         page.emulate_media(color_scheme=scheme)
         page.wait_for_timeout(500)
         page.screenshot(path=f"{path}-{scheme}.png")
+    assert find_graph_defects(page) == [], path
 
 
 def capture(shop, directory, names):
@@ -44,6 +48,7 @@ def capture(shop, directory, names):
             set_options(page, by=fault.symptom.by, window=_WINDOW_S)
             with fault.plant(shop):
                 expect_symptom(page, fault.symptom)
+                page.wait_for_timeout(1000 * _SETTLE_S)
                 save_screenshots(page, directory / name)
             expect_healthy(page, hosts=3, containers=_CONTAINERS)
 

@@ -33,6 +33,7 @@ from netns.compose_faults import FAULTS, SteadyVisitor, diagnose, open_view
 from netns.test_netns_install import COMMAND
 from netns.test_netns_upgrade import unpack_previous_release
 from netns.tools import in_namespace, wait_until
+from support.graph_geometry import find_graph_defects
 from support.limits import report_measurement
 from support.matrix import IS_DEEP, sample
 from support.symptoms import expect_quiet, expect_symptom, set_options
@@ -209,6 +210,7 @@ class TestPlantedFaults:
             planted_at = time.monotonic()
             expect_symptom(page, fault.symptom)
             report_measurement("time to the page, in s", time.monotonic() - planted_at, 5.0)
+            assert find_graph_defects(page) == []
             if fault.connection:
                 assert diagnose(shop, fault.connection) == fault.cause
             if fault.failure:

@@ -30,6 +30,8 @@ KEEPALIVE_LATE_FALLBACK_S = 3.0
 IDLE_DATAGRAMS = 16
 # An unanswered probe counts as lost after this time.
 PROBE_TIMEOUT_S = 2.0
+# A probe is also lost once a ping that was sent this much later is answered, as in RFC 8985.
+_REORDER_WINDOW_S = 0.4
 # Bounds the memory used for a peer that never responds.
 MAX_PROBES_IN_FLIGHT = 64
 # User pings queued per peer while there is no session. The oldest is dropped first.
@@ -132,12 +134,16 @@ class Prober:
 
     def poll(self, state: PeerState, now: float) -> None:
         """Run a peer's periodic check: expire lost probes, and send a probe if one is due."""
-        probes = state.probes.items()
-        for probe_id in [i for i, probe in probes if now - probe.sent_at > PROBE_TIMEOUT_S]:
-            self._record_result(state, state.probes.pop(probe_id), None)
+        self._expire_probes(state, now, PROBE_TIMEOUT_S)
         if state.current is not None:
             next_at = self._probe_if_due(state, state.current, now)
             self._tasks.set((Task.PROBE, state.peer), next_at)
+
+    def _expire_probes(self, state: PeerState, at: float, min_age_s: float) -> None:
+        """Record the probes that were sent more than ``min_age_s`` before ``at`` as lost."""
+        probes = state.probes.items()
+        for probe_id in [i for i, probe in probes if at - probe.sent_at > min_age_s]:
+            self._record_result(state, state.probes.pop(probe_id), None)
 
     def _probe_if_due(self, state: PeerState, session: Session, now: float) -> float:
         """Send a periodic probe or keepalive if one is due; return the time of the next check."""
@@ -161,6 +167,10 @@ class Prober:
         state.rtt_s = smoothed_s + _RTT_GAIN * (rtt_s - smoothed_s)
         if state.current is not None:
             state.current.rtt_s = state.rtt_s
+        if probe.for_user:
+            # Left to the next poll, the losses of steady pings would expire together, and look like
+            # an outage.
+            self._expire_probes(state, probe.sent_at, _REORDER_WINDOW_S)
         self._record_result(state, probe, rtt_s)
         if probe.for_user:
             self._signals.events.append(ProbeAnswered(state.peer, probe_id, rtt_s))

@@ -11,6 +11,7 @@ from meshnet.feature import Node, Parts
 from meshnet.features.dns import DOMAIN
 from meshnet.features.view import VIEW
 from meshnet.features.view.failures.sources import follow_failures
+from meshnet.features.view.links import probe_links
 from meshnet.features.view.recorder import Recorder
 from meshnet.features.view.usage.monitor import monitor_usage
 
@@ -60,6 +61,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(recorder.sampler.run())
             tasks.create_task(recorder.run())
+            tasks.create_task(probe_links(node.mesh, is_watched))
             tasks.create_task(follow_failures(node, recorder.record.failures, is_watched))
             tasks.create_task(monitor_usage(node, recorder.record, is_watched))
             if (address := node.settings[VIEW]) is not None:

@@ -1,5 +1,11 @@
 """Conversion of a node's connections to link facts for the live view."""
 
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from meshnet.features.view import links
 from meshnet.features.view.links import LinkTracker
 from support.view_records import get_peer_name
 
@@ -31,6 +37,8 @@ def test_metric_updates_are_throttled_but_significant_loss_is_immediate():
     assert report(0.0) == report(5.0, rtt_ms=20.0) == report(60.0, rtt_ms=11.0) == (10.0, 0.0, 0.0)
     assert report(61.0, rtt_ms=20.0) == (20.0, 0.0, 0.0)
     assert report(62.0, rtt_ms=20.0, loss=0.1) == (20.0, 0.1, 0.0)
+    assert report(62.2, rtt_ms=20.0, loss=0.15) == (20.0, 0.1, 0.0)
+    assert report(62.4, rtt_ms=20.0, loss=0.35) == (20.0, 0.35, 0.0)
     assert report(63.0, path="relay") == (10.0, 0.0, 63.0)
 
 
@@ -47,3 +55,29 @@ def test_relays_are_resolved_in_batches_cached_and_refreshed():
     relays.append("other")
     vias(60.0)
     assert vias(62.0) == ["other"] * 6
+
+
+@pytest.mark.parametrize(
+    ("count", "is_watched", "per_second"), [(1, True, 4), (5, True, 8), (5, False, 0)]
+)
+def test_direct_links_are_pinged_at_a_bounded_rate_only_while_watched(
+    monkeypatch, count, is_watched, per_second
+):
+    clock, pinged = SimpleNamespace(time=0.0), []
+
+    async def sleep(duration_s):
+        clock.time += duration_s
+        if clock.time >= 10:
+            raise TimeoutError
+
+    async def ping(peer, timeout_s):
+        pinged.append(str(peer))
+
+    monkeypatch.setattr(links, "clock", SimpleNamespace(now=lambda: clock.time))
+    monkeypatch.setattr(links, "asyncio", SimpleNamespace(sleep=sleep))
+    rows = [*map(row, PEERS[:count]), row(PEERS[5], path="relay")]
+    mesh = SimpleNamespace(connections=lambda: rows, ping=ping)
+    with pytest.raises(TimeoutError):
+        asyncio.run(links.probe_links(mesh, lambda: is_watched))
+    assert len(pinged) == 10 * per_second
+    assert set(pinged) == set(PEERS[: count * is_watched])

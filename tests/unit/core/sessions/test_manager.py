@@ -490,6 +490,18 @@ def test_lost_probes_count_as_loss_and_trigger_a_handshake() -> None:
     assert state.reason == ""
 
 
+def test_ping_counts_as_lost_once_a_later_ping_is_answered() -> None:
+    a, b = in_session()
+    state = a.manager.get_state(BOB.name)
+    assert state is not None
+    a.manager.ping(BOB.name, 1.0)
+    assert a.sent()
+    for now, has_loss in ((1.25, False), (1.5, True)):
+        a.manager.ping(BOB.name, now)
+        pump(a, b, now)
+        assert bool(state.loss) == has_loss
+
+
 def test_previous_session_still_receives_after_a_rekey() -> None:
     a, b = in_session()
     b.path.receive_frames([ethernet(BROADCAST, mac(1), b"in flight")], 0.0)
