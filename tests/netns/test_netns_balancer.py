@@ -26,6 +26,7 @@ from netns.policies import DATA_PATHS, post_policy, wait_in_force
 from netns.services import TIMEOUT_S, Backend, Reply, query_tcp, query_udp
 from netns.tools import raw_socket, wait_until
 from support.matrix import sample
+from support.view_client import run_view
 
 POLICY = '[far]\nselect = "role=far"\naccept = [{{ from = "{}", ports = [8080, "8080/udp"] }}]\n'
 on_one_path = pytest.mark.parametrize("lab", sample(DATA_PATHS, 1), indirect=True)
@@ -258,3 +259,41 @@ def test_policies_judge_the_backend_and_the_real_client(lab):
     finally:
         post_policy(lab.a, "")
     wait_until(lambda: connects(lab.near, far[0], 80), TIMEOUT_S, "the end of the policy")
+
+
+@on_one_path
+def test_the_live_view_shows_traffic_through_vips_and_rejected_connections(lab):
+    def list_flows(state):
+        flows = (each for each in state.items["flows"].values() if each["port"] == 8080)
+        keys = "from", "to", "proto", "service", "service_port"
+        return {tuple(state.name(flow.get(key)) for key in keys) for flow in flows}
+
+    def count_failures(state):
+        return {key: each["count"] for key, each in state.failures().items() if key[2] == "empty"}
+
+    empty = create_service(lab.hosts, "empty", "role=absent", backends=0)
+    with contextlib.ExitStack() as stack:
+        stack.callback(lab.a.call_api, "POST", "services/remove", names=["empty"])
+        query_tcp(lab.near, lab.vips["far"][0])
+        query_udp(lab.far, lab.vips["near"][1])
+        query_tcp(lab.far, lab.client.address, 8080)
+        for client, vip, port in (
+            *[(lab.client, vip, 80) for vip in empty * 2],
+            (lab.client, empty[0], 81),
+            (lab.c.namespace, empty[0], 80),
+        ):
+            with pytest.raises(ConnectionRefusedError):
+                query_tcp(client, vip, port)
+        flows = {
+            ("near", "far", "tcp", "to-far", 80),
+            ("far", "near", "udp", "to-near", 80),
+            ("far", "client", "tcp", None, None),
+        }
+        failures = {
+            ("no-backend", "client", "empty", 80): 4,
+            ("refused", "client", "empty", 81): 1,
+            ("no-backend", "host-3", "empty", 80): 1,
+        }
+        view = stack.enter_context(run_view(lab.b.api))
+        view.wait_for(lambda s: flows <= list_flows(s), "the flows", 90, window=300)
+        view.wait_for(lambda s: count_failures(s) == failures, "the failures", window=300)

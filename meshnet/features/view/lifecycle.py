@@ -12,6 +12,8 @@ from meshnet.features.dns import DOMAIN
 from meshnet.features.view import VIEW
 from meshnet.features.view.failures.sources import follow_failures
 from meshnet.features.view.links import probe_links
+from meshnet.features.view.nat.rejections import follow_rejections
+from meshnet.features.view.nat.translations import follow_translations
 from meshnet.features.view.recorder import Recorder
 from meshnet.features.view.usage.monitor import monitor_usage
 
@@ -63,6 +65,8 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             tasks.create_task(recorder.run())
             tasks.create_task(probe_links(node.mesh, is_watched))
             tasks.create_task(follow_failures(node, recorder.record.failures, is_watched))
+            tasks.create_task(follow_rejections(node, recorder.record.failures, is_watched))
+            tasks.create_task(follow_translations(node, recorder.record, is_watched))
             tasks.create_task(monitor_usage(node, recorder.record, is_watched))
             if (address := node.settings[VIEW]) is not None:
                 from meshnet.features.view.service import ViewService

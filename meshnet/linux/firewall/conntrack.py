@@ -1,9 +1,10 @@
-"""Deletes connection tracking entries through ctnetlink."""
+"""Lists and deletes connection tracking entries through ctnetlink."""
 
 from __future__ import annotations
 
 import errno
 import os
+import re
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
@@ -19,11 +20,11 @@ from meshnet.linux.netlink import (
 
 # linux/netfilter/nfnetlink_conntrack.h, linux/netfilter/nf_conntrack_common.h
 _GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2
-_ORIGINAL, _REPLY, _STATUS, _ID, _ZONE = 1, 2, 3, 12, 18
+_ORIGINAL, _REPLY, _STATUS, _ID, _ZONE, _STATUS_MASK = 1, 2, 3, 12, 18, 26
 _TUPLE_IP, _TUPLE_PROTO = 1, 2
 _IPV4_SOURCE, _IPV4_DESTINATION, _IPV6_SOURCE, _IPV6_DESTINATION = 1, 2, 3, 4
 _PROTO_NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
-_SEEN_REPLY = 1 << 1
+_SEEN_REPLY, _DST_NAT = 1 << 1, 1 << 5
 _NLA_F_NESTED = 0x8000
 
 # family, version, resource
@@ -55,6 +56,60 @@ class Entry(NamedTuple):
 
     flow: Flow
     message: bytes
+
+
+class Translation(NamedTuple):
+    """Connections that DNAT sends to one backend. ``masquerade`` is the client after any SNAT."""
+
+    protocol: int
+    client: bytes
+    destination: bytes
+    port: int
+    backend: bytes
+    masquerade: bytes
+    backend_port: int
+
+
+def list_translations(limit: int) -> set[Translation]:
+    """Return about ``limit`` distinct DNAT translations at most. Raises OSError.
+
+    A regular expression extracts them from the dump, much faster than parsing each entry. Kernels
+    before 5.15 ignore the status filter, and dump all entries.
+    """
+    patterns = [_compile_tuples(_IPV4_SOURCE, 4), _compile_tuples(_IPV6_SOURCE, 16)]
+    found: set[tuple[bytes, ...]] = set()
+
+    def scan(chunk: bytes) -> bool:
+        for pattern in patterns if len(found) < limit else ():
+            found.update(m for m in set(pattern.findall(chunk)) if (m[1], m[3]) != (m[4], m[6]))
+        return False
+
+    status = _DST_NAT.to_bytes(4, "big")
+    query = _HEADER.pack(0, 0, 0) + pack_attr(_STATUS, status) + pack_attr(_STATUS_MASK, status)
+    for response in exchange(_GET, Flags.DUMP, query, NETLINK_NETFILTER, chunk_filter=scan):
+        scan(response)
+    return {
+        Translation(proto[0], client, to, int.from_bytes(port), *reply, int.from_bytes(target))
+        for client, to, proto, port, *reply, target in found
+    }
+
+
+def _compile_tuples(source_type: int, size: int) -> re.Pattern[bytes]:
+    """Match an entry's two tuples, and capture all that distinguishes them but the client's port.
+
+    The layout is that of ctnetlink_dump_tuples in net/netfilter/nf_conntrack_netlink.c.
+    """
+
+    def match(kind: int, length: int, template: bytes = b"(.{%d})") -> bytes:
+        header = re.escape(pack_attr(kind, bytes(length))[:4])
+        return header + template % length + b"." * (-length % 4)
+
+    ignored, nest = b".{%d}", b".{4}"
+    addresses = match(source_type, size) + match(source_type + 1, size) + nest
+    original = match(_PROTO_NUMBER, 1) + match(_SOURCE_PORT, 2, ignored)
+    original += match(_DESTINATION_PORT, 2)
+    reply = match(_PROTO_NUMBER, 1, ignored) + match(_SOURCE_PORT, 2)
+    return re.compile(addresses + original + 2 * nest + addresses + reply, re.DOTALL)
 
 
 def delete_flows(is_stale: Callable[[Flow], bool], hints: Collection[bytes] = ()) -> int:

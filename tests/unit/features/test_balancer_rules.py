@@ -12,4 +12,5 @@ def test_no_rule_uses_a_map_as_a_set():
     skeleton = rules.build_skeleton("meshbr0", [a.ip for a in own], [a.network for a in own])
     matched = re.findall(r"(?<!map )@(\w+)", skeleton)
     assert matched
-    assert not [n for n in matched if rules.SETS[n].data or rules.SETS[n].is_verdict_map]
+    types = [rules.SETS[name] for name in matched if f"set {name} {{" not in skeleton]
+    assert not [each for each in types if each.data or each.is_verdict_map]

@@ -24,6 +24,7 @@ from meshnet.features.services.balancer.flow_cleaner import FlowCleaner
 from meshnet.features.services.balancer.flows import Invalidation
 from meshnet.features.services.balancer.host import BalancerHost, Obstacle
 from meshnet.features.services.balancer.inheritance import Inheritance, read_inheritance
+from meshnet.features.services.balancer.rejections import Rejection, RejectionReader
 from meshnet.features.services.model import ServiceId
 from meshnet.ids import Address, Interface
 from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
@@ -68,6 +69,7 @@ class Balancer:
         self._policy_troubles: list[Trouble] = []
         self._changed: set[ServiceId] = set()
         self._others = published.OtherHosts(services.endpoints)
+        self._rejections = RejectionReader(self._compiler.table.id)
         self._polled_at = -math.inf
         self._polled_ports: list[object] = []
         self._unneeded_at = -math.inf
@@ -137,6 +139,13 @@ class Balancer:
                 await waiter.wait()
             finally:
                 self._waiters.remove(waiter)
+
+    async def collect_rejections(self) -> dict[Rejection, int]:
+        """Return the number of packets to VIPs that this host has rejected since the last call."""
+        if not self._is_in_use:
+            return {}
+        overlay = [each.network for each in self._addresses]
+        return await asyncio.to_thread(self._rejections.collect, overlay)
 
     def report(self) -> dict[str, object]:
         """Return the balancer's part of the node's report."""

@@ -29,6 +29,10 @@ MAX_SLOTS = 64
 """The number of backends to which one host sends a frontend's connections, without affinity."""
 AFFINITY_SLOTS = 256
 """The number of buckets into which clients are hashed. Ten backends' shares differ by 20 %."""
+MAX_REJECTIONS = 512
+"""The size of each dynamic set that counts rejected connections, by client and frontend."""
+REJECTION_TIMEOUT_S = 15
+"""An element of those sets expires this long after its last packet."""
 
 PROTOCOLS: dict[Protocol, int] = {"tcp": 6, "udp": 17}
 PORT = struct.Struct(">B3xH2x")
@@ -111,6 +115,9 @@ chain {name} {{
   meta l4proto {{ tcp, udp }} dnat {ip} to {key} . {slot} map @backends{suffix}
 }}
 """
+_COUNTING = (
+    f"flags dynamic, timeout; timeout {REJECTION_TIMEOUT_S}s; size {MAX_REJECTIONS}; counter;"
+)
 # The host answers pings for the VIPs.
 _TO_VIP = """
 chain to_vip{v} {{
@@ -126,7 +133,9 @@ chain to_vip{v} {{
 #
 # What still has a VIP after NAT has no backend. If its frontend has one by then, the packet has
 # crossed a transaction, and its retransmission will succeed. A client outside the overlay is
-# refused only after the isolation rules have admitted it.
+# refused only after the isolation rules have admitted it. The rejections are counted here, because
+# br_netfilter sends the reset directly to the client's port, where no packet socket on the bridge
+# sees it. If the set is full, only the counting rule fails.
 #
 # Only the connections that predate a retired VIP are reset, as a container may have it by now.
 #
@@ -137,6 +146,7 @@ chain to_vip{v} {{
 # A masqueraded client of a published port must not pass a remote backend's policy as this host. A
 # filter chain marks its packets, because a NAT chain does not see a retransmitted SYN.
 _SKELETON = """
+set rejected{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto . inet_service; {counting} }}
 chain to_host {{
   ip daddr . meta l4proto . th dport @taken_at return
   jump balance4
@@ -163,6 +173,7 @@ chain nat_output {{
 chain refuse {{
   ct state invalid drop
   {ip} daddr . meta l4proto . th dport @served{v} drop
+  meta l4proto {{ tcp, udp }} update @rejected{v} {{ {ip} saddr . {ip} daddr . {l4} }}
   meta l4proto tcp reject with tcp reset
   meta l4proto udp reject
 }}
@@ -232,6 +243,8 @@ def build_skeleton(interface: str, own: Collection[Address], overlay: Collection
                 "ip": ip,
                 "icmp": "icmp" if version == 4 else "icmpv6",
                 "interface": interface,
+                "l4": _L4,
+                "counting": _COUNTING,
                 "dscp": OUTSIDER_DSCP,
                 "own": next((each for each in own if each.version == version), _OMITTED),
                 "overlay": format_list(merged) if merged else _OMITTED,

@@ -1,0 +1,1 @@
+"""Records what packet samples do not show about VIPs: their translations and rejections."""
