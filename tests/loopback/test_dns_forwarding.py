@@ -17,6 +17,7 @@ from meshnet.features.dns.server import forwarder as forwarding
 from meshnet.features.dns.server import listener
 from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.listener import Listener
+from meshnet.features.dns.server.lookups import LookupTracker
 from meshnet.features.dns.server.tcp import frame_message, read_message
 from support.names import (
     EXTERNAL_ADDRESS,
@@ -33,7 +34,7 @@ async def server(*upstreams, port=None):
     address, counts, forwarder = ("127.0.0.1", port or free_port()), Counter(), Forwarder(list)
     forwarder.configure([getattr(each, "address", each) for each in upstreams], [address])
     dns_listener = Listener(
-        build_zone(build_entry("web", "10.32.0.7"), counts=counts)[0], forwarder
+        build_zone(build_entry("web", "10.32.0.7"), counts=counts)[0], forwarder, LookupTracker()
     )
     dns_listener.allow(["127.0.0.1/32"])
     with socket.create_server(address) as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:

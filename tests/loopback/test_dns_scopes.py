@@ -21,6 +21,7 @@ from meshnet.features.dns.policy import MERGE_HOSTS, UNSCOPED
 from meshnet.features.dns.records import MESH_WIDE, build_scope
 from meshnet.features.dns.server import listener
 from meshnet.features.dns.server.forwarder import Forwarder
+from meshnet.features.dns.server.lookups import LookupTracker
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.listing import list_endpoint_reports
@@ -288,7 +289,7 @@ def test_query_of_an_undescribed_container_waits_for_its_scope_within_a_limit(se
         zone.clear_cache()
 
     async def test():
-        server, port = listener.Listener(zone, Forwarder()), free_port()
+        server, port = listener.Listener(zone, Forwarder(), LookupTracker()), free_port()
         server.allow(["127.0.0.0/8"])
         with (
             socket.socket(type=socket.SOCK_DGRAM) as udp,

@@ -14,6 +14,7 @@ from netns.naming import build_with_musl
 from netns.naming import find_skip_reason as find_dns_skip_reason
 from netns.test_netns_install import COMMAND
 from netns.tools import wait_until
+from support.view_failures import read_failed_lookups
 
 _SKIP_REASON = find_skip_reason() or find_dns_skip_reason()
 pytestmark = pytest.mark.skipif(bool(_SKIP_REASON), reason=_SKIP_REASON)
@@ -48,6 +49,16 @@ def test_printed_command_resolves_short_names_despite_ndots_and_keeps_the_hosts_
     assert resolve(host, "printer") == [PRINTER]
     assert ADDRESS in host.check_output("docker inspect -f '{{.HostConfig.Dns}}' client")
     assert "corp.example" in host.check_output("docker exec client busybox cat /etc/resolv.conf")
+
+
+def test_failed_look_ups_through_the_embedded_resolver_have_the_overlay_address(host):
+    api = f"/proc/{host.nsenter_prefix()[2]}/root/run/meshnet/meshnet.sock"
+    [row] = wait_until(lambda: host.get_endpoints("client"), 30, "the container's name")
+    client = row["addresses"][0].partition("/")[0]
+    assert resolve(host, "printer") == [PRINTER]
+    assert resolve(host, "pirnter.mesh.internal") == ["none"]
+    failures = wait_until(lambda: read_failed_lookups(api, client), 30, "the failure")
+    assert failures == {("pirnter.mesh.internal", "NXDOMAIN"): 1}
 
 
 @pytest.mark.parametrize("offset", [0, 256], ids=["with the host", "without the host"])

@@ -19,6 +19,7 @@ from netns.naming import (
     start_upstream,
 )
 from netns.tools import list_listening_sockets, wait_until
+from support.view_failures import read_failed_lookups
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())
 
@@ -155,6 +156,33 @@ def test_search_list_resolves_every_name_with_ndots_5(two):
         assert address in two.musl(name, at=pod)
         assert pod.dig("+search", name).answers == [address]
         assert address in pod.run("getent", "ahostsv4", name).stdout
+
+
+@pytest.mark.parametrize("ndots", [1, 5])
+def test_the_live_view_has_each_failed_look_up_once_and_no_search_list_miss(two, ndots):
+    # Other tests leave failures under the addresses that IPAM reuses.
+    pod = Container(two.site, RESOLV_CONF + f"options ndots:{ndots}\n")
+    pod.attach(two.one, addresses=[f"10.32.7.{100 + ndots}"])
+    for name in ("www.example.com", "wiki", "web.mesh.internal", "old", "six"):
+        assert two.musl(name, at=pod) != ["none"]
+        assert pod.run("getent", "hosts", name).returncode == 0
+    assert pod.run("getent", "ahosts", "a.b.shop").returncode == 0
+    pod.dig("-x", "10.32.7.8")
+    by_musl, by_glibc = (
+        ("m1", "m2.example.com", "m3.mesh.internal"),
+        ("g1", "g2.shop.mesh.internal"),
+    )
+    for name in by_musl:
+        assert two.musl(name, at=pod) == ["none"]
+    for name in by_glibc:
+        assert pod.run("getent", "ahosts", name).returncode
+    pod.dig("+tcp", "last.example.com")
+
+    def read():
+        return read_failed_lookups(two.one.api, pod.address)
+
+    wait_until(lambda: ("last.example.com", "NXDOMAIN") in read(), 30, "the last failure")
+    assert read() == {(name, "NXDOMAIN"): 1 for name in (*by_musl, *by_glibc, "last.example.com")}
 
 
 def test_queries_from_outside_the_mesh_and_host_are_refused(two):

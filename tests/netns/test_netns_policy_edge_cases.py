@@ -22,6 +22,7 @@ from netns.routing import FORWARDING, add_network, set_sysctls
 from netns.tools import in_namespace, udp_socket, wait_until
 from support.networkpolicy.changes import KEYS, PEER, generate_fact
 from support.networkpolicy.overlay import SETTINGS
+from support.view_failures import read_failures
 
 POLICY = '[db]\nselect = "service=db"\naccept = [{ from = "10.47.255.2" }]\nconnect = []\n'
 VRRP = 112
@@ -88,10 +89,17 @@ def test_refusals_keep_their_names_and_counts_through_new_holders_and_restarts(s
         fields = "source_name", "protocol", "port", "packets"
         return {tuple(map(f.get, fields)) for f in host.call_api("GET", "policy/refused")["flows"]}
 
+    def list_denied():
+        return {key[1:]: count for key, count in read_failures(host.api, "denied").items()}
+
     with open_raw_socket(db, socket.AF_INET, VRRP) as sender:
         sender.sendto(bytes(20), (old.address, 0))
     send(old, 80)
     expected = {("db", "vrrp", 0, 1), ("old", "udp", 80, 1)}
+    denied = {
+        ("vrrp", db.address, old.address, 0, "db"): 1,
+        ("udp", old.address, db.address, 80, "db"): 1,
+    }
     post_policy(host, POLICY + "audit = true")
     post_policy(host, POLICY)
     assert list_rows() == expected
@@ -100,12 +108,18 @@ def test_refusals_keep_their_names_and_counts_through_new_holders_and_restarts(s
     detach(Client(host.api), str(old.pid), ())
     expected.add(("old", "udp", 81, 1))
     assert list_rows() == expected
-    send(attach_labelled(host, site.box(), old.addresses[0], name="new"), 80)
+    denied["udp", old.address, db.address, 81, "db"] = 1
+    wait_until(lambda: list_denied() == denied, TIMEOUT_S, "the denials in the live view")
+    send(new := attach_labelled(host, site.box(), old.addresses[0], name="new"), 80)
     expected.add(("new", "udp", 80, 1))
     for _ in range(2):
         host.stop()
         host.start()
         assert list_rows() == expected
+    send(new, 80)
+    assert wait_until(list_denied, TIMEOUT_S, "the new denial") == {
+        ("udp", new.address, db.address, 80, "db"): 1
+    }
 
 
 def test_the_guards_follow_a_renamed_port_and_a_saved_ruleset_loads_without_the_ports(site):

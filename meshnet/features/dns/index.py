@@ -299,6 +299,14 @@ class NameIndex:
         networks = (each.network for each in (*records, *self._find_siblings(record)))
         return build_scope(record.project, *networks)
 
+    def find_overlay_address(self, local_address: bytes) -> bytes:
+        """Return the overlay address of the container that has an address on another bridge.
+
+        Returns b"" if no container has that address.
+        """
+        records = [r for r in self._by_local_address.get(local_address, ()) if r.addresses]
+        return max(records, key=attrgetter("since")).addresses[0] if records else b""
+
     def is_project_pending(self, client: bytes) -> bool:
         """Return True if the client may be a new container whose project is not known yet."""
         if self._is_unscoped or not self._undescribed:

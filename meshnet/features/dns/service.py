@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Sequence
-from ipaddress import ip_network
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import cache, partial
+from ipaddress import ip_address, ip_network
 from typing import NoReturn
 
 from meshnet.aio.process.helper import HelperProcess
@@ -32,7 +33,7 @@ from meshnet.features.firewall.service import FirewallService
 from meshnet.features.ipam import service_of
 from meshnet.features.ipam.ranges import Twins
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
-from meshnet.ids import Interface
+from meshnet.ids import Interface, Network
 from meshnet.linux import resolved
 from meshnet.linux.addresses import HostAddress, host_addresses
 from meshnet.linux.links import find_link
@@ -88,14 +89,27 @@ class HostResolver:
             yield Trouble("dns-not-on-host", text, "", "Containers are not affected.")
 
 
+class FailedLookup(Value):
+    """The fields of the server's `LookupFailure`."""
+
+    client: str
+    name: str
+    code: str
+    attempts: int
+
+
 class ServerState(Value):
-    """The DNS server's status report. ``questions`` counts its queries by ``TYPE RESULT``."""
+    """The DNS server's status report. ``questions`` counts its queries by ``TYPE RESULT``.
+
+    ``failures`` are those since the previous report.
+    """
 
     pid: int = 0
     names: int = 0
     questions: dict[str, int] | None = None
     upstreams: tuple[str, ...] = ()
     troubles: tuple[Trouble, ...] = ()
+    failures: tuple[FailedLookup, ...] = ()
 
 
 @contextlib.asynccontextmanager
@@ -120,6 +134,8 @@ class DnsService:
     ) -> None:
         self._node = node
         self.channels = channels
+        self.on_failed_lookup: list[Callable[[str, str, str, int], None]] = []
+        """Called with the client's overlay address or "", the name, the code and a count."""
         self._firewall = firewall
         self._sockets = Sockets()
         self._overlay_sockets: list[BindAddress] = []
@@ -268,13 +284,8 @@ class DnsService:
 
     def build_server_settings(self) -> dict[str, object]:
         """Return the DNS server process's settings. It adds local clients to those ``allowed``."""
-        settings, mesh = self._node.settings, self._node.mesh
-        allowed = {
-            ip_network("127.0.0.0/8"),
-            Twins(mesh.config.network).network,
-            *self.channels.owners.value,
-            *(each.network for each in self.overlay),
-        }
+        settings = self._node.settings
+        allowed = {ip_network("127.0.0.0/8"), *self._list_overlay_networks()}
         return {
             "domain": settings[DOMAIN],
             "ttl_s": settings[TTL],
@@ -286,6 +297,23 @@ class DnsService:
         if state.pid != self._state.pid:
             self._earlier_queries.update(self._state.questions)
         self._state = state
+        if state.failures:
+            identify = cache(partial(self._identify_client, self._list_overlay_networks()))
+            for each in state.failures:
+                for callback in self.on_failed_lookup:
+                    callback(identify(each.client), each.name, each.code, each.attempts)
+
+    def _list_overlay_networks(self) -> list[Network]:
+        paired = Twins(self._node.mesh.config.network).network
+        return [paired, *self.channels.owners.value, *(each.network for each in self.overlay)]
+
+    def _identify_client(self, networks: Sequence[Network], source: str) -> str:
+        """Return the overlay address of the client at ``source``, or "" if it has none."""
+        address = ip_address(source)
+        if any(address in each for each in networks):
+            return source
+        is_host = address.is_loopback or any(a.address == address for a in self._host_addresses)
+        return str(self.overlay[0].ip) if is_host and self.overlay else ""
 
     def report(self) -> dict[str, object]:
         """Return the running DNS service's status fields, which override the idle defaults."""

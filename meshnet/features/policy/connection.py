@@ -7,13 +7,13 @@ import contextlib
 import itertools
 import socket
 import sys
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from meshnet.aio.process.helper import HelperProcess
 from meshnet.aio.tasks import Tasks, iter_cooperatively
-from meshnet.features.policy.messages import CODEC, Request, Response, Started, Status
+from meshnet.features.policy.messages import CODEC, Denial, Request, Response, Started, Status
 
 
 class EnforcerConnection:
@@ -47,7 +47,9 @@ class EnforcerConnection:
         finally:
             del self._pending[id_]
 
-    async def receive(self, reader: asyncio.StreamReader) -> None:
+    async def receive(
+        self, reader: asyncio.StreamReader, on_denial: Sequence[Callable[[Denial], None]]
+    ) -> None:
         """Handle the enforcer's messages."""
         async for line in reader:
             match CODEC.parse(line) if line != b"\n" else None:
@@ -55,13 +57,19 @@ class EnforcerConnection:
                     self.started.set()
                 case Status() as status:
                     self.status = status
+                case Denial() as denial:
+                    for callback in on_denial:
+                        callback(denial)
+                    await asyncio.sleep(0)  # Hundreds may be buffered.
                 case Response(id_, result) if id_ in self._pending:
                     if not self._pending[id_].done():
                         self._pending[id_].set_result(result)
 
 
 @contextlib.asynccontextmanager
-async def run_enforcer(refusals_path: Path | None = None) -> AsyncIterator[EnforcerConnection]:
+async def run_enforcer(
+    refusals_path: Path | None = None, on_denial: Sequence[Callable[[Denial], None]] = ()
+) -> AsyncIterator[EnforcerConnection]:
     """Run the enforcer process. Its rules outlive it. Raises ConfigError."""
     ours, theirs = socket.socketpair()
     command = [sys.executable, "-m", "meshnet.features.policy.enforcer", str(theirs.fileno())]
@@ -75,5 +83,5 @@ async def run_enforcer(refusals_path: Path | None = None) -> AsyncIterator[Enfor
         await stack.enter_async_context(helper)
         connection, tasks = EnforcerConnection(helper, writer), Tasks("policy")
         stack.push_async_callback(tasks.cancel_all)
-        tasks.spawn(connection.receive(reader))
+        tasks.spawn(connection.receive(reader, on_denial))
         yield connection

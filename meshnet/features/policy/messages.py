@@ -154,4 +154,19 @@ class Refusal(NamedTuple):
     last_seen: float = 0.0
 
 
-CODEC = MessageCodec(Fact, Started, Reset, Request, Response, Status)
+class Denial(NamedTuple):
+    """Further ``packets`` of a flow that enforced ``policies`` have dropped on this host.
+
+    The enforcer sends it unsolicited. An end that is a workload has its overlay address. ``client``
+    is empty for a source outside the overlay.
+    """
+
+    client: str
+    server: str
+    protocol: str
+    port: int
+    policies: tuple[str, ...]
+    packets: int = 0
+
+
+CODEC = MessageCodec(Fact, Started, Reset, Request, Response, Status, Denial)

@@ -21,7 +21,7 @@ from meshnet.features.policy import PORT_GUARDS
 from meshnet.features.policy.connection import EnforcerConnection, run_enforcer
 from meshnet.features.policy.facts import FactReader
 from meshnet.features.policy.host import PolicyHost, open_host
-from meshnet.features.policy.messages import Fact, Refusal, Reset, SettingsFact, Status
+from meshnet.features.policy.messages import Denial, Fact, Refusal, Reset, SettingsFact, Status
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.native.records import GUARDS_KEY, list_label_keys
 from meshnet.features.policy.sources import Source, Sources, provide_sources
@@ -67,6 +67,8 @@ class PolicyService:
         self.enforcer: EnforcerConnection | None = None
         self.waiting_for = ""
         """What the rules wait for before they can change, or an empty string."""
+        self.on_denial: list[Callable[[Denial], None]] = []
+        """Called within about 2 s of each refusal by an enforced policy."""
         self._node = node
         self._mesh = node.mesh
         self._sources = sources
@@ -151,7 +153,7 @@ class PolicyService:
     async def _enforce(self) -> None:
         """Run the enforcer until it has removed all rules. Start over whenever it restarts."""
         refusals_path = self._node.settings[STATE_DIR] / _REFUSALS_FILE
-        async with run_enforcer(refusals_path) as self.enforcer:
+        async with run_enforcer(refusals_path, self.on_denial) as self.enforcer:
             self.waiting_for = "its enforcer process"
             try:
                 # This overlaps with the process's start. An earlier run's rules must not wait.

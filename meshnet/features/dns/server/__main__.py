@@ -12,6 +12,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from ipaddress import ip_address
 from typing import Any, NoReturn
 
 import uvloop
@@ -19,16 +20,18 @@ import uvloop
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.dns import DEFAULT_DOMAIN, PORT, WELL_KNOWN_ADDRESS
+from meshnet.features.dns.hostnames import split_labels
 from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.listener import Listener
 from meshnet.features.dns.server.local_clients import LocalClients
+from meshnet.features.dns.server.lookups import INTERVAL_S, LookupTracker
 from meshnet.features.dns.server.zone import Tally, Zone
 from meshnet.ids import join_host_port
+from meshnet.linux.resolv_conf import read_resolver
 
 # On a contended core, frames take priority and queries still get about a quarter of it.
 _NICE_INCREMENT = 5
-_REPORT_INTERVAL_S = 0.5
 # The node's API opens after its features have started.
 _RETRY_S = 0.05
 
@@ -45,7 +48,8 @@ class ServerProcess:
         self._is_ready = asyncio.Event()
         self._forwarder = Forwarder()
         zone = Zone(self._index, DEFAULT_DOMAIN, 0, self._counts)
-        self._listener = Listener(zone, self._forwarder)
+        self._lookups = LookupTracker(self._find_client)
+        self._listener = Listener(zone, self._forwarder, self._lookups)
         self._local_clients = LocalClients(self._update_acl)
 
     async def run(self) -> None:
@@ -72,6 +76,8 @@ class ServerProcess:
             own.append((str(WELL_KNOWN_ADDRESS), PORT))
             upstreams = [(address, port) for address, port in value["upstreams"]]
             self._forwarder.configure(upstreams, own, value["allowed"])
+            # Containers inherit the host's search domains.
+            self._lookups.domains = [*map(split_labels, (value["domain"], *read_resolver().search))]
             self._update_acl()
             self._rebuild_zone()
         elif name == "ready":
@@ -81,6 +87,10 @@ class ServerProcess:
         else:
             self._next_index.apply(name, value)
             self._listener.zone.clear_cache()
+
+    def _find_client(self, source: str) -> str:
+        address = source and self._index.find_overlay_address(ip_address(source).packed)
+        return str(ip_address(address)) if address else ""
 
     def _update_acl(self) -> None:
         self._listener.allow([*self._settings.get("allowed", ()), *self._local_clients.networks])
@@ -92,11 +102,13 @@ class ServerProcess:
     async def _report_state(self) -> NoReturn:
         reported = None
         while True:
-            if (state := self._build_state()) != reported:
+            state, failures = self._build_state(), self._lookups.collect()
+            if failures or state != reported:
+                body = state | {"failures": [each._asdict() for each in failures]}
                 with contextlib.suppress(ApiError):  # The next round resends the full state.
-                    await asyncio.to_thread(Client().call, "POST", "/v1/dns/server", state)
+                    await asyncio.to_thread(Client().call, "POST", "/v1/dns/server", body)
                     reported = state
-            await asyncio.sleep(_REPORT_INTERVAL_S)
+            await asyncio.sleep(INTERVAL_S)
 
     def _build_state(self) -> dict[str, object]:
         upstreams = self._forwarder.upstreams

@@ -13,6 +13,7 @@ from ipaddress import ip_address, ip_network
 from weakref import WeakSet
 
 from meshnet.features.dns.server.forwarder import Forwarder
+from meshnet.features.dns.server.lookups import LookupTracker
 from meshnet.features.dns.server.messages import SERVFAIL, Query
 from meshnet.features.dns.server.tcp import frame_message, read_message
 from meshnet.features.dns.server.zone import Deferred, Zone
@@ -39,8 +40,9 @@ _MAX_ACL_CACHE = 4096
 class Listener:
     """Serves DNS clients from a replaceable ``zone``, and passes other queries to ``forwarder``."""
 
-    def __init__(self, zone: Zone, forwarder: Forwarder) -> None:
+    def __init__(self, zone: Zone, forwarder: Forwarder, lookups: LookupTracker) -> None:
         self.zone = zone
+        self._lookups = lookups
         self._forwarder = forwarder
         self._networks: list[Network] = []
         self._acl_cache: dict[str, bool] = {}
@@ -69,7 +71,7 @@ class Listener:
             await asyncio.Event().wait()
 
     def _read_datagrams(self, udp: socket.socket) -> None:
-        zone, acl_cache = self.zone, self._acl_cache
+        zone, acl_cache, observe = self.zone, self._acl_cache, self._lookups.observe
         for _ in range(_READ_BATCH):
             try:
                 message, source = udp.recvfrom(_DATAGRAM_BYTES)
@@ -79,10 +81,11 @@ class Listener:
                 else:
                     response = zone.refuse(message)
                 if not isinstance(response, bytes):
-                    send = partial(_send_to, udp, source)
+                    send = partial(self._send_over_udp, udp, source)
                     self._respond_later(response, client, send, over_tcp=False)
                 elif response:
                     udp.sendto(response, source)
+                    observe(client, response)
             except OSError:  # The socket is drained, or the send failed and the client will retry.
                 return
 
@@ -109,6 +112,7 @@ class Listener:
         """Answer TCP DNS queries in any order (RFC 7766 6.2.1.1); return the pending tasks."""
         client, *_ = writer.get_extra_info("peername") or ("",)
         forwarded = WeakSet[asyncio.Task[None]]()
+        send = partial(self._send_over_tcp, writer, client)
         with contextlib.suppress(EOFError):
             while writer in self._connections:
                 self._connections[writer] = self._connections.pop(writer)
@@ -116,14 +120,12 @@ class Listener:
                     await writer.drain()
                     message = await read_message(reader)
                 if not self._is_allowed(client):
-                    _write(writer, self.zone.refuse(message))
+                    send(self.zone.refuse(message))
                     break
                 response = self.zone.answer(message, True, client)
                 if isinstance(response, bytes):
-                    _write(writer, response)
-                elif task := self._respond_later(
-                    response, client, partial(_write, writer), over_tcp=True
-                ):
+                    send(response)
+                elif task := self._respond_later(response, client, send, over_tcp=True):
                     forwarded.add(task)
                 await asyncio.sleep(0)  # The client may have pipelined thousands of queries.
         return forwarded
@@ -162,9 +164,12 @@ class Listener:
     async def _resolve_and_send(
         self, pending: Query | Deferred, client: str, send: Callable[[bytes], None], over_tcp: bool
     ) -> None:
+        query = pending.query if isinstance(pending, Deferred) else pending
+        self._lookups.hold(client, query.message)
         try:
             send(await self._resolve(pending, client, over_tcp))
         finally:
+            self._lookups.release(client, query.message)
             self._forwarded[client] -= 1
             if not self._forwarded[client]:
                 del self._forwarded[client]
@@ -185,12 +190,12 @@ class Listener:
             self.zone.count(result, "forwarded")
         return response or self.zone.build_error(result, SERVFAIL, "failed")
 
+    def _send_over_udp(self, udp: socket.socket, source: tuple[str, int], response: bytes) -> None:
+        with contextlib.suppress(OSError):  # The client will retry.
+            udp.sendto(response, source)
+        self._lookups.observe(source[0], response)
 
-def _send_to(udp: socket.socket, source: tuple[str, int], response: bytes) -> None:
-    with contextlib.suppress(OSError):  # The client will retry.
-        udp.sendto(response, source)
-
-
-def _write(writer: asyncio.StreamWriter, response: bytes) -> None:
-    if response and not writer.is_closing():
-        writer.write(frame_message(response))
+    def _send_over_tcp(self, writer: asyncio.StreamWriter, client: str, response: bytes) -> None:
+        if response and not writer.is_closing():
+            writer.write(frame_message(response))
+        self._lookups.observe(client, response)

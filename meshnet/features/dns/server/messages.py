@@ -119,6 +119,18 @@ def parse_query(message: bytes) -> Query:
     return Query(message, flags, tuple(labels), type_, class_, end, size, version, edns_flags)
 
 
+def parse_question(response: bytes) -> tuple[Labels, int]:
+    """Return the name and the type of a response's question, or ``((), 0)`` if it has none."""
+    with contextlib.suppress(IndexError, struct.error):
+        if _HEADER.unpack_from(response)[2]:
+            labels, at = [], HEADER_BYTES
+            while size := response[at]:
+                labels.append(response[at + 1 : at + 1 + size].lower())
+                at += 1 + size
+            return tuple(labels), _QUESTION.unpack_from(response, at + 1)[0]
+    return (), 0
+
+
 def _skip_name(message: bytes, at: int) -> int:
     """Return the offset after the possibly compressed name at ``at``. Raises IndexError."""
     while 0 < (size := message[at]) <= _MAX_LABEL_BYTES:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshnet.errors import MeshError
+from meshnet.features.policy.enforcer.denials import DenialBuffer
 from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.engine.proxies import find_container_port
@@ -63,6 +64,7 @@ class RefusalLog:
     """
 
     def __init__(self, path: Path | None) -> None:
+        self.denials = DenialBuffer()
         self._path = path
         self._is_unsaved = False
         self._refusals: dict[_Key, Refusal] = {}
@@ -123,6 +125,7 @@ class RefusalLog:
     ) -> None:
         if (refusal := _describe_flow(engine, log, element)) is None:
             return
+        self.denials.add(engine, refusal, packets)
         key = _Key(log.name, element.hex(), refusal.source_name, refusal.destination_name)
         if key in self._refusals:
             previous = self._remove(key)

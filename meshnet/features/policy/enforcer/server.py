@@ -57,8 +57,10 @@ class Server:
         self._node.sendall(CODEC.pack(Started()))
         maintain_at = save_at = time.monotonic()
         while True:
-            is_polling = self._finder.is_polling
-            ready = self._selector.select(POLL_INTERVAL_S if is_polling else MAINTENANCE_INTERVAL_S)
+            timeout_s = POLL_INTERVAL_S if self._finder.is_polling else MAINTENANCE_INTERVAL_S
+            if self._enforcer is not None:
+                timeout_s = min(timeout_s, maintain_at - time.monotonic())
+            ready = self._selector.select(timeout_s)
             self._finder.read_changes()
             if self._enforcer is not None:
                 self._enforcer.restore()
@@ -72,6 +74,8 @@ class Server:
             if time.monotonic() >= maintain_at:
                 self._enforcer.maintain()
                 maintain_at = time.monotonic() + MAINTENANCE_INTERVAL_S
+            if denials := self._refusals.denials.take():
+                self._node.sendall(b"".join(map(CODEC.pack, denials)))
             if time.monotonic() >= save_at:
                 self._refusals.save()
                 save_at = time.monotonic() + _SAVE_INTERVAL_S
