@@ -6,11 +6,13 @@ import json
 from collections.abc import Iterator
 
 from meshnet.features.view.codec import RecordEncoder, encode_line
-from meshnet.features.view.facts import AddressFact
+from meshnet.features.view.facts import AddressFact, ContainerFact, Listener
+from meshnet.features.view.failure_log import OUTCOMES, Failure
 from meshnet.features.view.flow_meter import FlowCounter, FlowMeter
 from meshnet.features.view.model.deltas import DeltaEncoder, build_snapshot_at
 from meshnet.features.view.model.entities import MeshState
 from meshnet.features.view.model.timeline import build_timeline
+from meshnet.features.view.usage_log import Usage
 from support.view_records import FakeCluster, get_peer_name, sample, tcp, udp
 
 COVERS = (
@@ -45,6 +47,11 @@ def seeds() -> Iterator[bytes]:
         cluster.trouble("birch", id_, "text", get_peer_name("ash"))
     cluster.advance(2, birch={FLOW: (1e6, 1e3)})
     record = cluster.records["birch"]
+    listeners = (Listener("tcp", "127.0.0.1", 80),)
+    cluster.put("birch", "container/web", ContainerFact("web", 1, 0.5, 9, None, listeners))
+    record.usage.add("web", Usage(1, 9, 1), cluster.now)
+    for outcome in (*OUTCOMES, "later"):
+        record.failures.add(Failure(outcome, "tcp", "10.32.0.2", "10.32.0.1", 80), 1, cluster.now)
     lines = list(RecordEncoder(record.facts, record).encode_initial(cluster.now))
     yield b"".join(lines)
     yield from lines

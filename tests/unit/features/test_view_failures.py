@@ -26,6 +26,7 @@ from meshnet.features.view.model.cluster_state import INVENTORY
 from meshnet.features.view.model.deltas import DeltaEncoder
 from meshnet.features.view.model.history import FlowHistory
 from meshnet.features.view.model.snapshot import Graph
+from meshnet.features.view.model.timeline import build_timeline
 from meshnet.features.view.model.usage import build_details
 from meshnet.features.view.series import STEPS, compute_step
 from meshnet.features.view.usage_log import HOST_KEY, Usage
@@ -199,6 +200,29 @@ class TestFailures:
         messages = cluster.build_page_state().trouble_messages()
         assert len(messages) < 10
         assert any("5432" in each for each in messages)
+
+    def test_service_without_a_ready_backend_is_named_once(self, cluster):
+        add_service(cluster)
+        assert list_levels(cluster.build_page_state()) == ["note"]
+        add_service(cluster, "failing")
+        assert list_levels(cluster.build_page_state()) == ["warn"]
+        fail(cluster, "no-backend", VIP, 80)
+        assert list_levels(cluster.build_page_state()) == ["bad"]
+        cluster.advance(10)
+        for host in "ash", "birch":
+            cluster.trouble(host, "service-no-backend", "sql has no backend", "shop/sql")
+        assert list_levels(cluster.build_page_state()) == ["bad"]
+
+    def test_timeline_marks_the_start_of_each_outage(self, cluster):
+        starts = []
+        for _ in range(2):
+            starts.append(cluster.time)
+            for _ in range(20):
+                fail(cluster, "refused")
+                fail(cluster, "refused", host="birch")
+                cluster.advance(1)
+            cluster.advance(20)
+        assert [mark["at"] for mark in build_timeline(cluster.build_state())["marks"]] == starts
 
     def test_untrusted_text_stays_text(self, cluster):
         fail(cluster, "lookup", "-{0};$(id)\x1b", 0, "{1}", client="10.99.0.1")

@@ -12,10 +12,11 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from ipaddress import ip_address
 
-from meshnet.features.view.facts import ContainerFact, Listener
+from meshnet.features.view.facts import ContainerFact, Listener, TroubleFact
 from meshnet.features.view.failure_log import DENIED, LOOKUP, NO_BACKEND, REFUSED
 from meshnet.features.view.flow_meter import OUTSIDE
-from meshnet.features.view.model.entities import Item, Items, MeshState, compute_id
+from meshnet.features.view.model.entities import Item, Items, MeshState, compute_id, filter_facts
+from meshnet.features.view.model.services import has_ready_backend
 from meshnet.features.view.model.troubles import RANKS, escape_braces
 from meshnet.features.view.usage_log import Usage
 from meshnet.troubles import join_names
@@ -26,6 +27,8 @@ _MIN_MEMORY_FRACTION = 0.95
 _CRASH_LOOP_RESTARTS = 3
 _MAX_FINDINGS_PER_KIND = 8
 _MAX_SUGGESTION_CANDIDATES = 500
+_NO_BACKEND = "the service has no ready backend", "Start a backend, or repair its health check."
+_NO_BACKEND_ID = "service-no-backend"
 
 
 class Findings:
@@ -99,10 +102,7 @@ class Findings:
             cause = f"denied by the policy {policies}" if policies else "denied by network policy"
             return cause, "If it needs this connection, allow it in that policy."
         if failure["outcome"] == NO_BACKEND:
-            return (
-                "the service has no ready backend",
-                "Start a backend, or repair its health check.",
-            )
+            return _NO_BACKEND
         if explanation := self._explain_absence(failure["to"]):
             return explanation
         service = self._services.get(failure["to"])
@@ -116,20 +116,35 @@ class Findings:
 
     def _explain_absence(self, id_: str) -> tuple[str, str] | None:
         if id_ in self._services:
-            if any(each["state"] == "ready" for each in self._services[id_]["backends"]):
-                return None
-            return (
-                "the service has no ready backend",
-                "Start a backend, or repair its health check.",
-            )
+            return None if has_ready_backend(self._services[id_]) else _NO_BACKEND
         if (server := self._endpoints.get(id_)) is None:
             return None
-        host = escape_braces(self._state.hosts[server["host"]]["name"])
+        host = self._state.hosts[server["host"]]["name"]
         if server["state"] == "stopped":
-            return f"{{2}} on {host} has stopped", "Start it again, and see its log for the cause."
+            return "{2} has stopped", f"Start it again on {host}, and see its log for the cause."
         if not self._state.is_up(server["host"]):
-            return f"{{2}} is on {host}, which is unreachable", "Restore the host, or move it."
+            return "the host of {2} is unreachable", f"Restore {host}, or move the container."
         return None
+
+    def describe_services(self, failures: Items) -> Iterator[Item]:
+        """Yield a trouble for the services without a ready backend that no other trouble names."""
+        named = {each["to"] for each in failures.values() if each["active"]}
+        for facts in self._state.facts.values():
+            troubles = filter_facts(TroubleFact, facts.values())
+            named |= {compute_id("service", t.about) for t in troubles if t.id == _NO_BACKEND_ID}
+        unavailable = [
+            each
+            for each in self._services.values()
+            if each["addresses"] and not (has_ready_backend(each) or each["id"] in named)
+        ]
+        # A service that has no backends at all may have been scaled to zero on purpose.
+        for level, has_backends in ("warn", True), ("note", False):
+            if ids := [
+                each["id"] for each in unavailable if bool(each["backends"]) is has_backends
+            ]:
+                verb = "has" if len(ids) == 1 else "have"
+                text = f"The service {{0}}{_mention_others(len(ids) - 1)} {verb} no ready backend."
+                yield self._build_item(f"unavailable-{level}", level, ids, text, _NO_BACKEND[1])
 
     def describe_containers(self, usage: Mapping[str, Usage], window_s: float) -> Iterator[Item]:
         """Yield the troubles of unhealthy, restarting, throttled and nearly full containers."""
@@ -143,7 +158,7 @@ class Findings:
                 "unhealthy": endpoint["health"] == "unhealthy",
                 "restarted": id_ in restarted,
                 "cpu-limit": throttled >= _MIN_THROTTLED_FRACTION,
-                "memory-limit": 0 < _MIN_MEMORY_FRACTION * endpoint.get("memory_limit", 0) < memory,
+                "memory-limit": 0 < endpoint.get("memory_limit", 0) < memory / _MIN_MEMORY_FRACTION,
             }
             for kind in filter(conditions.get, conditions):
                 groups[kind][endpoint["service"]].append(endpoint)
@@ -158,24 +173,25 @@ class Findings:
 
     def _describe_condition(self, kind: str, endpoints: list[Item]) -> Item:
         first, level = endpoints[0], "warn"
-        host = escape_braces(self._state.hosts[first["host"]]["name"])
-        subject = f"{{0}} on {host}{_mention_others(len(endpoints) - 1)}"
+        subject = "{0}" + _mention_others(len(endpoints) - 1)
         verb, owner = ("is", "its") if len(endpoints) == 1 else ("are", "their")
         if kind == "unhealthy":
-            text, remedy = f"{subject} {verb} unhealthy.", "Find out why the health check fails."
+            text, remedy = f"{subject} {verb} unhealthy.", "find out why the health check fails."
         elif kind == "restarted":
             count = max(each["restarts"] for each in endpoints)
             text = f"{subject} restarted ({count} {'time' if count == 1 else 'times'} so far)."
-            remedy = "See the container's log for the cause."
+            remedy = "see the container's log for the cause."
             level = "warn" if count >= _CRASH_LOOP_RESTARTS else "note"
         elif kind == "cpu-limit":
             limit = f" of {first['cpu_limit']:g} cores" if first.get("cpu_limit") else ""
             text = f"{subject} {verb} throttled at {owner} CPU limit{limit}."
-            remedy = "Raise the limit, or add replicas."
+            remedy = "raise the limit or add replicas."
         else:
             limit = f"{first['memory_limit'] / 2**20:.0f} MiB"
             text = f"{subject} {verb} close to {owner} memory limit of {limit}."
-            remedy = "Raise the limit, before the kernel kills a process."
+            remedy = "raise the limit before the kernel kills a process."
+        hosts = sorted({self._state.hosts[each["host"]]["name"] for each in endpoints})
+        remedy = f"On {join_names(hosts)}, {remedy}"
         return self._build_item(kind, level, [each["id"] for each in endpoints], text, remedy)
 
     def _find_restarted(self, since: float) -> set[str]:

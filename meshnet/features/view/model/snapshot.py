@@ -56,6 +56,7 @@ class Graph:
         findings = Findings(state, self.endpoints, self.services)
         for finding in (
             *findings.describe_failures(self.failures),
+            *findings.describe_services(self.failures),
             *findings.describe_containers(self.usage, history.window_s),
         ):
             self.troubles[finding["id"]] = finding

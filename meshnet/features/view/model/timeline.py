@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import pairwise
 
 from meshnet.features.view.codec import RecordReplica
 from meshnet.features.view.facts import EndpointFact, Fact, PeerFact, TroubleFact
@@ -37,6 +39,7 @@ def build_timeline(state: MeshState) -> Item:
     markers = [
         *_find_trouble_markers(state),
         *_find_host_markers(state),
+        *_find_failure_markers(state),
         *_find_rollout_markers(state),
     ]
     cutoff = state.time - RETENTION_S
@@ -63,6 +66,23 @@ def _find_trouble_markers(state: MeshState) -> Iterator[tuple[float, str, str]]:
             if report.since - last > _TROUBLE_DEDUP_S:
                 yield report.since, get_severity(report.trouble), format_marker(report, state.hosts)
             last = report.since
+
+
+def _find_failure_markers(state: MeshState) -> Iterator[tuple[float, str, str]]:
+    """Yield a marker for each time that a service's connections or look-ups began to fail."""
+    times: dict[str, set[int]] = defaultdict(set)
+    for replica in state.cluster.replicas.values():
+        for failure, series in replica.failures.rows.items():
+            if (client := state.find_container(failure.client)) is not None:
+                counts = series.get_range(series.first, series.last)
+                steps = (step for step, (count,) in counts.items() if count)
+                times[f"{client['service']}: {failure.outcome}"].update(
+                    round((step - 1) * STEP_S + replica.clock_offset_s) for step in steps
+                )
+    for text, each in times.items():
+        for previous, at in pairwise([-math.inf, *sorted(each)]):
+            if at - previous > _TROUBLE_DEDUP_S:
+                yield at, "bad", text
 
 
 def _iter_inventory_changes(state: MeshState) -> Iterator[tuple[float, Fact | None, Fact | None]]:
