@@ -97,7 +97,11 @@ class OdpContract(FastPathContract):
 
 class TestDatapath(OdpContract):
     # TestEsp runs these with the same driver, and the netns tier runs them without ESP.
-    deep_only = _SLOW_CONTRACT_TESTS
+    deep_only = (
+        *_SLOW_CONTRACT_TESTS,
+        "test_deleted_kernel_state_is_recreated",
+        "test_state_of_a_killed_node_is_reused_on_restart_and_removed_on_reset",
+    )
 
     def test_kernel_flow_table_has_the_flows_and_counts_their_packets(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts

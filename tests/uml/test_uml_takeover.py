@@ -10,6 +10,9 @@ from meshnet.cli.lab.mesh import LabHost, LabMesh
 from netns.takeover import TakeoverContract
 from netns.tools import MARKER_BYTES, Capture, marker_stream
 
+# TestEsp checks the removal of the keys, and the netns tier that of the other drivers' devices.
+_REMOVAL_TESTS = ("test_successor_without_a_fast_path_leaves_no_tunnel",)
+
 
 def list_outbound_spis(host: LabHost) -> list[str]:
     listed = host.namespace.run("ip", "xfrm", "state", "list", "src", host.underlay_ipv4).stdout
@@ -36,6 +39,7 @@ class TestEsp(TakeoverContract):
 class TestVxlanInEsp(TestEsp):
     """The default of an encrypted mesh if the kernel lacks Open vSwitch."""
 
+    deep_only = _REMOVAL_TESTS
     settings = {  # noqa: RUF012  (a ClassVar of the base)
         "fastpath": "vxlan",
         "sealed": True,
@@ -44,4 +48,5 @@ class TestVxlanInEsp(TestEsp):
 
 
 class TestOpenVSwitchInEsp(TakeoverContract):
+    deep_only = _REMOVAL_TESTS
     settings = {"fastpath": "ovs", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
