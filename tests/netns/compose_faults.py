@@ -201,14 +201,14 @@ class Fault(NamedTuple):
     """A fault, and what each tool must report for it.
 
     ``connection`` holds the arguments of `meshnet diagnose`, and ``cause`` the cause that it must
-    name first. ``failure`` holds the outcome and port that `meshnet flows --failed` must list.
+    name first. ``failure`` is a regular expression that one of `list_failures` must match.
     """
 
     plant: Callable
     symptom: Symptom
     connection: str = ""
     cause: str = ""
-    failure: tuple[str, int] | None = None
+    failure: str = ""
 
 
 # The first two are the sample for CI: they restart no container, and so take the least time.
@@ -218,7 +218,7 @@ FAULTS = {
         Symptom(("web", "db", "protect-db"), "web -> db: denied"),
         "web@host-2 db:6379",
         "denied",
-        ("denied", 6379),
+        "denied web -> .*db.*:6379",
     ),
     "cpu-limit": Fault(exhaust_cpu_limit, Symptom(("db", "CPU limit"), "db: CPU limit")),
     "dead-host": Fault(
@@ -232,21 +232,21 @@ FAULTS = {
         Symptom(("web", "db", "stopped"), "web -> db"),
         "web@host-2 db.shop.mesh.internal:6379",
         "stopped",
-        ("lookup", 0),
+        "lookup web -> .*db",
     ),
     "wrong-port": Fault(
         use_wrong_port,
         Symptom(("web", "db", "6380", "refuse"), "web -> db: refused tcp/6380"),
         "web@host-2 db:6380",
         "no-listener",
-        ("refused", 6380),
+        "refused web -> .*db.*:6380",
     ),
     "misspelt-name": Fault(
         misspell_name,
         Symptom(("web", "cahce"), "web -> cahce"),
         "web@host-2 cahce.shop.mesh.internal:11211",
         "unknown-name",
-        ("lookup", 0),
+        "lookup web -> cahce.shop.mesh.internal",
     ),
     "unhealthy-replica": Fault(
         hang_replica,
@@ -259,14 +259,14 @@ FAULTS = {
         Symptom(("web", "no (ready )?backend"), "proxy -> web: no backend"),
         "proxy@host-1 web:8000",
         "no-backend",
-        ("no-backend", 8000),
+        "no-backend proxy -> web.*:8000",
     ),
     "loopback-listener": Fault(
         listen_on_loopback,
         Symptom(("web", "cache", r"127\.0\.0\.1"), "web -> cache: refused tcp/11211"),
         "web@host-2 cache:11211",
         "loopback-only",
-        ("refused", 11211),
+        "refused web -> .*cache.*:11211",
     ),
     "lossy-link": Fault(
         drop_packets,
@@ -283,6 +283,13 @@ def diagnose(shop, connection):
     assert result.stdout, result.stderr
     report = json.loads(result.stdout)
     return next((row["cause"] for row in report["checks"] if row["check"] == report["first"]), "")
+
+
+def list_failures(shop):
+    """Return the rows of `meshnet flows --failed` as ``OUTCOME SERVICE -> NAME:PORT``."""
+    output = shop.hosts[0].check_output("meshnet flows --failed --since 15s --json")
+    template = "{outcome} {source[service]} -> {destination[name]}:{port}"
+    return [template.format_map(row) for row in json.loads(output)]
 
 
 @contextlib.contextmanager

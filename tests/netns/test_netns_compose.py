@@ -6,7 +6,7 @@ The tests share one deployment, which release 3f6db9c has started and the fixtur
 from __future__ import annotations
 
 import contextlib
-import json
+import re
 import socket
 import time
 from types import SimpleNamespace
@@ -29,7 +29,7 @@ from netns.compose import (
     wait_for_replicas,
     wait_until_serving,
 )
-from netns.compose_faults import FAULTS, SteadyVisitor, diagnose, open_view
+from netns.compose_faults import FAULTS, SteadyVisitor, diagnose, list_failures, open_view
 from netns.test_netns_install import COMMAND
 from netns.test_netns_upgrade import unpack_previous_release
 from netns.tools import in_namespace, wait_until
@@ -214,8 +214,8 @@ class TestPlantedFaults:
             if fault.connection:
                 assert diagnose(shop, fault.connection) == fault.cause
             if fault.failure:
-                rows = json.loads(shop.hosts[0].check_output("meshnet flows --failed --json"))
-                assert fault.failure in [(row["outcome"], row["port"]) for row in rows]
+                failures = list_failures(shop)
+                assert any(re.match(fault.failure, each) for each in failures), failures
         visitor.wait_until_served()
         expect_quiet(page)
 
