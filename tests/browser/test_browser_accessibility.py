@@ -25,10 +25,11 @@ Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
 
 
-# The smallest hit target among visible controls. A list row is the target for its button.
-SMALLEST_TARGET = """() => Math.min(...[...document.querySelectorAll("button, input")]
+# The smallest hit target among visible controls. A list row is the target for its button, and a
+# label for its checkbox.
+SMALLEST_TARGET = """() => Math.min(...[...document.querySelectorAll("button, input, select, summary")]
   .filter((control) => control.checkVisibility())
-  .map((control) => (control.closest("#list tbody tr") ?? control).getBoundingClientRect())
+  .map((control) => (control.closest("#list tbody tr, label") ?? control).getBoundingClientRect())
   .flatMap((box) => [box.width, box.height]))"""
 GRAPH_CORNER_COLOUR = """() => {
   const pixel = document.getElementById("graph").getContext("2d").getImageData(1, 1, 1, 1).data;
@@ -102,7 +103,7 @@ def test_tab_reaches_every_control_with_visible_focus(show: Show, trouble: View)
     expect(troubles(page)).to_have_count(5)
     focused = """() => {
       const node = document.activeElement;
-      return [node.id || node.dataset.action, getComputedStyle(node).outline];
+      return [node.id || node.dataset.action || node.localName, getComputedStyle(node).outline];
     }"""
     reached: list[str] = []
     while "scrub" not in reached:
@@ -111,7 +112,8 @@ def test_tab_reaches_every_control_with_visible_focus(show: Show, trouble: View)
         assert "solid 2px" in outline, name
         reached.append(name)
         assert len(reached) < 30
-    assert reached[:3] == ["find", "setOption", "setOption"]
+    assert reached[:2] == ["find", "setOption"]
+    assert reached[-10:-5] == ["by", "colour", "window", "summary", "collapse"]
     assert (reached.count("goToTrouble"), reached.count("copy")) == (5, 3)
     assert reached[-5:] == ["graph", "zoomOut", "fit", "zoomIn", "scrub"]
     page.keyboard.press("Home")
@@ -128,7 +130,7 @@ def test_list_and_details_work_by_keyboard_and_restore_focus(show: Show, small: 
     table = page.get_by_role("table", name="Containers")
     expect(table.get_by_role("columnheader")).to_have_count(7)
     expect(table.get_by_role("rowheader")).to_have_count(6)
-    for key in "Tab", "Enter", *["Tab"] * 7, "ArrowDown", "Enter":
+    for key in *["Tab"] * 4, "Enter", *["Tab"] * 7, "ArrowDown", "Enter":
         page.keyboard.press(key)
     expect_details(page, "Container", "backup")
     expect(page.locator("#announcer")).to_have_text("Container backup")

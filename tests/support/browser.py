@@ -291,7 +291,7 @@ def check_groupings(page: Page, *, services: int, image: str) -> None:
     assert image in before
     page.reload()
     expect_details(page, "Container", selected)
-    expect(page.locator("#by [aria-checked=true]")).to_have_text("by image")
+    expect(page.get_by_label("Group by")).to_have_value("image")
     assert get_positions(page) == before
 
 

@@ -3,9 +3,9 @@
 import { watchControls } from "./controls.js";
 import { Filter } from "./filter.js";
 import { GraphView } from "./graph.js";
-import { groupMesh } from "./groups.js";
-import { drawHeader, getSecondaryOption } from "./header.js";
-import { getGrouping } from "./ids.js";
+import { ALL_GROUPS, groupMesh } from "./groups.js";
+import { drawHeader } from "./header.js";
+import { getSelectableId } from "./ids.js";
 import { drawLegend } from "./legend.js";
 import { ListView } from "./list.js";
 import { announce, element } from "./markup.js";
@@ -14,10 +14,12 @@ import { drawOnboarding, drawOutage } from "./notices.js";
 import { CHOICES, GRAPH_VIEW, readOptions, writeOptions } from "./options.js";
 import { DetailsPanel } from "./panel.js";
 import { Playback, STEP_S } from "./playback.js";
+import { isInEveryGrouping, revealItem, toggle } from "./reveal.js";
 import { Search } from "./search.js";
 import { SeriesCache } from "./series.js";
 import { LiveStream } from "./stream.js";
 import { drawTimeline } from "./timeline.js";
+import { areAllCollapsed, drawToolbar, listGroupings } from "./toolbar.js";
 import { hideTooltip, showTooltip } from "./tooltip.js";
 import { TroubleBanner, findTroubles, getSubject } from "./troubles.js";
 
@@ -89,8 +91,8 @@ function draw() {
   const mesh = playback.mesh ?? live;
   const isLive = mesh === live;
   const view = options.view || defaultView;
-  const found = search.find(mesh, options.find, { isLive });
   const filter = new Filter(mesh, options);
+  const found = search.find(mesh, options.find, { isLive, filter });
   const playbackTime = isLive ? null : mesh.at;
   state = { mesh, live, view, options, found, filter, playbackTime, isNarrow: narrowScreen.matches };
 
@@ -107,6 +109,7 @@ function draw() {
     model = groupMesh(mesh, options);
     graph.show({ model, network: mesh.network, isLive, foundIds: found?.ids, selected: options.on });
   }
+  drawToolbar(state, view === GRAPH_VIEW ? model : null);
   writeOptions(options);
 }
 
@@ -123,16 +126,22 @@ function getRelatedIds(id) {
   const { mesh } = state;
   const link = mesh.links.get(id);
   const own = findTroubles(mesh, id).filter(({ about }) => mesh.endpoints.has(id) || !about.slice(1).includes(id));
-  return [...(link ? [link.a, link.b] : []), ...own.flatMap((trouble) => trouble.about)];
+  const ids = [...(link ? [link.a, link.b] : []), ...own.flatMap((trouble) => trouble.about)];
+  return ids.map((each) => getSelectableId(mesh, each));
+}
+
+/** Return the id under which the graph draws an item. All failures between the same ends share one edge. */
+function getDrawnId(id) {
+  return model.failures.find(({ items }) => items.some((failure) => failure.id === id))?.id ?? id;
 }
 
 function select(id, { reveal = false } = {}) {
   options.on = id ?? "";
   hideTooltip();
   draw();
+  if (id && reveal && state.view === GRAPH_VIEW) graph.bringIntoView([getDrawnId(id), ...getRelatedIds(id)]);
   if (!panel.shown) return;
   announce(`${panel.shown.kind} ${panel.shown.name}`);
-  if (reveal && state.view === GRAPH_VIEW) graph.bringIntoView([id, ...getRelatedIds(id)]);
   if (narrowScreen.matches) panel.focus();
 }
 
@@ -141,23 +150,18 @@ function setQuery(query) {
   actions.find(query);
 }
 
-const toggle = (items, item) => (items.includes(item) ? items.filter((each) => each !== item) : [...items, item]);
 const viewElement = () => element(state.view === GRAPH_VIEW ? "graph" : "list");
 
 const actions = {
   select: (id) => select(id),
   close: () => select(null),
 
-  /** Select `id`, after switching to a grouping that shows it. */
+  /** Select `id`, after changing the options that hide it. */
   goTo(id) {
-    const isInAnyGrouping = state.mesh.endpoints.has(id);
-    if (!isInAnyGrouping) options.by = getGrouping(id);
-    select(id, { reveal: true });
+    options = revealItem(state.mesh, options, id);
+    select(options.on, { reveal: true });
   },
-  goToTrouble(id) {
-    options.by = "host";
-    select(getSubject(state.mesh, state.mesh.troubles.get(id)), { reveal: true });
-  },
+  goToTrouble: (id) => actions.goTo(getSubject(state.mesh, state.mesh.troubles.get(id))),
   selectNeighbour: (direction) => select(graph.findNeighbour(options.on, direction), { reveal: true }),
   descend: () => select(graph.getChild(options.on) ?? options.on),
 
@@ -175,24 +179,35 @@ const actions = {
     const hadFocus = viewElement().contains(document.activeElement);
     options[choice] = value;
     applyWindow();
-    // Only endpoints exist in every grouping.
-    if (choice === "by" && !state.mesh.endpoints.has(options.on)) options.on = "";
+    if (choice === "by" && !isInEveryGrouping(state.mesh, options.on)) options.on = "";
     hideTooltip();
     draw();
     if (hadFocus) viewElement().focus({ preventScroll: true });
   },
   cycleOption(choice, step, movesFocus = false) {
-    const values = Object.keys(CHOICES[choice]);
+    const values = choice === "by" ? listGroupings(state.mesh, options) : Object.keys(CHOICES[choice]);
     const index = values.indexOf(choice === "view" ? state.view : options[choice]);
     actions.setOption(choice, values.at((index + step) % values.length));
     if (movesFocus) document.querySelector(`[data-choice=${choice}][aria-checked=true]`).focus();
   },
-  nextGrouping: () => actions.cycleOption(getSecondaryOption(state.view), 1),
+  nextGrouping: () => actions.cycleOption(state.view === GRAPH_VIEW ? "by" : "rows", 1),
 
   toggleGroup(id) {
     options.collapsed = toggle(options.collapsed, id);
     draw();
   },
+  toggleAllGroups: () => actions.setOption("collapsed", areAllCollapsed(model) ? [] : [ALL_GROUPS]),
+
+  toggleFilter: (id) => actions.setOption("only", toggle(options.only, id)),
+  toggleSystem: () => actions.setOption("system", options.system ? "" : "hide"),
+  clearFilter() {
+    Object.assign(options, { only: [], system: "" });
+    draw();
+  },
+  toggleOptions() {
+    element("disclose").ariaExpanded = String(element("disclose").ariaExpanded !== "true");
+  },
+  redraw: draw,
 
   find(query) {
     options.find = query.trim();
@@ -201,7 +216,7 @@ const actions = {
   revealResults() {
     const { found } = state;
     if (!found) return;
-    if (found.ids.size === 1) select([...found.ids][0], { reveal: true });
+    if (found.ids.size === 1) actions.goTo([...found.ids][0]);
     else if (state.view === GRAPH_VIEW) graph.bringIntoView([...found.ids]);
   },
   blurSearch: () => viewElement().focus({ preventScroll: true }),

@@ -36,6 +36,10 @@ export function watchControls(actions) {
     event.preventDefault();
     actions.revealResults();
   });
+  for (const choice of ["by", "colour", "window"]) {
+    element(choice).addEventListener("change", (event) => actions.setOption(choice, event.target.value));
+  }
+  watchFilterMenu(actions);
   element("scrub").addEventListener("input", (event) => actions.seek(-event.target.valueAsNumber));
 
   element("shortcuts").checked = load("letters") !== false;
@@ -49,11 +53,33 @@ export function watchControls(actions) {
   });
 }
 
+function watchFilterMenu(actions) {
+  const menu = element("filter");
+  element("system").addEventListener("change", actions.toggleSystem);
+  menu.addEventListener("toggle", actions.redraw);
+  element("filter-query").addEventListener("input", actions.redraw);
+  element("filter-by").addEventListener("change", () => {
+    element("filter-query").value = "";
+    actions.redraw();
+  });
+  // On a phone the menu is in the flow, so closing it on pointerdown would move the target of the tap.
+  for (const type of ["click", "keyup"]) {
+    document.addEventListener(type, (event) => (menu.open &&= event.composedPath().includes(menu)));
+  }
+}
+
+function closeFilterMenu() {
+  element("filter").open = false;
+  element("filter").querySelector("summary").focus();
+}
+
 /** Return the handler for a key press, or a falsy value to leave the key to the browser. */
 function getKeyHandler({ key, target }, actions) {
   const isTyping = target === element("find");
+  if (key === "Escape" && element("filter").open) return closeFilterMenu;
   if (key === "Escape") return isTyping && !target.value ? actions.blurSearch : actions.escape;
-  if (isTyping) return null;
+  // A drop-down list selects an entry by its first letters.
+  if (target.matches("[type=search], select")) return null;
   if (key === "?") return () => element("help").showModal();
   // Single-character shortcuts can be disabled, because speech input triggers them accidentally.
   if (key.length === 1) return element("shortcuts").checked && getShortcutHandler(key, actions);

@@ -36,3 +36,12 @@ export function getValue(endpoint, by) {
   const key = getLabelKey(by);
   return getLabel(endpoint, key) ?? getLabel(endpoint.hostItem, key) ?? "";
 }
+
+/** Return the dimensions in which the mesh has a value, plus those in `required`. Labels come last, sorted by key. */
+export function listDimensions(mesh, required) {
+  const endpoints = [...mesh.endpoints.values()];
+  const isOffered = (by) => by === "host" || required.includes(by) || endpoints.some((each) => getValue(each, by));
+  const keys = new Set(required.map(getLabelKey));
+  for (const { labels } of [...endpoints, ...mesh.hosts.values()]) for (const key in labels) keys.add(key);
+  return [...FIXED_DIMENSIONS.filter(isOffered), ...[...keys].filter(Boolean).sort().map(labelDimension)];
+}

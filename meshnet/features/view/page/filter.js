@@ -58,7 +58,15 @@ export class Filter {
     if (endpoints.has(id)) return !this.hasEndpoint(endpoints.get(id));
     if (services.has(id)) return !this.hasService(services.get(id));
     if (links.has(id)) return !this.hasLink(links.get(id));
-    return failures.has(id) && !this.hasFailure(failures.get(id));
+    if (failures.has(id)) return !this.hasFailure(failures.get(id));
+    const group = parseGroupId(id);
+    return group !== null && !this.#hasGroup(group);
+  }
+
+  #hasGroup({ by, name }) {
+    const { endpoints, services } = this.mesh;
+    if ([...endpoints.values()].some((each) => getValue(each, by) === name && this.hasEndpoint(each))) return true;
+    return by === "service" && [...services.values()].some((each) => each.group === name && this.hasService(each));
   }
 
   #hasEndpointId(id) {

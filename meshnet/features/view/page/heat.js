@@ -111,3 +111,12 @@ export function buildHeat(mesh, colour) {
   const { endpoint, host } = METRICS.get(colour)?.build(mesh) ?? {};
   return { endpoint: (item) => endpoint?.(item) || undefined, host: (item) => host?.(item) || undefined };
 }
+
+/** Return the names of the metrics that are known for an item of the mesh, plus the `chosen` one. */
+export function listMetrics(mesh, chosen) {
+  const [endpoints, hosts] = [[...mesh.endpoints.values()], [...mesh.hosts.values()]];
+  return [...METRICS.keys()].filter((name) => {
+    const heat = buildHeat(mesh, name);
+    return name === chosen || endpoints.some(heat.endpoint) || hosts.some(heat.host);
+  });
+}

@@ -11,6 +11,11 @@ export function groupId(by, name) {
   return key === null ? `${by}:${name}` : `label:${JSON.stringify([key, name])}`;
 }
 
+/** Return the id under which the page selects an item. A service is selected as its group. */
+export function getSelectableId({ services }, id) {
+  return services.has(id) ? groupId("service", services.get(id).group) : id;
+}
+
 export const trafficId = (from, to) => `traffic:${JSON.stringify([from, to])}`;
 export const troubleId = (trouble) => `trouble:${trouble.id}`;
 /** Return the id of the group for a name or address that only failures refer to. */

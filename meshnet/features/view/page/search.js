@@ -28,13 +28,13 @@ function getEndpointText(endpoint) {
   return [endpoint.name, endpoint.service, endpoint.image, ...endpoint.addresses, ...formatLabels(endpoint)].join(" ");
 }
 
-function findIn(mesh, query) {
+function findIn(mesh, query, filter) {
   const matches = compileQuery(query);
   const hostTexts = new Map([...mesh.hosts.values()].map((host) => [host.id, getHostText(host)]));
   const matchesEndpoint = (endpoint) => matches(`${getEndpointText(endpoint)} ${hostTexts.get(endpoint.host) ?? ""}`);
   return {
-    hosts: [...mesh.hosts.values()].filter((host) => matches(hostTexts.get(host.id))),
-    endpoints: [...mesh.endpoints.values()].filter(matchesEndpoint),
+    hosts: [...mesh.hosts.values()].filter((host) => matches(hostTexts.get(host.id)) && !filter.removes(host.id)),
+    endpoints: [...mesh.endpoints.values()].filter((each) => matchesEndpoint(each) && filter.hasEndpoint(each)),
   };
 }
 
@@ -54,16 +54,16 @@ export class Search {
    * Return {query, ids, hosts, endpoints, containers, serverStatus}, or null for an empty query. `serverStatus` is ""
    * if no server-side search is needed, else "pending", "failed", "complete" or "truncated".
    */
-  find(mesh, query, { isLive }) {
+  find(mesh, query, { isLive, filter }) {
     if (!query) return null;
-    const found = { query, serverStatus: "", ...findIn(mesh, query) };
+    const found = { query, serverStatus: "", ...findIn(mesh, query, filter) };
     found.containers = found.endpoints.filter(isContainer).length;
-    if (mesh.omitted.hosts > 0 && isLive) this.#addOmitted(found, mesh);
+    if (mesh.omitted.hosts > 0 && isLive) this.#addOmitted(found, mesh, filter);
     found.ids = new Set([...found.hosts, ...found.endpoints].map((item) => item.id));
     return found;
   }
 
-  #addOmitted(found, mesh) {
+  #addOmitted(found, mesh, filter) {
     const { query } = found;
     if (query !== this.#lastRequest.query || performance.now() - this.#lastRequest.at > MAX_AGE_MS) {
       this.#lastRequest = { query, at: performance.now() };
@@ -77,11 +77,14 @@ export class Search {
       const { count, things: endpoints } = this.#response;
       for (const endpoint of endpoints) {
         if (mesh.endpoints.has(endpoint.id)) continue;
+        if (!filter.hasEndpoint({ ...endpoint, hostItem: mesh.hosts.get(endpoint.host) })) continue;
         found.endpoints.push({ ...endpoint, isOmitted: true, level: endpoint.state === "up" ? "" : "bad" });
       }
       const listed = found.endpoints.filter(isContainer).length;
-      found.containers = Math.max(count, listed);
-      found.serverStatus = count > listed ? "truncated" : "complete";
+      // The server does not know the filter, so its count is only an upper bound if it has truncated its results.
+      const isTruncated = count > (filter.isActive ? endpoints.length : listed);
+      found.containers = isTruncated ? count : listed;
+      found.serverStatus = isTruncated ? "truncated" : "complete";
     }
   }
 }

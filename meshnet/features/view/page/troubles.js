@@ -1,7 +1,7 @@
 // The banner of troubles (health warnings), or a one-line health summary if there are none.
 
-import { formatDuration, formatNumber, joinList, pluralise } from "./format.js";
-import { troubleId } from "./ids.js";
+import { formatDuration, formatNumber, pluralise } from "./format.js";
+import { getSelectableId, troubleId } from "./ids.js";
 import { announce, button, element, html, render } from "./markup.js";
 import { bySeverity, icon } from "./severity.js";
 
@@ -31,14 +31,15 @@ export function renderRemedy({ todo, command, on }) {
 
 /** Return the id that a click on the trouble selects: its subject if that exists, else the trouble itself. */
 export function getSubject(mesh, trouble) {
-  return mesh.has(trouble.about[0]) ? trouble.about[0] : troubleId(trouble);
+  return mesh.has(trouble.about[0]) ? getSelectableId(mesh, trouble.about[0]) : troubleId(trouble);
 }
 
 /** Return the troubles whose subject is `id`, followed by those that only mention it. */
 export function findTroubles(mesh, id) {
   const all = [...mesh.troubles.values()].sort(byRankThenAge);
   const own = all.filter((trouble) => getSubject(mesh, trouble) === id || troubleId(trouble) === id);
-  return [...own, ...all.filter((trouble) => trouble.about.includes(id) && !own.includes(trouble))];
+  const mentions = ({ about }) => about.some((each) => getSelectableId(mesh, each) === id);
+  return [...own, ...all.filter((trouble) => mentions(trouble) && !own.includes(trouble))];
 }
 
 function byRankThenAge(one, other) {
@@ -50,6 +51,7 @@ export class TroubleBanner {
   /** The active troubles with their expanded text, because a subject may disappear along with its trouble. */
   #active = null;
   #resolved = new Map();
+  #windowS = null;
 
   constructor(onChange) {
     this.onChange = onChange;
@@ -57,7 +59,9 @@ export class TroubleBanner {
 
   /** Announce new troubles and retain resolved ones. Call this on every change of the live mesh. */
   update(live) {
-    const before = this.#active;
+    // A trouble that a change of the window adds or removes is neither new nor resolved.
+    const before = live.window === this.#windowS ? this.#active : null;
+    this.#windowS = live.window;
     this.#active = new Map();
     for (const trouble of live.troubles.values()) {
       this.#active.set(trouble.id, { ...trouble, message: renderMessage(live, trouble) });
@@ -87,8 +91,9 @@ export class TroubleBanner {
     const capacity = this.isExpanded ? Infinity : Math.max(0, MAX_SHOWN - active.length);
     const resolved = mesh === live ? [...this.#resolved.values()].slice(0, capacity) : [];
     const all = [...active, ...resolved].sort(byRankThenAge);
+    const omitted = describeOmittedFailures(mesh);
     if (all.length === 0) {
-      render(element("troubles"), html`<p>${summariseHealth(mesh)}</p>`);
+      render(element("troubles"), html`<p>${omitted || describeEmptyServices(mesh) || summariseHealth(mesh)}</p>`);
       return;
     }
     const isLong = all.length > MAX_SHOWN;
@@ -96,8 +101,21 @@ export class TroubleBanner {
     const items = shown.map((each) => (each.isResolved ? renderResolved(each) : renderItem(mesh, each, options.on)));
     const more = this.isExpanded ? "show fewer" : `and ${all.length - shown.length} more`;
     if (isLong) items.push(html`<li>${button("toggleTroubles", "", more, "link more")}</li>`);
-    render(element("troubles"), html`<ol>${items}</ol>`);
+    const cssClass = shown.length < all.length && "truncated";
+    render(element("troubles"), html`<ol class="${cssClass}">${items}</ol>${omitted && html`<p>${omitted}</p>`}`);
   }
+}
+
+function describeOmittedFailures({ omitted: { failures } }) {
+  return failures > 0 && `The page omits ${pluralise(failures, "failure")} of connections or look-ups.`;
+}
+
+/** Name a service without a ready backend. It is no trouble unless a node reports it or a client connects to it. */
+function describeEmptyServices({ services }) {
+  const [first, ...others] = [...services.values()].filter((service) => service.status);
+  if (!first) return "";
+  const rest = others.length > 0 ? `and ${formatNumber(others.length)} more have` : "has";
+  return html`The service <b>${button("goTo", first.id, first.group)}</b> ${rest} no ready backend.`;
 }
 
 function renderItem(mesh, trouble, selected) {
@@ -117,11 +135,6 @@ function summariseHealth(mesh) {
   const isUp = (id) => mesh.hosts.get(id)?.state === "up";
   const up = [...mesh.hosts.keys()].filter(isUp).length;
   const gone = [...mesh.hosts.values()].filter((host) => host.state === "gone");
-  // An unreachable host becomes a trouble only after a grace period.
-  const unreachable = gone.filter((host) => !host.left).length;
-  if (unreachable > 0) return `${pluralise(unreachable, "host is", "hosts are")} unreachable.`;
-  const symptoms = listSymptoms(mesh);
-  if (symptoms.length > 0) return `Degraded: ${joinList(symptoms).join("")}.`;
   const departures = gone.length > 0 ? ` ${pluralise(gone.length, "host has", "hosts have")} left.` : "";
   const links = [...mesh.links.values()].filter((link) => isUp(link.a) && isUp(link.b));
   if (links.length === 0) return `Healthy.${departures}`;
@@ -140,21 +153,6 @@ function summariseHealth(mesh) {
   else if (unencrypted > 0) encryption = `, and ${formatShare(unencrypted, links.length)} not encrypted`;
   else if (established.length === links.length) encryption = ", and all traffic between them is encrypted";
   return `Healthy: ${paths}${encryption}.${departures}`;
-}
-
-/** List the problems that are in the data, but for which the server has not raised a trouble. */
-function listSymptoms({ failures, endpoints, links, services }) {
-  const count = (items, matches, noun) => {
-    const total = [...items.values()].filter(matches).length;
-    return total > 0 && pluralise(total, noun);
-  };
-  return [
-    count(failures, () => true, "recent failure"),
-    count(endpoints, ({ health }) => health === "unhealthy", "unhealthy container"),
-    count(endpoints, ({ status }) => status === "CPU limit", "throttled container"),
-    count(services, ({ level }) => level, "unavailable service"),
-    count(links, ({ level }) => level === "warn", "lossy link"),
-  ].filter(Boolean);
 }
 
 function formatShare(count, all) {
