@@ -82,7 +82,7 @@ def test_idle_timeout_is_detected_and_stream_resumes(show: Show, small: View) ->
     expect(page.locator("#outage")).to_be_hidden()
     page.clock.fast_forward(8000)
     expect(page.locator("#outage")).to_contain_text("has not responded since")
-    with page.expect_request(re.compile(r"/v1/live\?last_event_id=\w+-\d+&token=")):
+    with page.expect_request(re.compile(r"/v1/live\?window=60&last_event_id=\w+-\d+&token=")):
         browser.wait_for_reconnect(page)
 
 
