@@ -76,7 +76,8 @@ async def provide_ports(node: Node) -> AsyncIterator[Ports]:
 
 
 @asynccontextmanager
-async def _provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
+async def provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
+    """Share the watcher of Docker's and podman's containers between features."""
     from meshnet.aio.tasks import Tasks
     from meshnet.features.attach.members import apply_offline_detaches
     from meshnet.features.attach.runtimes import RuntimeWatcher
@@ -101,7 +102,7 @@ async def _provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
 @asynccontextmanager
 async def _run(node: Node) -> AsyncIterator[Parts]:
     shared, has_ports = node.shared(provide_ports), _has_ports(node)
-    watcher = node.shared(_provide_runtime_watcher)
+    watcher = node.shared(provide_runtime_watcher)
     if has_ports:
         (await node.shared(provide_firewall).start()).expect(FEATURE.name)
 

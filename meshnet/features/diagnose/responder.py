@@ -11,7 +11,6 @@ from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
 from meshnet.features.diagnose.cluster import fetch_service
-from meshnet.features.diagnose.listeners import read_listeners
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.host_entry import HOST_ID
 from meshnet.features.endpoints.status import ContainerStatus
@@ -19,7 +18,15 @@ from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.kubernetes import provide_cluster
 from meshnet.features.policy import provide_policy
 from meshnet.features.policy.native.rpc import load_message, pack_message, read_message
+from meshnet.features.view.facts import Listener
+from meshnet.features.view.usage.listeners import (
+    ListenerError,
+    read_container_listeners,
+    read_listeners,
+)
 from meshnet.ids import PeerName
+from meshnet.linux.containers.processes import ProcessTable
+from meshnet.linux.links import find_link_by_index
 
 # This many probes miss a loss of 10 % in 3 % of all runs, and fit in the prober's table.
 _PROBES = 50
@@ -48,7 +55,8 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
     mesh = node.mesh
     peers = [p for p in mesh.nicknames() if str(p) in request.peers and p != mesh.name]
     paths = await asyncio.gather(*(_measure_path(mesh, peer) for peer in peers))
-    states = {id_: await _inspect_endpoint(node, id_) for id_ in request.ids}
+    table = ProcessTable()
+    states = {id_: await _inspect_endpoint(node, id_, table) for id_ in request.ids}
     return rpc.HostState(
         mesh.config.mtu,
         {id_: state for id_, state in states.items() if state is not None},
@@ -78,26 +86,30 @@ async def _measure_path(mesh: Mesh, peer: PeerName) -> rpc.PathState:
     return rpc.PathState(_PROBES, _PROBES - len(rtts_s), causes, has_route, rtt_ms)
 
 
-async def _inspect_endpoint(node: Node, id_: str) -> rpc.EndpointState | None:
+async def _inspect_endpoint(node: Node, id_: str, table: ProcessTable) -> rpc.EndpointState | None:
     endpoints, ports = node.shared(endpoints_of).running, node.shared(provide_ports).running
     if id_ != HOST_ID and (endpoints is None or endpoints.get(id_) is None):
         return None
     status = (endpoints and endpoints.get_status(id_)) or ContainerStatus()
     names = ports.find_names(id_.removeprefix(PORT_ID_PREFIX)) if ports else []
-    mtu = ports.attached[names[0]].link.mtu if ports and names else 0
-    process = "self" if id_ == HOST_ID else ""
-    if ports and names:
-        attachment = ports.attached[names[0]].attachment
-        run = ports.run_states.get(attachment.id)
-        process = (
-            str(run.pid) if run and run.pid else attachment.target * attachment.target.isdecimal()
-        )
-    listeners, error = None, "the node does not know its process"
-    if process:
-        addresses = [each.ip for each in status.interfaces]
-        try:
-            listeners, error = await asyncio.to_thread(read_listeners, process, addresses), ""
-        except OSError as failure:
-            error = reason_of(failure)
+    port = ports.attached[names[0]].link if ports and names else None
+    listeners, error = None, "it has no bridge port, so the node cannot find its processes"
+    try:
+        if id_ == HOST_ID:
+            listeners, error = await asyncio.to_thread(read_listeners), ""
+        elif port is not None:
+            listeners, error = await asyncio.to_thread(_read_port_listeners, table, port.index), ""
+    except ListenerError as failure:
+        error = str(failure)
+    except OSError as failure:
+        error = reason_of(failure)
+    mtu = port.mtu if port else 0
     subnets = tuple(map(str, status.interfaces))
     return rpc.EndpointState(status.stopping or "", status.is_up, subnets, mtu, listeners, error)
+
+
+def _read_port_listeners(table: ProcessTable, port: int) -> tuple[Listener, ...]:
+    if not table.cgroup_sizes:
+        table.scan()
+    link = find_link_by_index(port)
+    return read_container_listeners(table, table.find(link.peer_netns_id if link else None))

@@ -39,6 +39,7 @@ class RunState:
     is_paused: bool = False
     has_exited: bool = False
     pid: int = 0
+    restarts: int = 0
     survival_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -163,4 +164,5 @@ def _parse_state(inspected: Mapping[str, Any]) -> RunState:
         bool(state.get("Paused")),
         state.get("Status") in _EXITED_STATES,
         int(state.get("Pid") or 0),
+        int(inspected.get("RestartCount") or 0),
     )

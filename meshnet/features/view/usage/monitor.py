@@ -2,11 +2,42 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import math
 from collections.abc import Callable
+from typing import NoReturn
 
+from meshnet.aio import clock
 from meshnet.feature import Node
+from meshnet.features.attach import provide_ports
+from meshnet.features.view.facts import MACHINE
 from meshnet.features.view.record import Record
+from meshnet.features.view.usage.host import HostMeter
+from meshnet.features.view.usage_log import HOST_KEY
+
+_UNWATCHED_INTERVAL_S, _WATCHED_INTERVAL_S = 25.0, 1.9
+_UNWATCHED_POLL_S, _WATCHED_POLL_S = 1.0, 0.5
 
 
-async def monitor_usage(node: Node, record: Record, is_watched: Callable[[], bool]) -> None:
+async def monitor_usage(node: Node, record: Record, is_watched: Callable[[], bool]) -> NoReturn:
     """Keep the usage, `MachineFact` and each `ContainerFact` of ``record`` up to date."""
+    host, containers, sampled_at = HostMeter(), None, -math.inf
+    shared_ports = node.shared(provide_ports)
+    with contextlib.ExitStack() as stack:
+        while True:
+            interval_s = _WATCHED_INTERVAL_S if is_watched() else _UNWATCHED_INTERVAL_S
+            if is_due := clock.now() - sampled_at >= interval_s:
+                sampled_at = clock.now()
+                machine, usage = await asyncio.to_thread(host.sample)
+                record.facts.put(MACHINE, machine, clock.now())
+                if usage is not None:
+                    record.usage.add(HOST_KEY, usage, clock.now())
+            if containers is None and (ports := shared_ports.running) and ports.attached:
+                from meshnet.features.view.usage.containers import ContainerMonitor
+
+                containers = ContainerMonitor(node, ports, record)
+                stack.callback(containers.close)
+            if containers is not None and (is_due or is_watched()):
+                await containers.update(is_watched=is_watched(), is_sample_due=is_due)
+            await asyncio.sleep(_WATCHED_POLL_S if is_watched() else _UNWATCHED_POLL_S)

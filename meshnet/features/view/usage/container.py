@@ -1,0 +1,153 @@
+"""Measures one container. Its methods block, so they run in a thread."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import Counter
+
+from meshnet.errors import reason_of
+from meshnet.features.view.facts import ContainerFact
+from meshnet.features.view.usage.damping import OTHER_PROCESSES, ContentsDamper
+from meshnet.features.view.usage.listeners import ListenerError, read_container_listeners
+from meshnet.features.view.usage_log import Usage
+from meshnet.linux.containers.cgroups import (
+    CgroupError,
+    CgroupLocator,
+    ContainerCgroups,
+    CpuCounters,
+)
+from meshnet.linux.containers.processes import Process, ProcessTable
+from meshnet.linux.links import find_link_by_index
+
+MAX_LISTENERS = 64
+# Limits the work that a container can cause by forking.
+_MAX_NAMED_PROCESSES = 512
+_MEMORY_INTERVAL_S = 5.0
+# A runtime creates the port before the container's first process.
+_START_GRACE_S = 5.0
+
+
+class ContainerMeter:
+    """The usage, limits, processes and listeners of the container behind a bridge port."""
+
+    def __init__(self, port: int, runtime_id: str, now: float) -> None:
+        self.port = port
+        """The port's interface index."""
+        self.runtime_id = runtime_id
+        """The container's id or the pod's UID, or "" if neither is known."""
+        self.started_at = now
+        """When the meter was created, or last found all processes replaced."""
+        self.inspected_at = -math.inf
+        self._netns_id: int | None = None
+        self._processes: list[Process] = []
+        self._last_processes: list[Process] = []
+        self._cgroups: ContainerCgroups | None = None
+        self._counters: CpuCounters | None = None
+        self._sampled_at = self._memory_read_at = -math.inf
+        self._cpu_limit, self._memory, self._memory_limit = 0.0, 0, 0
+        self._contents = ContentsDamper(now)
+        self._usage_error = self._contents_error = ""
+
+    def build_fact(self, id_: str, restarts: int) -> ContainerFact:
+        processes, listeners = self._contents.processes, self._contents.listeners
+        error = "; ".join(filter(None, (self._contents_error, self._usage_error)))
+        limits = self._cpu_limit, self._memory_limit
+        return ContainerFact(id_, restarts, *limits, processes, listeners, error)
+
+    def locate(self, table: ProcessTable, locator: CgroupLocator, now: float) -> bool:
+        """Find the container in a fresh table. Return True if it may have restarted."""
+        if not self._processes:  # Docker moves the veth's peer after it has created the port.
+            with contextlib.suppress(OSError):
+                link = find_link_by_index(self.port)
+                self._netns_id = link.peer_netns_id if link else None
+        previous, self._processes = self._processes, table.find(self._netns_id)
+        if not self._processes:
+            self._cgroups, self._usage_error = None, ""
+            return False
+        if self._processes == previous and self._cgroups is not None and self.runtime_id:
+            return False
+        try:
+            members = [each.cgroups for each in self._processes]
+            cgroups = locator.locate(members, table.cgroup_sizes, self.runtime_id)
+        except CgroupError as error:
+            self._cgroups, self._usage_error = None, str(error)
+            self._cpu_limit, self._memory_limit = 0.0, 0
+        else:
+            if self._cgroups is None or cgroups.cpuacct != self._cgroups.cpuacct:
+                self._counters, self._memory_read_at = None, -math.inf
+            self._cgroups = cgroups
+        last, self._last_processes = {each.pid for each in self._last_processes}, self._processes
+        has_restarted = bool(last) and last.isdisjoint(each.pid for each in self._processes)
+        if has_restarted:
+            self.started_at = now
+        return has_restarted
+
+    def sample(self, now: float) -> Usage | None:
+        """Return the usage since the previous sample, or None if either of them is missing."""
+        if (cgroups := self._cgroups) is None:
+            return None
+        previous, self._counters = self._counters, None
+        try:
+            counters = cgroups.read_cpu()
+            pressure = _compute_throttling(previous, counters) if previous else 0.0
+            is_due = now - self._memory_read_at >= _MEMORY_INTERVAL_S
+            if is_due or pressure:  # Throttling may be the first sign of a new limit.
+                self._cpu_limit = cgroups.read_cpu_limit()
+            if is_due:
+                self._read_memory(cgroups, now)
+        except OSError as error:
+            self._cgroups = None  # The next scan looks for it again.
+            if isinstance(error, PermissionError):
+                reason = f"cannot read {error.filename}: {reason_of(error)}"
+                self._usage_error = f"{reason}; run the node as root"
+            return None
+        elapsed_s, self._sampled_at, self._counters = now - self._sampled_at, now, counters
+        # A restart recreates the cgroup, which resets its counters.
+        if previous is None or counters.usage_s < previous.usage_s or elapsed_s <= 0:
+            return None
+        return Usage((counters.usage_s - previous.usage_s) / elapsed_s, self._memory, pressure)
+
+    def inspect(self, table: ProcessTable, change_rate: float, now: float) -> None:
+        """Read the processes and listeners, each of which may change at ``change_rate``."""
+        self.inspected_at = now
+        named = self._processes[:_MAX_NAMED_PROCESSES]
+        names = Counter(name for name in map(table.read_name, named) if name is not None)
+        if len(self._processes) > len(named):
+            names[OTHER_PROCESSES] = len(self._processes) - len(named)
+        if not names and (named or now - self.started_at < _START_GRACE_S):
+            return  # It is starting, or has exited since the scan.
+        if names:
+            self._contents.add_processes(names, change_rate, now)
+        else:
+            self._contents.processes = None
+        try:
+            listeners = read_container_listeners(table, named)
+            if len(listeners) > MAX_LISTENERS:  # A partial list would suggest closed ports.
+                raise ListenerError(f"it has over {MAX_LISTENERS} listeners: run `ss -ltun` in it")
+        except ListenerError as error:
+            self._contents.listeners, self._contents_error = None, str(error)
+        else:
+            self._contents.add_listeners(listeners, change_rate, now)
+            self._contents_error = ""
+
+    def _read_memory(self, cgroups: ContainerCgroups, now: float) -> None:
+        self._memory_read_at, self._usage_error = now, ""
+        try:
+            self._memory, self._memory_limit = cgroups.read_memory()
+        except FileNotFoundError:
+            self._memory = self._memory_limit = 0
+            self._usage_error = (
+                "its memory is unknown, as its cgroup lacks the memory controller: "
+                "enable it, for example with the kernel parameter cgroup_enable=memory"
+            )
+
+
+def _compute_throttling(previous: CpuCounters, current: CpuCounters) -> float:
+    """Return the largest fraction of throttled CFS periods among the cgroups."""
+    fraction = 0.0
+    for path, (periods, throttled) in current.periods.items():
+        earlier_periods, earlier_throttled = previous.periods.get(path, (0, 0))
+        if periods > earlier_periods:
+            fraction = max(fraction, (throttled - earlier_throttled) / (periods - earlier_periods))
+    return min(fraction, 1.0)

@@ -1,0 +1,163 @@
+"""Schedules the measurements of this host's containers within a budget of CPU time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+from meshnet.aio import clock
+from meshnet.aio.tasks import iter_cooperatively
+from meshnet.feature import Node
+from meshnet.features.attach import provide_runtime_watcher
+from meshnet.features.attach.labels import POD_UID
+from meshnet.features.attach.ports import Ports
+from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
+from meshnet.features.kubernetes import provide_cluster
+from meshnet.features.view.failure_log import REFUSED
+from meshnet.features.view.record import Record
+from meshnet.features.view.usage.container import ContainerMeter
+from meshnet.features.view.usage.damping import TokenBucket
+from meshnet.features.view.usage_log import Usage
+from meshnet.linux.containers.cgroups import CgroupLocator
+from meshnet.linux.containers.processes import ProcessTable
+
+# The fractions of a core for scanning procfs, and for reading processes and listeners.
+_UNWATCHED_BUDGET, _WATCHED_BUDGET = 0.0005, 0.005
+_BURST_S = 0.05
+# Urgent inspections may overdraw the budget by this much CPU time.
+_RESERVE_S = 0.1
+_INSPECTION_INTERVAL_S = 5.0
+_REFUSAL_INTERVAL_S = 0.9
+# A server binds its ports some time after its start, so inspections back off until this age.
+_STARTUP_S = 10.0
+# Changes per second of all containers' processes, and of their listeners: 360 in 15 minutes.
+_CHANGE_RATE = 0.4
+
+
+class ContainerMonitor:
+    """Keeps the usage and the `ContainerFact` of each local container in a record up to date."""
+
+    def __init__(self, node: Node, ports: Ports, record: Record) -> None:
+        self._node = node
+        self._ports = ports
+        self._record = record
+        self._meters: dict[str, ContainerMeter] = {}
+        self._addresses: dict[str, frozenset[str]] = {}
+        self._changed = {PORT_ID_PREFIX + id_ for id_ in ports.ids()}
+        self._refusing: set[str] = set()
+        self._table = ProcessTable()
+        self._locator: CgroupLocator | None = None
+        self._updated_at = self._scanned_at = -math.inf
+        self._budget = TokenBucket(_BURST_S, clock.now())
+        ports.endpoints.on_local_change.append(self._changed.add)
+
+    def close(self) -> None:
+        self._ports.endpoints.on_local_change.remove(self._changed.add)
+
+    async def update(self, *, is_watched: bool, is_sample_due: bool) -> None:
+        """Inspect the containers that are due, and sample the usage of all if that is due."""
+        await self._sync_meters()
+        now = clock.now()
+        self._find_refusals(now)
+        self._budget.fill(_WATCHED_BUDGET if is_watched else _UNWATCHED_BUDGET, now)
+        urgent = [id_ for id_, meter in self._meters.items() if self._is_urgent(id_, meter, now)]
+        if not self._meters or not (is_sample_due or (urgent and self._has_reserve)):
+            return
+        restarted, usage = await asyncio.to_thread(
+            self._measure, urgent, now, is_sample_due=is_sample_due
+        )
+        if (watcher := self._node.shared(provide_runtime_watcher).running) is not None:
+            for id_ in restarted:  # podman restarts a container within its network namespace.
+                watcher.track(id_.removeprefix(PORT_ID_PREFIX))
+        await self._publish(list(self._meters) if is_sample_due else urgent, usage)
+
+    @property
+    def _has_reserve(self) -> bool:
+        return self._budget.tokens > -_RESERVE_S
+
+    async def _sync_meters(self) -> None:
+        ports = self._ports
+        async for id_ in iter_cooperatively(list(self._changed)):
+            self._changed.discard(id_)
+            entry, status = ports.endpoints.get(id_), ports.endpoints.get_status(id_)
+            if entry is None or status is None:
+                self._meters.pop(id_, None)
+                self._addresses.pop(id_, None)
+                self._refusing.discard(id_)
+                self._record.facts.put(f"container/{id_}", None, clock.now())
+                continue
+            port = ports.attached[min(ports.find_names(id_.removeprefix(PORT_ID_PREFIX)))].link
+            uid = dict(entry.labels).get(POD_UID) if id_.startswith(PLUGIN_PREFIXES) else None
+            if id_ not in self._meters or self._meters[id_].port != port.index:
+                self._meters[id_] = ContainerMeter(port.index, "", clock.now())
+            self._meters[id_].runtime_id = uid or status.container
+            self._addresses[id_] = frozenset(map(str, entry.addresses))
+
+    def _find_refusals(self, now: float) -> None:
+        failures = self._record.failures.iter_updated_since(self._updated_at)
+        self._updated_at = now
+        if servers := {failure.server for failure, _ in failures if failure.outcome == REFUSED}:
+            self._refusing.update(id_ for id_, own in self._addresses.items() if own & servers)
+
+    def _is_urgent(self, id_: str, meter: ContainerMeter, now: float) -> bool:
+        age_s, elapsed_s = meter.inspected_at - meter.started_at, now - meter.inspected_at
+        if age_s < _STARTUP_S and elapsed_s >= age_s / 2:
+            return True
+        return id_ in self._refusing and elapsed_s >= _REFUSAL_INTERVAL_S
+
+    def _measure(
+        self, urgent: list[str], now: float, *, is_sample_due: bool
+    ) -> tuple[list[str], dict[str, Usage]]:
+        """Return the containers that may have restarted, and the usage. It runs in a thread."""
+        meters, restarted = self._meters, []
+        is_starting = any(now - meters[id_].started_at < _STARTUP_S for id_ in urgent)
+        is_scan_due = is_starting or now - self._scanned_at >= _INSPECTION_INTERVAL_S
+        if is_scan_due and self._has_reserve:
+            started_s = time.thread_time()
+            with contextlib.suppress(OSError):  # The node is out of file descriptors.
+                restarted = self._scan(now)
+            self._budget.tokens -= time.thread_time() - started_s
+        usage = {}
+        if is_sample_due:
+            usage = {id_: u for id_, meter in meters.items() if (u := meter.sample(clock.now()))}
+        # A refusal precedes the repeated inspections of containers that have started in bulk.
+        urgent.sort(key=lambda id_: (id_ not in self._refusing, meters[id_].inspected_at))
+        self._inspect(urgent, -_RESERVE_S, now)
+        if is_sample_due:
+            due = [i for i, m in meters.items() if now - m.inspected_at >= _INSPECTION_INTERVAL_S]
+            self._inspect(sorted(due, key=lambda id_: meters[id_].inspected_at), 0.0, now)
+        return restarted, usage
+
+    def _scan(self, now: float) -> list[str]:
+        self._scanned_at = now
+        self._table.scan()
+        locator = self._locator = self._locator or CgroupLocator(
+            Path("/proc/self/mountinfo").read_text("utf-8", "surrogateescape")
+        )
+        return [id_ for id_, each in self._meters.items() if each.locate(self._table, locator, now)]
+
+    def _inspect(self, ids: list[str], min_tokens: float, now: float) -> None:
+        """Inspect containers while the budget lasts. The first is exempt, so that none starves."""
+        for id_ in ids:
+            started_s = time.thread_time()
+            self._meters[id_].inspect(self._table, _CHANGE_RATE / len(self._meters), now)
+            self._refusing.discard(id_)
+            spent_s = time.thread_time() - started_s
+            self._budget.tokens -= spent_s
+            if self._budget.tokens <= min_tokens:
+                break
+
+    async def _publish(self, ids: list[str], usage: Mapping[str, Usage]) -> None:
+        cluster = self._node.shared(provide_cluster).running
+        pod_restarts = {pod.uid: pod.restarts for pod in cluster.pods.values()} if cluster else {}
+        async for id_ in iter_cooperatively(ids):
+            meter, now = self._meters[id_], clock.now()
+            run = self._ports.run_states.get(id_.removeprefix(PORT_ID_PREFIX))
+            restarts = pod_restarts.get(meter.runtime_id, run.restarts if run else 0)
+            self._record.facts.put(f"container/{id_}", meter.build_fact(id_, restarts), now)
+            if id_ in usage:
+                self._record.usage.add(id_, usage[id_], now)

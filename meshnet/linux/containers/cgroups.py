@@ -1,0 +1,231 @@
+"""Finds a container's cgroups, and reads their CPU and memory accounting, on cgroup v1 and v2.
+
+See cgroups(7), and admin-guide/cgroup-v2.rst and scheduler/sched-bwc.rst in Linux's documentation.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import glob
+import os
+import re
+from collections import Counter
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from meshnet.linux.containers.pseudo_files import find_number, read_file
+
+_CONTROLLERS = ("cpuacct", "cpu", "memory")
+_UNIFIED = ""
+_PODMAN_POD = re.compile(r"[0-9a-f]{64}|.*libpod_pod_[0-9a-f]{64}\.slice")
+# cgroup v1 reports the absence of a limit as the largest multiple of the page size.
+_NO_MEMORY_LIMIT = 2**62
+# Limits the work that a container can cause by creating cgroups.
+_MAX_CHILDREN = 16
+
+
+class CgroupError(Exception):
+    """A container's cgroup cannot be read. The message says why, and what to do."""
+
+
+class _Cgroup(NamedTuple):
+    """``hierarchy`` is the name of a cgroup v1 controller, or `_UNIFIED`."""
+
+    hierarchy: str
+    path: tuple[str, ...]
+
+
+class _Mount(NamedTuple):
+    hierarchies: Collection[str]
+    root: tuple[str, ...]
+    directory: str
+
+
+class Directory(NamedTuple):
+    """A cgroup's directory. ``is_v2`` is True in the unified hierarchy."""
+
+    path: str
+    is_v2: bool
+
+    def read(self, name: str) -> bytes:
+        return read_file(f"{self.path}/{name}")
+
+
+class CpuCounters(NamedTuple):
+    """The CPU time, and the numbers of all and of throttled CFS periods by cgroup directory."""
+
+    usage_s: float
+    periods: dict[str, tuple[int, int]]
+
+
+class ContainerCgroups(NamedTuple):
+    """The cgroups of a container or pod. Its methods raise OSError."""
+
+    cpuacct: Directory
+    cpu: Directory
+    memory: Directory
+    children: tuple[str, ...] = ()
+    """The directories of a pod's containers below ``cpu``, which have CPU limits of their own."""
+
+    def read_cpu(self) -> CpuCounters:
+        stats = {}
+        for path in (self.cpu.path, *self.children):
+            # A child has exited, or the kernel lacks CFS bandwidth control.
+            with contextlib.suppress(FileNotFoundError):
+                stats[path] = read_file(f"{path}/cpu.stat")
+        if self.cpuacct.is_v2:
+            stat = stats.get(self.cpuacct.path) or self.cpuacct.read("cpu.stat")
+            usage_s = find_number(stat, b"usage_usec") / 1e6
+        else:
+            usage_s = int(self.cpuacct.read("cpuacct.usage")) / 1e9
+        periods = {
+            path: (find_number(stat, b"nr_periods"), find_number(stat, b"nr_throttled"))
+            for path, stat in stats.items()
+        }
+        return CpuCounters(usage_s, periods)
+
+    def read_cpu_limit(self) -> float:
+        """Return the CFS quota in cores, or 0 if there is none."""
+        with contextlib.suppress(FileNotFoundError):  # The controller is not enabled.
+            if self.cpu.is_v2:
+                quota, period = self.cpu.read("cpu.max").split()
+                return 0.0 if quota == b"max" else int(quota) / int(period)
+            if (quota_us := int(self.cpu.read("cpu.cfs_quota_us"))) > 0:
+                return quota_us / int(self.cpu.read("cpu.cfs_period_us"))
+        return 0.0
+
+    def read_memory(self) -> tuple[int, int]:
+        """Return the working set, as the kubelet defines it, and the limit or 0, in bytes."""
+        stat = self.memory.read("memory.stat")
+        if self.memory.is_v2:
+            used = int(self.memory.read("memory.current")) - find_number(stat, b"inactive_file")
+            limit = int(self.memory.read("memory.max").replace(b"max", b"0"))
+        else:
+            used = int(self.memory.read("memory.usage_in_bytes"))
+            used -= find_number(stat, b"total_inactive_file")
+            limit = int(self.memory.read("memory.limit_in_bytes"))
+        return max(0, used), limit if limit < _NO_MEMORY_LIMIT else 0
+
+
+class CgroupLocator:
+    """Maps the contents of /proc/PID/cgroup to the directories that this process can read."""
+
+    def __init__(self, mountinfo: str) -> None:
+        """Use the cgroup file systems in ``mountinfo`` (proc_pid_mountinfo(5))."""
+        self._mounts = []
+        for line in mountinfo.split("\n"):
+            own, _, filesystem = (part.split(" ") for part in line.partition(" - "))
+            if filesystem[0] in ("cgroup", "cgroup2"):
+                names = filesystem[2].split(",") if filesystem[0] == "cgroup" else [_UNIFIED]
+                self._mounts.append(_Mount(names, _split(_unescape(own[3])), _unescape(own[4])))
+        self._host_sizes: Mapping[bytes, int] = {}
+        self._subtree_sizes: Counter[_Cgroup] = Counter()
+
+    def locate(
+        self, members: Collection[bytes], host_sizes: Mapping[bytes, int], runtime_id: str
+    ) -> ContainerCgroups:
+        """Return the cgroups of the processes of one network namespace. Raises CgroupError.
+
+        ``members`` has each one's /proc/PID/cgroup, and ``host_sizes`` counts these for the whole
+        host. ``runtime_id`` is a container's id, a pod's UID, or "".
+        """
+        memberships = [_parse_membership(each) for each in dict.fromkeys(members)]
+        by_controller = list(zip(*memberships, strict=True))
+        cgroups = []
+        for candidates in by_controller:
+            cgroup = _find_named(candidates, runtime_id)
+            if cgroup is None:
+                common = os.path.commonpath(["/".join(each.path) for each in candidates])
+                cgroup = candidates[0]._replace(path=_split(common))
+                if not cgroup.path or self._count(cgroup, host_sizes) > len(members):
+                    raise CgroupError(
+                        "its usage is unknown, as it shares its cgroup with other processes: "
+                        "run it in a container, or with `systemd-run --scope -p CPUWeight=100`"
+                    )
+            cgroups.append(cgroup)
+        cpuacct, cpu, memory = map(self._find_directory, cgroups)
+        parent = cgroups[1].path
+        names = {
+            each.path[len(parent)]
+            for each in by_controller[1]
+            if each.path[: len(parent)] == parent and each.path != parent
+        }
+        children = tuple(f"{cpu.path}/{name}" for name in sorted(names)[:_MAX_CHILDREN])
+        return ContainerCgroups(cpuacct, cpu, memory, children)
+
+    def _count(self, cgroup: _Cgroup, host_sizes: Mapping[bytes, int]) -> int:
+        """Return the number of processes in a cgroup and its descendants."""
+        if host_sizes is not self._host_sizes:
+            self._host_sizes, self._subtree_sizes = host_sizes, Counter()
+            for text, size in host_sizes.items():
+                for ancestor in _list_ancestors(text):
+                    self._subtree_sizes[ancestor] += size
+        return self._subtree_sizes[cgroup]
+
+    def _find_directory(self, cgroup: _Cgroup) -> Directory:
+        for mount in self._mounts:
+            if cgroup.hierarchy in mount.hierarchies and (path := _resolve(mount, cgroup.path)):
+                return Directory(path, cgroup.hierarchy == _UNIFIED)
+        raise CgroupError(
+            "its usage is unknown, as the node cannot see its cgroup: "
+            "mount the host's /sys/fs/cgroup at /host/sys/fs/cgroup in the node's container"
+        )
+
+
+def _resolve(mount: _Mount, path: tuple[str, ...]) -> str:
+    """Return the directory of a cgroup below a mount, or ""."""
+    # Both paths are relative to the reader's cgroup namespace, which hides its ancestors' names.
+    hidden = mount.root.count("..") - path.count("..")
+    if hidden > 0 and set(mount.root) == {".."}:
+        names = ["*"] * hidden + [glob.escape(name) for name in path if name != ".."]
+        found = list(Path(mount.directory).glob("/".join(names)))
+        return str(found[0]) if len(found) == 1 else ""
+    if hidden or path[: len(mount.root)] != mount.root:
+        return ""
+    directory = "/".join((mount.directory, *path[len(mount.root) :]))
+    return directory if os.access(directory, os.X_OK) else ""
+
+
+def _find_named(cgroups: Collection[_Cgroup], runtime_id: str) -> _Cgroup | None:
+    """Return the outermost ancestor that a runtime has named after a container or pod.
+
+    The cgroupfs drivers use ``ID``, ``libpod-ID`` and ``podUID``. The systemd drivers use
+    ``docker-ID.scope``, ``libpod-ID.scope`` and ``kubepods-podUID.slice``, with ``_`` for ``-``.
+    """
+    for cgroup in cgroups if runtime_id else ():
+        for depth, name in enumerate(cgroup.path):
+            if runtime_id in name.replace("_", "-"):
+                # The endpoint of a podman pod has the id of its infra container.
+                is_infra = name.startswith("libpod-") and depth > 0
+                is_infra = is_infra and bool(_PODMAN_POD.fullmatch(cgroup.path[depth - 1]))
+                return cgroup._replace(path=cgroup.path[: depth if is_infra else depth + 1])
+    return None
+
+
+@functools.lru_cache(2048)
+def _parse_membership(text: bytes) -> tuple[_Cgroup, ...]:
+    """Return a process's cgroup for each of `_CONTROLLERS`."""
+    paths = {}
+    for line in os.fsdecode(text).split("\n"):
+        names, _, path = line.partition(":")[2].partition(":")
+        if path:
+            paths |= dict.fromkeys(names.split(","), path)
+    hierarchies = (name if name in paths else _UNIFIED for name in _CONTROLLERS)
+    return tuple(_Cgroup(name, _split(paths.get(name, ""))) for name in hierarchies)
+
+
+@functools.lru_cache(2048)
+def _list_ancestors(text: bytes) -> tuple[_Cgroup, ...]:
+    """Return a process's cgroups and their ancestors, except for the roots."""
+    cgroups = set(_parse_membership(text))
+    return tuple(_Cgroup(name, path[: n + 1]) for name, path in cgroups for n in range(len(path)))
+
+
+def _split(path: str) -> tuple[str, ...]:
+    return tuple(filter(None, path.split("/")))
+
+
+def _unescape(field: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
