@@ -6,6 +6,7 @@ import contextlib
 import signal
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import dns.message
 import pytest
@@ -17,6 +18,7 @@ from netns.firewalls import attach_with_published_port, connects, resolves
 from netns.naming import RESOLV_CONF, Container, build_with_musl, find_skip_reason
 from netns.test_netns_plugin_options import cni, netavark
 from netns.tools import Capture, in_namespace, udp_socket, wait_until
+from support.view_failures import read_failed_lookups
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())
 
@@ -117,7 +119,10 @@ def test_containers_of_cni_and_netavark_resolve_in_their_scope(pair):
     wait_until(lambda: dig(client, ADDRESS, long_aliases[-1]) == [test.address], 30, "the alias")
     cni(other, test, "DEL", name="test")
     wait_until(lambda: len(dig(one.namespace, ADDRESS, "db")) == 2, 30, "the withdrawal")
-    assert dig(client, ADDRESS, "db") == []
+    assert dig(client, ADDRESS, "db") == dig(podman, ADDRESS, "bd") == []
+    for box, name in ((client, "db"), (podman, "bd")):
+        failed = partial(read_failed_lookups, one.api, box.address)
+        assert wait_until(failed, 30, name) == {(f"{name}.mesh.internal", "NXDOMAIN"): 1}
 
 
 def test_address_is_not_served_to_the_lan_or_across_the_overlay(pair):

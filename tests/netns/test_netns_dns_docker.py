@@ -59,6 +59,8 @@ def test_failed_look_ups_through_the_embedded_resolver_have_the_overlay_address(
     assert resolve(host, "pirnter.mesh.internal") == ["none"]
     failures = wait_until(lambda: read_failed_lookups(api, client), 30, "the failure")
     assert failures == {("pirnter.mesh.internal", "NXDOMAIN"): 1}
+    route = host.check_output(f"docker exec client busybox ip route get {ADDRESS}").split()
+    assert route[route.index("src") + 1] != client  # The queries pass docker_gwbridge.
 
 
 @pytest.mark.parametrize("offset", [0, 256], ids=["with the host", "without the host"])

@@ -269,6 +269,8 @@ def test_names_of_a_killed_node_are_withdrawn_until_it_restarts(site):
         lambda: not resolve(client, "web") + resolve(client, "host-2"), 3, "their withdrawal"
     )
     assert "meshnet explain host-2" in one.run_cli("dns", "lookup", "web").stderr
+    failure = "host-2.cluster.test", "NXDOMAIN"
+    wait_until(lambda: failure in read_failed_lookups(one.api, client.address), 30, "the failure")
     other.start()
     wait_until(lambda: resolve(client, "web") == [web.address], 10, "the name again")
     wait_until(lambda: other.report()["dns"]["listen"], 5, "the restarted DNS server")

@@ -8,6 +8,7 @@ import pytest
 from netns.policies import apply_policy, attach_labelled, start_hosts
 from netns.probes import Prober, list_probes
 from netns.tools import wait_until
+from support.view_failures import read_failures
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
 
@@ -44,6 +45,7 @@ def test_audit_suggest_and_apply_allow_exactly_the_observed_flows(site):
             ("host-1", "egress", "api-1", "audited"),
             ("host-2", "ingress", "api-1", "audited"),
         }
+        assert [read_failures(host.api, "denied") for host in (one, two)] == [{}, {}]
         apply_policy(two, one.run_cli("policy", "suggest", "--enforce").stdout)
         prober.check(observed, unobserved)
 

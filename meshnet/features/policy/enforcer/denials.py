@@ -47,7 +47,7 @@ class DenialBuffer:
 
 def _is_broadcast(engine: PolicyEngine, address: Address) -> bool:
     directed = (each.broadcast_address for each in engine.networks if each.version == 4)
-    return str(address) == "255.255.255.255" or address in directed
+    return str(address) == "255.255.255.255" or any(address == each for each in directed)
 
 
 def _find_overlay_address(engine: PolicyEngine, address: Address) -> str:
