@@ -66,6 +66,8 @@ def timed(method):
 
 Recorder.run, Sampler.run = timed(Recorder.run), timed(Sampler.run)
 Sampler._read_loop = timed(Sampler._read_loop)
+# A shielded read runs in a task of its own, so it would escape the stopwatch.
+Sampler.read = Sampler._read
 FEATURE = Feature("stopwatch", lambda node: contextlib.nullcontext(Parts(report=lambda: spent_s)))
 """
 

@@ -1,10 +1,11 @@
-"""Flow sampling of the live view, on real kernel networking."""
+"""Flow sampling and failure detection of the live view, on real kernel networking."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import signal
+import socket
 import subprocess
 import time
 from functools import partial
@@ -15,8 +16,17 @@ import pytest
 from meshnet.cli.lab.hosts import terminate
 from meshnet.client import Client
 from netns.attaching import AUTO, Site
-from netns.tools import list_listening_sockets, pings, tcp_connection, udp_socket, wait_until
+from netns.tools import (
+    in_namespace,
+    list_listening_sockets,
+    pings,
+    tcp_connection,
+    tcp_listener,
+    udp_socket,
+    wait_until,
+)
 from support.view_client import PageState, ViewClient, run_view
+from support.view_failures import read_failures
 
 
 @pytest.fixture(scope="module")
@@ -104,6 +114,60 @@ def test_diagnose_names_the_first_failing_check(lab):
         assert diagnose("dbb:5432") == [("name", "unknown-name")]
 
 
+def open_socket(stack, namespace, address, kind=socket.SOCK_STREAM):
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    return stack.enter_context(in_namespace(namespace, lambda: socket.socket(family, kind)))
+
+
+def check_failures_are_counted(node, client, source, servers, unused):
+    """Make successful and failing attempts, and assert that ``node`` counts exactly the latter.
+
+    ``servers`` maps addresses to namespaces, and no endpoint has the address ``unused``.
+    """
+
+    def connect(address, port):
+        connection = open_socket(stack, client, address)
+        connection.setblocking(False)
+        connection.connect_ex((address, port))
+        return connection
+
+    def count_failures():
+        found = read_failures(node.api, "refused") | read_failures(node.api, "unanswered")
+        return {key[:5]: count for key, count in found.items() if key.client == source}
+
+    expected = {("unanswered", "", source, unused, 0): 1} if unused else {}
+    with contextlib.ExitStack() as stack:
+        for address, server in servers.items():
+            rule = "add chain inet t c { type filter hook input priority 0; tcp dport 7002 drop; }"
+            assert not server.run("nft", f"add table inet t; {rule}").returncode
+            listener = stack.enter_context(tcp_listener(server, address, 7000))
+            # Closing a socket that has unread data resets an established connection.
+            established = stack.enter_context(tcp_connection(client, address, 7000))
+            established.sendall(b"unread")
+            with listener.accept()[0] as accepted:
+                accepted.recv(1)
+            for port in (7001, 7001, 7001, 7002, 7002):
+                connect(address, port)
+            open_socket(stack, client, address, socket.SOCK_DGRAM).sendto(b"?", (address, 7003))
+            expected["refused", "tcp", source, address, 7001] = 3
+            expected["unanswered", "tcp", source, address, 7002] = 2
+            expected["refused", "udp", source, address, 7003] = 1
+        if unused:
+            connect(unused, 7000)
+        wait_until(lambda: count_failures().keys() >= expected.keys(), 20, "the failures")
+        assert count_failures() == expected
+
+
+def test_failed_attempts_are_counted_on_one_host_and_across_hosts(lab):
+    servers = {lab.cache.address: lab.cache, lab.db.address: lab.db}
+    check_failures_are_counted(lab.one, lab.web, lab.web.address, servers, "10.32.200.200")
+    expected = {("refused", "web", "db", 7001), ("unanswered", "web", "cache", 7002)}
+    state = lab.view.wait_for(lambda s: expected <= s.failures().keys(), "the failures")
+    assert state.failures()["refused", "web", "db", 7001]["count"] == 3
+    # The other host has seen the flooded ARP requests, but cannot know whether they were answered.
+    assert not read_failures(lab.two.api, "unanswered")
+
+
 def test_same_host_udp_ping_and_egress_flows_are_sampled(lab):
     host_2 = lab.two.address()
     with contextlib.ExitStack() as stack:
@@ -175,7 +239,7 @@ def test_persistent_view_listens_on_overlay_and_keeps_url_across_restart(lab):
 def test_ipv6_is_sampled_without_bridge_after_device_flap(tmp_path):
     with Site(tmp_path, 2) as site:
         one = site.host(1, "--address", "fd77::1/64")
-        site.host(2, "--address", "fd77::2/64", "--no-sampling", target=1)
+        two = site.host(2, "--address", "fd77::2/64", "--no-sampling", target=1)
         one.namespace.ip("link set mesh0 down")
         one.trouble("device-down")
         one.namespace.ip("link set mesh0 up")
@@ -183,6 +247,7 @@ def test_ipv6_is_sampled_without_bridge_after_device_flap(tmp_path):
         site.callback(terminate, [one.namespace.start("ping", "-i0.1", "fd77::2")])
         with run_view(one.api) as view:
             view.wait_for(lambda s: ("host-1", "host-2", "icmp", 0) in s.flows(), "the pings")
+        check_failures_are_counted(one, one.namespace, "fd77::1", {"fd77::2": two.namespace}, "")
 
 
 def test_fast_path_traffic_is_sampled_by_only_sampling_host(tmp_path):
@@ -204,6 +269,7 @@ def test_fast_path_traffic_is_sampled_by_only_sampling_host(tmp_path):
                     "the stream at its rate",
                 )
             assert one.report()["data_path"]["counters"]["frames_sent"] < frames + 100
+        check_failures_are_counted(two, db, db.address, {web.address: web}, "10.32.200.200")
         assert "--no-sampling" in state.named("hosts")["host-1"]["blind"]
         assert "blind" not in state.named("hosts")["host-2"]
         assert "promiscuity 0" in one.namespace.run("ip", "-d", "link", "show", "meshbr0").stdout

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from meshnet.aio import clock
 from meshnet.feature import Node
-from meshnet.features.view import LABEL, NO_SAMPLING
+from meshnet.features.view import LABEL
 from meshnet.features.view.facts import HOST, AddressFact, HostFact, TroubleFact
 from meshnet.features.view.flow_meter import FlowCounter
 from meshnet.features.view.inventory import Inventory
@@ -32,7 +32,7 @@ class Recorder:
     def __init__(self, node: Node) -> None:
         self.record = Record()
         self.inventory = Inventory(node)
-        self.sampler = Sampler(node.mesh, is_enabled=not node.settings[NO_SAMPLING])
+        self.sampler = Sampler(node, self.record.failures)
         self.page_url = ""
         """The URL of the node's persistent view, or "" if it serves none."""
         self._node = node
@@ -44,7 +44,7 @@ class Recorder:
 
     @property
     def watchers(self) -> int:
-        return max(0, len(self.sampler.meter.counters) - 1)
+        return self.sampler.watchers
 
     async def run(self) -> NoReturn:
         step = compute_step(clock.now())

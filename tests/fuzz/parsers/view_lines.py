@@ -12,6 +12,9 @@ from meshnet.features.view.flow_meter import FlowCounter, FlowMeter
 from meshnet.features.view.model.deltas import DeltaEncoder, build_snapshot_at
 from meshnet.features.view.model.entities import MeshState
 from meshnet.features.view.model.timeline import build_timeline
+from meshnet.features.view.packets.detector import FailureDetector
+from meshnet.features.view.packets.filters import SNAP_BYTES
+from meshnet.features.view.packets.rates import Plan
 from meshnet.features.view.usage_log import Usage
 from support.view_records import FakeCluster, get_peer_name, sample, tcp, udp
 
@@ -19,6 +22,7 @@ COVERS = (
     "meshnet.features.view.codec:parse_line",
     "meshnet.features.view.codec:RecordReplica._receive",
     "meshnet.features.view.flow_meter:FlowMeter.receive",
+    "meshnet.features.view.packets.detector:FailureDetector.receive",
 )
 FLOW = "tcp 10.32.0.1 10.32.0.2 80"
 
@@ -26,7 +30,11 @@ FLOW = "tcp 10.32.0.1 10.32.0.2 80"
 def check(data: bytes) -> None:
     meter = FlowMeter()
     meter.counters.append(FlowCounter(0.0))
-    meter.receive([(data[:96], len(data))], (1.0, 1.0))
+    meter.receive([(data[:SNAP_BYTES], len(data))], (Plan(), Plan()))
+    detector = FailureDetector(meter.add_listener)
+    for now in range(3):
+        detector.receive([data[:SNAP_BYTES]], now)
+        detector.collect_failures(now)
 
     cluster = FakeCluster("ash", "birch")
     cluster.add("birch", "web", "10.32.0.1")

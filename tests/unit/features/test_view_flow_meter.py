@@ -1,23 +1,24 @@
-"""Classification of packet samples into flows, and adaptive sampling rates."""
+"""Classification of packet samples into flows."""
 
-import random
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 import pytest
 
-from meshnet.features.view.flow_meter import MAX_CACHE_ENTRIES, AdaptiveRate, FlowCounter, FlowMeter
+from meshnet.features.view.flow_meter import MAX_CACHE_ENTRIES, FlowCounter, FlowMeter
+from meshnet.features.view.packets.rates import Plan
+from meshnet.features.view.packets.segment import Segment
 from meshnet.features.view.record import MAX_FLOWS
 from support.view_records import sample, tcp, udp
 
 A, B = "10.32.0.1", "10.32.0.2"
-SYN_ACK = 0x12
+TO_HOST, FROM_HOST = b"\6" * 6 + b"\2" * 6, b"\2" * 6 + b"\6" * 6
 
 
 def measure(*samples, meter=None, weights=(1, 1)):
     """Feed samples to a meter, and return the byte counts by flow."""
     meter, counter = meter or FlowMeter(), FlowCounter(0.0)
     meter.counters.append(counter)
-    meter.receive(samples, weights)
+    meter.receive(samples, [Plan(default=weight) for weight in weights])
     return counter.collect_rates(8.0)
 
 
@@ -37,19 +38,11 @@ def test_without_handshake_server_has_non_ephemeral_or_lower_port(ports, called)
     assert flow.endswith(f" {called}")
 
 
-def test_syn_ack_sender_is_server_regardless_of_port():
-    syn_ack = tcp(B, 45000, A, 1000, flags=SYN_ACK)
-    assert measure(syn_ack, tcp(A, 1000, B, 45000, 7)) == {f"tcp {A} {B} 45000": (7, 0)}
-
-
-def test_active_listener_survives_lru_eviction():
-    meter, syn_ack = FlowMeter(), tcp(B, 45000, A, 1000, flags=SYN_ACK)
+def test_listener_is_server_regardless_of_port_and_survives_lru_eviction():
+    meter = FlowMeter()
     for port in range(1, 2 * MAX_CACHE_ENTRIES):
-        assert meter.receive([tcp("10.32.9.9", port, A, 9, flags=SYN_ACK), syn_ack], (1, 1)) == [
-            0,
-            0,
-            2,
-        ]
+        meter.add_listener(ip_address("10.32.9.9").packed, port)
+        meter.add_listener(ip_address(B).packed, 45000)
     assert list(measure(tcp(A, 1000, B, 45000, 7), meter=meter)) == [f"tcp {A} {B} 45000"]
     evicted = measure(tcp(A, 2, "10.32.9.9", 3, 7), meter=meter)
     assert list(evicted) == [f"tcp 10.32.9.9 {A} 2"]
@@ -84,14 +77,30 @@ def test_non_first_ip_fragments_inherit_ports_of_first():
     assert measure(first, later, later) == {f"udp {B} {A} 53": (2000, 0)}
 
 
-def test_routed_traffic_is_outside_but_host_traffic_is_not():
+def build_host_meter():
+    """Return the meter of a host that has the address B."""
     meter = FlowMeter()
-    meter.own_mac, meter.own_addresses = b"\6" * 6, frozenset({ip_address(B).packed})
-    to_host, from_host = b"\6" * 6 + b"\2" * 6, b"\2" * 6 + b"\6" * 6
-    samples = [tcp(A, 40000, f"198.51.100.{n}", 443, 10, macs=to_host) for n in range(1, 4)]
+    meter.segment = Segment(b"\6" * 6, [ip_address(B).packed], [ip_network("10.32.0.0/12")])
+    return meter
+
+
+def test_frame_that_the_host_emits_again_counts_once_and_is_not_outside():
+    copies = [tcp(A, 40000, "10.32.0.3", 80, 10, macs=macs) for macs in (FROM_HOST, TO_HOST)]
+    assert measure(*copies, meter=build_host_meter()) == {f"tcp {A} 10.32.0.3 80": (10, 0)}
+
+
+def test_well_known_dns_address_is_the_host():
+    query = udp(A, 40000, B, 53, 30, macs=TO_HOST)
+    response = udp("169.254.32.53", 53, A, 40000, 50, macs=FROM_HOST)
+    assert measure(query, response, meter=build_host_meter()) == {f"udp {A} {B} 53": (30, 50)}
+
+
+def test_routed_traffic_is_outside_but_host_traffic_is_not():
+    meter = build_host_meter()
+    samples = [tcp(A, 40000, f"198.51.100.{n}", 443, 10, macs=TO_HOST) for n in range(1, 4)]
     samples += (
-        tcp("198.51.100.1", 443, A, 40000, 5, macs=from_host),
-        udp(A, 40000, B, 53, 9, macs=to_host),
+        tcp("198.51.100.1", 443, A, 40000, 5, macs=FROM_HOST),
+        udp(A, 40000, B, 53, 9, macs=TO_HOST),
     )
     assert measure(*samples, meter=meter) == {
         f"tcp {A} outside 443": (30, 5),
@@ -104,20 +113,6 @@ def test_port_scan_does_not_evict_largest_flow():
     rates = measure(*scan, udp(A, 40000, B, 9000, 500))
     assert len(rates) == MAX_FLOWS
     assert rates[f"udp {A} {B} 9000"] == (500, 0)
-
-
-@pytest.mark.parametrize("packets", [10, 1000, 50_000, 3_000_000])
-def test_sampling_rate_tracks_traffic_and_stabilises(packets):
-    rate, rng, history = AdaptiveRate(300, 0.0), random.Random(packets), []
-    for step in range(1, 61):
-        expected = packets / 2 / rate.one_in
-        rate.update(max(0.0, rng.gauss(expected, expected**0.5)), step / 2)
-        history.append(rate.one_in)
-    assert min(packets, 200) <= packets / rate.one_in <= 430
-    assert len(set(history[5:])) == 1
-    rate.update(0, 35.0)
-    rate.update(0, 40.0)
-    assert rate.one_in == 1
 
 
 def test_packets_of_a_vip_are_ignored():
