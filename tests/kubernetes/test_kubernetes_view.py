@@ -14,7 +14,7 @@ from pathlib import Path
 from kubernetes.addon import MANIFEST
 from kubernetes.cluster import API_ADDRESS, Cluster
 from kubernetes.hosts import run, wait_until
-from kubernetes.workloads import build_pod
+from kubernetes.workloads import build_pod, wait_for_response
 from meshnet.features.attach.labels import POD_NAME
 
 
@@ -61,6 +61,15 @@ def test_one_command_opens_the_view(add_on, pods):
 
         wait_until(lambda: {pod.address for pod in pods.values()} <= list_addresses(), "the pods")
         assert any(node.find_processes("view", "--json") for node in cluster.nodes)
+
+        def list_callers_of_c() -> set[str]:
+            snapshot = fetch(cluster, f"{base}v1/live/at?t={time.time()}&window=60&{token}")
+            [c] = (each["id"] for each in snapshot["services"] if each["name"] == "c")
+            callers = {each["from"] for each in snapshot["flows"] if each.get("service") == c}
+            return {a for e in snapshot["things"] if e["id"] in callers for a in e["addresses"]}
+
+        wait_for_response(pods["a"], "10.96.1.3")
+        wait_until(lambda: pods["a"].address in list_callers_of_c(), "the ClusterIP's flow", 60)
     wait_until(
         lambda: not any(node.find_processes("view", "--json") for node in cluster.nodes),
         "the view's server to exit",

@@ -6,120 +6,27 @@ import asyncio
 import json
 import re
 import socket
-from contextlib import AsyncExitStack, ExitStack
-from ipaddress import ip_address
 
 import pytest
-from click.testing import CliRunner
 
-import meshnet.__main__  # noqa: F401  (registers the features' commands)
-from meshnet import Mesh, MeshConfig
-from meshnet.cli.commands import cli
 from meshnet.client import Client
 from meshnet.errors import ApiError
-from meshnet.features import attach, dns, endpoints, ipam, policy, services
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features import services
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
 from meshnet.features.services import hosts, syntax
 from meshnet.features.services.balancer.balancer import Balancer
 from meshnet.features.services.definitions import registry
-from meshnet.ids import ENFORCES_POLICY, SERVICES, SUPPORTS_SERVICES
-from meshnet.node.api.server import ApiServer
-from meshnet.node.feature_supervisor import FeatureSupervisor
-from meshnet.settings.core import STATE_DIR
-from meshnet.settings.setting import Settings
+from meshnet.ids import SERVICES
 from meshnet.troubles import Trouble
-from support.served import leave_stub, reload_stub
+from support.service_site import run_with_site
 
-FEATURES = [each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach)]
 PORTS_LABEL = "meshnet.service.ports"
-
-
-class Site:
-    """The nodes h1, on which the commands run, and h2."""
-
-    def __init__(self, directory, stack):
-        self.directory, self.stack, self.nodes, self.containers = directory, stack, {}, 0
-
-    async def start_mesh(self, nickname, capabilities):
-        peers = [node.mesh.address for node in self.nodes.values()]
-        mesh = Mesh(MeshConfig(nickname=nickname, listen="127.0.0.1:0", peers=peers))
-        mesh.capabilities = capabilities
-        return await self.stack.enter_async_context(mesh)
-
-    async def start_node(self, name):
-        mesh = await self.start_mesh(name, ENFORCES_POLICY | SUPPORTS_SERVICES)
-        settings = Settings({STATE_DIR.name: self.directory / name})
-        node = FeatureSupervisor(FEATURES, mesh, settings, self.stack.enter_context(ExitStack()))
-        self.stack.push_async_callback(node.stop)
-        await node.start()
-        path = self.directory / f"{name}.sock"
-        server = ApiServer(
-            mesh, path, reload_stub, leave_stub, routes=node.routes, report=node.report
-        )
-        server.bind()
-        await server.start()
-        self.stack.push_async_callback(server.stop)
-        self.nodes[name] = node
-
-    def build_entry(self, *names, labels=(), **fields):
-        self.containers += 1
-        addresses = (ip_address(f"10.200.0.{self.containers}"),)
-        labels = tuple(dict(labels).items())
-        return Entry(names[0], "process", b"", addresses, names, labels, **fields)
-
-    async def add(self, host, *names, **fields):
-        """Publish a container on ``host``, and wait until h1 knows it."""
-        # An idle node would list endpoints only after the range has been initialised.
-        await self.nodes["h1"].shared(endpoints.endpoints_of).start()
-        registry = await self.nodes[host].shared(endpoints.endpoints_of).start()
-        await registry.put(self.build_entry(*names, **fields))
-        await self.wait_for("ps", until=lambda rows: names[0] in {row["id"] for row in rows})
-
-    async def run(self, command, *arguments):
-        api = ["--api", str(self.directory / "h1.sock")]
-        line = [*command.split(), *arguments, *api]
-        return await asyncio.to_thread(CliRunner().invoke, cli, line)
-
-    async def read(self, command, *arguments):
-        result = await self.run(command, *arguments, "--json")
-        assert result.exit_code == 0, (result.exception, result.output)
-        return json.loads(result.stdout)
-
-    async def refuse(self, command, *arguments):
-        """Return the error with which the node refuses a command."""
-        error = (await self.run(command, *arguments)).exception
-        assert isinstance(error, ApiError), error
-        assert str(error).isprintable()
-        return error
-
-    async def wait_for(self, command, until):
-        while not until(report := await self.read(command)):
-            await asyncio.sleep(0.02)
-        return report
-
-    async def wait_ready(self, name, count):
-        def has_count(rows):
-            return any((row["qualified_name"], row["ready"]) == (name, count) for row in rows)
-
-        await self.wait_for("service ls", has_count)
-        return await self.read("service show", name)
 
 
 @pytest.fixture
 def with_site(tmp_path):
-    async def run(test):
-        async with asyncio.timeout(60), AsyncExitStack() as stack:
-            site = Site(tmp_path, stack)
-            await site.start_node("h1")
-            await site.start_node("h2")
-            for node in site.nodes.values():
-                await node.mesh.wait_connected()
-                await node.mesh.wait_synced()
-            await test(site)
-
-    return lambda test: asyncio.run(run(test))
+    return lambda test: run_with_site(tmp_path, test)
 
 
 def get_states(detail):

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
+from meshnet.client import Client
 from meshnet.wire.packets import VIP_MAC
 from netns.attaching import Site
 from netns.balancing import (
@@ -230,12 +231,20 @@ def test_policies_judge_the_backend_and_the_real_client(lab):
         post_policy(lab.a, text)
         wait_in_force(lab.hosts)
 
+    def diagnose(source, destination):
+        ends = {"source": source, "destination": destination}
+        report = Client(lab.c.api).call("GET", "/v1/diagnose", ends)
+        return report["verdict"], report["first"]
+
     far, a = lab.vips["far"], Underlay.ipv4(1)
     try:
         apply(POLICY.format("role=client") + '[client]\nselect = "role=client"\naccept = []\n')
         assert [query_tcp(lab.client, vip).name for vip in far] == ["far"] * 2
         assert [query_tcp(lab.client, vip).name for vip in lab.vips["client"]] == ["client"] * 2
         assert query_tcp(lab.client, a, 8002).name == "far"
+        assert diagnose("client", "to-far:80") == ("ok", "")
+        assert diagnose("near", f"[{far[1]}]:80") == ("failed", "policy")
+        assert diagnose("near", "host-3:8002") == ("failed", "policy")
         refused = (lab.near, far[0], 80), (lab.c.namespace, far[1], 80), (lab.outsider, a, 8002)
         assert not any(connects(*each, timeout_s=0.2) for each in refused)
         lab.b.trouble("service-policy-refuses")

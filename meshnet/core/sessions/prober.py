@@ -91,7 +91,7 @@ class Prober:
             probe_id = self._allocate_id()
         if len(state.probes) >= MAX_PROBES_IN_FLIGHT:
             del state.probes[next(iter(state.probes))]
-        is_in_burst = for_user and 0 < now - state.probed_at < _BURST_GAP_S
+        is_in_burst = for_user and now - state.probed_at < _BURST_GAP_S
         state.probes[probe_id] = Probe(now, for_user, is_sample, is_in_burst)
         state.probed_at = now
         state.checked_counter += 1  # Probes do not count as traffic.

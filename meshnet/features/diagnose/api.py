@@ -128,10 +128,14 @@ async def _gather_evidence(node: Node, sources: list[Workload], targets: list[Ta
 
 
 async def _test_policy(node: Node, evidence: Evidence, protocol: str, port: int) -> list[Finding]:
-    # A policy test would start the enforcer on hosts that need none.
-    if not node.mesh.has_channel(*POLICIES) and not any(
-        isinstance(each, Finding) or each.has_policies for each in evidence.hosts.values()
-    ):
+    def may_have_policies(workload: Workload) -> bool:
+        host = evidence.hosts[workload.peer]
+        return workload.is_pod if isinstance(host, Finding) else host.has_policies
+
+    # A policy test would start the enforcer on hosts that need none. Only NetworkPolicies exist
+    # without the channel.
+    workloads = evidence.list_workloads()
+    if not node.mesh.has_channel(*POLICIES) and not any(map(may_have_policies, workloads)):
         return [Finding("ok", "there is no network policy")]
     if not port:
         return [checks.NO_PORT]

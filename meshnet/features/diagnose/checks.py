@@ -62,7 +62,9 @@ def check_endpoints(evidence: Evidence) -> Iterator[Finding]:
     """Check that both ends run, are healthy, and can address each other."""
     destinations = [each.workload for each in evidence.targets]
     for workload in evidence.list_workloads():
-        if isinstance(state := evidence.get_state(workload), Finding):
+        if not workload.is_reachable:
+            yield report_unreachable(workload, "failed")
+        elif isinstance(state := evidence.get_state(workload), Finding):
             yield state
         elif state.stopping:
             detail = f"{workload} is not running: {state.stopping}"

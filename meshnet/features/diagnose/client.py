@@ -14,7 +14,7 @@ from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
 
 TIMEOUT_S = 3.5
-"""The probes take up to 1.5 s. The rest allows for retransmissions on a lossy path."""
+"""The probes take up to 2 s. The rest allows for retransmissions on a lossy path."""
 
 
 async def call_host(

@@ -1,70 +1,58 @@
-"""Looks up a Kubernetes Service, and the readiness of its backends, at the API server."""
+"""Looks up a Kubernetes Service, and the readiness of its backends."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import AsyncIterator
+from collections.abc import Collection
 from difflib import get_close_matches
-from typing import Any
-from urllib.parse import urlencode
 
+from meshnet.errors import DeliveryError
+from meshnet.feature import Node
 from meshnet.features.diagnose.rpc import ServiceRequest, ServiceResponse
-from meshnet.features.kubernetes.objects import Request, fetch_optional
+from meshnet.features.kubernetes import provide_cluster, provide_service_watch
+from meshnet.features.kubernetes.api.services import READY
 from meshnet.features.kubernetes.policy.backends import fetch_backends
 
-# Other text could change the meaning of a request to the API server.
-_LABEL = re.compile(r"[a-z0-9-]{1,63}")
-# Decoding a page takes about 1 ms, during which frames are delayed.
-_PAGE_ITEMS = 50
+# The client waits for 3.5 s.
+_LIST_TIMEOUT_S = 3.0
 
 
-async def fetch_service(request: Request, query: ServiceRequest) -> ServiceResponse:
-    """Return the Service that has a name or a ClusterIP. Raises KubernetesError."""
-    if query.address:
-        async for item in _iter_items(request, "/api/v1/services"):
-            if query.address in (item["spec"].get("clusterIPs") or ()):
-                return await _describe(request, item, query)
-    elif _LABEL.fullmatch(query.namespace) and _LABEL.fullmatch(query.name):
-        path = f"/api/v1/namespaces/{query.namespace}/services/{query.name}"
-        if (found := await fetch_optional(request, path)) is not None:
-            return await _describe(request, found, query)
-        known = [each["metadata"] async for each in _iter_items(request, "/api/v1/services")]
-        local = [each["name"] for each in known if each["namespace"] == query.namespace]
-        namesakes = [f"{e['name']}.{e['namespace']}" for e in known if e["name"] == query.name]
-        close = [f"{name}.{query.namespace}" for name in get_close_matches(query.name, local, 1)]
-        return ServiceResponse({}, similar=next(iter(namesakes + close), ""))
-    return ServiceResponse({})
-
-
-async def _describe(request: Request, service: Any, query: ServiceRequest) -> ServiceResponse:
-    namespace, name, spec = *map(service["metadata"].get, ("namespace", "name")), service["spec"]
-    qualified, states = f"{namespace}/{name}", {}
-    path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
-    async for item in _iter_items(
-        request, path, labelSelector=f"kubernetes.io/service-name={name}"
-    ):
-        for each in item.get("endpoints") or ():
-            states[each["addresses"][0]] = each.get("conditions", {}).get("ready", True)
-    backends = {address: 0 for address, is_ready in states.items() if is_ready}
-    if query.port:
-        backends = dict(await fetch_backends(request, qualified, query.protocol, query.port))
-    ports = spec.get("ports") or ()
+async def fetch_service(node: Node, query: ServiceRequest) -> ServiceResponse:
+    """Return the Service that has a name or a ClusterIP. Raises MeshError."""
+    if (cluster := node.shared(provide_cluster).running) is None:
+        raise DeliveryError("it does not run the Kubernetes add-on")
+    watch = await node.shared(provide_service_watch).start()
+    async with watch.subscribe(_LIST_TIMEOUT_S):
+        if not watch.status.is_synced:
+            reason = watch.status.error or "the API server did not respond in time"
+            raise DeliveryError(f"it cannot list the Services: {reason}")
+        services = dict(watch.services)
+    owners = (key for key, each in services.items() if query.address in each.addresses)
+    key = next(owners, f"{query.namespace}/{query.name}")
+    if (service := services.get(key)) is None:
+        return ServiceResponse({}, similar=_find_similar(services, query))
+    ready = [address for address, state, _ in service.backends if state == READY]
+    if any(reason == "ExternalName" for _, _, reason in service.backends):
+        return ServiceResponse({}, key, external_name=ready[0])
+    # A client of a headless Service connects to the pods directly, on any port.
+    targets = {(p, port): target for p, port, target in service.ports if service.addresses}
+    target = targets.get((query.protocol, query.port), query.port)
+    backends = dict.fromkeys(ready, target)
+    if query.port and not target:  # The pods give a named target port different numbers.
+        found = await fetch_backends(cluster.request, key, query.protocol, query.port)
+        backends = {address: port for address, port in found if address in backends}
     return ServiceResponse(
         backends,
-        qualified,
-        addresses=tuple(each for each in spec.get("clusterIPs") or () if each != "None"),
-        ports=tuple(f"{each['port']}/{each.get('protocol', 'TCP').lower()}" for each in ports),
-        unready=tuple(address for address, is_ready in states.items() if not is_ready),
-        external_name=spec.get("externalName", ""),
+        key,
+        addresses=service.addresses,
+        ports=tuple(f"{port}/{protocol}" for protocol, port, _ in service.ports),
+        unready=tuple(address for address, state, _ in service.backends if state != READY),
     )
 
 
-async def _iter_items(request: Request, path: str, **filters: str) -> AsyncIterator[Any]:
-    query: dict[str, object] = {"limit": _PAGE_ITEMS, **filters}
-    while True:
-        page = await request("GET", f"{path}?{urlencode(query)}", None)
-        for item in page.get("items") or ():
-            yield item
-        if not (token := page.get("metadata", {}).get("continue")):
-            return
-        query["continue"] = token
+def _find_similar(keys: Collection[str], query: ServiceRequest) -> str:
+    """Return ``NAME.NAMESPACE`` of a namesake elsewhere, or of a similar name in the namespace."""
+    known = [key.split("/") for key in keys]
+    local = [name for namespace, name in known if namespace == query.namespace]
+    namesakes = [f"{name}.{namespace}" for namespace, name in known if name == query.name]
+    close = [f"{name}.{query.namespace}" for name in get_close_matches(query.name, local, 1)]
+    return next(iter(namesakes + close), "")

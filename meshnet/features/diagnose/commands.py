@@ -50,7 +50,9 @@ def _conclude(report: DiagnosisReport) -> list[str]:
         ):
             verb = "failed" if row["status"] == "failed" else "found a degradation"
             lines += [f"The {row['check']} check {verb}: {row['detail']}.", row["remedy"]]
-    unknown = [row["check"] for row in report["checks"] if row["status"] == "unknown"]
+    unknown = [row for row in report["checks"] if row["status"] == "unknown"]
     if unknown and report["verdict"] != "failed":
-        lines.append(f"No check failed, but these could not be made: {', '.join(unknown)}.")
-    return lines or ["All checks passed."]
+        names = ", ".join(row["check"] for row in unknown)
+        lines.append(f"No check failed, but these could not be made: {names}.")
+        lines += dict.fromkeys(row["remedy"] for row in unknown)
+    return list(filter(None, lines)) or ["All checks passed."]

@@ -7,6 +7,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Literal, NamedTuple, TypedDict
 
+from meshnet.features.attach.labels import POD_UID
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.policy.native.syntax import parse_ports
 from meshnet.ids import Address, PeerName
@@ -38,6 +39,10 @@ class Workload(NamedTuple):
     host: str
     entry: Entry
     is_reachable: bool = True
+
+    @property
+    def is_pod(self) -> bool:
+        return POD_UID in dict(self.entry.labels)
 
     def __str__(self) -> str:
         return f"host {self.host}" if self.entry.kind == "host" else f"{self.name} on {self.host}"

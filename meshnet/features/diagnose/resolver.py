@@ -29,6 +29,7 @@ from meshnet.features.endpoints.service_lookup import format_service_name, match
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.policy.native.directory import Directory
+from meshnet.features.services import provide_services
 from meshnet.ids import Address
 from meshnet.troubles import join_names
 
@@ -115,6 +116,7 @@ class Resolver:
             result.findings["name"] = [_NOT_A_NAME]
         else:
             result = await self._resolve_name(sources, destination)
+        self._follow_published_port(result, destination)
         if result.targets:
             selected = _select_host([each.workload for each in result.targets], host)
             if not selected:
@@ -122,6 +124,23 @@ class Resolver:
             result.targets = [each for each in result.targets if each.workload in selected]
             result.findings.setdefault("backends", [_NO_SERVICE])
         return result
+
+    def _follow_published_port(self, result: Resolution, destination: Destination) -> None:
+        """Replace a host by the backends of the service that publishes the port there."""
+        services = self._node.shared(provide_services).running
+        if services is None or [each.workload.entry.kind for each in result.targets] != ["host"]:
+            return
+        [(host, addresses, _)] = result.targets
+        if (destination.protocol == "udp", destination.port) in host.entry.taken_ports:
+            return
+        own = [each for each in addresses if each.version == 4]
+        for id_, service in services.directory.services.items():
+            for protocol, host_port, port, address in service.definition.published:
+                is_here = own and address in (None, *own) and id_.key in self._services
+                if is_here and (protocol, host_port) == destination[1:]:
+                    result.targets = []
+                    self._add_service(result, id_.key, destination._replace(port=port), {4})
+                    return
 
     async def _resolve_address(
         self, sources: Sequence[Workload], destination: Destination, address: Address
@@ -214,21 +233,22 @@ class Resolver:
         self, sources: Sequence[Workload], text: str, similar: str
     ) -> Finding:
         suffix, scope = f".{self._node.settings[DOMAIN]}", _build_scope(sources)
-        name, known = text.removesuffix(suffix), set[str]()
+        name, known, qualifiers = text.removesuffix(suffix), set[str](), set[str]()
         async for workload in iter_cooperatively(self._workloads):
             names, project = {workload.name, *workload.entry.names}, _get_project(workload)
             known |= names | {f"{each}.{project}" for each in names if project and "." in name}
+            qualifiers |= {project, workload.entry.network.lower(), _get_namespace(workload)}
         known |= {each.name for each in self._services.values()}
         known |= {format_service_name(each) for each in self._services.values()}
         async for batch in iter_cooperatively([] if similar else _split(sorted(known - {name}))):
             similar = next(iter(get_close_matches(name, [similar, *batch], 1)), "")
-        if not similar and "." in name and not text.endswith(suffix) and ".svc" not in name:
+        suggestion = f"Did you mean {similar}?" if similar else ""
+        is_internal = "." not in name or text.endswith(suffix) or "svc" in name.split(".")
+        if not is_internal and name.rpartition(".")[2] not in qualifiers:
             detail = f"{name} is not a name of the mesh, so upstream DNS servers resolve it"
-            return Finding("unknown", detail, "external")
+            return Finding("unknown", detail, "external", suggestion)
         where = f" for the project {scope.project}" if scope.project else ""
-        remedy = "Check the name in `meshnet dns list`, and that its container is running."
-        if similar:
-            remedy = f"Did you mean {similar}?"
+        remedy = suggestion or "Check the name in `meshnet dns list`, and that its container runs."
         return Finding("failed", f"the name {name} does not exist{where}", "unknown-name", remedy)
 
     def _add_service(
@@ -240,6 +260,7 @@ class Resolver:
         remedy = f"Start or repair a backend; see `meshnet service show {name}`."
         if finding := _check_port(name, ports, destination):
             return result.add("backends", finding)
+        known = len(result.targets)
         for workload in self._workloads:
             for member in (each for each in workload.entry.memberships if each.service == key):
                 port = next((p[2] for p in member.ports or service.ports if p[:2] == wanted), 0)
@@ -251,7 +272,8 @@ class Resolver:
                     states.append(Finding("degraded", detail, member.state, remedy))
                 elif port or not destination.port:
                     result.targets.append(Target(workload, addresses, port))
-        return result.add("backends", _count_backends(name, len(result.targets), remedy), *states)
+        ready = len(result.targets) - known
+        return result.add("backends", _count_backends(name, ready, remedy), *states)
 
     def _resolve_cluster_service(
         self, service: ServiceResponse, destination: Destination
@@ -328,7 +350,7 @@ def _get_project(workload: Workload) -> str:
 
 
 def _get_namespace(workload: Workload) -> str:
-    return workload.name.rpartition("/")[0] if POD_UID in dict(workload.entry.labels) else ""
+    return workload.name.rpartition("/")[0] if workload.is_pod else ""
 
 
 def _get_name(entry: Entry) -> str:

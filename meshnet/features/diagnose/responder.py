@@ -15,7 +15,6 @@ from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.host_entry import HOST_ID
 from meshnet.features.endpoints.status import ContainerStatus
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
-from meshnet.features.kubernetes import provide_cluster
 from meshnet.features.policy import provide_policy
 from meshnet.features.policy.native.rpc import load_message, pack_message, read_message
 from meshnet.features.view.facts import Listener
@@ -32,6 +31,7 @@ from meshnet.linux.links import find_link_by_index
 _PROBES = 50
 _PROBE_INTERVAL_S = 0.01
 _PROBE_TIMEOUT_S = 1.0
+_HANDSHAKE_TIMEOUT_S = 0.5
 _TROUBLES = ("bridge-filtered", "long-packets")
 
 
@@ -43,10 +43,8 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
         return pack_message(await _inspect(node, request))
     if request.method != "service":
         raise DeliveryError("malformed message: its method is unknown")
-    if (cluster := node.shared(provide_cluster).running) is None:
-        raise DeliveryError("it does not run the Kubernetes add-on")
     query = read_message(rpc.ServiceRequest, fields)
-    return pack_message(await fetch_service(cluster.request, query))
+    return pack_message(await fetch_service(node, query))
 
 
 async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
@@ -72,14 +70,14 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
 
 async def _measure_path(mesh: Mesh, peer: PeerName) -> rpc.PathState:
     """Probe a peer, because the periodic probes take minutes to measure a loss rate."""
-
-    async def probe(number: int) -> float | None:
-        await asyncio.sleep(number * _PROBE_INTERVAL_S)
-        return await mesh.ping(peer, timeout_s=_PROBE_TIMEOUT_S)
-
-    rtts_s = [
-        each for each in await asyncio.gather(*map(probe, range(_PROBES))) if each is not None
-    ]
+    # A peer queues only a few pings while it establishes a session on demand.
+    await mesh.ping(peer, timeout_s=_HANDSHAKE_TIMEOUT_S)
+    probes = []
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(_PROBES):
+            probes.append(tasks.create_task(mesh.ping(peer, timeout_s=_PROBE_TIMEOUT_S)))
+            await asyncio.sleep(_PROBE_INTERVAL_S)
+    rtts_s = [rtt_s for each in probes if (rtt_s := each.result()) is not None]
     explanation = mesh.explain(peer)
     causes = {str(each["cause"]): each["text"] for each in explanation["causes"]}
     has_route, rtt_ms = explanation["route"] is not None, median(rtts_s or [0.0]) * 1e3

@@ -502,6 +502,21 @@ def test_ping_counts_as_lost_once_a_later_ping_is_answered() -> None:
         assert bool(state.loss) == has_loss
 
 
+@pytest.mark.parametrize(("gap_s", "has_loss"), [(0.0, False), (0.01, False), (0.1, True)])
+def test_a_burst_of_pings_stays_out_of_the_loss_window(gap_s: float, has_loss: bool) -> None:
+    a, b = in_session()
+    state = a.manager.get_state(BOB.name)
+    assert state is not None
+    a.manager.ping(BOB.name, 1.0)
+    pump(a, b, 1.0)
+    a.manager.ping(BOB.name, 1.0 + gap_s)
+    assert a.sent()
+    a.manager.ping(BOB.name, 2.5)
+    pump(a, b, 2.5)
+    assert not state.probes
+    assert bool(state.loss) == has_loss
+
+
 def test_previous_session_still_receives_after_a_rekey() -> None:
     a, b = in_session()
     b.path.receive_frames([ethernet(BROADCAST, mac(1), b"in flight")], 0.0)

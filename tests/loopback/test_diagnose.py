@@ -1,0 +1,147 @@
+"""`meshnet diagnose` against nodes without a device, which cannot read containers' sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from ipaddress import ip_address
+
+import pytest
+
+from meshnet.features import endpoints, policy
+from meshnet.features.diagnose import responder
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.table import EndpointTable
+from support.service_site import run_with_site
+
+PROJECT = {"kind": "container", "project": "shop"}
+HOST_2 = ip_address("10.200.1.2")
+
+
+@pytest.fixture
+def with_site(tmp_path, monkeypatch):
+    monkeypatch.setattr(responder, "_PROBE_INTERVAL_S", 0)
+    monkeypatch.setattr(responder, "_PROBES", 10)
+    return lambda test: run_with_site(tmp_path, test)
+
+
+async def diagnose(site, source, destination):
+    """Return the checks that have failed or found a degradation, as ``status: cause``."""
+    rows = await read_checks(site, source, destination)
+    faults = (row for row in rows.values() if row["status"] in ("failed", "degraded"))
+    return {row["check"]: f"{row['status']}: {row['cause']}" for row in faults}
+
+
+async def read_checks(site, source, destination):
+    result = await site.run("diagnose --json", source, destination)
+    assert result.stdout, result.exception
+    report = json.loads(result.stdout)
+    assert result.exit_code == (report["verdict"] == "failed")
+    return {row["check"]: row for row in report["checks"]}
+
+
+async def wait_for_faults(site, source, destination, expected):
+    for _ in range(200):
+        if (found := await diagnose(site, source, destination)) == expected:
+            return
+        await asyncio.sleep(0.02)
+    assert found == expected
+
+
+def get_endpoints(site, host):
+    return site.nodes[host].shared(endpoints.endpoints_of).running
+
+
+def test_names_replicas_and_stopped_containers(with_site):
+    async def test(site):
+        await site.add("h1", "web", **PROJECT)
+        await site.add("h1", "db-1", "db", **PROJECT)
+        await site.add("h2", "db-2", "db", **PROJECT, health="unhealthy")
+        await site.add("h2", "cache", **PROJECT)
+        for destination, expected in {
+            "cache.shop.mesh.internal:80": {},
+            "db:80": {"endpoint": "degraded: unhealthy"},
+            "cahce:80": {"name": "failed: unknown-name"},
+            "cahce.shop:80": {"name": "failed: unknown-name"},
+            "cache.io:80": {},
+            "192.0.2.1:80": {},
+        }.items():
+            assert await diagnose(site, "web", destination) == expected, destination
+        result = await site.run("diagnose web cahce:80")
+        assert result.stdout.endswith("for the project shop.\nDid you mean cache?\n")
+        assert (await site.run("diagnose web cache")).stdout.endswith(
+            "could not be made: listener.\n"
+        )
+        rows = await read_checks(site, "db@h2", "web")
+        assert (rows["endpoint"]["detail"], rows["path"]["status"]) == (
+            "db-2 on h2 is unhealthy",
+            "ok",
+        )
+        assert "Did you mean web?" in str(await site.refuse("diagnose wbe db"))
+        assert "not on host h2" in str(await site.refuse("diagnose web@h2 db"))
+        await get_endpoints(site, "h2").remove("cache")
+        await wait_for_faults(site, "web", "cache:80", {"name": "failed: stopped"})
+
+    with_site(test)
+
+
+def test_services_by_name_vip_and_published_port(with_site):
+    async def test(site):
+        await site.add("h1", "web")
+        await site.read("service create sql --port 80:5432 --publish 18080:80 --select name=db")
+        [vip, *_] = (await site.read("service show sql"))["service"]["addresses"]
+        ends = "sql:80", f"{vip}:80"
+        for end in ends:
+            await wait_for_faults(site, "web", end, {"backends": "failed: no-backend"})
+        await site.add("h2", "db")
+        await site.wait_ready("sql", 1)
+        assert [await diagnose(site, "web", end) for end in ends] == [{}, {}]
+        assert await diagnose(site, "web", "sql:80/udp") == {"backends": "failed: no-port"}
+        await site.add("h1", "db-2", "db", health="starting")
+        await wait_for_faults(site, "web", "sql:80", {"backends": "degraded: starting"})
+        await get_endpoints(site, "h2").put(Entry("host", "host", b"", (HOST_2,), ("h2",)))
+        await wait_for_faults(site, "web", f"{HOST_2}:18080", {"backends": "degraded: starting"})
+
+    with_site(test)
+
+
+def test_a_lossy_path_is_degraded(with_site, monkeypatch):
+    async def test(site):
+        async def ping_with_loss(peer, **options):
+            return await ping(peer, **options) if next(is_delivered) else None
+
+        await site.add("h1", "web")
+        await site.add("h2", "db")
+        ping, is_delivered = site.nodes["h2"].mesh.ping, itertools.cycle([True] * 4 + [False])
+        monkeypatch.setattr(site.nodes["h2"].mesh, "ping", ping_with_loss)
+        path = (await read_checks(site, "web", "db:80"))["path"]
+        assert (path["status"], path["cause"]) == ("degraded", "loss")
+        assert path["detail"] == "20% packet loss between h2 and h1 (2 of 10 probes)"
+
+    with_site(test)
+
+
+def test_older_and_dead_hosts(with_site, monkeypatch):
+    async def test(site):
+        await site.add("h1", "web")
+        older, entry = await site.start_mesh("older", 0), site.build_entry("db")
+        await older.channel("endpoints", EndpointTable).update(EndpointTable.put, entry)
+        await site.wait_for("ps", until=lambda rows: len(rows) > 1 and "db" in str(rows))
+        rows = await read_checks(site, "web", "db:80")
+        assert {rows[check]["cause"] for check in ("endpoint", "mtu", "listener")} == {
+            "older-release"
+        }
+        assert rows["path"]["status"] == rows["policy"]["status"] == "ok"
+        assert site.nodes["h1"].shared(policy.provide_policy).running is None
+        assert (await site.run("diagnose web db:80")).stdout.endswith("Upgrade older.\n")
+        await older.stop()
+        monkeypatch.setattr(responder, "_PROBE_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(responder, "_HANDSHAKE_TIMEOUT_S", 0.01)
+        await wait_for_faults(site, "db", "web:80", {"endpoint": "failed: host-unreachable"})
+        assert await diagnose(site, "web", f"{entry.addresses[0]}:80") == {
+            "endpoint": "failed: host-unreachable",
+            "path": "failed: unreachable",
+        }
+
+    with_site(test)
