@@ -201,13 +201,33 @@ class TestFailures:
         assert len(messages) < 10
         assert any("5432" in each for each in messages)
 
+    @pytest.mark.parametrize(
+        ("outcome", "server"), [("lookup", "db"), ("unanswered", DB), ("no-backend", VIP)]
+    )
+    def test_failure_ends_when_its_target_returns_unless_it_recurs(self, cluster, outcome, server):
+        cluster.put(INVENTORY, "thing/birch/db", None)
+        cluster.advance(1)
+        fail(cluster, outcome, server, 0)
+        assert list_levels(cluster.build_page_state()) == ["bad"]
+        cluster.advance(1)
+        cluster.add("birch", "db", DB, id="db-again", project="shop")
+        add_service(cluster, "ready")
+        page = cluster.build_page_state()
+        assert list_levels(page) == ["note"]
+        assert [key[2] for key in page.failures()] == ["sql" if server == VIP else "db"]
+        cluster.advance(1)
+        fail(cluster, outcome, server, 0)
+        assert list_levels(cluster.build_page_state()) == ["bad"]
+
     def test_service_without_a_ready_backend_is_named_once(self, cluster):
         add_service(cluster)
         assert list_levels(cluster.build_page_state()) == ["note"]
         add_service(cluster, "failing")
-        assert list_levels(cluster.build_page_state()) == ["warn"]
+        page = cluster.build_page_state()
+        assert list_levels(page) == ["warn"]
         fail(cluster, "no-backend", VIP, 80)
         assert list_levels(cluster.build_page_state()) == ["bad"]
+        assert cluster.build_page_state().items["troubles"].keys() == page.items["troubles"].keys()
         cluster.advance(10)
         for host in "ash", "birch":
             cluster.trouble(host, "service-no-backend", "sql has no backend", "shop/sql")

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import NamedTuple
 
-from meshnet.features.view.facts import EndpointFact
+from meshnet.features.view.facts import EndpointFact, PeerFact, ServiceFact
 from meshnet.features.view.failure_log import (
     DENIED,
     LOOKUP,
@@ -22,6 +22,7 @@ from meshnet.features.view.failure_log import (
     Failure,
 )
 from meshnet.features.view.flow_meter import OUTSIDE
+from meshnet.features.view.model.cluster_state import INVENTORY
 from meshnet.features.view.model.entities import (
     Item,
     Items,
@@ -36,6 +37,9 @@ from meshnet.features.view.series import STEP_S, Series, compute_step
 MAX_FAILURES = 500
 ACTIVE_S = 15.0
 """A failure counts as ongoing for this long after its last occurrence."""
+# A host reports an attempt only once it knows that it has failed.
+_REPORT_DELAY_S = 2.0
+_AILING = ("starting", "unhealthy")
 
 
 class _Report(NamedTuple):
@@ -116,12 +120,14 @@ class Failures:
         client = self._find_holder(failure.client, report)
         client = client or state.ensure_address(failure.client, report.peer)
         if outcome == LOOKUP:
-            server = self._find_named(failure.server, client)
+            server = self._find_named(failure.server, client, report.last)
         elif server := self._services.by_vip.get(failure.server):
             outcome = _classify_vip_failure(failure, server)
         else:
             server = self._find_holder(failure.server, report)
         to = server["id"] if server else ""
+        is_unavailability = outcome != DENIED and (outcome != REFUSED or to in self._services.items)
+        is_repaired = is_unavailability and self._has_returned(to, report.last)
         target = failure.server if outcome == LOOKUP else to or failure.server
         fields = outcome, client["id"], target, failure.protocol, str(failure.port), failure.detail
         return {
@@ -135,8 +141,36 @@ class Failures:
             "detail": failure.detail,
             "count": max(1, round(report.attempts)),
             "last": round(report.last),
-            "active": report.last > state.time - ACTIVE_S,
+            "active": report.last > state.time - ACTIVE_S and not is_repaired,
         }
+
+    def _has_returned(self, id_: str, last: float) -> bool:
+        """Return True if a service or container is available, and has changed since ``last``."""
+        if (endpoint := self._state.endpoints.get(id_)) is not None:
+            ids = [id_, endpoint["host"]]
+            is_available = self._state.is_up(endpoint["host"]) and endpoint["health"] not in _AILING
+        else:
+            ids, service = [id_], self._services.items.get(id_)
+            is_available = service is not None and has_ready_backend(service)
+        changed_at = max(self._changed_at.get(each, 0.0) for each in ids)
+        return is_available and changed_at > last - _REPORT_DELAY_S
+
+    @cached_property
+    def _changed_at(self) -> dict[str, float]:
+        """The time of the last change of each host, container and service, by its id."""
+        state, found = self._state, {}
+        inventory = state.cluster.replicas[INVENTORY]
+        for at, key, _ in inventory.facts.change_log.changes:
+            fact, time = state.inventory.get(key), at + inventory.clock_offset_s
+            if time > state.time:
+                break
+            if isinstance(fact, EndpointFact):
+                found[compute_id(fact.peer, fact.id)] = time
+            elif isinstance(fact, ServiceFact):
+                found[compute_id("service", fact.key)] = time
+            elif isinstance(fact, PeerFact):
+                found[fact.peer] = time
+        return found
 
     def _find_holder(self, address: str, report: _Report) -> Item | None:
         """Return the container or host that had an address when the failure last occurred."""
@@ -148,13 +182,20 @@ class Failures:
         return holder if is_current else self._add_stopped(holder)
 
     def _add_stopped(self, endpoint: Item) -> Item | None:
+        """Return the item for a removed container, or its successor if it has started again."""
         if endpoint["host"] not in self._state.hosts:
             return None
+        if successor := self._containers_by_place.get((endpoint["host"], endpoint["name"])):
+            return successor
         service = self._services.qualify(endpoint["service"], endpoint["project"])
         stopped = endpoint | {"state": "stopped", "health": "", "service": service}
         return self.stopped.setdefault(endpoint["id"], stopped)
 
-    def _find_named(self, name: str, client: Item) -> Item | None:
+    @cached_property
+    def _containers_by_place(self) -> dict[tuple[str, str], Item]:
+        return {(each["host"], each["name"]): each for each in self._state.endpoints.values()}
+
+    def _find_named(self, name: str, client: Item, last: float) -> Item | None:
         """Return the service or container that a name which did not resolve used to denote."""
         domain = f".{self._state.network.dns_domain}"
         if "." in name and not name.endswith(domain):
@@ -163,31 +204,25 @@ class Failures:
         projects = scope[:1] or [client["project"], ""]
         for service in self._services.items.values():
             if service["name"] == label and service["scope"] in projects:
-                return None if has_ready_backend(service) else service
-        for fact in self._containers_by_name.get(label, ()):
-            if fact.project in projects:
-                item = build_endpoint_item(fact)
-                return self._state.endpoints.get(item["id"]) or self._add_stopped(item)
-        return None
+                is_cause = not has_ready_backend(service) or self._has_returned(service["id"], last)
+                return service if is_cause else None
+        named = self._containers_by_name.get(label, ())
+        items = [build_endpoint_item(fact) for fact in named if fact.project in projects]
+        present = [item for item in items if item["id"] in self._state.endpoints]
+        for item in present:
+            is_omitted = item["health"] in _AILING or not self._state.is_up(item["host"])
+            if is_omitted or self._has_returned(item["id"], last):
+                return self._state.endpoints[item["id"]]
+        return self._add_stopped(items[0]) if items and not present else None
 
     @cached_property
     def _containers_by_name(self) -> dict[str, list[EndpointFact]]:
-        """The containers that DNS omits: unhealthy, unreachable, and then removed ones."""
-        state, found = self._state, defaultdict(list)
-        current = list(filter_facts(EndpointFact, state.inventory.values()))
-        omitted = [
-            fact
-            for fact in current
-            if fact.health in ("starting", "unhealthy") or not state.is_up(fact.peer)
-        ]
-        present = {(fact.project, name) for fact in current for name in fact.names}
-        for fact in omitted:
+        """The current containers, and then the removed ones, latest first."""
+        found = defaultdict(list)
+        current = filter_facts(EndpointFact, self._state.inventory.values())
+        for fact in (*current, *(fact for _, fact in reversed(self._state.past_endpoints))):
             for name in fact.names:
                 found[name.lower()].append(fact)
-        for _, fact in reversed(state.past_endpoints):
-            for name in fact.names:
-                if (fact.project, name) not in present:
-                    found[name.lower()].append(fact)
         return found
 
 

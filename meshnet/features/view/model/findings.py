@@ -12,12 +12,12 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from ipaddress import ip_address
 
-from meshnet.features.view.facts import ContainerFact, Listener, TroubleFact
+from meshnet.features.view.facts import ContainerFact, Listener
 from meshnet.features.view.failure_log import DENIED, LOOKUP, NO_BACKEND, REFUSED
 from meshnet.features.view.flow_meter import OUTSIDE
-from meshnet.features.view.model.entities import Item, Items, MeshState, compute_id, filter_facts
+from meshnet.features.view.model.entities import Item, Items, MeshState, compute_id
 from meshnet.features.view.model.services import has_ready_backend
-from meshnet.features.view.model.troubles import RANKS, escape_braces
+from meshnet.features.view.model.troubles import RANKS, compute_outage_id, escape_braces
 from meshnet.features.view.usage_log import Usage
 from meshnet.troubles import join_names
 
@@ -28,7 +28,6 @@ _CRASH_LOOP_RESTARTS = 3
 _MAX_FINDINGS_PER_KIND = 8
 _MAX_SUGGESTION_CANDIDATES = 500
 _NO_BACKEND = "the service has no ready backend", "Start a backend, or repair its health check."
-_NO_BACKEND_ID = "service-no-backend"
 
 
 class Findings:
@@ -49,8 +48,13 @@ class Findings:
             groups[client["service"], target, *kind].append(failure)
         # A port scan has many groups with one attempt each.
         keys = sorted(groups, key=lambda key: (not groups[key][0]["active"], -_weigh(groups[key])))
+        outages = set()
         for key in keys[:_MAX_FINDINGS_PER_KIND]:
-            yield self._describe_failure(compute_id(*key), groups[key])
+            id_, first = compute_id(*key), groups[key][0]
+            if first["outcome"] == NO_BACKEND and first["active"] and first["to"] not in outages:
+                id_ = compute_outage_id(first["to"])
+                outages.add(first["to"])
+            yield self._describe_failure(id_, groups[key])
         if rest := [groups[key][0] for key in keys[_MAX_FINDINGS_PER_KIND:]]:
             text = f"Connections or look-ups fail in {len(rest)} more ways."
             level = "warn" if rest[0]["active"] else "note"
@@ -82,8 +86,10 @@ class Findings:
     def _explain_lookup(self, failure: Item) -> tuple[str, str]:
         if explanation := self._explain_absence(failure["to"]):
             return explanation
-        if failure["to"] in self._endpoints:
+        if self._endpoints.get(failure["to"], {}).get("health") in ("starting", "unhealthy"):
             return "{2} is not healthy", "Find out why its health check fails."
+        if failure["to"]:
+            return "{2} was unavailable", ""
         if failure["detail"] != "NXDOMAIN":
             cause = f"the look-up failed with {escape_braces(failure['detail'])}"
             return cause, "Check the upstream DNS servers of its host."
@@ -101,10 +107,10 @@ class Findings:
             policies = escape_braces(failure["detail"])
             cause = f"denied by the policy {policies}" if policies else "denied by network policy"
             return cause, "If it needs this connection, allow it in that policy."
-        if failure["outcome"] == NO_BACKEND:
-            return _NO_BACKEND
         if explanation := self._explain_absence(failure["to"]):
             return explanation
+        if failure["outcome"] == NO_BACKEND:
+            return "the service had no ready backend", ""
         service = self._services.get(failure["to"])
         ports = [_format_port(each) for each in service["ports"]] if service else []
         if failure["port"] and ports and _format_port(failure) not in ports:
@@ -126,25 +132,19 @@ class Findings:
             return "the host of {2} is unreachable", f"Restore {host}, or move the container."
         return None
 
-    def describe_services(self, failures: Items) -> Iterator[Item]:
-        """Yield a trouble for the services without a ready backend that no other trouble names."""
-        named = {each["to"] for each in failures.values() if each["active"]}
-        for facts in self._state.facts.values():
-            troubles = filter_facts(TroubleFact, facts.values())
-            named |= {compute_id("service", t.about) for t in troubles if t.id == _NO_BACKEND_ID}
-        unavailable = [
-            each
-            for each in self._services.values()
-            if each["addresses"] and not (has_ready_backend(each) or each["id"] in named)
-        ]
-        # A service that has no backends at all may have been scaled to zero on purpose.
-        for level, has_backends in ("warn", True), ("note", False):
-            if ids := [
-                each["id"] for each in unavailable if bool(each["backends"]) is has_backends
-            ]:
-                verb = "has" if len(ids) == 1 else "have"
-                text = f"The service {{0}}{_mention_others(len(ids) - 1)} {verb} no ready backend."
-                yield self._build_item(f"unavailable-{level}", level, ids, text, _NO_BACKEND[1])
+    def describe_services(self) -> Iterator[Item]:
+        """Yield a trouble for each service without a ready backend, up to a limit."""
+        services = (each for each in self._services.values() if each["addresses"])
+        unavailable = [each for each in services if not has_ready_backend(each)]
+        unavailable.sort(key=lambda each: not each["backends"])
+        for count, service in enumerate(unavailable[:_MAX_FINDINGS_PER_KIND], 1):
+            others = len(unavailable) - count if count == _MAX_FINDINGS_PER_KIND else 0
+            subject = "The service {0}" + _mention_others(others)
+            text = f"{subject} {'have' if others else 'has'} no ready backend."
+            # A service that has no backends at all may have been scaled to zero on purpose.
+            level = "warn" if service["backends"] else "note"
+            id_ = compute_outage_id(service["id"])
+            yield self._build_item(id_, level, [service["id"]], text, _NO_BACKEND[1])
 
     def describe_containers(self, usage: Mapping[str, Usage], window_s: float) -> Iterator[Item]:
         """Yield the troubles of unhealthy, restarting, throttled and nearly full containers."""

@@ -8,6 +8,8 @@ from meshnet.features.view.series import STEP_S
 
 WINDOWS_S = (15, 60, 300, 900)
 """The windows that a client can choose. The server encodes one stream for each that is in use."""
+# Reading the time series of this many flows takes 0.1 s. Larger meshes read them less often.
+_FLOWS_PER_STEP = 5000
 
 
 class FlowHistory:
@@ -26,7 +28,7 @@ class FlowHistory:
         """Add the ``current`` flows, which the hosts' time series include only a step later."""
         known = self.activities
         if now >= self._reload_at:
-            self._reload_at = now + STEP_S
+            self._reload_at = now + STEP_S * (1 + len(current) // _FLOWS_PER_STEP)
             for flow, (mean, last) in traffic.find_recent(self.window_s).items():
                 known[flow] = Activity(mean, max(last, known[flow].last) if flow in known else last)
         for flow, rates in current.items():

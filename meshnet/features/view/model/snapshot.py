@@ -54,9 +54,9 @@ class Graph:
         unlisted = (active & candidates.keys()) - state.endpoints.keys()
         self.endpoints = state.endpoints | {id_: candidates[id_] for id_ in unlisted}
         findings = Findings(state, self.endpoints, self.services)
+        self.troubles = {each["id"]: each for each in findings.describe_services()} | self.troubles
         for finding in (
             *findings.describe_failures(self.failures),
-            *findings.describe_services(self.failures),
             *findings.describe_containers(self.usage, history.window_s),
         ):
             self.troubles[finding["id"]] = finding

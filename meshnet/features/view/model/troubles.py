@@ -41,7 +41,7 @@ _PAIR_TROUBLES = frozenset({"relayed", "no-frames", "packets-lost", "mtu-differs
 _SHARED_TROUBLES = frozenset(
     {
         *("peer-lost", "address-not-held", "mac-conflict", "flood", "content-ignored"),
-        *("no-answer", "link-refused", "service-no-backend"),
+        *("no-answer", "link-refused"),
     }
 )
 # Instances of these troubles differ only in the hosts that they name.
@@ -63,6 +63,11 @@ def get_severity(trouble: TroubleFact) -> str:
     return _LEVELS.get(trouble.id, "bad")
 
 
+def compute_outage_id(service_id: str) -> str:
+    """Return the id of a service's lack of backends, whichever source reports it."""
+    return compute_id("service-no-backend", service_id)
+
+
 def compute_dedup_key(report: TroubleReport) -> str:
     """Return a key that is equal for all hosts' reports of the same trouble (health warning)."""
     trouble = report.trouble
@@ -70,6 +75,8 @@ def compute_dedup_key(report: TroubleReport) -> str:
         return compute_id(trouble.id, *sorted((report.peer, trouble.about)))
     if trouble.id in _SHARED_TROUBLES and trouble.about:
         return compute_id(trouble.id, trouble.about)
+    if trouble.id == "service-no-backend":
+        return compute_outage_id(compute_id("service", trouble.about))
     if trouble.id == "address-conflict":
         return compute_id(trouble.id, trouble.about.partition(" ")[0])
     return compute_id(trouble.id, report.peer, trouble.about)
@@ -170,6 +177,9 @@ class _TroubleFormatter:
         elif trouble.id == "link-refused":
             refused = others[0] if others else self._add_refused_host(report)
             item |= {"about": [refused, report.peer], "text": f"{{1}}: {text}."}
+        elif trouble.id == "service-no-backend" and trouble.about:
+            about = [compute_id("service", trouble.about)]
+            item |= {"about": about, "text": f"{text[:1].upper()}{text[1:]}."}
         elif trouble.id == "address-conflict":
             item |= self._describe_conflict(report, others)
         return item
