@@ -64,6 +64,8 @@ export function formatDuration(seconds) {
   return `${Math.round(seconds / 86400)} days`;
 }
 
+export const formatAge = (seconds) => `${formatDuration(seconds)} ago`;
+
 const twoDigits = (value) => String(value).padStart(2, "0");
 
 /** Format Unix seconds as "19:25" in the browser's time zone. */

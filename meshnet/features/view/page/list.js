@@ -1,4 +1,4 @@
-// The list view: a sortable table with the same data, search and details as the graph.
+// The list view: a sortable table with the same data, filter, search and details as the graph.
 
 import { LISTS } from "./columns.js";
 import { compareNames } from "./format.js";
@@ -44,18 +44,21 @@ export class ListView {
     this.#sorting.set(list, { column, isAscending });
   }
 
-  draw({ mesh, options, found }) {
+  draw({ mesh, options, filter, found }) {
     const list = LISTS[options.rows];
     const before = this.#shown;
-    this.#shown = { mesh, list, selected: options.on, search: `${found?.serverStatus} ${options.find}` };
+    const columns = list.columns.filter((column) => column.isShown?.(mesh) ?? true);
+    const layout = columns.map((column) => column.heading).join();
+    const search = JSON.stringify([found?.serverStatus, options.find, options.only, options.system]);
+    this.#shown = { mesh, list, columns, layout, search, selected: options.on };
     if (!this.#sorting.has(list)) this.sortBy(list.sortedBy);
     this.#shown.sorting = this.#sorting.get(list);
-    if (before?.list !== list) {
+    if (before?.layout !== layout) {
       this.#rowsById.clear();
       this.#body.replaceChildren();
     }
 
-    const items = list.items(mesh, found);
+    const items = list.items(mesh, found).filter((item) => list.passes(filter, item));
     const hasViewChanged = ["mesh", "list", "search", "sorting"].some((key) => before?.[key] !== this.#shown[key]);
     const isInUse = this.#body.matches(":hover, :focus-within");
     const isDue = performance.now() - this.#orderedAt >= REORDER_MS;
@@ -68,7 +71,8 @@ export class ListView {
     // The row height can be measured only after the first render.
     if (wasEmpty && this.#isVirtualised) this.#drawRows();
     element("empty").hidden = this.#items.length > 0;
-    setText(element("empty"), `No ${list.caption.toLowerCase()}${found ? " found" : " yet"}.`);
+    const scope = found ? "found" : filter.isActive ? "match the filter" : (list.formatScope?.(mesh) ?? "yet");
+    setText(element("empty"), `No ${list.caption.toLowerCase()} ${scope}.`);
   }
 
   /** Move the focus by `step` rows. An infinite step moves to the first or last row. */
@@ -105,9 +109,9 @@ export class ListView {
   }
 
   #drawHead() {
-    const { list, sorting } = this.#shown;
+    const { list, columns, sorting } = this.#shown;
     const direction = sorting.isAscending ? "ascending" : "descending";
-    const headings = list.columns.map((column) => {
+    const headings = columns.map((column) => {
       const sort = button("sortBy", column.heading, column.heading, "");
       const sorted = column === sorting.column ? direction : "none";
       return html`<th scope="col" class="${column.cssClass}" aria-sort="${sorted}">${sort}</th>`;
@@ -141,7 +145,7 @@ export class ListView {
     }
     let next = this.#body.firstChild;
     items.forEach((item, index) => {
-      if (!this.#rowsById.has(item.id)) this.#rowsById.set(item.id, new Row(item.id, this.#shown.list));
+      if (!this.#rowsById.has(item.id)) this.#rowsById.set(item.id, new Row(item.id, this.#shown));
       const row = this.#rowsById.get(item.id);
       row.draw(item, this.#shown, { index: first + index, isGone: this.#removedIds.has(item.id) });
       if (row.node === next) next = next.nextSibling;
@@ -177,9 +181,9 @@ class Row {
     }
   }
 
-  draw(item, { mesh, list, selected }, { index, isGone }) {
-    list.columns.forEach((column, position) => setText(this.#cells[position], column.text(item, mesh)));
-    setText(this.#summary, list.summary(item));
+  draw(item, { mesh, list, columns, selected }, { index, isGone }) {
+    columns.forEach((column, position) => setText(this.#cells[position], column.text(item, mesh)));
+    setText(this.#summary, list.summary(item, mesh));
     if (item.level !== this.#level) render(this.#icon, icon(item.level));
     this.#level = item.level;
     this.node.classList.toggle("removed", isGone);

@@ -8,7 +8,7 @@ export const GRAPH_VIEW = "picture";
 /** The enumerated options, with a label for each URL value. */
 export const CHOICES = {
   view: { [GRAPH_VIEW]: "Graph", list: "List" },
-  rows: { things: "Containers", hosts: "Hosts", links: "Connections" },
+  rows: { things: "Containers", hosts: "Hosts", links: "Connections", services: "Services", failures: "Failures" },
   window: { 15: "15 s", 60: "1 min", 300: "5 min", 900: "15 min" },
 };
 

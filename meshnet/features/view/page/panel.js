@@ -1,6 +1,6 @@
 // The details panel for the selected item, including its focus management.
 
-import { DetailsRenderer } from "./details.js";
+import { describe } from "./details.js";
 import { element, html, render } from "./markup.js";
 import { icon } from "./severity.js";
 import { findTroubles, renderMessage, renderRemedy } from "./troubles.js";
@@ -30,8 +30,7 @@ export class DetailsPanel {
     // Retain an omitted endpoint, so that its details outlive the search that found it.
     this.#omittedEndpoint = found?.endpoints.find((item) => item.id === id && item.isOmitted) ?? this.#omittedEndpoint;
     const [series, expanded, omittedEndpoint] = [this.series, this.expanded, this.#omittedEndpoint];
-    const details = new DetailsRenderer({ mesh, series, playbackTime, expanded, omittedEndpoint });
-    this.shown = id ? details.build(id) : null;
+    this.shown = id ? describe({ mesh, series, playbackTime, expanded, omittedEndpoint }, id) : null;
 
     const hadFocus = this.#node.contains(document.activeElement);
     if (this.#node.hidden) this.#opener = document.activeElement;
@@ -57,8 +56,10 @@ export class DetailsPanel {
   }
 }
 
-function content(mesh, id, { kind, name, body }) {
-  const troubles = findTroubles(mesh, id).slice(0, MAX_TROUBLES);
+function content(mesh, id, { kind, name, body, related }) {
+  const ofRelated = [...mesh.troubles.values()].filter(({ about }) => about.some((each) => related?.has(each)));
+  ofRelated.sort((one, other) => one.rank - other.rank);
+  const troubles = [...new Set([...findTroubles(mesh, id), ...ofRelated])].slice(0, MAX_TROUBLES);
   const paragraph = (trouble) => html`<p class="trouble">${icon(trouble.level)}
     <span>${renderMessage(mesh, trouble)} ${renderRemedy(trouble)}</span></p>`;
   return html`<header><p>${kind}</p>

@@ -9,7 +9,7 @@ const THROTTLE_MS = 250;
 const MAX_AGE_MS = 10_000;
 
 /** Return a predicate that requires every term of `query` in a text; "!" negates a term. */
-function compileQuery(query) {
+export function compileQuery(query) {
   const terms = query.toLowerCase().split(/\s+/);
   const isNegated = (term) => term.length > 1 && term.startsWith("!");
   return (text) => {

@@ -1,11 +1,9 @@
-// Widgets shared by the details panel and the tooltip: property lists, tables, sparklines and link paths.
+// Widgets shared by the details panel, the list and the tooltip: property lists, tables, states and link paths.
 
-import { formatMinute, formatPercent, formatRate } from "./format.js";
+import { formatPercent, formatPort } from "./format.js";
 import { button, html } from "./markup.js";
-import { LOSS_THRESHOLD } from "./mesh.js";
-import { RETENTION_S } from "./playback.js";
+import { LOSS_THRESHOLD, isContainer, isReady } from "./mesh.js";
 import { icon } from "./severity.js";
-import { areaUnder, toSvgPoints } from "./timeline.js";
 
 const COLLAPSED_ROWS = 8;
 // Every row is re-rendered on each delta.
@@ -20,6 +18,22 @@ const KINDS = new Map([
 
 export const formatKind = (endpoint) => KINDS.get(endpoint.kind) ?? endpoint.kind;
 
+export function formatStatus(endpoint) {
+  return endpoint.status || endpoint.health || (isContainer(endpoint) ? "running" : "");
+}
+
+export function formatReadiness({ backends }) {
+  return backends.length > 0 ? `${backends.filter(isReady).length} of ${backends.length} ready` : "no backend";
+}
+
+/** Format a service's port, followed by the backends' port if that differs: "tcp/80 → 8080". */
+export function formatServicePort(port) {
+  return port.target > 0 && port.target !== port.port ? `${formatPort(port)} → ${port.target}` : formatPort(port);
+}
+
+/** Render `content` with a second, smaller line if `note` is not empty. */
+export const withNote = (content, note) => [content, note && html` <small class="note-line">${note}</small>`];
+
 /** Render [name, value] rows as a definition list, omitting rows without a value. */
 export function propertyList(rows) {
   const known = rows.filter(([, value]) => (Array.isArray(value) ? value.length > 0 : value));
@@ -28,12 +42,13 @@ export function propertyList(rows) {
 
 export const onePerLine = (texts) => texts.map((text) => html`<div>${text}</div>`);
 
-export const textColumn = (heading, cell) => ({ heading, cell, css: "" });
+export const textColumn = (heading, cell, css = "") => ({ heading, cell, css });
 export const numberColumn = (heading, cell) => ({ heading, cell, css: "number" });
 
-/** Render a table, collapsed to its first rows unless `title` is in `expanded`. */
-export function table(title, items, columns, expanded) {
+/** Render a table, collapsed to its first rows unless `title` is in `expanded`. Falsy columns are omitted. */
+export function table({ expanded }, title, items, allColumns) {
   if (items.length === 0) return "";
+  const columns = allColumns.filter(Boolean);
   const shown = items.slice(0, expanded.has(title) ? MAX_ROWS : COLLAPSED_ROWS);
   const headings = columns.map(({ heading, css }) => html`<th scope="col" class="${css}">${heading}</th>`);
   const row = (item) => html`<tr>${columns.map(({ cell, css }) => html`<td class="${css}">${cell(item)}</td>`)}</tr>`;
@@ -42,24 +57,6 @@ export function table(title, items, columns, expanded) {
   return html`<section><h3>${title} <span>${items.length}</span></h3>
     <table aria-label="${title}"><thead><tr>${headings}</tr></thead><tbody>${shown.map(row)}</tbody></table>
     ${rest && more}</section>`;
-}
-
-/** Render a traffic sparkline that ends now, with a cursor at `time`. `series` may still be loading. */
-export function sparkline(rate, series, time) {
-  let peak = "";
-  let drawing = "";
-  if (series) {
-    const { values, step, until } = series;
-    const top = Math.max(...values);
-    const topAt = until - (values.length - 1 - values.lastIndexOf(top)) * step;
-    if (top > 0) peak = `peak ${formatRate(top)} at ${formatMinute(topAt)}`;
-    const points = toSvgPoints(series, until);
-    const cursor = time !== null && html`<path d="M${Math.round(RETENTION_S - (until - time))} 0V100"/>`;
-    drawing = html`${areaUnder(points)}<polyline points="${points}"/>${cursor}`;
-  }
-  return html`<figure><figcaption><b>${rate > 0 ? formatRate(rate) : "No traffic"}</b><span>${peak}</span></figcaption>
-    <svg viewBox="0 0 ${RETENTION_S} 100" preserveAspectRatio="none" role="img"
-      aria-label="Traffic over the last 15 minutes">${drawing}</svg></figure>`;
 }
 
 export function formatPath(mesh, link) {
@@ -80,10 +77,4 @@ export function formatCipher(link) {
 export function renderLoss({ loss }) {
   const text = formatPercent(loss);
   return loss > LOSS_THRESHOLD ? html`<strong class="warn">${icon("warn", 11)} ${text}</strong>` : text;
-}
-
-/** Format a flow's port: ":5432" for TCP, ":53/udp", or " icmp" for a protocol without ports. */
-export function formatPort({ proto, port }) {
-  if (port === 0) return /^\d+$/.test(proto) ? ` protocol ${proto}` : ` ${proto}`;
-  return proto === "tcp" ? `:${port}` : `:${port}/${proto}`;
 }

@@ -1,0 +1,92 @@
+// The details of a group in any dimension, of a service, and of the traffic between two groups.
+
+import { renderTrafficChart } from "./charts.js";
+import { getLabelKey, getTitle } from "./dimensions.js";
+import { formatBytes, formatCores, formatNumber, formatShortRate } from "./format.js";
+import { NO_HOST } from "./ids.js";
+import { html } from "./markup.js";
+import { linkTo, renderBackends, renderFailures, renderFlows, renderMembers } from "./sections.js";
+import { icon } from "./severity.js";
+import { formatReadiness, formatServicePort, numberColumn, onePerLine, propertyList } from "./widgets.js";
+import { table, textColumn, withNote } from "./widgets.js";
+
+// The members' ids must fit in a request line, which reverse proxies limit to 8 kB.
+const MAX_CHARTED_MEMBERS = 400;
+const MAX_LISTED_PORTS = 3;
+
+export function describeGroup(context, model, group, service = group.service) {
+  const ids = new Set([...group.endpoints, ...(service ? [service] : [])].map((item) => item.id));
+  const host = textColumn("Host", (endpoint) => endpoint.hostItem && linkTo(context, endpoint.host));
+  const isKnown = group.id !== NO_HOST;
+  const body = [
+    isKnown && renderChart(context, model, group, ids),
+    propertyList([...(service ? listServiceProperties(service) : []), ...listTotals(group.endpoints)]),
+    service && renderBackends(context, service),
+    renderFailures(context, (failure) => ids.has(failure.from) || ids.has(failure.to)),
+    isKnown && renderEdges(context, model, group, service ? "Clients" : "Inbound", "b", "a"),
+    isKnown && renderEdges(context, model, group, "Outbound", "a", "b"),
+    renderMembers(context, group.endpoints, host),
+  ];
+  return { kind: getKind(model.by, service), name: context.mesh.name(group.id), body, related: ids };
+}
+
+function getKind(by, service) {
+  if (service?.kubernetes) return "Kubernetes Service";
+  if (by === "host") return "Unknown host";
+  return getLabelKey(by) ? `Label ${getTitle(by)}` : getTitle(by);
+}
+
+function renderChart(context, { by, flows }, group, ids) {
+  const own = flows.filter((flow) => ids.has(flow.from) || ids.has(flow.to) || flow.toGroup === group.id);
+  const totals = { rate: group.rate, mean: sum(own, (flow) => flow.mean) };
+  return renderTrafficChart(context, totals, getSelector(by, group));
+}
+
+/** Return the server's selector for a group's traffic series, or null if it has none. */
+function getSelector(by, { id, endpoints }) {
+  if (endpoints.length === 0) return null;
+  if (by === "service" || by === "image") return id;
+  const ids = endpoints.map((endpoint) => endpoint.id);
+  return ids.length <= MAX_CHARTED_MEMBERS ? ids.sort().join(",") : null;
+}
+
+function listServiceProperties(service) {
+  const { addresses, kubernetes } = service;
+  return [
+    ["Status", [icon(service.level, 11), " ", formatReadiness(service)]],
+    [kubernetes ? "Cluster IP" : "VIP", addresses.length > 0 ? onePerLine(addresses) : "none"],
+    ["Ports", onePerLine(service.ports.map(formatServicePort))],
+    [kubernetes ? "Namespace" : "Project", service.scope],
+  ];
+}
+
+const sum = (items, getValue) => items.reduce((total, item) => total + (getValue(item) ?? 0), 0);
+
+function listTotals(endpoints) {
+  const usages = endpoints.map(({ usage }) => usage).filter(Boolean);
+  const restarts = sum(endpoints, (endpoint) => endpoint.restarts);
+  return [
+    ["CPU", usages.length > 0 && formatCores(sum(usages, ({ cpu }) => cpu))],
+    ["Memory", usages.length > 0 && formatBytes(sum(usages, ({ memory }) => memory))],
+    ["Restarts", restarts > 0 && formatNumber(restarts)],
+  ];
+}
+
+/** Render the edges whose end `near` is `group`. */
+function renderEdges(context, { by, edges }, group, title, near, far) {
+  const formatPorts = ({ ports }) =>
+    [...ports.slice(0, MAX_LISTED_PORTS), ...(ports.length > MAX_LISTED_PORTS ? ["…"] : [])].join(", ");
+  const renderRate = (edge) => withNote(linkTo(context, edge.id, formatShortRate(edge.rate)), edge.isIdle && "idle");
+  const own = edges.filter((edge) => edge[near] === group.id);
+  return table(context, title, own, [
+    textColumn(getTitle(by), (edge) => linkTo(context, edge[far])),
+    textColumn("Ports", formatPorts),
+    numberColumn("Traffic", renderRate),
+  ]);
+}
+
+export function describeTraffic(context, { by, edges }, id, ends) {
+  const flows = edges.find((edge) => edge.id === id)?.flows ?? [];
+  const name = ends.map((end) => context.mesh.name(end)).join(by === "host" ? " – " : " → ");
+  return { kind: "Traffic", name, body: renderFlows(context, flows) || html`<p class="muted">No traffic.</p>` };
+}
