@@ -128,9 +128,9 @@ def test_list_and_details_work_by_keyboard_and_restore_focus(show: Show, small: 
     page.keyboard.press("ArrowRight")
     expect(page.get_by_role("radio", name="List")).to_be_focused()
     table = page.get_by_role("table", name="Containers")
-    expect(table.get_by_role("columnheader")).to_have_count(7)
+    expect(table.get_by_role("columnheader")).to_have_count(8)
     expect(table.get_by_role("rowheader")).to_have_count(6)
-    for key in *["Tab"] * 4, "Enter", *["Tab"] * 7, "ArrowDown", "Enter":
+    for key in *["Tab"] * 4, "Enter", *["Tab"] * 8, "ArrowDown", "Enter":
         page.keyboard.press(key)
     expect_details(page, "Container", "backup")
     expect(page.locator("#announcer")).to_have_text("Container backup")

@@ -34,7 +34,7 @@ MAX_PAGE_BYTES = 300_000
 def test_outage_links_to_other_views_and_page_reconnects(show: Show, start_view: StartView) -> None:
     view = start_view(emulated_mesh.small())
     page = show(view, f"on={get_peer_name('birch')}", fake_clock=True, may_fail=True)
-    expect(page.locator("#panel")).to_contain_text("site=home")
+    expect(page.get_by_role("table", name="Labels").locator("td")).to_have_text(["site", "home"])
     before, address, banner = get_positions(page), page.url, page.locator("#outage")
 
     view.node.stop()

@@ -23,7 +23,7 @@ def test_pod_is_found_by_namespace_and_shows_its_workload(start_view, show):
         "Workload": "Deployment/web",
         "Service": "web.shop",
         "Image": "web:2",
-        "Labels": "tier=front",
     }
     for name, value in expected.items():
         expect(page.locator(f"#panel dl div:has(dt:text-is('{name}')) dd")).to_have_text(value)
+    expect(page.get_by_role("table", name="Labels").locator("td")).to_have_text(["tier", "front"])

@@ -46,10 +46,10 @@ def test_selected_container_shows_inbound_and_outbound_flows(show: Show, small: 
     expect_details(page, "Container", "api")
     assert get_undimmed(page, "cells") == {"api", "web", "postgres", "valkey"}
     calls = page.get_by_role("table", name="Outbound")
-    expect(calls.locator("tr", has_text="postgres:5432")).to_contain_text("direct")
-    expect(calls.locator("tr", has_text="valkey:6379")).to_contain_text("same host")
+    expect(calls.locator("tr", has_text="postgres tcp/5432")).to_contain_text("direct")
+    expect(calls.locator("tr", has_text="valkey tcp/6379")).to_contain_text("same host")
     expect(page.get_by_role("table", name="Inbound").locator("tbody tr")).to_have_text(
-        [re.compile("^web:8080")]
+        [re.compile("^web tcp/8080")]
     )
     expect(page.locator("#panel figcaption")).to_contain_text("peak")
 

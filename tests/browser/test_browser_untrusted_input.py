@@ -79,7 +79,7 @@ def test_escaped_in_lists_and_details(show: Show, view: View) -> None:
     expect_plain_text(page, "#list", build_payload("name"), SERVICE, IMAGE, HOST, "__proto__")
     find_row(page, build_payload("name")).click()
     expect_plain_text(
-        page, "#panel", f"{build_payload('key')}={build_payload('value')}", "__proto__=x", IMAGE
+        page, "#panel", build_payload("key") + build_payload("value"), "__proto__x", IMAGE
     )
     page.keyboard.press("g")
     expect_plain_text(page, "#list", build_payload("site"))

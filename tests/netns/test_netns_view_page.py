@@ -91,9 +91,10 @@ def test_details_show_flows_and_rates(lab, page):
     for name, title, other in (("web-1", "Outbound", "api"), ("api", "Inbound", "web-1")):
         browser.find_row(page, name).click()
         expect_details(page, "Container", name)
-        expect(page.locator("#panel h3")).to_have_text([re.compile(f"^{title} ")])
-        row = re.compile(rf"^\s*{other}:8080.*(1[89]|2[012])\sM\s*$", re.DOTALL)
-        expect(page.locator("#panel tbody tr")).to_have_text([row])
+        flows = page.get_by_role("table", name=re.compile("^(In|Out)bound$"))
+        expect(flows).to_have_attribute("aria-label", title)
+        row = re.compile(rf"^\s*{other} tcp/8080.*(1[89]|2[012])\sM\s*$", re.DOTALL)
+        expect(flows.locator("tbody tr")).to_have_text([row])
     page.get_by_label("Close details").click()
     page.keyboard.press("v")
 

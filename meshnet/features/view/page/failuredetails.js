@@ -2,7 +2,7 @@
 
 import { formatOutcome } from "./failures.js";
 import { formatAge, formatDuration, formatNumber, formatPort, formatTime } from "./format.js";
-import { linkTo, linkToTarget, renderBackends, renderFailures } from "./sections.js";
+import { linkTo, renderBackends, renderFailures } from "./sections.js";
 import { icon } from "./severity.js";
 import { formatServicePort, onePerLine, propertyList, withNote } from "./widgets.js";
 
@@ -19,13 +19,12 @@ export function describeFailedAttempt(context, failure) {
   const { outcome, detail, from, to, target } = failure;
   const isLookup = outcome === "lookup";
   const [server, service] = [mesh.endpoints.get(to), mesh.services.get(to)];
-  const locate = ({ name, fullName, hostItem } = {}) => hostItem && fullName === name && ` on ${hostItem.name}`;
   const hasSameEnds = (other) => other.from === from && (other.to || other.target) === (to || target);
   const body = [
     propertyList([
       ["Outcome", [icon(failure.level, 11), " ", withNote(formatOutcome(failure), EXPLANATIONS.get(outcome))]],
-      ["Client", [linkTo(context, from), locate(mesh.endpoints.get(from))]],
-      ["Target", mesh.has(to) && [linkToTarget(context, failure), locate(server)]],
+      ["Client", linkWithHost(context, from)],
+      ["Target", server ? linkWithHost(context, to) : service && linkTo(context, to)],
       [isLookup ? "Name" : "Address", target],
       ["Port", !isLookup && formatPort(failure)],
       [isLookup ? "Response" : "Policy", detail],
@@ -40,6 +39,11 @@ export function describeFailedAttempt(context, failure) {
   return { kind: isLookup ? "Failed look-up" : "Failed connection", name: mesh.name(failure.id), body };
 }
 
+function linkWithHost(context, id) {
+  const { name, kind, hostItem } = context.mesh.endpoints.get(id) ?? {};
+  return hostItem && kind !== "host" ? linkTo(context, id, `${name} on ${hostItem.name}`) : linkTo(context, id);
+}
+
 /** Describe the name or address `target`, or return null if no failure refers to it. */
 export function describeTarget(context, target) {
   const matches = (failure) => failure.target === target;
@@ -47,7 +51,7 @@ export function describeTarget(context, target) {
   if (failures.length === 0) return null;
   const holder = failures.find((failure) => context.mesh.has(failure.to));
   const body = [
-    holder && propertyList([["Belongs to", linkToTarget(context, holder)]]),
+    holder && propertyList([["Belongs to", linkTo(context, holder.to)]]),
     renderFailures(context, matches),
   ];
   const kind = failures[0].outcome === "lookup" ? "Unresolved name" : "Address";

@@ -1,11 +1,13 @@
 // The details panel for the selected item, including its focus management.
 
 import { describe } from "./details.js";
-import { element, html, render } from "./markup.js";
+import { button, element, html, render } from "./markup.js";
 import { icon } from "./severity.js";
 import { findTroubles, renderMessage, renderRemedy } from "./troubles.js";
 
 const MAX_TROUBLES = 10;
+const MAX_RELATED_TROUBLES = 3;
+const RELATED_TROUBLES = "Related troubles";
 
 export class DetailsPanel {
   /** {kind, name} of the displayed item, or null. */
@@ -39,7 +41,7 @@ export class DetailsPanel {
     const covers = isNarrow && Boolean(this.shown);
     for (const behind of ["header", "troubles", "content", "timeline"]) element(behind).inert = covers;
 
-    if (this.shown) render(this.#node, content(mesh, id, this.shown));
+    if (this.shown) render(this.#node, content(mesh, id, this.shown, expanded));
     else if (hadFocus) this.#restoreFocus();
   }
 
@@ -56,13 +58,18 @@ export class DetailsPanel {
   }
 }
 
-function content(mesh, id, { kind, name, body, related }) {
-  const ofRelated = [...mesh.troubles.values()].filter(({ about }) => about.some((each) => related?.has(each)));
-  ofRelated.sort((one, other) => one.rank - other.rank);
-  const troubles = [...new Set([...findTroubles(mesh, id), ...ofRelated])].slice(0, MAX_TROUBLES);
-  const paragraph = (trouble) => html`<p class="trouble">${icon(trouble.level)}
-    <span>${renderMessage(mesh, trouble)} ${renderRemedy(trouble)}</span></p>`;
+function content(mesh, id, { kind, name, body, related }, expanded) {
+  const own = findTroubles(mesh, id);
+  const paragraph = (trouble, content) => html`<p class="trouble">${icon(trouble.level)} <span>${content}</span></p>`;
+  const withRemedy = (trouble) => paragraph(trouble, [renderMessage(mesh, trouble), " ", renderRemedy(trouble)]);
+  // The troubles of a group's members are links without a remedy, so that they do not displace the group's details.
+  const asLink = (trouble) => paragraph(trouble, button("goToTrouble", trouble.id, renderMessage(mesh, trouble)));
+  const isRelated = (trouble) => !own.includes(trouble) && trouble.about.some((each) => related?.has(each));
+  const others = [...mesh.troubles.values()].filter(isRelated).sort((one, other) => one.rank - other.rank);
+  const shown = expanded.has(RELATED_TROUBLES) ? others : others.slice(0, MAX_RELATED_TROUBLES);
+  const rest = others.length - shown.length;
   return html`<header><p>${kind}</p>
       <button class="close" data-action="close" aria-label="Close details">×</button><h2>${name}</h2></header>
-    <div>${troubles.map(paragraph)}</div>${body}`;
+    <div>${own.slice(0, MAX_TROUBLES).map(withRemedy)}${shown.map(asLink)}
+      ${rest > 0 && button("expand", RELATED_TROUBLES, `and ${rest} more`, "link more")}</div>${body}`;
 }

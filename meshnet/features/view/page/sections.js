@@ -26,15 +26,6 @@ const RUNTIME_LABELS = "Runtime labels";
 
 export const linkTo = ({ mesh }, id, text = mesh.name(id)) => button("goTo", id, text);
 
-/** Link to a failure's target. A name or address that nothing has is plain text. */
-export function linkToTarget(context, failure) {
-  const service = context.mesh.services.get(failure.to);
-  if (service) return linkToService(context, service);
-  return context.mesh.has(failure.to) ? linkTo(context, failure.to) : failure.target;
-}
-
-export const linkToService = (context, service) => linkTo(context, groupId("service", service.group));
-
 export const renderReason = (heading, reason) => html`<p class="reason"><b>${heading}</b> ${reason}</p>`;
 
 export function formatStateAge({ mesh }, { state, since }) {
