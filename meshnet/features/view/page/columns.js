@@ -64,15 +64,13 @@ const imageOrKind = (item) => item.image || (item.kind === "container" ? "" : fo
 const listAddresses = (mesh, id) => mesh.endpoints.get(id)?.addresses ?? [];
 
 /**
- * `items` applies the search, and `passes` the filter. The first column is the row header. On a phone, `summary`
- * appears under it in place of the extra columns.
+ * `items` applies the search. The first column is the row header. On a phone, `summary` appears under it
+ * in place of the extra columns.
  */
 export const LISTS = {
   things: {
     caption: "Containers",
     items: (mesh, found) => found?.endpoints ?? [...mesh.endpoints.values()],
-    passes: (filter, item) =>
-      filter.hasEndpoint(item.isOmitted ? { ...item, hostItem: filter.mesh.hosts.get(item.host) } : item),
     summary: (item) => [item.status, imageOrKind(item), item.addresses[0]].filter(Boolean).join(", "),
     sortedBy: "Traffic",
     columns: [
@@ -94,7 +92,6 @@ export const LISTS = {
   hosts: {
     caption: "Hosts",
     items: (mesh, found) => found?.hosts ?? [...mesh.hosts.values()],
-    passes: (filter, host) => filter.hasHost(host),
     summary: (host) => pluralise(host.count, "container"),
     sortedBy: "Host",
     columns: [
@@ -117,7 +114,6 @@ export const LISTS = {
       const isFound = (link) => !found || found.ids.has(link.a) || found.ids.has(link.b);
       return [...mesh.links.values()].filter(isFound);
     },
-    passes: (filter, link) => filter.hasLink(link),
     summary: (link) => `${formatCipher(link)}, ${formatRate(link.rate)}`,
     sortedBy: "Traffic",
     columns: [
@@ -139,7 +135,6 @@ export const LISTS = {
       ];
       return addRates(search(mesh.services, found, getTexts), mesh);
     },
-    passes: (filter, service) => filter.hasService(service),
     summary: (service) => [service.addresses[0], formatPorts(service.ports.map(formatPort))].filter(Boolean).join(", "),
     sortedBy: "Service",
     columns: [
@@ -159,7 +154,6 @@ export const LISTS = {
         ...[mesh.name(failure.id), failure.target, describeFailure(failure), failure.detail],
         ...listAddresses(mesh, failure.from),
       ]),
-    passes: (filter, failure) => filter.hasFailure(failure),
     formatScope: (mesh) => `within the last ${formatDuration(mesh.window)}`,
     summary: describeFailure,
     sortedBy: "Count",

@@ -58,7 +58,7 @@ export class ListView {
       this.#body.replaceChildren();
     }
 
-    const items = list.items(mesh, found).filter((item) => list.passes(filter, item));
+    const items = list.items(mesh, found).filter((item) => !filter.removes(item.id));
     const hasViewChanged = ["mesh", "list", "search", "sorting"].some((key) => before?.[key] !== this.#shown[key]);
     const isInUse = this.#body.matches(":hover, :focus-within");
     const isDue = performance.now() - this.#orderedAt >= REORDER_MS;

@@ -39,7 +39,7 @@ export class DetailsPanel {
     this.#node.hidden = !this.shown;
     // On a phone the panel covers the page, so make the content behind it inert.
     const covers = isNarrow && Boolean(this.shown);
-    for (const behind of ["header", "troubles", "content", "timeline"]) element(behind).inert = covers;
+    for (const behind of ["header", "toolbar", "troubles", "content", "timeline"]) element(behind).inert = covers;
 
     if (this.shown) render(this.#node, content(mesh, id, this.shown, expanded));
     else if (hadFocus) this.#restoreFocus();
