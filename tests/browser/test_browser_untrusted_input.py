@@ -114,6 +114,24 @@ def test_escaped_in_tooltips_groups_and_url(
 
 
 def test_invalid_url_options_are_ignored(show: Show, small: View) -> None:
-    page = show(small, "view=__proto__&by=constructor&rows=x&on=traffic:[1&__proto__=1")
+    page = show(
+        small,
+        "view=__proto__&by=constructor&rows=x&on=traffic:[1&__proto__=1&only=label:[&window=7&colour=toString",
+    )
     assert set(get_positions(page)) == {"ash", "birch", "cedar"}
     expect(page.locator("#panel")).to_be_hidden()
+
+
+def test_escaped_in_the_toolbar_and_its_url(show: Show, view: View) -> None:
+    page = show(view)
+    page.locator("#filter summary").click()
+    key, value = build_payload("key"), build_payload("value")
+    for label, name in (key, value), ("__proto__", "x"):
+        page.get_by_label("Group by").select_option(label=label)
+        assert set(get_positions(page)) >= {name}
+        page.get_by_label("Filter by").select_option(label=label)
+        page.get_by_role("checkbox", name=name, exact=True).click()
+    expect_plain_text(page, "#filter", key)
+    page.reload()
+    expect_plain_text(page, "#filtered", f"{key}: {value}", "__proto__: x", "1 of 2 containers")
+    assert set(get_positions(page)) == {"x"}

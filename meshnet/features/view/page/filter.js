@@ -16,6 +16,7 @@ export class Filter {
       this.#valuesByDimension.set(by, [...(this.#valuesByDimension.get(by) ?? []), name]);
     }
     this.isActive = this.#hidesSystem || only.length > 0;
+    this.key = this.isActive ? JSON.stringify([only, system]) : "";
   }
 
   hasEndpoint(endpoint) {

@@ -33,6 +33,8 @@ export class GraphView {
   /** The placed labels, and the base lines and the highlight for which they were placed. */
   #labels = { placed: [] };
   #placementsByKey = new Map();
+  /** A filtered graph would be mostly gaps in the stored layout, so it has a temporary one. */
+  #filteredPlacement = null;
   #painter;
   #theme;
   #props = null;
@@ -141,9 +143,12 @@ export class GraphView {
     const { clientWidth: width, clientHeight: height } = this.#painter.canvas;
     if (!this.#props || width === 0 || height === 0) return;
     const { model } = this.#props;
-    const isNew = model.by !== this.#scene?.by;
+    const isNew = model.by !== this.#model?.by || model.filterKey !== this.#model.filterKey;
     this.#camera.resize(width, height);
-    if (isNew) this.#scene = new Scene(model.by);
+    if (isNew) {
+      this.#scene = new Scene(model.by);
+      this.#filteredPlacement = model.filterKey ? new Placement() : null;
+    }
     if (model !== this.#model) {
       this.#model = model;
       const placement = this.#getPlacement();
@@ -161,7 +166,7 @@ export class GraphView {
     const { model, network, isLive } = this.#props;
     const key = `${model.by} ${network}`;
     if (!this.#placementsByKey.has(key)) this.#placementsByKey.set(key, Placement.load(network, model.by));
-    const placement = this.#placementsByKey.get(key);
+    const placement = this.#filteredPlacement ?? this.#placementsByKey.get(key);
     return isLive ? placement : placement.copy();
   }
 

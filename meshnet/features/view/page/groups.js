@@ -16,10 +16,11 @@ const MAX_CACHED = 4;
 const cache = new WeakMap();
 
 /**
- * Return {by, groups, edges, flows, failures} in drawing order, cached per mesh version.
+ * Return {by, filterKey, groups, edges, flows, failures} in drawing order, cached per mesh version.
  *
  * - `groups` maps ids to {id, name, note, state, level, endpoints, rate, isCollapsed, isGhost, service?, heat?}. Its
- *   endpoints are copies with `label` and `heat?`.
+ *   endpoints are copies with `label` and `heat?`, sorted by label. A rate of 0 is replaced by the mean of the
+ *   flows that are not idle, because sampling misses a slow flow in most intervals.
  * - An edge is {id, a, b, rate, isIdle, ports, flows}, plus `link` and its `level` and `via` if by host.
  * - A flow through a VIP has `toGroup` if by service.
  * - A failure is {id, a, b, from, to?, level, isActive, text, items}, for all failures from one client to one target.
@@ -59,7 +60,8 @@ class ModelBuilder {
     if (by === "host") this.#addLinks();
     const failures = this.#addFailures();
     const byName = [...this.#groups].sort(([, one], [, other]) => compareNames(one.name, other.name));
-    return { by, groups: new Map(byName), edges: this.edges.all.sort(byRateDescending), flows, failures };
+    const edges = this.edges.all.sort(byRateDescending);
+    return { by, filterKey: this.filter.key, groups: new Map(byName), edges, flows, failures };
   }
 
   #getGroup(id, name) {
@@ -85,11 +87,15 @@ class ModelBuilder {
       if (!this.filter.hasEndpoint(endpoint)) continue;
       const hostId = this.#groups.has(endpoint.host) ? endpoint.host : NO_HOST;
       const group = this.#getGroup(by === "host" ? hostId : groupId(by, getValue(endpoint, by)));
-      group.endpoints.push({ ...endpoint, label: endpoint.name, heat: this.heat.endpoint(endpoint) });
+      const rate = endpoint.rate || endpoint.mean;
+      group.endpoints.push({ ...endpoint, rate, label: endpoint.name, heat: this.heat.endpoint(endpoint) });
       if (by !== "host") group.level = getWorseLevel(group.level, endpoint.level);
       this.#groupByEndpoint.set(endpoint.id, group);
     }
-    if (by !== "host") for (const group of this.#groups.values()) labelNamesakes(group.endpoints);
+    for (const { endpoints } of this.#groups.values()) {
+      if (by !== "host") labelNamesakes(endpoints);
+      endpoints.sort((one, other) => compareNames(one.label, other.label));
+    }
   }
 
   #addService(service) {
@@ -112,9 +118,10 @@ class ModelBuilder {
         flow = { ...flow, toGroup: to.id };
       }
       flows.push(flow);
-      from.rate += flow.current;
+      const rate = flow.isIdle ? 0 : flow.rate;
+      from.rate += rate;
       if (from === to) continue;
-      to.rate += flow.current;
+      to.rate += rate;
       this.edges.add(from.id, to.id, flow);
     }
     return flows;
@@ -123,7 +130,7 @@ class ModelBuilder {
   #addLinks() {
     const { mesh, filter } = this;
     for (const group of this.#groups.values()) {
-      if (!filter.isActive) group.rate = mesh.hosts.get(group.id)?.rate ?? group.rate;
+      if (!filter.isActive) group.rate = mesh.hosts.get(group.id)?.rate || group.rate;
     }
     for (const link of mesh.links.values()) {
       if (!link.level || !filter.hasLink(link)) continue;

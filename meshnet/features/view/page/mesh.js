@@ -135,7 +135,7 @@ export class Mesh {
     for (const service of this.services.values()) {
       const hasBackend = service.backends.some(isReady);
       service.status = hasBackend ? "" : "no backend";
-      service.level = levelsBySubject.get(service.id) ?? (hasBackend ? "" : "warn");
+      service.level = levelsBySubject.get(service.id) ?? (hasBackend || service.addresses.length === 0 ? "" : "warn");
     }
     for (const failure of this.failures.values()) failure.level = failure.active ? "bad" : "warn";
     for (const link of this.links.values()) link.level = getLinkLevel(link, troubled.has(link.id));
@@ -226,11 +226,11 @@ export class Mesh {
   }
 }
 
-function addTo(one, other, { current, mean }) {
+function addTo(one, other, { current, mean, isIdle }) {
   for (const item of one === other ? [one] : [one, other]) {
     if (!item) continue;
     item.rate += current;
-    item.mean += mean;
+    if (!isIdle) item.mean += mean;
   }
 }
 

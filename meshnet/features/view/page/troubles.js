@@ -93,7 +93,7 @@ export class TroubleBanner {
     const all = [...active, ...resolved].sort(byRankThenAge);
     const omitted = describeOmittedFailures(mesh);
     if (all.length === 0) {
-      render(element("troubles"), html`<p>${omitted || describeEmptyServices(mesh) || summariseHealth(mesh)}</p>`);
+      render(element("troubles"), html`<p>${omitted || summariseHealth(mesh)}</p>`);
       return;
     }
     const isLong = all.length > MAX_SHOWN;
@@ -108,14 +108,6 @@ export class TroubleBanner {
 
 function describeOmittedFailures({ omitted: { failures } }) {
   return failures > 0 && `The page omits ${pluralise(failures, "failure")} of connections or look-ups.`;
-}
-
-/** Name a service without a ready backend. It is no trouble unless a node reports it or a client connects to it. */
-function describeEmptyServices({ services }) {
-  const [first, ...others] = [...services.values()].filter((service) => service.status);
-  if (!first) return "";
-  const rest = others.length > 0 ? `and ${formatNumber(others.length)} more have` : "has";
-  return html`The service <b>${button("goTo", first.id, first.group)}</b> ${rest} no ready backend.`;
 }
 
 function renderItem(mesh, trouble, selected) {
