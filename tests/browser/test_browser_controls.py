@@ -137,6 +137,9 @@ def test_filter_removes_items_and_says_so(show: Show, shop: View) -> None:
     expect(page).to_have_title(re.compile(r"^\(8\)"))
     expect(notice).to_be_hidden()
     positions = get_positions(page)
+    assert "denied tcp/6379 by db-only" in page.evaluate(
+        "liveView.model().failures.map((f) => f.text)"
+    )
     page.get_by_label("Hide system containers").check()
     assert get_cells(page) == EVERYTHING - {"agent"}
     page.locator("#filter summary").press("Enter")

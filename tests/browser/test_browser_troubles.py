@@ -102,8 +102,13 @@ def test_new_trouble_is_announced_and_resolved_one_is_struck_through(
     view.mesh.end_trouble("birch", "disk")
     resolved = page.locator("#troubles s")
     expect(resolved).to_have_text("birch: the disk is full.")
+    inject = "(troubles) => liveView.stream.handlers.delta({ at: liveView.mesh().at, troubles })"
+    note = {"id": "n", "level": "note", "rank": 99, "since": 0, "about": [], "text": "Active."}
+    page.evaluate(inject, {"put": [note]})
+    expect(page.locator("#troubles li")).to_contain_text(["Active.", "Resolved."])
+    page.evaluate(inject, {"gone": ["n"]})
     page.clock.fast_forward(9900)
-    expect(resolved).to_have_count(1)
+    expect(resolved).to_have_count(2)
     page.clock.fast_forward(100)
     expect(page.locator("#troubles")).to_contain_text("Healthy")
 

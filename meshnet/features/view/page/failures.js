@@ -11,8 +11,11 @@ export const formatOutcome = ({ outcome }) => OUTCOMES.get(outcome) ?? outcome;
 
 /** Return a failure's short description, such as "refused tcp/6380" or "lookup failed: NXDOMAIN". */
 export function describeFailure(failure) {
-  if (failure.outcome === "lookup") return [formatOutcome(failure), failure.detail].filter(Boolean).join(": ");
-  return `${formatOutcome(failure)} ${formatPort(failure)}`.trim();
+  const { outcome, detail, to } = failure;
+  // If the name belongs to a stopped or unhealthy target, NXDOMAIN would suggest a misspelling.
+  if (outcome === "lookup") return [formatOutcome(failure), !to && detail].filter(Boolean).join(": ");
+  const policies = outcome === "denied" && detail && `by ${detail}`;
+  return [formatOutcome(failure), formatPort(failure), policies].filter(Boolean).join(" ");
 }
 
 /** Return one description for several failures between the same ends. Active ones take precedence. */

@@ -90,7 +90,7 @@ export class TroubleBanner {
     // Resolved troubles never displace active ones.
     const capacity = this.isExpanded ? Infinity : Math.max(0, MAX_SHOWN - active.length);
     const resolved = mesh === live ? [...this.#resolved.values()].slice(0, capacity) : [];
-    const all = [...active, ...resolved].sort(byRankThenAge);
+    const all = [...active.sort(byRankThenAge), ...resolved.sort(byRankThenAge)];
     const omitted = describeOmittedFailures(mesh);
     if (all.length === 0) {
       render(element("troubles"), html`<p>${omitted || summariseHealth(mesh)}</p>`);
