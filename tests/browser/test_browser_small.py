@@ -177,17 +177,18 @@ def test_health_summary_reflects_link_states(show: Show, start_view: StartView) 
         "Healthy: all 3 hosts reach each other directly, "
         "and 1 of 3 connections between hosts is not encrypted."
     )
-    view.mesh.change_link("ash", "cedar", loss=0.2)
-    expect(line).to_contain_text("20 % packet loss")
-    view.mesh.change_link("ash", "cedar", loss=0.0, path="relay", via=get_peer_name("birch"))
+    view.mesh.change_link("ash", "cedar", path="relay", via=get_peer_name("birch"))
     expect(line).to_contain_text("Healthy: 2 of 3 connections between hosts are direct,")
     view.mesh.lose_host("cedar", has_left=True)
     expect(line).to_have_text(
         "Healthy: both hosts reach each other directly, and no traffic between them is encrypted. "
         "1 host has left."
     )
+    view.mesh.change_link("ash", "birch", loss=0.2)
+    expect(line).to_contain_text("20 % packet loss")
+    expect(line).not_to_contain_text("Healthy")
     view.mesh.lose_host("birch")
-    expect(line).to_have_text("1 host is unreachable.")
+    expect(line).to_contain_text("birch is unreachable")
 
 
 def test_legend_distinguishes_no_traffic_from_no_sampling(

@@ -164,7 +164,8 @@ class ModelBuilder {
     const group = this.#getGroup(ghostId(failure.target), isFiltered ? mesh.name(failure.to) : failure.target);
     const unknown = failure.outcome === "lookup" ? "not resolved" : "unknown address";
     const level = getWorseLevel(group.level, failure.level);
-    return Object.assign(group, { isGhost: true, isCollapsed: false, level, note: isFiltered ? "filtered out" : unknown });
+    const note = isFiltered ? "filtered out" : unknown;
+    return Object.assign(group, { isGhost: true, isCollapsed: false, level, note });
   }
 }
 

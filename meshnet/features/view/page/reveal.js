@@ -20,7 +20,9 @@ export function revealItem(mesh, options, id) {
   return group.isCollapsed ? { ...revealed, collapsed: toggle(options.collapsed, group.id) } : revealed;
 }
 
-export const toggle = (items, item) => (items.includes(item) ? items.filter((each) => each !== item) : [...items, item]);
+export function toggle(items, item) {
+  return items.includes(item) ? items.filter((each) => each !== item) : [...items, item];
+}
 
 /** Drop the dimensions of the filter that remove `id`, and keep the others. */
 function relaxFilter(mesh, options, id) {
