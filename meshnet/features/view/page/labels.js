@@ -55,7 +55,8 @@ export function placeLabels({ painter, camera, scene }, lines, kept = []) {
   ];
   const board = new Board(camera);
   for (const block of scene.present) {
-    board.reserve({ ...camera.toScreen(block), width: block.width * camera.scale, height: block.height * camera.scale });
+    const [width, height] = [block.width * camera.scale, block.height * camera.scale];
+    board.reserve({ ...camera.toScreen(block), width, height });
   }
   for (const label of kept) board.reserve({ ...label, ...camera.toScreen(label.centre) });
   const pointsByLine = new Map(labelled.map((line) => [line, board.addLine(line)]));
