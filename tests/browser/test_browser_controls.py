@@ -168,6 +168,10 @@ def test_filter_removes_items_and_says_so(show: Show, shop: View) -> None:
     expect(notice).to_be_hidden()
     assert read_fragment(page) == {"view": ["picture"], "by": ["service"]}
     assert get_positions(page) == positions
+    set_options(page, only="service:nonesuch")
+    expect(notice).to_contain_text("0 of 9 containers")
+    page.locator("#graph").press("ArrowRight")
+    assert page.evaluate("liveView.graph.getPositions()") == {}
 
 
 def test_clicking_a_trouble_reveals_its_subject(show: Show, shop: View) -> None:
