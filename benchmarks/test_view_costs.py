@@ -1,6 +1,7 @@
 """Measures the live view's CPU cost and sampling accuracy; run with `pytest -s`.
 
-The budget is 0.1 % of a core in an idle mesh, and 1 % at full traffic.
+The budget is 0.1 % of a core in an idle mesh, and 1 % at full traffic. A flood of failing
+connections may take 1 % of a core, 2 % while watched, and 5 MiB.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ import asyncio
 import contextlib
 import json
 import os
+import socket
 import statistics
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -19,12 +22,22 @@ import pytest
 from meshnet import Mesh, MeshConfig
 from meshnet.cli.lab.hosts import terminate
 from meshnet.client import Client
+from meshnet.features.view.failure_log import Failure
 from meshnet.features.view.lifecycle import TOPIC
-from netns.attaching import Host, Site
-from netns.tools import list_listening_sockets, wait_until
+from netns.attaching import AUTO, Box, Host, Site
+from netns.tools import (
+    in_namespace,
+    list_listening_sockets,
+    tcp_connection,
+    tcp_listener,
+    udp_socket,
+    wait_until,
+)
+from support.limits import report_measurement
 from support.measured_node import run_node_with_peers
 from support.node_process import LOCAL
-from support.view_client import run_view
+from support.view_client import PageState, run_view
+from support.view_failures import read_failures
 
 PEERS = 40
 ROUNDS = 5
@@ -69,6 +82,30 @@ Sampler._read_loop = timed(Sampler._read_loop)
 # A shielded read runs in a task of its own, so it would escape the stopwatch.
 Sampler.read = Sampler._read
 FEATURE = Feature("stopwatch", lambda node: contextlib.nullcontext(Parts(report=lambda: spent_s)))
+"""
+
+# Opens about 5000 connections per second to the ports in a range, each with one short request.
+FLOOD = """
+import itertools, socket, sys, time
+address, first, last = sys.argv[1], *map(int, sys.argv[2:])
+ports, due = itertools.cycle(range(first, last + 1)), time.monotonic()
+while True:
+    for port in itertools.islice(ports, 50):
+        with socket.socket() as connection:
+            connection.setblocking(False)
+            connection.connect_ex((address, port))
+            try:
+                connection.send(b"request")
+            except OSError:
+                pass
+    due += 0.01
+    time.sleep(max(0, due - time.monotonic()))
+"""
+SINK = """
+import socket, sys
+listener = socket.create_server(("", int(sys.argv[1])), backlog=4096)
+while True:
+    listener.accept()[0].close()
 """
 
 
@@ -175,6 +212,92 @@ def test_throughput_relative_to_no_sampling(tmp_path: Path, by: str) -> None:
             pairs.append(_set_up_stream(site, by, *options)[1])
         ratios = [pairs[0](1)["bytes"] / pairs[1](1)["bytes"] for _ in range(5 * ROUNDS)]
     print(f"\nforwarding by the {by}: {statistics.median(ratios):.2f} of unsampled throughput")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root")
+@pytest.mark.parametrize("outcome", ["refused", "unanswered"])
+def test_flood_of_failing_connections(
+    tmp_path: Path, stopwatch: tuple[str, str], outcome: str
+) -> None:
+    """Scan all ports, so that each attempt is a different failure."""
+    with Site(tmp_path, 1) as site:
+        host = site.host(1, *AUTO, *stopwatch)
+        scanner, web, db = (host.attach(site.box()) for _ in range(3))
+        if outcome == "unanswered":
+            chain = "add chain ip t c { type filter hook input priority 0; policy drop; }"
+            assert not db.run("nft", f"add table ip t; {chain}").returncode
+
+        def measure_share() -> float:
+            time.sleep(2)
+            before = host.report()["stopwatch"]
+            time.sleep(SPAN_S)
+            return 100 * (host.report()["stopwatch"] - before) / SPAN_S
+
+        read_failures(host.api, outcome)  # The first subscription imports modules.
+        memory_bytes = _read_memory_bytes(host.process.pid)
+        flood = scanner.start(sys.executable, "-c", FLOOD, db.address, "1", "65535")
+        site.callback(terminate, [flood])
+        report_measurement("unwatched, % of a core", measure_share(), 1)
+        with run_view(host.api) as view, contextlib.closing(view.events()) as events:
+            next(events)
+            assert host.report()["view"]["watchers"]
+            report_measurement("watched, % of a core", measure_share(), 2)
+        _attempt(web, db.address, 6379)
+        expected = Failure(outcome, "tcp", web.address, db.address, 6379)
+        wait_until(lambda: read_failures(host.api, outcome).get(expected) == 1, 10, "the failure")
+        growth_bytes = _read_memory_bytes(host.process.pid) - memory_bytes
+        report_measurement("memory, MiB", growth_bytes / 2**20, 5)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root")
+def test_single_requests_are_sampled_on_a_busy_host(
+    tmp_path: Path, stopwatch: tuple[str, str]
+) -> None:
+    with Site(tmp_path, 1) as site:
+        host = site.host(1, *AUTO, *stopwatch)
+        names = "busy", "new", "keep-alive", "datagram", "db"
+        busy, new, keep_alive, datagram, db = (host.attach(site.box(), names=[n]) for n in names)
+        servers = [db.start("iperf3", "--server"), db.start(sys.executable, "-c", SINK, "80")]
+        site.callback(terminate, servers)
+        site.enter_context(tcp_listener(db, db.address, 81))
+        site.enter_context(udp_socket(db, db.address, 81))
+        wait_until(lambda: list_listening_sockets(db).count("LISTEN") == 3, 10, "the servers")
+        established = site.enter_context(tcp_connection(keep_alive, db.address, 81))
+        loads = [
+            busy.start("iperf3", "-c", db.address, "-t", "60", "-b", "2G", "--logfile", os.devnull),
+            busy.start(sys.executable, "-c", FLOOD, db.address, "80", "80"),
+        ]
+        site.callback(terminate, loads)
+        time.sleep(3)
+        before = host.report()["stopwatch"]
+        site.enter_context(tcp_connection(new, db.address, 81)).send(b"request")
+        established.send(b"request")
+        site.enter_context(udp_socket(datagram)).sendto(b"request", (db.address, 81))
+        _attempt(busy, db.address, 82)
+        time.sleep(SPAN_S)
+        share = 100 * (host.report()["stopwatch"] - before) / SPAN_S
+        report_measurement("unwatched, % of a core", share, 1)
+        assert host.report()["view"]["one_of"] > 20
+        with run_view(host.api) as view:
+
+            def list_clients(state: PageState) -> set[str]:
+                flows = state.items["flows"].values()
+                return {state.name(flow["from"]) for flow in flows if flow["port"] == 81}
+
+            view.wait_for(lambda s: list_clients(s) == set(names[1:4]), "the flows", window=60)
+        refused = Failure("refused", "tcp", busy.address, db.address, 82)
+        assert read_failures(host.api, "refused") == {refused: 1}
+        assert not read_failures(host.api, "unanswered")
+
+
+def _attempt(client: Box, address: str, port: int) -> None:
+    with in_namespace(client, socket.socket) as connection:
+        connection.setblocking(False)
+        connection.connect_ex((address, port))
+
+
+def _read_memory_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def _set_up_stream(

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 if TYPE_CHECKING:
     from meshnet.aio.mesh import Mesh
-    from meshnet.ids import Address
+    from meshnet.ids import Address, Network
 
 
 class ServiceSummary(NamedTuple):
@@ -43,6 +44,8 @@ class ServiceCatalog:
         self.services: dict[str, ServiceSummary] = {}
         self.packed_addresses: Counter[bytes] = Counter()
         """The number of services that have each VIP or twin."""
+        self.cluster_ip_ranges: Collection[Network] = ()
+        """The Service ranges of the host's Kubernetes cluster, which its range monitor sets."""
         self.has_follower = False
         """True while `Services` is open, which is then the only writer."""
         self.is_loading = False
@@ -55,6 +58,11 @@ class ServiceCatalog:
         """Returns the backends of the service with a key, while `has_follower` is true."""
         self.on_backend_change: list[Callable[[Collection[str]], None]] = []
         """Callbacks that receive the keys of the services whose backends may have changed."""
+
+    def is_vip(self, packed: bytes) -> bool:
+        """Return True if a packed address is a service's VIP or a ClusterIP."""
+        ranges = self.cluster_ip_ranges
+        return packed in self.packed_addresses or any(ip_address(packed) in each for each in ranges)
 
     def put(self, key: str, service: ServiceSummary | None) -> None:
         """Add, change or, for None, remove a service."""

@@ -11,6 +11,7 @@ from ipaddress import ip_network
 
 from meshnet.errors import MeshError
 from meshnet.feature import Node
+from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.ipam import RANGE, service_of
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.ipam.host import find_local_networks
@@ -52,6 +53,7 @@ async def run_range_monitor(node: Node, cluster: Cluster) -> None:
                 if cluster.is_synced:
                     break
             await monitor.poll()
+            get_catalog(node.mesh).cluster_ip_ranges = frozenset(monitor.service_ranges)
             interval_s = max(MIN_POLL_INTERVAL_S, len(cluster.nodes) * POLL_S_PER_NODE)
             await asyncio.sleep(interval_s * random.uniform(0.75, 1.0))
     finally:
@@ -90,11 +92,15 @@ class RangeMonitor:
         networks = (*local, *map(ip_network, hosts))
         return tuple(filter(self._addresses.range.overlaps, networks))
 
+    @property
+    def service_ranges(self) -> Networks:
+        return tuple(each for source in ranges.SERVICE_SOURCES for each in self._found[source])
+
     def find_troubles(self) -> Iterator[Trouble]:
         """Yield the health warnings about the pod range."""
         found, own, wanted = self._found, self._cluster.own_node, self._node.settings[RANGE]
         node_ranges = (ip_network(cidr, strict=False) for cidr in (own.pod_cidrs if own else ()))
-        services = tuple(each for source in ranges.SERVICE_SOURCES for each in found[source])
+        services = self.service_ranges
         cluster = ClusterRanges(found[_PROXY_SOURCE], (*found[_POD_SOURCE], *node_ranges), services)
         if wanted is None or wanted == AUTO:
             wanted = self._addresses.range

@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import struct
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple, TypeVar
 
@@ -84,8 +84,7 @@ class FlowMeter:
     def __init__(self) -> None:
         self.counters: list[FlowCounter] = []
         self.segment = Segment()
-        self.vips: Container[bytes] = ()
-        """The addresses of the mesh's services, in packed form."""
+        self.is_vip: Callable[[bytes], bool] = lambda _address: False
         self._listeners: dict[tuple[bytes, int], None] = {}
         self._fragment_ports: dict[tuple[int, bytes, bytes], tuple[int, int]] = {}
         """Ports of the latest first IP fragment, which the following fragments inherit."""
@@ -129,7 +128,7 @@ class FlowMeter:
         """Return a packet's flow key and True if the server sent it, or None to ignore it."""
         if LINK_LOCAL in (direction.source[:2], direction.destination[:2]):
             return None  # Link-local traffic is kernel control traffic.
-        if direction.source in self.vips or direction.destination in self.vips:
+        if self.is_vip(direction.source) or self.is_vip(direction.destination):
             return None  # A balanced connection is sampled with its backend's address.
         is_forwarded = self.segment.is_routed(direction.source, direction.macs[6:])
         if is_forwarded and self.segment.is_on_link(direction.source):

@@ -30,7 +30,7 @@ from meshnet.linux.packet_sampler import SampleSocket
 from meshnet.linux.watcher import ChangeWatcher, poll
 
 # Read samples in batches, because a wakeup costs as much as processing 20 samples.
-_BATCH_DELAY_S = 0.5
+_BATCH_DELAY_S = 1.0
 _WATCHED_BATCH_DELAY_S = 0.25
 # Processing this many samples blocks frame forwarding for about 0.3 ms.
 _BATCH_SIZE = 50
@@ -95,7 +95,7 @@ class Sampler:
     def __init__(self, node: Node, failures: FailureLog) -> None:
         mesh, is_enabled = node.mesh, not node.settings[NO_SAMPLING]
         self.meter = FlowMeter()
-        self.meter.vips = get_catalog(mesh).packed_addresses
+        self.meter.is_vip = get_catalog(mesh).is_vip
         self.overlay: tuple[Address, ...] = ()
         self.since: float | None = None
         """When sampling started. While it is None, `inactive_reason` explains why."""

@@ -4,6 +4,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from meshnet.features.endpoints.catalog import ServiceCatalog
 from meshnet.features.view.flow_meter import MAX_CACHE_ENTRIES, FlowCounter, FlowMeter
 from meshnet.features.view.packets.rates import Plan
 from meshnet.features.view.packets.segment import Segment
@@ -115,8 +116,11 @@ def test_port_scan_does_not_evict_largest_flow():
     assert rates[f"udp {A} {B} 9000"] == (500, 0)
 
 
-def test_packets_of_a_vip_are_ignored():
-    meter, vip = FlowMeter(), "10.32.0.9"
-    meter.vips = {ip_address(vip).packed}
+@pytest.mark.parametrize("vip", ["10.32.0.9", "10.96.0.1"])
+def test_packets_of_a_vip_or_cluster_ip_are_ignored(vip):
+    meter, catalog = FlowMeter(), ServiceCatalog()
+    catalog.packed_addresses[ip_address("10.32.0.9").packed] = 1
+    catalog.cluster_ip_ranges = [ip_network("10.96.0.0/12")]
+    meter.is_vip = catalog.is_vip
     samples = udp(A, 40000, vip, 53, 7), udp(vip, 53, A, 40000, 7), udp(A, 40000, B, 53, 7)
     assert list(measure(*samples, meter=meter)) == [f"udp {A} {B} 53"]

@@ -30,6 +30,8 @@ V = TypeVar("V")
 
 SYN_TIMEOUT_S = 1.25
 """Allows for one retransmitted SYN, which follows after 1 s (RFC 6298 section 2.1)."""
+# A single timeout of a server that has answered the client before may be due to packet loss.
+_LONE_SYN_TIMEOUT_S = 3.25
 # If the server has answered the client since, then it is up, and the SYN was lost or queued.
 _LOSSY_SYN_TIMEOUT_S = 10.0
 # Linux sends three ARP requests or neighbour solicitations, at intervals of 1 s.
@@ -218,13 +220,21 @@ class FailureDetector:
         _put_lru(self._settled, isn, None)
 
     def _expire_syns(self, now: float) -> None:
-        for isn, (attempt, since) in list(self._syns.items()):
-            if now - since < SYN_TIMEOUT_S:
-                break
-            accepted_at = self._accepted_at.get((attempt.client, attempt.server, attempt.port))
-            if accepted_at is None or accepted_at <= since or now - since >= _LOSSY_SYN_TIMEOUT_S:
-                del self._syns[isn]
-                self._fail(UNANSWERED, isn, attempt)
+        overdue = [
+            (isn, (attempt.client, attempt.server, attempt.port), since)
+            for isn, (attempt, since) in self._syns.items()
+            if now - since >= SYN_TIMEOUT_S
+        ]
+        counts = Counter(ends for _, ends, _ in overdue)
+        for isn, ends, since in overdue:
+            timeout_s = SYN_TIMEOUT_S
+            if (accepted_at := self._accepted_at.get(ends)) is not None:
+                if accepted_at > since:
+                    timeout_s = _LOSSY_SYN_TIMEOUT_S
+                elif counts[ends] == 1:
+                    timeout_s = _LONE_SYN_TIMEOUT_S
+            if now - since >= timeout_s:
+                self._fail(UNANSWERED, isn, self._syns.pop(isn).attempt)
 
     def _expire_resolutions(self, now: float) -> None:
         for ends, each in list(self._resolutions.items()):

@@ -1,0 +1,239 @@
+"""The sampling filters, run by the kernel on a Unix socket, their plans, and failure detection."""
+
+import array
+import contextlib
+import random
+import socket
+import struct
+import sys
+from collections import Counter
+from ipaddress import ip_address
+
+import pytest
+
+from meshnet.features.view.packets import filters
+from meshnet.features.view.packets.detector import MAX_ENTRIES, FailureDetector
+from meshnet.features.view.packets.filters import ACK, RST, SYN
+from meshnet.features.view.packets.rates import Budget, Plan, RatePlanner
+
+A, B, C = "10.32.0.1", "10.32.0.2", "10.32.0.3"
+FAMILIES = pytest.mark.parametrize("ends", [(A, B), ("fd00::8000:1", "fd00::2")])
+UNICAST, BROADCAST = b"\2" * 12, b"\xff" * 6 + b"\2" * 6
+ALL = [Plan()] * 4
+NEVER = 2**32
+SO_ATTACH_FILTER = 26
+
+
+def ip(source, destination, protocol, payload, macs=UNICAST):
+    ends = ip_address(source).packed + ip_address(destination).packed
+    if len(ends) == 8:
+        header = struct.pack(">HBxH5xB2x", 0x0800, 0x45, 20 + len(payload), protocol)
+    else:
+        header = struct.pack(">H4xHBx", 0x86DD, len(payload), protocol)
+    return macs + header + ends + payload
+
+
+def tcp(source, destination, ports, flags, sequence=0, ack=0, data=b""):
+    header = struct.pack(">HHIIBB6x", *ports, sequence, ack % 2**32, 5 << 4, flags)
+    return ip(source, destination, 6, header + data)
+
+
+def syn(client, server, isn, port=80, data=b""):
+    return tcp(client, server, (40000, port), SYN, isn, data=data)
+
+
+def accept(client, server, isn, port=80):
+    return tcp(server, client, (port, 40000), SYN | ACK, 7, isn + 1)
+
+
+def refuse(client, server, isn, port=80):
+    return tcp(server, client, (port, 40000), RST | ACK, 0, isn + 1)
+
+
+def udp(client, server, port):
+    return ip(client, server, 17, struct.pack(">HH4x", 40000, port) + b"?")
+
+
+def port_unreachable(client, server, frame):
+    protocol, header = (58, b"\1\4") if ":" in client else (1, b"\3\3")
+    return ip(server, client, protocol, header + bytes(6) + frame[14:])
+
+
+def resolve(client, target, macs=BROADCAST, is_reply=False):
+    if ":" in client:
+        body = bytes([135 + is_reply]) + bytes(7) + ip_address(target).packed
+        return ip(*((target, client) if is_reply else (client, "ff02::1:ff00:2")), 58, body, macs)
+    ends = (
+        ip_address(each).packed for each in ((target, client) if is_reply else (client, target))
+    )
+    return macs + struct.pack(">H6xH6x4s6x4s", 0x0806, 1 + is_reply, *ends)
+
+
+def run_filter(program, frames):
+    if sys.platform != "linux":
+        pytest.skip("not on this machine: needs Linux")
+    sender, receiver = socket.socketpair(type=socket.SOCK_DGRAM)
+    instructions, samples = array.array("B", program), []
+    with sender, receiver:
+        fprog = struct.pack("HP", len(program) // 8, instructions.buffer_info()[0])
+        receiver.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, fprog)
+        for frame in frames:
+            sender.send(frame)
+            with contextlib.suppress(BlockingIOError):
+                samples.append(receiver.recv(256, socket.MSG_DONTWAIT))
+    return samples
+
+
+class Wire:
+    """A control filter with its detector. ``failures`` counts by (outcome, server, port)."""
+
+    def __init__(self):
+        self.detector, self.failures = FailureDetector(lambda *_: None), Counter()
+        self.set_plans(ALL)
+
+    def set_plans(self, plans):
+        self._program = filters.build_control_filter(plans)
+        self.detector.set_plans(plans)
+
+    def send(self, now, *frames):
+        self.detector.receive(run_filter(self._program, frames), now)
+        for (outcome, attempt), count in self.detector.collect_failures(now).items():
+            self.failures[outcome, str(ip_address(attempt.server)), attempt.port] += count
+        return self.failures
+
+
+@FAMILIES
+def test_attempts_count_once_despite_retransmits_and_copies(ends):
+    wire, unanswered = Wire(), syn(*ends, 2**32 - 1, 81)
+    wire.send(0, syn(*ends, 1), refuse(*ends, 1), refuse(*ends, 1), unanswered, unanswered)
+    assert wire.send(1, unanswered) == {("refused", ends[1], 80): 1}
+    for now in (1.5, 3, 7, 15):
+        wire.send(now, unanswered)
+    assert wire.failures == {("refused", ends[1], 80): 1, ("unanswered", ends[1], 81): 1}
+    assert not wire.detector.is_waiting
+
+
+@FAMILIES
+def test_icmp_refuses_a_syn_or_a_datagram_but_not_a_late_reply(ends):
+    frames = syn(*ends, 1), udp(*ends, 53), udp(*ends, 45000)
+    wire = Wire()
+    wire.send(0, frames[0], *(port_unreachable(*ends, frame) for frame in frames))
+    assert wire.send(5) == {("refused", ends[1], 80): 1, ("refused", ends[1], 53): 1}
+
+
+@FAMILIES
+def test_only_repeated_broadcast_resolution_without_reply_is_unanswered(ends):
+    wire, (client, target) = Wire(), ends
+    unspecified, reply = "::" if ":" in client else "0.0.0.0", resolve(*ends, UNICAST, True)
+    for now in range(3):
+        wire.send(
+            now, resolve(*ends, UNICAST), resolve(client, client), resolve(unspecified, target)
+        )
+    wire.send(10, resolve(*ends))
+    wire.send(11, resolve(*ends))
+    wire.send(11.1, reply)
+    assert not wire.send(20)
+    for now in range(3):
+        wire.send(20 + now, resolve(*ends))
+    assert wire.send(30) == {("unanswered", target, 0): 1}
+
+
+@pytest.mark.parametrize(
+    "frames",
+    [
+        [syn(A, B, 1), accept(A, B, 1), tcp(B, A, (80, 40000), RST | ACK, 8, 2)],
+        [syn(A, B, 1), accept(A, B, 1), syn(A, B, 1)],
+        [accept(A, B, 1), syn(A, B, 1)],
+        [syn(A, B, 1), accept(A, "10.96.0.1", 1, 443)],
+        [syn(A, B, 1, data=b"fast"), accept(A, B, 5)],
+        [syn(A, A, 1)],
+    ],
+    ids=["reset", "retransmit", "reordered", "dnat", "fast open", "hairpin"],
+)
+def test_successful_connection_is_not_reported(frames):
+    wire = Wire()
+    wire.send(0, *frames)
+    assert not wire.send(60)
+
+
+def test_lost_syn_has_longer_to_succeed_if_the_server_answers_others():
+    wire = Wire()
+    wire.send(0, syn(A, B, 1), syn(A, B, 2))
+    wire.send(1, syn(A, B, 3), accept(A, B, 3))
+    assert not wire.send(6)
+    wire.send(7, accept(A, B, 1))
+    assert wire.send(11) == {("unanswered", B, 80): 1}
+
+
+def test_server_that_has_answered_before_needs_two_timeouts_or_a_long_one():
+    wire = Wire()
+    wire.send(0, *(accept(A, B, port, port) for port in (80, 81)))
+    wire.send(1, syn(A, B, 1), syn(A, B, 2, 81), syn(A, B, 3, 81))
+    assert wire.send(4) == {("unanswered", B, 81): 2}
+    assert wire.send(4.5)["unanswered", B, 80] == 1
+
+
+def test_subsampled_client_has_no_false_failure_and_hides_no_real_one():
+    wire, isns = Wire(), random.Random(1).sample(range(2**32), 3000)
+    wire.send(0, *(syn(A, B, isn) for isn in isns[:1000]))
+    heavy = Plan({filters.compute_client_key(ip_address(A).packed): 10})
+    wire.set_plans([heavy, *ALL[1:]])
+    wire.send(0, *(syn(A, B, isn) for isn in isns[1000:2000]))
+    wire.send(1, *(accept(A, B, isn) for isn in isns[:2000]), syn(C, B, 1, 81))
+    wire.send(1, syn(A, B, 3, 82), refuse(A, B, 3, 82), *(syn(A, C, isn) for isn in isns[2000:]))
+    assert wire.send(60) == {
+        ("unanswered", B, 81): 1,
+        ("refused", B, 82): 1,
+        ("unanswered", C, 80): pytest.approx(1000, rel=0.3),
+    }
+
+
+def test_pending_attempts_are_bounded_and_discarded_on_overflow():
+    wire = Wire()
+    wire.send(0, *(syn(A, B, isn) for isn in range(2 * MAX_ENTRIES)))
+    assert wire.send(2) == {("unanswered", B, 80): MAX_ENTRIES}
+    wire.send(2, syn(A, C, 2**31), resolve(A, C), resolve(A, C))
+    wire.detector.discard_pending()
+    assert len(wire.send(60)) == 1
+
+
+@FAMILIES
+def test_data_filter_subsamples_exactly_the_heavy_flows(ends):
+    client, server = ends
+    requests = [udp(*ends, port) for port in (*range(1, 150), 50000)]
+    requests += [tcp(*ends, (40000, port), ACK, data=b"?") for port in range(150, 256)]
+    heavy, light = requests[1::2], requests[::2]
+    plan = Plan({filters.compute_flow_key(frame): NEVER for frame in heavy})
+    reply = tcp(server, client, (151, 50000), ACK, data=b"!")
+    long, pure_ack = heavy[0] + bytes(5000), tcp(*ends, (40000, 9000), ACK)
+    program = filters.build_data_filter([plan, Plan()])
+    samples = run_filter(program, [*requests, reply, pure_ack, long])
+    assert samples == [*light, long[: filters.SNAP_BYTES]]
+
+
+def simulate(planner, packet_rates, start, seconds):
+    """Feed a planner from a buffer of 600 samples, and return the last samples per second."""
+    rng = random.Random(1)
+    for step in range(1, 2 * seconds + 1):
+        means = {key: rate / 2 / planner.plan.get_one_in(key) for key, rate in packet_rates.items()}
+        overflow = max(1.0, sum(means.values()) / 600)
+        counts = {key: int(mean / overflow + rng.random()) for key, mean in means.items()}
+        planner.record({key: count for key, count in counts.items() if count}, overflow)
+        planner.update(start + step / 2, is_watched=False)
+    return 2 * sum(means.values())
+
+
+@pytest.mark.parametrize("heavy", [[3e6], [5e4, 3000, 200], [1000] * 100])
+def test_heavy_keys_share_the_budget_and_light_keys_keep_every_packet(heavy):
+    planner = RatePlanner(Budget(80, 1, 128), 0.0)
+    rates = dict(enumerate(heavy)) | dict.fromkeys(range(1000, 1020), 0.3)
+    assert 50 < simulate(planner, rates, 0, 20) < 160
+    assert planner.plan.default == 1
+    assert planner.plan.heavy.keys() == set(range(len(heavy)))
+    simulate(planner, {}, 20, 40)
+    assert planner.plan == Plan()
+
+
+def test_samples_stay_bounded_with_more_keys_than_the_filter_holds():
+    planner = RatePlanner(Budget(80, 1, 128), 0.0)
+    assert simulate(planner, dict.fromkeys(range(2000), 50), 0, 15) < 400
