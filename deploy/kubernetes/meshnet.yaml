@@ -149,6 +149,8 @@ spec:
             - {name: cni-conf, mountPath: /etc/cni/net.d}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
             - {name: modules, mountPath: /lib/modules, readOnly: true}
+            - {name: proc, mountPath: /host/proc, readOnly: true}
+            - {name: cgroup, mountPath: /host/sys/fs/cgroup, readOnly: true}
             - {name: pod, mountPath: /run/meshnet-pod}
       volumes:
         - {name: state, hostPath: {path: /var/lib/meshnet, type: DirectoryOrCreate}}
@@ -157,4 +159,6 @@ spec:
         - {name: cni-conf, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}
         - {name: xtables-lock, hostPath: {path: /run/xtables.lock, type: FileOrCreate}}
         - {name: modules, hostPath: {path: /lib/modules}}
+        - {name: proc, hostPath: {path: /proc}}
+        - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
         - {name: pod, emptyDir: {}}

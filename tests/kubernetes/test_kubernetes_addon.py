@@ -23,7 +23,7 @@ ALLOWED = [
     "watch pods --all-namespaces",
     "watch namespaces",
     "watch networkpolicies --all-namespaces",
-    "list endpointslices -nkube-system",
+    *(f"{verb} {kind} -A" for verb in ("list", "watch") for kind in ("services", "endpointslices")),
     "get services/kubernetes -ndefault",
     "patch nodes --subresource=status",
     "get secrets/meshnet -nmeshnet",

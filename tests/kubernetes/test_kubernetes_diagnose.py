@@ -14,6 +14,7 @@ def test_diagnose_names_the_failing_check(add_on, pods):
     assert find_failure("c:80") == find_failure("10.96.1.3:80") == ""
     assert find_failure("cc:80") == "name"
     assert find_failure("c:81") == "backends"
+    assert find_failure(f"{pods['c'].address}:81") == "listener"
     policy = {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",

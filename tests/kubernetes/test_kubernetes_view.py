@@ -76,6 +76,46 @@ def test_one_command_opens_the_view(add_on, pods):
     )
 
 
+def test_a_pod_shows_its_usage_restarts_processes_and_listeners(add_on, pods):
+    """Only one of the pod's containers has limits, so the pod's own cgroup has none."""
+    cluster, pod = add_on.cluster, build_pod("busy", "n2")
+    [server] = pod["spec"]["containers"]
+    script = "[ -e /state/ran ] || { : > /state/ran; exit 1; }; httpd -p 127.0.0.1:81; "
+    pod["spec"]["volumes"] = [{"name": "state", "emptyDir": {}}]
+    pod["spec"]["containers"].append(
+        {
+            "name": "busy",
+            "image": server["image"],
+            "command": ["sh", "-c", script + "while :; do :; done"],
+            "resources": {"limits": {"cpu": "100m"}},
+            "volumeMounts": [{"name": "state", "mountPath": "/state"}],
+        }
+    )
+    cluster.apply(pod)
+    try:
+        with open_view(cluster) as url:
+            base, _, token = url.partition("?")
+            seen = {}
+
+            def is_complete() -> bool:
+                state = fetch(cluster, f"{base}v1/live/at?t={time.time()}&{token}")
+                for item in (each for each in state["things"] if each["name"].startswith("busy")):
+                    seen.update(item, usage=state["usage"].get(item["id"]))
+                    seen.update(fetch(cluster, f"{base}v1/live/details?of={item['id']}&{token}"))
+                cpu, memory, pressure = seen.get("usage") or (0, 0, 0)
+                return (
+                    (seen.get("restarts"), seen.get("ports")) == (1, ["tcp/80", "tcp/81"])
+                    and {"name": "httpd", "count": 2} in seen["processes"]
+                    and (0.05 < cpu < 0.2 and 0 < memory < 2**26 and pressure > 0.5)
+                )
+
+            wait_until(is_complete, "the pod's usage and contents", 120)
+            assert {"proto": "tcp", "address": "127.0.0.1", "port": 81} in seen["listeners"]
+            assert (seen["error"], seen.get("cpu_limit")) == ("", None)
+    finally:
+        cluster.kubectl("delete", "pod", "busy")
+
+
 def test_a_failing_readiness_probe_makes_a_pod_unhealthy(add_on, pods):
     probe = {"tcpSocket": {"port": 81}, "periodSeconds": 1}
     add_on.cluster.apply(build_pod("unready", "n2", readinessProbe=probe))

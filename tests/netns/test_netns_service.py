@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import tempfile
+import time
 from contextlib import ExitStack, closing
 from typing import Any
 
@@ -83,6 +84,30 @@ def exercise_policy(host: SystemdHost, other: SystemdHost, address: str) -> None
     wait_until(lambda: not is_dropped(), 20, "the policy's removal")
 
 
+def exercise_usage(host: SystemdHost, view: str) -> None:
+    """Run another user's busy server in the namespace `web`, and find it in the live view."""
+
+    def fetch(path: str) -> Any:
+        return json.loads(host.check_output(f"curl -sm 20 '{view.replace('?', f'v1/{path}&')}'"))
+
+    def is_shown() -> bool:
+        details = fetch(f"live/details?of={id_}")
+        return (
+            details["processes"] == [{"name": "perl", "count": 1}]
+            and details["listeners"] == [{"proto": "tcp", "address": "127.0.0.1", "port": 8000}]
+            and (details["cpu"][-1] or 0) > 0.01
+        )
+
+    script = 'use IO::Socket; @s = IO::Socket::INET->new(LocalAddr => "127.0.0.1:8000", Listen => 1); 1 while 1'  # noqa: E501
+    options = "--unit busy --uid 65534 -p NetworkNamespacePath=/run/netns/web -p CPUWeight=100"
+    host.check_output(f"systemd-run {options} perl -e '{script}'")
+    [id_] = [
+        each["id"] for each in fetch(f"live/at?t={time.time()}")["things"] if each["name"] == "web"
+    ]
+    wait_until(is_shown, 60, "the server's usage, process and listener")
+    host.check_output("systemctl stop busy")
+
+
 def test_all_features_work_within_the_systemd_sandbox() -> None:
     if reason := find_skip_reason():
         pytest.skip(f"not on this machine: {reason}")
@@ -130,6 +155,7 @@ def test_all_features_work_within_the_systemd_sandbox() -> None:
         search = f"curl -sm 20 '{view.replace('?', 'v1/live/find?q=web&')}'"
         assert json.loads(other.check_output(search))["count"] == 1
         assert get_report(one)["view"]["one_of"] > 0
+        exercise_usage(one, view)
         exercise_plugins(one, other)
         exercise_policy(one, other, web["addresses"][0])
         one.check_output("ip netns del web")

@@ -24,6 +24,7 @@ from meshnet.features.kubernetes.pod_layout import (
     RUN_DIR,
     STATE_DIR,
 )
+from meshnet.linux.containers.pseudo_files import HOST_CGROUP_DIR, HOST_PROC_DIR
 from meshnet.version import __version__
 
 if TYPE_CHECKING:
@@ -40,8 +41,18 @@ _IMAGE = r"[\w\[][-\w.:/@\[\]]{0,511}"
 # The plugin's path is part of a `#!` line, which cannot contain whitespace.
 _DIRECTORY = r"(/[-\w.+@]+)+/?"
 _MODULES_DIR = PurePosixPath("/lib/modules")
+# The live view reads the pods' processes, listeners and usage there. With hostPID instead, the
+# container's command would not be PID 1, and would not reap orphans.
+_HOST_MOUNTS = (
+    ("proc", PurePosixPath("/proc"), PurePosixPath(HOST_PROC_DIR)),
+    ("cgroup", PurePosixPath("/sys/fs/cgroup"), PurePosixPath(HOST_CGROUP_DIR)),
+)
+_MODULES_MOUNT = ("modules", _MODULES_DIR, _MODULES_DIR)
 # The pod's other mounts, and the image's installation, which a mount would hide.
-_POD_PATHS = (STATE_DIR, RUN_DIR, POD_DIR, _MODULES_DIR, PurePosixPath("/opt/meshnet"))
+_POD_PATHS = (
+    *(STATE_DIR, RUN_DIR, POD_DIR, _MODULES_DIR, PurePosixPath("/opt/meshnet")),
+    *(target for _, _, target in _HOST_MOUNTS),
+)
 
 
 @frozen
@@ -164,7 +175,7 @@ spec:
           # The probes test a file, because the old pod's node may answer on a port. There is no liveness probe:
           # the container restarts an unresponsive node itself, and may wait indefinitely for the API server.
 {_render_probes()}\
-{_render_volumes(deployment)}"""
+{_render_volumes(deployment, _MODULES_MOUNT, *_HOST_MOUNTS)}"""
 
 
 def render_cleanup(deployment: Deployment) -> str:
@@ -201,7 +212,7 @@ spec:
 {_render_pod(deployment, "cleanup", "meshnet.node.pod.cleanup")}
           # The pod is ready once its host is clean.
 {_render_probes()}\
-{_render_volumes(deployment)}"""
+{_render_volumes(deployment, _MODULES_MOUNT)}"""
 
 
 _KEY_RULE = "resources: [secrets], resourceNames: [meshnet], verbs: [get, update]"
@@ -296,7 +307,10 @@ def _render_probes() -> str:
 """
 
 
-def _render_volumes(deployment: Deployment) -> str:
+def _render_volumes(
+    deployment: Deployment, *read_only: tuple[str, PurePosixPath, PurePosixPath]
+) -> str:
+    """Render the volumes. Each of ``read_only`` is a name, a host path and a mount path."""
     host_paths = (
         ("state", STATE_DIR, "DirectoryOrCreate"),
         ("run", RUN_DIR, "DirectoryOrCreate"),
@@ -309,14 +323,11 @@ def _render_volumes(deployment: Deployment) -> str:
         f"{{name: {name}, hostPath: {{path: {path}, type: {kind}}}}}"
         for name, path, kind in host_paths
     ]
-    mounts += [
-        f"{{name: modules, mountPath: {_MODULES_DIR}, readOnly: true}}",
-        f"{{name: pod, mountPath: {POD_DIR}}}",
-    ]
-    volumes += [
-        f"{{name: modules, hostPath: {{path: {_MODULES_DIR}}}}}",
-        "{name: pod, emptyDir: {}}",
-    ]
+    for name, source, target in read_only:
+        mounts.append(f"{{name: {name}, mountPath: {target}, readOnly: true}}")
+        volumes.append(f"{{name: {name}, hostPath: {{path: {source}}}}}")
+    mounts.append(f"{{name: pod, mountPath: {POD_DIR}}}")
+    volumes.append("{name: pod, emptyDir: {}}")
     lines = ["          volumeMounts:", *(f"            - {each}" for each in mounts)]
     lines += ["      volumes:", *(f"        - {each}" for each in volumes)]
     return "".join(f"{line}\n" for line in lines)

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from meshnet.linux.containers.pseudo_files import find_number, read_file
+from meshnet.linux.containers.pseudo_files import HOST_CGROUP_DIR, find_number, read_file
 
 _CONTROLLERS = ("cpuacct", "cpu", "memory")
 _UNIFIED = ""
@@ -24,6 +24,10 @@ _PODMAN_POD = re.compile(r"[0-9a-f]{64}|.*libpod_pod_[0-9a-f]{64}\.slice")
 _NO_MEMORY_LIMIT = 2**62
 # Limits the work that a container can cause by creating cgroups.
 _MAX_CHILDREN = 16
+_NOT_VISIBLE = (
+    "its usage is unknown, as the node cannot see its cgroup: "
+    f"mount the host's /sys/fs/cgroup at {HOST_CGROUP_DIR} in the node's container"
+)
 
 
 class CgroupError(Exception):
@@ -117,9 +121,10 @@ class CgroupLocator:
         self._mounts = []
         for line in mountinfo.split("\n"):
             own, _, filesystem = (part.split(" ") for part in line.partition(" - "))
-            if filesystem[0] in ("cgroup", "cgroup2"):
+            if filesystem[0] in ("cgroup", "cgroup2") and _is_visible(_unescape(own[4]), own[2]):
                 names = filesystem[2].split(",") if filesystem[0] == "cgroup" else [_UNIFIED]
                 self._mounts.append(_Mount(names, _split(_unescape(own[3])), _unescape(own[4])))
+        self._mounted = frozenset(name for each in self._mounts for name in each.hierarchies)
         self._host_sizes: Mapping[bytes, int] = {}
         self._subtree_sizes: Counter[_Cgroup] = Counter()
 
@@ -131,7 +136,9 @@ class CgroupLocator:
         ``members`` has each one's /proc/PID/cgroup, and ``host_sizes`` counts these for the whole
         host. ``runtime_id`` is a container's id, a pod's UID, or "".
         """
-        memberships = [_parse_membership(each) for each in dict.fromkeys(members)]
+        if not self._mounts:
+            raise CgroupError(_NOT_VISIBLE)
+        memberships = [_parse_membership(each, self._mounted) for each in dict.fromkeys(members)]
         by_controller = list(zip(*memberships, strict=True))
         cgroups = []
         for candidates in by_controller:
@@ -160,7 +167,7 @@ class CgroupLocator:
         if host_sizes is not self._host_sizes:
             self._host_sizes, self._subtree_sizes = host_sizes, Counter()
             for text, size in host_sizes.items():
-                for ancestor in _list_ancestors(text):
+                for ancestor in _list_ancestors(text, self._mounted):
                     self._subtree_sizes[ancestor] += size
         return self._subtree_sizes[cgroup]
 
@@ -168,10 +175,14 @@ class CgroupLocator:
         for mount in self._mounts:
             if cgroup.hierarchy in mount.hierarchies and (path := _resolve(mount, cgroup.path)):
                 return Directory(path, cgroup.hierarchy == _UNIFIED)
-        raise CgroupError(
-            "its usage is unknown, as the node cannot see its cgroup: "
-            "mount the host's /sys/fs/cgroup at /host/sys/fs/cgroup in the node's container"
-        )
+        raise CgroupError(_NOT_VISIBLE)
+
+
+def _is_visible(directory: str, device: str) -> bool:
+    """Return False if a later mount hides the one that has this ``MAJOR:MINOR`` device."""
+    with contextlib.suppress(OSError):
+        return Path(directory).stat().st_dev == os.makedev(*map(int, device.split(":")))
+    return False
 
 
 def _resolve(mount: _Mount, path: tuple[str, ...]) -> str:
@@ -205,21 +216,21 @@ def _find_named(cgroups: Collection[_Cgroup], runtime_id: str) -> _Cgroup | None
 
 
 @functools.lru_cache(2048)
-def _parse_membership(text: bytes) -> tuple[_Cgroup, ...]:
-    """Return a process's cgroup for each of `_CONTROLLERS`."""
+def _parse_membership(text: bytes, mounted: frozenset[str]) -> tuple[_Cgroup, ...]:
+    """Return a process's cgroup for each of `_CONTROLLERS`: in v1 if mounted, or else in v2."""
     paths = {}
     for line in os.fsdecode(text).split("\n"):
         names, _, path = line.partition(":")[2].partition(":")
         if path:
             paths |= dict.fromkeys(names.split(","), path)
-    hierarchies = (name if name in paths else _UNIFIED for name in _CONTROLLERS)
+    hierarchies = (name if name in paths and name in mounted else _UNIFIED for name in _CONTROLLERS)
     return tuple(_Cgroup(name, _split(paths.get(name, ""))) for name in hierarchies)
 
 
 @functools.lru_cache(2048)
-def _list_ancestors(text: bytes) -> tuple[_Cgroup, ...]:
+def _list_ancestors(text: bytes, mounted: frozenset[str]) -> tuple[_Cgroup, ...]:
     """Return a process's cgroups and their ancestors, except for the roots."""
-    cgroups = set(_parse_membership(text))
+    cgroups = set(_parse_membership(text, mounted))
     return tuple(_Cgroup(name, path[: n + 1]) for name, path in cgroups for n in range(len(path)))
 
 

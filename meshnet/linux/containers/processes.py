@@ -14,11 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from meshnet.linux.containers.pseudo_files import read_file
+from meshnet.linux.containers.pseudo_files import HOST_PROC_DIR, read_file
 from meshnet.linux.netlink import Flags, exchange, pack_attr, pack_u32, parse_attrs, parse_u32
-
-HOST_PROC_DIR = "/host/proc"
-"""Where a node that has its own PID namespace finds the host's procfs."""
 
 # linux/rtnetlink.h, linux/net_namespace.h
 _RTM_GETNSID = 90

@@ -1,9 +1,11 @@
-"""Reads the small files of procfs and cgroupfs, at a quarter of the cost of `Path.read_text`."""
+"""Reads the small files of procfs and cgroupfs without the cost of Python's buffered files."""
 
 from __future__ import annotations
 
 import os
 
+HOST_PROC_DIR, HOST_CGROUP_DIR = "/host/proc", "/host/sys/fs/cgroup"
+"""Where a node that runs in a container finds the host's procfs and cgroups."""
 _MAX_BYTES = 16384
 
 

@@ -131,7 +131,8 @@ def test_the_deployment_options_reach_both_manifests(cleanup):
     paths = {
         each["name"]: each["hostPath"]["path"] for each in pod["volumes"] if "hostPath" in each
     }
-    assert paths.items() <= mounts.items()
+    moved = {name: mounts[name] for name, path in paths.items() if mounts[name] != path}
+    assert moved == ({} if cleanup else {"proc": "/host/proc", "cgroup": "/host/sys/fs/cgroup"})
     assert {"/k3s/bin", "/k3s/net.d"} <= set(paths.values())
 
 

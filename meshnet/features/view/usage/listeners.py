@@ -11,8 +11,8 @@ from pathlib import Path
 
 from meshnet.errors import reason_of
 from meshnet.features.view.facts import Listener
-from meshnet.linux.containers.processes import HOST_PROC_DIR, Process, ProcessTable
-from meshnet.linux.containers.pseudo_files import find_number, read_file
+from meshnet.linux.containers.processes import Process, ProcessTable
+from meshnet.linux.containers.pseudo_files import HOST_PROC_DIR, find_number, read_file
 
 NO_PROCESS = (
     "the node sees no process in its network namespace: if one runs, start the node as root in "
