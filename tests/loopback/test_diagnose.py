@@ -13,6 +13,7 @@ from meshnet.features import endpoints, policy
 from meshnet.features.diagnose import responder
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import EndpointTable
+from meshnet.troubles import Trouble
 from support.service_site import run_with_site
 
 PROJECT = {"kind": "container", "project": "shop"}
@@ -98,6 +99,11 @@ def test_services_by_name_vip_and_published_port(with_site):
         await site.wait_ready("sql", 1)
         assert [await diagnose(site, "web", end) for end in ends] == [{}, {}]
         assert await diagnose(site, "web", "sql:80/udp") == {"backends": "failed: no-port"}
+        troubles = [Trouble("services-not-balanced", "nft is missing")]
+        site.nodes["h1"].mesh.troubles.follow("test", lambda: troubles)
+        await wait_for_faults(site, "web", "sql:80", {"backends": f"degraded: {troubles[0].id}"})
+        assert await diagnose(site, "web", "db:5432") == {}
+        troubles.clear()
         await site.add("h1", "db-2", "db", health="starting")
         await wait_for_faults(site, "web", "sql:80", {"backends": "degraded: starting"})
         await get_endpoints(site, "h2").put(Entry("host", "host", b"", (HOST_2,), ("h2",)))

@@ -99,6 +99,8 @@ async def _diagnose(node: Node, source: str, destination: str) -> DiagnosisRepor
         findings["path"] += checks.check_paths(evidence)
         findings["mtu"] += checks.check_mtu(evidence)
         findings["policy"] += await _test_policy(node, evidence, parsed.protocol, parsed.port)
+        if resolution.is_balanced:
+            findings["backends"] += checks.check_balancers(evidence)
         findings["listener"] += checks.check_listeners(evidence, parsed.protocol)
     return build_report(source, destination, findings)
 

@@ -193,6 +193,11 @@ def check_policy(report: VerdictReport) -> Iterator[Finding]:
                 yield Finding("ok", end["detail"] if end["policies"] else f"{direction} is allowed")
 
 
+def check_balancers(evidence: Evidence) -> Iterator[Finding]:
+    """Check that the clients' hosts can translate a service's VIP."""
+    return _report_troubles(evidence._replace(targets=()), "services-not-balanced", "degraded")
+
+
 def check_listeners(evidence: Evidence, protocol: str) -> Iterator[Finding]:
     """Check that each target listens on its port, at an address that the sources can reach."""
     for target in evidence.targets:

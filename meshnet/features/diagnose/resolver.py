@@ -44,6 +44,8 @@ class Resolution:
 
     targets: list[Target] = attrs.field(factory=list)
     findings: defaultdict[str, list[Finding]] = attrs.field(factory=lambda: defaultdict(list))
+    is_balanced: bool = False
+    """True if the connections pass meshnet's balancer."""
 
     def add(self, check: str, *findings: Finding) -> Resolution:
         self.findings[check] += findings
@@ -260,7 +262,7 @@ class Resolver:
         remedy = f"Start or repair a backend; see `meshnet service show {name}`."
         if finding := _check_port(name, ports, destination):
             return result.add("backends", finding)
-        known = len(result.targets)
+        known, result.is_balanced = len(result.targets), True
         for workload in self._workloads:
             for member in (each for each in workload.entry.memberships if each.service == key):
                 port = next((p[2] for p in member.ports or service.ports if p[:2] == wanted), 0)

@@ -32,7 +32,7 @@ _PROBES = 50
 _PROBE_INTERVAL_S = 0.01
 _PROBE_TIMEOUT_S = 1.0
 _HANDSHAKE_TIMEOUT_S = 0.5
-_TROUBLES = ("bridge-filtered", "long-packets")
+_TROUBLES = ("bridge-filtered", "long-packets", "services-not-balanced")
 
 
 async def serve_request(node: Node, payload: bytes) -> bytes:

@@ -64,7 +64,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             tasks.create_task(recorder.sampler.run())
             tasks.create_task(recorder.run())
             tasks.create_task(probe_links(node.mesh, is_watched))
-            tasks.create_task(follow_failures(node, recorder.record.failures, is_watched))
+            tasks.create_task(follow_failures(node, recorder.record.failures))
             tasks.create_task(follow_rejections(node, recorder.record.failures, is_watched))
             tasks.create_task(follow_translations(node, recorder.record, is_watched))
             tasks.create_task(monitor_usage(node, recorder.record, is_watched))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
 
 from meshnet.aio import clock
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-async def follow_failures(node: Node, log: FailureLog, _is_watched: Callable[[], bool]) -> None:
+async def follow_failures(node: Node, log: FailureLog) -> None:
     """Add the DNS server's failed look-ups and the policy's refusals to ``log``."""
     queue: asyncio.Queue[tuple[Failure, int]] = asyncio.Queue(MAX_FAILURES)
 

@@ -32,9 +32,9 @@ _MAX_TRANSLATIONS = 16 * MAX_FLOWS
 _STEP_DELAY_S = 0.25
 # While watched, known flows are checked again, as their clients may have switched to a VIP.
 _RECHECK_INTERVAL_S = 20.0
-# The share of a core that the dumps may use. Their cost grows with the conntrack table.
+# The share of a core that the dumps may use. One takes 15 ms, and 3 ms per 1,000 DNAT entries.
 _WATCHED_CPU_SHARE = 0.005
-_UNWATCHED_CPU_SHARE = 0.0005
+_UNWATCHED_CPU_SHARE = 0.001
 
 
 async def follow_translations(

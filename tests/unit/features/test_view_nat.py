@@ -1,0 +1,90 @@
+"""The live view's polling of conntrack and of the balancer's counters."""
+
+import asyncio
+import contextlib
+from ipaddress import ip_address, ip_network
+from types import SimpleNamespace
+
+from meshnet.aio import clock
+from meshnet.features.kubernetes import NODE_NAME
+from meshnet.features.services.balancer import rules
+from meshnet.features.services.balancer.rejections import Rejection, RejectionReader
+from meshnet.features.view.facts import TranslationFact
+from meshnet.features.view.nat import translations
+from meshnet.features.view.record import Record
+from meshnet.features.view.series import STEP_S
+from meshnet.linux.firewall import conntrack, nftables
+from meshnet.settings.setting import Settings
+
+CLIENT, BACKEND, HOST = (ip_address(f"10.32.0.{n}").packed for n in (7, 8, 1))
+FLOW = "tcp 10.32.0.7 10.32.0.8 8080"
+
+
+def translate(vip, client=CLIENT, masquerade=CLIENT):
+    return conntrack.Translation(6, client, ip_address(vip).packed, 80, BACKEND, masquerade, 8080)
+
+
+def run_steps(monkeypatch, steps, *, is_watched, node_name="n1", cost_s=0.0):
+    """Run a step per (flows, conntrack table); return each step's VIP, and the dumps' steps."""
+    record, vips, dumps = Record(), [], []
+    state = SimpleNamespace(step=-1, cpu_s=0.0)
+
+    async def start_next_step(_delay_s):
+        vips.append(getattr(record.facts.get(f"translation/{FLOW}"), "vip", None))
+        state.step += 1
+        if state.step == len(steps):
+            raise EOFError
+        record.flows = dict.fromkeys(steps[state.step][0])
+
+    def dump(_limit):
+        dumps.append(state.step)
+        state.cpu_s += cost_s
+        return steps[state.step][1]
+
+    monkeypatch.setattr(clock, "now", lambda: state.step * STEP_S)
+    monkeypatch.setattr(translations.time, "thread_time", lambda: state.cpu_s)
+    monkeypatch.setattr(asyncio, "sleep", start_next_step)
+    monkeypatch.setattr(conntrack, "list_translations", dump)
+    node = SimpleNamespace(settings=Settings({NODE_NAME.name: node_name}), mesh=Record())
+    with contextlib.suppress(EOFError):
+        asyncio.run(translations.follow_translations(node, record, lambda: is_watched))
+    return vips[1:], dumps
+
+
+def test_a_fact_outlasts_its_conntrack_entries_but_not_its_flow(monkeypatch):
+    first, second = translate("10.96.0.9"), translate("10.96.0.2")
+    steps = [({FLOW}, [first])] + [({FLOW}, [first, second])] * 5 + [({FLOW}, [])] * 5
+    steps += [({FLOW}, [second])] * 5 + [((), [second])]
+    vips, dumps = run_steps(monkeypatch, steps, is_watched=True)
+    assert vips == ["10.96.0.9"] * 15 + ["10.96.0.2", None]
+    assert dumps == [0, 5, 10, 15]
+
+
+def test_only_new_flows_cause_a_dump_while_unwatched(monkeypatch):
+    steps = [({FLOW}, [])] * 10 + [({FLOW, "other"}, [])] * 10
+    assert run_steps(monkeypatch, steps, is_watched=False)[1] == [0, 10]
+    assert run_steps(monkeypatch, steps, is_watched=True, node_name="")[1] == []
+
+
+def test_expensive_dumps_are_spaced_out(monkeypatch):
+    steps = [({f"flow {number}"}, []) for number in range(20)]
+    assert run_steps(monkeypatch, steps, is_watched=True, cost_s=0.24)[1] == [0, 10]
+
+
+def test_a_masqueraded_client_matches_by_its_translated_address():
+    flow = "tcp 10.32.0.1 10.32.0.8 8080"
+    masqueraded = translate("10.96.0.9", ip_address("192.0.2.1").packed, HOST)
+    found = translations.match_flows([masqueraded], {flow, FLOW})
+    assert found == {flow: [TranslationFact(flow, "10.96.0.9", 80)]}
+
+
+def test_rejections_are_counted_once_even_if_their_element_was_recreated(monkeypatch):
+    key, counters = CLIENT + BACKEND + rules.PORT.pack(17, 53), {}
+    monkeypatch.setattr(nftables, "read_element_counters", lambda *_: counters)
+    reader, overlay = RejectionReader(rules.get_table_id("br")), [ip_network("10.32.0.0/12")]
+    rejection = Rejection("10.32.0.7", "10.32.0.8", "udp", 53)
+    for counter, new in (((3, 14), 3), ((5, 14), 2), ((5, 2), 0), ((5, 14), 5), ((1, 13), 1)):
+        counters[key] = counter
+        assert reader.collect(overlay) == ({rejection: new} if new else {})
+    counters[key] = 2, 15
+    assert reader.collect([]) == {rejection._replace(client=""): 1}
