@@ -89,8 +89,10 @@ def list_translations(limit: int) -> set[Translation]:
     for response in exchange(_GET, Flags.DUMP, query, NETLINK_NETFILTER, chunk_filter=scan):
         scan(response)
     return {
-        Translation(proto[0], client, to, int.from_bytes(port), *reply, int.from_bytes(target))
-        for client, to, proto, port, *reply, target in found
+        Translation(
+            proto[0], client, to, int.from_bytes(port), backend, masquerade, int.from_bytes(target)
+        )
+        for client, to, proto, port, backend, masquerade, target in found
     }
 
 

@@ -36,7 +36,7 @@ class RejectionReader:
 
     def collect(self, overlay: Collection[Network]) -> dict[Rejection, int]:
         """Return the packets that were rejected since the last call. It blocks on netlink."""
-        counters = {}
+        counters: dict[bytes, tuple[int, float]] = {}
         for version in IP_FAMILIES:
             with contextlib.suppress(OSError):  # The balancer reports a missing table.
                 counters |= nftables.read_element_counters(self._table, f"rejected{version}")
