@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
 
 from meshnet import Mesh, MeshConfig
-from meshnet.features import attach, dns, docker, endpoints, ipam, policy, services
+from meshnet.features import attach, dns, docker, endpoints, ipam, policy, services, view
 from meshnet.ids import ENFORCES_POLICY, SUPPORTS_SERVICES
 from meshnet.node.api.server import ApiServer
 from meshnet.node.feature_supervisor import FeatureSupervisor
@@ -21,7 +21,9 @@ from meshnet.settings.setting import Settings
 from meshnet.wire.ciphers import CipherId
 
 _PSK = bytes(32)
-_FEATURES = [each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach, docker)]
+_FEATURES = [
+    each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach, docker, view)
+]
 
 
 async def reload_stub() -> Reloaded:
