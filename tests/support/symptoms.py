@@ -45,7 +45,7 @@ def set_options(page: Page, **options: object) -> None:
 
 def expect_quiet(page: Page) -> None:
     """Assert that no trouble is active. Resolved troubles may still be listed."""
-    expect(troubles(page)).to_have_count(0)
+    expect(troubles(page)).to_have_text([])
     expect(page.locator("#troubles")).to_contain_text(re.compile(r"^\s*Healthy|Resolved"))
 
 

@@ -11,10 +11,9 @@ from meshnet.feature import Node, Parts
 from meshnet.features.dns import DOMAIN
 from meshnet.features.view import VIEW
 from meshnet.features.view.failures.sources import follow_failures
-from meshnet.features.view.links import probe_links
 from meshnet.features.view.nat.rejections import follow_rejections
 from meshnet.features.view.nat.translations import follow_translations
-from meshnet.features.view.recorder import Recorder
+from meshnet.features.view.recorder import Recorder, probe_links
 from meshnet.features.view.usage.monitor import monitor_usage
 
 if TYPE_CHECKING:

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import attrs
 
-from meshnet.aio import clock
 from meshnet.features.view.facts import LinkFact
-from meshnet.features.view.series import STEP_S, compute_step
 from meshnet.ids import PeerName
 
 if TYPE_CHECKING:
-    from meshnet.aio.mesh import Mesh
     from meshnet.report import ConnectionReport, Explanation
 
-_DIRECT_PATHS = ("direct", "fastpath")
+DIRECT_PATHS = ("direct", "fastpath")
 # The page highlights a connection above this loss (docs/guides/live-view.md).
 _LOSS_THRESHOLD = 0.02
 # Smaller changes are noise. The interval keeps metric updates from flooding the change log: at this
@@ -28,27 +24,6 @@ _METRICS_INTERVAL_S = 30.0
 # One Mesh.explain() call costs as much as the rest of a refresh.
 _MAX_EXPLAINS_PER_UPDATE = 4
 _EXPLAIN_INTERVAL_S = 10.0
-# The intervals between two pings of one peer, and between any two, which bounds the CPU time.
-_PEER_PING_INTERVAL_S, _PING_INTERVAL_S = 0.25, 0.125
-
-
-async def probe_links(mesh: Mesh, is_watched: Callable[[], bool]) -> NoReturn:
-    """Ping the directly connected peers in turn while a view is subscribed.
-
-    A session's own probes are 5 to 10 s apart, so they need half a minute to reveal loss, and
-    minutes to show that it has ended.
-    """
-    while True:
-        until = (compute_step(clock.now()) + 1) * STEP_S
-        rows = mesh.connections() if is_watched() else []
-        peers = [PeerName.parse(row["peer"]) for row in rows if row["path"] in _DIRECT_PATHS]
-        if not peers:
-            await asyncio.sleep(until - clock.now())
-        while peers and clock.now() < until:
-            for peer in peers:
-                if is_watched():
-                    await mesh.ping(peer, timeout_s=0)  # The session records the outcome.
-                await asyncio.sleep(max(_PING_INTERVAL_S, _PEER_PING_INTERVAL_S / len(peers)))
 
 
 @attrs.define(eq=False, repr=False)
@@ -129,7 +104,7 @@ def is_lossy(loss: float | None) -> bool:
 
 
 def _is_healthy(link: LinkFact) -> bool:
-    return link.path in _DIRECT_PATHS and not is_lossy(link.loss)
+    return link.path in DIRECT_PATHS and not is_lossy(link.loss)
 
 
 def _differs_significantly(reported: float | None, value: float | None, min_change: float) -> bool:

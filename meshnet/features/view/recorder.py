@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from meshnet.aio import clock
+from meshnet.aio.mesh import Mesh
 from meshnet.feature import Node
 from meshnet.features.view import LABEL
 from meshnet.features.view.facts import HOST, AddressFact, HostFact, TroubleFact
 from meshnet.features.view.flow_meter import FlowCounter
 from meshnet.features.view.inventory import Inventory
-from meshnet.features.view.links import LinkTracker
+from meshnet.features.view.links import DIRECT_PATHS, LinkTracker
 from meshnet.features.view.record import Rates, Record
 from meshnet.features.view.sampler import Sampler
 from meshnet.features.view.series import STEP_S, compute_step
@@ -24,6 +25,8 @@ POLL_INTERVAL_S = 0.4
 """Poll interval while a view is subscribed, so a trouble appears within a second."""
 # Polling 40 links takes about 1 ms.
 _LINK_POLL_INTERVAL_S = 1.9
+# The intervals between two pings of one peer, and between any two, which bounds the CPU time.
+_PEER_PING_INTERVAL_S, _PING_INTERVAL_S = 0.25, 0.125
 
 
 class Recorder:
@@ -114,3 +117,22 @@ class Recorder:
                 row["id"], since, row["text"], row["about"], row["advice"], row["command"]
             )
         return found
+
+
+async def probe_links(mesh: Mesh, is_watched: Callable[[], bool]) -> NoReturn:
+    """Ping the directly connected peers in turn while a view is subscribed.
+
+    A session's own probes are 5 to 10 s apart, so they need half a minute to reveal loss, and
+    minutes to show that it has ended.
+    """
+    while True:
+        until = (compute_step(clock.now()) + 1) * STEP_S
+        rows = mesh.connections() if is_watched() else []
+        peers = [PeerName.parse(row["peer"]) for row in rows if row["path"] in DIRECT_PATHS]
+        if not peers:
+            await asyncio.sleep(until - clock.now())
+        while peers and clock.now() < until:
+            for peer in peers:
+                if is_watched():
+                    await mesh.ping(peer, timeout_s=0)  # The session records the outcome.
+                await asyncio.sleep(max(_PING_INTERVAL_S, _PEER_PING_INTERVAL_S / len(peers)))

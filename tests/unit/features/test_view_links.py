@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshnet.features.view import links
+from meshnet.features.view import recorder
 from meshnet.features.view.links import LinkTracker
 from support.view_records import get_peer_name
 
@@ -73,11 +73,11 @@ def test_direct_links_are_pinged_at_a_bounded_rate_only_while_watched(
     async def ping(peer, timeout_s):
         pinged.append(str(peer))
 
-    monkeypatch.setattr(links, "clock", SimpleNamespace(now=lambda: clock.time))
-    monkeypatch.setattr(links, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(recorder, "clock", SimpleNamespace(now=lambda: clock.time))
+    monkeypatch.setattr(recorder, "asyncio", SimpleNamespace(sleep=sleep))
     rows = [*map(row, PEERS[:count]), row(PEERS[5], path="relay")]
     mesh = SimpleNamespace(connections=lambda: rows, ping=ping)
     with pytest.raises(TimeoutError):
-        asyncio.run(links.probe_links(mesh, lambda: is_watched))
+        asyncio.run(recorder.probe_links(mesh, lambda: is_watched))
     assert len(pinged) == 10 * per_second
     assert set(pinged) == set(PEERS[: count * is_watched])
