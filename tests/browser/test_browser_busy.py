@@ -58,3 +58,26 @@ def test_no_block_moves_while_containers_are_replaced(show: Show, busy: View) ->
     wait_for_js(page, "liveView.graph.getContents().cells.some((cell) => cell.name === 'api-1')")
     page.locator("#live").click()
     assert (get_positions(page), slots()) == (before, expected)
+
+
+# Scrolls to the middle, and returns the shown and the actual rate of each row in the viewport.
+_SCROLL_AND_READ_RATES = """async () => {
+  const { formatRate } = await import("./format.js");
+  const list = document.getElementById("list");
+  list.scrollTop = list.scrollHeight / 2;
+  list.dispatchEvent(new Event("scroll"));
+  const isVisible = ({ top }) => top > 0 && top < innerHeight;
+  return [...list.querySelectorAll("tbody tr")]
+    .filter((row) => isVisible(row.getBoundingClientRect()))
+    .map((row) => [row.lastChild.textContent, liveView.mesh().endpoints.get(row.dataset.value)])
+    .map(([shown, { rate, mean }]) => [shown, formatRate(rate || mean)]);
+}"""
+
+
+def test_rows_are_current_when_scrolled_into_view(show: Show, busy: View) -> None:
+    page = show(busy, "view=list")
+    total = wait_for_js(page, "liveView.mesh().total")
+    wait_for_js(page, "(total) => liveView.mesh().total !== total", total)
+    shown, actual = zip(*page.evaluate(_SCROLL_AND_READ_RATES), strict=True)
+    assert len(shown) > 10
+    assert shown == actual

@@ -188,6 +188,8 @@ def test_service_shows_vip_backends_and_clients(show: Show, shop: View) -> None:
     expect_properties(page, {"Status": "unhealthy"})
     client = re.compile("^proxy on (ash|birch) tcp/8000 via web$")
     expect(get_table(page, "Inbound").locator("td").first).to_have_text(client)
+    page.locator("#find").fill("10.34.0.2")
+    expect(rows(page).locator("th button")).to_have_text(["search"])
 
 
 def test_failure_shows_its_cause_and_remedy_and_lists_obey_the_filter(
@@ -221,6 +223,8 @@ def test_failure_shows_its_cause_and_remedy_and_lists_obey_the_filter(
     names = rows(page).locator("th button")
     page.locator("#find").fill("refused !9000")
     expect(names).to_have_text(["web-1"])
+    expect(page.locator("#result-count")).to_have_text("1 failure")
+    expect(page.locator("#legend")).to_be_empty()
     page.evaluate("location.hash = 'view=list&rows=failures&only=service:worker'")
     expect(names).to_have_text(["worker"])
     for list_name, expected_names in ("Containers", ["worker"]), ("Hosts", ["birch"]):

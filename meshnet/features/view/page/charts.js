@@ -42,7 +42,7 @@ export function renderHostUsage(context, host) {
   return renderUsage(context, host, [
     { ...CPU, limit: cpus, note: of(cpus, formatCores) },
     { ...MEMORY, limit: memory, note: of(memory, formatBytes) },
-    { ...LOAD, limit: cpus, note: cpus > 0 && `on ${pluralise(cpus, "CPU")}`, isHigh: cpus > 0 && usage.pressure > cpus },
+    { ...LOAD, limit: cpus, ...(cpus > 0 && { note: `on ${pluralise(cpus, "CPU")}`, isHigh: usage.pressure > cpus }) },
   ]);
 }
 

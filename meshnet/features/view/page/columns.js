@@ -3,7 +3,6 @@
 import { describeFailure, formatOutcome } from "./failures.js";
 import { formatAge, formatBytes, formatCores, formatDuration, formatLoad, formatMs, formatNumber } from "./format.js";
 import { formatPercent, formatPort, formatRate, formatState, pluralise } from "./format.js";
-import { compileQuery } from "./search.js";
 import { formatCipher, formatKind, formatPath, formatReadiness, formatServicePort, formatStatus } from "./widgets.js";
 
 // Column classes. Phones hide all three, and a narrow list hides first the minor columns and then the secondary ones.
@@ -32,12 +31,6 @@ function optional(kind, column) {
   return { ...column, isShown };
 }
 
-/** Return the items whose text matches the search, if there is one. */
-function search(items, found, getTexts) {
-  const matches = found && compileQuery(found.query);
-  return [...items.values()].filter((item) => !found || matches(getTexts(item).join(" ")));
-}
-
 function formatPorts(ports = []) {
   const rest = ports.length - MAX_LISTED_PORTS;
   return ports.slice(0, MAX_LISTED_PORTS).join(", ") + (rest > 0 ? ` +${rest}` : "");
@@ -61,12 +54,8 @@ const rate = (item) => item.rate || item.mean || 0;
 const cpu = (item) => item.usage?.cpu;
 const memory = (item) => item.usage?.memory;
 const imageOrKind = (item) => item.image || (item.kind === "container" ? "" : formatKind(item).toLowerCase());
-const listAddresses = (mesh, id) => mesh.endpoints.get(id)?.addresses ?? [];
 
-/**
- * `items` applies the search. The first column is the row header. On a phone, `summary` appears under it
- * in place of the extra columns.
- */
+/** The first column is the row header. On a phone, `summary` appears under it in place of the extra columns. */
 export const LISTS = {
   things: {
     caption: "Containers",
@@ -128,13 +117,7 @@ export const LISTS = {
   },
   services: {
     caption: "Services",
-    items(mesh, found) {
-      const getTexts = ({ group, scope, addresses, ports, backends }) => [
-        ...[group, scope, ...addresses, ...ports.map(formatPort)],
-        ...backends.flatMap(({ thing, address }) => [mesh.endpoints.get(thing)?.name, address]),
-      ];
-      return addRates(search(mesh.services, found, getTexts), mesh);
-    },
+    items: (mesh, found) => addRates(found?.services ?? [...mesh.services.values()], mesh),
     summary: (service) => [service.addresses[0], formatPorts(service.ports.map(formatPort))].filter(Boolean).join(", "),
     sortedBy: "Service",
     columns: [
@@ -149,11 +132,7 @@ export const LISTS = {
   },
   failures: {
     caption: "Failures",
-    items: (mesh, found) =>
-      search(mesh.failures, found, (failure) => [
-        ...[mesh.name(failure.id), failure.target, describeFailure(failure), failure.detail],
-        ...listAddresses(mesh, failure.from),
-      ]),
+    items: (mesh, found) => found?.failures ?? [...mesh.failures.values()],
     formatScope: (mesh) => `within the last ${formatDuration(mesh.window)}`,
     summary: describeFailure,
     sortedBy: "Count",

@@ -4,12 +4,12 @@ import { formatNumber, formatRate, pluralise } from "./format.js";
 import { element, html, render, setText } from "./markup.js";
 import { drawRadios } from "./pickers.js";
 
-export function drawHeader({ mesh, live, view, found }) {
+export function drawHeader({ mesh, live, view, options, found }) {
   const troubles = live.troubles.size > 0 ? `(${live.troubles.size}) ` : "";
   document.title = `${troubles}${mesh.network}, meshnet`;
   setText(element("network"), mesh.network);
   render(element("totals"), renderTotals(mesh));
-  setText(element("result-count"), found ? formatResultCount(found) : "");
+  setText(element("result-count"), found ? formatResultCount(found, view === "list" && options.rows) : "");
   drawRadios("view", view);
 }
 
@@ -22,7 +22,9 @@ function renderTotals(mesh) {
     <span>${traffic}</span> <span class="origin">served by ${mesh.name(mesh.self)}</span>`;
 }
 
-function formatResultCount(found) {
+function formatResultCount(found, rows) {
+  if (rows === "services") return pluralise(found.services.length, "service");
+  if (rows === "failures") return pluralise(found.failures.length, "failure");
   if (found.serverStatus === "pending") return "…";
   if (found.containers === 0 && found.ids.size > 0) return `${formatNumber(found.ids.size)} found`;
   return pluralise(found.containers, "container");

@@ -74,7 +74,8 @@ function describeNoTraffic(mesh) {
 function describeEmptySearch(mesh, found, view) {
   if (found.serverStatus === "pending") return "";
   const remedy = "Clear the search to see everything.";
-  if (found.ids.size === 0) return `No name, address or label matches “${found.query}”. ${remedy}`;
+  const isListed = view === "list" && found.services.length + found.failures.length > 0;
+  if (found.ids.size === 0 && !isListed) return `No name, address or label matches “${found.query}”. ${remedy}`;
   if (mesh.total === 0) return describeNoTraffic(mesh);
   const isFound = (flow) => found.ids.has(flow.from) || found.ids.has(flow.to);
   if (view === "list" || mesh.traffic.some(isFound)) return "";

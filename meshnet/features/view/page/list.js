@@ -8,6 +8,8 @@ import { icon } from "./severity.js";
 // Longer lists are virtualised, which hides rows from find-in-page and screen readers.
 const MAX_UNVIRTUALISED_ROWS = 800;
 const OVERSCAN_ROWS = 12;
+// Each changed cell costs a layout, so rows outside the viewport are refreshed in turns, this many per draw.
+const MAX_OFFSCREEN_UPDATES = 60;
 // Rates change every 2 s, and rows that reorder that often are unreadable.
 const REORDER_MS = 10_000;
 
@@ -22,13 +24,18 @@ export class ListView {
   #orderedAt = 0;
   #rowsById = new Map();
   #rowHeight = 30;
+  #nextOffscreenRow = 0;
   #shown = null;
 
   constructor() {
     // Scroll events do not bubble, and on a phone the whole page scrolls.
-    const onScroll = () => this.#isVirtualised && this.#table.offsetParent && this.#drawRows();
+    const onScroll = () => this.#isLong && this.#table.offsetParent && this.#drawRows();
     document.addEventListener("scroll", onScroll, { capture: true, passive: true });
     addEventListener("resize", onScroll);
+  }
+
+  get #isLong() {
+    return this.#items.length > MAX_OFFSCREEN_UPDATES;
   }
 
   get #isVirtualised() {
@@ -66,6 +73,7 @@ export class ListView {
     else this.#keepOrder(items, isInUse);
 
     this.#drawHead();
+    this.#nextOffscreenRow += MAX_OFFSCREEN_UPDATES;
     const wasEmpty = this.#body.rows.length === 0;
     this.#drawRows();
     // The row height can be measured only after the first render.
@@ -122,19 +130,36 @@ export class ListView {
     this.#table.classList.toggle("virtual", this.#isVirtualised);
   }
 
-  /** Return the [first, end) range of rows to render: those in the viewport, or those near row `around`. */
-  #range(around) {
+  /** Return the [first, end) range of the rows in the viewport, or of those near row `around`. */
+  #findVisibleRange(around) {
     const count = this.#items.length;
-    if (!this.#isVirtualised) return [0, count];
+    if (!this.#isLong) return [0, count];
     this.#rowHeight = this.#body.rows[1]?.getBoundingClientRect().height || this.#rowHeight;
     const length = Math.ceil(innerHeight / this.#rowHeight) + 2 * OVERSCAN_ROWS;
-    const topRow = around ?? Math.floor(-this.#body.getBoundingClientRect().top / this.#rowHeight);
+    const topRow = around ?? this.#findTopRow();
     const first = Math.max(0, Math.min(count - length, topRow - OVERSCAN_ROWS));
     return [first, Math.min(count, first + length)];
   }
 
+  #findTopRow() {
+    if (this.#isVirtualised) return Math.floor(-this.#body.getBoundingClientRect().top / this.#rowHeight);
+    // Rows whose text wraps differ in height, so bisect them.
+    const { rows } = this.#body;
+    let [low, high] = [0, rows.length];
+    while (low < high) {
+      const middle = (low + high) >> 1;
+      if (rows[middle].getBoundingClientRect().bottom > 0) high = middle;
+      else low = middle + 1;
+    }
+    return low;
+  }
+
   #drawRows(around) {
-    const [first, end] = this.#range(around);
+    const [top, bottom] = this.#findVisibleRange(around);
+    const count = this.#items.length;
+    const [first, end] = this.#isVirtualised ? [top, bottom] : [0, count];
+    const turn = this.#nextOffscreenRow % count;
+    const isDue = (index) => (index >= top && index < bottom) || (index - turn + count) % count < MAX_OFFSCREEN_UPDATES;
     const items = this.#items.slice(first, end);
     const visibleIds = new Set(items.map((item) => item.id));
     const focused = this.#body.contains(document.activeElement) && document.activeElement;
@@ -147,7 +172,8 @@ export class ListView {
     items.forEach((item, index) => {
       if (!this.#rowsById.has(item.id)) this.#rowsById.set(item.id, new Row(item.id, this.#shown));
       const row = this.#rowsById.get(item.id);
-      row.draw(item, this.#shown, { index: first + index, isGone: this.#removedIds.has(item.id) });
+      if (isDue(first + index) || row.isOutdated(item, this.#shown)) row.drawCells(item, this.#shown);
+      row.drawState(item, this.#shown, { index: first + index, isGone: this.#removedIds.has(item.id) });
       if (row.node === next) next = next.nextSibling;
       else this.#body.insertBefore(row.node, next);
     });
@@ -165,7 +191,9 @@ class Row {
   #icon = document.createElement("span");
   #summary = document.createElement("small");
   #cells = [document.createElement("button")];
+  #mesh = null;
   #level = "";
+  #status;
 
   constructor(id, { columns }) {
     Object.assign(this.node.dataset, { action: "select", value: id });
@@ -181,11 +209,19 @@ class Row {
     }
   }
 
-  draw(item, { mesh, list, columns, selected }, { index, isGone }) {
+  /** Return true if the cells must not wait for their turn: they are empty, of another time, or of another status. */
+  isOutdated(item, { mesh }) {
+    return mesh !== this.#mesh || item.level !== this.#level || item.status !== this.#status;
+  }
+
+  drawCells(item, { mesh, list, columns }) {
     columns.forEach((column, position) => setText(this.#cells[position], column.text(item, mesh)));
     setText(this.#summary, list.summary(item, mesh));
     if (item.level !== this.#level) render(this.#icon, icon(item.level));
-    this.#level = item.level;
+    [this.#mesh, this.#level, this.#status] = [mesh, item.level, item.status];
+  }
+
+  drawState(item, { selected }, { index, isGone }) {
     this.node.classList.toggle("removed", isGone);
     this.#set("aria-current", String(item.id === selected));
     // aria-rowindex is 1-based, and the header is row 1.

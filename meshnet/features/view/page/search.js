@@ -1,6 +1,8 @@
 // Search over the page's data, extended by a server-side search for the items that a large mesh omits.
 
 import { RequestCoalescer } from "./api.js";
+import { describeFailure } from "./failures.js";
+import { formatPort } from "./format.js";
 import { isContainer } from "./mesh.js";
 
 // Throttles requests while the user types.
@@ -9,7 +11,7 @@ const THROTTLE_MS = 250;
 const MAX_AGE_MS = 10_000;
 
 /** Return a predicate that requires every term of `query` in a text; "!" negates a term. */
-export function compileQuery(query) {
+function compileQuery(query) {
   const terms = query.toLowerCase().split(/\s+/);
   const isNegated = (term) => term.length > 1 && term.startsWith("!");
   return (text) => {
@@ -18,7 +20,7 @@ export function compileQuery(query) {
   };
 }
 
-export const formatLabels = (item) => Object.entries(item.labels).map(([name, value]) => `${name}=${value}`);
+const formatLabels = (item) => Object.entries(item.labels).map(([name, value]) => `${name}=${value}`);
 
 function getHostText(host) {
   return [host.name, ...host.underlay, ...host.overlay, ...formatLabels(host)].join(" ");
@@ -28,11 +30,26 @@ function getEndpointText(endpoint) {
   return [endpoint.name, endpoint.service, endpoint.image, ...endpoint.addresses, ...formatLabels(endpoint)].join(" ");
 }
 
+function getServiceText(mesh, { group, scope, addresses, ports, backends }) {
+  const members = backends.flatMap(({ thing, address }) => [mesh.endpoints.get(thing)?.name, address]);
+  return [group, scope, ...addresses, ...ports.map(formatPort), ...members].join(" ");
+}
+
+function getFailureText(mesh, failure) {
+  const { id, from, target, outcome, detail } = failure;
+  const sources = mesh.endpoints.get(from)?.addresses ?? [];
+  return [mesh.name(id), ...sources, target, outcome, describeFailure(failure), detail].join(" ");
+}
+
 function findIn(mesh, query, filter) {
   const matches = compileQuery(query);
   const hostTexts = new Map([...mesh.hosts.values()].map((host) => [host.id, getHostText(host)]));
   const matchesEndpoint = (endpoint) => matches(`${getEndpointText(endpoint)} ${hostTexts.get(endpoint.host) ?? ""}`);
+  const select = (items, getText) =>
+    [...items.values()].filter((item) => matches(getText(mesh, item)) && !filter.removes(item.id));
   return {
+    services: select(mesh.services, getServiceText),
+    failures: select(mesh.failures, getFailureText),
     hosts: [...mesh.hosts.values()].filter((host) => matches(hostTexts.get(host.id)) && !filter.removes(host.id)),
     endpoints: [...mesh.endpoints.values()].filter((each) => matchesEndpoint(each) && filter.hasEndpoint(each)),
   };
@@ -51,8 +68,9 @@ export class Search {
   }
 
   /**
-   * Return {query, ids, hosts, endpoints, containers, serverStatus}, or null for an empty query. `serverStatus` is ""
-   * if no server-side search is needed, else "pending", "failed", "complete" or "truncated".
+   * Return {query, ids, hosts, endpoints, services, failures, containers, serverStatus}, or null for an empty query.
+   * `ids` holds the hosts and endpoints. `serverStatus` is "" if no server-side search is needed, else "pending",
+   * "failed", "complete" or "truncated".
    */
   find(mesh, query, { isLive, filter }) {
     if (!query) return null;
