@@ -193,7 +193,7 @@ def test_no_horizontal_overflow(show: Show, trouble: View) -> None:
     # The second size is a 1280 by 800 window at 200 % zoom.
     for width, height in (320, 640), (640, 400), (800, 600):
         page.set_viewport_size({"width": width, "height": height})
-        for key in "g", "g", "g", "v":
+        for key in "gggggv":
             assert not overflows_horizontally(page), width
             page.keyboard.press(key)
         page.locator("#graph").press("ArrowRight")

@@ -230,7 +230,7 @@ def test_unregistered_address_is_not_counted_as_container(
     mesh.change_container("postgres", addresses=(), ago_s=emulated_mesh.UPTIME_S)
     page = show(start_view(mesh), "view=list")
     find_row(page, "outside").first.click()
-    expect_details(page, "Unregistered address", "outside")
+    assert expect_details(page, "Unregistered address").startswith("outside on ")
     browser.expect_healthy(page, hosts=3, containers=6)
     find_row(page, "worker").click()
     expect_details(page, "Process", "worker")
