@@ -27,7 +27,8 @@ StartView = Callable[[EmulatedMesh], View]
 
 # The smallest hit target among visible controls. A list row is the target for its button, and a
 # label for its checkbox.
-SMALLEST_TARGET = """() => Math.min(...[...document.querySelectorAll("button, input, select, summary")]
+SMALLEST_TARGET = """() => Math.min(
+  ...[...document.querySelectorAll("button, input, select, summary")]
   .filter((control) => control.checkVisibility())
   .map((control) => (control.closest("#list tbody tr, label") ?? control).getBoundingClientRect())
   .flatMap((box) => [box.width, box.height]))"""
