@@ -16,6 +16,7 @@ import pytest
 from meshnet.cli.lab.hosts import terminate
 from meshnet.client import Client
 from netns.attaching import AUTO, Site
+from netns.balancing import list_addresses
 from netns.tools import (
     in_namespace,
     list_listening_sockets,
@@ -25,6 +26,7 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
+from support.matrix import IS_DEEP
 from support.view_client import PageState, ViewClient, run_view
 from support.view_failures import read_failures
 
@@ -114,6 +116,57 @@ def test_diagnose_names_the_first_failing_check(lab):
         assert diagnose("dbb:5432") == [("name", "unknown-name")]
 
 
+def test_same_host_udp_ping_and_egress_flows_are_sampled(lab):
+    host_2 = lab.two.address()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(iperf(lab.web, lab.cache, lab.cache.address, 6379, "-R", "-b", "2M"))
+        stack.enter_context(iperf(lab.db, lab.web, lab.web.address, 514, "--udp", "-b", "1M"))
+        pingers = [
+            lab.cache.start("ping", "-i0.1", host_2),
+            # Routed to the gateway, which drops it.
+            lab.cache.start("ping", "-i0.1", "192.0.2.99"),
+        ]
+        stack.callback(terminate, pingers)
+        expected = {
+            ("web", "cache", "tcp", 6379),
+            ("db", "web", "udp", 514),
+            ("cache", "host-2", "icmp", 0),
+            ("cache", "outside", "icmp", 0),
+        }
+        state = lab.view.wait_for(lambda s: expected <= s.flows().keys(), "all four flows")
+    out, back = state.flows()["web", "cache", "tcp", 6379]
+    assert back > 100 * out
+    kinds = {name: thing["kind"] for name, thing in state.named("things").items()}
+    assert kinds == {"host-2": "host", "outside": "address"} | dict.fromkeys(
+        ("web", "cache", "db"), "process"
+    )
+    assert state.named("hosts")["host-1"]["labels"] == {"site": "ams"}
+
+
+def test_burst_after_idle_is_not_attributed_to_other_flows(lab):
+    def counted_bytes(name):
+        return sum(lab.view.get("/v1/live/series", of=f"service:{name}")["values"]) * 5 / 8
+
+    packets, to = {"weak": 100, "strong": 5000}, (lab.one.address(), 9)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(udp_socket(lab.one.namespace, *to))
+        senders = {}
+        for name in packets:
+            box = lab.one.attach(lab.site.box(), names=[name])
+            assert box.reaches(to[0])
+            senders[name] = stack.enter_context(udp_socket(box))
+        wait_until(lambda: lab.one.report()["view"]["one_of"] == 1, 30, "a quiet host")
+        # Suspend the node, so that the whole burst is queued before it reads.
+        lab.one.process.send_signal(signal.SIGSTOP)
+        stack.callback(lab.one.process.send_signal, signal.SIGCONT)
+        for name, count in packets.items():
+            for _ in range(count):
+                senders[name].sendto(bytes(1000), to)
+    wait_until(lambda: counted_bytes("strong") > 4.5e6, 30, "the burst")
+    for name, count in packets.items():
+        assert counted_bytes(name) == pytest.approx(1000 * count, rel=0.02)
+
+
 def open_socket(stack, namespace, address, kind=socket.SOCK_STREAM):
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     return stack.enter_context(in_namespace(namespace, lambda: socket.socket(family, kind)))
@@ -164,59 +217,19 @@ def test_failed_attempts_are_counted_on_one_host_and_across_hosts(lab):
     expected = {("refused", "web", "db", 7001), ("unanswered", "web", "cache", 7002)}
     state = lab.view.wait_for(lambda s: expected <= s.failures().keys(), "the failures")
     assert state.failures()["refused", "web", "db", 7001]["count"] == 3
+    if IS_DEEP:
+        web, cache, db = (list_addresses(box)[1] for box in (lab.web, lab.cache, lab.db))
+        unused = f"{web.rpartition(':')[0]}:fffe"
+        check_failures_are_counted(lab.one, lab.web, web, {cache: lab.cache, db: lab.db}, unused)
+    # The host's connections to its own containers include the health checks.
+    with pytest.raises(ConnectionRefusedError):
+        tcp_connection(lab.one.namespace, lab.cache.address, 7001)
+    with pytest.raises(ConnectionRefusedError):
+        tcp_connection(lab.one.namespace, lab.db.address, 7001)
+    state = lab.view.wait_for(lambda s: ("refused", "host-1", "db", 7001) in s.failures(), "it")
+    assert ("refused", "host-1", "cache", 7001) not in state.failures()
     # The other host has seen the flooded ARP requests, but cannot know whether they were answered.
     assert not read_failures(lab.two.api, "unanswered")
-
-
-def test_same_host_udp_ping_and_egress_flows_are_sampled(lab):
-    host_2 = lab.two.address()
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(iperf(lab.web, lab.cache, lab.cache.address, 6379, "-R", "-b", "2M"))
-        stack.enter_context(iperf(lab.db, lab.web, lab.web.address, 514, "--udp", "-b", "1M"))
-        pingers = [
-            lab.cache.start("ping", "-i0.1", host_2),
-            # Routed to the gateway, which drops it.
-            lab.cache.start("ping", "-i0.1", "192.0.2.99"),
-        ]
-        stack.callback(terminate, pingers)
-        expected = {
-            ("web", "cache", "tcp", 6379),
-            ("db", "web", "udp", 514),
-            ("cache", "host-2", "icmp", 0),
-            ("cache", "outside", "icmp", 0),
-        }
-        state = lab.view.wait_for(lambda s: expected <= s.flows().keys(), "all four flows")
-    out, back = state.flows()["web", "cache", "tcp", 6379]
-    assert back > 100 * out
-    kinds = {name: thing["kind"] for name, thing in state.named("things").items()}
-    assert kinds == {"host-2": "host", "outside": "address"} | dict.fromkeys(
-        ("web", "cache", "db"), "process"
-    )
-    assert state.named("hosts")["host-1"]["labels"] == {"site": "ams"}
-
-
-def test_burst_after_idle_is_not_attributed_to_other_flows(lab):
-    def counted_bytes(name):
-        return sum(lab.view.get("/v1/live/series", of=f"service:{name}")["values"]) * 5 / 8
-
-    packets, to = {"weak": 100, "strong": 5000}, (lab.one.address(), 9)
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(udp_socket(lab.one.namespace, *to))
-        senders = {}
-        for name in packets:
-            box = lab.one.attach(lab.site.box(), names=[name])
-            assert box.reaches(to[0])
-            senders[name] = stack.enter_context(udp_socket(box))
-        wait_until(lambda: lab.one.report()["view"]["one_of"] == 1, 30, "a quiet host")
-        # Suspend the node, so that the whole burst is queued before it reads.
-        lab.one.process.send_signal(signal.SIGSTOP)
-        stack.callback(lab.one.process.send_signal, signal.SIGCONT)
-        for name, count in packets.items():
-            for _ in range(count):
-                senders[name].sendto(bytes(1000), to)
-    wait_until(lambda: counted_bytes("strong") > 4.5e6, 30, "the burst")
-    for name, count in packets.items():
-        assert counted_bytes(name) == pytest.approx(1000 * count, rel=0.02)
 
 
 def test_persistent_view_listens_on_overlay_and_keeps_url_across_restart(lab):
