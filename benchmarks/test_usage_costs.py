@@ -16,7 +16,7 @@ import pytest
 from meshnet.cli.lab.hosts import terminate
 from netns.attaching import AUTO, Site
 from netns.cgroups import Cgroup
-from netns.tools import wait_until
+from netns.tools import list_listening_sockets, wait_until
 from support.view_client import run_view
 
 CONTAINERS = 100
@@ -67,11 +67,10 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: 
 
 def start_container(site, host, number):
     cgroup, box = site.enter_context(Cgroup(number)), site.box()
-    processes = [box.start("perl", "-e", SERVER), box.start("sleep", "infinity")]
-    site.callback(terminate, processes)
-    cgroup.limit(0.05, 2**26)
-    for each in (box, *processes):
-        cgroup.add(each.pid)
+    cgroup.limit(0.1, 2**26)
+    cgroup.add(box.pid)
+    commands = ("perl", "-e", SERVER), ("sleep", "infinity")
+    site.callback(terminate, [box.start(*cgroup.wrap(*each)) for each in commands])
     return host.attach(box, names=[f"c{number}"]), cgroup
 
 
@@ -117,17 +116,25 @@ def test_cost_and_latency_with_a_hundred_containers(tmp_path):
             watched = measure(host, WATCHED_S)
 
             box, cgroup = containers[0]
-            busy = box.start("perl", "-e", "1 while 1")
+            busy = box.start(*cgroup.wrap("perl", "-e", "1 while 1"))
             site.callback(terminate, [busy])
-            cgroup.add(busy.pid)
             throttled_s = time_until(view, "c0", lambda _, usage: usage and usage[2] > 0.25)
             terminate([busy])
+            (client, _), (server, cgroup) = containers[1:3]
+            command = cgroup.wrap("iperf3", "--server", "--bind", "127.0.0.1")
+            site.callback(terminate, [server.start(*command)])
+            wait_until(lambda: ":5201" in list_listening_sockets(server), 10, "the server")
+            client.run("iperf3", "--client", server.address)
+            refused_s = time_until(view, "c2", lambda item, _: "tcp/5201" in item["ports"])
             start_container(site, host, CONTAINERS)
             listed_s = time_until(view, f"c{CONTAINERS}", lambda item, _: item.get("ports"))
         wait_until(lambda: not host.report()["view"]["watchers"], 60, "the subscription's end")
         unwatched = measure(host, UNWATCHED_S)
     for title, (monitor, node) in (("unwatched", unwatched), ("watched", watched)):
         print(f"\n{title}: the monitor uses {monitor:.3%} of a core, the whole node {node:.2%}")
-    print(f"throttling shows after {throttled_s:.1f} s, new listeners after {listed_s:.1f} s")
+    print(
+        f"throttling shows after {throttled_s:.1f} s, and listeners {listed_s:.1f} s after a start "
+        f"and {refused_s:.1f} s after a refusal"
+    )
     assert unwatched[0] <= 0.0015
     assert watched[0] <= 0.012

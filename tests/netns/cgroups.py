@@ -36,6 +36,11 @@ class Cgroup(contextlib.ExitStack):
         for directory in set(self._directories.values()):
             (directory / "cgroup.procs").write_text(str(pid))
 
+    def wrap(self, *command):
+        """Return a command line that joins the cgroup first, so that its memory is charged."""
+        joins = (f"echo $$ > {each}/cgroup.procs" for each in set(self._directories.values()))
+        return "sh", "-ec", f'{"; ".join(joins)}; exec "$@"', "sh", *command
+
     def limit(self, cores, memory_bytes):
         cpu, memory = self._directories["cpu"], self._directories["memory"]
         quota_us = str(round(cores * _PERIOD_US))

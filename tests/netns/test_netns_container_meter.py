@@ -20,9 +20,7 @@ from netns.cgroups import Cgroup
 from netns.tools import in_namespace, wait_until
 
 MIB = 2**20
-# It waits for SIGUSR1, so that its memory is charged to the container's cgroup.
-SERVER = r"""use Socket; $SIG{USR1} = sub { $go = 1 }; $0 = "server\xff";
-select(undef, undef, undef, 0.02) until $go;
+SERVER = r"""use Socket; $0 = "server\xff";
 socket(A, AF_INET, SOCK_STREAM, 0); bind(A, pack_sockaddr_in(81, INADDR_LOOPBACK)); listen(A, 1);
 socket(B, AF_INET, SOCK_DGRAM, 0); bind(B, pack_sockaddr_in(53, INADDR_ANY));
 socket(C, AF_INET, SOCK_DGRAM, 0); connect(C, pack_sockaddr_in(53, INADDR_LOOPBACK));
@@ -37,14 +35,12 @@ def lab():
         cgroup = stack.enter_context(Cgroup("container"))
         host, box = (stack.enter_context(contextlib.closing(Namespace())) for _ in range(2))
         host.ip(f"link add port type veth peer name eth0 netns {box.pid}")
-        server = box.start("perl", "-e", SERVER)
+        server = box.start(*cgroup.wrap("perl", "-e", SERVER))
         stack.callback(terminate, [server])
         comm = Path(f"/proc/{server.pid}/comm")
         wait_until(lambda: comm.read_bytes().startswith(b"server"), 30, "the server")
         cgroup.limit(0.1, 64 * MIB)
-        for each in (box, server):
-            cgroup.add(each.pid)
-        subprocess.run(["sh", "-c", f"kill -USR1 {server.pid}"], check=True)
+        cgroup.add(box.pid)
 
         table, locator = ProcessTable(), CgroupLocator(Path("/proc/self/mountinfo").read_text())
         meter = ContainerMeter(in_namespace(host, lambda: find_link("port").index), "", 0.0)

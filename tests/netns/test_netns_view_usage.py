@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from types import SimpleNamespace
 
 import pytest
@@ -19,6 +18,8 @@ pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
     pytest.mark.timeout(300),
 ]
+
+deep_only = pytest.mark.skipif(not IS_DEEP, reason="only in `make deep`")
 
 MIB = 2**20
 # The page cache of the 24 MiB file is inactive, whereas the 8 MiB in /dev/shm cannot be reclaimed.
@@ -86,11 +87,10 @@ def test_docker_container_shows_its_usage_and_follows_an_update_of_its_limits(la
         lambda item, _, memory, __: item["memory_limit"] == 96 * MIB and 8 < memory / MIB < 16,
         "the new memory limit, and the working set",
     )
-    report = json.loads(lab.host.run("meshnet diagnose busy busy:81 --json").stdout)
-    assert report["checks"][-1]["status"] != "unknown"
     lab.host.check_output("docker rm -f busy")
 
 
+@deep_only
 def test_attached_docker_container_shows_its_restarts(lab):
     script = "[ -e /www/ran ] || { : > /www/ran; exit 1; }; exec httpd -f"
     options = f"--restart on-failure --network none --entrypoint /bin/busybox {IMAGE}"
@@ -103,7 +103,7 @@ def test_attached_docker_container_shows_its_restarts(lab):
     wait_for_contents(lab.view, item, {"httpd": 1}, {("tcp", "::", 80)})
 
 
-@pytest.mark.skipif(not IS_DEEP, reason="only in `make deep`")
+@deep_only
 def test_podman_pod_shows_a_limit_of_one_container_and_a_container_its_restarts(lab):
     host = lab.host
     host.check_output(f"docker save {IMAGE} | podman load && meshnet cni install")

@@ -24,6 +24,8 @@ _PODMAN_POD = re.compile(r"[0-9a-f]{64}|.*libpod_pod_[0-9a-f]{64}\.slice")
 _NO_MEMORY_LIMIT = 2**62
 # Limits the work that a container can cause by creating cgroups.
 _MAX_CHILDREN = 16
+# A shorter id could be part of any cgroup's name.
+_MIN_ID_CHARACTERS = 12
 _NOT_VISIBLE = (
     "its usage is unknown, as the node cannot see its cgroup: "
     f"mount the host's /sys/fs/cgroup at {HOST_CGROUP_DIR} in the node's container"
@@ -205,7 +207,7 @@ def _find_named(cgroups: Collection[_Cgroup], runtime_id: str) -> _Cgroup | None
     The cgroupfs drivers use ``ID``, ``libpod-ID`` and ``podUID``. The systemd drivers use
     ``docker-ID.scope``, ``libpod-ID.scope`` and ``kubepods-podUID.slice``, with ``_`` for ``-``.
     """
-    for cgroup in cgroups if runtime_id else ():
+    for cgroup in cgroups if len(runtime_id) >= _MIN_ID_CHARACTERS else ():
         for depth, name in enumerate(cgroup.path):
             if runtime_id in name.replace("_", "-"):
                 # The endpoint of a podman pod has the id of its infra container.
@@ -218,7 +220,7 @@ def _find_named(cgroups: Collection[_Cgroup], runtime_id: str) -> _Cgroup | None
 @functools.lru_cache(2048)
 def _parse_membership(text: bytes, mounted: frozenset[str]) -> tuple[_Cgroup, ...]:
     """Return a process's cgroup for each of `_CONTROLLERS`: in v1 if mounted, or else in v2."""
-    paths = {}
+    paths: dict[str, str] = {}
     for line in os.fsdecode(text).split("\n"):
         names, _, path = line.partition(":")[2].partition(":")
         if path:

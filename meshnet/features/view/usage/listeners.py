@@ -16,7 +16,7 @@ from meshnet.linux.containers.pseudo_files import HOST_PROC_DIR, find_number, re
 
 NO_PROCESS = (
     "the node sees no process in its network namespace: if one runs, start the node as root in "
-    f"the host's PID namespace, or mount the host's /proc at {HOST_PROC_DIR} in its container"
+    f"the host's PID namespace, or privileged and with the host's /proc at {HOST_PROC_DIR}"
 )
 # include/net/tcp_states.h. An unconnected UDP socket is in the state TCP_CLOSE.
 _STATES = {"tcp": b"0A", "udp": b"07"}
