@@ -27,7 +27,7 @@ def select_the_relay(page: Page) -> None:
 
 def select_a_host(page: Page) -> None:
     page.mouse.click(*get_pixel(page, "osl-07"))
-    expect(page.locator("#panel figcaption")).to_contain_text("peak")
+    expect(page.locator("#panel figcaption").first).to_contain_text("peak")
 
 
 SCREENSHOTS = {

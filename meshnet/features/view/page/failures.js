@@ -29,4 +29,7 @@ export function summariseFailures(failures) {
   return `${outcomes} ${ports.length > 1 ? pluralise(ports.length, "port") : ports.join("")}`.trim();
 }
 
-export const byActiveThenRecent = (one, other) => other.active - one.active || other.last - one.last;
+/** Order active failures by id, because their last times would reorder them on every delta. */
+export function byActiveThenRecent(one, other) {
+  return other.active - one.active || (one.active ? one.id.localeCompare(other.id) : other.last - one.last);
+}

@@ -10,7 +10,7 @@ const TICK_S = 300;
 const MARGIN_S = 25;
 
 /** Convert a series to SVG points in a RETENTION_S × 100 box whose right edge is the time `end`. */
-export function toSvgPoints({ values, step, until }, end) {
+function toSvgPoints({ values, step, until }, end) {
   const top = Math.max(...values, 1);
   const points = values.map((value, index) => {
     const time = until - (values.length - 1 - index) * step;
@@ -21,7 +21,7 @@ export function toSvgPoints({ values, step, until }, end) {
   return points.map(([x, y]) => `${x.toFixed(0)},${y.toFixed(1)}`).join(" ");
 }
 
-export function areaUnder(points) {
+function areaUnder(points) {
   return html`<polygon points="0,100 ${points} ${RETENTION_S},100"/>`;
 }
 
