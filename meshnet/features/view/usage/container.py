@@ -7,9 +7,13 @@ import math
 from collections import Counter
 
 from meshnet.errors import reason_of
-from meshnet.features.view.facts import ContainerFact
+from meshnet.features.view.facts import ContainerFact, Listener
 from meshnet.features.view.usage.damping import OTHER_PROCESSES, ContentsDamper
-from meshnet.features.view.usage.listeners import ListenerError, read_container_listeners
+from meshnet.features.view.usage.listeners import (
+    ListenerError,
+    count_sockets,
+    read_container_listeners,
+)
 from meshnet.features.view.usage_log import Usage
 from meshnet.linux.containers.cgroups import (
     CgroupError,
@@ -26,6 +30,10 @@ _MAX_NAMED_PROCESSES = 512
 _MEMORY_INTERVAL_S = 5.0
 # A runtime creates the port before the container's first process.
 _START_GRACE_S = 5.0
+# Listeners are read again after these times even if the numbers of sockets have not changed.
+_LISTENERS_TTL_S, _REFUSING_LISTENERS_TTL_S = 300.0, 10.0
+# The shorter time applies for this long after a refusal, so that the repair shows too.
+_SUSPECT_S = 60.0
 
 
 class ContainerMeter:
@@ -39,6 +47,11 @@ class ContainerMeter:
         self.started_at = now
         """When the meter was created, or last found all processes replaced."""
         self.inspected_at = -math.inf
+        self.is_refusing = False
+        """True if the container has refused a connection since it was last inspected."""
+        self._listeners: tuple[Listener, ...] = ()
+        self._listeners_read_at = self._refused_at = -math.inf
+        self._socket_counts: dict[str, int] | None = None
         self._netns_id: int | None = None
         self._processes: list[Process] = []
         self._last_processes: list[Process] = []
@@ -77,6 +90,8 @@ class ContainerMeter:
             if self._cgroups is None or cgroups.cpuacct != self._cgroups.cpuacct:
                 self._counters, self._memory_read_at = None, -math.inf
             self._cgroups = cgroups
+        if self._processes != previous:  # A new server may have as many sockets as the old one.
+            self._socket_counts = None
         last, self._last_processes = {each.pid for each in self._last_processes}, self._processes
         has_restarted = bool(last) and last.isdisjoint(each.pid for each in self._processes)
         if has_restarted:
@@ -110,7 +125,11 @@ class ContainerMeter:
 
     def inspect(self, table: ProcessTable, change_rate: float, now: float) -> None:
         """Read the processes and listeners, each of which may change at ``change_rate``."""
-        self.inspected_at = now
+        if self.is_refusing:
+            self._refused_at = now
+        is_suspect = now - self._refused_at < _SUSPECT_S
+        ttl_s = _REFUSING_LISTENERS_TTL_S if is_suspect else _LISTENERS_TTL_S
+        self.inspected_at, self.is_refusing = now, False
         named = self._processes[:_MAX_NAMED_PROCESSES]
         names = Counter(name for name in map(table.read_name, named) if name is not None)
         if len(self._processes) > len(named):
@@ -122,7 +141,7 @@ class ContainerMeter:
         else:
             self._contents.processes = None
         try:
-            listeners = read_container_listeners(table, named)
+            listeners = self._read_listeners(table, ttl_s, now)
             if len(listeners) > MAX_LISTENERS:  # A partial list would suggest closed ports.
                 raise ListenerError(f"it has over {MAX_LISTENERS} listeners: run `ss -ltun` in it")
         except ListenerError as error:
@@ -130,6 +149,22 @@ class ContainerMeter:
         else:
             self._contents.add_listeners(listeners, change_rate, now)
             self._contents_error = ""
+
+    def _read_listeners(
+        self, table: ProcessTable, ttl_s: float, now: float
+    ) -> tuple[Listener, ...]:
+        """Return the listeners, from the cache if they seem unchanged. Raises ListenerError."""
+        counts = None
+        with contextlib.suppress(OSError, IndexError):  # The process has exited, or there is none.
+            counts = count_sockets(f"{table.root}/{self._processes[0].pid}/net")
+        if (
+            counts is None
+            or counts != self._socket_counts
+            or now - self._listeners_read_at >= ttl_s
+        ):
+            self._listeners = read_container_listeners(table, self._processes)
+            self._socket_counts, self._listeners_read_at = counts, now
+        return self._listeners
 
     def _read_memory(self, cgroups: ContainerCgroups, now: float) -> None:
         self._memory_read_at, self._usage_error = now, ""

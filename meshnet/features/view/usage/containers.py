@@ -30,6 +30,8 @@ _UNWATCHED_BUDGET, _WATCHED_BUDGET = 0.0005, 0.005
 _BURST_S = 0.05
 # Urgent inspections may overdraw the budget by this much CPU time.
 _RESERVE_S = 0.1
+# A new container may use this much outside the budget, so that a mass start delays no listener.
+_START_ALLOWANCE_S = 0.02
 _INSPECTION_INTERVAL_S = 5.0
 _REFUSAL_INTERVAL_S = 0.9
 # A server binds its ports some time after its start, so inspections back off until this age.
@@ -48,7 +50,7 @@ class ContainerMonitor:
         self._meters: dict[str, ContainerMeter] = {}
         self._addresses: dict[str, frozenset[str]] = {}
         self._changed = {PORT_ID_PREFIX + id_ for id_ in ports.ids()}
-        self._refusing: set[str] = set()
+        self._allowances_s: dict[str, float] = {}
         self._table = ProcessTable()
         self._locator: CgroupLocator | None = None
         self._updated_at = self._scanned_at = -math.inf
@@ -64,7 +66,7 @@ class ContainerMonitor:
         now = clock.now()
         self._find_refusals(now)
         self._budget.fill(_WATCHED_BUDGET if is_watched else _UNWATCHED_BUDGET, now)
-        urgent = [id_ for id_, meter in self._meters.items() if self._is_urgent(id_, meter, now)]
+        urgent = [id_ for id_, meter in self._meters.items() if _is_urgent(meter, now)]
         if not self._meters or not (is_sample_due or (urgent and self._has_reserve)):
             return
         restarted, usage = await asyncio.to_thread(
@@ -87,13 +89,14 @@ class ContainerMonitor:
             if entry is None or status is None:
                 self._meters.pop(id_, None)
                 self._addresses.pop(id_, None)
-                self._refusing.discard(id_)
+                self._allowances_s.pop(id_, None)
                 self._record.facts.put(f"container/{id_}", None, clock.now())
                 continue
             port = ports.attached[min(ports.find_names(id_.removeprefix(PORT_ID_PREFIX)))].link
             uid = dict(entry.labels).get(POD_UID) if id_.startswith(PLUGIN_PREFIXES) else None
             if id_ not in self._meters or self._meters[id_].port != port.index:
                 self._meters[id_] = ContainerMeter(port.index, "", clock.now())
+                self._allowances_s[id_] = _START_ALLOWANCE_S
             self._meters[id_].runtime_id = uid or status.container
             self._addresses[id_] = frozenset(map(str, entry.addresses))
 
@@ -101,13 +104,8 @@ class ContainerMonitor:
         failures = self._record.failures.iter_updated_since(self._updated_at)
         self._updated_at = now
         if servers := {failure.server for failure, _ in failures if failure.outcome == REFUSED}:
-            self._refusing.update(id_ for id_, own in self._addresses.items() if own & servers)
-
-    def _is_urgent(self, id_: str, meter: ContainerMeter, now: float) -> bool:
-        age_s, elapsed_s = meter.inspected_at - meter.started_at, now - meter.inspected_at
-        if age_s < _STARTUP_S and elapsed_s >= age_s / 2:
-            return True
-        return id_ in self._refusing and elapsed_s >= _REFUSAL_INTERVAL_S
+            for id_, addresses in self._addresses.items():
+                self._meters[id_].is_refusing |= not addresses.isdisjoint(servers)
 
     def _measure(
         self, urgent: list[str], now: float, *, is_sample_due: bool
@@ -115,8 +113,9 @@ class ContainerMonitor:
         """Return the containers that may have restarted, and the usage. It runs in a thread."""
         meters, restarted = self._meters, []
         is_starting = any(now - meters[id_].started_at < _STARTUP_S for id_ in urgent)
-        is_scan_due = is_starting or now - self._scanned_at >= _INSPECTION_INTERVAL_S
-        if is_scan_due and self._has_reserve:
+        has_budget = self._budget.tokens > 0
+        is_scan_due = has_budget and now - self._scanned_at >= _INSPECTION_INTERVAL_S
+        if is_scan_due or (is_starting and self._has_reserve):
             started_s = time.thread_time()
             with contextlib.suppress(OSError):  # The node is out of file descriptors.
                 restarted = self._scan(now)
@@ -124,10 +123,11 @@ class ContainerMonitor:
         usage = {}
         if is_sample_due:
             usage = {id_: u for id_, meter in meters.items() if (u := meter.sample(clock.now()))}
-        # A refusal precedes the repeated inspections of containers that have started in bulk.
-        urgent.sort(key=lambda id_: (id_ not in self._refusing, meters[id_].inspected_at))
-        self._inspect(urgent, -_RESERVE_S, now)
-        if is_sample_due:
+        if self._has_reserve:
+            self._inspect(
+                sorted(urgent, key=lambda id_: meters[id_].inspected_at), -_RESERVE_S, now
+            )
+        if is_sample_due and has_budget:
             due = [i for i, m in meters.items() if now - m.inspected_at >= _INSPECTION_INTERVAL_S]
             self._inspect(sorted(due, key=lambda id_: meters[id_].inspected_at), 0.0, now)
         return restarted, usage
@@ -145,9 +145,10 @@ class ContainerMonitor:
         for id_ in ids:
             started_s = time.thread_time()
             self._meters[id_].inspect(self._table, _CHANGE_RATE / len(self._meters), now)
-            self._refusing.discard(id_)
             spent_s = time.thread_time() - started_s
-            self._budget.tokens -= spent_s
+            allowed_s = min(spent_s, self._allowances_s[id_])
+            self._allowances_s[id_] -= allowed_s
+            self._budget.tokens -= spent_s - allowed_s
             if self._budget.tokens <= min_tokens:
                 break
 
@@ -161,3 +162,9 @@ class ContainerMonitor:
             self._record.facts.put(f"container/{id_}", meter.build_fact(id_, restarts), now)
             if id_ in usage:
                 self._record.usage.add(id_, usage[id_], now)
+
+
+def _is_urgent(meter: ContainerMeter, now: float) -> bool:
+    age_s, elapsed_s = meter.inspected_at - meter.started_at, now - meter.inspected_at
+    is_starting = age_s < _STARTUP_S and elapsed_s >= age_s / 2
+    return is_starting or (meter.is_refusing and elapsed_s >= _REFUSAL_INTERVAL_S)

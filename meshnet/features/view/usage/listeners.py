@@ -18,6 +18,7 @@ NO_PROCESS = (
     "the node sees no process in its network namespace: if one runs, start the node as root in "
     f"the host's PID namespace, or privileged and with the host's /proc at {HOST_PROC_DIR}"
 )
+_TABLES = ("tcp", "udp", "tcp6", "udp6")
 # include/net/tcp_states.h. An unconnected UDP socket is in the state TCP_CLOSE.
 _STATES = {"tcp": b"0A", "udp": b"07"}
 # Limits the work that a container can cause by opening sockets.
@@ -51,25 +52,34 @@ def read_listeners(net_dir: str = "/proc/self/net") -> tuple[Listener, ...]:
     """Return the listeners in a /proc/PID/net, ordered by port. Raises ListenerError."""
     found = set()
     try:
-        in_use = read_file(f"{net_dir}/sockstat")
-        with contextlib.suppress(FileNotFoundError):  # The kernel lacks IPv6.
-            in_use += read_file(f"{net_dir}/sockstat6")
-        for name in ("tcp", "udp", "tcp6", "udp6"):
-            # Even an empty table costs a walk of a hash table that all namespaces share.
-            if find_number(in_use, f"{name.upper()}: inuse".encode()):
-                found |= _read_table(Path(net_dir, name), name[:3])
+        for name, count in count_sockets(net_dir).items():
+            found |= _read_table(Path(net_dir, name), name[:3], count)
     except OSError as error:
         raise ListenerError(f"cannot read {net_dir}: {reason_of(error)}") from error
     own = (each for each in found if each.address != _DOCKER_RESOLVER)
     return tuple(sorted(own, key=lambda each: (each.port, each.protocol, each.address)))
 
 
-def _read_table(path: Path, protocol: str) -> set[Listener]:
+def count_sockets(net_dir: str) -> dict[str, int]:
+    """Return the number of sockets in each table that has any. Raises OSError.
+
+    This is cheap, whereas reading a TCP table takes milliseconds: after the last listener, the
+    kernel walks the hash table of the connections of all namespaces.
+    """
+    text = read_file(f"{net_dir}/sockstat")
+    with contextlib.suppress(FileNotFoundError):  # The kernel lacks IPv6.
+        text += read_file(f"{net_dir}/sockstat6")
+    counts = {name: find_number(text, f"{name.upper()}: inuse".encode()) for name in _TABLES}
+    return {name: count for name, count in counts.items() if count > 0}
+
+
+def _read_table(path: Path, protocol: str, count: int) -> set[Listener]:
     state = _STATES[protocol]
     with path.open("rb", buffering=_BUFFER_BYTES) as table:
         rows: Iterable[list[bytes]] = (line.split(None, 4) for line in islice(table, 1, None))
         if protocol == "tcp":  # The kernel lists the listeners before the connections.
-            rows = takewhile(lambda row: row[3] == state, rows)
+            # A read at the end of the file would repeat the walk.
+            rows = takewhile(lambda row: row[3] == state, islice(rows, count))
         read = list(islice(rows, _MAX_SOCKETS))
     if len(read) == _MAX_SOCKETS:
         raise ListenerError(f"it has {_MAX_SOCKETS} or more sockets: list them with `ss -ltun`")
