@@ -246,3 +246,29 @@ def test_overloaded_peer_still_detects_death() -> None:
     cluster.run_until(lambda: other.name not in one.peers, within_s=6.0)
     cluster.run_for(2.0)
     assert {event.peer for event in one.events_of(SessionLost)} == {other.name}
+
+
+def ping_steadily(one: Host, other: Host, *, for_s: float) -> None:
+    """Ping in both directions four times a second, as nodes do while a live view is open."""
+    for _ in range(round(for_s * 4)):
+        for host, peer in (one, other), (other, one):
+            if host.up:
+                host.when_running(
+                    lambda h=host, p=peer: (h.engine.ping(p.name, h.cluster.now), h.drain())
+                )
+        one.cluster.run_for(0.25)
+
+
+@pytest.mark.parametrize("phase_s", range(10))
+def test_steady_pings_do_not_make_a_short_stall_end_an_idle_session(phase_s: int) -> None:
+    one, other = build_mesh(2)
+    one.cluster.run_for(120.0)
+    ping_steadily(one, other, for_s=20.0 + phase_s)
+    before = len(one.events)
+    other.pause_for(1.5)
+    ping_steadily(one, other, for_s=10.0)
+    assert "Lost" not in repr(one.events[before:])
+
+    one.cluster.cut(one, other)
+    ping_steadily(one, other, for_s=5.0)
+    assert other.name not in one.peers

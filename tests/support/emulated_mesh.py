@@ -204,9 +204,8 @@ class EmulatedMesh:
         overlay = (str(_FIRST_HOST + len(self._sites)),)
         since = self.now() - ago_s
         page = f"http://{overlay[0]}:4040/?token={get_peer_name(underlay)}"
-        host = HostFact(
-            since, __version__, {"site": site}, (f"{underlay}:6783",), overlay, page, since
-        )
+        addresses = (f"{underlay}:6783",), overlay
+        host = HostFact(since, __version__, {"site": site}, *addresses, page, since, "", True)
         with self.lock:
             self._sites[name] = site
             self.records[name] = Record()

@@ -58,7 +58,11 @@ class FakeCluster:
         since = self.now if since is None else since
         self.records[name] = Record()
         self._encoders.pop(name, None)
-        self.put(name, HOST, HostFact(since, "1", {}, measures_since=since).replaced(**more))
+        self.put(
+            name,
+            HOST,
+            HostFact(since, "1", {}, measures_since=since, records_failures=True).replaced(**more),
+        )
 
     def set_up(self, name, *, is_up):
         self.put(INVENTORY, f"peer/{name}", PeerFact(get_peer_name(name), name, is_up, self.now))

@@ -113,9 +113,12 @@ class Transmitter:
             return False
         return self.send(session, part, now, expects_response=expects_response)
 
-    def send_probe(self, session: Session, probe_id: int, now: float) -> None:
+    def send_probe(
+        self, session: Session, probe_id: int, now: float, *, expects_response: bool = True
+    ) -> None:
         """Send a liveness probe on ``session``."""
-        self.send(session, pack_part(PartType.PROBE, probe_id.to_bytes(PROBE_BYTES, "big")), now)
+        part = pack_part(PartType.PROBE, probe_id.to_bytes(PROBE_BYTES, "big"))
+        self.send(session, part, now, expects_response=expects_response)
 
     def send(
         self, session: Session, parts: bytes, now: float, *, expects_response: bool = True

@@ -39,6 +39,7 @@ MAX_WAITING_PINGS = 16
 # Pings that follow each other this closely stay out of the loss window. Their losses expire
 # together, after all their acks, and would look like an outage.
 _BURST_GAP_S = 0.05
+_PING_SILENCE_S = 1.0
 # Weight of the newest sample in the smoothed RTT.
 _RTT_GAIN = 0.25
 
@@ -95,7 +96,13 @@ class Prober:
         state.probes[probe_id] = Probe(now, for_user, is_sample, is_in_burst)
         state.probed_at = now
         state.checked_counter += 1  # Probes do not count as traffic.
-        self._transmitter.send_probe(session, probe_id, now)
+        # Steady pings must not subject an idle session to the short timeout, nor a busy one to the
+        # long one. They therefore start failure detection only as keepalives, after a silence.
+        is_keepalive = for_user and now - session.last_received_at >= _PING_SILENCE_S
+        if is_keepalive and not session.is_unanswered:
+            state.kept_alive_at = now
+        expects_response = is_keepalive or not for_user
+        self._transmitter.send_probe(session, probe_id, now, expects_response=expects_response)
         return probe_id
 
     def _allocate_id(self) -> int:

@@ -10,10 +10,10 @@ import base64
 import json
 import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar
 
-from meshnet.features.view.facts import KINDS, Fact
+from meshnet.features.view.facts import KINDS, Fact, ServiceFact
 from meshnet.features.view.failure_log import OUTCOMES, Failure
 from meshnet.features.view.record import (
     MAX_FLOWS,
@@ -91,9 +91,8 @@ class RecordEncoder:
         """Yield a live view's initial sync: current state, ``ready``, then past flow rates."""
         keys, changes = self._facts.keys(), list(self._facts.change_log.changes)
         yield encode_line(now, "begin")
-        for batch in _split_into_batches(keys):
-            yield encode_line(now, "facts", self._get_facts(batch))
-        for past in _split_into_batches(changes):
+        yield from self._encode_facts(now, "facts", keys)
+        for past in _split_into_batches(changes, lambda change: _weigh(change.previous)):
             yield encode_line(now, "past", past)
         yield self.rates(now, self._record.get_rates(self._step))
         yield from self._encode_table(now, "failures", self._record.failures)
@@ -110,8 +109,7 @@ class RecordEncoder:
         if keys is None:
             raise ChangeLogOverflow
         self._count = self._facts.change_log.count
-        for batch in _split_into_batches(keys):
-            yield encode_line(now, "changes", self._get_facts(batch))
+        yield from self._encode_facts(now, "changes", keys)
         while self._step < self._record.step:
             self._step = max(self._step + 1, self._record.step - 2)
             rates = _round_rates(self._record.get_rates(self._step))
@@ -134,12 +132,28 @@ class RecordEncoder:
             ]
             yield encode_line(now, kind, rows)
 
-    def _get_facts(self, keys: Iterable[str]) -> dict[str, Fact | None]:
-        return {key: self._facts.get(key) for key in keys}
+    def _encode_facts(self, now: float, kind: str, keys: Iterable[str]) -> Iterator[bytes]:
+        facts = ((key, self._facts.get(key)) for key in keys)
+        for batch in _split_into_batches(facts, lambda item: _weigh(item[1])):
+            yield encode_line(now, kind, dict(batch))
 
 
-def _split_into_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    return (items[at : at + _ITEMS_PER_LINE] for at in range(0, len(items), _ITEMS_PER_LINE))
+def _split_into_batches(
+    items: Iterable[T], weigh: Callable[[T], float] = lambda _item: 1
+) -> Iterator[list[T]]:
+    batch, weight = [], 0.0
+    for item in items:
+        batch.append(item)
+        if (weight := weight + weigh(item)) >= _ITEMS_PER_LINE:
+            yield batch
+            batch, weight = [], 0.0
+    if batch:
+        yield batch
+
+
+def _weigh(fact: Fact | None) -> float:
+    """Return the cost of encoding a fact, relative to an ordinary one."""
+    return 1 + len(fact.backends) / 10 if isinstance(fact, ServiceFact) else 1
 
 
 def _round_rates(rates: Rates) -> dict[str, tuple[int, int]]:
@@ -210,7 +224,8 @@ class RecordReplica(Record):
 def _parse_text(text: Any) -> str:
     if not isinstance(text, str):
         raise ValueError("expected a string")
-    return sanitise(text[:_MAX_TEXT_CHARACTERS])
+    # JSON allows lone surrogates, which UTF-8 cannot encode.
+    return sanitise(text[:_MAX_TEXT_CHARACTERS].encode(errors="replace").decode())
 
 
 def _parse_failure(fields: Any) -> Failure:

@@ -22,6 +22,8 @@ class HostFact(Value):
     page: str = ""
     measures_since: float | None = None
     blind: str = ""
+    records_failures: bool = False
+    """False for release 3f6db9c, which records neither failures nor usage."""
 
 
 class MachineFact(Value):

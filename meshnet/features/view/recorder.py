@@ -105,6 +105,7 @@ class Recorder:
             self.page_url,
             self.sampler.since,
             self.sampler.inactive_reason,
+            records_failures=True,
         )
 
     def _build_trouble_facts(self, now: float) -> dict[str, TroubleFact]:

@@ -1,12 +1,14 @@
 """The live view's model of failures, services, usage and the window."""
 
 import base64
+import itertools
 import json
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshnet.features.view.codec import RecordEncoder
 from meshnet.features.view.facts import (
     Backend,
     ContainerFact,
@@ -28,6 +30,7 @@ from meshnet.features.view.model.history import FlowHistory
 from meshnet.features.view.model.snapshot import Graph
 from meshnet.features.view.model.timeline import build_timeline
 from meshnet.features.view.model.usage import build_details
+from meshnet.features.view.record import FactStore
 from meshnet.features.view.series import STEPS, compute_step
 from meshnet.features.view.usage_log import HOST_KEY, Usage
 from support.view_client import PageState
@@ -244,6 +247,33 @@ class TestFailures:
             cluster.advance(20)
         assert [mark["at"] for mark in build_timeline(cluster.build_state())["marks"]] == starts
 
+    def test_refusal_by_ipv6_is_no_failure_if_ipv4_works(self, cluster):
+        cluster.add("ash", "web", WEB, addresses=(WEB, "fd00::1"))
+        cluster.add("birch", "db", DB, addresses=(DB, "fd00::2"))
+        fail(cluster, "refused", "fd00::2", client="fd00::1")
+        assert list_levels(cluster.build_page_state()) == ["bad"]
+        cluster.advance(1, ash={FLOW: (3e6, 0)})
+        assert list_levels(cluster.build_page_state()) == []
+
+    @pytest.mark.parametrize(
+        ("name", "code", "level"),
+        [
+            ("metadata.example.org", "NXDOMAIN", "note"),
+            ("metadata.example.org", "SERVFAIL", "bad"),
+            ("db.shop.mesh.internl", "NXDOMAIN", "bad"),
+            ("\ud800", "NXDOMAIN", "bad"),
+        ],
+    )
+    def test_missing_external_name_is_only_a_note(self, cluster, name, code, level):
+        fail(cluster, "lookup", name, 0, code)
+        assert list_levels(cluster.build_page_state()) == [level]
+
+    def test_failures_beyond_the_limit_are_counted(self, cluster):
+        for host, port in itertools.product(("ash", "birch", "cedar"), range(400)):
+            fail(cluster, "refused", port=port + 1, host=host, client=f"{host}{port % 20}")
+        page = cluster.build_page_state()
+        assert len(page.failures()) + page.rest["left_out"]["failures"] == 1200
+
     def test_untrusted_text_stays_text(self, cluster):
         fail(cluster, "lookup", "-{0};$(id)\x1b", 0, "{1}", client="10.99.0.1")
         page = cluster.build_page_state()
@@ -336,6 +366,23 @@ class TestContainers:
         assert list_levels(cluster.build_page_state()) == ["warn"]
         cluster.advance(10)
         assert list_levels(cluster.build_page_state()) == []
+
+    def test_host_of_an_older_release_is_marked(self, cluster):
+        cluster.start("birch", records_failures=False)
+        hosts = cluster.build_page_state().named("hosts")
+        assert [name for name, host in hosts.items() if "usage_error" in host] == ["birch"]
+
+    @pytest.mark.parametrize(("loss", "levels"), [(0.0, []), (0.05, ["note"]), (0.1, ["warn"])])
+    def test_single_lost_probe_is_only_a_note(self, cluster, loss, levels):
+        cluster.link("ash", "cedar", loss=loss)
+        assert list_levels(cluster.build_page_state()) == levels
+
+    def test_large_services_are_sent_in_short_lines(self):
+        facts = FactStore()
+        for key in map(str, range(50)):
+            service = ServiceFact(key, key, backends=(Backend(DB, "ready"),) * 500)
+            facts.put(f"service/{key}", service, 0.0)
+        assert max(map(len, RecordEncoder(facts).encode_initial(1.0))) < 100_000
 
     def test_derived_troubles_keep_their_start(self, cluster):
         cluster.add("birch", "db", DB, health="unhealthy")

@@ -262,7 +262,8 @@ def _judge_health(
     specs, deadline = {each.get("name"): each for each in containers}, 0.0
     for run in unready:
         state = run.get("state", {})
-        if run.get("restartCount") or "terminated" in state or _FAILURE.search(_get_reason(run)):
+        has_crashed = "terminated" in state or (run.get("restartCount") and "running" not in state)
+        if has_crashed or _FAILURE.search(_get_reason(run)):
             return "unhealthy", 0.0
         if started_at := _parse_time((state.get("running") or {}).get("startedAt")):
             spec: _Container = specs.get(run.get("name"), {})

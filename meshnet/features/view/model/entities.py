@@ -48,6 +48,7 @@ STARTUP_GRACE_S = 10.0
 SYSTEM_LABEL = "meshnet.system"
 """With the value ``true``, this label marks a container that users can hide."""
 DNS_SERVICE = "meshnet DNS"
+OLDER_RELEASE_HINT = "It runs an older release: upgrade it to see its failures and usage."
 
 # Kubernetes suffixes have no vowels: see `alphanums` in k8s.io/apimachinery/pkg/util/rand.
 _POD_SUFFIX = re.compile(r"(-[b-df-hj-np-tv-xz24-9]{8,10})?-[b-df-hj-np-tv-xz24-9]{5}$")
@@ -58,7 +59,8 @@ _PAGE_URL = re.compile(r"http://[\w.:\[\]-]+/\?token=\w+", re.ASCII)
 @lru_cache(maxsize=65536)
 def compute_id(*parts: str) -> str:
     """Hash ``parts`` into a stable id for a live view item, which contains no untrusted text."""
-    return "t" + hashlib.blake2b("\n".join(parts).encode(), digest_size=6).hexdigest()
+    packed = "\n".join(parts).encode(errors="surrogatepass")
+    return "t" + hashlib.blake2b(packed, digest_size=6).hexdigest()
 
 
 def build_link_id(one: str, other: str) -> str:
@@ -187,6 +189,7 @@ class MeshState:
                 item["since"] = round(host.since + replica.clock_offset_s)
                 item |= {"blind": host.blind} if host.blind else {}
                 item |= {"page": host.page} if _PAGE_URL.fullmatch(host.page) else {}
+                item |= {} if host.records_failures else {"usage_error": OLDER_RELEASE_HINT}
         for machine in filter_facts(MachineFact, [facts.get(MACHINE)]):
             item |= {"cpus": machine.cpus, "memory": machine.memory_bytes, "kernel": machine.kernel}
             item |= {"usage_error": machine.error} if machine.error else {}

@@ -10,6 +10,7 @@ import heapq
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cached_property
+from operator import itemgetter
 from typing import NamedTuple
 
 from meshnet.features.view.facts import EndpointFact, PeerFact, ServiceFact
@@ -31,10 +32,13 @@ from meshnet.features.view.model.entities import (
     compute_id,
     filter_facts,
 )
+from meshnet.features.view.model.history import FlowHistory
 from meshnet.features.view.model.services import Services, has_ready_backend
 from meshnet.features.view.series import STEP_S, Series, compute_step
 
 MAX_FAILURES = 500
+# Bounds the time to build the graph. The margin is for the symptoms of other failures.
+_MAX_COUNTED = 2 * MAX_FAILURES
 ACTIVE_S = 15.0
 """A failure counts as ongoing for this long after its last occurrence."""
 # A host reports an attempt only once it knows that it has failed.
@@ -51,34 +55,56 @@ class _Report(NamedTuple):
 
 
 class Failures:
-    """The failures of the last ``window_s`` seconds, at most `MAX_FAILURES` of the latest."""
+    """The failures of the ``history``'s window, at most `MAX_FAILURES` of the latest."""
 
-    def __init__(self, state: MeshState, services: Services, window_s: float) -> None:
+    def __init__(self, state: MeshState, services: Services, history: FlowHistory) -> None:
         self._state = state
         self._services = services
         self.items: Items = {}
         self.stopped: Items = {}
         """The removed containers that the failures refer to."""
-        reports = self._drop_symptoms(self._merge_reports(max(window_s, ACTIVE_S)))
+        self.omitted = 0
+        reports = self._drop_symptoms(self._merge_reports(max(history.window_s, ACTIVE_S)))
         latest = heapq.nlargest(MAX_FAILURES, reports.items(), key=lambda each: each[1].last)
-        self.omitted = len(reports) - len(latest)
+        self.omitted += len(reports) - len(latest)
+        working = {
+            (
+                flow.client,
+                flow.service or flow.server,
+                flow.protocol,
+                flow.service_port or flow.port,
+            )
+            for flow in (history.activities if latest else ())
+        }
         for failure, report in reversed(latest):
             item = self._build_item(failure, report)
+            ends = item["from"], item["to"], failure.protocol, failure.port
+            # A client that is refused by IPv6 falls back to IPv4 (RFC 8305).
+            if failure.outcome == REFUSED and ":" in failure.server and ends in working:
+                continue
             # The IPv4 and IPv6 addresses of a container give the same item.
             item["count"] += self.items.get(item["id"], {}).get("count", 0)
             self.items[item["id"]] = item
 
     def _merge_reports(self, window_s: float) -> dict[Failure, _Report]:
+        time, replicas = self._state.time, self._state.cluster.replicas
+        rows = [
+            (updated_at, peer, failure)
+            for peer in replicas.keys() & self._state.hosts.keys()
+            for failure, series in replicas[peer].failures.rows.items()
+            if (updated_at := series.updated_at + replicas[peer].clock_offset_s) > time - window_s
+        ]
         merged: dict[Failure, _Report] = {}
-        for peer, replica in self._state.cluster.replicas.items():
-            if peer not in self._state.hosts:
-                continue
-            until = self._state.time - replica.clock_offset_s
-            for failure, series in replica.failures.rows.items():
-                if (counted := _count(series, until - window_s, until)) is not None:
-                    report = _Report(counted[0], counted[1] + replica.clock_offset_s, peer)
-                    known = merged.get(failure, report)
-                    merged[failure] = max(known, report)._replace(last=max(known.last, report.last))
+        rows.sort(key=itemgetter(0), reverse=True)
+        for number, (_, peer, failure) in enumerate(rows):
+            if len(merged) >= _MAX_COUNTED:
+                self.omitted = len(rows) - number
+                break
+            offset_s, series = replicas[peer].clock_offset_s, replicas[peer].failures.rows[failure]
+            if counted := _count(series, time - offset_s - window_s, time - offset_s):
+                report = _Report(counted[0], counted[1] + offset_s, peer)
+                known = merged.get(failure, report)
+                merged[failure] = max(known, report)._replace(last=max(known.last, report.last))
         return merged
 
     def _drop_symptoms(self, reports: dict[Failure, _Report]) -> dict[Failure, _Report]:

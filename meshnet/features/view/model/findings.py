@@ -76,6 +76,11 @@ class Findings:
         text = f"{subject} {'cannot' if failure['active'] else 'could not'} {action}: {cause}."
         is_outside = client["name"] == OUTSIDE  # Anyone on the Internet may cause these.
         level = "note" if not failure["active"] else "warn" if is_outside else "bad"
+        # Cloud SDKs and block lists query external names that are not meant to exist.
+        if failure["detail"] in ("NXDOMAIN", "NODATA") and not self._is_mesh_name(
+            failure["target"]
+        ):
+            level = "note"
         about = [failure["id"], failure["from"], failure["to"], *(f["id"] for f in group[1:])]
         item = self._build_item(id_, level, about, text, remedy)
         item["mark"] = f"{client['service']}: {failure['outcome']}"
@@ -95,12 +100,17 @@ class Findings:
             return cause, "Check the upstream DNS servers of its host."
         label, dot, rest = failure["target"].partition(".")
         names = sorted({each["service"].partition(".")[0] for each in self._endpoints.values()})
-        is_ours = not dot or rest.endswith(self._state.network.dns_domain)
         similar = get_close_matches(label, names[:_MAX_SUGGESTION_CANDIDATES], 1, cutoff=0.5)
         remedy = "Correct the name, or start the container that has it."
-        if is_ours and similar and similar != [label]:
+        if self._is_mesh_name(failure["target"]) and similar and similar != [label]:
             remedy = f"Check the spelling: the nearest name is {similar[0]}{dot}{rest}."
         return "the name does not exist", remedy
+
+    def _is_mesh_name(self, name: str) -> bool:
+        """Return True for a short name, or one that begins or ends as the mesh's names do."""
+        label, dot, rest = name.partition(".")
+        is_service = any(each["service"] == label for each in self._endpoints.values())
+        return not dot or rest.endswith(self._state.network.dns_domain) or is_service
 
     def _explain_connection(self, failure: Item) -> tuple[str, str]:
         if failure["outcome"] == DENIED:

@@ -41,7 +41,7 @@ class Graph:
         traffic = TrafficModel(state, services.by_vip)
         self.flows = traffic.flows()
         history.update(traffic, self.flows, state.time)
-        failures = Failures(state, services, history.window_s)
+        failures = Failures(state, services, history)
         self.failures = failures.items
         self.troubles = merge_troubles(state, self.links)
         self.hosts = state.hosts

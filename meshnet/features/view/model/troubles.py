@@ -35,6 +35,8 @@ _LEVELS = {
         "warn",
     ),
 }
+# Loss is measured over 20 probes, so a lower figure stands for a single lost one.
+_MIN_REPEATED_LOSS = 0.08
 # Both ends of a link report these troubles about each other.
 _PAIR_TROUBLES = frozenset({"relayed", "no-frames", "packets-lost", "mtu-differs"})
 # Any number of hosts may report these troubles about the same subject.
@@ -202,6 +204,8 @@ class _TroubleFormatter:
             item["about"] += link["via"]
         elif trouble.id == "packets-lost" and link["loss"]:
             item["text"] = f"{{1}} and {{2}} have {100 * link['loss']:.0f} % packet loss."
+            if link["loss"] < _MIN_REPEATED_LOSS:
+                item |= {"level": "note", "rank": RANKS["note"]}
         if not trouble.command:
             one, argument = (self._hosts[peer]["name"] for peer in pair)
             # A nickname is untrusted, and users paste this command into a shell.
