@@ -94,7 +94,8 @@ def test_details_show_flows_and_rates(lab, page):
         flows = page.get_by_role("table", name=re.compile("^(In|Out)bound$"))
         expect(flows).to_have_attribute("aria-label", title)
         row = re.compile(rf"^\s*{other} tcp/8080.*(1[89]|2[012])\sM\s*$", re.DOTALL)
-        expect(flows.locator("tbody tr")).to_have_text([row])
+        # The ping above stays listed for the window.
+        expect(flows.locator("tbody tr").filter(has_not_text="icmp")).to_have_text([row])
     page.get_by_label("Close details").click()
     page.keyboard.press("v")
 
