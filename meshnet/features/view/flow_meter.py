@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import heapq
 import struct
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.view.packets.filters import (
@@ -25,12 +25,10 @@ from meshnet.features.view.packets.filters import (
     UDP,
     compute_flow_key,
 )
+from meshnet.features.view.packets.lru import put_lru
 from meshnet.features.view.packets.rates import Plan
 from meshnet.features.view.packets.segment import LINK_LOCAL, Segment
 from meshnet.features.view.record import MAX_FLOWS, Rates
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 OUTSIDE = "outside"
 """Placeholder for all external addresses that this host routes to or from the mesh."""
@@ -85,13 +83,13 @@ class FlowMeter:
         self.counters: list[FlowCounter] = []
         self.segment = Segment()
         self.is_vip: Callable[[bytes], bool] = lambda _address: False
-        self._listeners: dict[tuple[bytes, int], None] = {}
-        self._fragment_ports: dict[tuple[int, bytes, bytes], tuple[int, int]] = {}
+        self._listeners: OrderedDict[tuple[bytes, int], None] = OrderedDict()
+        self._fragment_ports: OrderedDict[tuple[int, bytes, bytes], tuple[int, int]] = OrderedDict()
         """Ports of the latest first IP fragment, which the following fragments inherit."""
 
     def add_listener(self, address: bytes, port: int) -> None:
         """Record the sender of a SYN-ACK, which is a server regardless of its port."""
-        _put_lru(self._listeners, (address, port), None)
+        put_lru(self._listeners, (address, port), None, MAX_CACHE_ENTRIES)
 
     def receive(
         self, samples: Iterable[tuple[bytes, int]], plans: Sequence[Plan], overflow: float = 1.0
@@ -114,7 +112,9 @@ class FlowMeter:
             if not offset:
                 ports = self._fragment_ports.get((protocol, source, destination), ports)
             elif has_more:
-                _put_lru(self._fragment_ports, (protocol, source, destination), ports)
+                put_lru(
+                    self._fragment_ports, (protocol, source, destination), ports, MAX_CACHE_ENTRIES
+                )
             if length > payload_offset and not header[0] & 1:
                 size_bytes = (length - payload_offset) * plans[kind].get_one_in(key) * overflow
                 sizes[header[:12], protocol, source, destination, *ports] += size_bytes
@@ -153,13 +153,6 @@ class FlowMeter:
             if address != _DNS_ADDRESS or not (address := next(own, b"")):
                 return OUTSIDE
         return str(ip_address(address))
-
-
-def _put_lru(cache: dict[K, V], key: K, value: V) -> None:
-    cache.pop(key, None)
-    cache[key] = value
-    if len(cache) > MAX_CACHE_ENTRIES:
-        del cache[next(iter(cache))]
 
 
 def _parse_network_header(header: bytes) -> tuple[int, bytes, bytes, int, bool]:

@@ -10,7 +10,7 @@ import contextlib
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshnet.features.view.failure_log import REFUSED, UNANSWERED
 from meshnet.features.view.packets import filters
@@ -22,11 +22,9 @@ from meshnet.features.view.packets.filters import (
     compute_client_key,
     is_sampled,
 )
+from meshnet.features.view.packets.lru import put_lru
 from meshnet.features.view.packets.rates import Plan
 from meshnet.features.view.packets.segment import LINK_LOCAL
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 SYN_TIMEOUT_S = 1.25
 """Allows for one retransmitted SYN, which follows after 1 s (RFC 6298 section 2.1)."""
@@ -179,12 +177,12 @@ class FailureDetector:
         if flags & filters.SYN:
             self._on_accept(attempt.server, attempt.port)
             ends = attempt.client, attempt.server, attempt.port
-            _put_lru(self._accepted_at, ends, now)
+            put_lru(self._accepted_at, ends, now, MAX_ENTRIES)
         else:
             weights = weight, self._admit(REFUSAL, attempt.client, isn)
             if any(weights) and isn not in self._settled:
                 self._failures[REFUSED, attempt] += min(filter(None, weights))
-        _put_lru(self._settled, isn, None)
+        put_lru(self._settled, isn, None, MAX_ENTRIES)
 
     def _receive_unreachable(self, frame: bytes, destination: bytes, offset: int) -> None:
         weight = self._admit(ICMP_ERROR, destination, 0)
@@ -217,7 +215,7 @@ class FailureDetector:
 
     def _fail(self, outcome: str, isn: int, attempt: Attempt) -> None:
         self._failures[outcome, attempt] += self._get_one_in(HANDSHAKE, attempt.client)
-        _put_lru(self._settled, isn, None)
+        put_lru(self._settled, isn, None, MAX_ENTRIES)
 
     def _expire_syns(self, now: float) -> None:
         overdue = [
@@ -245,14 +243,6 @@ class FailureDetector:
                     self._resolutions[ends] = each._replace(is_reported=True)
             elif now - each.since >= _RESOLUTION_S:
                 del self._resolutions[ends]
-
-
-def _put_lru(cache: OrderedDict[K, V], key: K, value: V) -> None:
-    """Store an entry, and evict the least recently stored one beyond `MAX_ENTRIES`."""
-    cache[key] = value
-    cache.move_to_end(key)
-    if len(cache) > MAX_ENTRIES:
-        cache.popitem(last=False)
 
 
 def _parse_ip(frame: bytes, at: int, is_ipv4: bool) -> tuple[int, bytes, bytes, int, int]:
