@@ -115,6 +115,7 @@ def test_upgrade_resets_no_connection(shop):
     for host in shop.hosts:
         [db] = host.get_endpoints("db")
         assert (db["project"], db["network"]) == ("shop", "mesh")
+        assert [row["project"] for row in host.call_api("services")["services"]] == ["shop"]
 
 
 def test_every_proxy_balances_over_the_replicas_of_all_hosts(shop):
@@ -155,6 +156,8 @@ def test_second_project_with_the_same_names_stays_separate(shop):
         assert get_vip(host, "shop") != get_vip(host, "blog")
         wait_until(lambda: "docker-name-collision" in list_troubles(host), 30, "the trouble")
         host.compose("--profile data down", "blog")
+        # The service would outlive its containers by ten minutes, and the live view would list it.
+        wait_until(lambda: not host.run("meshnet service rm web.blog").returncode, 30, "removal")
     assert {each["replica"] for each in visits} <= theirs
     assert [each["visits"] - visits[0]["visits"] for each in visits] == list(range(10))
 

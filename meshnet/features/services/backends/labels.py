@@ -5,8 +5,9 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from meshnet.features.attach.labels import UNPUBLISHABLE, Labels
+from meshnet.features.attach.labels import UNPUBLISHABLE, Labels, find_project
 from meshnet.features.endpoints.entry import DECLARATION_PREFIX, Entry, find_declared_name
+from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PLUGIN_PREFIXES
 from meshnet.features.services import syntax
 from meshnet.features.services.model import Definition, ServiceId
 
@@ -30,6 +31,10 @@ def parse_declaration(entry: Entry) -> Declaration | None:
     """Return the service that a record declares, or None. Raises ValueError for invalid labels."""
     own = tuple(each for each in entry.labels if each[0].startswith(DECLARATION_PREFIX))
     if not own or (definition := _parse_definition(own)) is None:
+        return None
+    # A plugin's record from release 3f6db9c lacks its scope until the node has restored it.
+    is_plugin = entry.id.startswith((DOCKER_PREFIX, *PLUGIN_PREFIXES))
+    if is_plugin and not (entry.project or entry.network) and find_project(dict(entry.labels)):
         return None
     try:
         name = syntax.parse_name(find_declared_name(entry))
