@@ -20,7 +20,7 @@ from netns.tools import list_listening_sockets, wait_until
 from support.view_client import run_view
 
 CONTAINERS = 100
-UNWATCHED_S, WATCHED_S = 75, 30
+UNWATCHED_S, WATCHED_S = 87, 30
 # TCP listeners on IPv4 and IPv6, whose tables are the expensive ones to read.
 SERVER = """use Socket qw(:all);
 socket(A, AF_INET, SOCK_STREAM, 0); bind(A, pack_sockaddr_in(80, INADDR_ANY)); listen(A, 1);

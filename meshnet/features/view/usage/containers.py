@@ -26,7 +26,7 @@ from meshnet.linux.containers.cgroups import CgroupLocator
 from meshnet.linux.containers.processes import ProcessTable
 
 # The fractions of a core for scanning procfs, and for reading processes and listeners.
-_UNWATCHED_BUDGET, _WATCHED_BUDGET = 0.0005, 0.005
+_UNWATCHED_BUDGET, _WATCHED_BUDGET = 0.0004, 0.005
 _BURST_S = 0.05
 # Urgent inspections may overdraw the budget by this much CPU time.
 _RESERVE_S = 0.1

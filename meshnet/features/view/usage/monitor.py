@@ -16,7 +16,8 @@ from meshnet.features.view.record import Record
 from meshnet.features.view.usage.host import HostMeter
 from meshnet.features.view.usage_log import HOST_KEY
 
-_UNWATCHED_INTERVAL_S, _WATCHED_INTERVAL_S = 25.0, 1.9
+# With one poll, the unwatched interval stays below `usage_log.MAX_SAMPLE_INTERVAL_S`.
+_UNWATCHED_INTERVAL_S, _WATCHED_INTERVAL_S = 28.0, 1.9
 _UNWATCHED_POLL_S, _WATCHED_POLL_S = 1.0, 0.5
 
 
