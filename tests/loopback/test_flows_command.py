@@ -22,7 +22,7 @@ def start(tmp_path_factory):
         command = [sys.executable, "-m", "meshnet", "flows", "--api", str(node.path), *args]
         return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
-    start_command.mesh = mesh
+    start_command.mesh, start_command.node = mesh, node
     yield start_command
     node.stop()
 
@@ -30,7 +30,7 @@ def start(tmp_path_factory):
 def test_table_json_and_warnings(start):
     processes = [
         start(),
-        start("--json", "--failed", "--to", "db", "--port", "6380/tcp"),
+        start("--json", "--failed", "--to", "db", "--port", "tcp/6380"),
         start("wbe"),
     ]
     (table, quiet), (listed, _), (_, warning) = (p.communicate(timeout=60) for p in processes)
@@ -50,6 +50,9 @@ def test_follow_prints_a_new_failure_and_ends_on_sigint(start):
     with start("--follow", "--json", "--from", "web-3", "--to", "db") as process:
         try:
             assert json.loads(process.stdout.readline())["outcome"] == "ok"
+            start.node.stop()
+            assert process.stderr.readline().startswith("warning")
+            start.node.start()
             start.mesh.fail("unanswered", "web-3", "db", 1)
             row = json.loads(process.stdout.readline())
         finally:

@@ -254,6 +254,9 @@ class TestFailures:
         assert list_levels(cluster.build_page_state()) == ["bad"]
         cluster.advance(1, ash={FLOW: (3e6, 0)})
         assert list_levels(cluster.build_page_state()) == []
+        add_service(cluster, "ready")
+        cluster.put("ash", f"translation/{FLOW}", TranslationFact(FLOW, VIP, 80))
+        assert list_levels(cluster.build_page_state()) == []
 
     @pytest.mark.parametrize(
         ("name", "code", "level"),
@@ -400,6 +403,7 @@ class TestContainers:
         (Filter(is_failed_only=True), ["refused"]),
         (Filter(source="WEB@ash", destination="tier=data,project=shop"), ["refused", "ok"]),
         (Filter(source="db"), []),
+        (Filter(source="name=web", destination="db.shop.mesh.internal"), ["refused", "ok"]),
         (Filter(ends=("birch", "10.32.0.0/24")), ["refused", "ok"]),
         (Filter(ends=("cedar",)), []),
         (Filter(destination=VIP), ["ok"]),

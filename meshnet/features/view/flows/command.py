@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import time
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING
@@ -41,7 +42,8 @@ def _convert_port(_context: object, _option: object, text: str | None) -> tuple[
     if text is None or (text := text.lower()) in ("tcp", "udp", "icmp", "dns"):
         return text or "", None
     try:
-        protocol, first, last = parse_ports(text)
+        # The output has the protocol first.
+        protocol, first, last = parse_ports(re.sub(r"^([a-z]+)/(.+)", r"\2/\1", text))
     except ValueError as error:
         raise click.BadParameter(f"{error}.") from None
     # A number alone stands for that port of any protocol, as in `meshnet policy refused`.
@@ -116,7 +118,9 @@ def _follow_rows(
 
     history, printed = FlowHistory(window_s), set[str]()
     texts = [*filter(None, (selection.source, selection.destination)), *selection.ends]
-    for state in follow_mesh(client):
+    for state in follow_mesh(
+        client, on_lost=lambda error: print_warnings([f"reconnecting: {error}"])
+    ):
         graph = Graph(state, history)
         table = FlowTable(graph, history)
         warnings = [f"nothing in the mesh matches {t!r}" for t in texts if not table.is_known(t)]

@@ -14,7 +14,7 @@ from meshnet.features.view.model.traffic import round_rate
 
 OK = "ok"
 """The outcome of a flow that carries traffic."""
-_SCOPES = ("host", "service", "image", "project", "namespace", "workload")
+_SCOPES = ("name", "host", "service", "image", "project", "namespace", "workload")
 
 
 class End(NamedTuple):
@@ -88,11 +88,12 @@ class FlowTable:
     """The rows of one graph, failures first."""
 
     def __init__(self, graph: Graph, history: FlowHistory) -> None:
+        domain = graph.state.network.dns_domain
         self._ends = {
-            id_: _describe_endpoint(endpoint, graph.hosts[endpoint["host"]]["name"])
+            id_: _describe_endpoint(endpoint, graph.hosts[endpoint["host"]]["name"], domain)
             for id_, endpoint in (graph.state.unlisted | graph.endpoints).items()
         }
-        self._ends |= {id_: _describe_service(each) for id_, each in graph.services.items()}
+        self._ends |= {id_: _describe_service(each, domain) for id_, each in graph.services.items()}
         failures = sorted(self._list_failures(graph), key=lambda row: -row.attempts)
         self.rows = failures + sorted(self._list_flows(graph, history), key=lambda row: -row.rate)
 
@@ -121,27 +122,34 @@ class FlowTable:
             yield Row(each["outcome"], client, server, None, *fields, attempts=each["count"])
 
 
-def _describe_endpoint(endpoint: Item, host: str) -> End:
+def _describe_endpoint(endpoint: Item, host: str, domain: str) -> End:
     name, service = endpoint["name"], endpoint["service"]
     attributes = {key: endpoint[key] for key in _SCOPES} | {"host": host}
     terms = [f"{key}={value}" for key, value in (endpoint["labels"] | attributes).items() if value]
-    terms += name, f"{name}@{host}", host, service, *_qualify(service, endpoint["project"])
+    terms += (
+        name,
+        f"{name}@{host}",
+        host,
+        service,
+        *_qualify(service, endpoint["project"], domain),
+        *_qualify(name, endpoint["project"], domain),
+    )
     addresses = _keep_addresses(endpoint["addresses"])
     return End(name, host, service, addresses, frozenset(term.lower() for term in terms))
 
 
-def _describe_service(service: Item) -> End:
+def _describe_service(service: Item, domain: str) -> End:
     name, group, scope = service["name"], service["group"], service["scope"]
     scope_kind = "namespace" if service["kubernetes"] else "project"
-    terms = group, f"service={group}", f"{scope_kind}={scope}", *_qualify(name, scope)
+    terms = group, f"service={group}", f"{scope_kind}={scope}", *_qualify(name, scope, domain)
     addresses = _keep_addresses(service["addresses"])
     return End(group, "", group, addresses, frozenset(term.lower() for term in terms))
 
 
-def _qualify(name: str, scope: str) -> tuple[str, str]:
-    """Return a service's name without and with its scope."""
+def _qualify(name: str, scope: str, domain: str) -> tuple[str, ...]:
+    """Return a service's name without and with its scope and the DNS domain."""
     name = name.removesuffix(f".{scope}")
-    return name, f"{name}.{scope}"
+    return name, f"{name}.{scope}", f"{name}.{domain}", f"{name}.{scope}.{domain}"
 
 
 def _keep_addresses(texts: list[str]) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from meshnet.client import Client
 from meshnet.errors import ApiError
@@ -15,7 +15,24 @@ _SYNC_TIMEOUT_S = 10.0
 _INTERVAL_S = 1.0
 
 
-def follow_mesh(client: Client) -> Iterator[MeshState]:
+def follow_mesh(client: Client, on_lost: Callable[[ApiError], None]) -> Iterator[MeshState]:
+    """Yield the mesh's state, also across restarts of the node. Raises ApiError at the start."""
+    has_connected = is_connected = False
+    while True:
+        try:
+            for state in _follow_stream(client):
+                has_connected = is_connected = True
+                yield state
+        except ApiError as error:
+            if not has_connected:
+                raise
+            if is_connected:
+                on_lost(error)
+        is_connected = False
+        time.sleep(_INTERVAL_S)
+
+
+def _follow_stream(client: Client) -> Iterator[MeshState]:
     """Yield the mesh's state once all hosts have sent their history, and then as it changes.
 
     A host that has not sent it in time is marked as ``blind``. Raises ApiError.
@@ -46,4 +63,3 @@ def follow_mesh(client: Client) -> Iterator[MeshState]:
         # In a large mesh, building the state takes at most half of the time.
         elapsed_s = time.monotonic() - started_at
         due_at = time.monotonic() + max(elapsed_s, 0.0 if is_waiting else _INTERVAL_S)
-    raise ApiError(f"the node at {client.path} has ended the stream", "no_answer")

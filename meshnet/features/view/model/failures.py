@@ -68,13 +68,9 @@ class Failures:
         latest = heapq.nlargest(MAX_FAILURES, reports.items(), key=lambda each: each[1].last)
         self.omitted += len(reports) - len(latest)
         working = {
-            (
-                flow.client,
-                flow.service or flow.server,
-                flow.protocol,
-                flow.service_port or flow.port,
-            )
+            (flow.client, server, flow.protocol, port)
             for flow in (history.activities if latest else ())
+            for server, port in ((flow.server, flow.port), (flow.service, flow.service_port))
         }
         for failure, report in reversed(latest):
             item = self._build_item(failure, report)

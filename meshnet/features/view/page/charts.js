@@ -12,14 +12,12 @@ const THROTTLED = { key: "pressure", title: "Throttled", format: formatPercent, 
 const LOAD = { key: "pressure", title: "Load", format: formatLoad };
 
 /** Render the traffic of an item. `selector` is the server's name for the item, or null to omit the sparkline. */
-export function renderTrafficChart(context, { id, rate, mean }, selector = id) {
+export function renderTrafficChart(context, { id, rate }, selector = id) {
   const series = selector && context.series.getTraffic(selector);
   const top = series ? Math.max(...series.values) : 0;
   const topAt = top > 0 && getTime(series, series.values.lastIndexOf(top));
   const peak = top > 0 && `peak ${formatRate(top)} at ${formatMinute(topAt)}`;
-  let current = rate > 0 ? formatRate(rate) : "No traffic";
-  // A client with a few requests per second has intervals without a sample.
-  if (!(rate > 0) && mean >= 1) current = `${formatRate(mean)} mean`;
+  const current = rate > 0 ? formatRate(rate) : "No traffic";
   return html`<figure><figcaption><b>${current}</b><span>${peak}</span></figcaption>
     ${selector && renderSparkline(context, "Traffic", series, 0)}</figure>`;
 }

@@ -49,8 +49,7 @@ function addRates(services, mesh) {
 }
 
 const name = (item) => item.name;
-// A client with a few requests per second has intervals without a sample, during which its mean stands in.
-const rate = (item) => item.rate || item.mean || 0;
+const rate = (item) => item.rate || 0;
 const cpu = (item) => item.usage?.cpu;
 const memory = (item) => item.usage?.memory;
 const imageOrKind = (item) => item.image || (item.kind === "container" ? "" : formatKind(item).toLowerCase());

@@ -24,7 +24,9 @@ export function summariseFailures(failures) {
   const relevant = active.length > 0 ? active : failures;
   const texts = [...new Set(relevant.map(describeFailure))];
   if (texts.length === 1) return texts[0];
-  const outcomes = [...new Set(relevant.map(formatOutcome))].join(", ");
+  // The port follows the last outcome, and a lookup has none.
+  const lookupsFirst = [...relevant].sort((one, other) => (other.outcome === "lookup") - (one.outcome === "lookup"));
+  const outcomes = [...new Set(lookupsFirst.map(formatOutcome))].join(", ");
   const ports = [...new Set(relevant.filter((failure) => failure.outcome !== "lookup").map(formatPort))];
   return `${outcomes} ${ports.length > 1 ? pluralise(ports.length, "port") : ports.join("")}`.trim();
 }

@@ -19,7 +19,7 @@ export function describeGroup(context, model, group, service = group.service) {
   const host = textColumn("Host", (endpoint) => endpoint.hostItem && linkTo(context, endpoint.host));
   const isKnown = group.id !== NO_HOST;
   const body = [
-    isKnown && renderChart(context, model, group, ids),
+    isKnown && renderTrafficChart(context, group, getSelector(model.by, group)),
     propertyList([...(service ? listServiceProperties(service) : []), ...listTotals(group.endpoints)]),
     service && renderBackends(context, service),
     renderFailures(context, (failure) => ids.has(failure.from) || ids.has(failure.to)),
@@ -34,12 +34,6 @@ function getKind(by, service) {
   if (service?.kubernetes) return "Kubernetes Service";
   if (by === "host") return "Unknown host";
   return getLabelKey(by) ? `Label ${getTitle(by)}` : getTitle(by);
-}
-
-function renderChart(context, { by, flows }, group, ids) {
-  const own = flows.filter((flow) => ids.has(flow.from) || ids.has(flow.to) || flow.toGroup === group.id);
-  const totals = { rate: group.rate, mean: sum(own, (flow) => flow.mean) };
-  return renderTrafficChart(context, totals, getSelector(by, group));
 }
 
 /** Return the server's selector for a group's traffic series, or null if it has none. */

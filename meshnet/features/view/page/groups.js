@@ -19,8 +19,7 @@ const cache = new WeakMap();
  * Return {by, filterKey, groups, edges, flows, failures} in drawing order, cached per mesh version.
  *
  * - `groups` maps ids to {id, name, note, state, level, endpoints, rate, isCollapsed, isGhost, service?, heat?}. Its
- *   endpoints are copies with `label` and `heat?`, sorted by label. A rate of 0 is replaced by the mean of the
- *   flows that are not idle, because sampling misses a slow flow in most intervals.
+ *   endpoints are copies with `label` and `heat?`, sorted by label.
  * - An edge is {id, a, b, rate, isIdle, ports, flows}, plus `link` and its `level` and `via` if by host.
  * - A flow through a VIP has `toGroup` if by service.
  * - A failure is {id, a, b, from, to?, level, isActive, text, items}, for all failures from one client to one target.
@@ -87,8 +86,7 @@ class ModelBuilder {
       if (!this.filter.hasEndpoint(endpoint)) continue;
       const hostId = this.#groups.has(endpoint.host) ? endpoint.host : NO_HOST;
       const group = this.#getGroup(by === "host" ? hostId : groupId(by, getValue(endpoint, by)));
-      const rate = endpoint.rate || endpoint.mean;
-      group.endpoints.push({ ...endpoint, rate, label: endpoint.name, heat: this.heat.endpoint(endpoint) });
+      group.endpoints.push({ ...endpoint, label: endpoint.name, heat: this.heat.endpoint(endpoint) });
       if (by !== "host") group.level = getWorseLevel(group.level, endpoint.level);
       this.#groupByEndpoint.set(endpoint.id, group);
     }
@@ -118,10 +116,9 @@ class ModelBuilder {
         flow = { ...flow, toGroup: to.id };
       }
       flows.push(flow);
-      const rate = flow.isIdle ? 0 : flow.rate;
-      from.rate += rate;
+      from.rate += flow.activeRate;
       if (from === to) continue;
-      to.rate += rate;
+      to.rate += flow.activeRate;
       this.edges.add(from.id, to.id, flow);
     }
     return flows;

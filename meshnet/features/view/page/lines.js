@@ -49,7 +49,8 @@ function describeTraffic(flows, rate) {
   const ports = [...new Set(flows.map(formatPort))].sort();
   const named = ports.length > MAX_PORTS ? `${ports[0]} +${ports.length - 1}` : ports.join(", ");
   const isIdle = flows.every((flow) => flow.isIdle);
-  return { flows, rate, isIdle, level: "", words: [named, isIdle ? "idle" : formatRate(rate)] };
+  const activeRate = flows.reduce((sum, flow) => sum + flow.activeRate, 0);
+  return { flows, rate, isIdle, level: "", words: [named, isIdle ? "idle" : formatRate(activeRate)] };
 }
 
 function buildEdgeLine(scene, edge) {

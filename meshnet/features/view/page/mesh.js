@@ -145,7 +145,6 @@ export class Mesh {
     for (const host of this.hosts.values()) {
       host.endpoints = [];
       host.rate = 0;
-      host.mean = 0;
       host.usage = this.#usage.get(host.id);
       if (host.drawn !== false) host.count = 0;
     }
@@ -154,12 +153,12 @@ export class Mesh {
     this.containers = this.omitted.things;
     for (const endpoint of this.endpoints.values()) {
       endpoint.rate = 0;
-      endpoint.mean = 0;
       endpoint.usage = this.#usage.get(endpoint.id);
       endpoint.flowCount = 0;
       endpoint.hostItem = this.hosts.get(endpoint.host);
       endpoint.hostItem?.endpoints.push(endpoint);
       if (!isContainer(endpoint)) continue;
+      if (endpoint.state === "stopped") continue;
       this.containers++;
       if (endpoint.hostItem && endpoint.hostItem.drawn !== false) endpoint.hostItem.count++;
     }
@@ -171,8 +170,10 @@ export class Mesh {
       flow.client = this.endpoints.get(flow.from);
       flow.server = this.endpoints.get(flow.to);
       flow.isIdle = flow.idleSince > 0;
-      // A mean below 1 bit/s must not make the flow disappear before the window ends.
+      // The mean bridges the pauses of a slow flow. One below 1 bit/s must not make the flow disappear.
       flow.rate = flow.current || Math.max(flow.mean, flow.idleSince > 0 ? 1 : 0);
+      /** The flow's share of every total. */
+      flow.activeRate = flow.isIdle ? 0 : flow.rate;
       if (flow.client && flow.server && flow.rate > 0) this.#addFlow(flow);
     }
     this.traffic.sort(byRateDescending);
@@ -182,11 +183,11 @@ export class Mesh {
 
   /** Add a flow to each total once, even if both of its ends belong to that total. */
   #addFlow(flow) {
-    const { client, server, current: rate } = flow;
+    const { client, server, activeRate: rate } = flow;
     this.traffic.push(flow);
     this.total += rate;
-    addTo(client, server, flow);
-    addTo(client.hostItem, server.hostItem, flow);
+    addTo(client, server, rate);
+    addTo(client.hostItem, server.hostItem, rate);
     client.flowCount++;
     if (server !== client) server.flowCount++;
     const link = this.linkBetween(client.host, server.host);
@@ -226,12 +227,9 @@ export class Mesh {
   }
 }
 
-function addTo(one, other, { current, mean, isIdle }) {
-  for (const item of one === other ? [one] : [one, other]) {
-    if (!item) continue;
-    item.rate += current;
-    if (!isIdle) item.mean += mean;
-  }
+function addTo(one, other, rate) {
+  if (one) one.rate += rate;
+  if (other && other !== one) other.rate += rate;
 }
 
 /** Return an endpoint's [level, status]. `troubleLevel` is that of the worst trouble whose subject it is, if any. */

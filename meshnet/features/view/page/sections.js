@@ -69,15 +69,14 @@ export function renderFailures(context, matches, title = "Failures") {
 
 /** Render the containers and other addresses of a host or group. `column` tells namesakes apart. */
 export function renderMembers(context, endpoints, column) {
-  const getRate = (endpoint) => endpoint.rate || endpoint.mean;
-  const sorted = [...endpoints].sort((one, other) => bySeverity(one, other) || getRate(other) - getRate(one));
+  const sorted = [...endpoints].sort((one, other) => bySeverity(one, other) || other.rate - one.rate);
   const name = textColumn("Name", ({ id, name, level, status }) => [
     icon(level, 11),
     " ",
     withNote(linkTo(context, id, name), status),
   ]);
   const cpu = sorted.some(({ usage }) => usage) && numberColumn("CPU", ({ usage }) => formatCores(usage?.cpu));
-  const traffic = numberColumn("Traffic", (endpoint) => formatShortRate(getRate(endpoint)));
+  const traffic = numberColumn("Traffic", (endpoint) => formatShortRate(endpoint.rate));
   const addresses = sorted.filter((endpoint) => !isContainer(endpoint));
   return [
     table(context, "Containers", sorted.filter(isContainer), [name, column, cpu, traffic]),
