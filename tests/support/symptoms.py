@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import re
+import time
 from typing import NamedTuple
 
 from playwright.sync_api import Page, expect
 
-from support.browser import troubles, wait_for_js
+from support.browser import TIMEOUT_S, troubles
 
 # The graph draws on a canvas, so this reads the model from which it draws.
-_FIND_MARK = """(pattern) => {
+_LIST_MARKS = """() => {
   const { groups, edges, failures } = liveView.model();
   const all = [...groups.values()];
   const name = (id) => all.find((group) => group.id === id)?.name;
-  const marks = [
+  return [
     ...all.map((group) => `${group.name}: ${group.note}`),
     ...all.flatMap((group) => group.endpoints.map((each) => `${group.name}: ${each.status}`)),
     ...[...edges.values()].filter((each) => each.link?.loss > 0.02)
       .map((each) => `${[name(each.a), name(each.b)].sort().join(" - ")}: loss`),
     ...[...failures.values()].map((each) => `${name(each.a)} -> ${name(each.b)}: ${each.text}`),
   ];
-  return marks.some((mark) => new RegExp(pattern).test(mark));
 }"""
 
 
@@ -53,4 +53,7 @@ def expect_symptom(page: Page, symptom: Symptom) -> None:
     """Assert that the headline names the fault's cause and subjects, and the graph marks it."""
     pattern = "".join(f"(?=.*(?:{each}))" for each in symptom.headline)
     expect(troubles(page).first).to_have_text(re.compile(pattern, re.IGNORECASE | re.DOTALL))
-    wait_for_js(page, _FIND_MARK, symptom.mark)
+    deadline = time.monotonic() + TIMEOUT_S
+    while not re.search(symptom.mark, marks := "\n".join(page.evaluate(_LIST_MARKS))):
+        assert time.monotonic() < deadline, f"no mark matches {symptom.mark!r}:\n{marks}"
+        page.wait_for_timeout(40)
