@@ -71,11 +71,22 @@ def test_names_replicas_and_stopped_containers(with_site):
             assert await diagnose(site, "web", destination) == expected, destination
         result = await site.run("diagnose web cahce:80")
         assert result.stdout.endswith("for the project shop.\nDid you mean cache?\n")
-        assert (await site.run("diagnose web cache")).stdout.endswith(
-            "could not be made: listener.\n"
-        )
+        *_, verdict, limits = (await site.run("diagnose web cache")).stdout.splitlines()
+        assert verdict.endswith("could not be made: endpoint, listener.")
+        mtu = (await read_checks(site, "web", "cache"))["mtu"]
+        assert "the MTU inside cache on h2 was not checked" in mtu["detail"]
+        assert "no packet to the application" in limits
+        assert "firewall inside a container" in limits
+        for end in ("localhost:80", "127.0.0.2:80", "[::1]:80"):
+            rows = await read_checks(site, "web", end)
+            assert "is the client itself" in rows["name"]["detail"]
+            assert "sockets of web on h1" in rows["listener"]["detail"]
+        assert "name a container or a host" in str(await site.refuse("diagnose localhost db"))
+        assert "write FROM@h1" in str(await site.refuse("diagnose web localhost@h1:80"))
+        assert await diagnose(site, "web", "db@h1:80") == {}
+        assert await diagnose(site, "web", "db@h2:80") == {"endpoint": "failed: unhealthy"}
         rows = await read_checks(site, "db@h2", "web")
-        assert (rows["endpoint"]["detail"], rows["path"]["status"]) == (
+        assert (rows["endpoint"]["detail"].split("; ")[0], rows["path"]["status"]) == (
             "db-2 on h2 is unhealthy",
             "ok",
         )
@@ -99,6 +110,11 @@ def test_services_by_name_vip_and_published_port(with_site):
         await site.wait_ready("sql", 1)
         assert [await diagnose(site, "web", end) for end in ends] == [{}, {}]
         assert await diagnose(site, "web", "sql:80/udp") == {"backends": "failed: no-port"}
+        for end in ("sql@h2:5432", "db@h2:5432"):
+            rows = await read_checks(site, "web", end)
+            assert rows["backends"]["status"] == "skipped"
+            assert "sockets of db on h2" in rows["listener"]["detail"]
+        assert "no replica of sql" in str(await site.refuse("diagnose web sql@h1:5432"))
         troubles = [Trouble("services-not-balanced", "nft is missing")]
         site.nodes["h1"].mesh.troubles.follow("test", lambda: troubles)
         await wait_for_faults(site, "web", "sql:80", {"backends": f"degraded: {troubles[0].id}"})
@@ -106,6 +122,8 @@ def test_services_by_name_vip_and_published_port(with_site):
         troubles.clear()
         await site.add("h1", "db-2", "db", health="starting")
         await wait_for_faults(site, "web", "sql:80", {"backends": "degraded: starting"})
+        assert await diagnose(site, "web", "sql@h2:5432") == {}
+        assert await diagnose(site, "web", "sql@h1:5432") == {"endpoint": "failed: starting"}
         await get_endpoints(site, "h2").put(Entry("host", "host", b"", (HOST_2,), ("h2",)))
         await wait_for_faults(site, "web", f"{HOST_2}:18080", {"backends": "degraded: starting"})
 
@@ -140,7 +158,7 @@ def test_older_and_dead_hosts(with_site, monkeypatch):
         }
         assert rows["path"]["status"] == rows["policy"]["status"] == "ok"
         assert site.nodes["h1"].shared(policy.provide_policy).running is None
-        assert (await site.run("diagnose web db:80")).stdout.endswith("Upgrade older.\n")
+        assert "\nUpgrade older.\n" in (await site.run("diagnose web db:80")).stdout
         await older.stop()
         monkeypatch.setattr(responder, "_PROBE_TIMEOUT_S", 0.01)
         monkeypatch.setattr(responder, "_HANDSHAKE_TIMEOUT_S", 0.01)

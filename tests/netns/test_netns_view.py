@@ -99,14 +99,15 @@ def test_stream_counts_once_and_within_ten_percent_of_iperf3(lab):
         assert then.flows()["web", "db", "tcp", 45000][0] > arrived_bytes / 10
 
 
-def test_diagnose_names_the_first_failing_check(lab):
-    def diagnose(destination):
-        ends = {"source": "web", "destination": destination}
-        report = Client(lab.two.api).call("GET", "/v1/diagnose", ends)
-        return [
-            (row["check"], row["cause"]) for row in report["checks"] if row["status"] == "failed"
-        ]
+def list_findings(lab, destination, source="web", status="failed"):
+    """Return the checks of `meshnet diagnose` that have ``status``, with their causes."""
+    ends = {"source": source, "destination": destination}
+    report = Client(lab.two.api).call("GET", "/v1/diagnose", ends)
+    return [(row["check"], row["cause"]) for row in report["checks"] if row["status"] == status]
 
+
+def test_diagnose_names_the_first_failing_check(lab):
+    diagnose = partial(list_findings, lab)
     with contextlib.ExitStack() as stack:
         options = ("--port", "5432"), ("--port", "5433", "--bind", "127.0.0.1")
         stack.callback(terminate, [lab.db.start("iperf3", "--server", *each) for each in options])
@@ -114,6 +115,8 @@ def test_diagnose_names_the_first_failing_check(lab):
         assert diagnose("db:5432") == []
         assert diagnose("db:5433") == [("listener", "loopback-only")]
         assert diagnose("dbb:5432") == [("name", "unknown-name")]
+        assert diagnose("localhost:5433", "db") == []
+        assert diagnose("localhost:5433") == [("listener", "no-listener")]
 
 
 def test_same_host_udp_ping_and_egress_flows_are_sampled(lab):
@@ -230,6 +233,24 @@ def test_failed_attempts_are_counted_on_one_host_and_across_hosts(lab):
     assert ("refused", "host-1", "cache", 7001) not in state.failures()
     # The other host has seen the flooded ARP requests, but cannot know whether they were answered.
     assert not read_failures(lab.two.api, "unanswered")
+
+
+def test_diagnose_finds_faults_inside_a_container(lab):
+    diagnose = partial(list_findings, lab)
+    with contextlib.ExitStack() as stack:
+        box = lab.two.attach(lab.site.box(), names=["faulty"])
+        rule = "add chain inet t c { type filter hook input priority 0; tcp dport 80 drop; }"
+        assert not box.run("nft", f"add table inet t; {rule}").returncode
+        stack.enter_context(tcp_listener(box, box.address, 80))
+        box.ip("link set ethmesh mtu 1500")
+        assert lab.cache.reaches(box.address)
+        connection = open_socket(stack, lab.cache, box.address)
+        connection.setblocking(False)
+        connection.connect_ex((box.address, 80))
+        expected = [("mtu", "mtu-outdated"), ("listener", "unanswered")]
+        wait_until(lambda: diagnose("faulty:80", "cache", "degraded") == expected, 20, "the faults")
+        box.ip("addr flush dev ethmesh scope global")
+        assert diagnose("faulty:80") == [("endpoint", "address-missing")]
 
 
 def test_persistent_view_listens_on_overlay_and_keeps_url_across_restart(lab):

@@ -14,6 +14,7 @@ from meshnet.features.diagnose import checks, rpc
 from meshnet.features.diagnose.checks import Evidence
 from meshnet.features.diagnose.client import TIMEOUT_S, call_host
 from meshnet.features.diagnose.model import (
+    CHECKS,
     DiagnosisReport,
     Finding,
     Target,
@@ -89,6 +90,14 @@ async def _diagnose(node: Node, source: str, destination: str) -> DiagnosisRepor
             "endpoint", checks.report_unreachable(client, "degraded" if live else "failed")
         )
     sources = _sample(live, lambda each: each.peer, rpc.MAX_SOURCES)
+    if resolution.loopback and sources:
+        evidence = await _gather_evidence(node, sources, [])
+        targets = [Target(each, resolution.loopback, parsed.port) for each in sources]
+        findings["listener"] += checks.check_loopback(
+            evidence._replace(targets=targets), parsed.protocol
+        )
+        for check in CHECKS:
+            findings.setdefault(check, [Finding("skipped", "the connection stays in the client")])
     targets = _sample(resolution.targets, lambda each: each.workload.peer, rpc.MAX_TARGETS)
     if omitted := len(live) + len(resolution.targets) - len(sources) - len(targets):
         detail = f"{omitted} more replicas were not checked"
@@ -117,11 +126,12 @@ def _sample(items: Sequence[T], get_host: Callable[[T], PeerName], limit: int) -
 async def _gather_evidence(node: Node, sources: list[Workload], targets: list[Target]) -> Evidence:
     ends = Evidence(sources, targets, {})
     workloads, pairs = ends.list_workloads(), ends.list_host_pairs()
+    ports = tuple({each.port for each in targets if each.port})
 
     async def inspect(end: Workload) -> rpc.HostState | Finding:
         ids = tuple(each.entry.id for each in workloads if each.peer == end.peer)
         others = (b if a.peer == end.peer else a for a, b in pairs if end.peer in (a.peer, b.peer))
-        request = rpc.InspectRequest(ids, tuple(str(each.peer) for each in others))
+        request = rpc.InspectRequest(ids, tuple(str(each.peer) for each in others), ports)
         return await call_host(node, end, request, rpc.HostState)
 
     hosts = {each.peer: each for each in workloads}

@@ -8,7 +8,7 @@ from itertools import product
 from typing import NamedTuple
 
 from meshnet.features.diagnose.model import Finding, Status, Target, Workload
-from meshnet.features.diagnose.rpc import EndpointState, HostState, PathState
+from meshnet.features.diagnose.rpc import UNANSWERED_WINDOW_S, EndpointState, HostState, PathState
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
 from meshnet.features.policy.native.reports import VerdictReport
 from meshnet.features.view.facts import Listener
@@ -60,7 +60,7 @@ def report_unreachable(workload: Workload, status: Status) -> Finding:
 
 def check_endpoints(evidence: Evidence) -> Iterator[Finding]:
     """Check that both ends run, are healthy, and can address each other."""
-    destinations = [each.workload for each in evidence.targets]
+    destinations, unverified = [each.workload for each in evidence.targets], []
     for workload in evidence.list_workloads():
         if not workload.is_reachable:
             yield report_unreachable(workload, "failed")
@@ -72,10 +72,15 @@ def check_endpoints(evidence: Evidence) -> Iterator[Finding]:
         elif not state.is_up:
             detail = f"the mesh interface of {workload} is down"
             yield Finding("failed", detail, "port-down", "Restart or reattach it.")
+        elif state.interface_error:
+            detail = f"cannot verify the addresses of {workload}: {state.interface_error}"
+            unverified.append(Finding("unknown", detail, "unreadable"))
         if workload.entry.health in ("starting", "unhealthy"):
             yield report_health(workload, "failed" if workload in destinations else "degraded")
     for source, target in product(evidence.sources, evidence.targets):
         yield from _check_addressing(source, evidence.get_state(source), target)
+        yield from _report_missing_addresses(evidence, source, target)
+    yield from unverified  # They have no remedy, so any other finding comes first.
     if destinations:
         names = (join_names(list(map(str, end)), 3) for end in (evidence.sources, destinations))
         yield Finding("ok", "from {} to {}".format(*names))
@@ -103,9 +108,30 @@ def _check_addressing(
             yield Finding("unknown", detail, "other-subnet", "Connect both to one network.")
 
 
+def _report_missing_addresses(
+    evidence: Evidence, source: Workload, target: Target
+) -> Iterator[Finding]:
+    """Report the addresses that either end has lost. The other IP version may still work."""
+    missing = {
+        end: state.missing_addresses
+        for end in (source, target.workload)
+        if isinstance(state := evidence.get_state(end), EndpointState) and state.missing_addresses
+    }
+    can_connect = any(
+        own.version == other.version
+        and str(own) not in missing.get(source, ())
+        and str(other) not in missing.get(target.workload, ())
+        for own, other in product(source.entry.addresses, target.addresses)
+    )
+    status: Status = "degraded" if can_connect else "failed"
+    for end, addresses in missing.items():
+        detail = f"the mesh interface of {end} has lost {join_names(addresses)}"
+        yield Finding(status, detail, "address-missing", "Restart or reattach it.")
+
+
 def _list_usable(source: Workload, target: Target) -> list[Address]:
     versions = {each.version for each in source.entry.addresses}
-    return [each for each in target.addresses if each.version in versions]
+    return [each for each in target.addresses if each.version in versions or each.is_loopback]
 
 
 def check_paths(evidence: Evidence) -> Iterator[Finding]:
@@ -153,23 +179,29 @@ def _report_troubles(evidence: Evidence, id_: str, status: Status) -> Iterator[F
 
 
 def check_mtu(evidence: Evidence) -> Iterator[Finding]:
-    """Check that both ends and their hosts have the same MTU."""
-    mtus = {}
+    """Check that both hosts have the same MTU, and that no container's exceeds it."""
+    mtus, remarks = {}, []
     for workload in evidence.list_workloads() if evidence.targets else ():
         if isinstance(host := evidence.hosts[workload.peer], Finding):
             yield host
             continue
         mtus[workload.host] = host.mtu
-        state = evidence.get_state(workload)
-        if isinstance(state, EndpointState) and state.mtu > host.mtu:
+        if isinstance(state := evidence.get_state(workload), Finding):
+            continue
+        if state.mtu > host.mtu:
             detail = f"{workload} has the MTU {state.mtu}, above the overlay's {host.mtu}"
             yield Finding("degraded", detail, "mtu-outdated", "Restart or reattach it.")
+        elif state.interface_error:
+            remarks.append(Finding("ok", f"the MTU inside {workload} was not checked"))
+        elif 0 < state.mtu < host.mtu:
+            remarks.append(Finding("ok", f"{workload} has the lower MTU {state.mtu}"))
     if len(set(mtus.values())) > 1:
         values = ", ".join(f"{mtu} on {host}" for host, mtu in mtus.items())
         remedy = "Set the same --mtu on all hosts."
         yield Finding("degraded", f"the overlay MTU differs: {values}", "mtu-differs", remedy)
     elif mtus:
         yield Finding("ok", f"the overlay MTU is {max(mtus.values())} at both ends")
+        yield from remarks
         yield from _report_troubles(evidence, "long-packets", "degraded")
 
 
@@ -212,6 +244,30 @@ def check_listeners(evidence: Evidence, protocol: str) -> Iterator[Finding]:
             for source in evidence.sources:
                 if addresses := _list_usable(source, target):
                     yield _judge_listener(target, addresses, protocol, state.listeners)
+        yield from _report_unanswered(evidence, target, protocol)
+
+
+def _report_unanswered(evidence: Evidence, target: Target, protocol: str) -> Iterator[Finding]:
+    """Report the clients' own attempts, which are the only sign of a firewall in a container."""
+    servers = {(str(address), protocol, target.port) for address in target.addresses}
+    remedy = "If it still fails, check the firewalls inside both ends, and the server's backlog."
+    for source in evidence.sources:
+        host, clients = evidence.hosts[source.peer], set(map(str, source.entry.addresses))
+        for each in host.unanswered if isinstance(host, HostState) else ():
+            if each.client in clients and (each.server, each.protocol, each.port) in servers:
+                detail = (
+                    f"{target.workload} did not answer {each.count}"
+                    f" attempt{'s' * (each.count != 1)} from {source} on {each.port}/{protocol}"
+                    f" in the last {UNANSWERED_WINDOW_S} s, most recently {each.age_s:.0f} s ago"
+                )
+                yield Finding("degraded", detail, "unanswered", remedy)
+
+
+def check_loopback(evidence: Evidence, protocol: str) -> Iterator[Finding]:
+    """Check the listeners of clients that connect to their own loopback address."""
+    remedy = "A loopback address is the client itself: to reach another container, use its name."
+    for each in check_listeners(evidence, protocol):
+        yield each._replace(remedy=remedy) if each.cause == "no-listener" else each
 
 
 def _judge_listener(
@@ -229,7 +285,7 @@ def _judge_listener(
             return Finding("ok", f"{workload.name} listens on {port} at {own}")
     detail = f"{workload} listens on {port} at {join_names(list(map(str, bound)))} only"
     remedy = f"Bind the server to {'0.0.0.0' if addresses[0].version == 4 else '::'}."
-    if all(each.is_loopback for each in bound):
+    if all(each.is_loopback for each in bound) and not addresses[0].is_loopback:
         return Finding("failed", detail, "loopback-only", remedy)
     is_family = {each.version for each in bound}.isdisjoint(each.version for each in addresses)
     detail += f", but the client connects to {addresses[0]}"

@@ -15,6 +15,10 @@ if TYPE_CHECKING:
     from meshnet.features.diagnose.model import DiagnosisReport
 
 _COLOURS = {"ok": "green", "failed": "red", "degraded": "yellow", "unknown": "yellow"}
+_LIMITS = (
+    "This command sent no packet to the application, and does not see a firewall inside a "
+    "container."
+)
 
 
 @click.command()
@@ -55,4 +59,5 @@ def _conclude(report: DiagnosisReport) -> list[str]:
         names = ", ".join(row["check"] for row in unknown)
         lines.append(f"No check failed, but these could not be made: {names}.")
         lines += dict.fromkeys(row["remedy"] for row in unknown)
-    return list(filter(None, lines)) or ["All checks passed."]
+    lines = list(filter(None, lines)) or ["All checks passed."]
+    return lines if report["verdict"] == "failed" else [*lines, _LIMITS]

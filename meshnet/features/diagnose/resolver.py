@@ -19,7 +19,7 @@ from meshnet.features.diagnose.model import Destination, Finding, Target, Worklo
 from meshnet.features.diagnose.rpc import ServiceRequest, ServiceResponse
 from meshnet.features.dns import DOMAIN
 from meshnet.features.dns.api import look_up_name
-from meshnet.features.dns.hostnames import strip_domain
+from meshnet.features.dns.hostnames import is_loopback_name, strip_domain
 from meshnet.features.dns.records import MESH_WIDE, SERVICE, Scope, build_scope
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.catalog import get_catalog
@@ -36,6 +36,7 @@ from meshnet.troubles import join_names
 _CLUSTER_NAME = re.compile(r"([a-z0-9-]+)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[a-z0-9.-]+)?)?)?")
 _NOT_A_NAME = Finding("skipped", "the destination is not a DNS name")
 _NO_SERVICE = Finding("skipped", "the destination is not a service")
+_LOOPBACK = ip_address("127.0.0.1"), ip_address("::1")
 
 
 @attrs.define
@@ -46,6 +47,10 @@ class Resolution:
     findings: defaultdict[str, list[Finding]] = attrs.field(factory=lambda: defaultdict(list))
     is_balanced: bool = False
     """True if the connections pass meshnet's balancer."""
+    unready: list[Target] = attrs.field(factory=list)
+    """The replicas that DNS or the service omits, which only ``NAME@HOST`` selects."""
+    loopback: tuple[Address, ...] = ()
+    """The destination's addresses if it is the client itself."""
 
     def add(self, check: str, *findings: Finding) -> Resolution:
         self.findings[check] += findings
@@ -91,6 +96,8 @@ class Resolver:
     async def find_sources(self, text: str) -> list[Workload]:
         """Return the clients that FROM denotes. Raises ValueError or PolicyError."""
         name, _, host = text.partition("@")
+        if _parse_loopback(name):
+            raise ValueError(f"cannot diagnose from {name}: name a container or a host")
         members = self._directory.resolve(str(parse_address(name) or name))
         found = self._find_owners(address for each in members for address in each.addresses)
         found = found or [e for e in self._workloads if e.name.partition("/")[2] == name]
@@ -112,20 +119,41 @@ class Resolver:
     async def resolve(self, sources: Sequence[Workload], destination: Destination) -> Resolution:
         """Resolve TO as ``sources`` do. Raises ValueError for an invalid name."""
         name, _, host = destination.name.partition("@")
-        destination = destination._replace(name=name.lower())
+        if loopback := _parse_loopback(name):
+            if host:
+                raise ValueError(f"{name} is the client itself: write FROM@{host} instead")
+            detail = f"{name} is the client itself, and never another container or its host"
+            return Resolution(loopback=loopback).add("name", Finding("ok", detail))
+        # A replica is addressed directly, so the ports of its service do not apply.
+        query = Destination(name.lower(), destination.protocol, 0 if host else destination.port)
         if (address := parse_address(name)) is not None:
-            result = await self._resolve_address(sources, destination, address)
+            result = await self._resolve_address(sources, query, address)
             result.findings["name"] = [_NOT_A_NAME]
         else:
-            result = await self._resolve_name(sources, destination)
-        self._follow_published_port(result, destination)
+            result = await self._resolve_name(sources, query)
+        if not host:
+            self._follow_published_port(result, query)
+        elif result.targets or result.unready or "backends" in result.findings:
+            replicas = self._select_replicas(sources, query.name, host, result)
+            result = Resolution([each._replace(port=destination.port) for each in replicas])
+            result.add("name", _NOT_A_NAME)
         if result.targets:
-            selected = _select_host([each.workload for each in result.targets], host)
-            if not selected:
-                raise ValueError(f"no replica of {name} on {host} is in use: see `meshnet ps`")
-            result.targets = [each for each in result.targets if each.workload in selected]
             result.findings.setdefault("backends", [_NO_SERVICE])
         return result
+
+    def _select_replicas(
+        self, sources: Sequence[Workload], name: str, host: str, result: Resolution
+    ) -> list[Target]:
+        """Return the containers that NAME@HOST denotes, ready or not. Raises ValueError."""
+        replicas = [*result.targets, *result.unready]
+        if "backends" in result.findings:  # A service hides the containers of its name from DNS.
+            project = _build_scope(sources).project
+            named = (e for e in self._workloads if name in e.entry.names and not e.is_pod)
+            hidden = _select_host([e for e in named if _get_project(e) == project], host)
+            replicas = [Target(each, each.entry.addresses, 0) for each in hidden] or replicas
+        if not (selected := _select_host([each.workload for each in replicas], host)):
+            raise ValueError(f"no replica of {name} is on host {host}: see `meshnet ps`")
+        return [each for each in dict.fromkeys(replicas) if each.workload in selected]
 
     def _follow_published_port(self, result: Resolution, destination: Destination) -> None:
         """Replace a host by the backends of the service that publishes the port there."""
@@ -219,6 +247,8 @@ class Resolver:
             result.add("endpoint", Finding("unknown", detail, "external"))
         for row in (each for each in rows if each["state"] != "ok"):
             owner = self._by_address.get(ip_address(row["address"])) if row["address"] else None
+            if owner is not None:
+                result.unready.append(Target(owner, owner.entry.addresses, destination.port))
             if row["state"] == "stopped" and not served:
                 detail = f"{name} belongs to a stopped container on {row['host']}"
                 result.add("name", Finding("failed", detail, "stopped", "Start the container."))
@@ -267,6 +297,8 @@ class Resolver:
             for member in (each for each in workload.entry.memberships if each.service == key):
                 port = next((p[2] for p in member.ports or service.ports if p[:2] == wanted), 0)
                 addresses = tuple(a for a in workload.entry.addresses if a.version in versions)
+                if not workload.is_reachable or member.state != READY:
+                    result.unready.append(Target(workload, addresses, port))
                 if not workload.is_reachable:
                     states.append(report_unreachable(workload, "degraded"))
                 elif member.state != READY:
@@ -296,6 +328,8 @@ class Resolver:
             if text in service.unready:
                 detail = f"{owner or text} is not ready"
                 result.add("backends", Finding("degraded", detail, "unhealthy", remedy))
+                if address and owner:
+                    result.unready.append(Target(owner, (address,), 0))
             elif address and owner:
                 result.targets.append(Target(owner, (address,), service.backends[text]))
             else:
@@ -314,6 +348,13 @@ class Resolver:
             return ServiceResponse({})
         pod = min(pods, key=lambda each: each.peer != ours)
         return await call_host(self._node, pod, query, ServiceResponse)
+
+
+def _parse_loopback(name: str) -> tuple[Address, ...]:
+    """Return the loopback addresses that a name or an address denotes, if any."""
+    if (address := parse_address(name)) is not None:
+        return (address,) if address.is_loopback else ()
+    return _LOOPBACK if is_loopback_name(name.removesuffix(".")) else ()
 
 
 def _check_port(name: str, ports: Sequence[str], destination: Destination) -> Finding | None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from statistics import median
 
+from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError, reason_of
 from meshnet.feature import Node
@@ -18,14 +20,18 @@ from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.policy import provide_policy
 from meshnet.features.policy.native.rpc import load_message, pack_message, read_message
 from meshnet.features.view.facts import Listener
+from meshnet.features.view.failure_log import UNANSWERED
+from meshnet.features.view.recorder import provide_failure_log
+from meshnet.features.view.series import compute_step
 from meshnet.features.view.usage.listeners import (
     ListenerError,
     read_container_listeners,
     read_listeners,
 )
 from meshnet.ids import PeerName
+from meshnet.linux.containers.interfaces import ContainerInterface, read_container_interface
 from meshnet.linux.containers.processes import ProcessTable
-from meshnet.linux.links import find_link_by_index
+from meshnet.linux.links import Link, find_link_by_index
 
 # This many probes miss a loss of 10 % in 3 % of all runs, and fit in the prober's table.
 _PROBES = 50
@@ -48,8 +54,11 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
 
 
 async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
-    if max(len(request.ids), len(request.peers)) > rpc.MAX_SOURCES + rpc.MAX_TARGETS:
-        raise DeliveryError("malformed message: it names too many endpoints or peers")
+    if (
+        max(map(len, (request.ids, request.peers, request.ports)))
+        > rpc.MAX_SOURCES + rpc.MAX_TARGETS
+    ):
+        raise DeliveryError("malformed message: it names too many endpoints, peers or ports")
     mesh = node.mesh
     peers = [p for p in mesh.nicknames() if str(p) in request.peers and p != mesh.name]
     paths = await asyncio.gather(*(_measure_path(mesh, peer) for peer in peers))
@@ -65,7 +74,26 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
             if each.id in _TROUBLES
         ),
         node.shared(provide_policy).running is not None,
+        tuple(_find_unanswered(node, request)),
     )
+
+
+def _find_unanswered(node: Node, request: rpc.InspectRequest) -> Iterator[rpc.Unanswered]:
+    endpoints, failures = (
+        node.shared(endpoints_of).running,
+        node.shared(provide_failure_log).running,
+    )
+    if endpoints is None or failures is None:
+        return
+    entries = filter(None, map(endpoints.get, request.ids))
+    clients = {str(address) for entry in entries for address in entry.addresses}
+    now = clock.now()
+    since = now - rpc.UNANSWERED_WINDOW_S
+    for each, series in failures.log.iter_updated_since(since):
+        if each.outcome == UNANSWERED and each.client in clients and each.port in request.ports:
+            steps = series.get_range(compute_step(since) + 1, series.last).values()
+            count, age_s = round(sum(value for (value,) in steps)), now - series.updated_at
+            yield rpc.Unanswered(each.client, each.server, each.protocol, each.port, count, age_s)
 
 
 async def _measure_path(mesh: Mesh, peer: PeerName) -> rpc.PathState:
@@ -86,7 +114,8 @@ async def _measure_path(mesh: Mesh, peer: PeerName) -> rpc.PathState:
 
 async def _inspect_endpoint(node: Node, id_: str, table: ProcessTable) -> rpc.EndpointState | None:
     endpoints, ports = node.shared(endpoints_of).running, node.shared(provide_ports).running
-    if id_ != HOST_ID and (endpoints is None or endpoints.get(id_) is None):
+    entry = endpoints.get(id_) if endpoints else None
+    if id_ != HOST_ID and entry is None:
         return None
     status = (endpoints and endpoints.get_status(id_)) or ContainerStatus()
     names = ports.find_names(id_.removeprefix(PORT_ID_PREFIX)) if ports else []
@@ -101,9 +130,33 @@ async def _inspect_endpoint(node: Node, id_: str, table: ProcessTable) -> rpc.En
         error = str(failure)
     except OSError as failure:
         error = reason_of(failure)
-    mtu = port.mtu if port else 0
-    subnets = tuple(map(str, status.interfaces))
-    return rpc.EndpointState(status.stopping or "", status.is_up, subnets, mtu, listeners, error)
+    mtu, missing, interface_error = port.mtu if port else 0, [], ""
+    if entry is not None and id_ != HOST_ID:
+        if isinstance(interface := await asyncio.to_thread(_read_interface, port), str):
+            interface_error = interface
+        else:
+            mtu = interface.mtu
+            missing = [str(each) for each in entry.addresses if each not in interface.addresses]
+    return rpc.EndpointState(
+        status.stopping or "",
+        status.is_up,
+        tuple(map(str, status.interfaces)),
+        mtu,
+        listeners,
+        error,
+        tuple(missing),
+        interface_error,
+    )
+
+
+def _read_interface(port: Link | None) -> ContainerInterface | str:
+    """Return the container's end of a veth pair, or the reason why it cannot be read."""
+    if port is None:
+        return "it has no bridge port"
+    try:
+        return read_container_interface(port.index) or "its port leads to no other namespace"
+    except OSError as failure:
+        return reason_of(failure)
 
 
 def _read_port_listeners(table: ProcessTable, port: int) -> tuple[Listener, ...]:

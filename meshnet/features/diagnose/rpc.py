@@ -7,18 +7,27 @@ from meshnet.values import Value
 
 MAX_SOURCES = 8
 MAX_TARGETS = 32
+UNANSWERED_WINDOW_S = 60
 
 
 class InspectRequest(Value):
-    """Asks a host about its endpoints with these ``ids``, and its paths to ``peers``."""
+    """Asks a host about its endpoints with these ``ids``, and its paths to ``peers``.
+
+    It also asks for the unanswered attempts of those endpoints to connect to ``ports``.
+    """
 
     ids: tuple[str, ...] = ()
     peers: tuple[str, ...] = ()
+    ports: tuple[int, ...] = ()
     method: str = "inspect"
 
 
 class EndpointState(Value):
-    """A local endpoint. ``listeners`` is None if they cannot be read, and ``error`` says why."""
+    """A local endpoint. ``listeners`` is None if they cannot be read, and ``error`` says why.
+
+    ``missing_addresses`` are in its record, but not on its interface. ``interface_error`` says why
+    that interface cannot be read, in which case ``mtu`` is that of the bridge port, or 0.
+    """
 
     stopping: str = ""
     is_up: bool = True
@@ -26,6 +35,19 @@ class EndpointState(Value):
     mtu: int = 0
     listeners: tuple[Listener, ...] | None = None
     error: str = ""
+    missing_addresses: tuple[str, ...] = ()
+    interface_error: str = ""
+
+
+class Unanswered(Value):
+    """Connection attempts without a response in the last `UNANSWERED_WINDOW_S` seconds."""
+
+    client: str
+    server: str
+    protocol: str
+    port: int
+    count: int
+    age_s: float
 
 
 class PathState(Value):
@@ -57,6 +79,7 @@ class HostState(Value):
     paths: dict[str, PathState]
     troubles: tuple[HostTrouble, ...] = ()
     has_policies: bool = False
+    unanswered: tuple[Unanswered, ...] = ()
 
 
 class ServiceRequest(Value):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import NoReturn
 
 from meshnet.aio import clock
@@ -12,6 +12,7 @@ from meshnet.aio.mesh import Mesh
 from meshnet.feature import Node
 from meshnet.features.view import LABEL
 from meshnet.features.view.facts import HOST, AddressFact, HostFact, TroubleFact
+from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.flow_meter import FlowCounter
 from meshnet.features.view.inventory import Inventory
 from meshnet.features.view.links import DIRECT_PATHS, LinkTracker
@@ -27,6 +28,18 @@ POLL_INTERVAL_S = 0.4
 _LINK_POLL_INTERVAL_S = 1.9
 # The intervals between two pings of one peer, and between any two, which bounds the CPU time.
 _PEER_PING_INTERVAL_S, _PING_INTERVAL_S = 0.25, 0.125
+
+
+class FailureLogHandle:
+    """Lets other features read the failures that the node's current `Recorder` has logged."""
+
+    def __init__(self) -> None:
+        self.log = FailureLog()
+
+
+@contextlib.asynccontextmanager
+async def provide_failure_log(_node: Node) -> AsyncIterator[FailureLogHandle]:
+    yield FailureLogHandle()
 
 
 class Recorder:
@@ -50,6 +63,7 @@ class Recorder:
         return self.sampler.watchers
 
     async def run(self) -> NoReturn:
+        (await self._node.shared(provide_failure_log).start()).log = self.record.failures
         step = compute_step(clock.now())
         # Average the first step over its full length, although the node started partway through.
         with self.flow_counter(step * STEP_S) as flow_counter:

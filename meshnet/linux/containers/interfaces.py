@@ -18,7 +18,7 @@ from meshnet.values import Value
 
 # linux/rtnetlink.h, linux/if_link.h, linux/if_addr.h, linux/neighbour.h
 _RTM_GETLINK, _RTM_GETADDR, _RTM_GETNEIGH = 18, 22, 30
-_IFLA_ADDRESS, _IFLA_LINK, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID = 1, 5, 37, 46
+_IFLA_ADDRESS, _IFLA_MTU, _IFLA_LINK, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID = 1, 4, 5, 37, 46
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_TARGET_NETNSID = 1, 2, 10
 _IFA_F_TENTATIVE_OR_FAILED = 0x40 | 0x08
 _NDA_LLADDR, _NDA_MASTER = 2, 9
@@ -40,6 +40,7 @@ class ContainerInterface(Value):
     netns_id: int
     mac: bytes
     addresses: frozenset[Address]
+    mtu: int
 
 
 def read_container_interface(port: int) -> ContainerInterface | None:
@@ -59,9 +60,8 @@ def read_container_interface(port: int) -> ContainerInterface | None:
         if family in (socket.AF_INET, socket.AF_INET6) and not flags & _IFA_F_TENTATIVE_OR_FAILED:
             values = dict(parse_attrs(body[_ADDRESS.size :]))
             addresses.add(ip_address(values.get(_IFA_LOCAL) or values[_IFA_ADDRESS]))
-    return ContainerInterface(
-        parse_u32(netns_id), inner.get(_IFLA_ADDRESS, b""), frozenset(addresses)
-    )
+    mac, mtu = inner.get(_IFLA_ADDRESS, b""), parse_u32(inner[_IFLA_MTU])
+    return ContainerInterface(parse_u32(netns_id), mac, frozenset(addresses), mtu)
 
 
 def _query_link(index: int, selector: bytes = b"") -> dict[int, bytes]:

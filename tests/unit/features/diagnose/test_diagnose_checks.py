@@ -12,7 +12,7 @@ from meshnet.features.diagnose.model import (
     build_report,
     parse_destination,
 )
-from meshnet.features.diagnose.rpc import EndpointState, HostState, PathState
+from meshnet.features.diagnose.rpc import EndpointState, HostState, PathState, Unanswered
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.view.facts import Listener
 from meshnet.ids import PeerName
@@ -26,11 +26,19 @@ def build_workload(name, number):
 WEB, DB = build_workload("web", 1), build_workload("db", 2)
 
 
-def diagnose(bound="0.0.0.0", port=5432, lost=0, causes=(), mtu=1376, db_host=None):
+def build_unanswered(client="10.32.0.1", server="10.32.0.2", protocol="tcp", port=5432):
+    return {"unanswered": (Unanswered(client, server, protocol, port, 3, 4.0),)}
+
+
+def diagnose(
+    bound="0.0.0.0", port=5432, lost=0, causes=(), mtu=1376, db_host=None, unanswered=(), **db
+):
     path = PathState(50, lost, dict.fromkeys(causes, "text"))
-    state = EndpointState(listeners=(Listener("tcp", bound, 5432),))
+    state = EndpointState(listeners=(Listener("tcp", bound, 5432),), **db)
     hosts = {
-        WEB.peer: HostState(1376, {"web": EndpointState()}, {str(DB.peer): path}),
+        WEB.peer: HostState(
+            1376, {"web": EndpointState()}, {str(DB.peer): path}, unanswered=unanswered
+        ),
         DB.peer: db_host or HostState(mtu, {"db": state}, {}),
     }
     evidence = checks.Evidence([WEB], [Target(DB, DB.entry.addresses, port)], hosts)
@@ -60,6 +68,14 @@ def diagnose(bound="0.0.0.0", port=5432, lost=0, causes=(), mtu=1376, db_host=No
         ({"lost": 50, "causes": ["no_udp_answer"]}, ("failed", "path", "no-frames")),
         ({"causes": ["relayed"]}, ("degraded", "path", "relayed")),
         ({"mtu": 1280}, ("degraded", "mtu", "mtu-differs")),
+        ({"missing_addresses": ("10.32.0.2",)}, ("failed", "endpoint", "address-missing")),
+        ({"missing_addresses": ("fd00::2",)}, ("degraded", "endpoint", "address-missing")),
+        ({"interface_error": "EPERM"}, ("incomplete", "endpoint", "unreadable")),
+        (build_unanswered(), ("degraded", "listener", "unanswered")),
+        (build_unanswered(client="10.32.0.3"), ("ok", "", "")),
+        (build_unanswered(server="10.32.0.3"), ("ok", "", "")),
+        (build_unanswered(protocol="udp"), ("ok", "", "")),
+        (build_unanswered(port=80), ("ok", "", "")),
         ({"db_host": Finding("unknown", "", "old")}, ("incomplete", "endpoint", "old")),
     ],
 )
