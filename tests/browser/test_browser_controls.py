@@ -229,3 +229,13 @@ def test_phone_discloses_the_options(show: Show, shop: View) -> None:
     assert find_serious_violations(page) == []
     troubles(page).first.tap()
     expect(page.locator("#toolbar")).to_have_js_property("inert", True)
+
+
+def test_pasted_link_survives_a_redraw_before_its_event(show: Show, shop: View) -> None:
+    page = show(shop)
+    page.evaluate("""() => {
+      location.hash = "by=image";
+      history.replaceState(null, "", location.pathname + location.search); // As a redraw does.
+    }""")
+    expect(page.get_by_label("Group by")).to_have_value("image")
+    assert read_fragment(page) == {"by": ["image"]}

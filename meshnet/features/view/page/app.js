@@ -259,8 +259,9 @@ const actions = {
 
 watchControls(actions);
 narrowScreen.addEventListener("change", draw);
-addEventListener("hashchange", () => {
-  options = readOptions();
+addEventListener("hashchange", ({ newURL }) => {
+  // A redraw may have rewritten the location since the event was queued.
+  options = readOptions(newURL);
   applyWindow();
   setQuery(options.find);
 });

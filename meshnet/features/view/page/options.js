@@ -39,9 +39,9 @@ function isValid(name, value) {
 }
 
 /** Parse the options from the URL. `on` is the selected id, `find` the search query, and `only` the filter. */
-export function readOptions() {
+export function readOptions(url = location.href) {
   const options = { ...DEFAULTS };
-  for (const [name, value] of new URLSearchParams(location.hash.slice(1))) {
+  for (const [name, value] of new URLSearchParams(new URL(url).hash.slice(1))) {
     if (!isValid(name, value)) continue;
     options[name] = Array.isArray(DEFAULTS[name]) ? [...new Set([...options[name], value])] : value;
   }
