@@ -1,53 +1,46 @@
-"""Regenerates docs/images/view-*.png: ``cd tests && ../.venv/bin/python -m
-browser.screenshots``."""
+"""Regenerates docs/images/view-*.png. Run it as root:
+
+cd tests && ../.venv/bin/python -m browser.screenshots
+"""
 
 from __future__ import annotations
 
-import io
+import tempfile
+from pathlib import Path
 
 from PIL import Image
-from playwright.sync_api import Page, expect
+from playwright.sync_api import expect
 
+from netns.compose_screenshots import deploy_and_capture
 from support import emulated_mesh
-from support.browser import get_pixel, launch_chromium, open_page, troubles, wait_for_js
-from support.emulated_mesh import run_view
+from support.browser import get_pixel, launch_chromium, open_page, wait_for_js
 from support.tree import ROOT
 
 MAX_BYTES = 200_000
-
-
-def select_nothing(page: Page) -> None:
-    """Leave the page without a selection."""
-
-
-def select_the_relay(page: Page) -> None:
-    expect(troubles(page)).to_have_count(5)
-    troubles(page).last.click()
-
-
-def select_a_host(page: Page) -> None:
-    page.mouse.click(*get_pixel(page, "osl-07"))
-    expect(page.locator("#panel figcaption").first).to_contain_text("peak")
-
-
 SCREENSHOTS = {
-    "view-small.png": (emulated_mesh.small, select_nothing, {"width": 1280, "height": 600}),
-    "view-trouble.png": (emulated_mesh.trouble, select_the_relay, {}),
-    "view-busy-dark.png": (emulated_mesh.busy, select_a_host, {"scheme": "dark"}),
+    "view-small.png": "healthy-by-service-light.png",
+    "view-trouble.png": "wrong-port-dark.png",
+    "view-busy-dark.png": "busy.png",
 }
 
 
+def capture_busy_mesh(path: Path) -> None:
+    with launch_chromium() as browser, emulated_mesh.run_view(emulated_mesh.busy()) as view:
+        view.wait_for_all_hosts()
+        with open_page(browser, view.address, width=1440, height=860, scheme="dark") as page:
+            wait_for_js(page, "liveView.mesh().history.total[0] > 0")
+            page.mouse.click(*get_pixel(page, "osl-07"))
+            expect(page.locator("#panel figcaption").first).to_contain_text("peak")
+            page.mouse.move(0, 0)
+            page.screenshot(path=path)
+
+
 def main() -> None:
-    with launch_chromium() as browser:
-        for name, (mesh, prepare, options) in SCREENSHOTS.items():
-            with run_view(mesh()) as view:
-                view.wait_for_all_hosts()
-                window = {"width": 1440, "height": 860, **options}
-                with open_page(browser, view.address, **window) as page:
-                    wait_for_js(page, "liveView.mesh().history.total[0] > 0")
-                    prepare(page)
-                    page.mouse.move(0, 0)
-                    image = Image.open(io.BytesIO(page.screenshot())).convert("RGB")
+    with tempfile.TemporaryDirectory(prefix="screenshots-") as directory:
+        capture_busy_mesh(Path(directory, "busy.png"))
+        deploy_and_capture(Path(directory), ["wrong-port"])
+        for name, source in SCREENSHOTS.items():
+            image = Image.open(Path(directory, source)).convert("RGB")
             # The default median cut would drop rare colours, such as the red of a trouble.
             image = image.quantize(method=Image.Quantize.MAXCOVERAGE, kmeans=1)
             image.save(ROOT / "docs/images" / name, optimize=True)

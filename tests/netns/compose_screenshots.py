@@ -53,14 +53,18 @@ def capture(shop, directory, names):
             expect_healthy(page, hosts=3, containers=_CONTAINERS)
 
 
-def main():
-    if len(sys.argv) < 2 or not FAULTS.keys() >= set(sys.argv[2:]):
-        sys.exit(f"{__doc__}\nFaults: {', '.join(FAULTS)}")
+def deploy_and_capture(directory, names):
     add_unpacked_to_environment()
     with tempfile.TemporaryDirectory(prefix="shop-") as scratch, Site(Path(scratch), 4) as site:
         shop = deploy_shop(site)
         wait_until_serving(shop)
-        capture(shop, Path(sys.argv[1]), sys.argv[2:] or FAULTS)
+        capture(shop, directory, names)
+
+
+def main():
+    if len(sys.argv) < 2 or not FAULTS.keys() >= set(sys.argv[2:]):
+        sys.exit(f"{__doc__}\nFaults: {', '.join(FAULTS)}")
+    deploy_and_capture(Path(sys.argv[1]), sys.argv[2:] or FAULTS)
 
 
 if __name__ == "__main__":

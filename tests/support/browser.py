@@ -112,7 +112,7 @@ def open_page(
         finally:
             # Check this even if the test failed, because a page error is the likelier cause.
             unexpected = [each for each in errors if not (may_fail and _FAILED_REQUEST in each)]
-            assert unexpected == []
+            assert unexpected == [], unexpected
 
 
 def wait_for_js(page: Page, expression: str, argument: object = None) -> Any:

@@ -51,7 +51,7 @@ _RECORD_FRAME = """async () => {
       return originals[name].apply(this, values);
     };
   }
-  dispatchEvent(new HashChangeEvent("hashchange"));
+  dispatchEvent(new HashChangeEvent("hashchange", { newURL: location.href }));
   await new Promise(requestAnimationFrame);
   Object.assign(prototype, originals);
   const blocks = liveView.graph.getContents().blocks.length;
