@@ -1,8 +1,9 @@
 """The live view, a browser dashboard for the whole mesh (docs/guides/live-view.md).
 
-Each node's `recorder` keeps a 15-minute `record` of its state (`facts`) and of the flows that
-`flow_meter` estimates from packet samples. While a page is open, the serving node's `collector`
-streams the records of all hosts to the `server` process, which builds the `model` for the `page`.
+Each node's `recorder` keeps a 15-minute `record` of its state (`facts`), its `failures`, its
+containers' `usage`, and the flows that `flow_meter` estimates from packet samples. While a page is
+open, the serving node's `collector` streams the records of all hosts to the `server` process, which
+builds the `model` for the `page`. The command in `flows` builds the same model.
 """
 
 from __future__ import annotations
