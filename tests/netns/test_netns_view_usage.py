@@ -11,7 +11,7 @@ from netns.attaching import Site
 from netns.engines import IMAGE, RuntimeHost, find_skip_reason
 from netns.test_netns_install import COMMAND
 from netns.tools import wait_until
-from support.matrix import IS_DEEP
+from support.matrix import deep_only
 from support.view_client import run_view
 
 pytestmark = [
@@ -19,7 +19,6 @@ pytestmark = [
     pytest.mark.timeout(300),
 ]
 
-deep_only = pytest.mark.skipif(not IS_DEEP, reason="only in `make deep`")
 
 MIB = 2**20
 # The page cache of the 24 MiB file is inactive, whereas the 8 MiB in /dev/shm cannot be reclaimed.
