@@ -676,14 +676,15 @@ class Mesh:
             self._removal_hooks = RemovalHooks(engine, self._drain)
         return self._removal_hooks
 
-    async def ping(self, peer: PeerName, *, timeout_s: float = 1.0) -> float | None:
-        """Measure the RTT to ``peer`` over its session, in seconds.
+    async def ping(
+        self, peer: PeerName, *, timeout_s: float = 1.0, passive: bool = False
+    ) -> float | None:
+        """Measure the RTT to ``peer`` in seconds, or return None without a session or a reply.
 
-        Returns None if there is no session or no reply. Raises ConfigError unless given a PeerName.
+        A ``passive`` ping times out like a keepalive. Raises ConfigError unless given a PeerName.
         """
         _check_peer_name(peer)
-        probe_id = self._running_engine.ping(peer, clock.now())
-        if probe_id is None:
+        if (probe_id := self._running_engine.ping(peer, clock.now(), passive=passive)) is None:
             return None
         self._drain()
         return await self._pings.wait_for_reply(probe_id, timeout_s)

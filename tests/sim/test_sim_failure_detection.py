@@ -254,7 +254,10 @@ def ping_steadily(one: Host, other: Host, *, for_s: float) -> None:
         for host, peer in (one, other), (other, one):
             if host.up:
                 host.when_running(
-                    lambda h=host, p=peer: (h.engine.ping(p.name, h.cluster.now), h.drain())
+                    lambda h=host, p=peer: (
+                        h.engine.ping(p.name, h.cluster.now, passive=True),
+                        h.drain(),
+                    )
                 )
         one.cluster.run_for(0.25)
 

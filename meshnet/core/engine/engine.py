@@ -154,12 +154,12 @@ class Engine:
         """Replace the ARP/ND proxy table. Raises ConfigError for an invalid MAC address."""
         self.data_path.forwarder.set_neighbours(neighbours)
 
-    def ping(self, peer: PeerName, now: float) -> int | None:
+    def ping(self, peer: PeerName, now: float, *, passive: bool = False) -> int | None:
         """Probe the session with ``peer``; return the id that `ProbeAnswered` carries on a reply.
 
         Return None if there is no session and none can be established on demand.
         """
-        return self._sessions.ping(peer, now)
+        return self._sessions.ping(peer, now, passive=passive)
 
     def remove_peer(self, peer: PeerName, now: float, *, data: bool = False) -> int:
         """Remove an unreachable peer mesh-wide; return the number of replicated entries removed.

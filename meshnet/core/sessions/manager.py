@@ -205,15 +205,15 @@ class SessionManager:
             if self._establisher.ensure_session(peer, now) is None:
                 self._data_path.forwarder.flood_pending(peer, now)
 
-    def ping(self, peer: PeerName, now: float) -> int | None:
+    def ping(self, peer: PeerName, now: float, *, passive: bool = False) -> int | None:
         """Ping ``peer`` over UDP for a user; return the probe id, or None without a session."""
         if self.on_demand:
             state = self._establisher.ensure_session(peer, now)
-            return self._prober.ping(state, now) if state is not None else None
+            return self._prober.ping(state, now, passive=passive) if state is not None else None
         state = self._states.get(peer)
         if state is None or state.current is None:
             return None
-        return self._prober.ping(state, now)
+        return self._prober.ping(state, now, passive=passive)
 
     # Inputs from the data path.
 

@@ -85,6 +85,7 @@ class Prober:
         *,
         for_user: bool = False,
         is_sample: bool = False,
+        passive: bool = False,
         probe_id: int | None = None,
     ) -> int:
         """Send a UDP probe on ``session`` to measure RTT and loss, and return the probe id."""
@@ -96,12 +97,12 @@ class Prober:
         state.probes[probe_id] = Probe(now, for_user, is_sample, is_in_burst)
         state.probed_at = now
         state.checked_counter += 1  # Probes do not count as traffic.
-        # Steady pings must not subject an idle session to the short timeout, nor a busy one to the
+        # Passive pings must not subject an idle session to the short timeout, nor a busy one to the
         # long one. They therefore start failure detection only as keepalives, after a silence.
-        is_keepalive = for_user and now - session.last_received_at >= _PING_SILENCE_S
+        is_keepalive = passive and now - session.last_received_at >= _PING_SILENCE_S
         if is_keepalive and not session.is_unanswered:
             state.kept_alive_at = now
-        expects_response = is_keepalive or not for_user
+        expects_response = is_keepalive or not passive
         self._transmitter.send_probe(session, probe_id, now, expects_response=expects_response)
         return probe_id
 
@@ -109,10 +110,10 @@ class Prober:
         probe_id, self._next_id = self._next_id, self._next_id + 1
         return probe_id
 
-    def ping(self, state: PeerState, now: float) -> int:
+    def ping(self, state: PeerState, now: float, *, passive: bool = False) -> int:
         """Send a user's ping, or queue it until there is a session; return the probe id."""
         if state.current is not None:
-            return self.probe(state, state.current, now, for_user=True)
+            return self.probe(state, state.current, now, for_user=True, passive=passive)
         probe_id = self._allocate_id()
         del state.waiting_pings[: -MAX_WAITING_PINGS + 1]
         state.waiting_pings.append(probe_id)

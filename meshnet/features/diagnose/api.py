@@ -89,7 +89,7 @@ async def _diagnose(node: Node, source: str, destination: str) -> DiagnosisRepor
         resolution.add(
             "endpoint", checks.report_unreachable(client, "degraded" if live else "failed")
         )
-    sources = _sample(live, lambda each: each.peer, rpc.MAX_SOURCES)
+    sources = _sample(live, lambda each: each.peer, rpc.MAX_CLIENTS)
     if resolution.loopback and sources:
         evidence = await _gather_evidence(node, sources, [])
         targets = [Target(each, resolution.loopback, parsed.port) for each in sources]

@@ -56,7 +56,7 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
 async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
     if (
         max(map(len, (request.ids, request.peers, request.ports)))
-        > rpc.MAX_SOURCES + rpc.MAX_TARGETS
+        > rpc.MAX_CLIENTS + rpc.MAX_TARGETS
     ):
         raise DeliveryError("malformed message: it names too many endpoints, peers or ports")
     mesh = node.mesh

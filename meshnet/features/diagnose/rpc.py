@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.features.view.facts import Listener
 from meshnet.values import Value
 
-MAX_SOURCES = 8
+MAX_CLIENTS = 8
 MAX_TARGETS = 32
 UNANSWERED_WINDOW_S = 60
 

@@ -149,5 +149,6 @@ async def probe_links(mesh: Mesh, is_watched: Callable[[], bool]) -> NoReturn:
         while peers and clock.now() < until:
             for peer in peers:
                 if is_watched():
-                    await mesh.ping(peer, timeout_s=0)  # The session records the outcome.
+                    # The session records the outcome.
+                    await mesh.ping(peer, timeout_s=0, passive=True)
                 await asyncio.sleep(max(_PING_INTERVAL_S, _PEER_PING_INTERVAL_S / len(peers)))
