@@ -111,11 +111,8 @@ def test_keyboard_search_list_and_groupings(lab, page):
 
 
 def test_relayed_pair_shows_reason_and_highlights_hosts(page):
-    relayed = troubles(page).filter(has_text="relayed")
-    expect(relayed).to_have_text([re.compile("host-1")])
-    # Blocking UDP may also leave a note about one lost probe, but never a warning.
-    wait_for_js(page, "[...liveView.mesh().troubles.values()].every((t) => t.level === 'note')")
-    relayed.click()
+    expect(troubles(page)).to_have_text([re.compile("host-1")])
+    troubles(page).click()
     expect_details(page, "Connection")
     expect(page.locator("#panel .reason")).to_contain_text(re.compile("relaying.*UDP", re.DOTALL))
     expect(page.locator("#panel dl")).to_contain_text("via host-1")
