@@ -39,6 +39,7 @@ MAX_WAITING_PINGS = 16
 # Pings that follow each other this closely stay out of the loss window. Their losses expire
 # together, after all their acks, and would look like an outage.
 _BURST_GAP_S = 0.05
+# A passive ping counts as a keepalive once the peer has been silent for this long.
 _PING_SILENCE_S = 1.0
 # Weight of the newest sample in the smoothed RTT.
 _RTT_GAIN = 0.25
