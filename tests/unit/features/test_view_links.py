@@ -70,7 +70,8 @@ def test_direct_links_are_pinged_at_a_bounded_rate_only_while_watched(
         if clock.time >= 10:
             raise TimeoutError
 
-    async def ping(peer, timeout_s):
+    async def ping(peer, timeout_s, passive):
+        assert passive, "the view's pings must not change failure detection"
         pinged.append(str(peer))
 
     monkeypatch.setattr(recorder, "clock", SimpleNamespace(now=lambda: clock.time))
