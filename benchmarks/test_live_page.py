@@ -13,9 +13,9 @@ from statistics import median
 import pytest
 from playwright.sync_api import Browser, Page
 
-from support import emulated_mesh
+from support import sample_meshes
 from support.browser import get_positions, launch_chromium, open_page, wait_for_js
-from support.emulated_mesh import run_view
+from support.emulated_node import run_view
 
 ROUNDS = 5
 WINDOW = {"width": 1440, "height": 860, "reduced_motion": False}
@@ -104,7 +104,7 @@ def test_time_to_first_render(browser: Browser) -> None:
     """Each round starts a new server, which subscribes to the node only when the page opens."""
     first_s, whole_s, second_s = [], [], []
     for _ in range(ROUNDS):
-        with run_view(emulated_mesh.busy()) as view:
+        with run_view(sample_meshes.busy()) as view:
             with open_page(browser, view.address, waits=False, **WINDOW) as page:
                 first_s.append(page.evaluate(FIRST_RENDER_MS, 0) / 1000)
                 whole_s.append(page.evaluate(FIRST_RENDER_MS, 2400) / 1000)
@@ -116,7 +116,7 @@ def test_time_to_first_render(browser: Browser) -> None:
 
 
 def test_trouble_latency_and_gesture_frame_rate(browser: Browser) -> None:
-    with run_view(emulated_mesh.busy()) as view, open_page(browser, view.address, **WINDOW) as page:
+    with run_view(sample_meshes.busy()) as view, open_page(browser, view.address, **WINDOW) as page:
         view.wait_for_all_hosts()
         seen_s = []
         for attempt in range(ROUNDS):
@@ -136,7 +136,7 @@ def test_trouble_latency_and_gesture_frame_rate(browser: Browser) -> None:
 
 @pytest.mark.timeout(600)
 def test_a_thousand_hosts(browser: Browser) -> None:
-    with run_view(emulated_mesh.thousand(), steps=12) as view:
+    with run_view(sample_meshes.thousand(), steps=12) as view:
         view.wait_for_all_hosts()
         with open_page(browser, view.address, may_fail=True, **WINDOW) as page:
             sizes = [len(view.snapshot()) / 1e6 for _ in range(ROUNDS)]

@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Page
 
-from support import emulated_mesh
+from support import sample_meshes
 from support.browser import launch_chromium, open_page
-from support.emulated_mesh import EmulatedMesh, View, run_view
+from support.emulated_mesh import EmulatedMesh
+from support.emulated_node import View, run_view
 
 _running = contextlib.ExitStack()
 
@@ -73,8 +74,8 @@ def _create_shared_fixture(make: Callable[[], EmulatedMesh], scope: Any) -> Any:
     return view
 
 
-small = _create_shared_fixture(emulated_mesh.small, "session")
-trouble = _create_shared_fixture(emulated_mesh.trouble, "session")
+small = _create_shared_fixture(sample_meshes.small, "session")
+trouble = _create_shared_fixture(sample_meshes.trouble, "session")
 # Module scope, because these meshes use CPU for as long as they run.
-busy = _create_shared_fixture(emulated_mesh.busy, "module")
-large = _create_shared_fixture(emulated_mesh.large, "module")
+busy = _create_shared_fixture(sample_meshes.busy, "module")
+large = _create_shared_fixture(sample_meshes.large, "module")

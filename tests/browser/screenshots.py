@@ -12,8 +12,9 @@ from PIL import Image
 from playwright.sync_api import expect
 
 from netns.compose_screenshots import deploy_and_capture
-from support import emulated_mesh
+from support import sample_meshes
 from support.browser import get_pixel, launch_chromium, open_page, wait_for_js
+from support.emulated_node import run_view
 from support.tree import ROOT
 
 MAX_BYTES = 200_000
@@ -25,7 +26,7 @@ SCREENSHOTS = {
 
 
 def capture_busy_mesh(path: Path) -> None:
-    with launch_chromium() as browser, emulated_mesh.run_view(emulated_mesh.busy()) as view:
+    with launch_chromium() as browser, run_view(sample_meshes.busy()) as view:
         view.wait_for_all_hosts()
         with open_page(browser, view.address, width=1440, height=860, scheme="dark") as page:
             wait_for_js(page, "liveView.mesh().history.total[0] > 0")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
-from support import browser, emulated_mesh
+from support import browser, sample_meshes
 from support.browser import (
     PHONE_WIDTH,
     expect_details,
@@ -19,7 +19,8 @@ from support.browser import (
     troubles,
     wait_for_js,
 )
-from support.emulated_mesh import EmulatedMesh, View, get_peer_name
+from support.emulated_mesh import EmulatedMesh, get_peer_name
+from support.emulated_node import View
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
@@ -146,7 +147,7 @@ def test_list_and_details_work_by_keyboard_and_restore_focus(show: Show, small: 
 def test_row_order_is_stable_for_ten_seconds_and_while_focused(
     show: Show, start_view: StartView
 ) -> None:
-    view = start_view(emulated_mesh.small(has_traffic=False))
+    view = start_view(sample_meshes.small(has_traffic=False))
     page = show(view, "view=list", fake_clock=True)
     page.get_by_role("button", name="Container", exact=True).click()
     names = rows(page).locator("th button")

@@ -13,7 +13,7 @@ from support.browser import (
     rewind,
     wait_for_js,
 )
-from support.emulated_mesh import View
+from support.emulated_node import View
 
 Show = Callable[..., Page]
 

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from playwright.sync_api import Page, expect
 
 from meshnet.features.view.server.web import PAGE_DIRECTORY
-from support import browser, emulated_mesh
+from support import browser, sample_meshes
 from support.browser import (
     expect_details,
     find_row,
@@ -22,7 +22,8 @@ from support.browser import (
     get_positions,
     rewind,
 )
-from support.emulated_mesh import EmulatedMesh, View, get_peer_name
+from support.emulated_mesh import EmulatedMesh, get_peer_name
+from support.emulated_node import View
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
@@ -32,7 +33,7 @@ MAX_PAGE_BYTES = 300_000
 
 
 def test_outage_links_to_other_views_and_page_reconnects(show: Show, start_view: StartView) -> None:
-    view = start_view(emulated_mesh.small())
+    view = start_view(sample_meshes.small())
     page = show(view, f"on={get_peer_name('birch')}", fake_clock=True, may_fail=True)
     expect(page.get_by_role("table", name="Labels").locator("td")).to_have_text(["site", "home"])
     before, address, banner = get_positions(page), page.url, page.locator("#outage")
@@ -87,7 +88,7 @@ def test_idle_timeout_is_detected_and_stream_resumes(show: Show, small: View) ->
 
 
 def test_page_opened_without_node_waits_for_it(show: Show, start_view: StartView) -> None:
-    view = start_view(emulated_mesh.small())
+    view = start_view(sample_meshes.small())
     page = show(view, fake_clock=True, may_fail=True)
     view.node.stop()
     expect(page.locator("#outage")).to_be_visible()

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from playwright.sync_api import Page, expect
 
-from support import emulated_mesh
+from support import sample_meshes
 from support.browser import (
     PHONE_WIDTH,
     expect_details,
@@ -22,7 +22,8 @@ from support.browser import (
     troubles,
     wait_for_js,
 )
-from support.emulated_mesh import View
+from support.emulated_mesh import UPTIME_S
+from support.emulated_node import View, run_view
 from support.symptoms import set_options
 
 Show = Callable[..., Page]
@@ -32,12 +33,12 @@ EVERYTHING = {"proxy-1", "proxy-2", "web-1", "web-2", "web-3", "worker", "db", "
 
 @pytest.fixture(scope="module")
 def shop() -> Iterator[View]:
-    mesh = emulated_mesh.application()
+    mesh = sample_meshes.application()
     labels = {"io.kubernetes.pod.namespace": "data", "meshnet.workload": "redis"}
-    mesh.change_container("db", ago_s=emulated_mesh.UPTIME_S, labels=labels)
+    mesh.change_container("db", ago_s=UPTIME_S, labels=labels)
     # A second failure between the same ends shares the edge of the first.
     mesh.fail("refused", "web-1", "db", 6381)
-    with emulated_mesh.run_view(mesh) as running:
+    with run_view(mesh) as running:
         yield running
 
 

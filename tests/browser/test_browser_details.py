@@ -17,7 +17,7 @@ from meshnet.features.view.facts import (
     ServiceFact,
     ServicePort,
 )
-from support import emulated_mesh
+from support import sample_meshes
 from support.browser import (
     PHONE_WIDTH,
     expect_details,
@@ -27,7 +27,7 @@ from support.browser import (
     rewind,
     rows,
 )
-from support.emulated_mesh import View
+from support.emulated_node import View, run_view
 
 Show = Callable[..., Page]
 
@@ -38,7 +38,7 @@ DIGEST = "4e" * 32
 @pytest.fixture(scope="module")
 def shop() -> Iterator[View]:
     """Serve the application with namesakes, a past, an idle flow and markup in every new text."""
-    mesh = emulated_mesh.application()
+    mesh = sample_meshes.application()
     for name in "proxy-1", "proxy-2":
         mesh.change_container(name, names=("proxy",))
     labels = {"com.docker.compose.service": "cache", "hash": DIGEST, f"key{MARKUP}": MARKUP}
@@ -69,7 +69,7 @@ def shop() -> Iterator[View]:
     for flow in mesh._flows["ash"]:
         if flow.client.name == "agent":
             flow.until = mesh.now() - 20
-    with emulated_mesh.run_view(mesh, steps=36) as view:
+    with run_view(mesh, steps=36) as view:
         yield view
 
 

@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import Page
 
 from support.browser import get_pixel, get_positions, wait_for_js
-from support.emulated_mesh import View
+from support.emulated_node import View
 from support.graph_geometry import find_graph_defects, read_labels
 from support.matrix import IS_DEEP
 

@@ -16,7 +16,7 @@ from support.browser import (
     rows,
     wait_for_js,
 )
-from support.emulated_mesh import View
+from support.emulated_node import View
 
 Show = Callable[..., Page]
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, expect
 
-from support import browser, emulated_mesh
+from support import browser, sample_meshes
 from support.browser import (
     expect_details,
     find_row,
@@ -19,7 +19,8 @@ from support.browser import (
     rewind,
     wait_for_js,
 )
-from support.emulated_mesh import EmulatedMesh, View, get_peer_name
+from support.emulated_mesh import UPTIME_S, EmulatedMesh, get_peer_name
+from support.emulated_node import View
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
@@ -100,7 +101,7 @@ def test_sparkline_is_fetched_at_most_every_five_seconds(show: Show, small: View
 
 
 def test_layout_survives_reload_and_new_host(show: Show, start_view: StartView) -> None:
-    view = start_view(emulated_mesh.small())
+    view = start_view(sample_meshes.small())
     page = show(view)
     before = get_positions(page)
     view.mesh.add_host("alder", "192.0.2.13", "home")
@@ -116,7 +117,7 @@ def test_layout_survives_reload_and_new_host(show: Show, start_view: StartView) 
 
 
 def test_overlapping_blocks_trigger_relayout(show: Show, start_view: StartView) -> None:
-    view = start_view(emulated_mesh.small())
+    view = start_view(sample_meshes.small())
     page = show(view, "by=service")
     wait_for_js(page, "liveView.mesh().traffic.length === 6")
     before = get_positions(page)
@@ -134,7 +135,7 @@ def test_overlapping_blocks_trigger_relayout(show: Show, start_view: StartView) 
 def test_new_services_are_appended_until_relayout_on_reload(
     show: Show, start_view: StartView
 ) -> None:
-    view = start_view(emulated_mesh.small())
+    view = start_view(sample_meshes.small())
     page = show(view, "by=service")
     before = get_positions(page)
     for number in range(7):
@@ -150,7 +151,7 @@ def test_new_services_are_appended_until_relayout_on_reload(
 
 
 def test_single_host_shows_join_instructions(show: Show, start_view: StartView) -> None:
-    view = start_view(emulated_mesh.alone())
+    view = start_view(sample_meshes.alone())
     page = show(view)
     steps = page.locator("#onboarding li")
     expect(steps.first).to_have_text("Copy /etc/meshnet/password from ash to the second host.")
@@ -170,7 +171,7 @@ def test_single_host_shows_join_instructions(show: Show, start_view: StartView) 
 
 
 def test_health_summary_reflects_link_states(show: Show, start_view: StartView) -> None:
-    view = start_view(emulated_mesh.small())
+    view = start_view(sample_meshes.small())
     line = show(view).locator("#troubles")
     view.mesh.change_link("ash", "birch", path="fastpath", encrypted=False, cipher="")
     expect(line).to_have_text(
@@ -194,7 +195,7 @@ def test_health_summary_reflects_link_states(show: Show, start_view: StartView) 
 def test_legend_distinguishes_no_traffic_from_no_sampling(
     show: Show, start_view: StartView
 ) -> None:
-    view = start_view(emulated_mesh.small(has_traffic=False))
+    view = start_view(sample_meshes.small(has_traffic=False))
     page = show(view)
     legend = page.locator("#legend")
     expect(legend).to_have_text(re.compile(r"^No traffic\. "))
@@ -225,9 +226,9 @@ def test_legend_explains_empty_search_results(show: Show, trouble: View) -> None
 def test_unregistered_address_is_not_counted_as_container(
     show: Show, start_view: StartView
 ) -> None:
-    mesh = emulated_mesh.small()
+    mesh = sample_meshes.small()
     mesh.change_container("worker", kind="process", image="")
-    mesh.change_container("postgres", addresses=(), ago_s=emulated_mesh.UPTIME_S)
+    mesh.change_container("postgres", addresses=(), ago_s=UPTIME_S)
     page = show(start_view(mesh), "view=list")
     find_row(page, "outside").first.click()
     assert expect_details(page, "Unregistered address").startswith("outside on ")

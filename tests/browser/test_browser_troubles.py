@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from playwright.sync_api import Page, Route, expect
 
-from support import emulated_mesh
+from support import sample_meshes
 from support.browser import (
     expect_details,
     get_undimmed,
@@ -14,7 +14,8 @@ from support.browser import (
     troubles,
     wait_for_js,
 )
-from support.emulated_mesh import EmulatedMesh, View, get_peer_name
+from support.emulated_mesh import UPTIME_S, EmulatedMesh, get_peer_name
+from support.emulated_node import View
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
@@ -53,8 +54,8 @@ def test_clicking_command_copies_it(show: Show, trouble: View) -> None:
 
 
 def test_playback_shows_unreachable_host_as_up(show: Show, start_view: StartView) -> None:
-    mesh = emulated_mesh.trouble()
-    mesh.change_network(since=mesh.now() - 700, ago_s=emulated_mesh.UPTIME_S)
+    mesh = sample_meshes.trouble()
+    mesh.change_network(since=mesh.now() - 700, ago_s=UPTIME_S)
     page = show(start_view(mesh), f"on={get_peer_name('db-2')}")
     state = page.locator("#panel dd").first
     expect(state).to_contain_text("down")
@@ -94,7 +95,7 @@ def test_scrubbing_coalesces_requests_and_drops_late_response(show: Show, troubl
 def test_new_trouble_is_announced_and_resolved_one_is_struck_through(
     show: Show, start_view: StartView
 ) -> None:
-    view = start_view(emulated_mesh.small())
+    view = start_view(sample_meshes.small())
     page = show(view, fake_clock=True)
     view.mesh.add_trouble("birch", "disk", "the disk is full", advice="Make room.")
     expect(troubles(page)).to_have_text(["birch: the disk is full."])
@@ -114,7 +115,7 @@ def test_new_trouble_is_announced_and_resolved_one_is_struck_through(
 
 
 def test_more_than_five_troubles_collapse_to_four(show: Show, start_view: StartView) -> None:
-    mesh = emulated_mesh.small()
+    mesh = sample_meshes.small()
     for number in range(7):
         mesh.add_trouble("ash", f"kind-{number}", f"fault {number}", ago_s=70 - 10 * number)
     page = show(start_view(mesh))

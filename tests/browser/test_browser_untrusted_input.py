@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 import pytest
 from playwright.sync_api import Page, expect
 
-from support import emulated_mesh
 from support.browser import (
     expect_details,
     find_row,
@@ -17,7 +16,8 @@ from support.browser import (
     rows,
     wait_for_js,
 )
-from support.emulated_mesh import EmulatedMesh, Service, View
+from support.emulated_mesh import EmulatedMesh, Service
+from support.emulated_node import View, run_view
 
 Show = Callable[..., Page]
 
@@ -48,7 +48,7 @@ def view() -> Iterator[View]:
     mesh.change_link(HOST, OTHER, reason=build_payload("reason"), cipher=build_payload("cipher"))
     remedy = {"advice": build_payload("advice"), "command": build_payload("command")}
     mesh.add_trouble(HOST, build_payload("kind"), build_payload("text"), ago_s=60, **remedy)
-    with emulated_mesh.run_view(mesh) as running:
+    with run_view(mesh) as running:
         yield running
 
 

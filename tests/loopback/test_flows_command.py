@@ -7,15 +7,16 @@ import sys
 
 import pytest
 
-from support import emulated_mesh
+from support import sample_meshes
+from support.emulated_node import EmulatedNode
 
 
 @pytest.fixture(scope="module")
 def start(tmp_path_factory):
-    mesh = emulated_mesh.application()
+    mesh = sample_meshes.application()
     mesh.fail("lookup", "agent", "\x1b[2J[bold]x", detail="NXDOMAIN")
     mesh.write_history(12)
-    node = emulated_mesh.EmulatedNode(mesh, tmp_path_factory.mktemp("flows") / "api")
+    node = EmulatedNode(mesh, tmp_path_factory.mktemp("flows") / "api")
     node.start()
 
     def start_command(*args):
