@@ -19,9 +19,9 @@ from meshnet.features.endpoints.status import ContainerStatus
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.policy import provide_policy
 from meshnet.features.policy.native.rpc import load_message, pack_message, read_message
+from meshnet.features.view import provide_failure_log
 from meshnet.features.view.facts import Listener
 from meshnet.features.view.failure_log import UNANSWERED
-from meshnet.features.view.recorder import provide_failure_log
 from meshnet.features.view.series import compute_step
 from meshnet.features.view.usage.listeners import (
     ListenerError,
@@ -89,7 +89,7 @@ def _find_unanswered(node: Node, request: rpc.InspectRequest) -> Iterator[rpc.Un
     clients = {str(address) for entry in entries for address in entry.addresses}
     now = clock.now()
     since = now - rpc.UNANSWERED_WINDOW_S
-    for each, series in failures.log.iter_updated_since(since):
+    for each, series in failures.iter_updated_since(since):
         if each.outcome == UNANSWERED and each.client in clients and each.port in request.ports:
             steps = series.get_range(compute_step(since) + 1, series.last).values()
             count, age_s = round(sum(value for (value,) in steps)), now - series.updated_at

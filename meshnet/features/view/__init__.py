@@ -9,7 +9,7 @@ builds the `model` for the `page`. The command in `flows` builds the same model.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from meshnet.errors import ConfigError
@@ -20,6 +20,8 @@ from meshnet.wire.cursor import is_clean
 
 if TYPE_CHECKING:
     import click
+
+    from meshnet.features.view.failure_log import FailureLog
 
 MAX_LABELS = 32
 MAX_LABEL_CHARACTERS = 255
@@ -58,6 +60,13 @@ NO_SAMPLING = Setting(
 def _check_settings(settings: Settings) -> None:
     if len(settings[LABEL]) > MAX_LABELS:
         raise ConfigError(f"--label: too many labels ({len(settings[LABEL])}), limit {MAX_LABELS}")
+
+
+def provide_failure_log(_node: Node) -> AbstractAsyncContextManager[FailureLog]:
+    """Create the log of this host's failed connections, for `Node.shared`."""
+    from meshnet.features.view.failure_log import FailureLog
+
+    return nullcontext(FailureLog())
 
 
 def _run(node: Node) -> AbstractAsyncContextManager[Parts]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.feature import Node, Parts
 from meshnet.features.dns import DOMAIN
-from meshnet.features.view import VIEW
+from meshnet.features.view import VIEW, provide_failure_log
 from meshnet.features.view.failures.sources import follow_failures
 from meshnet.features.view.nat.rejections import follow_rejections
 from meshnet.features.view.nat.translations import follow_translations
@@ -27,7 +27,7 @@ TOPIC = "meshnet.view"
 @contextlib.asynccontextmanager
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Run the live view's telemetry recorder, and register its RPC handler and API routes."""
-    recorder = Recorder(node)
+    recorder = Recorder(node, await node.shared(provide_failure_log).start())
 
     def answer(request: Question) -> AsyncIterator[bytes]:
         from meshnet.features.view.collector import handle_subscription

@@ -149,11 +149,11 @@ def sum_series(series: Iterable[RateSeries], last: int) -> list[float]:
 class Record:
     """A host's live view telemetry: its facts, flows, failures and resource usage."""
 
-    def __init__(self) -> None:
+    def __init__(self, failures: FailureLog | None = None) -> None:
         self.facts = FactStore()
         self.flows: dict[str, RateSeries] = {}
         """Series by flow key, least recently active first."""
-        self.failures = FailureLog()
+        self.failures = failures or FailureLog()
         self.usage = UsageLog()
         self.step = 0
 

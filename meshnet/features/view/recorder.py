@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from meshnet.aio import clock
@@ -30,23 +30,11 @@ _LINK_POLL_INTERVAL_S = 1.9
 _PEER_PING_INTERVAL_S, _PING_INTERVAL_S = 0.25, 0.125
 
 
-class FailureLogHandle:
-    """Lets other features read the failures that the node's current `Recorder` has logged."""
-
-    def __init__(self) -> None:
-        self.log = FailureLog()
-
-
-@contextlib.asynccontextmanager
-async def provide_failure_log(_node: Node) -> AsyncIterator[FailureLogHandle]:
-    yield FailureLogHandle()
-
-
 class Recorder:
     """Maintains the node's live view telemetry (``record``) and the mesh-wide ``inventory``."""
 
-    def __init__(self, node: Node) -> None:
-        self.record = Record()
+    def __init__(self, node: Node, failures: FailureLog) -> None:
+        self.record = Record(failures)
         self.inventory = Inventory(node)
         self.sampler = Sampler(node, self.record.failures)
         self.page_url = ""
@@ -63,7 +51,6 @@ class Recorder:
         return self.sampler.watchers
 
     async def run(self) -> NoReturn:
-        (await self._node.shared(provide_failure_log).start()).log = self.record.failures
         step = compute_step(clock.now())
         # Average the first step over its full length, although the node started partway through.
         with self.flow_counter(step * STEP_S) as flow_counter:
