@@ -104,8 +104,8 @@ class Sampler:
         self._is_enabled = is_enabled
         self._channels: list[_Channel] = []
         """The data and the control channel. An overflow of the former loses no handshake."""
-        self._detector = FailureDetector(self.meter.add_listener)
         self._reporter = AttemptReporter(node, failures)
+        self._detector = FailureDetector(self.meter.add_listener, self._reporter.is_same_server)
         self._reader = Tasks("view")
         self._lock = asyncio.Lock()
 
@@ -168,7 +168,7 @@ class Sampler:
             )
             return
         self.since, self.inactive_reason = clock.now(), ""
-        self._detector = FailureDetector(self.meter.add_listener)
+        self._detector = FailureDetector(self.meter.add_listener, self._reporter.is_same_server)
         self._reader.spawn(self._read_loop())
 
     def _close(self) -> None:

@@ -84,11 +84,15 @@ def run_filter(program, frames):
     return samples
 
 
+def is_same_server(one, other):
+    return one[-1] == other[-1]
+
+
 class Wire:
     """A control filter with its detector. ``failures`` counts by (outcome, server, port)."""
 
     def __init__(self):
-        self.detector, self.failures = FailureDetector(lambda *_: None), Counter()
+        self.detector, self.failures = FailureDetector(lambda *_: None, is_same_server), Counter()
         self.set_plans(ALL)
 
     def set_plans(self, plans):
@@ -154,6 +158,18 @@ def test_successful_connection_is_not_reported(frames):
     wire = Wire()
     wire.send(0, *frames)
     assert not wire.send(60)
+
+
+@pytest.mark.parametrize(
+    ("server", "port", "count"), [("10.32.0.2", 80, 0), ("10.32.0.2", 81, 2), ("10.32.0.3", 80, 2)]
+)
+def test_ipv6_refusal_is_no_failure_if_the_client_falls_back_to_ipv4(server, port, count):
+    wire, ends = Wire(), ("fd00::1", "fd00::2")
+    assert not wire.send(0, syn(*ends, 1), refuse(*ends, 1), syn(*ends, 2), refuse(*ends, 2))
+    assert wire.detector.is_waiting
+    wire.send(0.5, syn(A, server, 3, port), accept(A, server, 3, port))
+    assert wire.send(2).total() == count
+    assert not wire.detector.is_waiting
 
 
 def test_lost_syn_has_longer_to_succeed_if_the_server_answers_others():

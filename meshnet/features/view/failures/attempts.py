@@ -43,6 +43,17 @@ class AttemptReporter:
                 failure = Failure(outcome, attempt.protocol, client, server, attempt.port)
                 self._log.add(failure, count, clock.now())
 
+    def is_same_server(self, one: bytes, other: bytes) -> bool:
+        """Return True if two addresses belong to one endpoint, or to backends of one service."""
+        return not self._identify(one).isdisjoint(self._identify(other))
+
+    def _identify(self, address: bytes) -> set[object]:
+        endpoints = self._node.shared(endpoints_of).running
+        found: set[object] = set()
+        for host, entry in endpoints.find_users(ip_address(address)) if endpoints else ():
+            found |= {(host, entry.id), *(each.service for each in entry.memberships)}
+        return found
+
     def _name_client(self, outcome: str, attempt: Attempt, segment: Segment) -> str:
         """Return the client of a failed attempt, or "" if the attempt is not to be reported."""
         client, server = ip_address(attempt.client), ip_address(attempt.server)

@@ -35,6 +35,10 @@ _LOSSY_SYN_TIMEOUT_S = 10.0
 # Linux sends three ARP requests or neighbour solicitations, at intervals of 1 s.
 _RESOLUTION_S = 2.5
 _REPLY_TIMEOUT_S = 0.25
+# A dual-stack client that is refused over IPv6 tries IPv4 at once (RFC 8305 section 5).
+_FALLBACK_TIMEOUT_S = 1.0
+# Bounds the comparisons per SYN-ACK.
+_MAX_HELD_PER_PORT = 8
 MAX_ENTRIES = 2048
 """The capacity of each table. Together they take at most 2.5 MB."""
 
@@ -71,11 +75,26 @@ class _Resolution(NamedTuple):
     is_reported: bool = False
 
 
-class FailureDetector:
-    """Matches requests with responses. It calls ``on_accept`` with a SYN-ACK's address and port."""
+class _Refusals(NamedTuple):
+    """IPv6 refusals that are no failures if their client connects over IPv4 instead."""
 
-    def __init__(self, on_accept: Callable[[bytes, int], None]) -> None:
+    attempts: int
+    since: float
+
+
+class FailureDetector:
+    """Matches requests with responses. It calls ``on_accept`` with a SYN-ACK's address and port.
+
+    ``is_same_server`` returns True if an IPv6 and an IPv4 address lead to the same application.
+    """
+
+    def __init__(
+        self,
+        on_accept: Callable[[bytes, int], None],
+        is_same_server: Callable[[bytes, bytes], bool],
+    ) -> None:
         self._on_accept = on_accept
+        self._is_same_server = is_same_server
         self._plans: Sequence[Plan] = [Plan()] * len(filters.CONTROL_BUDGETS)
         self._counts: list[Counter[int]] = []
         self._syns: dict[int, _Pending] = {}
@@ -83,12 +102,14 @@ class FailureDetector:
         """The ISNs whose further packets are retransmits or copies."""
         self._accepted_at: OrderedDict[tuple[bytes, bytes, int], float] = OrderedDict()
         self._resolutions: dict[tuple[bytes, bytes], _Resolution] = {}
+        self._held: dict[tuple[bytes, int], dict[Attempt, _Refusals]] = {}
+        """The IPv6 refusals that await a fallback, by the client's MAC address and the port."""
         self._failures: Counter[tuple[str, Attempt]] = Counter()
 
     @property
     def is_waiting(self) -> bool:
         """True if a request may time out, even if no further sample arrives."""
-        return bool(self._syns or self._resolutions)
+        return bool(self._syns or self._resolutions or self._held)
 
     def set_plans(self, plans: Sequence[Plan]) -> None:
         """Follow a change of the filter, which may no longer sample some expected responses."""
@@ -121,6 +142,7 @@ class FailureDetector:
         """Return the new failures by outcome. All samples up to ``now`` must have been received."""
         self._expire_syns(now)
         self._expire_resolutions(now)
+        self._expire_refusals(now)
         failures, self._failures = self._failures, Counter()
         return failures
 
@@ -178,11 +200,35 @@ class FailureDetector:
             self._on_accept(attempt.server, attempt.port)
             ends = attempt.client, attempt.server, attempt.port
             put_lru(self._accepted_at, ends, now, MAX_ENTRIES)
+            self._accept_fallback(attempt)
         else:
             weights = weight, self._admit(REFUSAL, attempt.client, isn)
             if any(weights) and isn not in self._settled:
-                self._failures[REFUSED, attempt] += min(filter(None, weights))
+                self._refuse(attempt, min(filter(None, weights)), now)
         put_lru(self._settled, isn, None, MAX_ENTRIES)
+
+    def _refuse(self, attempt: Attempt, weight: int, now: float) -> None:
+        if len(attempt.server) == 16 and len(self._held) < MAX_ENTRIES // _MAX_HELD_PER_PORT:
+            held = self._held.setdefault((attempt.client_mac, attempt.port), {})
+            if attempt in held or len(held) < _MAX_HELD_PER_PORT:
+                count, since = held.get(attempt, (0, now))
+                held[attempt] = _Refusals(count + weight, since)
+                return
+        self._failures[REFUSED, attempt] += weight
+
+    def _accept_fallback(self, attempt: Attempt) -> None:
+        held = self._held.get((attempt.client_mac, attempt.port))
+        if held and len(attempt.server) == 4:
+            for each in [
+                each for each in held if self._is_same_server(each.server, attempt.server)
+            ]:
+                del held[each]
+
+    def _expire_refusals(self, now: float) -> None:
+        for held in self._held.values():
+            for attempt in [a for a in held if now - held[a].since >= _FALLBACK_TIMEOUT_S]:
+                self._failures[REFUSED, attempt] += held.pop(attempt).attempts
+        self._held = {key: held for key, held in self._held.items() if held}
 
     def _receive_unreachable(self, frame: bytes, destination: bytes, offset: int) -> None:
         weight = self._admit(ICMP_ERROR, destination, 0)
