@@ -28,6 +28,13 @@ _MAX_SNAP_BYTES = 128
 _INSTRUCTION_BYTES = 8
 
 
+def attach_filter(s: socket.socket, program: bytes) -> None:
+    """Replace a socket's filter by an array of ``struct sock_filter``. Raises OSError."""
+    instructions = array.array("B", program)
+    fprog = struct.pack("HP", len(program) // _INSTRUCTION_BYTES, instructions.buffer_info()[0])
+    s.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, fprog)
+
+
 class SampleSocket:
     """A packet socket that samples the frames of one device. Opening it raises OSError.
 
@@ -55,9 +62,7 @@ class SampleSocket:
 
     def set_filter(self, program: bytes) -> None:
         """Replace the BPF program, whose return value is the number of bytes to sample."""
-        instructions = array.array("B", program)
-        fprog = struct.pack("HP", len(program) // _INSTRUCTION_BYTES, instructions.buffer_info()[0])
-        self._socket.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, fprog)
+        attach_filter(self._socket, program)
 
     def read_counts(self) -> tuple[int, int]:
         """Return how many packets were sampled since the last read, and how many were queued."""

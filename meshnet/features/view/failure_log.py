@@ -32,6 +32,11 @@ class Failure(NamedTuple):
     port: int = 0
     detail: str = ""
 
+    @property
+    def flow(self) -> str:
+        """The key that the flow would have had."""
+        return f"{self.protocol} {self.client} {self.server} {self.port}"
+
 
 class FailureLog(SeriesTable[Failure]):
     """The number of failed attempts in each step."""

@@ -1,12 +1,15 @@
-"""Lists and deletes connection tracking entries through ctnetlink."""
+"""Lists, follows and deletes connection tracking entries through ctnetlink."""
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import re
+import socket
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import cache
 from typing import NamedTuple
 
 from meshnet.linux.netlink import (
@@ -17,6 +20,7 @@ from meshnet.linux.netlink import (
     parse_attrs,
     request_batch,
 )
+from meshnet.linux.packet_sampler import attach_filter
 
 # linux/netfilter/nfnetlink_conntrack.h, linux/netfilter/nf_conntrack_common.h
 _GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2
@@ -31,6 +35,29 @@ _NLA_F_NESTED = 0x8000
 _HEADER = struct.Struct(">BBH")
 # With more hints than this, searching the dump for each costs more than parsing it.
 _MAX_HINTS = 256
+
+# linux/netfilter/nfnetlink.h, linux/netlink.h
+_NFNLGRP_CONNTRACK_DESTROY = 3
+_SOL_NETLINK, _NETLINK_NO_ENOBUFS = 270, 5
+_MAX_EVENT_BYTES = 512
+# The kernel doubles this size, which then holds about 50 events.
+_EVENT_BUFFER_BYTES = 32 * 1024
+# Classic BPF that accepts an event if its entry had DNAT, but no reply (linux/filter.h).
+_UNREPLIED_FILTER = b"".join(
+    struct.pack("=HBBI", *instruction)
+    for instruction in (
+        (0x00, 0, 0, 20),  # A = the offset of the first attribute
+        (0x01, 0, 0, _STATUS),  # X = CTA_STATUS
+        (0x20, 0, 0, 2**32 - 0x1000 + 12),  # A = the offset of that attribute (SKF_AD_NLATTR)
+        (0x15, 5, 0, 0),  # Drop the event if it has none.
+        (0x07, 0, 0, 0),  # X = A
+        (0x40, 0, 0, 4),  # A = the status
+        (0x54, 0, 0, _DST_NAT | _SEEN_REPLY),
+        (0x15, 0, 1, _DST_NAT),
+        (0x06, 0, 0, _MAX_EVENT_BYTES),
+        (0x06, 0, 0, 0),
+    )
+)
 
 
 class Direction(NamedTuple):
@@ -76,18 +103,60 @@ def list_translations(limit: int) -> set[Translation]:
     A regular expression extracts them from the dump, much faster than parsing each entry. Kernels
     before 5.15 ignore the status filter, and dump all entries.
     """
-    patterns = [_compile_tuples(_IPV4_SOURCE, 4), _compile_tuples(_IPV6_SOURCE, 16)]
     found: set[tuple[bytes, ...]] = set()
 
     def scan(chunk: bytes) -> bool:
-        for pattern in patterns if len(found) < limit else ():
-            found.update(m for m in set(pattern.findall(chunk)) if (m[1], m[3]) != (m[4], m[6]))
+        if len(found) < limit:
+            found.update(_find_tuples(chunk))
         return False
 
     status = _DST_NAT.to_bytes(4, "big")
     query = _HEADER.pack(0, 0, 0) + pack_attr(_STATUS, status) + pack_attr(_STATUS_MASK, status)
     for response in exchange(_GET, Flags.DUMP, query, NETLINK_NETFILTER, chunk_filter=scan):
         scan(response)
+    return _build_translations(found)
+
+
+class RefusalMonitor:
+    """Receives the translations of the connections that ended without a reply. Raises OSError.
+
+    A dump never shows a refused connection, because the kernel deletes its entry on the reset
+    (nf_conntrack_tcp_packet in net/netfilter/nf_conntrack_proto_tcp.c).
+    """
+
+    def __init__(self) -> None:
+        kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
+        self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
+        try:
+            attach_filter(self._socket, _UNREPLIED_FILTER)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _EVENT_BUFFER_BYTES)
+            self._socket.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
+            self._socket.bind((0, 1 << _NFNLGRP_CONNTRACK_DESTROY - 1))
+        except OSError:
+            self._socket.close()
+            raise
+
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
+    def read(self, limit: int) -> set[Translation]:
+        """Return the translations of at most ``limit`` queued events."""
+        found: set[tuple[bytes, ...]] = set()
+        with contextlib.suppress(BlockingIOError):
+            for _ in range(limit):
+                found.update(_find_tuples(self._socket.recv(_MAX_EVENT_BYTES)))
+        return _build_translations(found)
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+def _find_tuples(data: bytes) -> Iterator[tuple[bytes, ...]]:
+    for pattern in _compile_tuples(_IPV4_SOURCE, 4), _compile_tuples(_IPV6_SOURCE, 16):
+        yield from (m for m in set(pattern.findall(data)) if (m[1], m[3]) != (m[4], m[6]))
+
+
+def _build_translations(found: Iterable[tuple[bytes, ...]]) -> set[Translation]:
     return {
         Translation(
             proto[0], client, to, int.from_bytes(port), backend, masquerade, int.from_bytes(target)
@@ -96,6 +165,7 @@ def list_translations(limit: int) -> set[Translation]:
     }
 
 
+@cache
 def _compile_tuples(source_type: int, size: int) -> re.Pattern[bytes]:
     """Match an entry's two tuples, and capture all that distinguishes them but the client's port.
 

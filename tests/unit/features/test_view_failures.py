@@ -227,7 +227,7 @@ class TestFailures:
         assert list_levels(cluster.build_page_state()) == ["note"]
         add_service(cluster, "failing")
         page = cluster.build_page_state()
-        assert list_levels(page) == ["warn"]
+        assert list_levels(page) == ["bad"]
         fail(cluster, "no-backend", VIP, 80)
         assert list_levels(cluster.build_page_state()) == ["bad"]
         assert cluster.build_page_state().items["troubles"].keys() == page.items["troubles"].keys()
@@ -235,6 +235,69 @@ class TestFailures:
         for host in "ash", "birch":
             cluster.trouble(host, "service-no-backend", "sql has no backend", "shop/sql")
         assert list_levels(cluster.build_page_state()) == ["bad"]
+
+    def test_service_has_the_level_of_its_trouble(self, cluster):
+        def get_level():
+            return cluster.build_page_state().named("services")["sql"]["level"]
+
+        for states, level in (("ready", "failing"), ""), (("failing",), "bad"), ((), "note"):
+            add_service(cluster, *states)
+            assert get_level() == level
+        fail(cluster, "no-backend", VIP, 80)
+        assert get_level() == "bad"
+
+    def test_failure_has_the_level_of_its_trouble(self, cluster):
+        fail(cluster, "refused", port=22)
+        ended = round(cluster.time)
+        cluster.advance(4)
+        fail(cluster, "refused")
+        fail(cluster, "refused", port=80, client="outside")
+        fail(cluster, "lookup", "metadata.example.org", 0, "NXDOMAIN")
+        page = cluster.build_page_state(window_s=60)
+        levels = {each["port"]: each["level"] for each in page.failures().values()}
+        assert levels == {22: "note", 5432: "bad", 80: "warn", 0: "note"}
+        for trouble in page.items["troubles"].values():
+            failure = page.items["failures"][trouble["about"][0]]
+            assert trouble["level"] == failure["level"]
+            assert trouble.get("ended") == (ended if failure["port"] == 22 else None)
+
+    def test_summary_of_further_failures_has_their_level_clients_and_advice(self, cluster):
+        for port in range(1, 12):
+            fail(cluster, "refused", port=port)
+        page = cluster.build_page_state()
+        summary = page.items["troubles"]["more-failures"]
+        assert summary["level"] == "bad"
+        assert summary["todo"].startswith("Check the port")
+        assert summary["text"].endswith("refused. 2 more failures affect web.")
+
+    def test_refusal_behind_a_vip_leads_to_the_service_and_names_the_backend(self, cluster):
+        add_service(cluster, "ready")
+        listeners = (Listener("tcp", "127.0.0.1", 5432),)
+        cluster.put("birch", "container/db", ContainerFact("db", listeners=listeners))
+        cluster.put("ash", f"translation/{FLOW}", TranslationFact(FLOW, VIP, 80))
+        fail(cluster, "refused", host="birch")
+        fail(cluster, "refused", VIP, 80)
+        page = cluster.build_page_state()
+        [(key, failure)] = page.failures().items()
+        assert (key, failure["count"]) == (("refused", "web", "sql", 80), 1)
+        assert (page.name(failure["backend"]), failure["backend_port"]) == ("db", 5432)
+        assert page.trouble_messages() == [
+            "web cannot connect to sql on tcp/80: the backend db refused tcp/5432, because it "
+            "listens on 127.0.0.1 only."
+        ]
+        history = FlowHistory(60)
+        [row] = FlowTable(Graph(cluster.build_state(), history), history).rows
+        assert (row.destination.name, row.via.name, row.port) == ("db", "sql", 80)
+
+    def test_only_the_clients_host_judges_an_ipv6_refusal_behind_a_vip(self, cluster):
+        cluster.add("ash", "web", WEB, addresses=(WEB, "fd00::1"))
+        cluster.add("birch", "db", DB, addresses=(DB, "fd00::2"))
+        add_service(cluster, "ready")
+        flow = "tcp fd00::1 fd00::2 5432"
+        cluster.put("ash", f"translation/{flow}", TranslationFact(flow, VIP, 80))
+        for host, levels in ("birch", []), ("ash", ["bad"]):
+            fail(cluster, "refused", "fd00::2", client="fd00::1", host=host)
+            assert list_levels(cluster.build_page_state()) == levels
 
     def test_timeline_marks_the_start_of_each_outage(self, cluster):
         starts = []

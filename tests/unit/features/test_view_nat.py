@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import errno
 from ipaddress import ip_address, ip_network
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 from meshnet.aio import clock
 from meshnet.features.kubernetes import NODE_NAME
@@ -24,7 +26,17 @@ def translate(vip, client=CLIENT, masquerade=CLIENT):
     return conntrack.Translation(6, client, ip_address(vip).packed, 80, BACKEND, masquerade, 8080)
 
 
-def run_steps(monkeypatch, steps, *, is_watched, node_name="n1", cost_s=0.0):
+class FakeMesh:
+    """Records the ids of the troubles at each report."""
+
+    def __init__(self):
+        self.troubles, self.reports = self, []
+
+    def tell(self, _source, troubles):
+        self.reports.append([each.id for each in troubles])
+
+
+def run_steps(monkeypatch, steps, *, is_watched, node_name="n1", cost_s=0.0, mesh=None):
     """Run a step per (flows, conntrack table); return each step's VIP, and the dumps' steps."""
     record, vips, dumps = Record(), [], []
     state = SimpleNamespace(step=-1, cpu_s=0.0)
@@ -39,13 +51,16 @@ def run_steps(monkeypatch, steps, *, is_watched, node_name="n1", cost_s=0.0):
     def dump(_limit):
         dumps.append(state.step)
         state.cpu_s += cost_s
-        return steps[state.step][1]
+        if isinstance(table := steps[state.step][1], OSError):
+            raise table
+        return table
 
     monkeypatch.setattr(clock, "now", lambda: state.step * STEP_S)
     monkeypatch.setattr(translations.time, "thread_time", lambda: state.cpu_s)
     monkeypatch.setattr(asyncio, "sleep", start_next_step)
     monkeypatch.setattr(conntrack, "list_translations", dump)
-    node = SimpleNamespace(settings=Settings({NODE_NAME.name: node_name}), mesh=Record())
+    monkeypatch.setattr(conntrack, "RefusalMonitor", Mock(side_effect=OSError))
+    node = SimpleNamespace(settings=Settings({NODE_NAME.name: node_name}), mesh=mesh or FakeMesh())
     with contextlib.suppress(EOFError):
         asyncio.run(translations.follow_translations(node, record, lambda: is_watched))
     return vips[1:], dumps
@@ -69,6 +84,13 @@ def test_only_new_flows_cause_a_dump_while_unwatched(monkeypatch):
 def test_expensive_dumps_are_spaced_out(monkeypatch):
     steps = [({f"flow {number}"}, []) for number in range(20)]
     assert run_steps(monkeypatch, steps, is_watched=True, cost_s=0.24)[1] == [0, 10]
+
+
+def test_missing_ctnetlink_is_a_trouble_until_a_dump_succeeds(monkeypatch):
+    mesh, error = FakeMesh(), OSError(errno.EINVAL, "Invalid argument")
+    steps = [({FLOW}, error), ({FLOW}, [translate("10.96.0.9")])]
+    assert run_steps(monkeypatch, steps, is_watched=False, mesh=mesh)[0] == [None, "10.96.0.9"]
+    assert mesh.reports == [["conntrack-unread"], []]
 
 
 def test_a_masqueraded_client_matches_by_its_translated_address():

@@ -117,9 +117,12 @@ class FlowTable:
                 server = server._replace(
                     name=target, host="", terms=server.terms | {target.lower()}
                 )
+            via = None
+            if "backend" in each:
+                server, via = self._ends[each["backend"]], server
             fields = each["proto"], each["port"], each["last"], each["detail"]
             client = self._ends[each["from"]]
-            yield Row(each["outcome"], client, server, None, *fields, attempts=each["count"])
+            yield Row(each["outcome"], client, server, via, *fields, attempts=each["count"])
 
 
 def _describe_endpoint(endpoint: Item, host: str, domain: str) -> End:

@@ -13,7 +13,14 @@ from functools import cached_property
 from operator import itemgetter
 from typing import NamedTuple
 
-from meshnet.features.view.facts import EndpointFact, PeerFact, ServiceFact
+from meshnet.features.view.facts import (
+    HOST,
+    EndpointFact,
+    HostFact,
+    PeerFact,
+    ServiceFact,
+    TranslationFact,
+)
 from meshnet.features.view.failure_log import (
     DENIED,
     LOOKUP,
@@ -34,6 +41,7 @@ from meshnet.features.view.model.entities import (
 )
 from meshnet.features.view.model.history import FlowHistory
 from meshnet.features.view.model.services import Services, has_ready_backend
+from meshnet.features.view.model.traffic import find_translations
 from meshnet.features.view.series import STEP_S, Series, compute_step
 
 MAX_FAILURES = 500
@@ -74,7 +82,7 @@ class Failures:
         }
         for failure, report in reversed(latest):
             item = self._build_item(failure, report)
-            ends = item["from"], item["to"], failure.protocol, failure.port
+            ends = item["from"], item["to"], failure.protocol, item["port"]
             # A client that is refused by IPv6 falls back to IPv4 (RFC 8305).
             if failure.outcome == REFUSED and ":" in failure.server and ends in working:
                 continue
@@ -97,17 +105,45 @@ class Failures:
                 self.omitted = len(rows) - number
                 break
             offset_s, series = replicas[peer].clock_offset_s, replicas[peer].failures.rows[failure]
+            if self._misses_fallback(failure, peer):
+                continue
             if counted := _count(series, time - offset_s - window_s, time - offset_s):
                 report = _Report(counted[0], counted[1] + offset_s, peer)
                 known = merged.get(failure, report)
                 merged[failure] = max(known, report)._replace(last=max(known.last, report.last))
         return merged
 
+    def _misses_fallback(self, failure: Failure, peer: str) -> bool:
+        """Return True for an IPv6 refusal that the client's host judges instead of ``peer``.
+
+        Only that host sees the client's IPv4 connection if a VIP sends it to another backend.
+        """
+        if ":" not in failure.server or self._find_translation(failure) is None:
+            return False
+        client = self._state.find_container(failure.client)
+        if client is None or client["host"] == peer:
+            return False
+        host = self._state.facts.get(client["host"], {}).get(HOST)
+        return isinstance(host, HostFact) and host.measures_since is not None
+
+    def _find_translation(self, failure: Failure) -> TranslationFact | None:
+        """Return the VIP and port through which a client has reached a backend that refused it."""
+        if failure.outcome != REFUSED:
+            return None
+        return self._translations.get(failure.flow)
+
+    @cached_property
+    def _translations(self) -> dict[str, TranslationFact]:
+        return find_translations(self._state, self._services.by_vip)
+
     def _drop_symptoms(self, reports: dict[Failure, _Report]) -> dict[Failure, _Report]:
         """Drop each failure for which a more specific one between the same ends is as recent."""
         explained: dict[tuple[str, str, int], float] = defaultdict(float)
         for failure, report in reports.items():
             ends = list(self._list_ends(failure)) if failure.outcome == DENIED else []
+            # Without br_netfilter, the client's host samples the SYN before its translation.
+            if translation := self._find_translation(failure):
+                ends.append((failure.client, translation.vip, translation.port))
             if failure.port:  # An unanswered ARP request has no port.
                 ends.append((failure.client, failure.server, 0))
             for each in ends:
@@ -141,7 +177,14 @@ class Failures:
         state, outcome = self._state, failure.outcome
         client = self._find_holder(failure.client, report)
         client = client or state.ensure_address(failure.client, report.peer)
-        if outcome == LOOKUP:
+        backend: Item = {}
+        if translation := self._find_translation(failure):
+            server = self._services.by_vip.get(translation.vip)
+            holder = self._find_holder(failure.server, report)
+            holder = holder or state.ensure_address(failure.server, report.peer)
+            backend = {"backend": holder["id"], "backend_port": failure.port}
+            failure = failure._replace(server=translation.vip, port=translation.port)
+        elif outcome == LOOKUP:
             server = self._find_named(failure.server, client, report.last)
         elif server := self._services.by_vip.get(failure.server):
             outcome = _classify_vip_failure(failure, server)
@@ -149,11 +192,11 @@ class Failures:
             server = self._find_holder(failure.server, report)
         to = server["id"] if server else ""
         is_unavailability = outcome != DENIED and (outcome != REFUSED or to in self._services.items)
-        is_repaired = is_unavailability and self._has_returned(to, report.last)
+        is_repaired = is_unavailability and not backend and self._has_returned(to, report.last)
         target = failure.server if outcome == LOOKUP else to or failure.server
         fields = outcome, client["id"], target, failure.protocol, str(failure.port), failure.detail
-        return {
-            "id": compute_id("failure", *fields),
+        return backend | {
+            "id": compute_id("failure", *fields, *map(str, backend.values())),
             "outcome": outcome,
             "from": client["id"],
             "to": to,

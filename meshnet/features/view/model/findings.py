@@ -2,6 +2,9 @@
 
 No node can report these, because each needs the records of several hosts. A finding covers all
 replicas of a service. Its text is a template, as in `troubles`.
+
+The headline and the graph share one rule for levels. ``bad``: connections fail, or would fail.
+``warn``: the application is degraded, but serves. ``note``: the problem is over, or harmless.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
+from functools import cached_property
 from ipaddress import ip_address
 
 from meshnet.features.view.facts import ContainerFact, Listener
@@ -26,6 +30,7 @@ _MIN_THROTTLED_FRACTION = 0.25
 _MIN_MEMORY_FRACTION = 0.95
 _CRASH_LOOP_RESTARTS = 3
 _MAX_FINDINGS_PER_KIND = 8
+_MAX_NAMED_CLIENTS = 3
 _MAX_SUGGESTION_CANDIDATES = 500
 _NO_BACKEND = "the service has no ready backend", "Start a backend, or repair its health check."
 
@@ -38,6 +43,15 @@ class Findings:
         self._endpoints = endpoints
         self._services = services
 
+    def rate_failure(self, failure: Item) -> str:
+        """Return a failure's level."""
+        # Cloud SDKs and block lists query external names that are not meant to exist.
+        is_absent = failure["outcome"] == LOOKUP and failure["detail"] in ("NXDOMAIN", "NODATA")
+        if not failure["active"] or (is_absent and not self._is_mesh_name(failure["target"])):
+            return "note"
+        # Anyone on the Internet may cause a failure from outside.
+        return "warn" if self._endpoints[failure["from"]]["name"] == OUTSIDE else "bad"
+
     def describe_failures(self, failures: Items) -> Iterator[Item]:
         """Yield one trouble for each combination of client service, target, port and outcome."""
         groups: dict[tuple[str, ...], list[Item]] = defaultdict(list)
@@ -47,7 +61,7 @@ class Findings:
             kind = failure["outcome"], failure["proto"], str(failure["port"]), failure["detail"]
             groups[client["service"], target, *kind].append(failure)
         # A port scan has many groups with one attempt each.
-        keys = sorted(groups, key=lambda key: (not groups[key][0]["active"], -_weigh(groups[key])))
+        keys = sorted(groups, key=lambda key: _rank_group(groups[key]))
         outages = set()
         for key in keys[:_MAX_FINDINGS_PER_KIND]:
             id_, first = compute_id(*key), groups[key][0]
@@ -55,15 +69,26 @@ class Findings:
                 id_ = compute_outage_id(first["to"])
                 outages.add(first["to"])
             yield self._describe_failure(id_, groups[key])
-        if rest := [groups[key][0] for key in keys[_MAX_FINDINGS_PER_KIND:]]:
-            text = f"Connections or look-ups fail in {len(rest)} more ways."
-            level = "warn" if rest[0]["active"] else "note"
-            item = self._build_item("more-failures", level, [rest[0]["id"]], text, "List them all:")
-            yield item | {"command": "meshnet flows --failed", "on": "any host"}
+        if rest := [groups[key] for key in keys[_MAX_FINDINGS_PER_KIND:]]:
+            yield self._summarise_failures(rest)
+
+    def _summarise_failures(self, groups: list[list[Item]]) -> Item:
+        """Return the trouble of the first group, extended to stand for all the groups."""
+        item = self._describe_failure("more-failures", groups[0])
+        if others := [each[0] for each in groups[1:]]:
+            clients = dict.fromkeys(self._endpoints[each["from"]]["service"] for each in others)
+            names = escape_braces(join_names(list(clients), _MAX_NAMED_CLIENTS))
+            noun = "failure affects" if len(others) == 1 else "failures affect"
+            item["text"] += f" {len(others)} more {noun} {names}."
+            item["todo"] = f"{item['todo']} List all failures:".lstrip()
+            item |= {"command": "meshnet flows --failed", "on": "any host"}
+        return item
 
     def _describe_failure(self, id_: str, group: list[Item]) -> Item:
         failure, client = group[0], self._endpoints[group[0]["from"]]
-        clients = {each["from"] for each in group if each["active"] == failure["active"]}
+        current = [each for each in group if each["active"] == failure["active"]]
+        clients = {each["from"] for each in current}
+        backends = list(dict.fromkeys(each["backend"] for each in current if "backend" in each))
         subject = "{1}" + _mention_others(len(clients) - 1)
         if failure["outcome"] == LOOKUP:
             action = f"resolve {escape_braces(failure['target'])}"
@@ -72,19 +97,15 @@ class Findings:
             target = "{2}" if failure["to"] else escape_braces(failure["target"])
             port = f" on {escape_braces(_format_port(failure))}" if failure["port"] else ""
             action = f"connect to {target}{port}"
-            cause, remedy = self._explain_connection(failure)
+            cause, remedy = self._explain_connection(failure, len(backends))
         text = f"{subject} {'cannot' if failure['active'] else 'could not'} {action}: {cause}."
-        is_outside = client["name"] == OUTSIDE  # Anyone on the Internet may cause these.
-        level = "note" if not failure["active"] else "warn" if is_outside else "bad"
-        # Cloud SDKs and block lists query external names that are not meant to exist.
-        if failure["detail"] in ("NXDOMAIN", "NODATA") and not self._is_mesh_name(
-            failure["target"]
-        ):
-            level = "note"
-        about = [failure["id"], failure["from"], failure["to"], *(f["id"] for f in group[1:])]
-        item = self._build_item(id_, level, about, text, remedy)
+        about = [failure["id"], failure["from"], failure["to"], *backends[:1]]
+        about += (each["id"] for each in group[1:])
+        item = self._build_item(id_, failure["level"], about, text, remedy)
+        if not failure["active"]:
+            item["ended"] = max(each["last"] for each in group)
         item["mark"] = f"{client['service']}: {failure['outcome']}"
-        if not is_outside and failure["target"] != OUTSIDE:
+        if OUTSIDE not in (client["name"], failure["target"]):
             item |= {"command": _format_diagnose_command(client, failure), "on": "any host"}
         return item
 
@@ -109,10 +130,14 @@ class Findings:
     def _is_mesh_name(self, name: str) -> bool:
         """Return True for a short name, or one that begins or ends as the mesh's names do."""
         label, dot, rest = name.partition(".")
-        is_service = any(each["service"] == label for each in self._endpoints.values())
+        is_service = label in self._service_names
         return not dot or rest.endswith(self._state.network.dns_domain) or is_service
 
-    def _explain_connection(self, failure: Item) -> tuple[str, str]:
+    @cached_property
+    def _service_names(self) -> set[str]:
+        return {each["service"] for each in self._endpoints.values()}
+
+    def _explain_connection(self, failure: Item, backend_count: int) -> tuple[str, str]:
         if failure["outcome"] == DENIED:
             policies = escape_braces(failure["detail"])
             cause = f"denied by the policy {policies}" if policies else "denied by network policy"
@@ -121,13 +146,21 @@ class Findings:
             return explanation
         if failure["outcome"] == NO_BACKEND:
             return "the service had no ready backend", ""
+        if "backend" in failure:
+            attempt = failure | {"port": failure["backend_port"]}
+            cause, remedy = _explain_refusal(
+                attempt, self._state.containers.get(failure["backend"])
+            )
+            subject = "the backend {3}" + _mention_others(backend_count - 1)
+            return f"{subject} refused {escape_braces(_format_port(attempt))}{cause}", remedy
         service = self._services.get(failure["to"])
         ports = [_format_port(each) for each in service["ports"]] if service else []
         if failure["port"] and ports and _format_port(failure) not in ports:
             cause = f"the service has only {escape_braces(join_names(ports))}"
             return cause, "Correct the port in the client or in the service."
         if failure["outcome"] == REFUSED:
-            return _explain_refusal(failure, self._state.containers.get(failure["to"]))
+            cause, remedy = _explain_refusal(failure, self._state.containers.get(failure["to"]))
+            return f"refused{cause}", remedy
         return "no answer", "Check the address, and the firewalls and the path between the two."
 
     def _explain_absence(self, id_: str) -> tuple[str, str] | None:
@@ -144,16 +177,13 @@ class Findings:
 
     def describe_services(self) -> Iterator[Item]:
         """Yield a trouble for each service without a ready backend, up to a limit."""
-        services = (each for each in self._services.values() if each["addresses"])
-        unavailable = [each for each in services if not has_ready_backend(each)]
+        unavailable = list(filter(rate_service, self._services.values()))
         unavailable.sort(key=lambda each: not each["backends"])
         for count, service in enumerate(unavailable[:_MAX_FINDINGS_PER_KIND], 1):
             others = len(unavailable) - count if count == _MAX_FINDINGS_PER_KIND else 0
             subject = "The service {0}" + _mention_others(others)
             text = f"{subject} {'have' if others else 'has'} no ready backend."
-            # A service that has no backends at all may have been scaled to zero on purpose.
-            level = "warn" if service["backends"] else "note"
-            id_ = compute_outage_id(service["id"])
+            id_, level = compute_outage_id(service["id"]), rate_service(service)
             yield self._build_item(id_, level, [service["id"]], text, _NO_BACKEND[1])
 
     def describe_containers(self, usage: Mapping[str, Usage], window_s: float) -> Iterator[Item]:
@@ -202,7 +232,8 @@ class Findings:
             remedy = "raise the limit before the kernel kills a process."
         hosts = sorted({self._state.hosts[each["host"]]["name"] for each in endpoints})
         remedy = f"On {join_names(hosts)}, {remedy}"
-        return self._build_item(kind, level, [each["id"] for each in endpoints], text, remedy)
+        about = [each["id"] for each in endpoints]
+        return self._build_item(kind, level, about, text, remedy) | {"condition": kind}
 
     def _find_restarted(self, since: float) -> set[str]:
         """Return the containers that have restarted, in place or with a new endpoint."""
@@ -228,9 +259,18 @@ class Findings:
         return fields | {"since": round(self._state.time), "text": text, "todo": todo, "mark": ""}
 
 
-def _weigh(group: list[Item]) -> int:
-    """Return the order of magnitude of the attempts, which changes rarely."""
-    return len(str(sum(each["count"] for each in group)))
+def rate_service(service: Item) -> str:
+    """Return the level of a service with a VIP but without a ready backend, or else ""."""
+    if has_ready_backend(service) or not service["addresses"]:
+        return ""
+    # A service that has no backends at all may have been scaled to zero on purpose.
+    return "bad" if service["backends"] else "note"
+
+
+def _rank_group(group: list[Item]) -> tuple[int, bool, int]:
+    """Order failures by level, and then by the attempts' order of magnitude, which is stable."""
+    magnitude = len(str(sum(each["count"] for each in group)))
+    return RANKS[group[0]["level"]], not group[0]["active"], -magnitude
 
 
 def _mention_others(count: int) -> str:
@@ -242,19 +282,20 @@ def _format_port(item: Item) -> str:
 
 
 def _explain_refusal(failure: Item, server: ContainerFact | None) -> tuple[str, str]:
+    """Return a clause that may follow "refused", and the remedy."""
     if server is None or server.listeners is None:
-        return "refused", "Check the port, and that the server listens on it."
+        return "", "Check the port, and that the server listens on it."
     listeners = [each for each in server.listeners if each.protocol == failure["proto"]]
     matching = [each for each in listeners if each.port == failure["port"]]
     if matching and all(map(_is_loopback, matching)):
-        cause = f"refused, because it listens on {escape_braces(matching[0].address)} only"
+        cause = f", because it listens on {escape_braces(matching[0].address)} only"
         return cause, "Make the server listen on 0.0.0.0."
     if matching:
-        return "refused", "Check the server's address family, and its own firewall."
+        return "", "Check the server's address family, and its own firewall."
     if ports := sorted({each.port for each in listeners if not _is_loopback(each)}):
-        cause = f"refused, because it listens on {join_names([*map(str, ports)])} instead"
+        cause = f", because it listens on {join_names([*map(str, ports)])} instead"
         return cause, "Correct the port in the client or in the server."
-    return "refused, because nothing listens there", "Start the server, and see its log."
+    return ", because nothing listens there", "Start the server, and see its log."
 
 
 def _is_loopback(listener: Listener) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from meshnet.features.view.model.entities import Item, Items, MeshState, is_container
 from meshnet.features.view.model.failures import Failures
-from meshnet.features.view.model.findings import Findings
+from meshnet.features.view.model.findings import Findings, rate_service
 from meshnet.features.view.model.history import FlowHistory
 from meshnet.features.view.model.services import Services
 from meshnet.features.view.model.traffic import (
@@ -17,7 +17,7 @@ from meshnet.features.view.model.traffic import (
     round_rate,
     sum_rates_by_id,
 )
-from meshnet.features.view.model.troubles import merge_troubles
+from meshnet.features.view.model.troubles import compute_outage_id, merge_troubles
 from meshnet.features.view.model.usage import build_usage
 
 # These limits keep a snapshot within 2 MB, and the page at 30 fps without a GPU.
@@ -50,16 +50,21 @@ class Graph:
             if flow.client in candidates and flow.server in candidates:
                 self.flows.setdefault(flow, (0.0, 0.0))
         active = {end for flow in self.flows for end in flow[:2]}
-        active |= {each[end] for each in self.failures.values() for end in ("from", "to")}
+        active |= {end for each in self.failures.values() for end in _list_ends(each)}
         unlisted = (active & candidates.keys()) - state.endpoints.keys()
         self.endpoints = state.endpoints | {id_: candidates[id_] for id_ in unlisted}
         findings = Findings(state, self.endpoints, self.services)
+        for failure in self.failures.values():
+            failure["level"] = findings.rate_failure(failure)
         self.troubles = {each["id"]: each for each in findings.describe_services()} | self.troubles
         for finding in (
             *findings.describe_failures(self.failures),
             *findings.describe_containers(self.usage, history.window_s),
         ):
             self.troubles[finding["id"]] = finding
+        for id_, service in self.services.items():
+            outage = self.troubles.get(compute_outage_id(id_))
+            service["level"] = outage["level"] if outage else rate_service(service)
         self.omitted = dict.fromkeys(("hosts", "things", "links", "flows", "rate"), 0)
         self.omitted["failures"] = failures.omitted
 
@@ -110,7 +115,7 @@ class Graph:
         }
         self.usage = {i: u for i, u in self.usage.items() if i in drawn or i in self.endpoints}
         hidden = endpoints.keys() - self.endpoints.keys()
-        shown = {i: f for i, f in self.failures.items() if hidden.isdisjoint((f["from"], f["to"]))}
+        shown = {i: f for i, f in self.failures.items() if hidden.isdisjoint(_list_ends(f))}
         self.omitted["failures"] += len(self.failures) - len(shown)
         self.failures = shown
 
@@ -134,6 +139,10 @@ class Graph:
             "services": self.services,
             "failures": self.failures,
         }
+
+
+def _list_ends(failure: Item) -> tuple[str, ...]:
+    return failure["from"], failure["to"], failure.get("backend", "")
 
 
 def _sum_rates(flows: Flows) -> float:

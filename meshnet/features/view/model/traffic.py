@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from functools import lru_cache
 from itertools import product
 from typing import NamedTuple, TypeVar
@@ -64,6 +64,16 @@ def sum_rates_by_id(flows: Flows, endpoints: Items) -> Counter[str]:
     return found
 
 
+def find_translations(state: MeshState, vips: Container[str]) -> dict[str, TranslationFact]:
+    """Return the hosts' translations of the ``vips``, by flow key."""
+    return {
+        fact.flow: fact
+        for facts in state.facts.values()
+        for fact in filter_facts(TranslationFact, facts.values())
+        if fact.vip in vips and is_flow_key(fact.flow)
+    }
+
+
 class _SamplingPeriod(NamedTuple):
     """The period in which a host sampled packets. The host with the lower tuple is preferred."""
 
@@ -115,10 +125,8 @@ class TrafficModel:
             for address in host["underlay"]
         }
         self._translations = {
-            _parse_flow_key(fact.flow): (services_by_vip[fact.vip]["id"], fact.port)
-            for facts in state.facts.values()
-            for fact in filter_facts(TranslationFact, facts.values())
-            if fact.vip in services_by_vip and is_flow_key(fact.flow)
+            _parse_flow_key(flow): (services_by_vip[fact.vip]["id"], fact.port)
+            for flow, fact in find_translations(state, services_by_vip).items()
         }
         self._pairs: dict[str, set[str]] = {}
         self._gateways: dict[str, set[str]] = defaultdict(set)

@@ -25,6 +25,7 @@ RANKS = {"bad": 10, "warn": 20, "note": 30}
 # Severity by trouble id. All other troubles are "bad".
 _LEVELS = {
     "relayed": "note",
+    "conntrack-unread": "note",
     **dict.fromkeys(
         (
             *("packets-lost", "too-slow", "mtu-differs", "long-packets", "fast-path-deleted"),

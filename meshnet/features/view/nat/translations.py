@@ -10,18 +10,22 @@ import contextlib
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from ipaddress import ip_address
+from itertools import chain
+from socket import IPPROTO_TCP
 from typing import TYPE_CHECKING, NoReturn
 
 from meshnet.aio import clock
-from meshnet.aio.tasks import iter_cooperatively
+from meshnet.aio.tasks import iter_cooperatively, wait_readable
+from meshnet.errors import reason_of
 from meshnet.feature import Node
 from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.view.facts import TranslationFact
 from meshnet.features.view.record import MAX_FLOWS, Record
 from meshnet.features.view.series import STEP_S, compute_step
+from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
     from meshnet.linux.firewall.conntrack import Translation
@@ -35,43 +39,112 @@ _RECHECK_INTERVAL_S = 20.0
 # The share of a core that the dumps may use. One takes 15 ms, and 3 ms per 1,000 DNAT entries.
 _WATCHED_CPU_SHARE = 0.005
 _UNWATCHED_CPU_SHARE = 0.001
+# These bound the CPU time and the facts that a flood of refused connections can cause.
+_BATCH_DELAY_S, _WATCHED_BATCH_DELAY_S = 1.0, 0.25
+_MAX_EVENTS_PER_BATCH = 64
+_MAX_REFUSED_PER_STEP = 64
+_TROUBLE_SOURCE = "view.conntrack"
 
 
 async def follow_translations(
     node: Node, record: Record, is_watched: Callable[[], bool]
 ) -> NoReturn:
-    """Keep a `TranslationFact` for each translated flow, for as long as the record has the flow.
+    """Keep a `TranslationFact` for each translated flow or failure that the record has."""
+    await _TranslationTracker(node, record, is_watched).run()
 
-    A new flow is looked up even while no view is open, because its conntrack entries may expire
-    long before the flow does.
-    """
-    # Only a node that serves a view knows the ClusterIPs, so the model filters those.
-    is_kubernetes = bool(node.settings[NODE_NAME])
-    vips = get_catalog(node.mesh).packed_addresses
-    facts: dict[str, TranslationFact] = {}
-    checked: set[str] = set()
-    dumped_at, cost_s = -math.inf, 0.0
-    while True:
-        await asyncio.sleep((compute_step(clock.now()) + 1) * STEP_S + _STEP_DELAY_S - clock.now())
-        for flow in facts.keys() - record.flows.keys():
-            del facts[flow]
-            record.facts.put(f"translation/{flow}", None, clock.now())
-        checked.intersection_update(record.flows)
-        elapsed_s = clock.now() - dumped_at
-        is_due = len(checked) < len(record.flows) or (
-            is_watched() and checked and elapsed_s > _RECHECK_INTERVAL_S
+
+class _TranslationTracker:
+    def __init__(self, node: Node, record: Record, is_watched: Callable[[], bool]) -> None:
+        self._troubles = node.mesh.troubles
+        self._record = record
+        self._is_watched = is_watched
+        # Only a node that serves a view knows the ClusterIPs, so the model filters those.
+        self._is_kubernetes = bool(node.settings[NODE_NAME])
+        self._vips = get_catalog(node.mesh).packed_addresses
+        self._facts: dict[str, TranslationFact] = {}
+        self._refused: set[str] = set()
+        """The flows with a new refusal in this step, which the failure log may not have yet."""
+        self._checked: set[str] = set()
+        self._dumped_at, self._cost_s = -math.inf, 0.0
+
+    async def run(self) -> NoReturn:
+        listener: asyncio.Task[None] | None = None
+        try:
+            while True:
+                has_vips = bool(self._is_kubernetes or self._vips)
+                if has_vips and (listener is None or listener.done()):
+                    listener = asyncio.create_task(self._follow_refusals())
+                elif not has_vips and listener is not None:
+                    listener.cancel()
+                    listener = None
+                    self._troubles.tell(_TROUBLE_SOURCE, ())
+                until = (compute_step(clock.now()) + 1) * STEP_S + _STEP_DELAY_S
+                await asyncio.sleep(until - clock.now())
+                self._expire()
+                if (self._is_kubernetes or self._vips) and self._is_dump_due():
+                    await self._look_up_flows()
+        finally:
+            if listener is not None:
+                listener.cancel()
+
+    def _expire(self) -> None:
+        if unused := self._facts.keys() - self._record.flows.keys() - self._refused:
+            for flow in unused.difference(each.flow for each in self._record.failures.rows):
+                del self._facts[flow]
+                self._record.facts.put(f"translation/{flow}", None, clock.now())
+        self._refused.clear()
+        self._checked.intersection_update(self._record.flows)
+
+    def _is_dump_due(self) -> bool:
+        """A new flow is due even while unwatched, as its entries may expire long before it does."""
+        elapsed_s, is_watched = clock.now() - self._dumped_at, self._is_watched()
+        is_due = len(self._checked) < len(self._record.flows) or (
+            is_watched and bool(self._checked) and elapsed_s > _RECHECK_INTERVAL_S
         )
-        share = _WATCHED_CPU_SHARE if is_watched() else _UNWATCHED_CPU_SHARE
-        if not (is_due and (is_kubernetes or vips) and cost_s <= share * elapsed_s):
-            continue
-        checked, dumped_at = set(record.flows), clock.now()
-        wanted = None if is_kubernetes else frozenset(vips)
-        found, cost_s = await asyncio.to_thread(_dump, checked, wanted)
+        share = _WATCHED_CPU_SHARE if is_watched else _UNWATCHED_CPU_SHARE
+        return is_due and self._cost_s <= share * elapsed_s
+
+    async def _look_up_flows(self) -> None:
+        self._checked, self._dumped_at = set(self._record.flows), clock.now()
+        wanted = None if self._is_kubernetes else frozenset(self._vips)
+        try:
+            found, self._cost_s = await asyncio.to_thread(_dump, self._checked, wanted)
+        except OSError as error:
+            self._checked.clear()  # The next step retries.
+            self._troubles.tell(_TROUBLE_SOURCE, [_describe_error(error)])
+            return
+        self._troubles.tell(_TROUBLE_SOURCE, ())
         async for flow, candidates in iter_cooperatively(found.items()):
             # A client may reach one backend through several VIPs. The first keeps the flow.
-            if facts.get(flow) not in candidates:
-                facts[flow] = min(candidates, key=lambda each: (each.vip, each.port))
-                record.facts.put(f"translation/{flow}", facts[flow], clock.now())
+            if self._facts.get(flow) not in candidates:
+                self._put(min(candidates, key=lambda each: (each.vip, each.port)))
+
+    async def _follow_refusals(self) -> None:
+        from meshnet.linux.firewall.conntrack import RefusalMonitor
+
+        # The dump fails for the same reasons, and reports them.
+        with contextlib.suppress(OSError), contextlib.closing(RefusalMonitor()) as monitor:
+            while True:
+                await wait_readable([monitor.fileno()])
+                for each in monitor.read(_MAX_EVENTS_PER_BATCH):
+                    is_vip = self._is_kubernetes or each.destination in self._vips
+                    # The entry of a UDP flow outlasts a refusal, so the dump finds it.
+                    if is_vip and each.protocol == IPPROTO_TCP:
+                        self._add_refusal(each)
+                await asyncio.sleep(
+                    _WATCHED_BATCH_DELAY_S if self._is_watched() else _BATCH_DELAY_S
+                )
+
+    def _add_refusal(self, translation: Translation) -> None:
+        if len(self._refused) < _MAX_REFUSED_PER_STEP:
+            for fact in _build_facts(translation):
+                if fact.flow not in self._facts:
+                    self._refused.add(fact.flow)
+                    self._put(fact)
+
+    def _put(self, fact: TranslationFact) -> None:
+        self._facts[fact.flow] = fact
+        self._record.facts.put(f"translation/{fact.flow}", fact, clock.now())
 
 
 def match_flows(
@@ -79,26 +152,40 @@ def match_flows(
 ) -> dict[str, list[TranslationFact]]:
     """Return the possible facts of each of the ``flows`` that is translated."""
     found = defaultdict(list)
-    for each in translations:
-        protocol, backend = _PROTOCOLS.get(each.protocol), ip_address(each.backend)
-        # A routed packet enters the bridge after SNAT, and a bridged one is sampled before it.
-        for client in {each.client, each.masquerade}:
-            if (flow := f"{protocol} {ip_address(client)} {backend} {each.backend_port}") in flows:
-                vip = str(ip_address(each.destination))
-                found[flow].append(TranslationFact(flow, vip, each.port))
+    for fact in chain.from_iterable(map(_build_facts, translations)):
+        if fact.flow in flows:
+            found[fact.flow].append(fact)
     return found
+
+
+def _build_facts(translation: Translation) -> Iterator[TranslationFact]:
+    protocol, vip = _PROTOCOLS.get(translation.protocol), str(ip_address(translation.destination))
+    server = f"{ip_address(translation.backend)} {translation.backend_port}"
+    # A routed packet enters the bridge after SNAT, and a bridged one is sampled before it.
+    for client in {translation.client, translation.masquerade}:
+        yield TranslationFact(f"{protocol} {ip_address(client)} {server}", vip, translation.port)
 
 
 def _dump(
     flows: Collection[str], vips: Container[bytes] | None
 ) -> tuple[dict[str, list[TranslationFact]], float]:
-    """Return the possible facts by flow, and the CPU time that the look-up took."""
+    """Return the possible facts by flow, and the CPU time of the look-up. Raises OSError."""
     from meshnet.linux.firewall.conntrack import list_translations
 
-    started_at, found = time.thread_time(), {}
-    with contextlib.suppress(OSError):  # Without ctnetlink, flows are drawn to their backends.
-        translations = list_translations(_MAX_TRANSLATIONS)
-        found = match_flows(
-            (each for each in translations if vips is None or each.destination in vips), flows
-        )
+    started_at = time.thread_time()
+    translations = list_translations(_MAX_TRANSLATIONS)
+    found = match_flows(
+        (each for each in translations if vips is None or each.destination in vips), flows
+    )
     return found, time.thread_time() - started_at
+
+
+def _describe_error(error: OSError) -> Trouble:
+    text = (
+        "the live view draws connections to a VIP as direct connections to its backends, as the "
+        f"node cannot read the conntrack table: {reason_of(error)}"
+    )
+    if isinstance(error, PermissionError):
+        return Trouble("conntrack-unread", text, advice="Give the node CAP_NET_ADMIN.")
+    advice, command = "Load the kernel's ctnetlink module.", "modprobe nf_conntrack_netlink"
+    return Trouble("conntrack-unread", text, advice=advice, command=command)
