@@ -31,7 +31,7 @@ def check(data: bytes) -> None:
     meter = FlowMeter()
     meter.counters.append(FlowCounter(0.0))
     meter.receive([(data[:SNAP_BYTES], len(data))], (Plan(), Plan()))
-    detector = FailureDetector(meter.add_listener)
+    detector = FailureDetector(meter.add_listener, lambda *_: True)
     for now in range(3):
         detector.receive([data[:SNAP_BYTES]], now)
         detector.collect_failures(now)
