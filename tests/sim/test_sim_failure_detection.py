@@ -275,3 +275,14 @@ def test_steady_pings_do_not_make_a_short_stall_end_an_idle_session(phase_s: int
     one.cluster.cut(one, other)
     ping_steadily(one, other, for_s=5.0)
     assert other.name not in one.peers
+
+
+def test_pings_lost_on_a_failed_path_are_not_loss_of_the_relayed_path() -> None:
+    """The sender detects the failure first, and replaces the session at both ends."""
+    one, other, _ = hosts = build_mesh(3)
+    ping_steadily(one, other, for_s=3.0)
+    one.cluster.cut(one, other, only=Transport.UDP)
+    stream(other, one, hosts, for_s=2.0)
+    ping_steadily(one, other, for_s=4.0)
+    [row] = (row for row in one.engine.reports.connections() if row["peer"] == str(other.name))
+    assert (row["path"], row["loss"]) == ("relay", 0.0)

@@ -267,8 +267,10 @@ class SessionEstablisher:
         if replaced is not None:
             self._teardown.retire(state, replaced)
         else:
-            state.path_outcome_count = state.path_index = 0
+            state.path_index = 0
             state.is_answered = False
+        if replaced is None or replaced.remote != session.remote:
+            state.path_outcome_count, state.path_since = 0, now
         self._teardown.schedule_expiry(state)
         self._data_path.use_session(session)
         state.attempts = 0

@@ -74,6 +74,8 @@ class PeerState:
     outcomes: deque[bool] = attrs.field(factory=lambda: deque[bool](maxlen=LOSS_WINDOW_PROBES))
     path_outcome_count: int = 0
     """How many of the latest outcomes, at most, belong to the current path."""
+    path_since: float = float("-inf")
+    """When the current path came into use. Earlier probes did not measure it."""
     probes: dict[int, Probe] = attrs.field(factory=dict)
     probed_at: float = float("-inf")
     kept_alive_at: float = float("-inf")

@@ -192,7 +192,7 @@ class Prober:
 
     def _record_result(self, state: PeerState, probe: Probe, rtt_s: float | None) -> None:
         """Record the outcome of a UDP probe to a peer; ``rtt_s`` is None if it was lost."""
-        if not probe.is_in_burst:
+        if not probe.is_in_burst and probe.sent_at >= state.path_since:
             state.record_probe(answered=rtt_s is not None)
         if probe.is_sample and state.path == "direct":
             self._signals.measured.append((state.peer, rtt_s))
