@@ -21,11 +21,12 @@ from netns.balancing import (
     read_elements,
     start_backend,
     start_hosts,
+    wait_for_slots,
 )
 from netns.firewalls import attach_with_published_port, connects
 from netns.policies import DATA_PATHS, post_policy, wait_in_force
 from netns.services import TIMEOUT_S, Backend, Reply, query_tcp, query_udp
-from netns.tools import raw_socket, wait_until
+from netns.tools import raw_socket, tcp_listener, wait_until
 from support.matrix import sample
 from support.view_client import run_view
 
@@ -306,3 +307,26 @@ def test_the_live_view_shows_traffic_through_vips_and_rejected_connections(lab):
         view = stack.enter_context(run_view(lab.b.api))
         view.wait_for(lambda s: flows <= list_flows(s), "the flows", 90, window=300)
         view.wait_for(lambda s: count_failures(s) == failures, "the failures", window=300)
+        check_refusals_of_backends(lab, view)
+
+
+def check_refusals_of_backends(lab, view):
+    """Assert that a refusal leads to the service, unless the client falls back to IPv4."""
+    lab.a.call_api("POST", "services/create", name="v4", ports=["81:7000"], select=["role=far"])
+    with contextlib.ExitStack() as stack:
+        stack.callback(lab.a.call_api, "POST", "services/remove", names=["v4"])
+        vip, vip6 = wait_for_slots(lab.hosts, "v4", 1)
+        with tcp_listener(lab.far, "0.0.0.0", 7000):
+            for client, addresses, port in (
+                (lab.near, (vip, vip6), 81),
+                (lab.c.namespace, list_addresses(lab.far), 7000),
+            ):
+                assert [connects(client, each, port) for each in addresses[::-1]] == [False, True]
+            assert not connects(lab.client, vip6, 81)
+        assert not connects(lab.a.namespace, vip, 81)
+        expected = {("refused", client, "v4", 81) for client in ("client", "host-1")}
+        state = view.wait_for(lambda s: expected <= s.failures().keys(), "the refusals")
+    failures = {key: each for key, each in state.failures().items() if key[2] in ("far", "v4")}
+    assert {key for key in failures if key[3] in (81, 7000)} == expected
+    for each in map(failures.get, expected):
+        assert (state.name(each["backend"]), each["backend_port"]) == ("far", 7000)

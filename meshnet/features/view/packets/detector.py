@@ -194,30 +194,32 @@ class FailureDetector:
 
     def _receive_response(self, attempt: Attempt, isn: int, flags: int, now: float) -> None:
         weight = self._admit(HANDSHAKE, attempt.client, isn)
+        # A SYN that the host has translated may have the host's MAC address, unlike its response.
+        key = attempt.client_mac, attempt.port
         if pending := self._syns.pop(isn, None):
             attempt = pending.attempt
         if flags & filters.SYN:
             self._on_accept(attempt.server, attempt.port)
             ends = attempt.client, attempt.server, attempt.port
             put_lru(self._accepted_at, ends, now, MAX_ENTRIES)
-            self._accept_fallback(attempt)
+            self._accept_fallback(key, attempt)
         else:
             weights = weight, self._admit(REFUSAL, attempt.client, isn)
             if any(weights) and isn not in self._settled:
-                self._refuse(attempt, min(filter(None, weights)), now)
+                self._refuse(key, attempt, min(filter(None, weights)), now)
         put_lru(self._settled, isn, None, MAX_ENTRIES)
 
-    def _refuse(self, attempt: Attempt, weight: int, now: float) -> None:
+    def _refuse(self, key: tuple[bytes, int], attempt: Attempt, weight: int, now: float) -> None:
         if len(attempt.server) == 16 and len(self._held) < MAX_ENTRIES // _MAX_HELD_PER_PORT:
-            held = self._held.setdefault((attempt.client_mac, attempt.port), {})
+            held = self._held.setdefault(key, {})
             if attempt in held or len(held) < _MAX_HELD_PER_PORT:
                 count, since = held.get(attempt, (0, now))
                 held[attempt] = _Refusals(count + weight, since)
                 return
         self._failures[REFUSED, attempt] += weight
 
-    def _accept_fallback(self, attempt: Attempt) -> None:
-        held = self._held.get((attempt.client_mac, attempt.port))
+    def _accept_fallback(self, key: tuple[bytes, int], attempt: Attempt) -> None:
+        held = self._held.get(key)
         if held and len(attempt.server) == 4:
             for each in [
                 each for each in held if self._is_same_server(each.server, attempt.server)
