@@ -91,8 +91,8 @@ def is_same_server(one, other):
 class Wire:
     """A control filter with its detector. ``failures`` counts by (outcome, server, port)."""
 
-    def __init__(self):
-        self.detector, self.failures = FailureDetector(lambda *_: None, is_same_server), Counter()
+    def __init__(self, on_accept=lambda *_: None):
+        self.detector, self.failures = FailureDetector(on_accept, is_same_server), Counter()
         self.set_plans(ALL)
 
     def set_plans(self, plans):
@@ -172,6 +172,14 @@ def test_ipv6_refusal_is_no_failure_if_the_client_falls_back_to_ipv4(server, por
     assert not wire.detector.is_waiting
 
 
+@FAMILIES
+def test_only_the_sender_of_a_syn_ack_is_a_listener(ends):
+    listeners = []
+    wire = Wire(lambda address, port: listeners.append((str(ip_address(address)), port)))
+    wire.send(0, syn(*ends, 1, 81), refuse(*ends, 1, 81), accept(*ends, 2, 45000))
+    assert listeners == [(ends[1], 45000)]
+
+
 def test_lost_syn_has_longer_to_succeed_if_the_server_answers_others():
     wire = Wire()
     wire.send(0, syn(A, B, 1), syn(A, B, 2))
@@ -248,6 +256,18 @@ def test_heavy_keys_share_the_budget_and_light_keys_keep_every_packet(heavy):
     assert planner.plan.heavy.keys() == set(range(len(heavy)))
     simulate(planner, {}, 20, 40)
     assert planner.plan == Plan()
+
+
+@pytest.mark.parametrize("packets", [10, 1000, 50_000, 3_000_000])
+def test_sampling_rate_tracks_noisy_traffic_and_stabilises(packets):
+    planner, rng, history = RatePlanner(Budget(300, 1, 128), 0.0), random.Random(packets), []
+    for step in range(1, 61):
+        expected = packets / 2 / planner.plan.get_one_in(0)
+        planner.record({0: max(0, round(rng.gauss(expected, expected**0.5)))})
+        planner.update(step / 2, is_watched=False)
+        history.append(planner.plan.get_one_in(0))
+    assert min(packets, 200) <= packets / history[-1] <= 430
+    assert len(set(history[5:])) == 1
 
 
 def test_samples_stay_bounded_with_more_keys_than_the_filter_holds():
