@@ -14,6 +14,7 @@ from netns.naming import build_with_musl
 from netns.naming import find_skip_reason as find_dns_skip_reason
 from netns.test_netns_install import COMMAND
 from netns.tools import wait_until
+from support.matrix import deep_only
 from support.view_failures import read_failed_lookups
 
 _SKIP_REASON = find_skip_reason() or find_dns_skip_reason()
@@ -41,8 +42,8 @@ def host(tmp_path_factory):
         yield host
 
 
-def resolve(host, name):
-    return host.check_output(f"docker exec client /musl-getaddrinfo {name}").split()
+def resolve(host, name, container="client"):
+    return host.check_output(f"docker exec {container} /musl-getaddrinfo {name}").split()
 
 
 def test_printed_command_resolves_short_names_despite_ndots_and_keeps_the_hosts_domains(host):
@@ -61,6 +62,26 @@ def test_failed_look_ups_through_the_embedded_resolver_have_the_overlay_address(
     assert failures == {("pirnter.mesh.internal", "NXDOMAIN"): 1}
     route = host.check_output(f"docker exec client busybox ip route get {ADDRESS}").split()
     assert route[route.index("src") + 1] != client  # The queries pass docker_gwbridge.
+
+
+@deep_only
+def test_short_name_that_only_docker_resolves_is_no_failed_look_up(host):
+    api = f"/proc/{host.nsenter_prefix()[2]}/root/run/meshnet/meshnet.sock"
+    options = f"--network mesh --dns {ADDRESS} --dns-search mesh.internal --dns-opt ndots:1"
+    host.check_output(f"""set -e; docker network create back
+    docker run -d --name local --network back --network-alias sidecar {IMAGE} busybox sleep 600
+    docker create --name dual {options} {IMAGE} busybox sleep 600
+    docker network connect back dual; docker start dual""")
+    [row] = wait_until(lambda: host.get_endpoints("dual"), 30, "the container's name")
+    client = row["addresses"][0].partition("/")[0]
+    assert resolve(host, "sidecar", "dual") != ["none"]
+    assert resolve(host, "sidecat", "dual") == ["none"]
+    failures = wait_until(lambda: read_failed_lookups(api, client), 30, "the failure")
+    assert failures == {("sidecat.mesh.internal", "NXDOMAIN"): 1}
+    host.check_output("docker network disconnect back local")
+    assert resolve(host, "sidecar", "dual") == ["none"]
+    failure = "sidecar.mesh.internal", "NXDOMAIN"
+    wait_until(lambda: failure in read_failed_lookups(api, client), 30, "the second failure")
 
 
 @pytest.mark.parametrize("offset", [0, 256], ids=["with the host", "without the host"])

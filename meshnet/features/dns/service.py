@@ -136,6 +136,8 @@ class DnsService:
         self.channels = channels
         self.on_failed_lookup: list[Callable[[str, str, str, int], None]] = []
         """Called with the client's overlay address or "", the name, the code and a count."""
+        self.is_resolved_by_runtime: Callable[[str, str], bool] = lambda _client, _name: False
+        """Returns True if a client's runtime answers a look-up that this server has failed."""
         self._firewall = firewall
         self._sockets = Sockets()
         self._overlay_sockets: list[BindAddress] = []
@@ -300,8 +302,9 @@ class DnsService:
         if state.failures:
             identify = cache(partial(self._identify_client, self._list_overlay_networks()))
             for each in state.failures:
-                for callback in self.on_failed_lookup:
-                    callback(identify(each.client), each.name, each.code, each.attempts)
+                if not self.is_resolved_by_runtime(client := identify(each.client), each.name):
+                    for callback in self.on_failed_lookup:
+                        callback(client, each.name, each.code, each.attempts)
 
     def _list_overlay_networks(self) -> list[Network]:
         paired = Twins(self._node.mesh.config.network).network

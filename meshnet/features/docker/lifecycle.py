@@ -14,8 +14,9 @@ from typing import Any, NoReturn
 from meshnet.errors import ListenError, MeshError, StateError, reason_of
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_ports
-from meshnet.features.dns import DOMAIN
+from meshnet.features.dns import DOMAIN, provide_dns_service
 from meshnet.features.docker import NETWORK_ROUTE
+from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.ipam_driver import IpamDriver
 from meshnet.features.docker.lease_collector import LeaseCollector
 from meshnet.features.docker.network_driver import NetworkDriver
@@ -72,9 +73,9 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
                 addresses.docker_running,
             )
             tasks.create_task(LeaseCollector(ports, docker_running, addresses.started_at).run())
-            await DockerWatcher(
-                ports, docker_running, networks.starting, node.settings[DOMAIN]
-            ).run()
+            watcher = DockerWatcher(ports, docker_running, networks.starting, node.settings[DOMAIN])
+            tasks.create_task(_share_embedded_names(node, watcher.embedded_names))
+            await watcher.run()
 
     server = HttpServer(
         {
@@ -89,6 +90,10 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         # The standby binds the path as soon as the server has stopped.
         await asyncio.to_thread(SOCKET.unlink, missing_ok=True)
         await server.stop()
+
+
+async def _share_embedded_names(node: Node, names: EmbeddedNames) -> None:
+    (await node.shared(provide_dns_service).started()).is_resolved_by_runtime = names.resolves
 
 
 def _bind_plugin_socket() -> socket.socket:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from ipaddress import ip_interface
 from typing import Any
 from urllib.parse import quote
@@ -39,7 +39,10 @@ _DECLARATION_TIMEOUT_S = 2.0
 class MetadataUpdater:
     """Updates the names, scope, health and host-local addresses of this host's containers."""
 
-    def __init__(self, ports: Ports, api: DockerApi) -> None:
+    def __init__(
+        self, ports: Ports, api: DockerApi, on_inspect: Callable[[Mapping[str, Any]], None]
+    ) -> None:
+        self._on_inspect = on_inspect
         self._ports = ports
         self._api = api
         self._names: dict[str, tuple[str, ...]] = {}
@@ -50,7 +53,10 @@ class MetadataUpdater:
     async def update(self, container: str) -> None:
         """Update one container's records. Raises one of `API_ERRORS`, or StateError."""
         inspected = await self._api.read(f"/containers/{quote(container, safe='')}/json")
-        endpoints = list(iter_endpoints(inspected or {}))
+        if inspected is None:
+            return
+        self._on_inspect(inspected)
+        endpoints = list(iter_endpoints(inspected))
         if not any(self.find_entry(port) for port, _, _ in endpoints):
             return
         self._ports_by_container[inspected["Id"]] = [port for port, _, _ in endpoints]

@@ -13,6 +13,7 @@ from meshnet.backoff import compute_backoff_s
 from meshnet.errors import StateError, reason_of
 from meshnet.features.attach.docker_client import API_ERRORS
 from meshnet.features.attach.ports import Ports
+from meshnet.features.docker.embedded_names import EmbeddedNames, has_user_network
 from meshnet.features.docker.metadata import MetadataUpdater, iter_endpoints
 from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
 from meshnet.features.docker.networks import create_docker_api
@@ -55,7 +56,10 @@ class DockerWatcher:
         self._api_error = ""
         """The error from the last attempt to read the API, or empty."""
         self._domain = domain
-        self._metadata = MetadataUpdater(ports, self._api)
+        self.embedded_names = names = EmbeddedNames(domain)
+        self._metadata = MetadataUpdater(
+            ports, self._api, lambda inspected: names.update(inspected, ports.attached)
+        )
         self._outdated: set[str] = set()
         """The ids of the containers that have changed since their last inspect began."""
         self._updating: set[str] = set()
@@ -104,6 +108,7 @@ class DockerWatcher:
             await self._docker_running.wait()
             with self._record_errors():
                 async with self._api.events(type=["network", "container"], event=_EVENTS) as events:
+                    self.embedded_names.clear()
                     await self._resync(is_new=True)
                     async for event in events:
                         await self._handle_event(event)
@@ -119,6 +124,8 @@ class DockerWatcher:
         actor, (action, _, status) = event["Actor"], event.get("Action", "").partition(": ")
         id_ = actor["Attributes"].get("container") if event["Type"] == "network" else actor["ID"]
         self._metadata.handle_event(id_, action, actor.get("Attributes") or {})
+        if action == "disconnect":
+            self.embedded_names.disconnect(id_, actor["Attributes"].get("name", ""))
         if action in ("kill", "die", "unpause") and id_ not in self._updating:
             return
         if action in ("health_status", "pause") and id_ not in self._updating:
@@ -127,7 +134,7 @@ class DockerWatcher:
                 await self._metadata.set_health(id_, status or "unhealthy")
             except StateError:
                 self._outdated.add(id_)
-        elif action != "disconnect" or self._metadata.is_attached(id_):
+        elif action != "disconnect" or self._metadata.is_attached(id_) or id_ in self._updating:
             self._schedule_update(id_)
 
     async def _poll(self) -> NoReturn:
@@ -150,11 +157,11 @@ class DockerWatcher:
             self._api_error = _describe_error(error)
 
     async def _resync(self, *, is_new: bool = False) -> None:
-        ports, unnamed = self._ports, self._find_unnamed_ports()
+        unnamed = self._find_unnamed_ports()
         for container in await self._api.read("/containers/json"):
-            for port, _, _ in iter_endpoints(container):
-                if port in ports.attached and (is_new or port in unnamed):
-                    self._schedule_update(container["Id"])
+            is_unnamed = any(port in unnamed for port, _, _ in iter_endpoints(container))
+            if is_unnamed or (is_new and has_user_network(container)):
+                self._schedule_update(container["Id"])
         if not self._outdated:
             self._api_error = ""
 

@@ -10,8 +10,10 @@ import pytest
 
 from meshnet.features.attach.docker_client import DockerApi
 from meshnet.features.docker import lease_collector, watcher
+from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.metadata import MetadataUpdater
 from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
+from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.endpoints.entry import Entry
 
 
@@ -140,6 +142,35 @@ def test_health_events_need_no_request_which_would_activate_a_stopping_dockerd(m
     asyncio.run(scenario())
     update.assert_not_awaited()
     assert [call.args[1] for call in set_health.await_args_list] == ["healthy", "unhealthy"]
+
+
+def test_docker_resolves_only_the_names_that_a_client_shares_a_network_with():
+    def inspect(name, **aliases):
+        networks = {
+            network: {"EndpointID": network, "IPAddress": f"{name}-address", "Aliases": own}
+            for network, own in aliases.items()
+        }
+        inspected = {"Id": name, "Name": f"/{name}", "NetworkSettings": {"Networks": networks}}
+        names.update(inspected, {get_port_name("mesh")})
+
+    def list_resolved(client):
+        queried = "db", "sql", "cache", "cache.mesh.internal", "cache.example.org", "mail", "old"
+        return [each for each in queried if names.resolves(f"{client}-address", each)]
+
+    names = EmbeddedNames("mesh.internal")
+    inspect("web", mesh=None, back=None, bridge=None)
+    inspect("proxy", mesh=None)
+    inspect("db", mesh=None, back=["SQL"])
+    inspect("cache", back=None)
+    inspect("mail", other=None)
+    inspect("old", bridge=None)
+    assert list_resolved("web") == ["sql", "cache", "cache.mesh.internal"]
+    assert list_resolved("proxy") == []
+    names.disconnect("cache", "back")
+    names.disconnect("web", "back")  # The client has exited.
+    assert list_resolved("web") == ["sql"]
+    names.clear()
+    assert list_resolved("web") == []
 
 
 def container(name, project, network="mesh"):
