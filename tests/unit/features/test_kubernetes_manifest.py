@@ -133,6 +133,7 @@ def test_the_deployment_options_reach_both_manifests(cleanup):
     }
     moved = {name: mounts[name] for name, path in paths.items() if mounts[name] != path}
     assert moved == ({} if cleanup else {"proc": "/host/proc", "cgroup": "/host/sys/fs/cgroup"})
+    assert all(each["readOnly"] for each in container["volumeMounts"] if each["name"] in moved)
     assert {"/k3s/bin", "/k3s/net.d"} <= set(paths.values())
 
 
