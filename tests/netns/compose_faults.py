@@ -1,6 +1,7 @@
 """Ten faults for the Compose example, and the steady traffic under which they are planted.
 
-Each fault is a context manager. It enters when the fault has taken effect, and repairs it on exit.
+Each fault is a context manager that repairs it on exit. It yields the Unix time at which the fault
+began, or an earlier one. The command that plants a fault may return much later.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import NamedTuple
 
 from meshnet.cli.lab.partitions import port_name
@@ -75,18 +77,19 @@ class SteadyVisitor(contextlib.ExitStack):
 @contextlib.contextmanager
 def kill_host(shop):
     """Isolate host-3, which then sends no FIN, RST or ARP reply, like a host without power."""
+    started_at = time.time()
     shop.underlay.cut(3)
     try:
-        yield
+        yield started_at
     finally:
         shop.underlay.heal()
 
 
 @contextlib.contextmanager
 def stop_database(shop):
-    shop.hosts[0].compose("--profile data stop db")
+    signalled_at = _stop_service(shop.hosts[0], "db")
     try:
-        yield
+        yield signalled_at
     finally:
         shop.hosts[0].compose("--profile data start db")
 
@@ -102,10 +105,10 @@ def misspell_name(shop):
 @contextlib.contextmanager
 def deny_by_policy(shop):
     """Apply a policy that admits only a service `api` to the database, and so omits `web`."""
-    host = shop.hosts[0]
+    host, started_at = shop.hosts[0], time.time()
     host.check_output(f"echo '{_POLICY}' > /run/policy.toml; meshnet policy apply /run/policy.toml")
     try:
-        yield
+        yield started_at
     finally:
         host.check_output("meshnet policy rm protect-db")
 
@@ -115,13 +118,13 @@ def hang_replica(shop):
     """Stop the process of a replica on host-2, and wait until Docker reports it as unhealthy."""
     host = shop.hosts[1]
     replica = host.list_containers("web")[0]
-    pid = int(host.inspect(replica, ".State.Pid"))
+    pid, since = int(host.inspect(replica, ".State.Pid")), time.time()
     os.kill(pid, signal.SIGSTOP)
     try:
         wait_until(
             lambda: host.inspect(replica, ".State.Health.Status") == "unhealthy", 90, "unhealthy"
         )
-        yield
+        yield _list_event_times(host, replica, "health_status", since)[-1]
     finally:
         os.kill(pid, signal.SIGCONT)
 
@@ -136,7 +139,7 @@ def exhaust_cpu_limit(shop):
     host.check_output(f'docker update --cpus 0.1 {db} && docker exec -d {db} python3 -c "{job}"')
     try:
         wait_until(lambda: not host.run(f"test -e {marker}").returncode, 60, "the job's start")
-        yield
+        yield float(host.check_output(f"date -r {marker} +%s.%N"))
     finally:
         # `docker update` cannot remove a limit.
         host.check_output(f"rm -f {marker}; docker update --cpus $(nproc) {db}")
@@ -144,9 +147,9 @@ def exhaust_cpu_limit(shop):
 
 @contextlib.contextmanager
 def stop_all_replicas(shop):
-    map_concurrently(lambda host: host.compose("stop web"), shop.hosts)
+    times = map_concurrently(lambda host: _stop_service(host, "web"), shop.hosts)
     try:
-        yield
+        yield max(times)
     finally:
         map_concurrently(lambda host: host.compose("start web"), shop.hosts)
         wait_for_backends(shop, list_replicas(shop))
@@ -155,14 +158,14 @@ def stop_all_replicas(shop):
 @contextlib.contextmanager
 def drop_packets(shop):
     """Drop a fifth of the underlay's packets between host-1 and host-2, in both directions."""
-    one, two = port_name(1), port_name(2)
+    one, two, started_at = port_name(1), port_name(2), time.time()
     shop.underlay.hub.nft(
         "table bridge loss { chain c { type filter hook forward priority 0; "
         f"iifname . oifname {{ {one} . {two}, {two} . {one} }} "
         f"numgen random mod 100 < {_LOSS_PERCENT} drop; }}; }}\n"
     )
     try:
-        yield
+        yield started_at
     finally:
         shop.underlay.hub.nft("delete table bridge loss\n")
 
@@ -175,7 +178,7 @@ def listen_on_loopback(shop):
     try:
         with host.edit_compose_file(image, image + command):
             host.compose("--profile data up -d --no-deps cache")
-        yield
+        yield _find_first_start(host, "cache")
     finally:
         host.compose("--profile data up -d --no-deps cache")
 
@@ -192,9 +195,31 @@ def _redeploy_web(shop, old, new):
     try:
         with host.edit_compose_file(old, new):
             deploy()
-        yield
+        yield _find_first_start(host, "web")
     finally:
         deploy()
+
+
+def _stop_service(host, service):
+    """Stop a service's containers, and return the time at which the last received SIGTERM."""
+    containers, since = host.list_containers(service), time.time()
+    host.compose(f"--profile data stop {service}")
+    return max(_list_event_times(host, each, "kill", since)[0] for each in containers)
+
+
+def _list_event_times(host, container, event, since):
+    options = f"--since {since:.6f} --until {time.time():.6f} --format '{{{{.TimeNano}}}}'"
+    output = host.check_output(f"docker events {options} -f container={container} -f event={event}")
+    return [int(each) / 1e9 for each in output.split()]
+
+
+def _find_first_start(host, service):
+    """Return the time at which the runtime forked the first of a service's processes."""
+    pids = [host.inspect(each, ".State.Pid") for each in host.list_containers(service)]
+    # Field 22 of proc_pid_stat(5) is the start time, in clock ticks since the boot.
+    stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+    booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    return booted_at + min(int(each[19]) for each in stats) / os.sysconf("SC_CLK_TCK")
 
 
 class Fault(NamedTuple):

@@ -36,7 +36,7 @@ from netns.tools import in_namespace, wait_until
 from support.graph_geometry import find_graph_defects
 from support.limits import report_measurement
 from support.matrix import IS_DEEP, sample
-from support.symptoms import expect_quiet, expect_symptom, set_options
+from support.symptoms import expect_quiet, expect_symptom, set_options, watch_symptom
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -209,10 +209,10 @@ class TestPlantedFaults:
         set_options(page, by=fault.symptom.by, window=15)
         visitor.wait_until_served()
         expect_quiet(page)
-        with fault.plant(shop):
-            planted_at = time.monotonic()
+        get_shown_at = watch_symptom(page, fault.symptom)
+        with fault.plant(shop) as planted_at:
             expect_symptom(page, fault.symptom)
-            report_measurement("time to the page, in s", time.monotonic() - planted_at, 5.0)
+            report_measurement("time to the page, in s", get_shown_at() - planted_at, 5.0)
             assert find_graph_defects(page) == []
             if fault.connection:
                 assert diagnose(shop, fault.connection) == fault.cause

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 from playwright.sync_api import Page, expect
 
-from support.browser import TIMEOUT_S, troubles
+from support.browser import TIMEOUT_S, troubles, wait_for_js
 
 # The graph draws on a canvas, so this reads the model from which it draws.
 _LIST_MARKS = """() => {
@@ -23,6 +24,20 @@ _LIST_MARKS = """() => {
     ...[...failures.values()].map((each) => `${name(each.a)} -> ${name(each.b)}: ${each.text}`),
   ];
 }"""
+
+
+_WATCH_SYMPTOM = f"""({{ headline, mark }}) => {{
+  window.symptomShownAt = null;
+  clearInterval(window.symptomTimer);
+  window.symptomTimer = setInterval(() => {{
+    const text = document.querySelector("#troubles .message")?.textContent ?? "";
+    const isNamed = headline.every((each) => new RegExp(each, "is").test(text));
+    if (isNamed && new RegExp(mark).test(({_LIST_MARKS})().join("\\n"))) {{
+      window.symptomShownAt = Date.now() / 1000;
+      clearInterval(window.symptomTimer);
+    }}
+  }}, 40);
+}}"""
 
 
 class Symptom(NamedTuple):
@@ -47,6 +62,17 @@ def expect_quiet(page: Page) -> None:
     """Assert that no trouble is active. Resolved troubles may still be listed."""
     expect(troubles(page)).to_have_text([])
     expect(page.locator("#troubles")).to_contain_text(re.compile(r"^\s*Healthy|Resolved"))
+
+
+def watch_symptom(page: Page, symptom: Symptom) -> Callable[[], float]:
+    """Return a function that waits for the Unix time at which the page first shows the symptom.
+
+    The page records that time itself, as the test may then still be planting the fault.
+    """
+    # In another grouping, the headline would match, but the mark never would.
+    wait_for_js(page, "(by) => liveView.model()?.by === by", symptom.by)
+    page.evaluate(_WATCH_SYMPTOM, symptom._asdict())
+    return lambda: wait_for_js(page, "() => window.symptomShownAt")
 
 
 def expect_symptom(page: Page, symptom: Symptom) -> None:
