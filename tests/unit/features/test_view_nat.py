@@ -88,8 +88,9 @@ def test_expensive_dumps_are_spaced_out(monkeypatch):
 
 def test_missing_ctnetlink_is_a_trouble_until_a_dump_succeeds(monkeypatch):
     mesh, error = FakeMesh(), OSError(errno.EINVAL, "Invalid argument")
-    steps = [({FLOW}, error), ({FLOW}, [translate("10.96.0.9")])]
-    assert run_steps(monkeypatch, steps, is_watched=False, mesh=mesh)[0] == [None, "10.96.0.9"]
+    steps = [({FLOW}, error)] + [({FLOW}, [translate("10.96.0.9")])] * 6
+    vips, dumps = run_steps(monkeypatch, steps, is_watched=False, mesh=mesh)
+    assert (vips[-1], dumps) == ("10.96.0.9", [0, 6])
     assert mesh.reports == [["conntrack-unread"], []]
 
 

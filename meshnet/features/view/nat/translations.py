@@ -43,6 +43,8 @@ _UNWATCHED_CPU_SHARE = 0.001
 _BATCH_DELAY_S, _WATCHED_BATCH_DELAY_S = 1.0, 0.25
 _MAX_EVENTS_PER_BATCH = 64
 _MAX_REFUSED_PER_STEP = 64
+# Each attempt without ctnetlink makes the kernel run modprobe.
+_RETRY_INTERVAL_S = 30.0
 _TROUBLE_SOURCE = "view.conntrack"
 
 
@@ -66,6 +68,7 @@ class _TranslationTracker:
         """The flows with a new refusal in this step, which the failure log may not have yet."""
         self._checked: set[str] = set()
         self._dumped_at, self._cost_s = -math.inf, 0.0
+        self._has_failed = False
 
     async def run(self) -> NoReturn:
         listener: asyncio.Task[None] | None = None
@@ -98,6 +101,8 @@ class _TranslationTracker:
     def _is_dump_due(self) -> bool:
         """A new flow is due even while unwatched, as its entries may expire long before it does."""
         elapsed_s, is_watched = clock.now() - self._dumped_at, self._is_watched()
+        if self._has_failed:
+            return elapsed_s >= _RETRY_INTERVAL_S
         is_due = len(self._checked) < len(self._record.flows) or (
             is_watched and bool(self._checked) and elapsed_s > _RECHECK_INTERVAL_S
         )
@@ -110,9 +115,10 @@ class _TranslationTracker:
         try:
             found, self._cost_s = await asyncio.to_thread(_dump, self._checked, wanted)
         except OSError as error:
-            self._checked.clear()  # The next step retries.
+            self._has_failed = True
             self._troubles.tell(_TROUBLE_SOURCE, [_describe_error(error)])
             return
+        self._has_failed = False
         self._troubles.tell(_TROUBLE_SOURCE, ())
         async for flow, candidates in iter_cooperatively(found.items()):
             # A client may reach one backend through several VIPs. The first keeps the flow.
