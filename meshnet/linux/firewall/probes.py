@@ -35,8 +35,9 @@ PROBE_MAC = bytes.fromhex("026d65736800")
 # No port has this address, so the bridge floods frames to it.
 _UNKNOWN_MAC = bytes.fromhex("026d65736801")
 _SOURCE_PORT, _BRIDGED_PORT, _EGRESS_PORT = 61783, 50000, 443
-# An address that only the default route covers (RFC 5737).
-_EGRESS_DESTINATION = IPv4Address("203.0.113.255")
+# An address that only the default route covers (RFC 5737). It is not the range's broadcast
+# address, which a host on such a network would not forward.
+_EGRESS_DESTINATION = IPv4Address("203.0.113.254")
 # The containers of a host without an overlay address most likely use the default range.
 _FALLBACK_NETWORK = IPv4Network("10.32.0.0/12")
 # The lowest value that the host forwards. If another process deletes the late chain at the wrong
