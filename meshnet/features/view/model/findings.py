@@ -19,7 +19,14 @@ from ipaddress import ip_address
 from meshnet.features.view.facts import ContainerFact, Listener
 from meshnet.features.view.failure_log import DENIED, LOOKUP, NO_BACKEND, REFUSED
 from meshnet.features.view.flow_meter import OUTSIDE
-from meshnet.features.view.model.entities import Item, Items, MeshState, compute_id
+from meshnet.features.view.model.entities import (
+    Item,
+    Items,
+    MeshState,
+    compute_id,
+    get_endpoint_name,
+    get_service_name,
+)
 from meshnet.features.view.model.services import has_ready_backend
 from meshnet.features.view.model.troubles import RANKS, compute_outage_id, escape_braces
 from meshnet.features.view.usage_log import Usage
@@ -32,7 +39,6 @@ _CRASH_LOOP_RESTARTS = 3
 _MAX_FINDINGS_PER_KIND = 8
 _MAX_NAMED_CLIENTS = 3
 _MAX_SUGGESTION_CANDIDATES = 500
-_NO_BACKEND = "the service has no ready backend", "Start a backend, or repair its health check."
 
 
 class Findings:
@@ -165,7 +171,11 @@ class Findings:
 
     def _explain_absence(self, id_: str) -> tuple[str, str] | None:
         if id_ in self._services:
-            return None if has_ready_backend(self._services[id_]) else _NO_BACKEND
+            service = self._services[id_]
+            if has_ready_backend(service):
+                return None
+            reason, remedy = self._explain_outage(service)
+            return f"the service has no ready backend{reason}", remedy
         if (server := self._endpoints.get(id_)) is None:
             return None
         host = self._state.hosts[server["host"]]["name"]
@@ -175,6 +185,20 @@ class Findings:
             return "the host of {2} is unreachable", f"Restore {host}, or move the container."
         return None
 
+    def _explain_outage(self, service: Item) -> tuple[str, str]:
+        """Return a clause that may follow "has no ready backend", and the remedy."""
+        if service["backends"] or not service["kubernetes"]:
+            return "", "Start a backend, or repair its health check."
+        # A starting pod has its address before the EndpointSlice lists it.
+        pods = (each for each in self._state.endpoints.values() if each["health"] != "starting")
+        if any(each["service"] == service["group"] for each in pods):
+            return ", because its selector matches no pod", "Compare it with the pods' labels."
+        for _, fact in reversed(self._state.past_endpoints):
+            if get_service_name(fact) == service["group"]:
+                reason = f", because {escape_braces(get_endpoint_name(fact))} has stopped"
+                return reason, "Check the replicas and the events of its workload."
+        return "", "Start a pod that its selector matches."
+
     def describe_services(self) -> Iterator[Item]:
         """Yield a trouble for each service without a ready backend, up to a limit."""
         unavailable = list(filter(rate_service, self._services.values()))
@@ -182,9 +206,11 @@ class Findings:
         for count, service in enumerate(unavailable[:_MAX_FINDINGS_PER_KIND], 1):
             others = len(unavailable) - count if count == _MAX_FINDINGS_PER_KIND else 0
             subject = "The service {0}" + _mention_others(others)
-            text = f"{subject} {'have' if others else 'has'} no ready backend."
+            reason, remedy = self._explain_outage(service)
+            text = f"{subject} {'have' if others else 'has'} no ready backend"
+            text += "." if others else f"{reason}."
             id_, level = compute_outage_id(service["id"]), rate_service(service)
-            yield self._build_item(id_, level, [service["id"]], text, _NO_BACKEND[1])
+            yield self._build_item(id_, level, [service["id"]], text, remedy)
 
     def describe_containers(self, usage: Mapping[str, Usage], window_s: float) -> Iterator[Item]:
         """Yield the troubles of unhealthy, restarting, throttled and nearly full containers."""
