@@ -10,7 +10,8 @@ from ipaddress import ip_address
 import pytest
 
 from meshnet.features import endpoints, policy
-from meshnet.features.diagnose import responder
+from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.features.diagnose import paths, resolver, rpc
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.troubles import Trouble
@@ -22,8 +23,8 @@ HOST_2 = ip_address("10.200.1.2")
 
 @pytest.fixture
 def with_site(tmp_path, monkeypatch):
-    monkeypatch.setattr(responder, "_PROBE_INTERVAL_S", 0)
-    monkeypatch.setattr(responder, "_PROBES", 10)
+    monkeypatch.setattr(paths, "_PROBE_INTERVAL_S", 0)
+    monkeypatch.setattr(paths, "_PROBES", 10)
     return lambda test: run_with_site(tmp_path, test)
 
 
@@ -92,6 +93,16 @@ def test_names_replicas_and_stopped_containers(with_site):
         )
         assert "Did you mean web?" in str(await site.refuse("diagnose wbe db"))
         assert "not on host h2" in str(await site.refuse("diagnose web@h2 db"))
+        cache = get_endpoints(site, "h2").get("cache").addresses[0]
+        troubles = [
+            Trouble("dns-not-listening", "port 53 is in use"),
+            Trouble("address-conflict", "duplicate overlay address", f"{cache} {'ab' * 16}"),
+        ]
+        site.nodes["h2"].mesh.troubles.follow("test", lambda: troubles)
+        await wait_for_faults(site, "web", "cache:80", {"endpoint": "degraded: address-conflict"})
+        assert await diagnose(site, "web", "db@h2:80") == {"endpoint": "failed: unhealthy"}
+        troubles.pop()
+        await wait_for_faults(site, "cache", "web:80", {"name": "degraded: dns-not-listening"})
         await get_endpoints(site, "h2").remove("cache")
         await wait_for_faults(site, "web", "cache:80", {"name": "failed: stopped"})
 
@@ -143,6 +154,40 @@ def test_a_lossy_path_is_degraded(with_site, monkeypatch):
         assert (path["status"], path["cause"]) == ("degraded", "loss")
         assert path["detail"] == "20% packet loss between h2 and h1 (2 of 10 probes)"
 
+        # These probes precede a session that is established late.
+        is_delivered = itertools.chain([False] * 6, itertools.repeat(True))
+        assert await diagnose(site, "web", "db:80") == {}
+
+        is_delivered = itertools.count(1)
+        meter = site.nodes["h2"].shared(paths.provide_path_meter).running
+        states = await asyncio.gather(*map(meter.measure, [site.nodes["h1"].mesh.name] * 3))
+        assert [(each.sent, each.lost) for each in states] == [(10, 0)] * 3
+        assert next(is_delivered) < 20, "concurrent requests must share one measurement"
+
+    with_site(test)
+
+
+def test_hostnames_of_a_statefulsets_pods(with_site, monkeypatch):
+    async def query_cluster(_node, _pod, query, _kind):
+        if (query.namespace, query.name) != ("shop", "db"):
+            return rpc.ServiceResponse({})
+        return rpc.ServiceResponse({"10.200.0.2": 0}, "shop/db", unready=("10.200.0.3",))
+
+    async def test(site):
+        for name in ("web", "db-0", "db-1"):
+            labels = {POD_UID: name, POD_NAMESPACE: "shop", POD_NAME: name}
+            await site.add("h1", f"pod-{name}", labels=labels)
+        monkeypatch.setattr(resolver, "call_host", query_cluster)
+        for name, expected in {
+            "db-0.db": ("ok", ""),
+            "db-0.db.shop.svc.cluster.local": ("ok", ""),
+            "db-1.db.shop": ("failed", "unhealthy"),
+            "db-2.db.shop.svc": ("unknown", "unknown-name"),
+            "db-0.dv.shop.svc": ("failed", "unknown-name"),
+        }.items():
+            row = (await read_checks(site, "web", f"{name}:5432"))["name"]
+            assert (row["status"], row["cause"]) == expected, name
+
     with_site(test)
 
 
@@ -158,14 +203,16 @@ def test_older_and_dead_hosts(with_site, monkeypatch):
         }
         assert rows["path"]["status"] == rows["policy"]["status"] == "ok"
         assert site.nodes["h1"].shared(policy.provide_policy).running is None
-        assert "\nUpgrade older.\n" in (await site.run("diagnose web db:80")).stdout
+        assert "\nRetry, or upgrade older.\n" in (await site.run("diagnose web db:80")).stdout
         await older.stop()
-        monkeypatch.setattr(responder, "_PROBE_TIMEOUT_S", 0.01)
-        monkeypatch.setattr(responder, "_HANDSHAKE_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(paths, "_PROBE_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(paths, "_HANDSHAKE_TIMEOUT_S", 0.01)
         await wait_for_faults(site, "db", "web:80", {"endpoint": "failed: host-unreachable"})
         assert await diagnose(site, "web", f"{entry.addresses[0]}:80") == {
             "endpoint": "failed: host-unreachable",
             "path": "failed: unreachable",
         }
+        await get_endpoints(site, "h1").put(Entry("next", "process", b"", entry.addresses))
+        assert await diagnose(site, "db", "web:80") == {"endpoint": "failed: host-unreachable"}
 
     with_site(test)

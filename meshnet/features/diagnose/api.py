@@ -104,6 +104,8 @@ async def _diagnose(node: Node, source: str, destination: str) -> DiagnosisRepor
         resolution.add("endpoint", Finding("unknown", detail, "too-many", "Write NAME@HOST."))
     if sources and targets:
         evidence = await _gather_evidence(node, sources, targets)
+        if resolution.is_mesh_name:
+            findings["name"] += checks.check_dns_servers(evidence)
         findings["endpoint"] += checks.check_endpoints(evidence)
         findings["path"] += checks.check_paths(evidence)
         findings["mtu"] += checks.check_mtu(evidence)

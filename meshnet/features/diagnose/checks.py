@@ -8,7 +8,13 @@ from itertools import product
 from typing import NamedTuple
 
 from meshnet.features.diagnose.model import Finding, Status, Target, Workload
-from meshnet.features.diagnose.rpc import UNANSWERED_WINDOW_S, EndpointState, HostState, PathState
+from meshnet.features.diagnose.rpc import (
+    CONFLICTS,
+    UNANSWERED_WINDOW_S,
+    EndpointState,
+    HostState,
+    PathState,
+)
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
 from meshnet.features.policy.native.reports import VerdictReport
 from meshnet.features.view.facts import Listener
@@ -58,6 +64,11 @@ def report_unreachable(workload: Workload, status: Status) -> Finding:
     return Finding(status, detail, "host-unreachable", remedy)
 
 
+def check_dns_servers(evidence: Evidence) -> Iterator[Finding]:
+    """Check that the clients' hosts serve the mesh's names."""
+    return _report_troubles(evidence._replace(targets=()), "dns-not-listening", "degraded")
+
+
 def check_endpoints(evidence: Evidence) -> Iterator[Finding]:
     """Check that both ends run, are healthy, and can address each other."""
     destinations, unverified = [each.workload for each in evidence.targets], []
@@ -80,6 +91,8 @@ def check_endpoints(evidence: Evidence) -> Iterator[Finding]:
     for source, target in product(evidence.sources, evidence.targets):
         yield from _check_addressing(source, evidence.get_state(source), target)
         yield from _report_missing_addresses(evidence, source, target)
+    for id_ in CONFLICTS:
+        yield from _report_troubles(evidence, id_, "degraded")
     yield from unverified  # They have no remedy, so any other finding comes first.
     if destinations:
         names = (join_names(list(map(str, end)), 3) for end in (evidence.sources, destinations))
@@ -239,11 +252,12 @@ def check_listeners(evidence: Evidence, protocol: str) -> Iterator[Finding]:
             detail = f"cannot read the sockets of {target.workload}: {state.error}"
             yield Finding("unknown", detail, "unreadable")
         elif not target.port:
-            yield NO_PORT._replace(detail=f"no port was given; {_describe_open(state.listeners)}")
+            ports = _describe_open(state.listeners, target)
+            yield NO_PORT._replace(detail=f"{NO_PORT.detail}; {ports}")
         else:
-            for source in evidence.sources:
-                if addresses := _list_usable(source, target):
-                    yield _judge_listener(target, addresses, protocol, state.listeners)
+            usable = dict.fromkeys(tuple(_list_usable(each, target)) for each in evidence.sources)
+            for addresses in filter(None, usable):
+                yield _judge_listener(target, addresses, protocol, state.listeners)
         yield from _report_unanswered(evidence, target, protocol)
 
 
@@ -276,8 +290,10 @@ def _judge_listener(
     workload, port = target.workload, f"{target.port}/{protocol}"
     bound = [_parse_bound(e) for e in listeners if (e.protocol, e.port) == (protocol, target.port)]
     if not bound:
-        detail = f"nothing listens on {port} in {workload}; {_describe_open(listeners)}"
+        detail = f"nothing listens on {port} in {workload}; {_describe_open(listeners, target)}"
         remedy = "Correct the port in the client or the service, or start the server."
+        if workload.entry.kind == "host":
+            remedy += " If a NAT rule publishes the port, as for a NodePort, diagnose its backend."
         return Finding("failed", detail, "no-listener", remedy)
     for own, address in product(bound, addresses):
         # An IPv6 wildcard also accepts IPv4, unless the socket has IPV6_V6ONLY (RFC 3493, 5.3).
@@ -297,7 +313,10 @@ def _parse_bound(listener: Listener) -> Address:
     return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
 
 
-def _describe_open(listeners: Sequence[Listener]) -> str:
-    ports = sorted({(e.protocol, e.port) for e in listeners if not _parse_bound(e).is_loopback})
-    names = [f"{port}/{protocol}" for protocol, port in ports]
-    return f"open ports: {join_names(names, _MAX_NAMED_PORTS) or 'none'}"
+def _describe_open(listeners: Sequence[Listener], target: Target) -> str:
+    if not any(each.is_loopback for each in target.addresses):
+        listeners = [each for each in listeners if not _parse_bound(each).is_loopback]
+    ports = sorted({(each.protocol, each.port) for each in listeners})
+    names = [f"{port}/{protocol}" for protocol, port in ports[:_MAX_NAMED_PORTS]]
+    more = " and more" if len(ports) > len(names) else ""
+    return f"open ports: {', '.join(names) or 'none'}{more}"

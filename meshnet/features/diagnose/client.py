@@ -32,9 +32,12 @@ async def call_host(
                 response = await mesh.ask(end.peer, TOPIC, payload)
         return read_message(kind, load_message(response))
     except TimeoutError:
-        return Finding("unknown", f"host {end.host} did not respond in time", "no-response")
+        return Finding(
+            "unknown", f"host {end.host} did not respond in time", "no-response", "Retry."
+        )
     except MeshError as error:
         if isinstance(error, DeliveryError) and error.code == DeliveryError.NO_HANDLER:
-            detail = f"host {end.host} runs an older release"
-            return Finding("unknown", detail, "older-release", f"Upgrade {end.host}.")
+            # A node that is starting or stopping has no handler either.
+            detail = f"host {end.host} runs an older release, or its node is restarting"
+            return Finding("unknown", detail, "older-release", f"Retry, or upgrade {end.host}.")
         return Finding("unknown", f"host {end.host}: {sanitise(str(error))}", "no-response")

@@ -128,7 +128,9 @@ def build_report(
 
 def _summarise(check: str, findings: Iterable[Finding]) -> CheckReport:
     ranked = sorted(findings, key=lambda each: _BY_SEVERITY.index(each.status))
-    ranked = ranked or [Finding("unknown", "no destination is left to check", "not-reached")]
+    ranked = ranked or [
+        Finding("unknown", "an earlier check left no pair of ends to check", "not-reached")
+    ]
     worst = ranked[0]
     is_pass = worst.status in ("ok", "skipped")
     shown = (worst.status,) if is_pass else ("failed", "degraded", "unknown")

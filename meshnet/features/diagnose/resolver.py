@@ -30,7 +30,7 @@ from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.policy.native.directory import Directory
 from meshnet.features.services import provide_services
-from meshnet.ids import Address
+from meshnet.ids import Address, PeerName
 from meshnet.troubles import join_names
 
 _CLUSTER_NAME = re.compile(r"([a-z0-9-]+)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[a-z0-9.-]+)?)?)?")
@@ -47,6 +47,8 @@ class Resolution:
     findings: defaultdict[str, list[Finding]] = attrs.field(factory=lambda: defaultdict(list))
     is_balanced: bool = False
     """True if the connections pass meshnet's balancer."""
+    is_mesh_name: bool = False
+    """True if the client needs meshnet's DNS server."""
     unready: list[Target] = attrs.field(factory=list)
     """The replicas that DNS or the service omits, which only ``NAME@HOST`` selects."""
     loopback: tuple[Address, ...] = ()
@@ -65,6 +67,9 @@ class Resolver:
         self._directory = Directory()
         self._workloads: list[Workload] = []
         self._by_address: dict[Address, Workload] = {}
+        self._by_name: defaultdict[str, list[Workload]] = defaultdict(list)
+        self._by_service: defaultdict[str, list[Workload]] = defaultdict(list)
+        self._pod_by_host: dict[PeerName, Workload] = {}
         self._services = dict(get_catalog(node.mesh).services)
 
     async def load(self) -> None:
@@ -86,6 +91,11 @@ class Resolver:
     def _add(self, workload: Workload) -> None:
         self._workloads.append(workload)
         self._directory.add(workload.peer, workload.host, workload.entry)
+        self._by_name[workload.name].append(workload)
+        for key in {each.service for each in workload.entry.memberships}:
+            self._by_service[key].append(workload)
+        if workload.is_reachable and workload.is_pod:
+            self._pod_by_host[workload.peer] = workload
         for address in workload.entry.addresses:
             if workload.is_reachable or address not in self._by_address:
                 self._by_address[address] = workload
@@ -98,9 +108,7 @@ class Resolver:
         name, _, host = text.partition("@")
         if _parse_loopback(name):
             raise ValueError(f"cannot diagnose from {name}: name a container or a host")
-        members = self._directory.resolve(str(parse_address(name) or name))
-        found = self._find_owners(address for each in members for address in each.addresses)
-        found = found or [e for e in self._workloads if e.name.partition("/")[2] == name]
+        found = await self._match_sources(name)
         if not found:
             resolution = await self.resolve([], Destination(name))
             found = [each.workload for each in resolution.targets]
@@ -115,6 +123,20 @@ class Resolver:
             remedy = f"write {name}.{scopes[-1]} or {name}@HOST"
             raise ValueError(f"{name} exists in the projects or namespaces {names}: {remedy}")
         return found
+
+    async def _match_sources(self, name: str) -> list[Workload]:
+        """Return the workloads that an address, a selector, or a name without a domain denotes."""
+        if (address := parse_address(name)) is not None:
+            return self._find_owners([address])
+        # An address would not identify a workload, as that of a dead host may have been reused.
+        members = {(each.peer, each.addresses) for each in self._directory.resolve(name)}
+        matches, pods = [], []
+        async for each in iter_cooperatively(self._workloads):
+            if each.entry.addresses and (each.peer, each.entry.addresses) in members:
+                matches.append(each)
+            elif each.name.partition("/")[2] == name:
+                pods.append(each)
+        return matches or pods
 
     async def resolve(self, sources: Sequence[Workload], destination: Destination) -> Resolution:
         """Resolve TO as ``sources`` do. Raises ValueError for an invalid name."""
@@ -196,11 +218,9 @@ class Resolver:
     async def _resolve_name(
         self, sources: Sequence[Workload], destination: Destination
     ) -> Resolution:
-        text, own = (
-            destination.name.removesuffix("."),
-            _get_namespace(sources[0]) if sources else "",
-        )
-        pods = [e for e in self._workloads if "/" in e.name and e.name in (text, f"{own}/{text}")]
+        text = destination.name.removesuffix(".")
+        own = _get_namespace(sources[0]) if sources else ""
+        pods = self._by_name[text if "/" in text else f"{own}/{text}"]
         namespace, slash, name = text.partition("/")
         if not slash:
             found = _CLUSTER_NAME.fullmatch(text)
@@ -220,7 +240,34 @@ class Resolver:
             return mesh_result
         if isinstance(response, Finding):
             return Resolution().add("name", response)
+        if replica := await self._resolve_pod_hostname(sources, text, destination):
+            return replica
         return Resolution().add("name", await self._report_unknown(sources, text, response.similar))
+
+    async def _resolve_pod_hostname(
+        self, sources: Sequence[Workload], text: str, destination: Destination
+    ) -> Resolution | None:
+        """Resolve ``HOSTNAME.SERVICE[.NAMESPACE[.svc...]]``, as for the pods of a StatefulSet."""
+        hostname, _, rest = text.partition(".")
+        if not (found := _CLUSTER_NAME.fullmatch(rest)):
+            return None
+        if not (namespace := found[2] or (_get_namespace(sources[0]) if sources else "")):
+            return None
+        service = await self._query_cluster(sources, ServiceRequest(namespace, found[1]))
+        if isinstance(service, Finding) or not service.name or service.external_name:
+            return None
+        for pod in self._by_name[f"{namespace}/{hostname}"]:
+            addresses = set(map(str, pod.entry.addresses))
+            if not addresses.isdisjoint(service.backends):
+                result = Resolution([Target(pod, pod.entry.addresses, destination.port)])
+                return result.add("name", Finding("ok", f"{text} resolves to {pod.name}"))
+            if not addresses.isdisjoint(service.unready):
+                detail = f"{text} does not resolve, because {pod} is not ready"
+                remedy = f"See `kubectl -n {namespace} describe pod {hostname}`."
+                return Resolution().add("name", Finding("failed", detail, "unhealthy", remedy))
+        detail = f"{service.name} has no pod named {hostname}, but a pod may have that hostname"
+        remedy = "Check that the pod runs, or write NAMESPACE/POD."
+        return Resolution().add("name", Finding("unknown", detail, "unknown-name", remedy))
 
     async def _resolve_mesh_name(
         self, sources: Sequence[Workload], destination: Destination
@@ -228,7 +275,7 @@ class Resolver:
         name = strip_domain(destination.name, self._node.settings[DOMAIN])
         if not (rows := await look_up_name(self._node, name, _build_scope(sources))):
             return None
-        result = Resolution()
+        result = Resolution(is_mesh_name=True)
         served = [ip_address(r["address"]) for r in rows if r["state"] == "ok" and r["address"]]
         vips = [row["address"] for row in rows if row["kind"] == SERVICE]
         keys = dict.fromkeys(key for vip in vips for key in match_services(self._services, vip))
@@ -293,7 +340,7 @@ class Resolver:
         if finding := _check_port(name, ports, destination):
             return result.add("backends", finding)
         known, result.is_balanced = len(result.targets), True
-        for workload in self._workloads:
+        for workload in self._by_service[key]:
             for member in (each for each in workload.entry.memberships if each.service == key):
                 port = next((p[2] for p in member.ports or service.ports if p[:2] == wanted), 0)
                 addresses = tuple(a for a in workload.entry.addresses if a.version in versions)
@@ -343,7 +390,7 @@ class Resolver:
         """Query the host of a pod. A mesh can span clusters, so a source's host is preferred."""
         ours = self._node.mesh.name
         pods = [each for each in sources if _get_namespace(each) and each.is_reachable]
-        pods = pods or [e for e in self._workloads if _get_namespace(e) and e.is_reachable]
+        pods = pods or list(self._pod_by_host.values())
         if not pods:
             return ServiceResponse({})
         pod = min(pods, key=lambda each: each.peer != ours)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from statistics import median
+from collections.abc import Collection, Iterator, Sequence
 
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
@@ -13,7 +12,9 @@ from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
 from meshnet.features.diagnose.cluster import fetch_service
+from meshnet.features.diagnose.paths import provide_path_meter
 from meshnet.features.endpoints import endpoints_of
+from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.host_entry import HOST_ID
 from meshnet.features.endpoints.status import ContainerStatus
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
@@ -28,17 +29,13 @@ from meshnet.features.view.usage.listeners import (
     read_container_listeners,
     read_listeners,
 )
-from meshnet.ids import PeerName
 from meshnet.linux.containers.interfaces import ContainerInterface, read_container_interface
 from meshnet.linux.containers.processes import ProcessTable
 from meshnet.linux.links import Link, find_link_by_index
 
-# This many probes miss a loss of 10 % in 3 % of all runs, and fit in the prober's table.
-_PROBES = 50
-_PROBE_INTERVAL_S = 0.01
-_PROBE_TIMEOUT_S = 1.0
-_HANDSHAKE_TIMEOUT_S = 0.5
-_TROUBLES = ("bridge-filtered", "long-packets", "services-not-balanced")
+# Limits the size of the response, which a container could inflate by opening sockets.
+_MAX_LISTENERS = 64
+_HOST_TROUBLES = ("bridge-filtered", "dns-not-listening", "long-packets", "services-not-balanced")
 
 
 async def serve_request(node: Node, payload: bytes) -> bytes:
@@ -54,65 +51,61 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
 
 
 async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
-    if (
-        max(map(len, (request.ids, request.peers, request.ports)))
-        > rpc.MAX_CLIENTS + rpc.MAX_TARGETS
-    ):
+    if max(map(len, (request.ids, request.peers, request.ports))) > rpc.MAX_ITEMS:
         raise DeliveryError("malformed message: it names too many endpoints, peers or ports")
-    mesh = node.mesh
+    mesh, endpoints = node.mesh, node.shared(endpoints_of).running
+    if endpoints is None and set(request.ids) - {HOST_ID}:
+        raise DeliveryError("its node has not loaded its endpoints yet")
+    meter, table = await node.shared(provide_path_meter).start(), ProcessTable()
     peers = [p for p in mesh.nicknames() if str(p) in request.peers and p != mesh.name]
-    paths = await asyncio.gather(*(_measure_path(mesh, peer) for peer in peers))
-    table = ProcessTable()
-    states = {id_: await _inspect_endpoint(node, id_, table) for id_ in request.ids}
+
+    async def inspect_endpoints() -> dict[str, rpc.EndpointState]:
+        states = {i: await _inspect_endpoint(node, i, request.ports, table) for i in request.ids}
+        return {id_: state for id_, state in states.items() if state is not None}
+
+    # Both take long on a busy host, and share the client's timeout.
+    states, paths = await asyncio.gather(
+        inspect_endpoints(), asyncio.gather(*map(meter.measure, peers))
+    )
+    entries = list(filter(None, map(endpoints.get, request.ids))) if endpoints else []
     return rpc.HostState(
         mesh.config.mtu,
-        {id_: state for id_, state in states.items() if state is not None},
+        states,
         dict(zip(map(str, peers), paths, strict=True)),
-        tuple(
-            rpc.HostTrouble(each.id, each.text, f"{each.advice} {each.command}".strip())
-            for each in mesh.troubles.current()
-            if each.id in _TROUBLES
-        ),
+        tuple(_find_troubles(mesh, entries)),
         node.shared(provide_policy).running is not None,
-        tuple(_find_unanswered(node, request)),
+        tuple(_find_unanswered(node, entries, request.ports)),
     )
 
 
-def _find_unanswered(node: Node, request: rpc.InspectRequest) -> Iterator[rpc.Unanswered]:
-    endpoints, failures = (
-        node.shared(endpoints_of).running,
-        node.shared(provide_failure_log).running,
-    )
-    if endpoints is None or failures is None:
+def _find_troubles(mesh: Mesh, entries: Sequence[Entry]) -> Iterator[rpc.HostTrouble]:
+    """Yield the troubles that affect all containers, and the conflicts that involve ``entries``."""
+    addresses = {str(address) for entry in entries for address in entry.addresses}
+    addresses |= {entry.mac.hex(":") for entry in entries if entry.mac}
+    for each in mesh.troubles.current():
+        is_conflict = each.id in rpc.CONFLICTS and each.about.partition(" ")[0] in addresses
+        if is_conflict or each.id in _HOST_TROUBLES:
+            yield rpc.HostTrouble(each.id, each.text, f"{each.advice} {each.command}".strip())
+
+
+def _find_unanswered(
+    node: Node, entries: Sequence[Entry], ports: Collection[int]
+) -> Iterator[rpc.Unanswered]:
+    if (failures := node.shared(provide_failure_log).running) is None:
         return
-    entries = filter(None, map(endpoints.get, request.ids))
     clients = {str(address) for entry in entries for address in entry.addresses}
     now = clock.now()
     since = now - rpc.UNANSWERED_WINDOW_S
     for each, series in failures.iter_updated_since(since):
-        if each.outcome == UNANSWERED and each.client in clients and each.port in request.ports:
+        if each.outcome == UNANSWERED and each.client in clients and each.port in ports:
             steps = series.get_range(compute_step(since) + 1, series.last).values()
             count, age_s = round(sum(value for (value,) in steps)), now - series.updated_at
             yield rpc.Unanswered(each.client, each.server, each.protocol, each.port, count, age_s)
 
 
-async def _measure_path(mesh: Mesh, peer: PeerName) -> rpc.PathState:
-    """Probe a peer, because the periodic probes take minutes to measure a loss rate."""
-    # A peer queues only a few pings while it establishes a session on demand.
-    await mesh.ping(peer, timeout_s=_HANDSHAKE_TIMEOUT_S)
-    probes = []
-    async with asyncio.TaskGroup() as tasks:
-        for _ in range(_PROBES):
-            probes.append(tasks.create_task(mesh.ping(peer, timeout_s=_PROBE_TIMEOUT_S)))
-            await asyncio.sleep(_PROBE_INTERVAL_S)
-    rtts_s = [rtt_s for each in probes if (rtt_s := each.result()) is not None]
-    explanation = mesh.explain(peer)
-    causes = {str(each["cause"]): each["text"] for each in explanation["causes"]}
-    has_route, rtt_ms = explanation["route"] is not None, median(rtts_s or [0.0]) * 1e3
-    return rpc.PathState(_PROBES, _PROBES - len(rtts_s), causes, has_route, rtt_ms)
-
-
-async def _inspect_endpoint(node: Node, id_: str, table: ProcessTable) -> rpc.EndpointState | None:
+async def _inspect_endpoint(
+    node: Node, id_: str, wanted_ports: Collection[int], table: ProcessTable
+) -> rpc.EndpointState | None:
     endpoints, ports = node.shared(endpoints_of).running, node.shared(provide_ports).running
     entry = endpoints.get(id_) if endpoints else None
     if id_ != HOST_ID and entry is None:
@@ -142,11 +135,21 @@ async def _inspect_endpoint(node: Node, id_: str, table: ProcessTable) -> rpc.En
         status.is_up,
         tuple(map(str, status.interfaces)),
         mtu,
-        listeners,
+        None if listeners is None else _select_listeners(listeners, wanted_ports),
         error,
         tuple(missing),
         interface_error,
     )
+
+
+def _select_listeners(
+    listeners: Sequence[Listener], wanted_ports: Collection[int]
+) -> tuple[Listener, ...]:
+    """Return up to `_MAX_LISTENERS` listeners, preferring the wanted ports, then wildcards."""
+    ranked = sorted(
+        listeners, key=lambda e: (e.port not in wanted_ports, e.address not in ("0.0.0.0", "::"))
+    )
+    return tuple(ranked[:_MAX_LISTENERS])
 
 
 def _read_interface(port: Link | None) -> ContainerInterface | str:

@@ -7,7 +7,10 @@ from meshnet.values import Value
 
 MAX_CLIENTS = 8
 MAX_TARGETS = 32
+MAX_ITEMS = MAX_CLIENTS + MAX_TARGETS
 UNANSWERED_WINDOW_S = 60
+CONFLICTS = ("address-conflict", "mac-conflict")
+"""The troubles that a host reports only if they involve a requested endpoint."""
 
 
 class InspectRequest(Value):
@@ -25,6 +28,7 @@ class InspectRequest(Value):
 class EndpointState(Value):
     """A local endpoint. ``listeners`` is None if they cannot be read, and ``error`` says why.
 
+    If there are many listeners, some on other ports than the requested ones are omitted.
     ``missing_addresses`` are in its record, but not on its interface. ``interface_error`` says why
     that interface cannot be read, in which case ``mtu`` is that of the bridge port, or 0.
     """
