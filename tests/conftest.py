@@ -1,4 +1,4 @@
-"""Set-up shared by all tiers: unpacked programs, garbage collection and hypothesis profiles."""
+"""Shared by all tiers: unpacked programs, garbage collection, hypothesis and selection."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from support.engines import add_unpacked_to_environment
-from support.matrix import IS_DEEP
+from support.matrix import IS_DEEP, is_deep_only
 
 add_unpacked_to_environment()
 # This module holds tests, whose failed assertions would otherwise not show their values.
@@ -30,3 +30,10 @@ settings.register_profile("deep", _COMMON, max_examples=5000, print_blob=True)
 settings.load_profile(
     os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") == "true" else "dev")
 )
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    # The benchmark of the time limits selects `-m timed`, and needs every data path.
+    if not IS_DEEP and config.option.markexpr != "timed":
+        config.hook.pytest_deselected(items=list(filter(is_deep_only, items)))
+        items[:] = [item for item in items if not is_deep_only(item)]

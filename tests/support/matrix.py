@@ -2,7 +2,15 @@
 
 import os
 
+import pytest
+
 IS_DEEP = os.environ.get("DEEP") == "1"
+
+deep_only = pytest.mark.deep_only
+"""Deselects a test except under `make deep`, because a skip would count as a failure in CI.
+
+On a class, ``@deep_only(NAME, ...)`` applies to the named tests, which it may inherit.
+"""
 
 
 def sample(cases, count):
@@ -10,7 +18,7 @@ def sample(cases, count):
     return list(cases) if IS_DEEP else list(cases)[:count]
 
 
-def deep_only(test):
-    """Collect a test only under `make deep`. A skip would count as a failure in CI."""
-    test.__test__ = IS_DEEP
-    return test
+def is_deep_only(item):
+    """Return True if `deep_only` applies to a collected test."""
+    marks = item.iter_markers(deep_only.name)
+    return any(not mark.args or item.originalname in mark.args for mark in marks)

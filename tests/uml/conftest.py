@@ -1,13 +1,16 @@
 """Runs this tier's tests under User-Mode Linux (machine.py).
 
-One guest is booted for all selected tests, and its reports are replayed as if they were local.
+The selected tests are divided among one guest per core, and the guests' reports are replayed as if
+they were local. Do not use xdist here, as each worker would run all the tests.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -25,15 +28,18 @@ _HERE = Path(__file__).parent
 _SHARE = os.environ.get(SHARE_VARIABLE)
 _REPORTS = "reports"
 _POLL_S = 0.1
-# Tests in the guest have the default timeout; this one detects a hung guest kernel.
-_HANG_TIMEOUT_S = 300.0
+_TEST_TIMEOUT_S = 600 if IS_DEEP else 120
+# This timeout detects a hung guest kernel.
+_HANG_TIMEOUT_S = _TEST_TIMEOUT_S + 180
+# The slowest class takes a third of the tier's time, so further guests would only use memory.
+_MAX_GUESTS = 3
 _LAST_LINES = 40
 # Fetching three node reports takes 50 ms in the guest, so frequent polling would starve the nodes.
 _LAB_POLL_S = 0.15
 _UNUSED_PLUGINS = ("cacheprovider", "benchmark", "xdist", "hypothesispytest")
 
 _stack = contextlib.ExitStack()
-_reports: Iterator[pytest.TestReport | str] | None = None
+_reports: dict[pytest.Item, Iterator[pytest.TestReport | str]] = {}
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -44,17 +50,7 @@ def _low_overhead_labs() -> Iterator[None]:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    # A class names in `deep_only` the inherited tests that CI runs for a similar data path. The
-    # benchmark of the time limits selects by marker, and needs every data path.
-    if _SHARE is None and not IS_DEEP and not config.option.markexpr:
-        repeated = [
-            item
-            for item in _select_uml_items(items)
-            if item.originalname in getattr(item.cls, "deep_only", ())
-        ]
-        config.hook.pytest_deselected(items=repeated)
-        items[:] = [item for item in items if item not in repeated]
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     reason = find_skip_reason()
     for item in _select_uml_items(items) if _SHARE is None else ():
         item.add_marker(pytest.mark.timeout(0))
@@ -65,13 +61,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
     """Replay the guest's reports for ``item``; return None to let pytest run it locally."""
-    global _reports
     if _SHARE is not None or find_skip_reason() or not _select_uml_items([item]):
         return None
-    if _reports is None:
-        _reports = _run_in_guest(item.config, _select_uml_items(item.session.items))
+    if not _reports:
+        _start_guests(_select_uml_items(item.session.items))
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    for report in _reports:
+    for report in _reports[item]:
         guest_failed = isinstance(report, str)
         if guest_failed:
             report = pytest.TestReport(
@@ -100,24 +95,39 @@ def _select_uml_items(items: list[pytest.Item]) -> list[pytest.Item]:
     return [item for item in items if _HERE in item.path.parents]
 
 
-def _run_in_guest(config: pytest.Config, items: list[pytest.Item]) -> Iterator[Any]:
-    """Run tests in the guest and yield their reports as they arrive.
+def _start_guests(items: list[pytest.Item]) -> None:
+    cores = sorted(os.sched_getaffinity(0), reverse=True)[:_MAX_GUESTS]
+    command = ["env", f"DEEP={int(IS_DEEP)}", sys.executable, "-m", "pytest", "--color=no"]
+    command += [f"-pno:{name}" for name in _UNUSED_PLUGINS]
+    command += [f"--timeout={_TEST_TIMEOUT_S}", "-m", items[0].config.option.markexpr]
+    for core, shard in zip(cores, _split_into_shards(items, len(cores)), strict=False):
+        guest = run_in_guest([*command, *(item.nodeid for item in shard)], core)
+        _reports.update(dict.fromkeys(shard, _read_reports(*_stack.enter_context(guest))))
+
+
+def _split_into_shards(items: list[pytest.Item], count: int) -> list[list[pytest.Item]]:
+    """Return up to ``count`` shards of similar size. The tests of a class or module share a lab."""
+    shards: list[list[pytest.Item]] = [[] for _ in range(count)]
+    for _, group in itertools.groupby(items, lambda item: item.parent):
+        min(shards, key=len).extend(group)
+    return list(filter(None, shards))
+
+
+def _read_reports(process: subprocess.Popen[bytes], share: Path) -> Iterator[Any]:
+    """Yield a guest's reports as they arrive.
 
     If the guest exits or hangs, yield an error message for every remaining test.
     """
-    names = [item.nodeid for item in items]
-    unused = [f"-pno:{name}" for name in _UNUSED_PLUGINS]
-    command = [sys.executable, "-m", "pytest", *unused, "--color=no", *names]
-    process, share = _stack.enter_context(run_in_guest(command))
     path, offset, last_report_at = share / _REPORTS, 0, time.monotonic()
     while True:
+        has_exited = process.poll() is not None  # Its last reports precede its exit.
         lines = path.read_bytes()[offset:] if path.exists() else b""
         complete = lines[: lines.rfind(b"\n") + 1]
         for line in complete.splitlines():
             yield pytest.TestReport._from_json(json.loads(line))
         if complete:
             offset, last_report_at = offset + len(complete), time.monotonic()
-        elif process.poll() is not None or time.monotonic() - last_report_at > _HANG_TIMEOUT_S:
+        elif has_exited or time.monotonic() - last_report_at > _HANG_TIMEOUT_S:
             console = (share / "console").read_text(encoding="utf-8", errors="replace")
             yield "\n".join(
                 ["the guest exited or hung; console:", *console.splitlines()[-_LAST_LINES:]]

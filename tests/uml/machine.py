@@ -77,8 +77,10 @@ def find_skip_reason() -> str:
 
 
 @contextlib.contextmanager
-def run_in_guest(command: Sequence[str]) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
-    """Boot a guest that runs ``command`` as root in the current directory.
+def run_in_guest(
+    command: Sequence[str], core: int
+) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
+    """Boot a guest on ``core`` that runs ``command`` as root in the current directory.
 
     Yields the kernel process and the shared directory, in which ``console`` receives the output and
     ``status`` the command's exit status. The guest is killed when the block exits.
@@ -101,10 +103,9 @@ def run_in_guest(command: Sequence[str]) -> Iterator[tuple[subprocess.Popen[byte
             # The guest's clock advances while it is descheduled and its tests have deadlines, so it
             # gets a high priority. It is pinned to one core, as its many processes run one at a
             # time.
-            core = str(max(os.sched_getaffinity(0)))
             process = subprocess.Popen(
                 [
-                    *("taskset", "--cpu-list", core),
+                    *("taskset", "--cpu-list", str(core)),
                     *("setpriv", "--pdeathsig", "KILL", KERNEL),
                     *(f"mem={_MEMORY}", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"),
                     *("quiet", "con=null", "con0=null,fd:1", "ssl=null", f"init={share}/init"),
@@ -129,7 +130,7 @@ def main() -> int:
     if len(sys.argv) < 2 or (reason := find_skip_reason()):
         sys.stderr.write(f"{reason if len(sys.argv) > 1 else __doc__}\n")
         return 2
-    with run_in_guest(sys.argv[1:]) as (process, share):
+    with run_in_guest(sys.argv[1:], max(os.sched_getaffinity(0))) as (process, share):
         with (share / "console").open("rb") as console:
             while process.poll() is None:
                 sys.stdout.buffer.write(console.read())

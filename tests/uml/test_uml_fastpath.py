@@ -68,6 +68,7 @@ from netns.tools import (
     wait_until,
 )
 from support.inner_frames import reference_sum
+from support.matrix import deep_only
 from support.samples import ethernet, mac
 
 _SLOW_CONTRACT_TESTS = (
@@ -95,14 +96,13 @@ class OdpContract(FastPathContract):
         assert result.returncode == 0, result.stderr
 
 
+# TestEsp runs these with the same driver, and the netns tier runs them without ESP.
+@deep_only(
+    *_SLOW_CONTRACT_TESTS,
+    "test_deleted_kernel_state_is_recreated",
+    "test_state_of_a_killed_node_is_reused_on_restart_and_removed_on_reset",
+)
 class TestDatapath(OdpContract):
-    # TestEsp runs these with the same driver, and the netns tier runs them without ESP.
-    deep_only = (
-        *_SLOW_CONTRACT_TESTS,
-        "test_deleted_kernel_state_is_recreated",
-        "test_state_of_a_killed_node_is_reused_on_restart_and_removed_on_reset",
-    )
-
     def test_kernel_flow_table_has_the_flows_and_counts_their_packets(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
         with container(two.namespace, 124) as guest:
@@ -521,9 +521,9 @@ def udp_frame(sender: LabHost, receiver: LabHost, payload: bytes) -> bytes:
     return b"".join(macs) + b"\x08\x00" + ip + udp
 
 
+# The netns tier runs these with the same driver, on Open vSwitch's userspace datapath.
+@deep_only(*_SLOW_CONTRACT_TESTS, "test_ipv6_tunnel_reaches_a_host_without_open_vswitch")
 class TestOpenVSwitch(OpenVSwitchContract):
-    # The netns tier runs these with the same driver, on Open vSwitch's userspace datapath.
-    deep_only = (*_SLOW_CONTRACT_TESTS, "test_ipv6_tunnel_reaches_a_host_without_open_vswitch")
     foreign_devices = {"ovs-system"}  # noqa: RUF012  (a ClassVar of the base)
 
     def test_foreign_bridges_survive_a_node_crash_and_restart(self, fast: LabMesh) -> None:

@@ -7,11 +7,13 @@ import re
 from pathlib import Path
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
+from netns.fast_path import retry_if_disrupted
 from netns.takeover import TakeoverContract
 from netns.tools import MARKER_BYTES, Capture, marker_stream
+from support.matrix import deep_only
 
 # TestEsp checks the removal of the keys, and the netns tier that of the other drivers' devices.
-_REMOVAL_TESTS = ("test_successor_without_a_fast_path_leaves_no_tunnel",)
+_REMOVAL_TEST = "test_successor_without_a_fast_path_leaves_no_tunnel"
 
 
 def list_outbound_spis(host: LabHost) -> list[str]:
@@ -19,7 +21,16 @@ def list_outbound_spis(host: LabHost) -> list[str]:
     return re.findall(r"spi (\w+)", listed)
 
 
-class TestEsp(TakeoverContract):
+class OneCoreContract(TakeoverContract):
+    """The contract in a guest, where a starting successor shares one core with both nodes."""
+
+    def test_hosts_in_quick_succession_lose_no_datagram(self, fast: LabMesh) -> None:
+        """A node that is starved for 0.5 s causes a fallback, and only a tunnel in use is held."""
+        run = super().test_hosts_in_quick_succession_lose_no_datagram
+        retry_if_disrupted(fast, lambda _log: run(fast), ("heartbeats time out",))
+
+
+class TestEsp(OneCoreContract):
     """The default of an encrypted mesh if the kernel has the datapath of Open vSwitch."""
 
     settings = {"fastpath": "odp", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
@@ -36,10 +47,10 @@ class TestEsp(TakeoverContract):
             assert new != old
 
 
+@deep_only(_REMOVAL_TEST)
 class TestVxlanInEsp(TestEsp):
     """The default of an encrypted mesh if the kernel lacks Open vSwitch."""
 
-    deep_only = _REMOVAL_TESTS
     settings = {  # noqa: RUF012  (a ClassVar of the base)
         "fastpath": "vxlan",
         "sealed": True,
@@ -47,6 +58,6 @@ class TestVxlanInEsp(TestEsp):
     }
 
 
-class TestOpenVSwitchInEsp(TakeoverContract):
-    deep_only = _REMOVAL_TESTS
+@deep_only(_REMOVAL_TEST)
+class TestOpenVSwitchInEsp(OneCoreContract):
     settings = {"fastpath": "ovs", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
