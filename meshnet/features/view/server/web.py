@@ -21,8 +21,9 @@ from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.view.auth import is_allowed_host, is_valid_token
 from meshnet.features.view.model.deltas import DEFAULT_WINDOW_S, build_snapshot_at
-from meshnet.features.view.model.entities import Item, MeshState
+from meshnet.features.view.model.entities import MeshState
 from meshnet.features.view.model.history import WINDOWS_S
+from meshnet.features.view.model.selectors import compile_selectors
 from meshnet.features.view.model.services import Services
 from meshnet.features.view.model.traffic import TrafficModel, round_rate
 from meshnet.features.view.model.usage import build_details
@@ -164,20 +165,9 @@ class WebApp:
 
     async def _get_series(self, request: Request) -> object:
         query = request.read(_SeriesQuery)
-        selectors = {*query.of, *(id_ for ids in query.of for id_ in ids.split(","))}
-
-        def matches(endpoint: Item) -> bool:
-            unqualified = endpoint["service"].removesuffix(f".{endpoint['project']}")
-            groups = (
-                f"service:{endpoint['service']}",
-                f"service:{unqualified}",
-                f"image:{endpoint['image']}",
-            )
-            keys = endpoint["id"], endpoint["name"], endpoint["host"], *groups
-            return not selectors.isdisjoint(keys)
-
         state = await self._build_state(query.until)
-        values = TrafficModel(state, Services(state).by_vip).series(matches)
+        traffic = TrafficModel(state, Services(state).by_vip)
+        values = traffic.series(compile_selectors(state, query.of))
         return {"step": STEP_S, "values": [round_rate(value, 3) for value in values]}
 
     async def _search(self, request: Request) -> object:
