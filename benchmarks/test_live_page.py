@@ -1,7 +1,8 @@
 """Benchmarks the page in chromium without a GPU, with emulated meshes behind `meshnet view`.
 
 Results are printed next to their goals, not asserted: `pytest benchmarks/test_live_page.py -s`. The
-browser, the server and the emulated nodes share this machine's cores.
+browser, the server and the emulated nodes share this machine's cores. The mesh of 40 hosts has 600
+containers with their usage, and 60 failures.
 """
 
 from __future__ import annotations
@@ -28,15 +29,22 @@ FIRST_RENDER_MS = """(flows) => new Promise((resolve) => {
   };
   poll();
 })"""
+HAS_TROUBLE = """[...document.querySelectorAll("#troubles .message")]
+  .some((message) => message.textContent.includes("the disk is full"))"""
+HAS_ALL_DATA = """() => {
+  const { endpoints, failures } = liveView.mesh();
+  return failures.size === 60 && [...endpoints.values()].filter((e) => e.usage).length === 600;
+}"""
 WATCH_FOR_TROUBLE = """() => {
   window.seenAt = null;
   const observer = new MutationObserver(() => {
-    if (!document.querySelector("#troubles .message")) return;
+    if (!HAS_TROUBLE) return;
     observer.disconnect();
     requestAnimationFrame(() => (window.seenAt = Date.now()));
   });
-  observer.observe(document.getElementById("troubles"), { childList: true, subtree: true });
-}"""
+  const changes = { childList: true, characterData: true, subtree: true };
+  observer.observe(document.getElementById("troubles"), changes);
+}""".replace("HAS_TROUBLE", HAS_TROUBLE)
 # Dispatches one input event per frame, like a user. A real pointerdown must start the drag.
 GESTURE = """async ([kind, forMs]) => {
   const canvas = document.getElementById("graph");
@@ -104,7 +112,7 @@ def test_time_to_first_render(browser: Browser) -> None:
     """Each round starts a new server, which subscribes to the node only when the page opens."""
     first_s, whole_s, second_s = [], [], []
     for _ in range(ROUNDS):
-        with run_view(sample_meshes.busy()) as view:
+        with run_view(sample_meshes.busy_with_faults()) as view:
             with open_page(browser, view.address, waits=False, **WINDOW) as page:
                 first_s.append(page.evaluate(FIRST_RENDER_MS, 0) / 1000)
                 whole_s.append(page.evaluate(FIRST_RENDER_MS, 2400) / 1000)
@@ -116,11 +124,15 @@ def test_time_to_first_render(browser: Browser) -> None:
 
 
 def test_trouble_latency_and_gesture_frame_rate(browser: Browser) -> None:
-    with run_view(sample_meshes.busy()) as view, open_page(browser, view.address, **WINDOW) as page:
+    with (
+        run_view(sample_meshes.busy_with_faults()) as view,
+        open_page(browser, view.address, **WINDOW) as page,
+    ):
         view.wait_for_all_hosts()
+        wait_for_js(page, HAS_ALL_DATA)
         seen_s = []
         for attempt in range(ROUNDS):
-            wait_for_js(page, "!document.querySelector('#troubles .message')")
+            wait_for_js(page, f"!{HAS_TROUBLE}")
             page.evaluate(WATCH_FOR_TROUBLE)
             page.wait_for_timeout(1000 + 450 * attempt)  # Vary the phase relative to the deltas.
             started_at = time.time()
@@ -128,10 +140,12 @@ def test_trouble_latency_and_gesture_frame_rate(browser: Browser) -> None:
             seen_s.append(wait_for_js(page, "seenAt") / 1000 - started_at)
             view.mesh.end_trouble("osl-07", "disk")
         report("40 hosts: new trouble displayed, s", seen_s, "1 at most")
-        for kind in "drag", "zoom":
-            report(
-                f"40 hosts: {kind}, frames a second", measure_gesture(page, kind)[0], "30 at least"
-            )
+        for by, colour in ("host", ""), ("service", "cpu"):
+            page.get_by_label("Group by").select_option(by)
+            page.get_by_label("Colour by").select_option(colour)
+            for kind in "drag", "zoom":
+                rates, _ = measure_gesture(page, kind)
+                report(f"600 containers by {by}: {kind}, frames a second", rates, "30 at least")
 
 
 @pytest.mark.timeout(600)

@@ -153,6 +153,33 @@ def busy() -> EmulatedMesh:
     return mesh
 
 
+def busy_with_faults() -> EmulatedMesh:
+    """Build the `busy` mesh with everyone's usage, 60 failures, and 12 ailing containers."""
+    mesh = busy()
+    for host, record in mesh.records.items():
+        record.facts.now[MACHINE] = MachineFact(16, 64 << 30, "6.1.0")
+        mesh.usage[host, HOST_KEY] = Usage(5.0, 3e10, 4.0)
+    replaced = {f"api-{n}" for n in range(1, 13)}
+    for number, (name, container) in enumerate(mesh.containers.items()):
+        if name in replaced:
+            continue
+        mesh.describe_container(
+            name,
+            Usage(0.02 * (1 + number % 20), 2e7 * (1 + number % 9), 0.8 * (number % 100 == 7)),
+            cpu_limit=0.5,
+            memory_limit=512 << 20,
+            processes=(Process(container.service, 4),),
+            listeners=(Listener("tcp", "0.0.0.0", _SHOP[container.service][2]),),
+        )
+    for n in range(1, 7):
+        mesh.change_container(f"search-{n}", health="unhealthy")
+    for n in range(1, 21):
+        mesh.fail("refused", f"cart-{n}", f"sessions-{1 + n % 10}", 6380)
+        mesh.fail("denied", f"web-{n}", f"ledger-{1 + n % 3}", 5432, "protect-ledger")
+        mesh.fail("lookup", f"orders-{n}", "qeue.mesh.internal", detail="NXDOMAIN")
+    return mesh
+
+
 def _rack_hosts(count: int) -> list[tuple[str, str, str]]:
     first = IPv4Address("198.18.0.1")
     return [(f"node-{n + 1}", str(first + n), f"rack-{n // 100 + 1}") for n in range(count)]
