@@ -162,6 +162,9 @@ def test_row_order_is_stable_for_ten_seconds_and_while_focused(
         ["api", "backup", "postgres", "valkey", "web", "worker", "api-2", "backup-2"]
     )
     expect(page.locator("#list .removed th button")).to_have_text("backup")
+    page.clock.fast_forward(60_000)
+    browser.wait_for_reconnect(page)
+    expect(names).to_have_text(["api", "postgres", "valkey", "web", "worker", "api-2", "backup-2"])
     page.locator("#find").focus()
     expect(names).to_have_text(["api", "api-2", "backup-2", "postgres", "valkey", "web", "worker"])
 

@@ -60,6 +60,11 @@ def test_no_block_moves_while_containers_are_replaced(show: Show, busy: View) ->
     assert (get_positions(page), slots()) == (before, expected)
 
 
+def test_group_of_all_containers_has_a_sparkline(show: Show, busy: View) -> None:
+    page = show(busy, "view=list&on=project:")
+    expect(page.locator("#panel figcaption").first).to_contain_text("peak")
+
+
 # Scrolls to the middle, and returns the shown and the actual rate of each row in the viewport.
 _SCROLL_AND_READ_RATES = """async () => {
   const { formatRate } = await import("./format.js");

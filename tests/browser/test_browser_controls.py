@@ -204,7 +204,7 @@ def test_headline_states_omitted_failures_and_reveals_a_service(show: Show, smal
       applyDelta({ at: liveView.mesh().at, ...delta });
     }"""
     service = {"id": "s", "name": "mail", "group": "mail", "scope": "", "kubernetes": True}
-    service |= {"system": False, "addresses": [], "ports": [], "backends": []}
+    service |= {"system": False, "addresses": [], "ports": [], "backends": [], "level": ""}
     omitted = {"hosts": 0, "things": 0, "flows": 0, "rate": 0, "failures": 1200}
     page.evaluate(inject, {"left_out": omitted})
     expect(headline).to_have_text("The page omits 1,200 failures of connections or look-ups.")

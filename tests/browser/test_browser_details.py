@@ -143,6 +143,28 @@ def test_container_and_host_show_usage_contents_and_labels(show: Show, shop: Vie
     expect_no_markup(page)
 
 
+def test_items_have_the_level_of_their_headline_entry(show: Show, shop: View) -> None:
+    page = show(shop, "view=list&window=300")
+    page.get_by_role("button", name=re.compile(r"and \d+ more")).click()
+    expected = {
+        "web-3": ("web-3 is unhealthy", "unhealthy", "warning"),
+        "web-1": ("web-1 cannot connect", "cannot connect", "error"),
+        "worker": ("worker cannot resolve", "cannot resolve", "error"),
+        "db": ("db restarted", "restarted", "note"),
+    }
+    for name, (headline, status, level) in expected.items():
+        row = rows(page).filter(has=page.locator(f"th button:text-is('{name}')"))
+        expect(row.locator("td").first).to_have_text(status)
+        for item in row, page.locator("#troubles li", has_text=headline):
+            expect(item.locator(".icon")).to_have_attribute("aria-label", level)
+    page.evaluate("location.hash = 'view=picture&by=service&window=300'")
+    levels = "[...liveView.model().groups.values()].map((group) => [group.name, group.level])"
+    expect(page.locator("#graph")).to_be_visible()
+    # A group is not marked for its members' failed connections, as their target is at fault.
+    found = dict(page.evaluate(levels))
+    assert [found[name] for name in ("search", "web", "proxy")] == ["bad", "warn", ""]
+
+
 def test_replay_shows_past_processes_ports_and_flows(show: Show, shop: View) -> None:
     page = show(shop, "view=list&window=300")
     find_row(page, "db").click()

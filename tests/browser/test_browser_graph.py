@@ -53,6 +53,7 @@ def generate_application(base: Json, seed: int) -> Json:
     things = [thing for service in replicas for thing in service]
     one, other = draw.sample(things, 2)
     failure = {"proto": "tcp", "port": 6380, "detail": "", "count": 3, "active": True}
+    failure["level"] = "bad"
     failures = [
         {"outcome": "refused", "from": one["id"], "to": other["id"], "target": "10.32.0.9"},
         {
@@ -112,6 +113,24 @@ def test_nothing_overlaps_and_every_problem_is_labelled(
         before = get_positions(page)
         deliver(page, {**snapshot, "failures": [], "rates": snapshot["rates"][:-3]})
         assert get_positions(page).items() <= before.items(), seed
+
+
+def test_scene_drops_removed_boxes_without_drawing_a_frame(show: Show, small: View) -> None:
+    """A hidden tab receives deltas for days, but no animation frames."""
+    sizes = show(small).evaluate("""async () => {
+      const [{ Scene }, { Placement }] = await Promise.all(
+        ["./scene.js", "./placement.js"].map((path) => import(path)));
+      const [scene, placement] = [new Scene("service"), new Placement()];
+      for (let n = 0; n < 50; n++) {
+        const entry = (id) => [id, { id, endpoints: [{ id: `${id} ${n}`, rate: 0 }] }];
+        const groups = new Map(["web", `job-${n}`].map(entry));
+        const model = { by: "service", groups, edges: [], flows: [], failures: [] };
+        placement.assign(model, { width: 800, height: 600 });
+        scene.update(model, placement);
+      }
+      return [scene.blocks.size, scene.blocks.get("web").cells.size];
+    }""")
+    assert sizes == [3, 2]
 
 
 def test_blocks_collapse_by_keyboard_and_expand_by_mouse(show: Show, small: View) -> None:

@@ -185,11 +185,15 @@ def test_health_summary_reflects_link_states(show: Show, start_view: StartView) 
         "Healthy: both hosts reach each other directly, and no traffic between them is encrypted. "
         "1 host has left."
     )
-    view.mesh.change_link("ash", "birch", loss=0.2)
-    expect(line).to_contain_text("20 % packet loss")
+    for loss, level in (5, "note"), (20, "warn"):
+        view.mesh.change_link("ash", "birch", loss=loss / 100)
+        expect(line).to_contain_text(f"{loss} % packet loss")
+        expect(line.locator(f"li .icon.{level}")).to_have_count(1)
+        assert line.evaluate("() => liveView.model().edges.map((e) => e.level).join('')") == level
     expect(line).not_to_contain_text("Healthy")
     view.mesh.lose_host("birch")
-    expect(line).to_contain_text("birch is unreachable")
+    expect(browser.troubles(line.page)).to_have_text([re.compile("^birch is unreachable")])
+    expect(line).not_to_contain_text("Healthy")
 
 
 def test_legend_distinguishes_no_traffic_from_no_sampling(
@@ -231,7 +235,8 @@ def test_unregistered_address_is_not_counted_as_container(
     mesh.change_container("postgres", addresses=(), ago_s=UPTIME_S)
     page = show(start_view(mesh), "view=list")
     find_row(page, "outside").first.click()
-    assert expect_details(page, "Unregistered address").startswith("outside on ")
+    name = expect_details(page, "Unregistered address")
+    assert name in {f"outside on {host}" for host in mesh.records}
     browser.expect_healthy(page, hosts=3, containers=6)
     find_row(page, "worker").click()
     expect_details(page, "Process", "worker")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from playwright.sync_api import Page, Route, expect
 
+from meshnet.features.view.failure_log import Failure
 from support import sample_meshes
 from support.browser import (
     expect_details,
@@ -16,6 +18,7 @@ from support.browser import (
 )
 from support.emulated_mesh import UPTIME_S, EmulatedMesh, get_peer_name
 from support.emulated_node import View
+from support.graph_geometry import read_labels
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
@@ -112,6 +115,20 @@ def test_new_trouble_is_announced_and_resolved_one_is_struck_through(
     expect(resolved).to_have_count(2)
     page.clock.fast_forward(100)
     expect(page.locator("#troubles")).to_contain_text("Healthy")
+
+
+def test_failure_that_has_ended_says_so_and_offers_no_remedy(
+    show: Show, start_view: StartView
+) -> None:
+    mesh = sample_meshes.small()
+    failure = Failure("refused", "tcp", *(mesh.containers[n].address for n in ("web", "api")), 81)
+    mesh.records["ash"].failures.add(failure, 3, mesh.now() - 30)
+    page = show(start_view(mesh), "window=300")
+    entry = page.locator("#troubles li.ended")
+    expect(entry).to_contain_text("web could not connect to api")
+    expect(entry.locator("p")).to_have_text(re.compile(r"^Ended: the last failure was .* ago\.$"))
+    assert "refused tcp/81 ended" in read_labels(page)
+    assert page.evaluate("liveView.model().failures.map((each) => each.level)") == ["note"]
 
 
 def test_more_than_five_troubles_collapse_to_four(show: Show, start_view: StartView) -> None:

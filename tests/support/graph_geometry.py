@@ -93,13 +93,21 @@ def read_labels(page: Page) -> list[str]:
 
 
 def find_graph_defects(page: Page) -> list[str]:
-    """Describe each overlap of texts, labels or blocks, and each line behind an unrelated block."""
+    """Describe each overlap, each label at the edge, and each line behind an unrelated block."""
     blocks, labels, lines = _record_frame(page)
     plates = blocks + labels
     defects = [
         f"'{one}' overlaps '{other}'"
         for one, other in itertools.combinations(plates, 2)
         if _overlap(one.box, other.box)
+    ]
+    canvas = page.locator("#graph").bounding_box()
+    assert canvas is not None
+    viewport = 0, 0, canvas["width"], canvas["height"]
+    defects += [
+        f"'{label}' touches the edge of the viewport"
+        for label in labels
+        if not all(_contains(viewport, *corner, -6) for corner in (label.box[:2], label.box[2:]))
     ]
     for plate in plates:
         defects += [

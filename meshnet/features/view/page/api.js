@@ -12,7 +12,7 @@ export function buildUrl(path, parameters = {}) {
 }
 
 /** Fetch JSON, or return null on failure. The stream fails for the same reasons and reports them. */
-export async function fetchJson(path, parameters) {
+async function fetchJson(path, parameters) {
   try {
     const response = await fetch(buildUrl(path, parameters), { signal: AbortSignal.timeout(TIMEOUT_MS) });
     return response.ok ? await response.json() : null;

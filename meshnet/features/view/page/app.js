@@ -5,7 +5,7 @@ import { Filter } from "./filter.js";
 import { GraphView } from "./graph.js";
 import { ALL_GROUPS, groupMesh } from "./groups.js";
 import { drawHeader } from "./header.js";
-import { getSelectableId } from "./ids.js";
+import { getSelectableId, qualifyId } from "./ids.js";
 import { drawLegend } from "./legend.js";
 import { ListView } from "./list.js";
 import { announce, element } from "./markup.js";
@@ -51,7 +51,7 @@ const graph = new GraphView(element("graph"), {
   getRelatedIds,
   onToggle: (id) => actions.toggleGroup(id),
   hover(id, event) {
-    if (id && event.pointerType !== "touch") showTooltip(state.mesh, id, event, groupMesh(state.mesh, options));
+    if (id && event.pointerType !== "touch") showTooltip(state.mesh, id, event);
     else hideTooltip();
   },
   drawn(lines) {
@@ -64,7 +64,9 @@ const stream = new LiveStream({
   snapshot(snapshot) {
     // The server has been upgraded. The URL preserves the view's state.
     if (snapshot.build !== (build ??= snapshot.build)) setTimeout(() => location.reload(), RELOAD_DELAY_MS);
+    const isFirst = !live;
     live = new Mesh(snapshot);
+    if (isFirst) options.on = qualifyId(live, options.on);
     update();
   },
   delta(delta) {
@@ -262,6 +264,7 @@ narrowScreen.addEventListener("change", draw);
 addEventListener("hashchange", ({ newURL }) => {
   // A redraw may have rewritten the location since the event was queued.
   options = readOptions(newURL);
+  if (live) options.on = qualifyId(live, options.on);
   applyWindow();
   setQuery(options.find);
 });

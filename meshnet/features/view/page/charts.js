@@ -2,24 +2,26 @@
 
 import { formatBytes, formatCores, formatLoad, formatMinute, formatPercent, formatRate, pluralise } from "./format.js";
 import { html } from "./markup.js";
-import { THROTTLING_THRESHOLD } from "./mesh.js";
 import { RETENTION_S } from "./playback.js";
 import { icon } from "./severity.js";
+
+// The fraction of throttled CFS periods from which a container is at its CPU limit, as in findings.py.
+const THROTTLING_THRESHOLD = 0.25;
 
 const CPU = { key: "cpu", title: "CPU", format: formatCores };
 const MEMORY = { key: "memory", title: "Memory", format: formatBytes };
 const THROTTLED = { key: "pressure", title: "Throttled", format: formatPercent, limit: 1, note: "of periods" };
 const LOAD = { key: "pressure", title: "Load", format: formatLoad };
 
-/** Render the traffic of an item. `selector` is the server's name for the item, or null to omit the sparkline. */
-export function renderTrafficChart(context, { id, rate }, selector = id) {
-  const series = selector && context.series.getTraffic(selector);
+/** Render the traffic of an endpoint, host or group. */
+export function renderTrafficChart(context, { id, rate }, hasSparkline = true) {
+  const series = hasSparkline && context.series.getTraffic(id);
   const top = series ? Math.max(...series.values) : 0;
   const topAt = top > 0 && getTime(series, series.values.lastIndexOf(top));
   const peak = top > 0 && `peak ${formatRate(top)} at ${formatMinute(topAt)}`;
   const current = rate > 0 ? formatRate(rate) : "No traffic";
   return html`<figure><figcaption><b>${current}</b><span>${peak}</span></figcaption>
-    ${selector && renderSparkline(context, "Traffic", series, 0)}</figure>`;
+    ${hasSparkline && renderSparkline(context, "Traffic", series, 0)}</figure>`;
 }
 
 export function renderContainerUsage(context, endpoint) {
@@ -60,7 +62,7 @@ function renderUsage(context, { id, usage }, metrics) {
   return html`<div class="usage">${figures}</div>`;
 }
 
-const getTime = ({ values, step, until }, index) => until - (values.length - 1 - index) * step;
+export const getTime = ({ values, step, until }, index) => until - (values.length - 1 - index) * step;
 
 /** Render a series, which may still be loading, on a scale that includes `limit`. Null values leave a gap. */
 function renderSparkline({ series: cache, playbackTime }, title, series, limit) {

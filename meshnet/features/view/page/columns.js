@@ -2,7 +2,7 @@
 
 import { describeFailure, formatOutcome } from "./failures.js";
 import { formatAge, formatBytes, formatCores, formatDuration, formatLoad, formatMs, formatNumber } from "./format.js";
-import { formatPercent, formatPort, formatRate, formatState, pluralise } from "./format.js";
+import { abbreviateList, formatPercent, formatPort, formatRate, formatState, pluralise } from "./format.js";
 import { formatCipher, formatKind, formatPath, formatReadiness, formatServicePort, formatStatus } from "./widgets.js";
 
 // Column classes. Phones hide all three, and a narrow list hides first the minor columns and then the secondary ones.
@@ -31,10 +31,7 @@ function optional(kind, column) {
   return { ...column, isShown };
 }
 
-function formatPorts(ports = []) {
-  const rest = ports.length - MAX_LISTED_PORTS;
-  return ports.slice(0, MAX_LISTED_PORTS).join(", ") + (rest > 0 ? ` +${rest}` : "");
-}
+const formatPorts = (ports = []) => abbreviateList(ports, MAX_LISTED_PORTS);
 
 /** Return copies of `services` with the rate and the clients of the flows to their VIPs and backends. */
 function addRates(services, mesh) {
@@ -42,7 +39,7 @@ function addRates(services, mesh) {
   for (const flow of mesh.traffic) {
     const total = totals.get(flow.service || flow.server.service_id);
     if (!total) continue;
-    total.rate += flow.rate;
+    total.rate += flow.activeRate;
     total.clients.add(flow.from);
   }
   return [...totals.values()];

@@ -3,7 +3,8 @@
 // property towards its target and returns the new value.
 
 import { formatRate, formatShortRate, formatState, pluralise } from "./format.js";
-import { HEADER_HEIGHT, NOTE_HEIGHT, PADDING, ROW_HEIGHT } from "./layout.js";
+import { HEADER_HEIGHT, NOTE_HEIGHT, PADDING, ROW_HEIGHT, clamp } from "./layout.js";
+import { isReady } from "./levels.js";
 import { isContainer } from "./mesh.js";
 import { bySeverity } from "./severity.js";
 
@@ -18,8 +19,6 @@ const MIN_FULL_RATE_WIDTH = 210;
 // The share of a row that is reserved for a name next to a status, and the gap between them in pixels.
 const MIN_NAME_SHARE = 0.3;
 const GAP = 6;
-
-const clamp = (min, value, max) => Math.min(max, Math.max(min, value));
 
 /** Return a block's brightness (0 to 1). Blocks outside the highlight or the search results are dimmed. */
 export function getBlockBrightness({ highlight, foundIds }, { id, group }) {
@@ -145,8 +144,8 @@ function drawNote({ painter, camera }, { note, service, isGhost }, box) {
   let aside = null;
   if (service && !isGhost) {
     const total = service.backends.length;
-    const ready = service.backends.filter(({ state }) => state === "ready").length;
-    const colour = ready === 0 ? "bad" : ready < total ? "warn" : "fg-2";
+    const ready = service.backends.filter(isReady).length;
+    const colour = service.level || (ready < total ? "warn" : "fg-2");
     aside = { text: `${ready}/${total} ready`, style: { ...style, colour }, isUrgent: ready < total };
   }
   const bounds = { left: box.x + inset, right: box.x + box.width - inset, baseline };

@@ -62,7 +62,7 @@ function setTrafficStyle({ context, colours }, { share, isFlow, isIdle }, { isHi
 
 function setTroubleStyle({ context, colours }, { level, isFailure }) {
   Object.assign(context, { strokeStyle: colours[level], globalAlpha: 1, lineWidth: isFailure ? 2.2 : 2.8 });
-  context.lineCap = level === "note" ? "round" : "butt";
+  context.lineCap = level === "note" && !isFailure ? "round" : "butt";
   context.setLineDash(isFailure ? FAILURE_DASHES : LINK_DASHES[level]);
 }
 

@@ -16,9 +16,10 @@ const EXPLANATIONS = new Map([
 
 export function describeFailedAttempt(context, failure) {
   const { mesh } = context;
-  const { outcome, detail, from, to, target } = failure;
+  const { outcome, detail, from, to, target, backend, backend_port: backendPort } = failure;
   const isLookup = outcome === "lookup";
   const [server, service] = [mesh.endpoints.get(to), mesh.services.get(to)];
+  const ports = (mesh.endpoints.get(backend) ?? server)?.ports ?? service?.ports.map(formatServicePort) ?? [];
   const hasSameEnds = (other) => other.from === from && (other.to || other.target) === (to || target);
   const body = [
     propertyList([
@@ -27,11 +28,12 @@ export function describeFailedAttempt(context, failure) {
       ["Target", server ? linkWithHost(context, to) : service && linkTo(context, to)],
       [isLookup ? "Name" : "Address", target],
       ["Port", !isLookup && formatPort(failure)],
+      ["Backend", backend && withNote(linkWithHost(context, backend), formatPort({ ...failure, port: backendPort }))],
       [isLookup ? "Response" : "Policy", detail],
       ["Count", `${formatNumber(failure.count)} within ${formatDuration(mesh.window)}`],
       ["Last", `${formatTime(failure.last)}, ${formatAge(mesh.at - failure.last)}`],
-      ["Target status", server?.status],
-      ["Target ports", !isLookup && onePerLine(server?.ports ?? service?.ports.map(formatServicePort) ?? [])],
+      ["Target status", !server?.isAffected && server?.status],
+      ["Target ports", !isLookup && onePerLine(ports)],
     ]),
     service && renderBackends(context, service),
     renderFailures(context, (other) => other !== failure && hasSameEnds(other), "Other failures between them"),

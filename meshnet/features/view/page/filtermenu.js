@@ -4,7 +4,7 @@ import { getNoun, getTitle, getValue, listDimensions } from "./dimensions.js";
 import { compareNames, formatNumber, pluralise } from "./format.js";
 import { groupId, parseGroupId } from "./ids.js";
 import { button, element, html, render, setText } from "./markup.js";
-import { isContainer } from "./mesh.js";
+import { isCounted } from "./mesh.js";
 import { describeDimension, drawSelect } from "./pickers.js";
 
 // A label may have one value per container.
@@ -52,7 +52,7 @@ function countValues(mesh, by) {
   if (by === "service") for (const service of mesh.services.values()) counts.set(service.group, 0);
   for (const endpoint of mesh.endpoints.values()) {
     const value = getValue(endpoint, by);
-    counts.set(value, (counts.get(value) ?? 0) + Number(isContainer(endpoint)));
+    counts.set(value, (counts.get(value) ?? 0) + Number(isCounted(endpoint)));
   }
   return counts;
 }
@@ -70,7 +70,7 @@ function renderNotice(mesh, options, filter) {
     return renderTerm("toggleFilter", id, name ? `${getTitle(by)}: ${name}` : formatValue(by, name));
   });
   if (options.system) terms.push(renderTerm("toggleSystem", "", "System containers hidden"));
-  const shown = [...mesh.endpoints.values()].filter((each) => isContainer(each) && filter.hasEndpoint(each)).length;
+  const shown = [...mesh.endpoints.values()].filter((each) => isCounted(each) && filter.hasEndpoint(each)).length;
   const total = pluralise(mesh.containers - mesh.omitted.things, "container");
   const scope = mesh.omitted.hosts > 0 && ", not counting the omitted hosts";
   const outside = [...mesh.troubles.values()].filter(({ about }) => filter.removes(about[0] ?? "")).length;

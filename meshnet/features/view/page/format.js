@@ -97,5 +97,10 @@ export function joinList(items) {
   });
 }
 
+/** Join the first `max` texts and count the others, as in "a, b +3". */
+export function abbreviateList(texts, max) {
+  return texts.slice(0, max).join(", ") + (texts.length > max ? ` +${texts.length - max}` : "");
+}
+
 /** Compare names in natural order, so that web-2 precedes web-10. */
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;

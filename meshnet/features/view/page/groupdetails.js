@@ -2,7 +2,7 @@
 
 import { renderTrafficChart } from "./charts.js";
 import { getLabelKey, getTitle } from "./dimensions.js";
-import { formatBytes, formatCores, formatNumber, formatShortRate } from "./format.js";
+import { abbreviateList, formatBytes, formatCores, formatNumber, formatShortRate } from "./format.js";
 import { NO_HOST } from "./ids.js";
 import { html } from "./markup.js";
 import { linkTo, renderBackends, renderFailures, renderFlows, renderMembers } from "./sections.js";
@@ -10,8 +10,6 @@ import { icon } from "./severity.js";
 import { formatReadiness, formatServicePort, numberColumn, onePerLine, propertyList } from "./widgets.js";
 import { table, textColumn, withNote } from "./widgets.js";
 
-// The members' ids must fit in a request line, which reverse proxies limit to 8 kB.
-const MAX_CHARTED_MEMBERS = 400;
 const MAX_LISTED_PORTS = 3;
 
 export function describeGroup(context, model, group, service = group.service) {
@@ -19,7 +17,7 @@ export function describeGroup(context, model, group, service = group.service) {
   const host = textColumn("Host", (endpoint) => endpoint.hostItem && linkTo(context, endpoint.host));
   const isKnown = group.id !== NO_HOST;
   const body = [
-    isKnown && renderTrafficChart(context, group, getSelector(model.by, group)),
+    isKnown && renderTrafficChart(context, group, group.endpoints.length > 0),
     propertyList([...(service ? listServiceProperties(service) : []), ...listTotals(group.endpoints)]),
     service && renderBackends(context, service),
     renderFailures(context, (failure) => ids.has(failure.from) || ids.has(failure.to)),
@@ -34,14 +32,6 @@ function getKind(by, service) {
   if (service?.kubernetes) return "Kubernetes Service";
   if (by === "host") return "Unknown host";
   return getLabelKey(by) ? `Label ${getTitle(by)}` : getTitle(by);
-}
-
-/** Return the server's selector for a group's traffic series, or null if it has none. */
-function getSelector(by, { id, endpoints }) {
-  if (endpoints.length === 0) return null;
-  if (by === "service" || by === "image") return id;
-  const ids = endpoints.map((endpoint) => endpoint.id);
-  return ids.length <= MAX_CHARTED_MEMBERS ? ids.sort().join(",") : null;
 }
 
 function listServiceProperties(service) {
@@ -68,13 +58,11 @@ function listTotals(endpoints) {
 
 /** Render the edges whose end `near` is `group`. */
 function renderEdges(context, { by, edges }, group, title, near, far) {
-  const formatPorts = ({ ports }) =>
-    [...ports.slice(0, MAX_LISTED_PORTS), ...(ports.length > MAX_LISTED_PORTS ? ["…"] : [])].join(", ");
   const renderRate = (edge) => withNote(linkTo(context, edge.id, formatShortRate(edge.rate)), edge.isIdle && "idle");
   const own = edges.filter((edge) => edge[near] === group.id);
   return table(context, title, own, [
     textColumn(getTitle(by), (edge) => linkTo(context, edge[far])),
-    textColumn("Ports", formatPorts),
+    textColumn("Ports", (edge) => abbreviateList(edge.ports, MAX_LISTED_PORTS)),
     numberColumn("Traffic", renderRate),
   ]);
 }

@@ -6,12 +6,13 @@ import { Filter } from "./filter.js";
 import { compareNames, formatPort } from "./format.js";
 import { buildHeat } from "./heat.js";
 import { NO_HOST, ghostId, groupId, trafficId } from "./ids.js";
-import { byRateDescending } from "./mesh.js";
+import { byRateDescending, findRepeatedNames } from "./mesh.js";
 import { getWorseLevel } from "./severity.js";
 
 /** In the option `collapsed`, this entry collapses all groups, and turns the other entries into exceptions. */
 export const ALL_GROUPS = "*";
 const MAX_CACHED = 4;
+const NAMESPACED_GROUPINGS = ["service", "namespace", "workload"];
 
 const cache = new WeakMap();
 
@@ -66,7 +67,7 @@ class ModelBuilder {
   #getGroup(id, name) {
     if (!this.#groups.has(id)) {
       const isCollapsed = this.collapsed.has(ALL_GROUPS) !== this.collapsed.has(id);
-      const group = { id, name: name ?? shortName(this.mesh.name(id), this.by), isCollapsed, isGhost: false };
+      const group = { id, name: name ?? shortenGroupName(this.mesh.name(id), this.by), isCollapsed, isGhost: false };
       this.#groups.set(id, { ...group, note: "", state: "up", level: "", endpoints: [], rate: 0 });
     }
     return this.#groups.get(id);
@@ -86,8 +87,8 @@ class ModelBuilder {
       if (!this.filter.hasEndpoint(endpoint)) continue;
       const hostId = this.#groups.has(endpoint.host) ? endpoint.host : NO_HOST;
       const group = this.#getGroup(by === "host" ? hostId : groupId(by, getValue(endpoint, by)));
-      group.endpoints.push({ ...endpoint, label: endpoint.name, heat: this.heat.endpoint(endpoint) });
-      if (by !== "host") group.level = getWorseLevel(group.level, endpoint.level);
+      group.endpoints.push({ ...endpoint, label: formatLabel(endpoint, by), heat: this.heat.endpoint(endpoint) });
+      if (by !== "host" && !endpoint.isAffected) group.level = getWorseLevel(group.level, endpoint.level);
       this.#groupByEndpoint.set(endpoint.id, group);
     }
     for (const { endpoints } of this.#groups.values()) {
@@ -168,15 +169,22 @@ class ModelBuilder {
 
 /** Append the host to the label of each endpoint whose name repeats among `endpoints`. */
 function labelNamesakes(endpoints) {
-  const counts = new Map();
-  for (const { name } of endpoints) counts.set(name, (counts.get(name) ?? 0) + 1);
+  const repeated = findRepeatedNames(endpoints);
   for (const endpoint of endpoints) {
-    if (counts.get(endpoint.name) > 1) endpoint.label = endpoint.fullName;
+    if (repeated.has(endpoint.name)) endpoint.label = endpoint.fullName;
   }
 }
 
+/** Return an endpoint's name without a pod's template hash, and without a namespace that its block already shows. */
+function formatLabel({ name, namespace, labels }, by) {
+  const hash = labels["pod-template-hash"];
+  const label = hash ? name.replace(`-${hash}-`, "-") : name;
+  const isRepeated = namespace && NAMESPACED_GROUPINGS.includes(by) && label.endsWith(`.${namespace}`);
+  return isRepeated ? label.slice(0, -namespace.length - 1) : label;
+}
+
 /** Strip the registry from an image name, which would not fit in a block. */
-function shortName(name, by) {
+function shortenGroupName(name, by) {
   return (by === "image" && name.split("/").at(-1)) || name;
 }
 

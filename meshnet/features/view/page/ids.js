@@ -49,6 +49,18 @@ export const parseTrafficId = (id) => parsePair("traffic:", id);
 export const parseTroubleId = (id) => after("trouble:", id);
 export const parseGhostId = (id) => after("target:", id);
 
+/** Resolve an id from a link that names a service without its project or namespace: "service:web" for "web.shop". */
+export function qualifyId(mesh, id) {
+  const ends = parseTrafficId(id);
+  if (ends) return trafficId(...ends.map((end) => qualifyId(mesh, end)));
+  const name = after("service:", id);
+  const endpoints = [...mesh.endpoints.values()];
+  const names = [...endpoints.map(({ service }) => service), ...[...mesh.services.values()].map(({ group }) => group)];
+  if (name === null || names.includes(name)) return id;
+  const member = endpoints.find(({ service, namespace, project }) => service === `${name}.${namespace || project}`);
+  return member ? groupId("service", member.service) : id;
+}
+
 /** Return the grouping in which the given group or inter-group traffic is visible. */
 export function getGrouping(id) {
   return parseGroupId(parseTrafficId(id)?.[0] ?? id)?.by ?? "host";

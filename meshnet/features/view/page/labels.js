@@ -5,6 +5,7 @@
 // height, centre, foot}, where `centre` and `foot` (its point on the line) are in graph units.
 
 import { samplePoints } from "./routing.js";
+import { bySeverity } from "./severity.js";
 
 // Above these numbers of lines, labels would be clutter.
 const MAX_TRAFFIC_LABELS = 48;
@@ -17,6 +18,7 @@ const ROW_HEIGHT = 13;
 const ICON_WIDTH = 17;
 const SPACING = 7;
 const MARGIN = 2;
+const VIEWPORT_MARGIN = 8;
 // Labels keep this distance from the ends of lines, where the arrowheads are.
 const END_MARGIN = { traffic: 8, trouble: 22 };
 const LEADER_LENGTHS = [12, 26, 44, 70, 110, 170, 260];
@@ -50,7 +52,7 @@ export function placeLabels({ painter, camera, scene }, lines, kept = []) {
   // Traffic is ordered by its key, because labels would jump if they followed the rates.
   const byKey = (one, other) => one.isIdle - other.isIdle || (one.key < other.key ? -1 : 1);
   const labelled = [
-    ...troubled.sort((one, other) => (other.level === "bad") - (one.level === "bad")).slice(0, MAX_TROUBLE_LABELS),
+    ...troubled.sort(bySeverity).slice(0, MAX_TROUBLE_LABELS),
     ...(traffic.length <= MAX_TRAFFIC_LABELS ? traffic.sort(byKey) : []),
   ];
   const board = new Board(camera);
@@ -140,7 +142,7 @@ class Board {
   }
 
   isFree({ x, y, width, height }) {
-    const fits = (centre, size, limit) => centre >= size / 2 && centre <= limit - size / 2;
+    const fits = (centre, size, limit) => Math.min(centre, limit - centre) >= size / 2 + VIEWPORT_MARGIN;
     const isApart = (box) =>
       Math.abs(box.x - x) >= (box.width + width) / 2 + MARGIN ||
       Math.abs(box.y - y) >= (box.height + height) / 2 + MARGIN;

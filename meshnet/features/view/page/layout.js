@@ -27,7 +27,7 @@ const MAX_CHANNEL = 170;
 const MAX_COLUMNS = 7;
 const SWEEPS = 6;
 
-const clamp = (min, value, max) => Math.min(max, Math.max(min, value));
+export const clamp = (min, value, max) => Math.min(max, Math.max(min, value));
 
 /** Return true if a group stands for a failure's target alone, and thus comes and goes with the failure. */
 export const isSatellite = (group, by) => Boolean(group.isGhost || (by !== "service" && group.service));

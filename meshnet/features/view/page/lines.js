@@ -6,8 +6,10 @@
 
 import { formatPercent, formatPort, formatRate } from "./format.js";
 import { ROW_HEIGHT } from "./layout.js";
+import { LOSS_THRESHOLD } from "./levels.js";
 import { byRateDescending } from "./mesh.js";
 import { routeLines, samplePoints } from "./routing.js";
+import { getWorseLevel } from "./severity.js";
 
 // More traffic lines add clutter, not information. Failures and unhealthy links are exempt.
 const MAX_LINES = 100;
@@ -82,8 +84,9 @@ function buildFlowLines(scene, flows) {
 /** Build the line of an unhealthy link. It joins the hosts' headers and names them, as it concerns no container. */
 function buildLinkLine(scene, { id, a, b, via, level, link }) {
   const stops = [a, ...via, b].filter((each) => scene.blocks.has(each)).map((each) => scene.blocks.get(each));
-  const problems = { bad: "link down", warn: `${formatPercent(link.loss)} loss`, note: "relayed" };
-  const words = [problems[level], `${stops[0].group.name} – ${stops.at(-1).group.name}`];
+  const degradation = link.loss > LOSS_THRESHOLD ? `${formatPercent(link.loss)} loss` : "relayed";
+  const problem = link.state === "established" ? degradation : "link down";
+  const words = [problem, `${stops[0].group.name} – ${stops.at(-1).group.name}`];
   return { key: id, ids: [id], stops: stops.map(getHeaderStop), level, words, isDirected: false };
 }
 
@@ -96,8 +99,9 @@ function buildFailureLines(scene) {
     const pluck = (field) => failures.map((failure) => failure[field]);
     const end = pluck("to").some(Boolean) ? findStop(scene, server, pluck("to")) : getHeaderStop(server);
     const stops = [findStop(scene, client, pluck("from")), end];
-    const level = pluck("level").includes("bad") ? "bad" : "warn";
-    return { key, ids: pluck("id"), stops, level, words: [text], failures, isFailure: true, isDirected: true };
+    const level = pluck("level").reduce(getWorseLevel);
+    const words = pluck("isActive").includes(true) ? [text] : [text, "ended"];
+    return { key, ids: pluck("id"), stops, level, words, failures, isFailure: true, isDirected: true };
   });
 }
 

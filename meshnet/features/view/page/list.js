@@ -12,15 +12,17 @@ const OVERSCAN_ROWS = 12;
 const MAX_OFFSCREEN_UPDATES = 60;
 // Rates change every 2 s, and rows that reorder that often are unreadable.
 const REORDER_MS = 10_000;
+// A clicked row keeps the focus indefinitely, so removed rows must expire even while the list is in use.
+const REMOVED_ROW_MS = 60_000;
 
 export class ListView {
   #table = element("list").querySelector("table");
   #body = this.#table.tBodies[0];
   /** {column, isAscending} per list. */
   #sorting = new Map();
-  /** The items in row order, and the ids of those that have since been removed. */
+  /** The items in row order, and the time of removal by the id of each that has since been removed. */
   #items = [];
-  #removedIds = new Set();
+  #removedAt = new Map();
   #orderedAt = 0;
   #rowsById = new Map();
   #rowHeight = 30;
@@ -102,18 +104,22 @@ export class ListView {
     const keyed = items.map((item) => ({ item, value: column.value(item, mesh), name: getName(item, mesh) }));
     keyed.sort((one, other) => direction * compare(one.value, other.value) || compareNames(one.name, other.name));
     this.#items = keyed.map(({ item }) => item);
-    this.#removedIds.clear();
+    this.#removedAt.clear();
     this.#orderedAt = performance.now();
   }
 
   /** Append new items without re-sorting. While the list is hovered or focused, keep removed rows too. */
   #keepOrder(items, isInUse) {
     const present = new Map(items.map((item) => [item.id, item]));
-    const kept = this.#items.filter((item) => isInUse || present.has(item.id));
+    const now = performance.now();
+    const focusedId = document.activeElement?.closest("#list tr")?.dataset.value;
+    const getRemovedAt = (id) => this.#removedAt.get(id) ?? now;
+    const lingers = (id) => isInUse && (id === focusedId || now - getRemovedAt(id) < REMOVED_ROW_MS);
+    const kept = this.#items.filter(({ id }) => present.has(id) || lingers(id));
     const keptIds = new Set(kept.map((item) => item.id));
     const added = items.filter((item) => !keptIds.has(item.id));
     this.#items = [...kept.map((item) => present.get(item.id) ?? item), ...added];
-    this.#removedIds = new Set([...keptIds].filter((id) => !present.has(id)));
+    this.#removedAt = new Map([...keptIds].filter((id) => !present.has(id)).map((id) => [id, getRemovedAt(id)]));
   }
 
   #drawHead() {
@@ -173,7 +179,7 @@ export class ListView {
       if (!this.#rowsById.has(item.id)) this.#rowsById.set(item.id, new Row(item.id, this.#shown));
       const row = this.#rowsById.get(item.id);
       if (isDue(first + index) || row.isOutdated(item, this.#shown)) row.drawCells(item, this.#shown);
-      row.drawState(item, this.#shown, { index: first + index, isGone: this.#removedIds.has(item.id) });
+      row.drawState(item, this.#shown, { index: first + index, isGone: this.#removedAt.has(item.id) });
       if (row.node === next) next = next.nextSibling;
       else this.#body.insertBefore(row.node, next);
     });

@@ -2,7 +2,7 @@
 
 import { getNoun } from "./dimensions.js";
 import { NO_HOST, parseGhostId, parseGroupId } from "./ids.js";
-import { getWorseLevel } from "./severity.js";
+import { assignLevels } from "./levels.js";
 
 // The collection for each JSON key.
 const KINDS = {
@@ -16,14 +16,18 @@ const KINDS = {
 };
 const NOTHING_OMITTED = { hosts: 0, things: 0, flows: 0, rate: 0 };
 
-export const LOSS_THRESHOLD = 0.02;
-/** The fraction of throttled CFS periods from which a container counts as being at its CPU limit. */
-export const THROTTLING_THRESHOLD = 0.25;
-
 /** Return true unless the endpoint is a host's own address or an unregistered address. */
 export const isContainer = (endpoint) => endpoint.kind === "container" || endpoint.kind === "process";
 
-export const isReady = (backend) => backend.state === "ready";
+/** Return true for a container that counts in the totals. A stopped one is listed only because of a failure. */
+export const isCounted = (endpoint) => isContainer(endpoint) && endpoint.state !== "stopped";
+
+/** Return the names that more than one of `endpoints` has. */
+export function findRepeatedNames(endpoints) {
+  const [seen, repeated] = [new Set(), new Set()];
+  for (const { name } of endpoints) (seen.has(name) ? repeated : seen).add(name);
+  return repeated;
+}
 
 export const byRateDescending = (one, other) => other.rate - one.rate;
 
@@ -69,14 +73,13 @@ export class Mesh {
     if (delta.links) this.#indexLinks();
     this.#computeTotals();
     if (delta.things || delta.hosts) this.#qualifyNames();
-    this.#assignLevels();
+    assignLevels(this);
   }
 
   #put(kind, item) {
     if (kind === "flows") {
       const { current = 0, mean = 0, idleSince = 0 } = this.flows.get(item.n) ?? {};
-      const ports = { port: item.service_port || item.port, backendPort: item.port };
-      this.flows.set(item.n, { ...item, ...ports, current, mean, idleSince });
+      this.flows.set(item.n, { ...item, port: item.service_port || item.port, current, mean, idleSince });
     } else if (kind === "hosts") {
       this.hosts.set(item.id, { ...item, reportedRate: item.rate });
     } else {
@@ -101,11 +104,10 @@ export class Mesh {
 
   /** Set each endpoint's `fullName`, which includes its host if another endpoint has the same name. */
   #qualifyNames() {
-    const counts = new Map();
-    for (const { name } of this.endpoints.values()) counts.set(name, (counts.get(name) ?? 0) + 1);
+    const repeated = findRepeatedNames(this.endpoints.values());
     for (const endpoint of this.endpoints.values()) {
       const { name, hostItem } = endpoint;
-      endpoint.fullName = counts.get(name) > 1 && hostItem ? `${name} on ${hostItem.name}` : name;
+      endpoint.fullName = repeated.has(name) && hostItem ? `${name} on ${hostItem.name}` : name;
     }
   }
 
@@ -117,28 +119,6 @@ export class Mesh {
         this.#linksByEnds.get(end).set(end === link.a ? link.b : link.a, link);
       }
     }
-  }
-
-  #assignLevels() {
-    const troubled = new Set([...this.troubles.values()].flatMap((trouble) => trouble.about));
-    for (const host of this.hosts.values()) {
-      const leftCleanly = host.left && !troubled.has(host.id);
-      host.level = host.state === "up" || leftCleanly ? "" : "bad";
-    }
-    const levelsBySubject = new Map();
-    for (const { about, level } of this.troubles.values()) {
-      levelsBySubject.set(about[0], getWorseLevel(levelsBySubject.get(about[0]) ?? "", level));
-    }
-    for (const endpoint of this.endpoints.values()) {
-      [endpoint.level, endpoint.status] = assessEndpoint(endpoint, levelsBySubject.get(endpoint.id));
-    }
-    for (const service of this.services.values()) {
-      const hasBackend = service.backends.some(isReady);
-      service.status = hasBackend ? "" : "no backend";
-      service.level = levelsBySubject.get(service.id) ?? (hasBackend || service.addresses.length === 0 ? "" : "warn");
-    }
-    for (const failure of this.failures.values()) failure.level = failure.active ? "bad" : "warn";
-    for (const link of this.links.values()) link.level = getLinkLevel(link, troubled.has(link.id));
   }
 
   #computeTotals() {
@@ -157,8 +137,7 @@ export class Mesh {
       endpoint.flowCount = 0;
       endpoint.hostItem = this.hosts.get(endpoint.host);
       endpoint.hostItem?.endpoints.push(endpoint);
-      if (!isContainer(endpoint)) continue;
-      if (endpoint.state === "stopped") continue;
+      if (!isCounted(endpoint)) continue;
       this.containers++;
       if (endpoint.hostItem && endpoint.hostItem.drawn !== false) endpoint.hostItem.count++;
     }
@@ -230,21 +209,4 @@ export class Mesh {
 function addTo(one, other, rate) {
   if (one) one.rate += rate;
   if (other && other !== one) other.rate += rate;
-}
-
-/** Return an endpoint's [level, status]. `troubleLevel` is that of the worst trouble whose subject it is, if any. */
-export function assessEndpoint({ state, health, hostItem, usage, restarts }, troubleLevel) {
-  if (state === "stopped") return ["bad", "stopped"];
-  if (hostItem?.state === "gone") return hostItem.level ? ["bad", "host down"] : ["", "host left"];
-  if (state !== "up") return ["bad", state];
-  if (health === "unhealthy") return ["bad", health];
-  if (usage?.pressure >= THROTTLING_THRESHOLD) return ["warn", "CPU limit"];
-  if (troubleLevel && restarts > 0) return ["warn", "restarting"];
-  return ["", health === "starting" ? health : ""];
-}
-
-function getLinkLevel(link, isTroubled) {
-  if (link.state !== "established") return isTroubled ? "bad" : "";
-  if (link.loss > LOSS_THRESHOLD) return "warn";
-  return link.path === "relay" ? "note" : "";
 }

@@ -45,7 +45,7 @@ export function readOptions(url = location.href) {
     if (!isValid(name, value)) continue;
     options[name] = Array.isArray(DEFAULTS[name]) ? [...new Set([...options[name], value])] : value;
   }
-  return options;
+  return { ...options, find: options.find.trim() };
 }
 
 export function writeOptions(options) {

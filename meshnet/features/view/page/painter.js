@@ -94,7 +94,7 @@ export class Painter {
   #truncate(text, maxWidth) {
     const width = this.#measure(text);
     if (width <= maxWidth) return text;
-    const [tail] = /[-:.]\w{1,4}$|\w{0,2}$/.exec(text.slice(-5));
+    const [tail] = /[-:.]\w{1,5}$|\w{0,2}$/.exec(text.slice(-6));
     const head = [...text.slice(0, text.length - tail.length)];
     let length = Math.min(head.length - 1, Math.ceil((text.length * maxWidth) / width));
     const cut = () => `${head.slice(0, length).join("")}…${tail}`;

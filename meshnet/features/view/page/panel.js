@@ -3,7 +3,7 @@
 import { describe } from "./details.js";
 import { button, element, html, render } from "./markup.js";
 import { icon } from "./severity.js";
-import { findTroubles, renderMessage, renderRemedy } from "./troubles.js";
+import { byRankThenAge, findTroubles, renderMessage, renderRemedy } from "./troubles.js";
 
 const MAX_TROUBLES = 10;
 const MAX_RELATED_TROUBLES = 3;
@@ -41,7 +41,7 @@ export class DetailsPanel {
     const covers = isNarrow && Boolean(this.shown);
     for (const behind of ["header", "toolbar", "troubles", "content", "timeline"]) element(behind).inert = covers;
 
-    if (this.shown) render(this.#node, content(mesh, id, this.shown, expanded));
+    if (this.shown) render(this.#node, renderPanel(mesh, id, this.shown, expanded));
     else if (hadFocus) this.#restoreFocus();
   }
 
@@ -58,14 +58,14 @@ export class DetailsPanel {
   }
 }
 
-function content(mesh, id, { kind, name, body, related }, expanded) {
+function renderPanel(mesh, id, { kind, name, body, related }, expanded) {
   const own = findTroubles(mesh, id);
   const paragraph = (trouble, content) => html`<p class="trouble">${icon(trouble.level)} <span>${content}</span></p>`;
-  const withRemedy = (trouble) => paragraph(trouble, [renderMessage(mesh, trouble), " ", renderRemedy(trouble)]);
+  const withRemedy = (each) => paragraph(each, [renderMessage(mesh, each), " ", renderRemedy(mesh, each)]);
   // The troubles of a group's members are links without a remedy, so that they do not displace the group's details.
   const asLink = (trouble) => paragraph(trouble, button("goToTrouble", trouble.id, renderMessage(mesh, trouble)));
   const isRelated = (trouble) => !own.includes(trouble) && trouble.about.some((each) => related?.has(each));
-  const others = [...mesh.troubles.values()].filter(isRelated).sort((one, other) => one.rank - other.rank);
+  const others = [...mesh.troubles.values()].filter(isRelated).sort(byRankThenAge);
   const shown = expanded.has(RELATED_TROUBLES) ? others : others.slice(0, MAX_RELATED_TROUBLES);
   const rest = others.length - shown.length;
   return html`<header><p>${kind}</p>

@@ -71,10 +71,10 @@ export class Placement {
       spot.isLinked = true;
     }
 
-    if (this.#hasChanged && this.#storageKey) {
+    if (this.#hasChanged) {
       const absent = [...this.spots.keys()].filter((id) => !model.groups.has(id));
       for (const id of absent.slice(0, -MAX_ABSENT)) this.spots.delete(id);
-      save(this.#storageKey, this.#serialise());
+      if (this.#storageKey) save(this.#storageKey, this.#serialise());
     }
     this.#hasChanged = false;
   }

@@ -36,7 +36,7 @@ export function routeLines(scene, lines) {
 }
 
 /** Return the point at parameter `t` (0 to 1) on a cubic Bézier curve. */
-export function getPointAt([start, first, second, end], t) {
+function getPointAt([start, first, second, end], t) {
   const rest = 1 - t;
   const mix = (axis) =>
     rest ** 3 * start[axis] + 3 * rest * t * (rest * first[axis] + t * second[axis]) + t ** 3 * end[axis];

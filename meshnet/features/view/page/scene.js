@@ -35,7 +35,7 @@ export class Scene {
     this.cells = new Map();
     this.#blocksByEndpoint = new Map();
     this.fullScaleRate = MIN_FULL_SCALE_RATE;
-    for (const block of this.blocks.values()) block.isGone = !model.groups.has(block.id);
+    markGone(this.blocks, (id) => !model.groups.has(id));
     for (const [id, group] of model.groups) {
       if (!this.blocks.has(id)) this.blocks.set(id, { id, cells: new Map(), opacity, isGone: false });
       this.#updateBlock(this.blocks.get(id), group, placement.spots.get(id), opacity);
@@ -65,12 +65,12 @@ export class Scene {
 
     const slotById = new Map(slots.map((id, slot) => [id, slot]));
     const columnWidth = (BLOCK_WIDTH - 2 * PADDING) / columns;
-    for (const cell of block.cells.values()) cell.isGone = true;
+    const present = new Set(group.endpoints.map(({ id }) => id));
+    markGone(block.cells, (id) => !present.has(id));
     for (const endpoint of group.endpoints) {
       if (!block.cells.has(endpoint.id)) block.cells.set(endpoint.id, { id: endpoint.id, block, opacity });
       const cell = block.cells.get(endpoint.id);
       cell.endpoint = endpoint;
-      cell.isGone = false;
       cell.slot = slotById.get(endpoint.id);
       cell.column = cell.slot % columns;
       cell.left = left + PADDING + cell.column * columnWidth;
@@ -126,6 +126,14 @@ export class Scene {
 
 export function getCentre({ left, top, width, height }) {
   return { x: left + width / 2, y: top + height / 2 };
+}
+
+/** Start fading out the absent boxes, and drop those that were already absent, as a hidden tab draws no frames. */
+function markGone(boxes, isAbsent) {
+  for (const [id, box] of boxes) {
+    if (box.isGone && isAbsent(id)) boxes.delete(id);
+    box.isGone = isAbsent(id);
+  }
 }
 
 const getCells = (block) => [...block.cells.values()].filter((cell) => !cell.isGone);

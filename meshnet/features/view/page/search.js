@@ -3,6 +3,7 @@
 import { RequestCoalescer } from "./api.js";
 import { describeFailure } from "./failures.js";
 import { formatPort } from "./format.js";
+import { assessEndpoint } from "./levels.js";
 import { isContainer } from "./mesh.js";
 
 // Throttles requests while the user types.
@@ -96,7 +97,7 @@ export class Search {
       for (const endpoint of endpoints) {
         if (mesh.endpoints.has(endpoint.id)) continue;
         if (!filter.hasEndpoint({ ...endpoint, hostItem: mesh.hosts.get(endpoint.host) })) continue;
-        found.endpoints.push({ ...endpoint, isOmitted: true, level: endpoint.state === "up" ? "" : "bad" });
+        found.endpoints.push({ ...endpoint, ...assessEndpoint(endpoint), isOmitted: true });
       }
       const listed = found.endpoints.filter(isContainer).length;
       // The server does not know the filter, so its count is only an upper bound if it has truncated its results.

@@ -5,8 +5,9 @@ import { byActiveThenRecent, describeFailure } from "./failures.js";
 import { compareNames, formatAge, formatCores, formatDuration, formatNumber, formatPort } from "./format.js";
 import { formatShortRate, formatState, pluralise } from "./format.js";
 import { groupId } from "./ids.js";
+import { isReady } from "./levels.js";
 import { button, html } from "./markup.js";
-import { isContainer, isReady } from "./mesh.js";
+import { isContainer } from "./mesh.js";
 import { bySeverity, icon } from "./severity.js";
 import { numberColumn, table, textColumn, withNote } from "./widgets.js";
 
@@ -88,7 +89,7 @@ export function renderBackends(context, { backends }) {
   if (backends.length === 0) return renderReason("No backends", "No container matches this service.");
   const name = ({ thing, address }) =>
     context.mesh.endpoints.has(thing) ? withNote(linkTo(context, thing), address) : address;
-  const state = (backend) => [!isReady(backend) && [icon("bad", 11), " "], withNote(backend.state, backend.reason)];
+  const state = (backend) => [!isReady(backend) && [icon("warn", 11), " "], withNote(backend.state, backend.reason)];
   const sorted = [...backends].sort((one, other) => isReady(one) - isReady(other));
   return table(context, "Backends", sorted, [textColumn("Backend", name), textColumn("State", state)]);
 }

@@ -22,9 +22,9 @@ export class SeriesCache {
     this.#pastDetails = new ResponseCache("v1/live/details", now, onChange);
   }
 
-  /** Return {step, until, values} for one id or several comma-separated ids. */
-  getTraffic(selector) {
-    return this.#traffic.get(selector, null);
+  /** Return {step, until, values} for the id of an endpoint, host or group. */
+  getTraffic(id) {
+    return this.#traffic.get(id, null);
   }
 
   /** Return {step, until, cpu, memory, pressure, processes, listeners, error} at `time`, which is null for now. */

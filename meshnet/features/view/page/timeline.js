@@ -1,6 +1,7 @@
 // The timeline: total traffic over the last 15 minutes, with event markers.
 
-import { formatDuration, formatMinute, formatTime } from "./format.js";
+import { getTime } from "./charts.js";
+import { formatAge, formatMinute, formatTime } from "./format.js";
 import { element, html, render, setText } from "./markup.js";
 import { RETENTION_S } from "./playback.js";
 import { icon } from "./severity.js";
@@ -10,12 +11,10 @@ const TICK_S = 300;
 const MARGIN_S = 25;
 
 /** Convert a series to SVG points in a RETENTION_S × 100 box whose right edge is the time `end`. */
-function toSvgPoints({ values, step, until }, end) {
+function toSvgPoints(series, end) {
+  const { values } = series;
   const top = Math.max(...values, 1);
-  const points = values.map((value, index) => {
-    const time = until - (values.length - 1 - index) * step;
-    return [RETENTION_S - (end - time), 98 - (value / top) * 90];
-  });
+  const points = values.map((value, index) => [RETENTION_S - (end - getTime(series, index)), 98 - (value / top) * 90]);
   // Extend the last value to the right edge.
   points.push([RETENTION_S, points.at(-1)?.[1] ?? 98]);
   return points.map(([x, y]) => `${x.toFixed(0)},${y.toFixed(1)}`).join(" ");
@@ -29,7 +28,7 @@ export function drawTimeline(live, playback, isStopped) {
   drawHistory(live);
   const isPast = playback.time !== null;
   const agoS = isPast ? live.at - playback.time : 0;
-  const label = isPast ? `${formatTime(playback.time)}, ${formatDuration(agoS)} ago` : formatTime(live.at);
+  const label = isPast ? `${formatTime(playback.time)}, ${formatAge(agoS)}` : formatTime(live.at);
   setText(element("timestamp"), playback.hasFailed ? `No data for ${formatTime(playback.time)}` : label);
   element("scrub").value = -agoS;
   element("scrub").ariaValueText = isPast ? formatTime(playback.time) : "now";

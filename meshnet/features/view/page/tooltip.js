@@ -26,7 +26,7 @@ function renderContent(mesh, id) {
   const name = html`<b>${mesh.name(id)}</b>`;
   const endpoint = mesh.endpoints.get(id);
   if (endpoint) {
-    const where = endpoint.hostItem && ` on ${endpoint.hostItem.name}`;
+    const where = endpoint.hostItem && endpoint.fullName === endpoint.name && ` on ${endpoint.hostItem.name}`;
     const kind = endpoint.image || formatKind(endpoint);
     return html`${name} ${endpoint.status || formatRate(endpoint.rate)}<br>${kind}${where}<br>${endpoint.addresses[0]}`;
   }

@@ -1,6 +1,6 @@
 // The banner of troubles (health warnings), or a one-line health summary if there are none.
 
-import { formatDuration, formatNumber, pluralise } from "./format.js";
+import { formatAge, formatDuration, formatNumber, pluralise } from "./format.js";
 import { getSelectableId, troubleId } from "./ids.js";
 import { announce, button, element, html, render } from "./markup.js";
 import { bySeverity, icon } from "./severity.js";
@@ -23,7 +23,9 @@ export function renderMessage(mesh, trouble) {
   });
 }
 
-export function renderRemedy({ todo, command, on }) {
+/** Render a trouble's remedy. Failures that have stopped need none, and show when they last occurred. */
+export function renderRemedy(mesh, { todo, command, on, ended }) {
+  if (ended) return `Ended: the last failure was ${formatAge(mesh.at - ended)}.`;
   if (!command) return todo;
   return html`${todo} <button class="copy" data-action="copy" data-value="${command}" title="Copy">${command}</button>
     ${on && html`<span>on ${on}</span>`}`;
@@ -42,7 +44,7 @@ export function findTroubles(mesh, id) {
   return [...own, ...all.filter((trouble) => mentions(trouble) && !own.includes(trouble))];
 }
 
-function byRankThenAge(one, other) {
+export function byRankThenAge(one, other) {
   return (one.rank ?? 0) - (other.rank ?? 0) || bySeverity(one, other) || other.since - one.since;
 }
 
@@ -111,8 +113,10 @@ function describeOmittedFailures({ omitted: { failures } }) {
 }
 
 function renderItem(mesh, trouble, selected) {
-  const [message, remedy] = [renderMessage(mesh, trouble), renderRemedy(trouble)];
-  return html`<li aria-current="${String(getSubject(mesh, trouble) === selected)}">${icon(trouble.level, 15)}
+  const [message, remedy] = [renderMessage(mesh, trouble), renderRemedy(mesh, trouble)];
+  const isSelected = getSubject(mesh, trouble) === selected;
+  return html`<li class="${trouble.ended ? "ended" : ""}" aria-current="${String(isSelected)}">
+    ${icon(trouble.level, 15)}
     <div>${button("goToTrouble", trouble.id, message, "message")}${remedy && html`<p>${remedy}</p>`}</div>
   </li>`;
 }

@@ -1,8 +1,9 @@
 // Widgets shared by the details panel, the list and the tooltip: property lists, tables, states and link paths.
 
 import { formatPercent, formatPort } from "./format.js";
+import { LOSS_THRESHOLD, isReady } from "./levels.js";
 import { button, html } from "./markup.js";
-import { LOSS_THRESHOLD, isContainer, isReady } from "./mesh.js";
+import { isContainer } from "./mesh.js";
 import { icon } from "./severity.js";
 
 const COLLAPSED_ROWS = 8;
@@ -74,7 +75,8 @@ export function formatCipher(link) {
   return link.encrypted ? link.cipher || "encrypted" : "not encrypted";
 }
 
-export function renderLoss({ loss }) {
+export function renderLoss({ loss, level }) {
   const text = formatPercent(loss);
-  return loss > LOSS_THRESHOLD ? html`<strong class="warn">${icon("warn", 11)} ${text}</strong>` : text;
+  const isHigh = loss > LOSS_THRESHOLD && level !== "note";
+  return isHigh ? html`<strong class="warn">${icon("warn", 11)} ${text}</strong>` : text;
 }
