@@ -13,6 +13,7 @@ from kubernetes.hosts import wait_until
 from kubernetes.policies import assert_isolation
 from kubernetes.traffic import MARKER, Capture, Stream
 from kubernetes.workloads import start_pod, wait_for_response
+from support.matrix import deep_only
 
 
 @pytest.fixture
@@ -109,6 +110,7 @@ def test_rolling_update_resets_no_connection_and_keeps_the_nodes_ready(add_on, p
     check_new_pod(add_on, "n3", pods["a"])
 
 
+@deep_only
 def test_rolling_update_loses_no_packet_on_the_fast_path(add_on, pods):
     add_on.use_fast_path()
     # Trusted traffic is unencrypted, which also proves that a capture can detect plaintext.

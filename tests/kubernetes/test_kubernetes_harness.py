@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from kubernetes.hosts import Host, wait_until
+from support.matrix import deep_only
 from support.tree import ROOT
 
 OWNER = """
@@ -19,6 +20,7 @@ with Cluster.create_temporary() as cluster:
 """
 
 
+@deep_only
 def test_cluster_is_removed_after_sigkill_of_its_owner():
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", OWNER], cwd=ROOT / "tests", **pipes) as owner:

@@ -9,6 +9,7 @@ from kubernetes.hosts import wait_until
 from kubernetes.policies import STANDARD_POLICIES
 from kubernetes.traffic import Stream
 from kubernetes.workloads import PLACEMENT, ensure_standard_pods, wait_for_response
+from support.matrix import sample
 
 CLEANUP = MANIFEST.with_name("cleanup.yaml")
 CLEANUP_PODS = ("-nkube-system", "pods", "--selector=app.kubernetes.io/name=meshnet-cleanup")
@@ -17,6 +18,11 @@ IPTABLES = [
     f"{family}-{backend}" for family in ("iptables", "ip6tables") for backend in ("nft", "legacy")
 ]
 SYSCTLS = "bridge ipv4/conf/all ipv4/conf/default ipv4/conf/lo ipv6/conf/all ipv6/conf/default"
+FAILED_UPDATES = [
+    pytest.param("MESHNET_LISTEN=:7001", "pod waiting", id="partition"),
+    # The state is that of another network, which the node finds out only after the takeover.
+    pytest.param("MESHNET_NETWORK=another", "node not restarted", id="crash"),
+]
 
 
 def list_pods(cluster):
@@ -49,15 +55,7 @@ def closed_port(add_on):
 
 
 @pytest.mark.usefixtures("closed_port")
-@pytest.mark.parametrize(
-    ("variable", "message"),
-    [
-        ("MESHNET_LISTEN=:7001", "pod waiting"),
-        # The state is that of another network, which the node finds out only after the takeover.
-        ("MESHNET_NETWORK=another", "node not restarted"),
-    ],
-    ids=["partition", "crash"],
-)
+@pytest.mark.parametrize(("variable", "message"), sample(FAILED_UPDATES, 1))
 def test_a_failed_update_stalls_while_the_old_pod_resumes(add_on, pods, variable, message):
     cluster = add_on.cluster
     old, conditions = list_pods(cluster), get_ready_conditions(cluster)
