@@ -13,6 +13,8 @@ from collections import defaultdict
 
 import pytest
 
+from kubernetes.cluster import Cluster, find_skip_reason
+from support.engines import add_unpacked_to_environment
 from support.limits import PREFIX
 from support.tree import ROOT
 
@@ -29,6 +31,19 @@ def test_the_median_of_each_measurement_is_within_its_limit(tier):
 def test_the_page_shows_each_planted_fault_within_its_limit(monkeypatch):
     monkeypatch.setenv("DEEP", "1")
     check_medians("planted faults", ["tests/netns/test_netns_compose.py::TestPlantedFaults"])
+
+
+@pytest.mark.timeout(7200)
+def test_the_page_shows_each_fault_on_kubernetes_within_its_limit(monkeypatch):
+    add_unpacked_to_environment()
+    if reason := find_skip_reason():
+        pytest.skip(f"not on this machine: {reason}")
+    monkeypatch.setenv("DEEP", "1")
+    with Cluster.create_temporary() as cluster:
+        cluster.up()
+        monkeypatch.setenv("CLUSTER_DIR", str(cluster.directory))
+        selection = ["tests/kubernetes/test_kubernetes_view.py", "-k", "name_the_fault"]
+        check_medians("faults on Kubernetes", selection)
 
 
 def check_medians(title, selection):

@@ -13,10 +13,10 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
+from typing import IO, TypeVar
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -79,19 +79,30 @@ def find_own_cgroups() -> dict[str, Path]:
     }
 
 
+@contextlib.contextmanager
+def enter_network(pid: int) -> Iterator[None]:
+    """Move the calling thread into the network namespace of a process, within the context."""
+
+    def enter(namespace: IO[bytes]) -> None:
+        # `os.setns` requires Python 3.12.
+        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), "setns failed")
+
+    with (
+        Path("/proc/thread-self/ns/net").open("rb") as original,
+        Path(f"/proc/{pid}/ns/net").open("rb") as target,
+    ):
+        enter(target)
+        try:
+            yield
+        finally:
+            enter(original)
+
+
 def open_socket(pid: int, *arguments: int) -> socket.socket:
     """Create a socket in the network namespace of a process."""
-
-    def create() -> socket.socket:
-        with Path(f"/proc/{pid}/ns/net").open("rb") as namespace:
-            # `os.setns` requires Python 3.12.
-            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), "setns failed")
+    with enter_network(pid):
         return socket.socket(*arguments)
-
-    # setns(2) moves only the calling thread.
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(create).result()
 
 
 class Host:
