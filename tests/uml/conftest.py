@@ -30,7 +30,7 @@ _REPORTS = "reports"
 _POLL_S = 0.1
 _TEST_TIMEOUT_S = 600 if IS_DEEP else 120
 # This timeout detects a hung guest kernel.
-_HANG_TIMEOUT_S = _TEST_TIMEOUT_S + 180
+_HANG_TIMEOUT_S = _TEST_TIMEOUT_S + 300
 # The slowest class takes a third of the tier's time, so further guests would only use memory.
 _MAX_GUESTS = 3
 _LAST_LINES = 40

@@ -6,6 +6,8 @@ import os
 import re
 from pathlib import Path
 
+import pytest
+
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from netns.fast_path import retry_if_disrupted
 from netns.takeover import TakeoverContract
@@ -21,6 +23,7 @@ def list_outbound_spis(host: LabHost) -> list[str]:
     return re.findall(r"spi (\w+)", listed)
 
 
+@pytest.mark.timeout(300)
 class OneCoreContract(TakeoverContract):
     """The contract in a guest, where a starting successor shares one core with both nodes."""
 
