@@ -7,6 +7,7 @@ containers with their usage, and 60 failures.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Iterator, Sequence
 from statistics import median
@@ -124,11 +125,9 @@ def test_time_to_first_render(browser: Browser) -> None:
 
 
 def test_trouble_latency_and_gesture_frame_rate(browser: Browser) -> None:
-    with (
-        run_view(sample_meshes.busy_with_faults()) as view,
-        open_page(browser, view.address, **WINDOW) as page,
-    ):
+    with run_view(sample_meshes.busy_with_faults()) as view, contextlib.ExitStack() as stack:
         view.wait_for_all_hosts()
+        page = stack.enter_context(open_page(browser, view.address, **WINDOW))
         wait_for_js(page, HAS_ALL_DATA)
         seen_s = []
         for attempt in range(ROUNDS):
