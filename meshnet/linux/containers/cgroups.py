@@ -11,7 +11,7 @@ import glob
 import os
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from meshnet.linux.containers.pseudo_files import HOST_CGROUP_DIR, find_number, 
 
 _CONTROLLERS = ("cpuacct", "cpu", "memory")
 _UNIFIED = ""
+_PERIODS = re.compile(rb"nr_periods (\d+)\nnr_throttled (\d+)")
 _PODMAN_POD = re.compile(r"[0-9a-f]{64}|.*libpod_pod_[0-9a-f]{64}\.slice")
 # cgroup v1 reports the absence of a limit as the largest multiple of the page size.
 _NO_MEMORY_LIMIT = 2**62
@@ -55,9 +56,6 @@ class Directory(NamedTuple):
     path: str
     is_v2: bool
 
-    def read(self, name: str) -> bytes:
-        return read_file(f"{self.path}/{name}")
-
 
 class CpuCounters(NamedTuple):
     """The CPU time, and the numbers of all and of throttled CFS periods by cgroup directory."""
@@ -74,52 +72,58 @@ class ContainerCgroups(NamedTuple):
     memory: Directory
     children: tuple[str, ...] = ()
     """The directories of a pod's containers below ``cpu``, which have CPU limits of their own."""
+    read_file: Callable[[str], bytes] = read_file
 
     def read_cpu(self) -> CpuCounters:
-        stats = {}
+        stats, periods = {}, {}
         for path in (self.cpu.path, *self.children):
-            # A child has exited, or the kernel lacks CFS bandwidth control.
-            with contextlib.suppress(FileNotFoundError):
-                stats[path] = read_file(f"{path}/cpu.stat")
+            try:
+                stat = stats[path] = self.read_file(f"{path}/cpu.stat")
+            except FileNotFoundError:  # A child has exited, or CFS bandwidth control is missing.
+                continue
+            if found := _PERIODS.search(stat):
+                periods[path] = int(found[1]), int(found[2])
         if self.cpuacct.is_v2:
-            stat = stats.get(self.cpuacct.path) or self.cpuacct.read("cpu.stat")
+            stat = stats.get(self.cpuacct.path) or self._read(self.cpuacct, "cpu.stat")
             usage_s = find_number(stat, b"usage_usec") / 1e6
         else:
-            usage_s = int(self.cpuacct.read("cpuacct.usage")) / 1e9
-        periods = {
-            path: (find_number(stat, b"nr_periods"), find_number(stat, b"nr_throttled"))
-            for path, stat in stats.items()
-        }
+            usage_s = int(self._read(self.cpuacct, "cpuacct.usage")) / 1e9
         return CpuCounters(usage_s, periods)
 
     def read_cpu_limit(self) -> float:
         """Return the CFS quota in cores, or 0 if there is none."""
         with contextlib.suppress(FileNotFoundError):  # The controller is not enabled.
             if self.cpu.is_v2:
-                quota, period = self.cpu.read("cpu.max").split()
+                quota, period = self._read(self.cpu, "cpu.max").split()
                 return 0.0 if quota == b"max" else int(quota) / int(period)
-            if (quota_us := int(self.cpu.read("cpu.cfs_quota_us"))) > 0:
-                return quota_us / int(self.cpu.read("cpu.cfs_period_us"))
+            if (quota_us := int(self._read(self.cpu, "cpu.cfs_quota_us"))) > 0:
+                return quota_us / int(self._read(self.cpu, "cpu.cfs_period_us"))
         return 0.0
 
     def read_memory(self) -> tuple[int, int]:
         """Return the working set, as the kubelet defines it, and the limit or 0, in bytes."""
-        stat = self.memory.read("memory.stat")
+        stat = self._read(self.memory, "memory.stat")
         if self.memory.is_v2:
-            used = int(self.memory.read("memory.current")) - find_number(stat, b"inactive_file")
-            limit = int(self.memory.read("memory.max").replace(b"max", b"0"))
+            used = int(self._read(self.memory, "memory.current")) - find_number(
+                stat, b"inactive_file"
+            )
+            limit = int(self._read(self.memory, "memory.max").replace(b"max", b"0"))
         else:
-            used = int(self.memory.read("memory.usage_in_bytes"))
+            used = int(self._read(self.memory, "memory.usage_in_bytes"))
             used -= find_number(stat, b"total_inactive_file")
-            limit = int(self.memory.read("memory.limit_in_bytes"))
+            limit = int(self._read(self.memory, "memory.limit_in_bytes"))
         return max(0, used), limit if limit < _NO_MEMORY_LIMIT else 0
+
+    def _read(self, directory: Directory, name: str) -> bytes:
+        return self.read_file(f"{directory.path}/{name}")
 
 
 class CgroupLocator:
     """Maps the contents of /proc/PID/cgroup to the directories that this process can read."""
 
-    def __init__(self, mountinfo: str) -> None:
+    def __init__(self, mountinfo: str, read: Callable[[str], bytes] = read_file) -> None:
         """Use the cgroup file systems in ``mountinfo`` (proc_pid_mountinfo(5))."""
+        self._read = read
         self._mounts = []
         for line in mountinfo.split("\n"):
             own, _, filesystem = (part.split(" ") for part in line.partition(" - "))
@@ -162,7 +166,7 @@ class CgroupLocator:
             if each.path[: len(parent)] == parent and each.path != parent
         }
         children = tuple(f"{cpu.path}/{name}" for name in sorted(names)[:_MAX_CHILDREN])
-        return ContainerCgroups(cpuacct, cpu, memory, children)
+        return ContainerCgroups(cpuacct, cpu, memory, children, self._read)
 
     def _count(self, cgroup: _Cgroup, host_sizes: Mapping[bytes, int]) -> int:
         """Return the number of processes in a cgroup and its descendants."""

@@ -10,7 +10,6 @@ import os
 import socket
 import time
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -43,7 +42,7 @@ class ProcessTable:
     def __init__(self) -> None:
         self.root = HOST_PROC_DIR if Path(HOST_PROC_DIR, "1").exists() else "/proc"
         self.cgroup_sizes: Counter[bytes] = Counter()
-        """The number of processes for each value of `Process.cgroups`."""
+        """The number of processes for each value of `Process.cgroups`. A change replaces it."""
         self._processes: dict[str, Process] = {}
         self._unsettled_since: dict[str, float] = {}
         self._netns_ids: dict[int, int] = {}
@@ -69,7 +68,9 @@ class ProcessTable:
                 if process == previous.get(pid):
                     surviving.add(process.netns)
         self._unsettled_since = unsettled
-        self.cgroup_sizes = Counter(each.cgroups for each in self._processes.values())
+        sizes = Counter([each.cgroups for each in self._processes.values()])
+        if sizes.items() != self.cgroup_sizes.items():
+            self.cgroup_sizes = sizes
         # The kernel reuses both numbers of a namespace that has been destroyed.
         ids = {netns: id_ for netns, id_ in self._netns_ids.items() if netns in surviving}
         for netns in by_netns.keys() - ids.keys():
@@ -96,9 +97,9 @@ class ProcessTable:
         except OSError:
             return False
 
-    def _list_pids(self) -> Iterator[tuple[str, int]]:
+    def _list_pids(self) -> list[tuple[str, int]]:
         with os.scandir(self.root) as entries:
-            yield from ((each.name, each.inode()) for each in entries if each.name.isdecimal())
+            return [(each.name, each.inode()) for each in entries if each.name.isdecimal()]
 
     def _identify_netns(self, pid: str) -> int:
         return os.stat(f"{self.root}/{pid}/net/dev").st_ino  # noqa: PTH116  # `Path` is slower.

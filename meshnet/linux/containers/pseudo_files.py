@@ -6,14 +6,14 @@ import os
 
 HOST_PROC_DIR, HOST_CGROUP_DIR = "/host/proc", "/host/sys/fs/cgroup"
 """Where a node that runs in a container finds the host's procfs and cgroups."""
-_MAX_BYTES = 16384
+MAX_BYTES = 16384
 
 
 def read_file(path: str) -> bytes:
     """Return the first 16 kB of a file that the kernel generates in one read. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return os.read(descriptor, _MAX_BYTES)
+        return os.read(descriptor, MAX_BYTES)
     finally:
         os.close(descriptor)
 

@@ -56,17 +56,22 @@ class ContainerMeter:
         self._processes: list[Process] = []
         self._last_processes: list[Process] = []
         self._cgroups: ContainerCgroups | None = None
+        self._cgroup_sizes: Counter[bytes] | None = None
         self._counters: CpuCounters | None = None
         self._sampled_at = self._memory_read_at = -math.inf
         self._cpu_limit, self._memory, self._memory_limit = 0.0, 0, 0
         self._contents = ContentsDamper(now)
         self._usage_error = self._contents_error = ""
+        self._fact: ContainerFact | None = None
+        self._fields: tuple[object, ...] = ()
 
     def build_fact(self, id_: str, restarts: int) -> ContainerFact:
         processes, listeners = self._contents.processes, self._contents.listeners
         error = "; ".join(filter(None, (self._contents_error, self._usage_error)))
-        limits = self._cpu_limit, self._memory_limit
-        return ContainerFact(id_, restarts, *limits, processes, listeners, error)
+        fields = id_, restarts, self._cpu_limit, self._memory_limit, processes, listeners, error
+        if self._fact is None or fields != self._fields:
+            self._fact, self._fields = ContainerFact(*fields), fields
+        return self._fact
 
     def locate(self, table: ProcessTable, locator: CgroupLocator, now: float) -> bool:
         """Find the container in a fresh table. Return True if it may have restarted."""
@@ -78,8 +83,11 @@ class ContainerMeter:
         if not self._processes:
             self._cgroups, self._usage_error = None, ""
             return False
-        if self._processes == previous and self._cgroups is not None and self.runtime_id:
+        # Without a runtime's id, the cgroup counts only as long as no other process joins it.
+        is_own = self.runtime_id or self._cgroup_sizes is table.cgroup_sizes
+        if self._processes == previous and self._cgroups is not None and is_own:
             return False
+        self._cgroup_sizes = table.cgroup_sizes
         try:
             members = [each.cgroups for each in self._processes]
             cgroups = locator.locate(members, table.cgroup_sizes, self.runtime_id)

@@ -23,6 +23,7 @@ from meshnet.features.view.usage.container import ContainerMeter
 from meshnet.features.view.usage.damping import TokenBucket
 from meshnet.features.view.usage_log import Usage
 from meshnet.linux.containers.cgroups import CgroupLocator
+from meshnet.linux.containers.file_cache import FileCache
 from meshnet.linux.containers.processes import ProcessTable
 
 # The fractions of a core for scanning procfs, and for reading processes and listeners.
@@ -38,6 +39,8 @@ _REFUSAL_INTERVAL_S = 0.9
 _STARTUP_S = 10.0
 # Changes per second of all containers' processes, and of their listeners: 360 in 15 minutes.
 _CHANGE_RATE = 0.4
+# An open file pins its removed cgroup. Each file that is in use is read within this time.
+_SWEEP_INTERVAL_S = 60.0
 
 
 class ContainerMonitor:
@@ -52,18 +55,23 @@ class ContainerMonitor:
         self._changed = {PORT_ID_PREFIX + id_ for id_ in ports.ids()}
         self._allowances_s: dict[str, float] = {}
         self._table = ProcessTable()
+        self._files = FileCache()
         self._locator: CgroupLocator | None = None
-        self._updated_at = self._scanned_at = -math.inf
+        self._updated_at = self._scanned_at = self._swept_at = -math.inf
         self._budget = TokenBucket(_BURST_S, clock.now())
         ports.endpoints.on_local_change.append(self._changed.add)
 
     def close(self) -> None:
         self._ports.endpoints.on_local_change.remove(self._changed.add)
+        self._files.close()
 
     async def update(self, *, is_watched: bool, is_sample_due: bool) -> None:
         """Inspect the containers that are due, and sample the usage of all if that is due."""
         await self._sync_meters()
         now = clock.now()
+        if now - self._swept_at >= _SWEEP_INTERVAL_S:
+            self._swept_at = now
+            await asyncio.to_thread(self._files.close_unused)
         self._find_refusals(now)
         self._budget.fill(_WATCHED_BUDGET if is_watched else _UNWATCHED_BUDGET, now)
         urgent = [id_ for id_, meter in self._meters.items() if _is_urgent(meter, now)]
@@ -136,17 +144,18 @@ class ContainerMonitor:
         self._scanned_at = now
         self._table.scan()
         locator = self._locator = self._locator or CgroupLocator(
-            Path("/proc/self/mountinfo").read_text("utf-8", "surrogateescape")
+            Path("/proc/self/mountinfo").read_text("utf-8", "surrogateescape"), self._files.read
         )
         return [id_ for id_, each in self._meters.items() if each.locate(self._table, locator, now)]
 
     def _inspect(self, ids: list[str], min_tokens: float, now: float) -> None:
         """Inspect containers while the budget lasts. The first is exempt, so that none starves."""
         for id_ in ids:
-            started_s = time.thread_time()
-            self._meters[id_].inspect(self._table, _CHANGE_RATE / len(self._meters), now)
+            meter, started_s = self._meters[id_], time.thread_time()
+            is_starting = meter.inspected_at - meter.started_at < _STARTUP_S
+            meter.inspect(self._table, _CHANGE_RATE / len(self._meters), now)
             spent_s = time.thread_time() - started_s
-            allowed_s = min(spent_s, self._allowances_s[id_])
+            allowed_s = min(spent_s, self._allowances_s[id_]) if is_starting else 0.0
             self._allowances_s[id_] -= allowed_s
             self._budget.tokens -= spent_s - allowed_s
             if self._budget.tokens <= min_tokens:
