@@ -21,6 +21,7 @@ from meshnet.features.view.codec import (
     RecordEncoder,
 )
 from meshnet.features.view.recorder import POLL_INTERVAL_S, Recorder
+from meshnet.features.view.series import compute_tick_delay
 from meshnet.http.streams import pack_event
 from meshnet.ids import PeerName
 
@@ -50,6 +51,7 @@ def handle_subscription(recorder: Recorder, request: Question) -> AsyncIterator[
 
 async def _stream_record(recorder: Recorder, interval_s: float) -> AsyncGenerator[bytes, None]:
     """Stream this node's telemetry. The stream ends if the subscriber lags; it resubscribes."""
+    await recorder.sampler.read()  # The queued samples predate the counter.
     with recorder.flow_counter(clock.now()) as counter, contextlib.suppress(ChangeLogOverflow):
         recorder.refresh()
         encoder = RecordEncoder(recorder.record.facts, recorder.record)
@@ -57,7 +59,7 @@ async def _stream_record(recorder: Recorder, interval_s: float) -> AsyncGenerato
         async for line in _yield_cooperatively(encoder.encode_initial(clock.now())):
             yield line
         while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await _wait_for_poll()
             recorder.refresh()
             is_due = clock.now() >= rates_at
             rates = await recorder.collect_rates(counter) if is_due else {}
@@ -76,9 +78,13 @@ async def _stream_inventory(recorder: Recorder) -> AsyncGenerator[bytes, None]:
         while True:
             async for line in _yield_cooperatively(lines):
                 yield line
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await _wait_for_poll()
             await recorder.inventory.refresh()
             lines = encoder.encode_updates(clock.now())
+
+
+async def _wait_for_poll() -> None:
+    await asyncio.sleep(compute_tick_delay(POLL_INTERVAL_S, clock.now()))
 
 
 async def _yield_cooperatively(lines: Iterable[bytes]) -> AsyncIterator[bytes]:
@@ -120,7 +126,7 @@ class Collector:
                 tasks.create_task(self._forward_local_record())
                 while True:
                     await self._reconcile_subscriptions(tasks)
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    await _wait_for_poll()
         except Exception:
             await self._events.put(b"")  # Wake the consumer, which re-raises the exception.
             raise

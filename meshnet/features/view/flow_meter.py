@@ -6,9 +6,10 @@ because header overhead depends on how the kernel segments and coalesces packets
 
 from __future__ import annotations
 
+import functools
 import heapq
 import struct
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -45,6 +46,14 @@ _IPV4 = struct.Struct(">14xB5xHxB2x4s4s")
 _IPV6 = struct.Struct(">20xBx16s16s")
 _TCP_HEADER = struct.Struct(">HH8xBx")
 _PORTS = struct.Struct(">HH")
+# The fields that determine the flow and header length of a TCP or UDP packet, by IP protocol. They
+# include those that reveal IPv4 options and IP fragments, for which they are not sufficient.
+_IPV4_FIELDS = {TCP: struct.Struct(">15s5x4s2x8sHH8xB"), UDP: struct.Struct(">15s5x4s2x8sHH0s")}
+_IPV6_FIELDS = {TCP: struct.Struct(">14s6x2s32sHH8xB"), UDP: struct.Struct(">14s6x2s32sHH0s")}
+_MIN_HIGH_PORT = EPHEMERAL_PORTS.start
+_PLAIN_OFFSET_BY_ETHERTYPE = {0x08: 34, 0x86: 54}
+# Memory bound: 1 MB.
+_MAX_SIGNATURES = 2 * MAX_FLOWS
 
 
 class _Direction(NamedTuple):
@@ -58,6 +67,10 @@ class _Direction(NamedTuple):
     port: int
 
 
+_Verdict = tuple[int, str, bool, int]
+"""A packet's sampling key, its flow key or "", True if the server sent it, and its header bytes."""
+
+
 class FlowCounter:
     """Accumulates the sampled bytes of each traffic flow until the bit rates are collected."""
 
@@ -65,13 +78,20 @@ class FlowCounter:
         self._since = now
         self._bytes: dict[str, list[float]] = {}
 
-    def add(self, flow: str, is_reverse: bool, size_bytes: float) -> None:
-        self._bytes.setdefault(flow, [0.0, 0.0])[is_reverse] += size_bytes
+    def add(self, sizes: Iterable[tuple[str, bool, float]]) -> None:
+        """Count (flow key, True if the server sent them, bytes) items."""
+        totals = self._bytes
+        for flow, is_reverse, size_bytes in sizes:
+            if (total := totals.get(flow)) is None:
+                total = totals[flow] = [0.0, 0.0]
+            total[is_reverse] += size_bytes
 
     def collect_rates(self, now: float) -> Rates:
         """Return the bit rates of the largest traffic flows, and reset the byte counters."""
         per_byte = 8 / max(now - self._since, 1e-3)
-        largest = heapq.nlargest(MAX_FLOWS, self._bytes.items(), key=lambda each: sum(each[1]))
+        largest: Iterable[tuple[str, list[float]]] = self._bytes.items()
+        if len(self._bytes) > MAX_FLOWS:
+            largest = heapq.nlargest(MAX_FLOWS, largest, key=lambda each: sum(each[1]))
         self._since, self._bytes = now, {}
         return {flow: (out * per_byte, back * per_byte) for flow, (out, back) in largest}
 
@@ -84,11 +104,22 @@ class FlowMeter:
         self.segment = Segment()
         self.is_vip: Callable[[bytes], bool] = lambda _address: False
         self._listeners: OrderedDict[tuple[bytes, int], None] = OrderedDict()
+        self._has_listened = bytearray(2**16)
+        """For each port, whether any address has accepted a connection on it."""
         self._fragment_ports: OrderedDict[tuple[int, bytes, bytes], tuple[int, int]] = OrderedDict()
         """Ports of the latest first IP fragment, which the following fragments inherit."""
+        self._verdicts: dict[tuple[object, ...], _Verdict] = {}
+        """A flow cache, as classifying a sample costs ten times as much as looking it up."""
+
+    def flush_cache(self) -> None:
+        """Classify further samples afresh, because ``segment`` or the VIPs may have changed."""
+        self._verdicts.clear()
 
     def add_listener(self, address: bytes, port: int) -> None:
         """Record the sender of a SYN-ACK, which is a server regardless of its port."""
+        if (address, port) not in self._listeners:
+            self._has_listened[port] = True
+            self.flush_cache()
         put_lru(self._listeners, (address, port), None, MAX_CACHE_ENTRIES)
 
     def receive(
@@ -98,34 +129,64 @@ class FlowMeter:
 
         Each sample stands for ``overflow`` times as many frames as its class's plan implies.
         """
-        sizes: dict[tuple[bytes, int, bytes, bytes, int, int], float] = defaultdict(float)
-        counts: list[Counter[int]] = [Counter() for _ in plans]
+        sizes: list[tuple[str, bool, float]] = []
+        keys: list[list[int]] = [[] for _ in plans]
+        verdicts = self._verdicts
         for header, length in samples:
-            kind = LONG if length >= MIN_LONG_FRAME_BYTES else SHORT
             try:
-                key = compute_flow_key(header)
-                counts[kind][key] += 1
-                protocol, source, destination, offset, has_more = _parse_network_header(header)
-                ports, payload_offset = _parse_transport_header(header, protocol, offset)
-            except (struct.error, LookupError):
+                signature = self._compute_signature(header)
+                verdict = verdicts.get(signature) or self._judge(header, signature)
+            except (struct.error, IndexError):  # The frame is truncated.
                 continue
-            if not offset:
-                ports = self._fragment_ports.get((protocol, source, destination), ports)
-            elif has_more:
-                put_lru(
-                    self._fragment_ports, (protocol, source, destination), ports, MAX_CACHE_ENTRIES
-                )
-            if length > payload_offset and not header[0] & 1:
-                size_bytes = (length - payload_offset) * plans[kind].get_one_in(key) * overflow
-                sizes[header[:12], protocol, source, destination, *ports] += size_bytes
-        for direction, size_bytes in sizes.items():
-            if (found := self._classify(_Direction(*direction))) is not None:
-                for counter in self.counters:
-                    counter.add(*found, size_bytes)
-        return counts
+            key, flow, is_reverse, header_bytes = verdict
+            kind = LONG if length >= MIN_LONG_FRAME_BYTES else SHORT
+            keys[kind].append(key)
+            if flow and length > header_bytes:
+                heavy, default = plans[kind]
+                weight = heavy.get(key, default) * overflow
+                sizes.append((flow, is_reverse, (length - header_bytes) * weight))
+        for counter in self.counters:
+            counter.add(sizes)
+        return [Counter(each) for each in keys]
+
+    def _compute_signature(self, header: bytes) -> tuple[object, ...]:
+        """Return a sample's key in the flow cache, which all connections of a flow share, or ()."""
+        is_ipv4 = header[12] == 0x08
+        layout = _IPV4_FIELDS.get(header[23]) if is_ipv4 else _IPV6_FIELDS.get(header[20])
+        if layout is None:
+            return ()
+        ethernet, flags, addresses, source_port, port, words = layout.unpack_from(header)
+        if port < _MIN_HIGH_PORT <= source_port and not self._has_listened[source_port]:
+            source_port = None
+        elif source_port < _MIN_HIGH_PORT <= port and not self._has_listened[port]:
+            port = None
+        return ethernet, flags, addresses, source_port, port, words
+
+    def _judge(self, header: bytes, signature: tuple[object, ...]) -> _Verdict:
+        """Classify a sample, and cache the verdict if its ``signature`` determines it."""
+        key = compute_flow_key(header)
+        protocol, source, destination, offset, has_more = _parse_network_header(header)
+        try:
+            ports, header_bytes = _parse_transport_header(header, protocol, offset)
+        except (struct.error, LookupError):
+            return key, "", False, 0
+        if not offset:
+            ports = self._fragment_ports.get((protocol, source, destination), ports)
+        elif has_more:
+            put_lru(self._fragment_ports, (protocol, source, destination), ports, MAX_CACHE_ENTRIES)
+        found = self._classify(_Direction(header[:12], protocol, source, destination, *ports))
+        flow, is_reverse = found or ("", False)
+        verdict = key, flow, is_reverse, header_bytes
+        if signature and offset == _PLAIN_OFFSET_BY_ETHERTYPE.get(header[12]) and not has_more:
+            if len(self._verdicts) >= _MAX_SIGNATURES:
+                self.flush_cache()
+            self._verdicts[signature] = verdict
+        return verdict
 
     def _classify(self, direction: _Direction) -> tuple[str, bool] | None:
         """Return a packet's flow key and True if the server sent it, or None to ignore it."""
+        if direction.macs[0] & 1:
+            return None  # It is a broadcast or multicast frame.
         if LINK_LOCAL in (direction.source[:2], direction.destination[:2]):
             return None  # Link-local traffic is kernel control traffic.
         if self.is_vip(direction.source) or self.is_vip(direction.destination):
@@ -152,7 +213,13 @@ class FlowMeter:
             own = (each for each in segment.own_addresses if len(each) == len(address))
             if address != _DNS_ADDRESS or not (address := next(own, b"")):
                 return OUTSIDE
-        return str(ip_address(address))
+        return format_address(address)
+
+
+@functools.lru_cache(MAX_FLOWS)
+def format_address(packed: bytes) -> str:
+    """Return an IP address as it appears in flow keys."""
+    return str(ip_address(packed))
 
 
 def _parse_network_header(header: bytes) -> tuple[int, bytes, bytes, int, bool]:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from meshnet.feature import Node, Parts
 from meshnet.features.dns import DOMAIN
+from meshnet.features.kubernetes import NODE_NAME
+from meshnet.features.services import provide_balancer
 from meshnet.features.view import VIEW, provide_failure_log
 from meshnet.features.view.failures.sources import follow_failures
-from meshnet.features.view.nat.rejections import follow_rejections
-from meshnet.features.view.nat.translations import follow_translations
 from meshnet.features.view.recorder import Recorder, probe_links
 from meshnet.features.view.usage.monitor import monitor_usage
 
@@ -55,18 +55,14 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             "flows": len(recorder.record.flows),
         }
 
-    def is_watched() -> bool:
-        return recorder.watchers > 0
-
     async def work() -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(recorder.sampler.run())
             tasks.create_task(recorder.run())
-            tasks.create_task(probe_links(node.mesh, is_watched))
+            tasks.create_task(probe_links(node.mesh, recorder.watched.is_set))
             tasks.create_task(follow_failures(node, recorder.record.failures))
-            tasks.create_task(follow_rejections(node, recorder.record.failures, is_watched))
-            tasks.create_task(follow_translations(node, recorder.record, is_watched))
-            tasks.create_task(monitor_usage(node, recorder.record, is_watched))
+            tasks.create_task(_follow_vips(node, recorder))
+            tasks.create_task(monitor_usage(node, recorder.record, recorder.watched))
             if (address := node.settings[VIEW]) is not None:
                 from meshnet.features.view.service import ViewService
 
@@ -75,3 +71,16 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     async with node.mesh.answer(TOPIC, answer):
         routes = {("GET", "/v1/view"): get_view_info, ("GET", "/v1/view/records"): stream_records}
         yield Parts(report=report, routes=routes, work=work())
+
+
+async def _follow_vips(node: Node, recorder: Recorder) -> None:
+    """Record the translations and rejections of VIPs, once the mesh or its cluster has any."""
+    if not node.settings[NODE_NAME]:
+        await node.shared(provide_balancer).started()
+    from meshnet.features.view.nat.rejections import follow_rejections
+    from meshnet.features.view.nat.translations import follow_translations
+
+    record, is_watched = recorder.record, recorder.watched.is_set
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(follow_rejections(node, record.failures, is_watched))
+        tasks.create_task(follow_translations(node, record, is_watched))

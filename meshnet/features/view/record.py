@@ -61,6 +61,7 @@ class FactStore:
     def __init__(self) -> None:
         self.now: dict[str, Fact] = {}
         self.change_log = ChangeLog()
+        self._by_kind: dict[str, dict[str, Fact]] = {}
 
     def keys(self) -> list[str]:
         return list(self.now)
@@ -71,7 +72,7 @@ class FactStore:
     def put(self, key: str, fact: Fact | None, now: float) -> None:
         """Set live view state item ``key``, or delete it if ``fact`` is None; log the change."""
         previous = self.now.get(key)
-        if fact == previous:
+        if fact is previous or fact == previous:
             return
         self.change_log.append(Change(now, key, previous))
         if fact is None:
@@ -80,11 +81,11 @@ class FactStore:
             self.now[key] = fact
 
     def put_all(self, kind: str, facts: Mapping[str, Fact], now: float) -> None:
-        """Replace all live view state items of one ``kind``. The given keys omit that prefix."""
-        updates: dict[str, Fact | None] = {k: None for k in self.now if k.startswith(f"{kind}/")}
-        updates |= {f"{kind}/{name}": fact for name, fact in facts.items()}
-        for key, fact in updates.items():
-            self.put(key, fact, now)
+        """Replace the facts of the previous call for ``kind``. The given keys omit that prefix."""
+        previous, self._by_kind[kind] = self._by_kind.get(kind, {}), dict(facts)
+        for name in previous | self._by_kind[kind]:
+            if (fact := facts.get(name)) is not previous.get(name):
+                self.put(f"{kind}/{name}", fact, now)
 
     def at(self, time: float) -> dict[str, Fact]:
         """Reconstruct the live view facts (host state items) as they were at ``time``."""
@@ -109,11 +110,15 @@ class RateSeries(NamedTuple):
         fits = 0 < size <= STEPS * _PAIR.size and size % _PAIR.size == 0
         return fits and max(self.packed[::2]) < 0x7C
 
-    def with_step(self, step: int, rates: Iterable[float]) -> RateSeries:
+    def with_step(self, step: int, rates: tuple[float, float]) -> RateSeries:
         """Return a copy of the flow's time series, extended with a later interval's bit rates."""
-        gap = bytes(min(step - self.last - 1, STEPS) * _PAIR.size)
-        packed = _PAIR.pack(*(min(rate, MAX_RATE_BITS) / _UNIT_BITS for rate in rates))
-        return RateSeries(step, (self.packed + gap + packed)[-STEPS * _PAIR.size :])
+        (last, packed), (out, back) = self, rates
+        if step > last + 1:
+            packed += bytes(min(step - last - 1, STEPS) * _PAIR.size)
+        if out + back > MAX_RATE_BITS:
+            out, back = min(out, MAX_RATE_BITS), min(back, MAX_RATE_BITS)
+        packed = packed[(1 - STEPS) * _PAIR.size :]
+        return RateSeries(step, packed + _PAIR.pack(out / _UNIT_BITS, back / _UNIT_BITS))
 
     def at(self, step: int) -> tuple[float, float]:
         """Return the flow's forward and reverse bit rates in measurement interval ``step``."""
@@ -162,15 +167,20 @@ class Record:
         self.step = step
         self.failures.expire(step * STEP_S)
         self.usage.expire(step * STEP_S)
-        for flow in sorted(rates, key=lambda flow: sum(rates[flow])):
-            series = self.flows.pop(flow, None) or RateSeries(step - 1, b"")
-            self.flows[flow] = series.with_step(step, rates[flow]) if step > series.last else series
-        for flow, series in list(self.flows.items()):
-            if len(self.flows) <= MAX_FLOWS and series.last > step - STEPS:
+        flows = self.flows
+        may_overflow = len(flows) + len(rates) > MAX_FLOWS
+        for flow in sorted(rates, key=lambda flow: sum(rates[flow])) if may_overflow else rates:
+            series = flows.pop(flow, None) or RateSeries(step - 1, b"")
+            flows[flow] = series.with_step(step, rates[flow]) if step > series.last else series
+        for flow in list(flows):
+            if len(flows) <= MAX_FLOWS and flows[flow].last > step - STEPS:
                 break
-            del self.flows[flow]
+            del flows[flow]
 
     def get_rates(self, step: int) -> Rates:
         """Return the bit rates of the traffic flows active in measurement interval ``step``."""
-        found = ((flow, series.at(step)) for flow, series in self.flows.items())
-        return {flow: rates for flow, rates in found if any(rates)}
+        return {
+            flow: rates
+            for flow, series in self.flows.items()
+            if series.last >= step and any(rates := series.at(step))
+        }

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
+import math
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
@@ -13,12 +15,12 @@ from meshnet.feature import Node
 from meshnet.features.view import LABEL
 from meshnet.features.view.facts import HOST, AddressFact, HostFact, TroubleFact
 from meshnet.features.view.failure_log import FailureLog
-from meshnet.features.view.flow_meter import FlowCounter
+from meshnet.features.view.flow_meter import FlowCounter, format_address
 from meshnet.features.view.inventory import Inventory
 from meshnet.features.view.links import DIRECT_PATHS, LinkTracker
 from meshnet.features.view.record import Rates, Record
 from meshnet.features.view.sampler import Sampler
-from meshnet.features.view.series import STEP_S, compute_step
+from meshnet.features.view.series import STEP_S, compute_step, compute_tick_delay
 from meshnet.ids import PeerName
 from meshnet.version import __version__
 
@@ -26,8 +28,8 @@ POLL_INTERVAL_S = 0.4
 """Poll interval while a view is subscribed, so a trouble appears within a second."""
 # Polling 40 links takes about 1 ms.
 _LINK_POLL_INTERVAL_S = 1.9
-# The intervals between two pings of one peer, and between any two, which bounds the CPU time.
-_PEER_PING_INTERVAL_S, _PING_INTERVAL_S = 0.25, 0.125
+# These bound the CPU time of the pings.
+_PING_INTERVAL_S, _MAX_PINGS_PER_INTERVAL = 0.25, 2
 
 
 class Recorder:
@@ -39,12 +41,17 @@ class Recorder:
         self.sampler = Sampler(node, self.record.failures)
         self.page_url = ""
         """The URL of the node's persistent view, or "" if it serves none."""
+        self.watched = asyncio.Event()
+        """Set while a view is subscribed."""
         self._node = node
         self._since = clock.now()
         self._links = LinkTracker(node.mesh.explain)
         self._reachable: list[PeerName] = []
         self._refreshed_at = self._links_refreshed_at = 0.0
         self._addresses: dict[str, AddressFact] = {}
+        self._addresses_step = 0
+        self._flows: set[str] = set()
+        self._flow_fields: set[str] = set()
 
     @property
     def watchers(self) -> int:
@@ -66,21 +73,37 @@ class Recorder:
         """Count sampled bytes per traffic flow in a new counter for the duration of the context."""
         flow_counter, counters = FlowCounter(since), self.sampler.meter.counters
         counters.append(flow_counter)
+        if self.watchers:
+            self.watched.set()
         try:
             yield flow_counter
         finally:
             counters.remove(flow_counter)
+            if not self.watchers:
+                self.watched.clear()
 
     async def collect_rates(self, flow_counter: FlowCounter) -> Rates:
         """Drain pending packet samples; return the flow rates since the counter was last read."""
         await self.sampler.read()
         rates = flow_counter.collect_rates(clock.now())
         if rates or self._addresses:
-            addresses = {end for flow in (*rates, *self.record.flows) for end in flow.split()[1:3]}
-            local = addresses.intersection(map(str, self._node.mesh.local_addresses()))
-            self._addresses = {address: AddressFact(address) for address in local}
-            self.record.facts.put_all("address", self._addresses, clock.now())
+            self._refresh_addresses(rates)
         return rates
+
+    def _refresh_addresses(self, rates: Rates) -> None:
+        """Record the local addresses that have a flow: once per step, or else for a new flow."""
+        flows, now = self.record.flows.keys(), clock.now()
+        if compute_step(now) == self._addresses_step and rates.keys() <= flows:
+            return
+        self._addresses_step = compute_step(now)
+        if (current := flows | rates.keys()) != self._flows:
+            self._flows, self._flow_fields = current, set(" ".join(current).split())
+        local = (format_address(each.packed) for each in self._node.mesh.local_addresses())
+        self._addresses = {
+            address: self._addresses.get(address) or AddressFact(address)
+            for address in self._flow_fields.intersection(local)
+        }
+        self.record.facts.put_all("address", self._addresses, now)
 
     def refresh(self) -> None:
         """Refresh the node's state for the live view, unless a subscriber has just done so."""
@@ -133,9 +156,11 @@ async def probe_links(mesh: Mesh, is_watched: Callable[[], bool]) -> NoReturn:
         peers = [PeerName.parse(row["peer"]) for row in rows if row["path"] in DIRECT_PATHS]
         if not peers:
             await asyncio.sleep(until - clock.now())
+        turns = itertools.cycle(peers)
         while peers and clock.now() < until:
-            for peer in peers:
-                if is_watched():
+            for _ in range(math.ceil(len(peers) / _MAX_PINGS_PER_INTERVAL)):
+                count = min(len(peers), _MAX_PINGS_PER_INTERVAL) if is_watched() else 0
+                for peer in itertools.islice(turns, count):
                     # The session records the outcome.
                     await mesh.ping(peer, timeout_s=0, passive=True)
-                await asyncio.sleep(max(_PING_INTERVAL_S, _PEER_PING_INTERVAL_S / len(peers)))
+                await asyncio.sleep(compute_tick_delay(_PING_INTERVAL_S, clock.now()))

@@ -14,11 +14,21 @@ STEP_S = 5.0
 STEPS = int(RETENTION_S / STEP_S) + 1
 MAX_VALUE = 1e15
 _VALUE_BYTES = 4
+_TIMER_SLACK_S = 0.01
 
 
 def compute_step(time: float) -> int:
     """Return the number of the last measurement interval that is complete at ``time``."""
     return int(time // STEP_S)
+
+
+def compute_tick_delay(interval_s: float, time: float) -> float:
+    """Return the time until the next multiple of ``interval_s``.
+
+    Periodic tasks that sleep for this long share their wakeups, which cost more than most of their
+    work. A multiple that is imminent counts as past, because a timer may fire slightly early.
+    """
+    return interval_s - (time + _TIMER_SLACK_S) % interval_s + _TIMER_SLACK_S
 
 
 class Series(NamedTuple):
@@ -31,8 +41,9 @@ class Series(NamedTuple):
     @classmethod
     def build(cls, values: Sequence[float], now: float, steps: int = 1) -> Series:
         """Return a series that has the same ``values`` in its last ``steps`` steps."""
-        clamped = (min(max(value, 0.0), MAX_VALUE) for value in values)
-        return cls(len(values), now, struct.pack(f">{len(values)}f", *clamped) * steps)
+        if min(values) < 0 or max(values) > MAX_VALUE:
+            values = [min(max(value, 0.0), MAX_VALUE) for value in values]
+        return cls(len(values), now, struct.pack(f">{len(values)}f", *values) * steps)
 
     @property
     def is_valid(self) -> bool:
@@ -67,13 +78,18 @@ class Series(NamedTuple):
 
     def get_tail(self, first: int) -> Series:
         """Return the part of the series from step ``first`` on."""
-        return self._replace(packed=self.packed[max(0, first - self.first) * self._step_bytes :])
+        width, updated_at, packed = self
+        size = max(0, compute_step(updated_at) + 2 - first) * width * _VALUE_BYTES
+        return Series(width, updated_at, packed[-size:] if size else b"")
 
     def merge(self, newer: Series) -> Series:
         """Return the series with ``newer`` at its end. The steps between the two are zero."""
-        size = min(max(0, newer.first - self.first), 2 * STEPS) * self._step_bytes
-        packed = self.packed[:size].ljust(size, b"\0") + newer.packed
-        return newer._replace(packed=packed[-STEPS * self._step_bytes :])
+        width, updated_at, tail = newer
+        step_bytes, steps = width * _VALUE_BYTES, compute_step(updated_at) - self.last + 1
+        size = len(self.packed) + steps * step_bytes - len(tail)
+        size = min(max(0, size), 2 * STEPS * step_bytes)
+        packed = self.packed[:size].ljust(size, b"\0") + tail
+        return Series(width, updated_at, packed[-STEPS * step_bytes :])
 
 
 class SeriesTable(Generic[K]):

@@ -124,3 +124,20 @@ def test_packets_of_a_vip_or_cluster_ip_are_ignored(vip):
     meter.is_vip = catalog.is_vip
     samples = udp(A, 40000, vip, 53, 7), udp(vip, 53, A, 40000, 7), udp(A, 40000, B, 53, 7)
     assert list(measure(*samples, meter=meter)) == [f"udp {A} {B} 53"]
+
+
+@pytest.mark.parametrize(("one", "other"), [(A, B), ("fd00::1", "fd00::2")])
+def test_a_cached_flow_does_not_capture_a_later_listener_on_a_high_port(one, other):
+    meter, to_listener = FlowMeter(), tcp(one, 1000, other, 45000, 7)
+    assert list(measure(to_listener, meter=meter)) == [f"tcp {other} {one} 1000"]
+    meter.add_listener(ip_address(other).packed, 45000)
+    assert measure(tcp(one, 1000, other, 45001, 5), to_listener, meter=meter) == {
+        f"tcp {other} {one} 1000": (0, 5),
+        f"tcp {one} {other} 45000": (7, 0),
+    }
+
+
+def test_each_first_ip_fragment_sets_the_ports_of_the_following_ones():
+    firsts = [udp(A, 40000, B, port, 100, fragment=0x2000) for port in (53, 54, 53)]
+    rates = measure(*firsts, sample(A, B, 17, b"", 500, fragment=126))
+    assert rates == {f"udp {A} {B} 53": (700, 0), f"udp {A} {B} 54": (100, 0)}

@@ -12,7 +12,7 @@ from meshnet.feature import Node
 from meshnet.features.services import provide_balancer
 from meshnet.features.view.failure_log import NO_BACKEND, Failure, FailureLog
 from meshnet.features.view.flow_meter import OUTSIDE
-from meshnet.features.view.series import STEP_S
+from meshnet.features.view.series import STEP_S, compute_tick_delay
 
 _WATCHED_INTERVAL_S = 1.0
 
@@ -29,4 +29,5 @@ async def follow_rejections(
         rejections = await balancer.collect_rejections()
         async for (client, vip, protocol, port), count in iter_cooperatively(rejections.items()):
             log.add(Failure(NO_BACKEND, protocol, client or OUTSIDE, vip, port), count, clock.now())
-        await asyncio.sleep(_WATCHED_INTERVAL_S if is_watched() else STEP_S)
+        interval_s = _WATCHED_INTERVAL_S if is_watched() else STEP_S
+        await asyncio.sleep(compute_tick_delay(interval_s, clock.now()))

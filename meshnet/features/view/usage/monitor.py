@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable
 from typing import NoReturn
 
 from meshnet.aio import clock
@@ -13,18 +12,19 @@ from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.view.facts import MACHINE
 from meshnet.features.view.record import Record
+from meshnet.features.view.series import compute_tick_delay
 from meshnet.features.view.usage.host import HostMeter
 from meshnet.features.view.usage_log import HOST_KEY
 
-# With one poll, the unwatched interval stays below `usage_log.MAX_SAMPLE_INTERVAL_S`.
+# The unwatched interval stays below `usage_log.MAX_SAMPLE_INTERVAL_S`, even if a timer is late.
 _UNWATCHED_INTERVAL_S, _WATCHED_INTERVAL_S = 28.0, 1.9
-_UNWATCHED_POLL_S, _WATCHED_POLL_S = 1.0, 0.5
+_POLL_INTERVAL_S = 0.5
 
 
-async def monitor_usage(node: Node, record: Record, is_watched: Callable[[], bool]) -> NoReturn:
+async def monitor_usage(node: Node, record: Record, watched: asyncio.Event) -> NoReturn:
     """Keep the usage, `MachineFact` and each `ContainerFact` of ``record`` up to date."""
     host, containers, sampled_at = HostMeter(), None, -math.inf
-    shared_ports = node.shared(provide_ports)
+    shared_ports, is_watched = node.shared(provide_ports), watched.is_set
     with contextlib.ExitStack() as stack:
         while True:
             interval_s = _WATCHED_INTERVAL_S if is_watched() else _UNWATCHED_INTERVAL_S
@@ -41,4 +41,8 @@ async def monitor_usage(node: Node, record: Record, is_watched: Callable[[], boo
                 stack.callback(containers.close)
             if containers is not None and (is_due or is_watched()):
                 await containers.update(is_watched=is_watched(), is_sample_due=is_due)
-            await asyncio.sleep(_WATCHED_POLL_S if is_watched() else _UNWATCHED_POLL_S)
+            if not is_watched():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(sampled_at + _UNWATCHED_INTERVAL_S - clock.now()):
+                        await watched.wait()
+            await asyncio.sleep(compute_tick_delay(_POLL_INTERVAL_S, clock.now()))
