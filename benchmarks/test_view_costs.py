@@ -1,7 +1,7 @@
 """Measures the live view's CPU cost and sampling accuracy; run with `pytest -s`.
 
-The budget is 0.1 % of a core in an idle mesh, and 1 % at full traffic. A flood of failing
-connections may take 1 % of a core, 2 % while watched, and 5 MiB.
+A flood of failing connections may take 1 % of a core, 2 % while watched, and 5 MiB.
+test_usage_costs.py has the host with 100 containers.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -33,63 +34,24 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
-from support.limits import report_measurement
 from support.measured_node import run_node_with_peers
 from support.node_process import LOCAL
 from support.view_client import PageState, run_view
+from support.view_costs import ROUNDS, CpuAccounts, iter_variants, report_share, report_view_shares
 from support.view_failures import read_failures
 
 PEERS = 40
-ROUNDS = 5
-SPAN_S = 10
-
-# A benchmark-only feature that measures the CPU time spent in the view's tasks.
-STOPWATCH = """
-import asyncio, contextlib, time
-from meshnet.feature import Feature, Parts
-from meshnet.features.view.recorder import Recorder
-from meshnet.features.view.sampler import Sampler
-
-spent_s = 0.0
-
-class Timed:
-    def __init__(self, coroutine):
-        self.coroutine = coroutine
-
-    def __await__(self):
-        global spent_s
-        resume, value = self.coroutine.send, None
-        while True:
-            started = time.thread_time()
-            try:
-                awaited = resume(value)
-            except StopIteration as stop:
-                return stop.value
-            finally:
-                spent_s += time.thread_time() - started
-            try:
-                resume, value = self.coroutine.send, (yield awaited)
-            except BaseException as error:
-                resume, value = self.coroutine.throw, error
-
-def timed(method):
-    async def run(*args):
-        return await Timed(method(*args))
-    return run
-
-Recorder.run, Sampler.run = timed(Recorder.run), timed(Sampler.run)
-Sampler._read_loop = timed(Sampler._read_loop)
-# A shielded read runs in a task of its own, so it would escape the stopwatch.
-Sampler.read = Sampler._read
-FEATURE = Feature("stopwatch", lambda node: contextlib.nullcontext(Parts(report=lambda: spent_s)))
-"""
+# Each interval includes one step of the recorder.
+INTERVAL_S = 5
+STREAM_S = 10
+MAX_UNWATCHED_PERCENT, MAX_WATCHED_PERCENT, MAX_GROWTH_MIB = 1, 2, 5
 
 # Opens about 5000 connections per second to the ports in a range, each with one short request.
 FLOOD = """
 import itertools, socket, sys, time
-address, first, last = sys.argv[1], *map(int, sys.argv[2:])
+first, last = map(int, sys.argv[1:3])
 ports, due = itertools.cycle(range(first, last + 1)), time.monotonic()
-while True:
+for address in itertools.cycle(sys.argv[3:]):
     for port in itertools.islice(ports, 50):
         with socket.socket() as connection:
             connection.setblocking(False)
@@ -108,100 +70,62 @@ while True:
     listener.accept()[0].close()
 """
 
-
-@pytest.fixture
-def stopwatch(tmp_path: Path) -> tuple[str, str]:
-    (file := tmp_path / "stopwatch.py").write_text(STOPWATCH)
-    return "--feature", str(file)
-
-
-def test_idle_cost_with_forty_peers(tmp_path: Path, stopwatch: tuple[str, str]) -> None:
-    async def test() -> None:
-        async with run_node_with_peers(tmp_path, PEERS - 1, "--degree", "64", *stopwatch) as node:
-
-            async def spent_s() -> float:
-                return (await asyncio.to_thread(Client(node.api).report))["stopwatch"]
-
-            await asyncio.sleep(10)
-            shares = []
-            for _ in range(ROUNDS):
-                before = await spent_s()
-                await asyncio.sleep(SPAN_S)
-                shares.append((await spent_s() - before) / SPAN_S)
-            print(
-                f"\nidle, {PEERS} peers: the view uses {statistics.median(shares):.3%} of a core; "
-                f"the node has {node.memory_bytes() / 2**20:.1f} MiB"
-            )
-
-    asyncio.run(test())
+pytestmark = [
+    pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root"),
+    pytest.mark.timeout(400),
+]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root")
-@pytest.mark.timeout(400)
+def test_cost_with_forty_idle_peers(tmp_path: Path) -> None:
+    """The subscriber is another peer, as if the page were served by another host."""
+
+    async def watch(mesh: Mesh) -> None:
+        async for _ in mesh.ask(mesh.connected_peers()[0], TOPIC, b"2"):
+            pass
+
+    async def measure(accounts: CpuAccounts) -> dict[str, list[float]]:
+        async with contextlib.AsyncExitStack() as stack:
+            for name, directory, options in iter_variants(tmp_path):
+                node = await stack.enter_async_context(
+                    run_node_with_peers(directory, PEERS - 2, "--degree", "64", *options)
+                )
+                accounts.add(name, node.pid)
+                listen = (await asyncio.to_thread(Client(node.api).report))["listen"]
+                config = MeshConfig(network="crowd", listen=LOCAL, peers=[listen], discovery=False)
+                mesh = await stack.enter_async_context(Mesh(config))
+            await asyncio.sleep(INTERVAL_S)
+            watching = asyncio.create_task(watch(mesh))
+            stack.callback(watching.cancel)
+            await asyncio.sleep(INTERVAL_S)
+            shares = await asyncio.to_thread(accounts.measure, INTERVAL_S)
+            assert not watching.done()
+            return shares
+
+    with CpuAccounts() as accounts:
+        report_view_shares(f"{PEERS} idle peers", asyncio.run(measure(accounts)))
+
+
 @pytest.mark.parametrize("by", ["node", "kernel"])
-def test_full_traffic(tmp_path: Path, stopwatch: tuple[str, str], by: str) -> None:
+def test_accuracy_at_full_traffic(tmp_path: Path, by: str) -> None:
     with Site(tmp_path, 2) as site:
-        one, send = _set_up_stream(site, by, *stopwatch)
-        shares, errors, rates, counted = [], [], [], 0.0
-        for _ in range(ROUNDS):
-            before = one.report()["stopwatch"]
-            arrived = send(SPAN_S)
-            shares.append((one.report()["stopwatch"] - before) / SPAN_S)
-            time.sleep(6)  # Wait for the last step to complete.
-            with run_view(one.api) as view:
-                view.wait_for(lambda seen: any(seen.rest["history"]["total"]), "the history")
-                series = view.get("/v1/live/series", of="service:db")
-            whole = sum(series["values"]) * series["step"] / 8
-            errors.append((whole - counted) / arrived["bytes"] - 1)
-            rates.append(arrived["bits_per_second"])
-            counted = whole
+        one, send = _set_up_stream(site, by)
+        clients = {f"c{n}": one.attach(site.box(), names=[f"c{n}"]) for n in range(ROUNDS)}
+        arrived = {name: send(client, STREAM_S) for name, client in clients.items()}
+        time.sleep(INTERVAL_S + 1)  # Wait for the last step to complete.
+        with run_view(one.api) as view:
+            view.wait_for(lambda seen: any(seen.rest["history"]["total"]), "the history")
+            series = {name: view.get("/v1/live/series", of=name) for name in clients}
+    rate = statistics.median(each["bits_per_second"] for each in arrived.values())
+    errors = [
+        sum(each["values"]) * each["step"] / 8 / arrived[name]["bytes"] - 1
+        for name, each in series.items()
+    ]
     print(
-        f"\nforwarding by the {by}, {statistics.median(rates) / 1e9:.1f} Gb/s: the view uses "
-        f"{statistics.median(shares):.2%} of a core; error relative to iperf3:",
+        f"\nforwarding by the {by}, {rate / 1e9:.1f} Gb/s: error relative to iperf3:",
         *(f"{error:+.1%}" for error in errors),
     )
 
 
-@pytest.mark.timeout(400)
-def test_subscriber_cost_with_forty_peers(tmp_path: Path) -> None:
-    """Measure the node's total CPU time, alternately without and with a remote subscriber."""
-
-    async def test() -> None:
-        async with run_node_with_peers(tmp_path, PEERS - 2, "--degree", "64") as node:
-            listen = (await asyncio.to_thread(Client(node.api).report))["listen"]
-            config = MeshConfig(network="crowd", listen=LOCAL, peers=[listen], discovery=False)
-
-            async def share() -> float:
-                before = _cpu_s(node.pid)
-                await asyncio.sleep(SPAN_S)
-                return (_cpu_s(node.pid) - before) / SPAN_S
-
-            async def watch() -> None:
-                async for _ in mesh.ask(mesh.connected_peers()[0], TOPIC, b"2"):
-                    pass
-
-            async with Mesh(config) as mesh:
-                await asyncio.sleep(10)
-                baseline, watched = [], []
-                for _ in range(ROUNDS):
-                    baseline.append(await share())
-                    watching = asyncio.create_task(watch())
-                    await asyncio.sleep(1)
-                    watched.append(await share())
-                    assert not watching.done()
-                    watching.cancel()
-        medians = [f"{statistics.median(each):.2%}" for each in (baseline, watched)]
-        print("\nwhole node, {} peers: {} of a core, {} with a subscriber".format(PEERS, *medians))
-
-    asyncio.run(test())
-
-
-def _cpu_s(pid: int) -> float:
-    """Return the CPU time of a process's main thread, at a finer resolution than clock ticks."""
-    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root")
 @pytest.mark.parametrize("by", ["node", "kernel"])
 def test_throughput_relative_to_no_sampling(tmp_path: Path, by: str) -> None:
     with contextlib.ExitStack() as stack:
@@ -209,52 +133,51 @@ def test_throughput_relative_to_no_sampling(tmp_path: Path, by: str) -> None:
         for name, options in (("with", ()), ("without", ("--no-sampling",))):
             (tmp_path / name).mkdir()
             site = stack.enter_context(Site(tmp_path / name, 2))
-            pairs.append(_set_up_stream(site, by, *options)[1])
-        ratios = [pairs[0](1)["bytes"] / pairs[1](1)["bytes"] for _ in range(5 * ROUNDS)]
+            one, send = _set_up_stream(site, by, *options)
+            pairs.append(partial(send, one.attach(site.box()), 1))
+        ratios = [pairs[0]()["bytes"] / pairs[1]()["bytes"] for _ in range(2 * ROUNDS + 1)]
     print(f"\nforwarding by the {by}: {statistics.median(ratios):.2f} of unsampled throughput")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root")
-@pytest.mark.parametrize("outcome", ["refused", "unanswered"])
-def test_flood_of_failing_connections(
-    tmp_path: Path, stopwatch: tuple[str, str], outcome: str
-) -> None:
-    """Scan all ports, so that each attempt is a different failure."""
-    with Site(tmp_path, 1) as site:
-        host = site.host(1, *AUTO, *stopwatch)
-        scanner, web, db = (host.attach(site.box()) for _ in range(3))
-        if outcome == "unanswered":
+def test_flood_of_failing_connections(tmp_path: Path) -> None:
+    """Scan all ports, so that each attempt is a different failure. Half of them are refused."""
+    with CpuAccounts() as accounts, contextlib.ExitStack() as stack:
+        labs = {}
+        for name, directory, options in iter_variants(tmp_path):
+            site = stack.enter_context(Site(directory, 1))
+            host = site.host(1, *AUTO, *options)
+            accounts.add(name, host.process.pid)
+            scanner, web, refusing, silent = (host.attach(site.box()) for _ in range(4))
             chain = "add chain ip t c { type filter hook input priority 0; policy drop; }"
-            assert not db.run("nft", f"add table ip t; {chain}").returncode
-
-        def measure_share() -> float:
-            time.sleep(2)
-            before = host.report()["stopwatch"]
-            time.sleep(SPAN_S)
-            return 100 * (host.report()["stopwatch"] - before) / SPAN_S
-
-        read_failures(host.api, outcome)  # The first subscription imports modules.
+            assert not silent.run("nft", f"add table ip t; {chain}").returncode
+            servers = {"refused": refusing.address, "unanswered": silent.address}
+            labs[name] = host, scanner, web, servers
+        view = stack.enter_context(run_view(labs["watched"][0].api))
+        next(stack.enter_context(contextlib.closing(view.events())))
+        host, _, web, servers = labs["watched"]
         memory_bytes = _read_memory_bytes(host.process.pid)
-        flood = scanner.start(sys.executable, "-c", FLOOD, db.address, "1", "65535")
-        site.callback(terminate, [flood])
-        report_measurement("unwatched, % of a core", measure_share(), 1)
-        with run_view(host.api) as view, contextlib.closing(view.events()) as events:
-            next(events)
-            assert host.report()["view"]["watchers"]
-            report_measurement("watched, % of a core", measure_share(), 2)
-        _attempt(web, db.address, 6379)
-        expected = Failure(outcome, "tcp", web.address, db.address, 6379)
-        wait_until(lambda: read_failures(host.api, outcome).get(expected) == 1, 10, "the failure")
-        growth_bytes = _read_memory_bytes(host.process.pid) - memory_bytes
-        report_measurement("memory, MiB", growth_bytes / 2**20, 5)
+        floods = [
+            scanner.start(sys.executable, "-c", FLOOD, "1", "65535", *targets.values())
+            for _, scanner, _, targets in labs.values()
+        ]
+        stack.callback(terminate, floods)
+        time.sleep(INTERVAL_S)
+        unwatched, watched = report_view_shares("a port scan", accounts.measure(INTERVAL_S))
+        assert host.report()["view"]["watchers"]
+        for outcome, address in servers.items():
+            _attempt(web, address, 6379)
+            _wait_for_failure(host, Failure(outcome, "tcp", web.address, address, 6379))
+        growth_mib = (_read_memory_bytes(host.process.pid) - memory_bytes) / 2**20
+        print(f"\na port scan, watched: the node grows by {growth_mib:.1f} MiB")
+    assert unwatched <= MAX_UNWATCHED_PERCENT
+    assert watched <= MAX_WATCHED_PERCENT
+    assert growth_mib <= MAX_GROWTH_MIB
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root")
-def test_single_requests_are_sampled_on_a_busy_host(
-    tmp_path: Path, stopwatch: tuple[str, str]
-) -> None:
-    with Site(tmp_path, 1) as site:
-        host = site.host(1, *AUTO, *stopwatch)
+def test_single_requests_are_sampled_on_a_busy_host(tmp_path: Path) -> None:
+    with CpuAccounts() as accounts, Site(tmp_path, 1) as site:
+        host = site.host(1, *AUTO)
+        accounts.add("node", host.process.pid)
         names = "busy", "new", "keep-alive", "datagram", "db"
         busy, new, keep_alive, datagram, db = (host.attach(site.box(), names=[n]) for n in names)
         servers = [db.start("iperf3", "--server"), db.start(sys.executable, "-c", SINK, "80")]
@@ -265,18 +188,15 @@ def test_single_requests_are_sampled_on_a_busy_host(
         established = site.enter_context(tcp_connection(keep_alive, db.address, 81))
         loads = [
             busy.start("iperf3", "-c", db.address, "-t", "60", "-b", "2G", "--logfile", os.devnull),
-            busy.start(sys.executable, "-c", FLOOD, db.address, "80", "80"),
+            busy.start(sys.executable, "-c", FLOOD, "80", "80", db.address),
         ]
         site.callback(terminate, loads)
         time.sleep(3)
-        before = host.report()["stopwatch"]
         site.enter_context(tcp_connection(new, db.address, 81)).send(b"request")
         established.send(b"request")
         site.enter_context(udp_socket(datagram)).sendto(b"request", (db.address, 81))
         _attempt(busy, db.address, 82)
-        time.sleep(SPAN_S)
-        share = 100 * (host.report()["stopwatch"] - before) / SPAN_S
-        report_measurement("unwatched, % of a core", share, 1)
+        share = report_share("a busy host, the whole node", accounts.measure(INTERVAL_S)["node"])
         assert host.report()["view"]["one_of"] > 20
         with run_view(host.api) as view:
 
@@ -288,6 +208,11 @@ def test_single_requests_are_sampled_on_a_busy_host(
         refused = Failure("refused", "tcp", busy.address, db.address, 82)
         assert read_failures(host.api, "refused") == {refused: 1}
         assert not read_failures(host.api, "unanswered")
+    assert share <= MAX_UNWATCHED_PERCENT
+
+
+def _wait_for_failure(host: Host, failure: Failure) -> None:
+    wait_until(lambda: read_failures(host.api, failure.outcome).get(failure) == 1, 10, "a failure")
 
 
 def _attempt(client: Box, address: str, port: int) -> None:
@@ -302,17 +227,17 @@ def _read_memory_bytes(pid: int) -> int:
 
 def _set_up_stream(
     site: Site, by: str, *options: str
-) -> tuple[Host, Callable[[int], dict[str, float]]]:
-    """Return the sending host, and a function that runs iperf3 from `web` to `db`."""
+) -> tuple[Host, Callable[[Box, int], dict[str, float]]]:
+    """Return the sending host, and a function that runs iperf3 from one of its containers."""
     fast = ("--fastpath", "vxlan", "--trusted-subnets", "0.0.0.0/0") if by == "kernel" else ()
     one, two = site.pair(*options, *fast)
-    web, db = one.attach(site.box(), names=["web"]), two.attach(site.box(), names=["db"])
+    db = two.attach(site.box(), names=["db"])
     site.callback(terminate, [db.start("iperf3", "--server")])
     wait_until(lambda: ":5201" in list_listening_sockets(db), 10, "the iperf3 server")
-    assert web.reaches(db.address, 20)
+    assert one.attach(site.box()).reaches(db.address, 20)
 
-    def send(seconds: int) -> dict[str, float]:
-        output = web.run("iperf3", "--json", "-c", db.address, "-t", str(seconds)).stdout
+    def send(client: Box, seconds: int) -> dict[str, float]:
+        output = client.run("iperf3", "--json", "-c", db.address, "-t", str(seconds)).stdout
         return json.loads(output)["end"]["sum_received"]
 
     return one, send

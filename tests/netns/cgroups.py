@@ -41,6 +41,12 @@ class Cgroup(contextlib.ExitStack):
         joins = (f"echo $$ > {each}/cgroup.procs" for each in set(self._directories.values()))
         return "sh", "-ec", f'{"; ".join(joins)}; exec "$@"', "sh", *command
 
+    def read_cpu_s(self):
+        """Return the CPU time of all processes that have run in the cgroup."""
+        if self._is_v2:
+            return int((self._directories["cpu"] / "cpu.stat").read_text().split()[1]) / 1e6
+        return int((self._directories["cpuacct"] / "cpuacct.usage").read_text()) / 1e9
+
     def limit(self, cores, memory_bytes):
         cpu, memory = self._directories["cpu"], self._directories["memory"]
         quota_us = str(round(cores * _PERIOD_US))
