@@ -106,10 +106,9 @@ if [ "$suite" = test ]; then
 fi
 
 if [ "$suite" = system ]; then
-  # User-Mode Linux occupies one core. It must not overlap with netns, because both have deadlines.
-  tier uml &
+  # The tiers run one after another, because all have deadlines. User-Mode Linux boots one guest per core.
   tier browser
-  wait
+  tier uml
   tier netns -n 3 --dist loadscope --no-loadscope-reorder
   tier kubernetes
 fi
