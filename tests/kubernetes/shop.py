@@ -99,7 +99,7 @@ class Shop:
         """Wait until all pods are ready, and a request through each node's kube-proxy succeeds."""
         for app, count in _REPLICAS.items():
             self.wait_for_pods(app, count)
-        request = "timeout", 3, "wget", "-qO-", "http://web:8000/cgi-bin/page"
+        request = "timeout", 30, "wget", "-qO-", "http://web:8000/cgi-bin/page"
         for pod in (locate_pod(self.cluster, each) for each in self.list_pods("web")):
             wait_until(lambda pod=pod: pod.run(*request) == "", f"a response to {pod.name}")
 

@@ -16,7 +16,7 @@ data:
   page: |
     #!/bin/sh
     for each in "$DB" "$CACHE"; do
-      timeout 2 wget -qO /dev/null "http://$each/" || status="502 Bad Gateway"
+      timeout 10 wget -qO /dev/null "http://$each/" || status="502 Bad Gateway"
     done
     printf 'Status: %s\r\n\r\n' "${status:-200 OK}"
 ---

@@ -35,10 +35,20 @@ def kill_host(shop):
 
 @contextlib.contextmanager
 def stop_database(shop):
-    started_at = time.time()
+    """Scale the database to zero. It serves until the end of its grace period."""
+    [db] = (locate_pod(shop.cluster, each) for each in shop.list_pods("db"))
+    alive_at = [time.time()]
+
+    def has_exited():
+        now = time.time()
+        if is_alive := Path(f"/proc/{db.pid}").exists():
+            alive_at.append(now)
+        return not is_alive
+
     shop.kubectl("scale", "statefulset/db", "--replicas=0")
     try:
-        yield started_at
+        wait_until(has_exited, "the database to exit")
+        yield alive_at[-1]
     finally:
         shop.kubectl("scale", "statefulset/db", "--replicas=1")
 
