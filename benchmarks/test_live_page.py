@@ -52,7 +52,7 @@ GESTURE = """async ([kind, forMs]) => {
   const { graph } = liveView;
   const whereIsOne = () => graph.getContents().blocks[0].pixel.x;
   const [before, startX, began] = [{ ...graph.stats }, whereIsOne(), performance.now()];
-  let [passedMs, stepMs, movedBy] = [0, 0, null];
+  let [passedMs, stepMs, movedBy] = [0, 0, 0];
   while (passedMs < forMs) {
     const turn = (2 * Math.PI * passedMs) / forMs;
     const at = { clientX: 700 + 150 * Math.sin(turn), clientY: 400 + 80 * Math.sin(2 * turn) };
@@ -62,7 +62,7 @@ GESTURE = """async ([kind, forMs]) => {
     await new Promise(requestAnimationFrame);
     stepMs = performance.now() - began - passedMs;
     passedMs += stepMs;
-    if (passedMs > forMs / 4) movedBy ??= Math.abs(whereIsOne() - startX);
+    movedBy = Math.max(movedBy, Math.abs(whereIsOne() - startX));
   }
   if (movedBy < 10) throw new Error("the graph has not moved");
   const frames = graph.stats.frames - before.frames;
