@@ -1,4 +1,4 @@
-"""Benchmark meshnet against other tunnels between two hosts, in interleaved rounds. Needs root.
+"""Benchmark meshnet against other tunnels, in interleaved rounds. Needs root.
 
     python benchmarks/compare.py               # all tunnels; prints a time estimate first
     python benchmarks/compare.py --only veth meshnet tinc --rows tcp1 rtt
@@ -22,14 +22,16 @@ from processes import measure_cpu_utilisation
 from tunnels import chart, gates, table
 from tunnels.catalogue import TUNNELS, build
 from tunnels.command import CommandTunnel
-from tunnels.meshnet_node import MeshnetNode
+from tunnels.programs import add_engines_to_environment
 from tunnels.results import Results
 from tunnels.rounds import Plan, estimate_duration_s, measure
-from tunnels.rows import CONDITIONS, DEFAULT_ROWS, ROWS, TRAFFIC
+from tunnels.rows import CONDITIONS, DEFAULT_ROWS, FAN_OUT, ROWS, TRAFFIC
 from tunnels.tunnel import Tunnel
 
 RESULTS = Path(__file__).with_name("tunnels.json")
-_ROWS_HELP = f"{' '.join(TRAFFIC)}, each with an optional suffix: -{' -'.join(CONDITIONS)}"
+_ROWS_HELP = (
+    f"{FAN_OUT}, or one of {' '.join(TRAFFIC)} with an optional suffix: -{' -'.join(CONDITIONS)}"
+)
 _INTERRUPTED = 130
 _MAX_BACKGROUND_LOAD = 0.1
 _TOOLS = (
@@ -72,6 +74,7 @@ def main() -> int:
 
 def _run(options: argparse.Namespace, results: Results) -> None:
     """Plan and run the measurements. Raises LabError if tools are missing or the plan is empty."""
+    add_engines_to_environment()
     check_tools(*_TOOLS)
     plan = _build_plan(options)
     minutes = estimate_duration_s(plan, options.rounds, options.seconds) / 60
@@ -106,25 +109,30 @@ def _build_plan(options: argparse.Namespace) -> Plan:
             del tunnels[name]
     rows = {
         row: [
-            tunnels[name] for name in names if name in tunnels and _supports_row(tunnels[name], row)
+            tunnels[name]
+            for name in names
+            if name in tunnels and tunnels[name].supports(ROWS[row].condition)
         ]
         for row, names in requested.items()
     }
     rows = {
         row: selected
         for row, selected in rows.items()
-        if selected and row in (options.rows or rows)
+        if selected and row in (options.rows or rows) and _has_tools(row)
     }
     if not rows:
         raise LabError("nothing to measure: no available tunnel supports the selected rows")
     return rows
 
 
-def _supports_row(tunnel: Tunnel, row: str) -> bool:
-    """Return True if the tunnel supports the row. Relayed rows need meshnet without a fast path."""
-    return not ROWS[row].condition.relayed or (
-        isinstance(tunnel, MeshnetNode) and tunnel.supports_relay
-    )
+def _has_tools(row: str) -> bool:
+    """Return True if the row's clients and servers are installed; otherwise report the row."""
+    try:
+        check_tools(*ROWS[row].traffic.tools)
+    except LabError as error:
+        sys.stderr.write(f"skipping {row}: {error}, or run tools/engines.sh bench\n")
+        return False
+    return True
 
 
 def _build_assignment_parser(metavar: str) -> Callable[[str], tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Reads the resource usage of running processes from /proc."""
+"""Reads the resource usage of running processes."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import time
 from pathlib import Path
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+_CPUCLOCK_SCHED = 2  # linux/posix-timers_types.h
 _LISTEN = "0A"  # The TCP state as encoded in /proc/net/tcp.
 
 
 def cpu_s(pid: int) -> float:
     """Return the CPU time that a process has used, summed over its threads."""
-    fields = _read(pid, "stat").rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
+    # The clock of clock_getcpuclockid(3) counts nanoseconds, whereas /proc counts ticks of 10 ms.
+    return time.clock_gettime(~pid << 3 | _CPUCLOCK_SCHED)
 
 
 def cpu_with_children_s(pid: int) -> float:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tunnels.site import Site
+from tunnels.site import Condition, Site
 
 UNKNOWN_CIPHER = "?"
 
@@ -19,6 +19,9 @@ class CommandTunnel:
     def __init__(self, name: str, command: str) -> None:
         self.name = name
         self._command = command
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         """Do nothing: the command reports its own missing dependencies."""

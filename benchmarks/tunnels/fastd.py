@@ -6,7 +6,7 @@ import re
 
 from meshnet.cli.lab.hosts import check_tools
 from tunnels.programs import run_program
-from tunnels.site import Site
+from tunnels.site import Condition, Site
 
 _DEVICE = "fastd0"
 _PORT = 10000
@@ -20,6 +20,9 @@ class Fastd:
     def __init__(self, name: str = "fastd", program: str = "fastd") -> None:
         self.name = name
         self._program = program
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         check_tools((self._program, "fastd"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.cli.lab.hosts import OPEN_VSWITCH, LabError, check_tools
 from meshnet.cli.lab.ovs_instance import has_datapath
-from tunnels.site import Site
+from tunnels.site import Condition, Site
 
 UNENCRYPTED = "none"
 
@@ -13,6 +13,9 @@ class Veth:
     """The bare underlay at its own MTU, which is the upper bound for any tunnel."""
 
     name = "veth"
+
+    def supports(self, condition: Condition) -> bool:
+        return not condition.relayed
 
     def check(self) -> None:
         """Do nothing: this baseline needs no tools beyond the lab's."""
@@ -29,6 +32,9 @@ class Vxlan:
     """One VXLAN device per host with a static remote, so that no multicast learning is needed."""
 
     name = "vxlan"
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         """Do nothing: this baseline needs no tools beyond the lab's."""
@@ -50,6 +56,9 @@ class BridgedVxlan:
     """A VXLAN device attached to a bridge that has the host's address, as containers require."""
 
     name = "vxlan-bridge"
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         """Do nothing: this baseline needs no tools beyond the lab's."""
@@ -79,6 +88,9 @@ class OpenVSwitch:
         "in_port=LOCAL,actions=set_field:7->tun_id,set_field:{other}->tun_dst,output:1",
         "in_port=1,tun_id=7,tun_src={other},actions=LOCAL",
     )
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         check_tools(OPEN_VSWITCH)

@@ -50,10 +50,9 @@ class MeshnetNode:
         self._options = dict(options or {}) | ({"--fastpath": fastpath} if fastpath else {})
         self._offloads: list[set[str]] = []
 
-    @property
-    def supports_relay(self) -> bool:
-        """True if this variant can be measured through a relay, which the fast path cannot."""
-        return not self._fastpath
+    def supports(self, condition: Condition) -> bool:
+        """Return False for a fast path through a relay, because the kernel does not relay."""
+        return not (condition.relayed and self._fastpath)
 
     def check(self) -> None:
         if self._fastpath in ("odp", "ovs"):
@@ -65,9 +64,8 @@ class MeshnetNode:
                 raise LabError(f"this version of meshnet.node has no option {option}")
 
     def start(self, site: Site) -> None:
-        near, far = site.hosts
-        [target] = site.relays or [near]
-        password = near.directory / "password"
+        [target] = site.relays or site.hosts[:1]
+        password = target.directory / "password"
         password.touch(mode=0o600)
         password.write_text(secrets.token_hex(16))
         options = {
@@ -75,7 +73,7 @@ class MeshnetNode:
             "--mtu": str(site.condition.inner_mtu),
             **self._options,
         }
-        for host in (*site.relays, near, far):
+        for host in (*site.relays, *site.hosts):
             switch = []
             if self._fastpath == "ovs":
                 switch = ["env", f"OVS_RUNDIR={site.start_switch(host).directory}"]
@@ -87,24 +85,24 @@ class MeshnetNode:
                 *([target.endpoint(_PORT)] if host is not target else []),
             )
         path = self._get_expected_path(site.condition)
-        for host, other in ((near, far), (far, near)):
-            host.wait(partial(_has_path, host, other, path), f"no {path} path")
+        for host in site.hosts:
+            for other in site.list_peers(host):
+                host.wait(partial(_has_path, host, other, path), f"no {path} path")
         self._offloads = [_offloads(_fetch_report(host)) for host in site.hosts]
 
     def get_cipher(self, site: Site) -> str:
         ciphers = set()
-        near, far = site.hosts
-        for host, other, at_start in zip((near, far), (far, near), self._offloads, strict=True):
+        for host, at_start in zip(site.hosts, self._offloads, strict=True):
             report = _fetch_report(host)
-            connections = [row for row in report["connections"] if row["nickname"] == other.name]
-            if not connections:
-                raise InvalidMeasurementError("the connection was lost")
-            reason = self._validate_connection(
-                connections[0], site.condition
-            ) or self._validate_offloads(at_start, _offloads(report), site.condition)
-            if reason:
+            for other in site.list_peers(host):
+                rows = [row for row in report["connections"] if row["nickname"] == other.name]
+                if not rows:
+                    raise InvalidMeasurementError("the connection was lost")
+                if reason := self._validate_connection(rows[0], site.condition):
+                    raise InvalidMeasurementError(reason)
+                ciphers.add(rows[0]["cipher"])
+            if reason := self._validate_offloads(at_start, _offloads(report), site.condition):
                 raise InvalidMeasurementError(reason)
-            ciphers.add(connections[0]["cipher"])
         return " and ".join(sorted(ciphers))
 
     def _validate_offloads(self, at_start: set[str], now: set[str], condition: Condition) -> str:

@@ -6,7 +6,7 @@ import json
 
 from meshnet.cli.lab.hosts import check_tools
 from tunnels.programs import find_sibling, run_program
-from tunnels.site import Site
+from tunnels.site import Condition, Site
 
 _DEVICE = "nebula0"
 _PORT = 4242
@@ -25,16 +25,19 @@ class Nebula:
         self._cert = find_sibling(program, "nebula-cert")
         self._cipher = cipher
 
+    def supports(self, _condition: Condition) -> bool:
+        return True
+
     def check(self) -> None:
         check_tools((self._program, "nebula"), (self._cert, "nebula"))
 
     def start(self, site: Site) -> None:
-        near, far = site.hosts
-        authority = near.directory / "authority"
+        hosts = (*site.relays, *site.hosts)
+        authority = hosts[0].directory / "authority"
         authority.mkdir()
         ca = ["-out-crt", str(authority / "ca.crt"), "-out-key", str(authority / "ca.key")]
         run_program(self._cert, "ca", "-name", "benchmark", *ca)
-        for host in site.hosts:
+        for host in hosts:
             run_program(
                 *(self._cert, "sign", "-name", host.name, "-ip", host.inner_cidr),
                 *("-ca-crt", str(authority / "ca.crt"), "-ca-key", str(authority / "ca.key")),
@@ -42,15 +45,20 @@ class Nebula:
                 *("-out-key", str(host.directory / "host.key")),
             )
         allow_all = [{"port": "any", "proto": "any", "host": "any"}]
-        for host, other in ((near, far), (far, near)):
+        for host in hosts:
+            # The relay is also the lighthouse, from which the hosts learn each other's relays.
+            is_relay = host in site.relays
+            relays = [] if is_relay else [relay.inner for relay in site.relays]
+            known = () if is_relay else site.relays or site.list_peers(host)
             configuration = {
                 "pki": {
                     "ca": str(authority / "ca.crt"),
                     "cert": str(host.directory / "host.crt"),
                     "key": str(host.directory / "host.key"),
                 },
-                "static_host_map": {other.inner: [other.endpoint(_PORT)]},
-                "lighthouse": {"am_lighthouse": False, "hosts": []},
+                "static_host_map": {other.inner: [other.endpoint(_PORT)] for other in known},
+                "lighthouse": {"am_lighthouse": is_relay, "hosts": relays},
+                "relay": {"am_relay": is_relay, "relays": relays},
                 "listen": {
                     "host": host.underlay,
                     "port": _PORT,

@@ -16,8 +16,8 @@ from tunnels.tunnel import InvalidMeasurementError, Tunnel
 Plan = Mapping[str, Sequence[Tunnel]]
 """The tunnels to measure, by row."""
 
-# Time to set up and tear down two hosts and a tunnel.
-_SET_UP_S = 2.0
+# Time to set up and tear down one host and its end of a tunnel.
+_SET_UP_S = 1.0
 
 
 def estimate_duration_s(plan: Plan, rounds: int, seconds: int) -> float:
@@ -25,8 +25,11 @@ def estimate_duration_s(plan: Plan, rounds: int, seconds: int) -> float:
     measuring = sum(
         ROWS[row].estimate_duration_s(seconds) * len(tunnels) for row, tunnels in plan.items()
     )
-    sites = sum(len(tunnels) for tunnels in _group_by_condition(plan).values())
-    return rounds * (measuring + _SET_UP_S * sites)
+    hosts = sum(
+        (1 + condition.servers + condition.relayed) * len(tunnels)
+        for condition, tunnels in _group_by_condition(plan).items()
+    )
+    return rounds * (measuring + _SET_UP_S * hosts)
 
 
 def measure(plan: Plan, rounds: int, seconds: int, results: Results) -> None:

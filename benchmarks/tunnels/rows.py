@@ -9,6 +9,7 @@ from typing import NamedTuple
 from tunnels.search import PROBES
 from tunnels.site import Condition, Site
 from tunnels.traffic import Metrics, measure_rtt, measure_tcp, measure_udp
+from tunnels.workloads import measure_http, measure_postgres, measure_redis
 
 
 class Traffic(NamedTuple):
@@ -20,6 +21,8 @@ class Traffic(NamedTuple):
     """The approximate duration of a measurement, as a multiple of ``seconds``."""
     extra_s: float = 0.5
     """Additional time for starting and stopping processes."""
+    tools: tuple[tuple[str, str], ...] = ()
+    """The programs that only this traffic needs, each with its Debian package."""
 
 
 class Row(NamedTuple):
@@ -41,8 +44,11 @@ METRICS = {
     "gbit_per_s": Metric("Gb/s", 2),
     "kpps": Metric("kpps", 1),
     "cpu_us_per_datagram": Metric("CPU-us each", 1),
+    "requests_per_s": Metric("requests/s", 0),
+    "cpu_us_per_request": Metric("CPU-us/request", 1),
     "p50_ms": Metric("p50 ms", 3),
     "p99_ms": Metric("p99 ms", 3),
+    "errors": Metric("errors", 0),
     "cpu_s_per_gb": Metric("CPU-s/GB", 2),
     "sender_cpu_s_per_gb": Metric("sender", 2),
     "receiver_cpu_s_per_gb": Metric("receiver", 2),
@@ -64,6 +70,23 @@ def _datagrams(size_bytes: int) -> Traffic:
     )
 
 
+def _http(description: str, size_bytes: int = 1000, *, keep_alive: bool = True) -> Traffic:
+    return Traffic(
+        f"HTTP, {description}",
+        partial(measure_http, size_bytes=size_bytes, keep_alive=keep_alive),
+        tools=(("wrk", "wrk"), ("nginx", "nginx")),
+    )
+
+
+def _redis(description: str, clients: int) -> Traffic:
+    return Traffic(
+        f"redis GET, {description}",
+        partial(measure_redis, clients=clients),
+        extra_s=1.0,
+        tools=(("redis-server", "redis-server"), ("redis-benchmark", "redis-tools")),
+    )
+
+
 TRAFFIC = {
     "tcp1": _streams("one TCP stream", 1),
     "tcp4": _streams("4 TCP streams", 4),
@@ -72,6 +95,17 @@ TRAFFIC = {
     "udp1200": _datagrams(1200),
     "rtt": Traffic("RTT, idle", partial(measure_rtt, loaded=False)),
     "rtt-loaded": Traffic("RTT under one TCP stream", partial(measure_rtt, loaded=True)),
+    "http": _http("1 kB, 32 keep-alive connections"),
+    "http-new": _http("1 kB, a connection per request", keep_alive=False),
+    "http-16k": _http("16 kB, 32 keep-alive connections", 16384),
+    "redis": _redis("50 clients", 50),
+    "redis1": _redis("1 client", 1),
+    "pgbench": Traffic(
+        "pgbench, select only, 8 clients",
+        measure_postgres,
+        extra_s=2.0,
+        tools=(("initdb", "postgresql"),),
+    ),
 }
 CONDITIONS = {
     "9000": ("underlay MTU 9000", Condition(underlay_mtu=9000)),
@@ -95,8 +129,11 @@ ROWS = {
     for name, traffic in TRAFFIC.items()
 }
 """Every traffic pattern, on the default underlay and under each condition."""
+FAN_OUT = "http-fanout"
+ROWS[FAN_OUT] = Row("HTTP, 1 kB, one host to 8 peers", Condition(servers=8), TRAFFIC["http"])
 DEFAULT_ROWS = (
     *TRAFFIC,
+    FAN_OUT,
     *(f"tcp1-{suffix}" for suffix in ("9000", "plain", "loss0.1", "loss1", "loss3")),
 )
 """The rows that are measured unless `--rows` is passed."""

@@ -1,4 +1,4 @@
-"""The testbed: two hosts on an underlay, on which one tunnel at a time is set up and measured."""
+"""The testbed: hosts on an underlay, on which one tunnel at a time is set up and measured."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import ipaddress
 import subprocess
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
@@ -42,6 +43,13 @@ class Condition(NamedTuple):
     """True if the addresses inside the tunnel are IPv6."""
     relayed: bool = False
     """True if the two hosts can reach each other only through a third host."""
+    servers: int = 1
+    """The number of hosts to which the first host sends traffic."""
+
+    @property
+    def is_pair(self) -> bool:
+        """True if the site consists of two hosts, which every tunnel supports."""
+        return self.servers == 1 and not self.relayed
 
     @property
     def inner_mtu(self) -> int:
@@ -57,6 +65,8 @@ class Host:
         self.number = number
         self.name = f"h{number}"
         self.namespace = namespace
+        # The namespace that has the address `inner`, and in which clients and servers run.
+        self.workload = namespace
         outside = Underlay.ipv6 if condition.ipv6_outside else Underlay.ipv4
         inside = OVERLAY_IPV6 if condition.ipv6_inside else OVERLAY_IPV4
         self.underlay = outside(number)
@@ -95,7 +105,11 @@ class Host:
 
     def endpoint(self, port: int) -> str:
         """Format the underlay address and ``port`` as `host:port`, with brackets for IPv6."""
-        return f"[{self.underlay}]:{port}" if ":" in self.underlay else f"{self.underlay}:{port}"
+        return _format_endpoint(self.underlay, port)
+
+    def inner_endpoint(self, port: int) -> str:
+        """Format the overlay address and ``port`` as `host:port`, with brackets for IPv6."""
+        return _format_endpoint(self.inner, port)
 
     def configure_device(self, device: str, mtu: int) -> None:
         """Wait for the tunnel's device, bring it up and assign its address.
@@ -118,7 +132,7 @@ class Host:
 
 
 class Site:
-    """A testbed of two hosts, plus a relay host if the condition requires one.
+    """A testbed of a client host, its server hosts, and a relay if the condition requires one.
 
     Everything is torn down when the site is closed or the benchmark process exits.
     """
@@ -129,17 +143,18 @@ class Site:
         self._stack = contextlib.ExitStack()
         try:
             directory = self._stack.enter_context(lab_directory())
+            count = 1 + condition.servers
+            edges = [(number, count + 1) for number in range(1, count + 1)]
             underlay = self._stack.enter_context(
-                Underlay(3, mtu=condition.underlay_mtu, edges=[(1, 3), (2, 3)])
+                Underlay(count + 1, mtu=condition.underlay_mtu, edges=edges)
                 if condition.relayed
-                else Underlay(2, mtu=condition.underlay_mtu)
+                else Underlay(count, mtu=condition.underlay_mtu)
             )
-            near, far, *relays = (
+            hosts = tuple(
                 Host(number, namespace, directory, condition)
                 for number, namespace in enumerate(underlay.hosts, start=1)
             )
-            self.hosts = (near, far)
-            self.relays = tuple(relays)
+            self.hosts, self.relays = hosts[:count], hosts[count:]
             self._stack.callback(self._stop)
             for host in (*self.hosts, *self.relays):
                 # Leave one address family, or a dual-stack tunnel might choose either.
@@ -153,6 +168,10 @@ class Site:
             self.close()
             raise
 
+    def list_peers(self, host: Host) -> tuple[Host, ...]:
+        """Return the hosts that exchange traffic with ``host``: the servers, or the client."""
+        return self.hosts[1:] if host is self.hosts[0] else self.hosts[:1]
+
     def start_switch(self, host: Host) -> OvsInstance:
         """Start an Open vSwitch instance for a host. Raises LabError on failure."""
         switch = OvsInstance(host.namespace, host.directory / "ovs")
@@ -160,13 +179,13 @@ class Site:
         return switch
 
     def wait_for_connectivity(self) -> None:
-        """Wait until the far host replies to a ping through the tunnel.
+        """Wait until every server host replies to a ping through the tunnel.
 
         Raises LabError on timeout.
         """
-        near, far = self.hosts
-        ping = ("ping", "-n", "-c", "1", "-W", "1", far.inner)
-        near.wait(lambda: near.namespace.run(*ping).returncode == 0, "no ping reply")
+        client, *servers = self.hosts
+        for server in servers:
+            client.wait(partial(_can_ping, client, server), f"no ping reply from {server.name}")
 
     def close(self) -> None:
         self._stack.close()
@@ -191,6 +210,14 @@ class Site:
             if host.process is not None:
                 host.process.kill()
                 host.process.wait()
+
+
+def _format_endpoint(address: str, port: int) -> str:
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def _can_ping(host: Host, other: Host) -> bool:
+    return host.workload.run("ping", "-n", "-c", "1", "-W", "1", other.inner).returncode == 0
 
 
 def _disable_offloads(namespace: Namespace) -> None:

@@ -8,7 +8,7 @@ from functools import partial
 
 from meshnet.cli.lab.hosts import check_tools
 from tunnels.programs import find_sibling, run_program
-from tunnels.site import Host, Site
+from tunnels.site import Condition, Host, Site
 
 _DEVICE = "tinc0"
 _CIPHER, _DIGEST = "aes-128-cbc", "sha256"
@@ -29,6 +29,9 @@ class Tinc:
         self.name = name
         self._program = program
         self._tool = find_sibling(program, "tinc")
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         check_tools((self._program, "tinc"))

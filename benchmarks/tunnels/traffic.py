@@ -11,13 +11,19 @@ import re
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator
 
-from meshnet.cli.lab.hosts import LabError, Namespace
-from processes import cpu_s, is_listening, list_process_tree, rss_mib
+from meshnet.cli.lab.hosts import LabError
+from processes import rss_mib
 from tunnels import datagrams
+from tunnels.commands import (
+    CpuMeter,
+    list_tunnel_processes,
+    run_client,
+    run_in_background,
+    run_server,
+)
 from tunnels.search import Probe, find_max_rate
-from tunnels.site import Host, Site
+from tunnels.site import Site
 
 Metrics = dict[str, float]
 
@@ -25,8 +31,6 @@ _IPERF_PORT = 5201
 _DATAGRAM_PORT = 7000
 # -IS skips site-packages and environment settings, for a fast startup.
 _DATAGRAMS = (sys.executable, "-IS", datagrams.__file__)
-# A command that overruns by more than this indicates a broken tunnel, not a slow one.
-_GRACE_PERIOD_S = 15.0
 _PING_INTERVAL_S = 0.002
 _ROUND_TRIP = re.compile(r"time=([\d.]+) ms")
 
@@ -34,13 +38,12 @@ _ROUND_TRIP = re.compile(r"time=([\d.]+) ms")
 def measure_tcp(site: Site, seconds: int, streams: int) -> Metrics:
     """Measure TCP throughput with iperf3, and the CPU time and memory of the tunnel's processes."""
     with _iperf_server(site):
-        before = _cpu(site)
-        near = site.hosts[0].namespace
+        meter = CpuMeter(site)
         command = _iperf_client(site, seconds, "-J", "-P", str(streams))
-        output = json.loads(_run(near, seconds, *command))
+        output = json.loads(run_client(site.hosts[0], seconds, *command))
         if "error" in output:
             raise LabError(f"iperf3: {output['error']}")
-        used = [after - at for after, at in zip(_cpu(site), before, strict=True)]
+        used = meter.read_by_host()
     received = output["end"]["sum_received"]
     if not received["bytes"]:
         raise LabError("iperf3: no data was received")
@@ -51,7 +54,7 @@ def measure_tcp(site: Site, seconds: int, streams: int) -> Metrics:
         metrics |= {
             "cpu_s_per_gb": sum(per_gb),
             **{f"{end}_cpu_s_per_gb": cpu for end, cpu in zip(ends, per_gb, strict=False)},
-            "rss_mib": max(sum(map(rss_mib, _processes(host))) for host in site.hosts),
+            "rss_mib": max(sum(map(rss_mib, list_tunnel_processes(host))) for host in site.hosts),
         }
     return metrics
 
@@ -65,13 +68,13 @@ def measure_udp(site: Site, seconds: int, size_bytes: int) -> Metrics:
     def probe(per_s: float) -> Probe:
         arguments = (far.inner, _DATAGRAM_PORT, size_bytes, per_s, probe_s)
         receive = (*_DATAGRAMS, "receive", far.inner, str(_DATAGRAM_PORT))
-        with _running(far, *receive, stdout=subprocess.PIPE) as receiver:
+        with run_in_background(far, *receive, stdout=subprocess.PIPE) as receiver:
             assert receiver.stdout is not None
             receiver.stdout.readline()  # Wait for "ready".
-            before = sum(_cpu(site))
-            output = _run(near.namespace, probe_s, *_DATAGRAMS, "send", *map(str, arguments))
+            meter = CpuMeter(site)
+            output = run_client(near, probe_s, *_DATAGRAMS, "send", *map(str, arguments))
             received = int(receiver.stdout.readline())
-            used_s = sum(_cpu(site)) - before
+            used_s = sum(meter.read_by_host())
         sent, elapsed_s = output.split()
         received_per_s = received / float(elapsed_s)
         cpu_us[received_per_s] = used_s * 1e6 / max(received, 1)
@@ -87,17 +90,22 @@ def measure_udp(site: Site, seconds: int, size_bytes: int) -> Metrics:
 def measure_rtt(site: Site, seconds: int, *, loaded: bool) -> Metrics:
     """Measure the ping RTT on an idle tunnel or, if ``loaded``, under one TCP stream."""
     if not loaded:
-        return _ping(site, seconds)
+        meter = CpuMeter(site)
+        return _ping(site, seconds) | meter.read_per_request(_count_pings(seconds))
     client = _iperf_client(site, seconds + 30)
-    with _iperf_server(site), _running(site.hosts[0], *client):
+    with _iperf_server(site), run_in_background(site.hosts[0], *client):
         return _ping(site, seconds)
+
+
+def _count_pings(seconds: int) -> int:
+    return round(seconds / _PING_INTERVAL_S)
 
 
 def _ping(site: Site, seconds: int) -> Metrics:
     near, far = site.hosts
-    count = round(seconds / _PING_INTERVAL_S)
+    count = _count_pings(seconds)
     options = ("-n", "-i", str(_PING_INTERVAL_S), "-c", str(count), "-W", "1")
-    output = _run(near.namespace, seconds, "ping", *options, far.inner)
+    output = run_client(near, seconds, "ping", *options, far.inner)
     times = [float(found) for found in _ROUND_TRIP.findall(output)]
     if len(times) < count / 2:
         raise LabError(f"ping: only {len(times)} replies to {count} requests")
@@ -105,47 +113,10 @@ def _ping(site: Site, seconds: int) -> Metrics:
     return {"p50_ms": percentiles[49], "p99_ms": percentiles[98]}
 
 
-def _run(namespace: Namespace, seconds: float, *command: str) -> str:
-    """Run a command and return its stdout. Raises LabError on timeout or if stdout is empty."""
-    try:
-        done = namespace.run(*command, timeout_s=seconds + _GRACE_PERIOD_S)
-    except subprocess.TimeoutExpired:
-        raise LabError(f"{command[0]} timed out: the tunnel is not forwarding") from None
-    if not done.stdout:
-        raise LabError(f"{command[0]}: {(done.stderr.splitlines() or ['no output'])[-1]}")
-    return done.stdout
-
-
 def _iperf_client(site: Site, seconds: int, *options: str) -> tuple[str, ...]:
     port = str(_IPERF_PORT)
     return ("iperf3", "-c", site.hosts[1].inner, "-p", port, "-t", str(seconds), *options)
 
 
-@contextlib.contextmanager
-def _iperf_server(site: Site) -> Iterator[None]:
-    far = site.hosts[1]
-    with _running(far, "iperf3", "-s", "-p", str(_IPERF_PORT)) as server:
-        far.wait(lambda: is_listening(server.pid, _IPERF_PORT), "iperf3 is not listening")
-        yield
-
-
-@contextlib.contextmanager
-def _running(
-    host: Host, *command: str, stdout: int = subprocess.DEVNULL
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a command in the background on a host, and kill it when the context exits."""
-    process = host.namespace.start(*command, stdout=stdout)
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.communicate()
-
-
-def _cpu(site: Site) -> list[float]:
-    return [sum(map(cpu_s, _processes(host))) for host in (*site.hosts, *site.relays)]
-
-
-def _processes(host: Host) -> list[int]:
-    host.raise_if_exited()
-    return list_process_tree(host.process.pid) if host.process is not None else []
+def _iperf_server(site: Site) -> contextlib.AbstractContextManager[None]:
+    return run_server(site.hosts[1], "iperf3", _IPERF_PORT, "iperf3", "-s", "-p", str(_IPERF_PORT))

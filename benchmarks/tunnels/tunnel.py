@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from tunnels.site import Site
+from tunnels.site import Condition, Site
 
 
 class Tunnel(Protocol):
-    """A tunnel that forwards IP packets between the ``inner`` addresses of two hosts.
+    """A tunnel that forwards IP packets between the ``inner`` addresses of the hosts.
 
     Start processes in the foreground with `Host.start`, so that they exit with the benchmark
     however it terminates. Put files in `Host.directory`, which is removed with them.
@@ -16,6 +16,10 @@ class Tunnel(Protocol):
 
     @property
     def name(self) -> str: ...
+
+    def supports(self, condition: Condition, /) -> bool:
+        """Return True if the tunnel can be set up under the condition."""
+        ...
 
     def check(self) -> None:
         """Check the tunnel's prerequisites. Raises LabError that names what to install."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from meshnet.cli.lab.hosts import check_tools
 from tunnels.programs import find_sibling, run_program
-from tunnels.site import Host, Site
+from tunnels.site import Condition, Host, Site
 
 _DEVICE = "wgbench0"
 _PORT = 51820
@@ -24,20 +24,28 @@ class WireguardGo:
         self._program = program
         self._wg = find_sibling(program, "wg")
 
+    def supports(self, condition: Condition) -> bool:
+        return not condition.relayed
+
     def check(self) -> None:
         check_tools((self._program, "wireguard-go"), (self._wg, "wireguard-tools"))
 
     def start(self, site: Site) -> None:
-        near, far = site.hosts
         secrets = {host.name: run_program(self._wg, "genkey").strip() for host in site.hosts}
-        for host, other in ((near, far), (far, near)):
-            public = run_program(self._wg, "pubkey", text=secrets[other.name]).strip()
+        public = {
+            name: run_program(self._wg, "pubkey", text=secret).strip()
+            for name, secret in secrets.items()
+        }
+        for host in site.hosts:
+            peers = "".join(
+                f"[Peer]\nPublicKey = {public[other.name]}\n"
+                f"AllowedIPs = {other.inner_route}\nEndpoint = {other.endpoint(_PORT)}\n"
+                for other in site.list_peers(host)
+            )
             configuration = host.directory / "wg.conf"
             configuration.touch(mode=0o600)
             configuration.write_text(
-                f"[Interface]\nPrivateKey = {secrets[host.name]}\nListenPort = {_PORT}\n"
-                f"[Peer]\nPublicKey = {public}\n"
-                f"AllowedIPs = {other.inner_route}\nEndpoint = {other.endpoint(_PORT)}\n"
+                f"[Interface]\nPrivateKey = {secrets[host.name]}\nListenPort = {_PORT}\n{peers}"
             )
             host.start("unshare", "--mount", "sh", "-c", _START, self._program)
             host.wait(partial(_has_socket, host), "no control socket")
