@@ -43,7 +43,13 @@ def main() -> int:
             case "sim":
                 return _simulate(options, results)
             case "real":
-                real.measure(options.peers, results.put, options.only)
+                real.measure(
+                    options.peers,
+                    results.put,
+                    options.only,
+                    idle_s=options.idle_s,
+                    busy=options.busy,
+                )
             case "alarms":
                 alarms.measure(
                     options.peers,
@@ -166,6 +172,19 @@ def _parse_args() -> argparse.Namespace:
     )
     real_parser.add_argument("--peers", type=int, nargs="+", default=[10, 40])
     real_parser.add_argument("--only", choices=real.SCENARIOS, nargs="+", default=real.SCENARIOS)
+    real_parser.add_argument(
+        "--idle-s",
+        type=float,
+        default=real.IDLE_S,
+        help="how long `mesh` observes the idle nodes; default: %(default)s",
+    )
+    real_parser.add_argument(
+        "--busy",
+        type=int,
+        default=0,
+        metavar="N",
+        help="run N CPU-bound processes per core during `mesh`",
+    )
     alarms_parser = commands.add_parser(
         "alarms", help="count the failure detector's false positives"
     )

@@ -28,6 +28,11 @@ def rss_mib(pid: int) -> float:
     return int(line.split()[1]) / 1024
 
 
+def sent_bytes(pid: int, interface: str) -> int:
+    """Return the bytes sent on an interface of the process's network namespace."""
+    return int(_read(pid, "net/dev").split(f" {interface}:")[1].split()[8])
+
+
 def list_process_tree(pid: int) -> list[int]:
     """Return the PIDs of a process and all of its descendants."""
     parents = {}

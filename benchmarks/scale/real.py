@@ -5,36 +5,49 @@ Needs root.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import os
 import re
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
+from meshnet.client import Client
 from meshnet.report import Report
-from processes import cpu_s, is_listening, rss_mib
+from processes import cpu_s, is_listening, rss_mib, sent_bytes
 
 SCENARIOS = ("mesh", "loss", "death", "relay")
-IDLE_S = 30.0
+# One rekey interval, so that every session's rekey is included.
+IDLE_S = 120.0
+SETTLE_S = 15.0
 # Generous, because starting many nodes can be slow.
 CONNECT_TIMEOUT_S = 120.0
 PING_INTERVAL_S = 0.01
 _PORT = 6783
+_SPIN = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(10**5))"
 _SEQUENCE = re.compile(rb"icmp_seq=(\d+)")
 
 Put = Callable[[str, dict[str, Any]], None]
 
 
-def measure(counts: Sequence[int], put: Put, scenarios: Sequence[str]) -> None:
-    """Run the selected benchmarks on real nodes, and pass each result to ``put``."""
+def measure(
+    counts: Sequence[int], put: Put, scenarios: Sequence[str], *, idle_s: float, busy: int
+) -> None:
+    """Run the selected benchmarks on real nodes, and pass each result to ``put``.
+
+    ``busy`` processes per core compete for the CPU during the scenario "mesh".
+    """
     if "mesh" in scenarios:
         for count in counts:
-            _record(put, f"real {count} peers", _measure_mesh(count))
+            with _keep_cores_busy(busy):
+                values = _measure_mesh(count, idle_s)
+            _record(put, f"real {count} peers" + (f", busy {busy}" if busy else ""), values)
     if "loss" in scenarios:
         for count in counts:
             _record(put, f"real {count} peers, first loss", _measure_first_loss(count))
@@ -47,27 +60,54 @@ def measure(counts: Sequence[int], put: Put, scenarios: Sequence[str]) -> None:
 
 def _record(put: Put, name: str, values: dict[str, Any]) -> None:
     put(name, values)
-    shown = ", ".join(f"{key} {value:.3f}" for key, value in values.items() if value is not None)
+    shown = ", ".join(f"{key} {value:.4g}" for key, value in values.items() if value is not None)
     sys.stdout.write(f"{name}: {shown}\n")
     sys.stdout.flush()
 
 
-def _measure_mesh(count: int) -> dict[str, Any]:
-    """Measure how long a mesh takes to form, then each node's idle CPU usage and memory."""
+@contextlib.contextmanager
+def _keep_cores_busy(per_core: int) -> Iterator[None]:
+    """Run CPU-bound processes, each in its own session like a node, for an equal CPU share."""
+    with contextlib.ExitStack() as stack:
+        for _ in range(per_core * len(os.sched_getaffinity(0))):
+            command = (sys.executable, "-c", _SPIN, str(os.getpid()))
+            spinner = stack.enter_context(subprocess.Popen(command, start_new_session=True))
+            stack.callback(spinner.kill)
+        yield
+
+
+def _measure_mesh(count: int, idle_s: float) -> dict[str, Any]:
+    """Measure how long a mesh takes to form, then what its idle nodes use and lose."""
     with LabMesh(count) as mesh:
         connected_s = _time_formation(mesh)
-        time.sleep(5.0)
-        before = [cpu_s(_pid(host)) for host in mesh.hosts]
-        time.sleep(IDLE_S)
-        cpu = [cpu_s(_pid(host)) - at for host, at in zip(mesh.hosts, before, strict=True)]
-        rss = [rss_mib(_pid(host)) for host in mesh.hosts]
+        pids = [_pid(host) for host in mesh.hosts]
+        formed_cpu_s = statistics.mean(map(cpu_s, pids))
+        time.sleep(SETTLE_S)
+        # Reports take CPU time, so they are requested outside the idle period.
+        lost_before = _count_lost_sessions(mesh)
+        before = [(cpu_s(pid), sent_bytes(pid, "eth0")) for pid in pids]
+        time.sleep(idle_s)
+        cpu = [cpu_s(pid) - at for pid, (at, _) in zip(pids, before, strict=True)]
+        sent = [sent_bytes(pid, "eth0") - at for pid, (_, at) in zip(pids, before, strict=True)]
+        rss = [rss_mib(pid) for pid in pids]
         return {
             "connected_s": connected_s,
+            "cpu_s_until_connected": formed_cpu_s,
             "rss_mib_mean": statistics.mean(rss),
             "rss_mib_max": max(rss),
-            "idle_cpu_percent": 100.0 * statistics.mean(cpu) / IDLE_S,
-            "idle_cpu_percent_max": 100.0 * max(cpu) / IDLE_S,
+            "idle_s": idle_s,
+            "idle_cpu_percent": 100.0 * statistics.mean(cpu) / idle_s,
+            "idle_cpu_percent_max": 100.0 * max(cpu) / idle_s,
+            "idle_kbit_per_s": 8e-3 * statistics.mean(sent) / idle_s,
+            "declared_dead_while_forming": lost_before,
+            "declared_dead_while_idle": _count_lost_sessions(mesh) - lost_before,
         }
+
+
+def _count_lost_sessions(mesh: LabMesh) -> int:
+    """Sum the lost sessions of all nodes. Raises ApiError if a node does not respond."""
+    reports = (Client(host.api).report() for host in mesh.hosts)
+    return sum(report["control"]["counters"]["sessions_lost"] for report in reports)
 
 
 def _time_formation(mesh: LabMesh) -> float:
