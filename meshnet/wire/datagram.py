@@ -38,6 +38,7 @@ PART_HEADER = struct.Struct(">BH")
 PART_HEADER_BYTES = PART_HEADER.size
 MAX_PART_BYTES = 65535
 PROBE_BYTES = 8
+ACK_DELAY_BYTES = 4
 
 
 class PartType(enum.IntEnum):
@@ -66,6 +67,8 @@ class PartType(enum.IntEnum):
     """A notification that the TCP link between the two peers is down, at least at the sender."""
     FAST_PATH = 15
     """The parameters of the sender's kernel fast path (section 5.13)."""
+    ACK_DELAY = 20
+    """The microseconds for which the probe of the following PROBE_ACK waited at the sender."""
 
 
 # From wire.md section 5.4: these parts trigger a response or are relayed, so a datagram may have

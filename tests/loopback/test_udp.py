@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from meshnet import Mesh, MeshConfig
+from meshnet.aio import clock
 from meshnet.aio.driver.driver import _MAX_BURSTS
 from meshnet.aio.net.sockets import listen_udp
 from meshnet.aio.net.udp import UdpSocket
@@ -59,6 +60,21 @@ def test_bursts_of_mixed_sizes_are_received_unchanged(sockets: list[UdpSocket]) 
             assert sender.send(burst) == 0
             sent += [(datagram, get_endpoint(sender)) for datagram, _ in burst]
         assert receive_datagrams(receiver, len(sent)) == sent
+
+
+def test_arrival_time_excludes_the_wait_in_the_socket(sockets: list[UdpSocket]) -> None:
+    sender, _, receiver = sockets
+    assert receiver.get_arrival_time(5.0) == 5.0, "nothing has arrived yet"
+    # The kernel enables timestamps asynchronously, and a preemption can skew one reading.
+    for _ in range(200):
+        before = clock.now()
+        sender.send([(b"probe", get_endpoint(receiver))])
+        after = clock.now()
+        time.sleep(0.02)
+        receive_datagrams(receiver, 1)
+        if before - 0.002 < receiver.get_arrival_time(clock.now()) < after + 0.002:
+            return
+    pytest.fail("no arrival time matches the time of sending")
 
 
 def test_empty_datagram_is_counted_and_does_not_block_the_next(sockets: list[UdpSocket]) -> None:

@@ -105,6 +105,7 @@ class Driver:
         self.fast_path_io: FastPathIO | None = None
         self._loop_guard = LoopGuard(listener)
         udp.routes_via_overlay = self._loop_guard.routes_via_overlay
+        engine.data_path.receiver.get_arrival_time = udp.get_arrival_time
 
     @property
     def overlay_addresses(self) -> Collection[str]:
@@ -293,6 +294,7 @@ class Driver:
             self.fast_path_io.poll(clock.now())
         self._engine.handle_timer(clock.now())
         self.drain()
+        self._engine.timer_output_sent(clock.now())
 
     async def _dial(self, dial: Dial) -> None:
         """Dial a peer over TCP. Report failure to the engine; the transport reports success."""

@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import socket
 import struct
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
@@ -45,6 +47,8 @@ _SO_RCVBUFFORCE = 33
 _UDP_SEGMENT = 103
 _UDP_GRO = 104
 _SO_MEMINFO = 55
+_SIOCGSTAMPNS = 0x8907  # asm-generic/sockios.h
+_TIMESPEC = struct.Struct("@ll")
 _MEMORY = struct.Struct("=9I")
 _SEGMENT_SIZE = struct.Struct("=H")
 _MAX_SEGMENTS = 64
@@ -190,6 +194,20 @@ class UdpSocket:
         new_drops, self._overflowed = overflowed - self._overflowed, overflowed
         if new_drops:
             data_path.counters.drops[DropReason.RECEIVE_BUFFER_FULL] += new_drops
+
+    def get_arrival_time(self, now: float) -> float:
+        """Return when the kernel received the datagram that was read last, but at most ``now``.
+
+        Unlike SO_TIMESTAMPNS, the ioctl adds no control message to every read. Its first call
+        enables the timestamps. If the socket has read ahead, the result is too late, never early.
+        """
+        try:
+            stamp = fcntl.ioctl(self._socket, _SIOCGSTAMPNS, bytes(_TIMESPEC.size))
+        except OSError:
+            return now  # No datagram has a timestamp yet, or the kernel lacks the ioctl.
+        seconds, nanoseconds = _TIMESPEC.unpack(stamp)
+        age_s = time.time() - seconds - nanoseconds / 1e9
+        return min(now, clock.now() - age_s)
 
     def _update_gro(self, verified: bool) -> None:
         gro, now = self._gro, clock.now()

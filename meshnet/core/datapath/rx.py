@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from meshnet.core.counters import Counters
@@ -14,6 +14,7 @@ from meshnet.errors import AuthenticationError, DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.datagram import (
+    ACK_DELAY_BYTES,
     HEADER,
     HEADER_BYTES,
     PARTS_ACTED_ON,
@@ -32,6 +33,10 @@ from meshnet.wire.session import Session
 
 if TYPE_CHECKING:
     from meshnet.core.datapath.interfaces import KernelPaths, PartHandler
+
+# A shorter ack delay is not reported, because it cannot change a link cost.
+_MIN_ACK_DELAY_S = 0.0005
+_MAX_ACK_DELAY_US = 0xFFFF_FFFF
 
 
 class Receiver:
@@ -52,13 +57,18 @@ class Receiver:
         """Set if this node has workers."""
         self.fast_paths: KernelPaths | None = None
         """Set if this node uses the kernel fast path."""
+        self.get_arrival_time: Callable[[float], float] = lambda now: now
+        """Given ``now``, returns when the host received the datagram that is being processed.
+
+        The driver sets this if it has receive timestamps. It is called only for probes and acks.
+        """
         self.messages: list[tuple[PeerName, PartType, bytes]] = []
         """Received MESSAGE and MESSAGE_ACK parts, with their senders."""
         # The session manager drains the remaining lists.
         self.confirmed: list[Session] = []
         """Sessions whose first datagram has just confirmed the peer's keys."""
-        self.probe_acks: list[tuple[Session, int]] = []
-        """Acknowledged probes, with their IDs."""
+        self.probe_acks: list[tuple[Session, int, float]] = []
+        """Acknowledged probes, with their IDs and the seconds that they waited at the two hosts."""
         self.probed: list[Session] = []
         """Sessions whose peer sent a liveness probe while also sending frames."""
         self.roamed: list[Session] = []
@@ -205,7 +215,7 @@ class Receiver:
         except MalformedError:
             counters.drops[DropReason.MALFORMED_PART] += 1
             return
-        has_acted = False
+        has_acted, ack_delay_s = False, 0.0
         for part_type, body in parts:
             if part_type in PARTS_ACTED_ON:
                 if has_acted:
@@ -224,15 +234,17 @@ class Receiver:
                 if len(body) != PROBE_BYTES:
                     counters.drops[DropReason.MALFORMED_PART] += 1
                 elif part_type == PartType.PROBE:
-                    ack = pack_part(PartType.PROBE_ACK, body)
-                    self._transmitter.send(session, ack, now, expects_response=False)
-                    if session.frame_came:
-                        session.frame_came = False
-                        self.probed.append(session)
+                    self._acknowledge_probe(session, body, now)
                 elif is_mtu_probe(probe_id := int.from_bytes(body, "big")):
                     self._transmitter.pmtud.on_probe_ack(session, probe_id, now)
                 else:
-                    self.probe_acks.append((session, probe_id))
+                    waited_s = ack_delay_s + now - self.get_arrival_time(now)
+                    self.probe_acks.append((session, probe_id, waited_s))
+            elif part_type == PartType.ACK_DELAY:
+                if len(body) != ACK_DELAY_BYTES:
+                    counters.drops[DropReason.MALFORMED_PART] += 1
+                else:
+                    ack_delay_s = int.from_bytes(body, "big") / 1e6
             elif part_type in PARTS_OF_BROADCASTS:
                 if (broadcast := self._forwarder.broadcast) is not None:
                     kind = PartType(part_type)
@@ -255,6 +267,17 @@ class Receiver:
                 else:
                     # Nested relay encapsulation is only useful to an attacker.
                     counters.drops[DropReason.MALFORMED_PART] += 1
+
+    def _acknowledge_probe(self, session: Session, probe_id: bytes, now: float) -> None:
+        """Send a PROBE_ACK, with the time that the probe waited here (RFC 9002 section 5.3)."""
+        ack = pack_part(PartType.PROBE_ACK, probe_id)
+        if (delay_s := now - self.get_arrival_time(now)) >= _MIN_ACK_DELAY_S:
+            delay_us = min(round(delay_s * 1e6), _MAX_ACK_DELAY_US)
+            ack = pack_part(PartType.ACK_DELAY, delay_us.to_bytes(ACK_DELAY_BYTES, "big")) + ack
+        self._transmitter.send(session, ack, now, expects_response=False)
+        if session.frame_came:
+            session.frame_came = False
+            self.probed.append(session)
 
     def _receive_fragment(self, session: Session, body: bytes, source: Remote, now: float) -> None:
         discarded = session.assembly.discarded

@@ -7,6 +7,7 @@ The contract for its driver (`meshnet.aio` in production, or a test under virtua
    `handle_timer`, or a user's call. All take ``now``.
 2. Drain the outputs: call `links_to_send`, `dials_to_make`, `datagrams_to_send`,
    `frames_to_deliver`, `records_to_write` and `next_event`, each until it returns nothing.
+   After `handle_timer`, then call `timer_output_sent`.
 3. Wait for the next input, or call `handle_timer` at `next_deadline`.
 
 The engine owns no socket, clock or random source: the same inputs and ``rng`` produce the same
@@ -352,6 +353,10 @@ class Engine:
             self._route_updates.step(now)  # The mesh has returned to full-mesh mode.
         self.parts.pruner.handle_timer(now)
         self._dial_due(now)
+
+    def timer_output_sent(self, now: float) -> None:
+        """Report that the output of `handle_timer` is sent, which bounds its probes' send times."""
+        self._sessions.timer_output_sent(now)
 
     # Outputs.
 

@@ -231,9 +231,9 @@ class SessionManager:
                 self._establisher.activate(state, session, now)
                 self._prober.mark_bidirectional(state)
         receiver.confirmed.clear()
-        for session, probe_id in receiver.probe_acks:
+        for session, probe_id, waited_s in receiver.probe_acks:
             if (state := states.get(session.peer)) is not None:
-                self._prober.receive_ack(state, probe_id, now)
+                self._prober.receive_ack(state, probe_id, waited_s, now)
                 if state.current is session:
                     self._prober.mark_bidirectional(state)
                 if state.current is session and not session.is_unanswered:
@@ -316,6 +316,9 @@ class SessionManager:
             if (state := self._states.get(peer)) is not None:
                 self._dispatch(task, state, now)
         self._teardown.detect_failures(now)
+
+    def timer_output_sent(self, now: float) -> None:
+        self._prober.mark_sent(now)
 
     def _dispatch(self, task: Task, state: PeerState, now: float) -> None:
         if task is Task.HANDSHAKE:

@@ -31,6 +31,8 @@ class Probe(Value):
     is_sample: bool
     """True for a periodic probe. Only those measure the path, as burst losses are correlated."""
     is_in_burst: bool = False
+    max_send_delay_s: float = 0.0
+    """The probe left this host at most this long after ``sent_at``."""
 
 
 @attrs.define(eq=False, repr=False)

@@ -3,6 +3,10 @@
 While there is traffic, both ends measure the path. On an idle session they alternate: one probe and
 its ack show each end that the other is alive, and refresh NAT mappings. The end that was probed
 last sends the next probe, and the other end steps in if it does not.
+
+Link costs must not depend on CPU load, or load would cause gossip, and thus more load. Their RTT
+samples therefore exclude the time that a probe and its ack wait at either host, and a probe is not
+lost while its ack may be waiting. Timeouts and pings use the whole RTT, as applications see it.
 """
 
 from __future__ import annotations
@@ -28,7 +32,8 @@ KEEPALIVE_LATE_FALLBACK_S = 3.0
 # A session is idle unless it sent more datagrams than this since the last check. Our own probes are
 # not counted, and a burst of the peer's probes needs fewer acks.
 IDLE_DATAGRAMS = 16
-# An unanswered probe counts as lost after this time.
+# An unanswered probe counts as lost once we read a datagram from the peer this much later. Time
+# alone proves nothing, because either end may not have been scheduled.
 PROBE_TIMEOUT_S = 2.0
 # A probe is also lost once a ping that was sent this much later is answered, as in RFC 8985.
 _REORDER_WINDOW_S = 0.4
@@ -77,6 +82,8 @@ class Prober:
         self._tasks = peer_table.tasks
         self._signals = signals
         self._next_id = 1
+        self._unsent_samples: dict[PeerState, int] = {}
+        """The ids of the periodic probes that the driver has yet to send."""
 
     def probe(
         self,
@@ -96,6 +103,8 @@ class Prober:
             del state.probes[next(iter(state.probes))]
         is_in_burst = for_user and now - state.probed_at < _BURST_GAP_S
         state.probes[probe_id] = Probe(now, for_user, is_sample, is_in_burst)
+        if is_sample:
+            self._unsent_samples[state] = probe_id
         state.probed_at = now
         state.checked_counter += 1  # Probes do not count as traffic.
         # Passive pings must not subject an idle session to the short timeout, nor a busy one to the
@@ -106,6 +115,13 @@ class Prober:
         expects_response = is_keepalive or not passive
         self._transmitter.send_probe(session, probe_id, now, expects_response=expects_response)
         return probe_id
+
+    def mark_sent(self, now: float) -> None:
+        """Record that all periodic probes have left this host by ``now``."""
+        for state, probe_id in self._unsent_samples.items():
+            if (probe := state.probes.get(probe_id)) is not None:
+                state.probes[probe_id] = probe.replaced(max_send_delay_s=now - probe.sent_at)
+        self._unsent_samples.clear()
 
     def _allocate_id(self) -> int:
         probe_id, self._next_id = self._next_id, self._next_id + 1
@@ -143,8 +159,10 @@ class Prober:
 
     def poll(self, state: PeerState, now: float) -> None:
         """Run a peer's periodic check: expire lost probes, and send a probe if one is due."""
-        self._expire_probes(state, now, PROBE_TIMEOUT_S)
-        if state.current is not None:
+        if state.current is None:
+            self._expire_probes(state, now, PROBE_TIMEOUT_S)
+        else:
+            self._expire_probes(state, state.current.last_received_at, PROBE_TIMEOUT_S)
             next_at = self._probe_if_due(state, state.current, now)
             self._tasks.set((Task.PROBE, state.peer), next_at)
 
@@ -167,7 +185,8 @@ class Prober:
             self.probe(state, session, now, is_sample=True)
         return compute_keepalive_time(state, session, lesser=lesser)
 
-    def receive_ack(self, state: PeerState, probe_id: int, now: float) -> None:
+    def receive_ack(self, state: PeerState, probe_id: int, waited_s: float, now: float) -> None:
+        """Process a probe's ack; ``waited_s`` is how long the two waited in receive queues."""
         probe = state.probes.pop(probe_id, None)
         if probe is None:
             return
@@ -180,9 +199,18 @@ class Prober:
             # Left to the next poll, the losses of steady pings would expire together, and look like
             # an outage.
             self._expire_probes(state, probe.sent_at, _REORDER_WINDOW_S)
-        self._record_result(state, probe, rtt_s)
+        self._record_result(state, probe, self._estimate_path_rtt_s(state, probe, rtt_s - waited_s))
         if probe.for_user:
             self._signals.events.append(ProbeAnswered(state.peer, probe_id, rtt_s))
+
+    def _estimate_path_rtt_s(self, state: PeerState, probe: Probe, max_rtt_s: float) -> float:
+        """Return the RTT closest to the link's average that the probe's send time allows.
+
+        This process may have been preempted before or after the probe left, so the sample is an
+        interval. It moves the average only if the average lies outside that interval.
+        """
+        min_rtt_s = max_rtt_s - probe.max_send_delay_s
+        return min(max(self._link_costs.get_rtt_s(state.peer), min_rtt_s), max_rtt_s)
 
     def mark_bidirectional(self, state: PeerState) -> None:
         """Record that the peer also sends on the current session, and emit an event for that."""

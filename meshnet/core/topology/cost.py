@@ -110,6 +110,11 @@ class CostMeter:
     def cost(self) -> int:
         return step_to_cost(self.announced_step)
 
+    @property
+    def rtt_s(self) -> float:
+        """The smoothed RTT."""
+        return (self._smoothed - HOP_COST) * COST_UNIT_S
+
     def record_rtt(self, rtt_s: float) -> None:
         """Record the RTT of a UDP probe, or of the link's TCP ping if UDP is blocked."""
         self._recent.append(HOP_COST + max(0.0, rtt_s) / COST_UNIT_S)
@@ -182,6 +187,11 @@ class LinkCosts:
         meter = self._meters.get(peer)
         cost = meter.cost if meter is not None else HOP_COST
         return cost + NO_UDP_COST if peer in self.without_udp else cost
+
+    def get_rtt_s(self, peer: PeerName) -> float:
+        """Return the smoothed RTT of the link to ``peer``, or 0 if it is not measured yet."""
+        meter = self._meters.get(peer)
+        return meter.rtt_s if meter is not None else 0.0
 
     def seed(self, peer: PeerName, cost: int) -> None:
         """Seed a new link's routing cost with the one the peer still announces for the old link."""

@@ -311,7 +311,7 @@ class Worker:
 
     def _handle_session_events(self, now: float) -> None:
         receiver = self.data_path.receiver
-        for session, probe_id in receiver.probe_acks:
+        for session, probe_id, _ in receiver.probe_acks:
             if session.our_index in self._candidates:
                 self._remove_candidate(session.our_index, drop=False)
                 self._use(session, now)

@@ -70,6 +70,11 @@ class Host:
         self._drain_callbacks: list[Callable[[], None]] = []
         self._queued_inputs: list[Callable[[], None]] | None = None
         """The inputs queued while the process is paused, or None if it is not paused."""
+        self.scheduling_delay_s = 0.0
+        """The longest wait for the CPU. The process waits a random part of it whenever it wakes up,
+        and again between running its timers and sending their output."""
+        self._scheduler_rng = cluster.rng.stream("scheduler", str(address))
+        self._is_preempted = False
         self._woken_at = 0.0
         self._wakes_this_instant = 0
         self.start()
@@ -145,6 +150,7 @@ class Host:
                 timer.cancel()
         self._timer = self._drain_timer = None
         self._drain_callbacks.clear()
+        self._is_preempted = False
         self.cluster.connections.host_died(self, silent=silent)
 
     def pause_for(self, duration_s: float) -> None:
@@ -178,13 +184,24 @@ class Host:
     def _resume(self) -> None:
         self.reachable = self.reachable or self.up
         queued, self._queued_inputs = self._queued_inputs or [], None
-        if self.up:
-            self._wake()
+        if self._is_preempted:
+            self._is_preempted = False
+            self._send_timer_output()
+        elif self.up:
+            self._run_timers()
         for action in queued:
-            action()
+            if self._is_preempted:
+                self.when_running(action)
+            else:
+                action()
+
+    def _wait_for_cpu(self) -> None:
+        if self.scheduling_delay_s:
+            self.pause_for(self.scheduling_delay_s * self._scheduler_rng.random())
 
     def when_running(self, action: Callable[[], None]) -> None:
         """Run ``action``, which feeds the engine, immediately or when the current pause ends."""
+        self._wait_for_cpu()
         if self._queued_inputs is None:
             action()
         else:
@@ -263,9 +280,11 @@ class Host:
     def receive_datagram(self, data: bytes, source: Endpoint) -> None:
         """Deliver a UDP datagram from an arbitrary source to this host's engine."""
         self._check_up()
+        arrived_at = self.cluster.now
 
         def read() -> None:
             if self.up:
+                self.engine.data_path.receiver.get_arrival_time = lambda _now: arrived_at
                 self.engine.receive_datagrams([(data, source)], self.cluster.now)
                 self.drain()
 
@@ -341,8 +360,13 @@ class Host:
         self._timer = self.cluster.clock.call_at(deadline, self._wake)
 
     def _wake(self) -> None:
-        if self._queued_inputs is not None:
-            return  # `_resume` handles the timer.
+        self._wait_for_cpu()
+        if self._queued_inputs is None:  # Otherwise `_resume` runs the timers.
+            self._run_timers()
+
+    def _run_timers(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         self._timer = None
         now = self.cluster.now
         deadline = self.engine.next_deadline()
@@ -354,6 +378,14 @@ class Host:
                     f"livelock: the timer of {self.nickname} keeps firing without time advancing"
                 )
             self.engine.handle_timer(now)
-            self.drain()
+            if self.scheduling_delay_s:
+                self._is_preempted = True
+                self._wait_for_cpu()
+            else:
+                self._send_timer_output()
         else:
             self._arm_timer()
+
+    def _send_timer_output(self) -> None:
+        self.drain()
+        self.engine.timer_output_sent(self.cluster.now)

@@ -304,7 +304,18 @@ def test_probe_is_acknowledged_and_acks_are_queued() -> None:
     assert parse_parts(theirs.open(answer)) == [(PartType.PROBE_ACK, bytes(8))]
     ack = sealed(theirs, (PartType.PROBE_ACK, (7).to_bytes(8, "big")))
     path.receive_datagrams([(ack, PEER_AT)], NOW)
-    assert [probe_id for _, probe_id in path.receiver.probe_acks] == [7]
+    assert [probe_id for _, probe_id, _ in path.receiver.probe_acks] == [7]
+
+
+def test_acks_carry_and_sum_the_time_spent_in_receive_queues() -> None:
+    path, theirs = create_connected_path()
+    path.receiver.get_arrival_time = lambda now: now - 0.25
+    path.receive_datagrams([(sealed(theirs, (PartType.PROBE, bytes(8))), PEER_AT)], NOW)
+    [(answer, _)] = path.datagrams_to_send()
+    parts = [(PartType.ACK_DELAY, (250_000).to_bytes(4, "big")), (PartType.PROBE_ACK, bytes(8))]
+    assert parse_parts(theirs.open(answer)) == parts
+    path.receive_datagrams([(sealed(theirs, *parts), PEER_AT)], NOW)
+    assert [waited_s for *_, waited_s in path.receiver.probe_acks] == [pytest.approx(0.5)]
 
 
 @pytest.mark.parametrize("kind", [PartType.PROBE, PartType.RELAY, PartType.MESSAGE])
@@ -363,7 +374,7 @@ def test_relay_rate_limit_is_per_neighbour_not_per_claimed_source() -> None:
     assert path.counters.datagrams_relayed == within + 1, "each neighbour has its own limit"
 
 
-@pytest.mark.parametrize("kind", [PartType.PROBE, PartType.PROBE_ACK])
+@pytest.mark.parametrize("kind", [PartType.PROBE, PartType.PROBE_ACK, PartType.ACK_DELAY])
 def test_probe_of_the_wrong_size_is_malformed(kind: PartType) -> None:
     path, theirs = create_connected_path()
     path.receive_datagrams([(sealed(theirs, (kind, bytes(7))), PEER_AT)], NOW)

@@ -1,0 +1,101 @@
+"""Peers that wait for the CPU: the mesh gets slower, but its control plane stays calm."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshnet.core.topology.cost import HOP_COST, step_to_cost
+from meshnet.core.topology.records import TOPOLOGY
+from meshnet.errors import CloseCode
+from meshnet.events import LinkLost, SessionLost
+from meshnet.testing import Cluster, Host
+from support.matrix import IS_DEEP, sample
+
+PEERS = 12 if IS_DEEP else 6
+SEEDS = sample(range(1, 21), 1)
+SATURATED_S = 600.0 if IS_DEEP else 240.0
+# A probe and its ack wait for the CPU up to five times, so RTTs reach 0.25 s and 1.5 s.
+DELAYS_S = (0.05, 0.3)
+
+
+def form_mesh(count: int, seed: int, scheduling_delay_s: float) -> Cluster:
+    cluster = Cluster(seed=seed, delay_s=0.0002, keep_packets=100)
+    first, *others = cluster.add_many(count)
+    set_load(cluster.hosts, scheduling_delay_s)
+    for host in others:
+        host.connect(first)
+    cluster.run_until(cluster.meshed, within_s=60.0, every_s=0.5)
+    cluster.run_for(30.0)
+    return cluster
+
+
+def set_load(hosts: list[Host], scheduling_delay_s: float) -> None:
+    for host in hosts:
+        host.scheduling_delay_s = scheduling_delay_s
+
+
+def get_record_heads(cluster: Cluster) -> list[object]:
+    return [host.engine.gossip.replica.get(TOPOLOGY, host.name).head for host in cluster.hosts]
+
+
+def get_costs(host: Host) -> set[int]:
+    return set(host.engine.parts.records[host.name].costs.values())
+
+
+def list_losses(cluster: Cluster) -> list[object]:
+    return [
+        event
+        for host in cluster.hosts
+        for event in host.events
+        if isinstance(event, LinkLost | SessionLost)
+        and event.reason != CloseCode.DUPLICATE_LINK.text
+    ]
+
+
+def measure_sent_bytes(cluster: Cluster, duration_s: float) -> int:
+    for host in cluster.hosts:
+        host.sent_on_wire.clear()
+    cluster.run_for(duration_s)
+    return sum(host.sent_on_wire.bytes for host in cluster.hosts)
+
+
+@pytest.mark.parametrize("delay_s", DELAYS_S)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_saturated_mesh_forms_and_stays_calm(seed: int, delay_s: float) -> None:
+    cluster = form_mesh(PEERS, seed, delay_s)
+    heads = get_record_heads(cluster)
+    saturated_bytes = measure_sent_bytes(cluster, SATURATED_S)
+    assert [get_costs(host) for host in cluster.hosts] == [{HOP_COST}] * PEERS
+    set_load(cluster.hosts, 0.0)
+    idle_bytes = measure_sent_bytes(cluster, SATURATED_S)
+    assert get_record_heads(cluster) == heads
+    assert list_losses(cluster) == []
+    assert cluster.meshed()
+    assert saturated_bytes < 1.25 * idle_bytes
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_saturated_peers_still_measure_latency_and_loss(seed: int) -> None:
+    cluster = form_mesh(3, seed, DELAYS_S[0])
+    one, slow, lossy = cluster.hosts
+    cluster.impair(one, slow, delay_s=0.015)
+    cluster.impair(one, lossy, loss=0.2)
+    costs = []
+    for _ in range(30):
+        cluster.run_for(10.0)
+        costs.append(one.engine.parts.records[one.name].costs)
+    assert costs[-1][slow.name] in map(step_to_cost, (3, 4, 5)), "10 ms + 30 ms, within a step"
+    assert max(each[lossy.name] for each in costs) > HOP_COST
+    assert slow.engine.parts.records[slow.name].costs[lossy.name] == HOP_COST
+
+
+def test_probe_whose_ack_waits_in_the_socket_is_not_lost() -> None:
+    cluster = form_mesh(2, 1, 0.0)
+    one, other = cluster.hosts
+    state = one.engine.parts.sessions.get_state(other.name)
+    cluster.run_until(lambda: bool(state.probes), within_s=30.0)
+    other.pause_for(14.0)
+    one.pause_for(14.1)
+    cluster.run_for(20.0)
+    assert state.loss == 0.0
+    assert one.engine.parts.link_costs.is_stable(other.name)
