@@ -60,17 +60,21 @@ class PartType(enum.IntEnum):
     PIECE = 11
     """A fragment of a plaintext that exceeds the path MTU."""
     PAD = 12
-    """Padding, which brings a path MTU probe to the size being tested."""
+    """Padding, which brings a datagram to the size of its burst or of a path MTU probe."""
     LANE = 13
     """An offer or answer that describes one of the sender's workers (section 5.12)."""
     UNLINKED = 14
     """A notification that the TCP link between the two peers is down, at least at the sender."""
     FAST_PATH = 15
     """The parameters of the sender's kernel fast path (section 5.13)."""
-    ACK_DELAY = 20
+    SEGMENT = 16
+    """A frame with a TCP segment whose checksum is partial (section 5.17)."""
+    ACK_DELAY = 17
     """The microseconds for which the probe of the following PROBE_ACK waited at the sender."""
 
 
+FRAME_PARTS = frozenset((PartType.FRAME, PartType.SEGMENT))
+"""The parts that carry one Ethernet frame."""
 # From wire.md section 5.4: these parts trigger a response or are relayed, so a datagram may have
 # only one. Otherwise a peer could amplify each datagram into hundreds, sent to a spoofed address.
 PARTS_OF_BROADCASTS = frozenset((PartType.BROADCAST, PartType.KEY_WANT, PartType.KEY))

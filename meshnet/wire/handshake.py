@@ -26,6 +26,7 @@ from meshnet.wire.session import Session
 
 # From wire.md section 4: session capabilities, which apply only if both peers set them.
 CLEAR_FRAMES = 1 << 0
+BUNDLES = 1 << 1
 
 # Outer header, MAC1, MAC2, e, encrypted s, and the encrypted payload without its cipher list.
 MIN_INITIATION_BYTES = (
@@ -73,7 +74,9 @@ class Initiation(Value, secret=("_state",)):
         header = HEADER.pack(DatagramType.RESPONSE, 0, 0, self.sender_index, 0)
         datagram = header + state.write_message(payload)
         indexes = our_index, self.sender_index
-        return datagram, _create_session(state, peer, indexes, chosen, remote, now, key_life)
+        common = capabilities & self.capabilities
+        session = _create_session(state, peer, indexes, chosen, common, remote, now, key_life)
+        return datagram, session
 
 
 @attrs.define(eq=False, repr=False)
@@ -108,7 +111,9 @@ class PendingHandshake:
             raise AuthenticationError(f"cipher {chosen} was not offered")
         self.capabilities &= capabilities
         indexes, cipher = (self.our_index, their_index), CipherId(chosen)
-        return _create_session(state, self.peer, indexes, cipher, self.remote, now, self._key_life)
+        return _create_session(
+            state, self.peer, indexes, cipher, self.capabilities, self.remote, now, self._key_life
+        )
 
 
 def initiate(
@@ -189,6 +194,7 @@ def _create_session(
     peer: PeerName,
     indexes: tuple[int, int],
     cipher_id: CipherId,
+    capabilities: int,
     remote: Remote,
     now: float,
     key_life: KeyLifetime,
@@ -205,4 +211,5 @@ def _create_session(
         remote,
         now,
         key_life=key_life,
+        accepts_bundles=bool(capabilities & BUNDLES),
     )

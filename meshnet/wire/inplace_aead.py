@@ -30,6 +30,7 @@ _Function = Callable[..., int]
 _ZERO_KEY = bytes(max(cipher.key_bytes for cipher in CIPHERS.values()))
 # Position of the input length among the arguments of libsodium's encrypt and decrypt functions.
 _SEAL_LENGTH_ARG, _OPEN_LENGTH_ARG = 3, 4
+_MAX_CACHED_SIZES = 64
 _Calls = list[tuple[Any, ...]]
 
 
@@ -209,6 +210,24 @@ def create_slots(memory: bytearray, stride: int) -> Slots:
     """Create an in-place AEAD for the datagrams in ``memory``, via libsodium calls if possible."""
     bindings = _load_bindings()
     return Slots(memory, stride) if bindings is None else _SodiumSlots(bindings, memory, stride)
+
+
+class SlotBuffer:
+    """A preallocated buffer of datagrams, with cached in-place AEAD for each datagram size."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.memory = bytearray(size_bytes)
+        self.view = memoryview(self.memory)
+        self.words = self.view.cast("Q")
+        self._slots: dict[int, Slots] = {}
+
+    def slots(self, datagram_bytes: int) -> Slots:
+        """Return the in-place AEAD for datagrams of this size."""
+        if (slots := self._slots.get(datagram_bytes)) is None:
+            if len(self._slots) >= _MAX_CACHED_SIZES:
+                self._slots.clear()
+            slots = self._slots[datagram_bytes] = create_slots(self.memory, datagram_bytes)
+        return slots
 
 
 def uses_private_calls() -> bool:

@@ -15,6 +15,7 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.ciphers import CIPHERS, CipherId
 from meshnet.wire.datagram import HEADER, DatagramType, PartType, pack_part
 from meshnet.wire.identity import Identity
+from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
 from meshnet.wire.path_mtu import TYPICAL_DATAGRAM_BYTES
@@ -48,6 +49,16 @@ class Sent(NamedTuple):
         return int(HEADER.unpack_from(self.datagrams[0])[3])
 
 
+def send_small(path: DataPath, frames: Sequence[bytes], now: float = 1.0) -> Sent | None:
+    """Send complete frames to one peer; return None if the cache leaves them to `Forwarder`."""
+    datagrams = []
+    for item in path.tx_flows.send_frames([SingleFrame(frame, 0, 0) for frame in frames], now):
+        if isinstance(item, list):
+            return None
+        datagrams += split_burst(item)
+    return Sent(item.remote, datagrams)
+
+
 class CallCounter:
     """Counts the calls of one method of a switch."""
 
@@ -76,11 +87,10 @@ class Flow:
         """Send the flow's frames; return None if the cache declines and leaves them to
         `Forwarder`."""
         if self.is_small:
-            burst = self.path.tx_flows.send_small(self.frames, now)
-        else:
-            parsed = read_super_frame(self._buffer, super_frame(PAYLOAD), PAYLOAD, SEGMENT_BYTES)
-            assert isinstance(parsed, SuperFrame)
-            burst = self.path.tx_flows.send(parsed, now)
+            return send_small(self.path, self.frames, now)
+        parsed = read_super_frame(self._buffer, super_frame(PAYLOAD), PAYLOAD, SEGMENT_BYTES)
+        assert isinstance(parsed, SuperFrame)
+        burst = self.path.tx_flows.send(parsed, now)
         return Sent(burst.remote, split_burst(burst)) if burst is not None else None
 
     def warm_up(self, now: float = 1.0) -> Sent:

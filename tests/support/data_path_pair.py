@@ -13,6 +13,7 @@ from meshnet.core.switch.mac_owners import MacOwners
 from meshnet.core.switch.switch import Switch
 from meshnet.ids import Endpoint
 from meshnet.wire.ciphers import CipherId
+from meshnet.wire.offload.bundles import Bundle
 from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.header_prediction import HeaderPredictor
 from meshnet.wire.offload.rx_buffer import Burst, RxBuffer, SegmentRun
@@ -55,6 +56,7 @@ class DataPathEnd:
     ) -> None:
         self.path = DataPath((ALICE if is_alice else BOB).name, Switch(mtu, owners), Counters())
         self.session = session_pair(cipher)[0 if is_alice else 1]
+        self.session.accepts_bundles = True
         self.path.add_session(self.session)
         self.path.use_session(self.session)
         assert self.session.path_mtu is not None
@@ -83,13 +85,19 @@ class DataPathEnd:
         frames = receive_burst(self.path, self.build_burst(datagrams, source), now)
         assert not self.path.rx_flows.control_datagrams, "only frames were expected"
         for frame in frames:
-            if not isinstance(frame, bytes):
+            if isinstance(frame, Bundle):
+                self.validate_bundle(frame)
+            elif not isinstance(frame, bytes):
                 self.validate_run(frame)
         self.delivered += expand_runs(frames)
 
     @staticmethod
     def validate_run(run: SegmentRun | HeaderPredictor) -> None:
         """Validate a coalesced run before it is delivered to the host. Tests replace this hook."""
+
+    @staticmethod
+    def validate_bundle(bundle: Bundle) -> None:
+        """Validate a bundle before it is delivered to the host. Tests replace this hook."""
 
     def build_burst(self, datagrams: Sequence[bytes], source: Endpoint) -> Burst:
         """Build the burst that one GRO read returns. Only the last datagram may be shorter."""

@@ -6,15 +6,13 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
-from meshnet.core.datapath.forwarding import expand_runs
+from meshnet.core.datapath.forwarding import Delivery, expand_runs
 from meshnet.errors import DropReason
 from meshnet.ports import FramePort, Offload
 
 if TYPE_CHECKING:
     from meshnet.core.engine.engine import Engine
     from meshnet.core.workers.worker import Worker
-    from meshnet.wire.offload.header_prediction import HeaderPredictor
-    from meshnet.wire.offload.rx_buffer import SegmentRun
 
 # Limit each burst, so that control traffic is not starved. 64 frames take about 1 ms.
 MAX_BURST_FRAMES = 64
@@ -37,7 +35,7 @@ class PortIO:
         """
         return False
 
-    def deliver(self, frames: Sequence[bytes | SegmentRun | HeaderPredictor]) -> None:
+    def deliver(self, frames: Sequence[Delivery]) -> None:
         """Write Ethernet frames received from peers to the host's network device."""
 
 
@@ -52,6 +50,6 @@ class FrameIO(PortIO):
         self._engine.receive_frames(self._port.read_frames(MAX_BURST_FRAMES), clock.now())
         return True
 
-    def deliver(self, frames: Sequence[bytes | SegmentRun | HeaderPredictor]) -> None:
+    def deliver(self, frames: Sequence[Delivery]) -> None:
         if dropped := self._port.write_frames(expand_runs(frames)):
             self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped

@@ -10,6 +10,7 @@ from meshnet.aio.driver.frame_io import IDLE_GAP_S, MAX_BURST_FRAMES, PortIO
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.errors import DropReason
 from meshnet.ports import Offload, OffloadPort
+from meshnet.wire.offload.bundles import Bundle
 from meshnet.wire.offload.coalesce import SingleFrame, group_frames
 from meshnet.wire.offload.header_prediction import HeaderPredictor
 from meshnet.wire.offload.rx_buffer import SegmentRun
@@ -17,13 +18,12 @@ from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
 from meshnet.wire.offload.virtio import GSO_NONE, GSO_TYPE_OFFSET, GSO_UDP_L4, NO_OFFLOAD_HEADER
 
 if TYPE_CHECKING:
+    from meshnet.core.datapath.forwarding import Delivery
     from meshnet.core.engine.engine import Engine
     from meshnet.core.workers.worker import Worker
 
 # This many super-frames of up to 64 KiB cost about as much as `MAX_BURST_FRAMES` plain frames.
 _MAX_SUPER_FRAMES = 16
-# Small frames share a datagram up to this size, which fits most paths after encryption.
-_BUNDLE_BYTES = 1200
 # Stop coalescing after this many consecutive rejected runs whose frames were accepted singly.
 _MAX_RUNS_REJECTED = 3
 _REJECTED_REASON = "the device rejects coalesced frames"
@@ -44,6 +44,8 @@ class OffloadIO(PortIO):
         """The buffer for frames coalesced here; super-frames from the device use `_tx_buffer`."""
         self._flows = engine.data_path.tx_flows
         self._read_at = 0.0
+        self._was_alone = True
+        """False after a read of several frames: on a busy host, a gap is only scheduling delay."""
         self._accepts_runs = [not port.offloads.get(each) for each in (Offload.TSO, Offload.USO)]
         """Indexed by `is_udp`. A device that emits no super-frames may not accept them either."""
         self._runs_rejected = [0, 0]
@@ -60,9 +62,9 @@ class OffloadIO(PortIO):
             frame = buffer.parse_read(size)
             if isinstance(frame, SingleFrame):
                 plain_frames += 1
-                if was_idle:
+                if was_idle and self._was_alone:
                     # The frame is probably alone. Yielding early lets other processes run.
-                    self._send_small([frame.with_checksum()], now)
+                    self._send_bundles([frame], now)
                     break
                 frames.append(frame)
                 continue
@@ -76,6 +78,8 @@ class OffloadIO(PortIO):
             self._send(frame, now)
         if frames:
             self._send_plain(frames, now)
+        if plain_frames:
+            self._was_alone = plain_frames == 1
         return self._flows.deadlines_changed or self._udp.has_errors
 
     def _send_plain(self, frames: list[SingleFrame], now: float) -> None:
@@ -83,15 +87,8 @@ class OffloadIO(PortIO):
             coalesced = self._coalesce_buffer.coalesce(group) if is_flow else None
             if coalesced is not None:
                 self._send(coalesced, now)
-                continue
-            bundle, bundle_bytes = list[bytes](), 0
-            for frame in group:
-                bundle_bytes += len(frame.data)
-                if bundle and bundle_bytes > _BUNDLE_BYTES:
-                    self._send_small(bundle, now)
-                    bundle, bundle_bytes = [], len(frame.data)
-                bundle.append(frame.with_checksum())
-            self._send_small(bundle, now)
+            else:
+                self._send_bundles(group, now)
 
     def _send(self, super_frame: SuperFrame, now: float) -> None:
         """Send a TSO/USO super-frame to its peer now, because its buffer is about to be reused."""
@@ -100,11 +97,12 @@ class OffloadIO(PortIO):
         elif failed := self._udp.send_burst(burst):
             self._engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
 
-    def _send_small(self, frames: list[bytes], now: float) -> None:
-        if (burst := self._flows.send_small(frames, now)) is None:
-            self._send_singly(frames, now)
-        elif failed := self._udp.send_burst(burst):
-            self._engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
+    def _send_bundles(self, frames: list[SingleFrame], now: float) -> None:
+        for item in self._flows.send_frames(frames, now):
+            if isinstance(item, list):
+                self._send_singly(item, now)
+            elif failed := self._udp.send_burst(item):
+                self._engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
 
     def _send_singly(self, frames: list[bytes], now: float) -> None:
         """Send uncacheable frames through the slow path immediately, to preserve their order."""
@@ -114,9 +112,15 @@ class OffloadIO(PortIO):
         if failed := self._udp.send(engine.datagrams_to_send()):
             engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
 
-    def deliver(self, frames: Sequence[bytes | SegmentRun | HeaderPredictor]) -> None:
+    def deliver(self, frames: Sequence[Delivery]) -> None:
         dropped, write, accepts_runs = 0, self._port.write_pieces, self._accepts_runs
         for frame in frames:
+            if isinstance(frame, Bundle):
+                if accepts_runs[False]:
+                    dropped += len(frame) - sum(map(write, frame))
+                else:
+                    dropped += self._port.write_frames(frame.frames())
+                continue
             if isinstance(frame, bytes):
                 dropped += not write((NO_OFFLOAD_HEADER, frame))
                 continue

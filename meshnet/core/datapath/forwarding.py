@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from itertools import chain
+from itertools import chain, groupby
 from typing import cast
 
 from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
@@ -26,9 +26,11 @@ from meshnet.core.timers import earliest
 from meshnet.errors import DropReason
 from meshnet.events import Event, FloodLimited, LoopSuspected
 from meshnet.ids import Address, PeerName, format_mac
-from meshnet.wire.datagram import PART_HEADER_BYTES, PartType
+from meshnet.wire.datagram import PART_HEADER, PART_HEADER_BYTES, PartType
+from meshnet.wire.offload.bundles import VIRTIO_HEADERS, Bundle, find_tcp_header
 from meshnet.wire.offload.header_prediction import HeaderPredictor
 from meshnet.wire.offload.rx_buffer import SegmentRun
+from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER
 from meshnet.wire.packets import VIP_MAC
 from meshnet.wire.session import Session
 
@@ -38,9 +40,12 @@ _DROP_REASONS = {
     Verdict.BAD_SOURCE: DropReason.BAD_SOURCE,
 }
 
-# Maximum size of a frame bundle for a relayed peer, whose datagrams are encapsulated again.
-RELAYED_BUNDLE_BYTES = 1200
-_FRAME = int(PartType.FRAME)
+_FRAME, _SEGMENT, _PAD = int(PartType.FRAME), int(PartType.SEGMENT), int(PartType.PAD)
+_MACS_BYTES = 2 * MAC_BYTES
+_unpack_part_header = PART_HEADER.unpack_from
+
+Delivery = bytes | Bundle | SegmentRun | HeaderPredictor
+"""A frame for the local segment, or several frames in a form that is cheap to write."""
 
 
 class Forwarder:
@@ -61,7 +66,6 @@ class Forwarder:
         self.pending = PendingFrames()
         """Frames waiting for an on-demand session."""
         self._transmitter = transmitter
-        self._send_bundle = transmitter.send_bundle
         self._sessions = sessions
         self._by_peer = sessions.by_peer
         self._storm = StormControl()
@@ -74,7 +78,7 @@ class Forwarder:
         self._quarantine = Quarantine()
         self._announcer = Announcer()
         self._events: deque[Event] = deque()
-        self._frames: list[bytes | SegmentRun] = []
+        self._frames: list[Delivery] = []
         self._max_frame_bytes = switch.max_frame_bytes
         self._local_flows: dict[bytes, tuple[PeerName, int]] = {}
         """Cache of frames known to be local: MAC address pair -> (sending peer, cache epoch)."""
@@ -85,36 +89,28 @@ class Forwarder:
     def receive_frames(self, frames: Iterable[bytes], now: float) -> None:
         """Forward local frames in order, bundling consecutive frames for the same peer."""
         drops, by_peer = self.counters.drops, self._by_peer
-        bundle, bundled_for, bundle_bytes, max_bytes = list[bytes](), None, 0, 0
-        for frame in frames:
-            destination = self.switch.from_local(frame, now)
-            if destination is Verdict.FLOOD:
-                self._flood(frame, now)
-            elif isinstance(destination, Verdict):
-                if destination is Verdict.OVERSIZED:
-                    if bundled_for is not None:  # Preserve frame order.
-                        self._send_bundle(bundled_for, bundle, now)
-                        bundled_for = None
-                    self._handle_oversized(frame, now)
-                elif destination is not Verdict.LOCAL:
-                    drops[_DROP_REASONS[destination]] += 1
+        lookup = self.switch.from_local
+        for destination, group in groupby(frames, lambda frame: lookup(frame, now)):
+            if isinstance(destination, Verdict):
+                for frame in group:
+                    self._apply_verdict(frame, destination, now)
             elif (session := by_peer.get(destination)) is not None:
-                bundle_bytes += PART_HEADER_BYTES + len(frame)
-                if session is not bundled_for or bundle_bytes > max_bytes:
-                    if bundled_for is not None:
-                        self._send_bundle(bundled_for, bundle, now)
-                    bundle, bundled_for = [], session
-                    max_bytes = session.room_bytes if session.path_mtu else RELAYED_BUNDLE_BYTES
-                    bundle_bytes = PART_HEADER_BYTES + len(frame)
-                bundle.append(frame)
+                self._transmitter.send_bundle(session, list(group), now)
             elif self._sessions.on_demand:
-                self._queue_for_session(destination, frame, now)
+                for frame in group:
+                    self._queue_for_session(destination, frame, now)
             else:
-                drops[DropReason.NO_SESSION] += 1
-        if bundled_for is not None:
-            self._send_bundle(bundled_for, bundle, now)
+                drops[DropReason.NO_SESSION] += len(list(group))
         if self.switch.arrived:
             self._announce_arrivals(now)
+
+    def _apply_verdict(self, frame: bytes, verdict: Verdict, now: float) -> None:
+        if verdict is Verdict.FLOOD:
+            self._flood(frame, now)
+        elif verdict is Verdict.OVERSIZED:
+            self._handle_oversized(frame, now)
+        elif verdict is not Verdict.LOCAL:
+            self.counters.drops[_DROP_REASONS[verdict]] += 1
 
     def lookup_destination(self, headers: bytes, now: float) -> PeerName | Verdict:
         """Return the destination peer or switch verdict for frames with these Ethernet headers."""
@@ -191,32 +187,41 @@ class Forwarder:
     # Frames from peers.
 
     def extract_local_frames(
-        self, plaintext: bytes, peer: PeerName, now: float
-    ) -> list[bytes] | None:
-        """Return a decrypted datagram's frames if all are cached as locally destined, or None."""
-        frames, offset, size, known = list[bytes](), 0, len(plaintext), b""
-        while offset < size:
-            start = offset + PART_HEADER_BYTES
-            length = int.from_bytes(plaintext[start - 2 : start], "big")
-            macs = plaintext[start : start + 2 * MAC_BYTES]
-            if plaintext[offset] != _FRAME or not HEADER_BYTES <= length <= self._max_frame_bytes:
-                return None
-            if macs != known:
-                cached = self._local_flows.get(macs)
-                if cached != (peer, self.switch.epoch.number) or now >= self._local_flows_expire_at:
-                    return None
-                known = macs
-            offset = start + length
-            frames.append(plaintext[start:offset])
-        if offset > size:
+        self, plaintexts: Iterable[bytes], peer: PeerName, now: float
+    ) -> Bundle | None:
+        """Return the frames of decrypted datagrams if all are cached as local, or else None."""
+        if now >= self._local_flows_expire_at:
             return None
-        self.counters.frames_received += len(frames)
-        self.counters.frame_bytes_received += size - PART_HEADER_BYTES * len(frames)
-        return frames
+        bundle, frame_bytes, max_bytes = Bundle(), 0, self._max_frame_bytes
+        local_flows, expected = self._local_flows, (peer, self.switch.epoch.number)
+        for plaintext in plaintexts:
+            end, size = 0, len(plaintext)
+            while (start := end + PART_HEADER_BYTES) <= size:
+                kind, length = _unpack_part_header(plaintext, end)
+                end = start + length
+                if kind == _PAD:
+                    continue
+                frame = plaintext[start:end]
+                header = NO_OFFLOAD_HEADER if kind == _FRAME else None
+                if kind == _SEGMENT:
+                    header = VIRTIO_HEADERS.get(find_tcp_header(frame))
+                if (
+                    header is None
+                    or not HEADER_BYTES <= length <= max_bytes
+                    or local_flows.get(frame[:_MACS_BYTES]) != expected
+                ):
+                    return None
+                bundle.append((header, frame))
+                frame_bytes += length
+            if end != size:
+                return None
+        self.counters.frames_received += len(bundle)
+        self.counters.frame_bytes_received += frame_bytes
+        return bundle
 
-    def queue_for_delivery(self, frames: Iterable[bytes]) -> None:
+    def queue_for_delivery(self, bundle: Bundle) -> None:
         """Queue frames that are known to be local for delivery to the TAP device."""
-        self._frames += frames
+        self._frames.append(bundle)
 
     def receive_from_peer(self, frame: bytes, peer: PeerName, now: float) -> None:
         """Check a frame from ``peer`` against the switch and queue it for local delivery."""
@@ -247,7 +252,7 @@ class Forwarder:
         if now >= self._local_flows_expire_at or len(self._local_flows) >= MAX_CACHED_FLOWS:
             self._local_flows.clear()
             self._local_flows_expire_at = now + FLOW_CACHE_TTL_S
-        self._local_flows[frame[: 2 * MAC_BYTES]] = peer, self.switch.epoch.number
+        self._local_flows[frame[:_MACS_BYTES]] = peer, self.switch.epoch.number
 
     def receive_run(self, session: Session, run: SegmentRun | None, now: float) -> bool:
         """Queue a peer's run of TCP/UDP segments for the TAP device; count None as malformed.
@@ -311,7 +316,7 @@ class Forwarder:
         """Drain the frames queued for the TAP device, splitting coalesced TCP/UDP segments."""
         return expand_runs(self.runs_to_deliver())
 
-    def runs_to_deliver(self) -> Sequence[bytes | SegmentRun]:
+    def runs_to_deliver(self) -> Sequence[Delivery]:
         """Drain the frames and runs of TCP/UDP segments queued for a TAP device with offloads.
 
         A `SegmentRun` references the receive buffer and is valid only until the next receive.
@@ -413,8 +418,8 @@ class Forwarder:
         return self._events.popleft() if self._events else None
 
 
-def expand_runs(frames: Sequence[bytes | SegmentRun | HeaderPredictor]) -> Sequence[bytes]:
-    """Expand any runs of coalesced TCP/UDP segments into complete individual Ethernet frames."""
+def expand_runs(frames: Sequence[Delivery]) -> Sequence[bytes]:
+    """Expand bundles and runs of TCP/UDP segments into complete individual Ethernet frames."""
     if all(type(frame) is bytes for frame in frames):
         return cast(Sequence[bytes], frames)
     expanded = ([frame] if isinstance(frame, bytes) else frame.frames() for frame in frames)

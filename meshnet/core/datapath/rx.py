@@ -15,6 +15,7 @@ from meshnet.ids import Endpoint, PeerName, Remote
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.datagram import (
     ACK_DELAY_BYTES,
+    FRAME_PARTS,
     HEADER,
     HEADER_BYTES,
     PARTS_ACTED_ON,
@@ -28,6 +29,7 @@ from meshnet.wire.datagram import (
     parse_parts,
 )
 from meshnet.wire.inplace_aead import open_one
+from meshnet.wire.offload.bundles import Bundle, complete_segment
 from meshnet.wire.offload.rx_buffer import read_run
 from meshnet.wire.session import Session
 
@@ -79,7 +81,6 @@ class Receiver:
         """Sessions whose peer reports that the TCP link to it is down."""
         self._our_name = our_name
         self._forwarder = forwarder
-        self._receive_frame = forwarder.receive_from_peer
         self._transmitter = transmitter
         self._by_index = sessions.by_index
         self._counters = counters
@@ -123,7 +124,7 @@ class Receiver:
             return None
         return session
 
-    def receive_data(self, datagram: bytes, source: Remote, now: float) -> list[bytes] | None:
+    def receive_data(self, datagram: bytes, source: Remote, now: float) -> Bundle | None:
         """Decrypt and process a direct or relayed DATA datagram.
 
         Return its Ethernet frames if all are known to be local; else dispatch its payload and
@@ -151,7 +152,7 @@ class Receiver:
         else:
             has_event = self.mark_received(session, source, counter, now)
         if not has_event and (
-            frames := self._forwarder.extract_local_frames(payload, session.peer, now)
+            frames := self._forwarder.extract_local_frames((payload,), session.peer, now)
         ):
             session.was_used = session.frame_came = True
             return frames
@@ -222,9 +223,9 @@ class Receiver:
                     counters.drops[DropReason.MALFORMED_PART] += 1
                     continue
                 has_acted = True
-            if part_type == PartType.FRAME:
+            if part_type in FRAME_PARTS:
                 session.was_used = session.frame_came = True
-                self._receive_frame(body, session.peer, now)
+                self._receive_frame(part_type, body, session.peer, now)
             elif part_type == PartType.RUN:
                 session.frame_came = True
                 self._forwarder.receive_run(session, read_run(body), now)
@@ -267,6 +268,13 @@ class Receiver:
                 else:
                     # Nested relay encapsulation is only useful to an attacker.
                     counters.drops[DropReason.MALFORMED_PART] += 1
+
+    def _receive_frame(self, part_type: int, body: bytes, peer: PeerName, now: float) -> None:
+        frame = complete_segment(body) if part_type == PartType.SEGMENT else body
+        if frame is None:
+            self._counters.drops[DropReason.MALFORMED_PART] += 1
+        else:
+            self._forwarder.receive_from_peer(frame, peer, now)
 
     def _acknowledge_probe(self, session: Session, probe_id: bytes, now: float) -> None:
         """Send a PROBE_ACK, with the time that the probe waited here (RFC 9002 section 5.3)."""
@@ -340,7 +348,7 @@ class Receiver:
 
     def receive_clear_parts(self, session: Session, plaintext: bytes, now: float) -> None:
         """Deliver the Ethernet frames in an unencrypted datagram, and drop its other contents."""
-        if frames := self._forwarder.extract_local_frames(plaintext, session.peer, now):
+        if frames := self._forwarder.extract_local_frames((plaintext,), session.peer, now):
             session.was_used = True
             self._forwarder.queue_for_delivery(frames)
             return
@@ -351,9 +359,9 @@ class Receiver:
             return
         session.was_used = True
         for part_type, body in parts:
-            if part_type == PartType.FRAME:
-                self._receive_frame(body, session.peer, now)
+            if part_type in FRAME_PARTS:
+                self._receive_frame(part_type, body, session.peer, now)
             elif part_type == PartType.RUN:
                 self._forwarder.receive_run(session, read_run(body), now)
-            else:
+            elif part_type != PartType.PAD:
                 self._counters.drops[DropReason.UNTRUSTED] += 1

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
-from meshnet.core.datapath.forwarding import Forwarder
+from meshnet.core.datapath.forwarding import Delivery, Forwarder
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.rx import Receiver
 from meshnet.core.datapath.tx import Datagram
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
-from meshnet.wire.datagram import HEADER, HEADER_BYTES, DatagramType
+from meshnet.wire.datagram import FRAME_PARTS, HEADER, HEADER_BYTES, DatagramType
 from meshnet.wire.offload.header_prediction import HeaderPredictor
 from meshnet.wire.offload.relay_batch import RelayedBatch, parse_relayed_batch
 from meshnet.wire.offload.rx_buffer import Burst
@@ -79,7 +79,7 @@ class RxFlowCache:
     def clear(self) -> None:
         self._flows.clear()
 
-    def receive(self, burst: Burst, now: float) -> Sequence[bytes | HeaderPredictor] | None:
+    def receive(self, burst: Burst, now: float) -> Sequence[Delivery] | None:
         """Process one source's datagram burst. Return its local frames if it held nothing else.
 
         On None, drain all data path outputs. Consume either result before the next receive.
@@ -89,7 +89,8 @@ class RxFlowCache:
             datagram = bytes(burst.buffer.view[: burst.size_bytes])
             if len(datagram) >= HEADER_BYTES and datagram[0] == _DATA:
                 self._counters.datagrams_received += 1
-                return self._receiver.receive_data(datagram, burst.source, now)
+                bundle = self._receiver.receive_data(datagram, burst.source, now)
+                return (bundle,) if bundle is not None else None
         first = burst.first_counter
         if first is None and not burst.is_uniform:
             self.control_datagrams = self._receiver.receive_datagrams(burst.datagrams(), now)
@@ -98,9 +99,7 @@ class RxFlowCache:
         run = self._open(burst, first, burst.source, now)
         return (run,) if run is not None else None
 
-    def _open(
-        self, burst: Burst, first: int | None, source: Remote, now: float
-    ) -> HeaderPredictor | None:
+    def _open(self, burst: Burst, first: int | None, source: Remote, now: float) -> Delivery | None:
         """Decrypt and process a direct or decapsulated burst of datagrams of one type and session.
 
         ``first`` is the first counter if all counters are consecutive, and otherwise None.
@@ -140,6 +139,12 @@ class RxFlowCache:
                 self._counters.frame_bytes_received += predictor.frame_bytes
                 return predictor
         self.verified = True
+        if flow.expires_at and burst.buffer.memory[HEADER_BYTES] in FRAME_PARTS:
+            plaintexts = burst.plaintexts(flow.tag_bytes)
+            if bundle := self._forwarder.extract_local_frames(plaintexts, session.peer, now):
+                session.was_used = True
+                session.frame_came |= not flow.is_clear
+                return bundle
         return self._dispatch(burst, flow, ((0, count),), now)
 
     def _create_flow(self, burst: Burst, source: Remote, now: float) -> _Flow | None:
@@ -188,8 +193,8 @@ class RxFlowCache:
 
     def _dispatch(
         self, burst: Burst, flow: _Flow, accepted: Sequence[tuple[int, int]], now: float
-    ) -> HeaderPredictor | None:
-        """Dispatch a burst's accepted datagrams. Return a predicted TCP super-frame, if any."""
+    ) -> Delivery | None:
+        """Dispatch a burst's accepted datagrams. Return its frames if they need no further work."""
         session, source, tag_bytes = flow.session, flow.source, flow.tag_bytes
         receiver, forwarder, total = self._receiver, self._forwarder, burst.datagram_count
         # Nested relay encapsulation is only useful to an attacker.
@@ -221,7 +226,7 @@ class RxFlowCache:
                     flow.predictors.append(HeaderPredictor(burst, item, tag_bytes))
         return None
 
-    def _decapsulate(self, burst: Burst, batch: RelayedBatch, now: float) -> HeaderPredictor | None:
+    def _decapsulate(self, burst: Burst, batch: RelayedBatch, now: float) -> Delivery | None:
         inner = self._batch_relay.decapsulate(burst, batch)
         first = inner.first_counter
         if first is not None or inner.is_uniform:

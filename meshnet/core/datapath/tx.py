@@ -12,8 +12,9 @@ from meshnet.core.token_buckets import TokenBuckets
 from meshnet.core.topology.routes import MAX_HOPS
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName
-from meshnet.wire.datagram import PART_HEADER_BYTES, PROBE_BYTES, RELAY_HEADER, PartType, pack_part
+from meshnet.wire.datagram import PROBE_BYTES, RELAY_HEADER, PartType, pack_part
 from meshnet.wire.fragmentation import fragment_plaintext
+from meshnet.wire.offload.bundles import fill_datagrams
 from meshnet.wire.offload.relay_batch import RELAY_OVERHEAD_BYTES
 from meshnet.wire.path_mtu import MIN_DATAGRAM_BYTES
 from meshnet.wire.session import Session
@@ -22,6 +23,8 @@ from meshnet.wire.session import Session
 # a burst of half a second.
 RELAY_BYTES_PER_S = 25e6
 RELAY_BURST_BYTES = 12.5e6
+# Maximum size of a frame bundle for a relayed peer, whose datagrams are encapsulated again.
+RELAYED_BUNDLE_BYTES = 1200
 
 
 class RelayBuckets(TokenBuckets[PeerName]):
@@ -76,11 +79,15 @@ class Transmitter:
         self.counters.frame_bytes_sent += copies * len(frame)
 
     def send_bundle(self, session: Session, frames: Sequence[bytes], now: float) -> None:
-        """Send several frames to one peer in a single datagram."""
-        parts = b"".join([pack_part(PartType.FRAME, frame) for frame in frames])
-        if self._send_frames(session, parts, now):
+        """Send complete frames to one peer in as few datagrams as possible."""
+        parts = [pack_part(PartType.FRAME, frame) for frame in frames]
+        capacity_bytes = session.room_bytes if session.path_mtu else RELAYED_BUNDLE_BYTES
+        sent = [
+            self._send_frames(session, each, now) for each in fill_datagrams(parts, capacity_bytes)
+        ]
+        if all(sent):
             self.counters.frames_sent += len(frames)
-            self.counters.frame_bytes_sent += len(parts) - PART_HEADER_BYTES * len(frames)
+            self.counters.frame_bytes_sent += sum(map(len, frames))
 
     def _send_frames(self, session: Session, parts: bytes, now: float) -> bool:
         """Send frames, unencrypted to a trusted peer. Only this and `TxFlowCache` do so."""

@@ -8,7 +8,7 @@ cannot be cached: floods, and frames without a session.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
@@ -18,15 +18,22 @@ from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import SealedBurst, Transmitter
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.ids import Endpoint, PeerName
-from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER, PART_HEADER_BYTES, PartType
+from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER_BYTES
+from meshnet.wire.offload.bundles import (
+    BundleBuffer,
+    compute_bundle_capacity,
+    fill_datagrams,
+    pack_frame,
+)
 from meshnet.wire.offload.runs import MAX_RUN_HEADER_BYTES, MIN_SEGMENT_BYTES, DatagramViews
 from meshnet.wire.offload.segmentation import TCP
 from meshnet.wire.session import Session
 
 if TYPE_CHECKING:
+    from meshnet.wire.offload.coalesce import SingleFrame
     from meshnet.wire.offload.tx_buffer import SuperFrame
 
-_FRAME = int(PartType.FRAME)
+_MACS_BYTES = 2 * MAC_BYTES
 KeyT = TypeVar("KeyT")
 FlowT = TypeVar("FlowT", bound="_Flow")
 
@@ -41,18 +48,20 @@ class _Flow:
         "expires_at",
         "is_clear",
         "largest_sent_bytes",
+        "max_frame_bytes",
         "session",
     )
 
     def __init__(self, session: Session, epoch: int, now: float) -> None:
         self.session = session
         self.is_clear = session.is_clear
-        self.capacity_bytes = session.room_bytes
+        self.capacity_bytes = compute_bundle_capacity(session)
+        self.max_frame_bytes = self.capacity_bytes - PART_HEADER_BYTES
         self.counter_limit = session.cipher.max_datagrams
         self.epoch = epoch
         self.expires_at = min(now + FLOW_CACHE_TTL_S, session.expires_at)
         self.largest_sent_bytes = 0
-        """The largest plaintext of small frames sent so far."""
+        """The size of the largest bundle sent so far."""
 
 
 class _SuperFlow(_Flow):
@@ -88,6 +97,7 @@ class TxFlowCache:
         self._epoch = forwarder.switch.epoch
         self._max_frame_bytes = forwarder.switch.max_frame_bytes
         self._counters = transmitter.counters
+        self._bundle_buffer = BundleBuffer()
         self.deadlines_changed = False
         """Set when deadlines may have changed. Reset by the driver."""
         self._flows: dict[bytes, _Flow] = {}
@@ -99,39 +109,68 @@ class TxFlowCache:
         self._flows.clear()
         self._super_flows.clear()
 
-    def send_small(self, frames: Sequence[bytes], now: float) -> SealedBurst | None:
-        """Encrypt frames of one flow into one datagram. Return None to use the slow path."""
-        macs = frames[0][: 2 * MAC_BYTES]
-        flow = self._flows.get(macs)
-        if (
-            flow is None
-            or now >= flow.expires_at
-            or flow.epoch != self._epoch.number
-            or flow.session.send_counter >= flow.counter_limit
-        ) and (flow := self._create_flow(frames[0], now)) is None:
-            return None
-        plaintext, max_bytes = b"", self._max_frame_bytes
+    def send_frames(
+        self, frames: Iterable[SingleFrame], now: float
+    ) -> Iterator[SealedBurst | list[bytes]]:
+        """Encrypt frames in one bundle per peer. Yield bursts, and lists of frames for `Forwarder`.
+
+        Send each item before taking the next, which preserves the order of each peer's frames.
+        """
+        bundles: dict[Session, tuple[_Flow, list[bytes]]] = {}
+        uncached: list[bytes] = []
+        macs, flow = b"", None
         for frame in frames:
-            size = len(frame)
-            if size > max_bytes or frame[: 2 * MAC_BYTES] != macs:
-                return None
-            plaintext += PART_HEADER.pack(_FRAME, size) + frame
-        plaintext_bytes, session, counters = len(plaintext), flow.session, self._counters
-        if plaintext_bytes > flow.largest_sent_bytes:
-            # Report the size even if it does not fit, so that discovery probes for a larger MTU.
-            flow.largest_sent_bytes, self.deadlines_changed = plaintext_bytes, True
-            self._transmitter.pmtud.on_sent(session, plaintext_bytes, now)
-        if plaintext_bytes > flow.capacity_bytes:
-            return None
+            data = frame.data
+            if data[:_MACS_BYTES] != macs:
+                macs = data[:_MACS_BYTES]
+                flow = self._flows.get(macs)
+                if (
+                    flow is None
+                    or now >= flow.expires_at
+                    or flow.epoch != self._epoch.number
+                    or flow.session.send_counter >= flow.counter_limit
+                ):
+                    flow = self._create_flow(data, now)
+            if flow is None or len(data) > flow.max_frame_bytes:
+                while bundles:
+                    yield from self._seal_bundle(*bundles.popitem()[1], now)
+                uncached.append(frame.with_checksum())
+                continue
+            if uncached:
+                yield uncached
+                uncached = []
+            part = pack_frame(frame, keep_partial=flow.session.accepts_bundles)
+            if (bundle := bundles.get(flow.session)) is None:
+                bundles[flow.session] = flow, [part]
+            else:
+                bundle[1].append(part)
+        for flow, parts in bundles.values():
+            yield from self._seal_bundle(flow, parts, now)
+        if uncached:
+            yield uncached
+
+    def _seal_bundle(self, flow: _Flow, parts: list[bytes], now: float) -> Iterator[SealedBurst]:
+        session, counters, size_bytes = flow.session, self._counters, sum(map(len, parts))
+        if size_bytes > flow.largest_sent_bytes:
+            # Report the whole size, so that discovery probes for an MTU that fits more frames.
+            flow.largest_sent_bytes = size_bytes
+            self.deadlines_changed = True
+            self._transmitter.pmtud.on_sent(session, size_bytes, now)
         if session.unanswered_since <= session.last_received_at:
             self._expect_response(session, now)
-        datagram = session.write_clear(plaintext) if flow.is_clear else session.seal(plaintext)
-        counters.datagrams_sent += 1
-        counters.frames_sent += len(frames)
-        counters.frame_bytes_sent += plaintext_bytes - PART_HEADER_BYTES * len(frames)
+        plaintexts = fill_datagrams(parts, flow.capacity_bytes) if len(parts) > 1 else parts
+        counters.datagrams_sent += len(plaintexts)
+        counters.frames_sent += len(parts)
+        counters.frame_bytes_sent += size_bytes - PART_HEADER_BYTES * len(parts)
         remote = session.remote  # An equal endpoint may carry another local source address.
         assert isinstance(remote, Endpoint), "small relayed frames are never cached"
-        return SealedBurst(datagram, len(datagram), remote)
+        if len(plaintexts) > 1 and session.accepts_bundles:
+            for data, stride in self._bundle_buffer.seal(session, plaintexts, clear=flow.is_clear):
+                yield SealedBurst(data, stride, remote)
+            return
+        for plaintext in plaintexts:
+            datagram = session.write_clear(plaintext) if flow.is_clear else session.seal(plaintext)
+            yield SealedBurst(datagram, len(datagram), remote)
 
     def _create_flow(self, frame: bytes, now: float) -> _Flow | None:
         peer = self._forwarder.lookup_destination(frame, now)
@@ -140,7 +179,8 @@ class TxFlowCache:
             return None
         self._transmitter.expect_response(session, now)
         flow = _Flow(session, self._epoch.number, now)
-        self._insert(self._flows, frame[: 2 * MAC_BYTES], flow)
+        flow.max_frame_bytes = min(flow.max_frame_bytes, self._max_frame_bytes)
+        self._insert(self._flows, frame[:_MACS_BYTES], flow)
         return flow
 
     def _expect_response(self, session: Session, now: float) -> None:
@@ -160,7 +200,7 @@ class TxFlowCache:
     def send(self, super_frame: SuperFrame, now: float) -> SealedBurst | None:
         """Encrypt a TCP super-frame in place. Return None if it must be sent frame by frame."""
         headers, views, payload_bytes = super_frame[:3]
-        flow = self._super_flows.get((headers[: 2 * MAC_BYTES], views))
+        flow = self._super_flows.get((headers[:_MACS_BYTES], views))
         if (
             flow is None
             or now >= flow.expires_at
@@ -211,7 +251,7 @@ class TxFlowCache:
                 return None
         self._transmitter.expect_response(session, now)
         flow = _SuperFlow(session, hop, views, self._epoch.number, now)
-        self._insert(self._super_flows, (headers[: 2 * MAC_BYTES], views), flow)
+        self._insert(self._super_flows, (headers[:_MACS_BYTES], views), flow)
         return flow
 
     def _get_datagram_limit(self, super_frame: SuperFrame, session: Session, now: float) -> int:

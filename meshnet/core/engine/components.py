@@ -33,6 +33,7 @@ from meshnet.crdt.dots import Origin
 from meshnet.events import Event
 from meshnet.ids import ChannelId
 from meshnet.ports import Rng
+from meshnet.wire.handshake import BUNDLES
 
 # Each incarnation reserves as many handshake counters as fragment sequence numbers, and 2^24
 # incarnations fit in 64 bits. The counters therefore always increase, although the state on disk is
@@ -75,7 +76,7 @@ class Components:
             self._network_id,
             config.psks,
             ciphers=config.ciphers,
-            capabilities=0,
+            capabilities=BUNDLES,
             first_stamp=first_sequence,
             data_path=self.data_path,
             known_peers=known_peers,

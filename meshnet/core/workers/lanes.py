@@ -49,6 +49,7 @@ class LaneKeys(Value, secret=("send_key", "receive_key")):
     remote: Endpoint
     created_at: float
     key_life: KeyLifetime
+    accepts_bundles: bool = False
 
     def create_session(self) -> Session:
         """Create a worker-to-worker session from these keys, which only one may use at a time."""
@@ -62,6 +63,7 @@ class LaneKeys(Value, secret=("send_key", "receive_key")):
             self.remote,
             self.created_at,
             key_life=self.key_life,
+            accepts_bundles=self.accepts_bundles,
         )
 
 
@@ -222,6 +224,7 @@ class LaneManager:
             Endpoint.of(session.remote.host, theirs.port),
             now,
             lifetime,
+            session.accepts_bundles,
         )
         self.agreed.append((ours.number, keys))
 

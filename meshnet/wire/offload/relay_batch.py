@@ -24,7 +24,7 @@ from meshnet.wire.datagram import (
     PartType,
     pack_part,
 )
-from meshnet.wire.inplace_aead import Slots, create_slots
+from meshnet.wire.inplace_aead import SlotBuffer
 from meshnet.wire.offload.runs import WORD_BYTES, pack_sequence
 from meshnet.wire.offload.rx_buffer import Burst
 
@@ -35,8 +35,6 @@ RELAY_OVERHEAD_BYTES = INNER_OFFSET - HEADER_BYTES + len(PAD)
 """The number of plaintext bytes that relay encapsulation adds."""
 # A super-frame with maximal headers takes 135,456 bytes in datagrams of the minimum size.
 _BUFFER_BYTES = 3 * 65536
-# Number of datagram sizes whose slots are cached.
-_MAX_CACHED_SIZES = 16
 # The words shared by datagrams relayed to one peer: names, hops left and inner datagram type.
 _COMMON_WORDS = range(HEADER_BYTES // WORD_BYTES, INNER_OFFSET // WORD_BYTES + 1)
 
@@ -112,22 +110,11 @@ def rewrite_headers(burst: Burst, header: bytes, first_counter: int, hops_left: 
     words[1 : count * word_step : word_step] = counters
 
 
-class EncapBuffer:
+class EncapBuffer(SlotBuffer):
     """A preallocated buffer for encapsulating and encrypting datagram bursts for a relay."""
 
     def __init__(self) -> None:
-        self._memory = bytearray(_BUFFER_BYTES)
-        self.view = memoryview(self._memory)
-        self._words = self.view.cast("Q")
-        self._slots: dict[int, Slots] = {}
-
-    def slots(self, stride: int) -> Slots:
-        """Return the relay buffer's in-place AEAD for datagrams of ``stride`` bytes."""
-        if (slots := self._slots.get(stride)) is None:
-            if len(self._slots) >= _MAX_CACHED_SIZES:
-                self._slots.clear()
-            slots = self._slots[stride] = create_slots(self._memory, stride)
-        return slots
+        super().__init__(_BUFFER_BYTES)
 
     def put(
         self,
@@ -155,5 +142,5 @@ class EncapBuffer:
         self.view[: count * stride - missing_bytes] = b"".join(chunks)
         step = stride // WORD_BYTES
         counters = memoryview(pack_sequence(first_counter, count)).cast("Q")
-        self._words[1 : count * step : step] = counters
+        self.words[1 : count * step : step] = counters
         return count, missing_bytes

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from meshnet.ids import Endpoint
 from meshnet.wire.ciphers import Cipher
 from meshnet.wire.datagram import HEADER_BYTES, PartType
-from meshnet.wire.inplace_aead import Slots, create_slots
+from meshnet.wire.inplace_aead import SlotBuffer
 from meshnet.wire.offload.runs import (
     MIN_SEGMENT_BYTES,
     NUMBER_SHIFT,
@@ -38,7 +38,7 @@ MAX_BURST_BYTES = 65535
 """The maximum size of one read, and of a burst assembled from individual datagrams."""
 _MAX_COUNTER = 2**64 - 1
 _MAX_IP_BYTES = 65535
-# Number of datagram sizes and layouts whose views and slots are cached.
+# Number of datagram sizes and layouts whose views are cached.
 _MAX_CACHED_SIZES = 64
 
 
@@ -140,24 +140,13 @@ def _build_run(
     return SegmentRun(headers, layout, payload, payload_bytes, segment_bytes)
 
 
-class RxBuffer:
+class RxBuffer(SlotBuffer):
     """The preallocated receive buffer of one UDP socket."""
 
     def __init__(self) -> None:
         # A maximum-size read must fit wherever it starts.
-        self.memory = bytearray(2 * (MAX_BURST_BYTES + 1))
-        self.view = memoryview(self.memory)
-        self.words = self.view.cast("Q")
-        self._slots: dict[int, Slots] = {}
+        super().__init__(2 * (MAX_BURST_BYTES + 1))
         self._payloads: dict[tuple[int, int, int], list[memoryview]] = {}
-
-    def slots(self, datagram_bytes: int) -> Slots:
-        """Return the receive buffer's in-place AEAD for datagrams of this size."""
-        if (slots := self._slots.get(datagram_bytes)) is None:
-            if len(self._slots) >= _MAX_CACHED_SIZES:
-                self._slots.clear()
-            slots = self._slots[datagram_bytes] = create_slots(self.memory, datagram_bytes)
-        return slots
 
     def payloads(
         self, datagram_bytes: int, payload_offset: int, run_bytes: int
@@ -243,6 +232,12 @@ class Burst:
         start = number * self.datagram_bytes
         end = min(start + self.datagram_bytes, self.size_bytes) - tag_bytes
         return bytes(self.buffer.view[start + HEADER_BYTES : end])
+
+    def plaintexts(self, tag_bytes: int) -> list[bytes]:
+        """Return a copy of the plaintext of every decrypted datagram."""
+        data, step = bytes(self.buffer.view[: self.size_bytes - tag_bytes]), self.datagram_bytes
+        size = step - HEADER_BYTES - tag_bytes
+        return [data[start : start + size] for start in range(HEADER_BYTES, len(data) + 1, step)]
 
     def iter_counter_ranges(self, without: Sequence[int]) -> Iterator[tuple[int, int, int]]:
         """Yield (index, count, counter) per datagram range with consecutive nonce counters.

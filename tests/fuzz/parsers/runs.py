@@ -19,6 +19,7 @@ from meshnet.wire.datagram import (
     PartType,
     pack_part,
 )
+from meshnet.wire.offload.bundles import Bundle
 from meshnet.wire.offload.header_prediction import HeaderPredictor
 from meshnet.wire.offload.relay_batch import PAD
 from meshnet.wire.offload.runs import HEADERS_OFFSET, RUN_HEADER
@@ -44,6 +45,8 @@ COVERS = (
     "meshnet.wire.offload.rx_buffer:_build_run",
     "meshnet.wire.offload.rx_buffer:Burst",
     "meshnet.wire.offload.header_prediction",
+    "meshnet.wire.offload.bundles:find_tcp_header",
+    "meshnet.wire.offload.bundles:complete_segment",
     "meshnet.core.datapath.rx_flows:RxFlowCache.receive",
     "meshnet.core.datapath.rx_flows:RxFlowCache._open",
     "meshnet.core.datapath.forwarding:Forwarder.extract_local_frames",
@@ -61,6 +64,7 @@ def check(data: bytes) -> None:
     alice, bob = create_data_path_pair(CipherId.CHACHA20_POLY1305, clear=True)
     max_bytes = bob.path.switch.max_frame_bytes
     bob.validate_run = lambda run: check_run(run, max_bytes)  # type: ignore[method-assign]
+    bob.validate_bundle = lambda bundle: check_bundle(bundle, max_bytes)
     bob.path.switch.owners.reachable = (CAROL.name,)
     bob.path.switch.owners.announce(_REMOTE_MAC, CAROL.name, 1)
     datagrams: list[bytes] = []
@@ -105,6 +109,18 @@ def check_run(item: SegmentRun | HeaderPredictor, max_bytes: int) -> None:
     for frame in run.frames():
         assert len(frame) <= max_bytes
         assert has_valid_checksums(frame, run.layout)
+
+
+def check_bundle(bundle: Bundle, max_bytes: int) -> None:
+    """Assert that the kernel is told to complete no checksum other than a TCP segment's."""
+    for header, frame in bundle:
+        flags, kind, _, _, start, offset = VIRTIO_HEADER.unpack(header)
+        assert not kind
+        assert 14 <= len(frame) <= max_bytes
+        if flags:
+            assert (frame[12:14], start) in ((b"\x08\x00", 34), (b"\x86\xdd", 54))
+            assert (frame[23 if start == 34 else 20], offset) == (TCP, 16)
+            assert start + 20 <= len(frame)
 
 
 def build_plan(*plaintexts: bytes, mode: int = _COALESCED) -> bytes:
@@ -171,6 +187,14 @@ def seeds() -> Iterator[bytes]:
         for plaintext in (small * 3, small + small[:-5], small + small[:9], small + b"\5\0\0"):
             yield build_plan(small, plaintext, mode=mode)
     yield build_plan(pack_part(PartType.FRAME, ethernet(FROM, TO)), mode=0)
+    for ipv6, protocol in ((False, TCP), (True, TCP), (False, UDP), (True, UDP)):
+        frame = super_frame(bytes(27), ipv6=ipv6, protocol=protocol) + bytes(27)
+        for body in (frame, frame[:60], frame[:20], frame[:12] + b"\x88\xb5" + frame[14:]):
+            padded = pack_part(PartType.SEGMENT, body) + pack_part(
+                PartType.PAD, bytes(-(len(body) + 6) % 8)
+            )
+            for mode in (0, _CLEAR):
+                yield build_plan(small, mode=0) + build_plan(*[padded] * 3, mode=_COALESCED | mode)
     udp6 = super_frame(bytes(20), ipv6=True, protocol=UDP)
     yield build_plan(*build_runs(udp6[:14] + b"\x40" + udp6[15:]))
     options = udp6[:20] + b"\x3c" + udp6[21:54] + bytes((UDP, 0)) + bytes(6) + udp6[54:]

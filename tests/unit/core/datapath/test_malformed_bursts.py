@@ -95,7 +95,7 @@ def test_burst_without_frames_does_not_count_as_frame_traffic() -> None:
 
 def test_only_frames_are_accepted_unencrypted() -> None:
     alice, bob = create_data_path_pair(clear=True)
-    probe = pack_part(PartType.PROBE, bytes(8)) + pack_part(PartType.PAD, bytes(2))
+    probe = pack_part(PartType.PROBE, bytes(8)) + pack_part(PartType.MESSAGE, bytes(2))
     bob.receive([alice.session.write_clear(probe) for _ in range(3)], endpoint(1))
     assert bob.path.counters.drops == {DropReason.UNTRUSTED: 6}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.wire.path_mtu import MIN_DATAGRAM_BYTES, TYPICAL_DATAGRAM_BYTES
-from support.cached_flows import LARGE, SMALL, WITHIN_TTL_S, Flow, send_from_peer
+from support.cached_flows import LARGE, SMALL, WITHIN_TTL_S, Flow, send_from_peer, send_small
 from support.data_path_pair import DataPathEnd, create_data_path_pair
 from support.inner_frames import FROM, TO
 from support.samples import endpoint, ethernet
@@ -60,10 +60,10 @@ def test_large_frame_in_a_cached_flow_starts_mtu_discovery(
     alice.path.handle_timer(1.0)
     while alice.path.pmtud.next_deadline() is not None:
         alice.path.handle_timer(1.0 + alice.path.pmtud.next_deadline())
-    alice.path.tx_flows.send_small([ethernet(TO, FROM)], 1.0)
+    send_small(alice.path, [ethernet(TO, FROM)], 1.0)
     assert alice.path.pmtud.next_deadline() is None
     alice.path.tx_flows.deadlines_changed = False
-    alice.path.tx_flows.send_small([ethernet(TO, FROM, bytes(1000))], 1.0)
+    send_small(alice.path, [ethernet(TO, FROM, bytes(1000))], 1.0)
     assert alice.path.pmtud.next_deadline() == 1.0
     assert alice.path.tx_flows.deadlines_changed, "the driver must recheck its deadlines"
 
@@ -73,15 +73,16 @@ def test_frame_above_the_overlay_mtu_takes_the_slow_path(
 ) -> None:
     """A flow cached for a smaller frame must not admit it, even if the path MTU would."""
     path, max_bytes = ends[0].path, ends[0].path.switch.max_frame_bytes
-    assert path.tx_flows.send_small(SMALL, 1.0) is not None
+    assert send_small(path, SMALL, 1.0) is not None
     oversized = ethernet(TO, FROM, bytes(max_bytes))[: max_bytes + 1]
     assert len(oversized) < ends[0].session.room_bytes
-    assert path.tx_flows.send_small([oversized], 1.0) is None, "`Forwarder` must reject it"
+    assert send_small(path, [oversized], 1.0) is None, "`Forwarder` must reject it"
 
 
 def test_bundle_of_small_frames_starts_mtu_discovery() -> None:
     """The receiver of a stream sends nothing but ACKs."""
     alice, _ = create_data_path_pair(path_bytes=MIN_DATAGRAM_BYTES[False])
     assert alice.path.pmtud.next_deadline() is None
-    assert alice.path.tx_flows.send_small([ethernet(TO, FROM, bytes(60))] * 15, 1.0) is None
+    sent = send_small(alice.path, [ethernet(TO, FROM, bytes(60))] * 15, 1.0)
+    assert sent.max_bytes <= MIN_DATAGRAM_BYTES[False]
     assert alice.path.pmtud.next_deadline() == 1.0
