@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.datapath import DataPath
-from meshnet.core.datapath.forwarding import expand_runs
+from meshnet.core.datapath.forwarding import Delivery, expand_runs
 from meshnet.core.datapath.tx import SealedBurst
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
 from meshnet.core.switch.mac_owners import MacOwners
@@ -15,8 +15,8 @@ from meshnet.ids import Endpoint
 from meshnet.wire.ciphers import CipherId
 from meshnet.wire.offload.bundles import Bundle
 from meshnet.wire.offload.coalesce import SingleFrame
-from meshnet.wire.offload.header_prediction import HeaderPredictor
-from meshnet.wire.offload.rx_buffer import Burst, RxBuffer, SegmentRun
+from meshnet.wire.offload.run_reader import SegmentRun
+from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
 from meshnet.wire.offload.segmentation import read_layout, read_nested_layout
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
 from meshnet.wire.offload.virtio import build_virtio_header
@@ -92,7 +92,7 @@ class DataPathEnd:
         self.delivered += expand_runs(frames)
 
     @staticmethod
-    def validate_run(run: SegmentRun | HeaderPredictor) -> None:
+    def validate_run(run: SegmentRun) -> None:
         """Validate a coalesced run before it is delivered to the host. Tests replace this hook."""
 
     @staticmethod
@@ -110,9 +110,7 @@ class DataPathEnd:
     delivered: list[bytes]
 
 
-def receive_burst(
-    path: DataPath, burst: Burst, now: float
-) -> Sequence[bytes | SegmentRun | HeaderPredictor]:
+def receive_burst(path: DataPath, burst: Burst, now: float) -> Sequence[Delivery]:
     """Process a burst and return the frames and runs that the driver would write to the host."""
     frames = path.rx_flows.receive(burst, now)
     return frames if frames is not None else path.runs_to_deliver()

@@ -12,8 +12,7 @@ from meshnet.errors import DropReason
 from meshnet.ports import Offload, OffloadPort
 from meshnet.wire.offload.bundles import Bundle
 from meshnet.wire.offload.coalesce import SingleFrame, group_frames
-from meshnet.wire.offload.header_prediction import HeaderPredictor
-from meshnet.wire.offload.rx_buffer import SegmentRun
+from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
 from meshnet.wire.offload.virtio import GSO_NONE, GSO_TYPE_OFFSET, GSO_UDP_L4, NO_OFFLOAD_HEADER
 
@@ -134,10 +133,10 @@ class OffloadIO(PortIO):
         if dropped:
             self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
 
-    def _deliver_singly(self, run: SegmentRun | HeaderPredictor, *, is_udp: bool) -> int:
+    def _deliver_singly(self, run: SegmentRun, *, is_udp: bool) -> int:
         """Write a rejected run of TCP/UDP segments to the TAP singly; return the failure count."""
-        single, count = run if isinstance(run, SegmentRun) else run.as_run(), run.frame_count
-        dropped = sum(not self._port.write_pieces(pieces) for pieces in single.iovecs_per_frame())
+        count = run.frame_count
+        dropped = sum(not self._port.write_pieces(pieces) for pieces in run.iovecs_per_frame())
         if self._accepts_runs[is_udp] and dropped < count and count > 1:
             self._engine.counters.offload_fallbacks += 1
             if not is_udp or count <= _MAX_UDP_SEGMENTS:

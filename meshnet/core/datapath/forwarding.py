@@ -28,8 +28,7 @@ from meshnet.events import Event, FloodLimited, LoopSuspected
 from meshnet.ids import Address, PeerName, format_mac
 from meshnet.wire.datagram import PART_HEADER, PART_HEADER_BYTES, PartType
 from meshnet.wire.offload.bundles import VIRTIO_HEADERS, Bundle, find_tcp_header
-from meshnet.wire.offload.header_prediction import HeaderPredictor
-from meshnet.wire.offload.rx_buffer import SegmentRun
+from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER
 from meshnet.wire.packets import VIP_MAC
 from meshnet.wire.session import Session
@@ -44,7 +43,7 @@ _FRAME, _SEGMENT, _PAD = int(PartType.FRAME), int(PartType.SEGMENT), int(PartTyp
 _MACS_BYTES = 2 * MAC_BYTES
 _unpack_part_header = PART_HEADER.unpack_from
 
-Delivery = bytes | Bundle | SegmentRun | HeaderPredictor
+Delivery = bytes | Bundle | SegmentRun
 """A frame for the local segment, or several frames in a form that is cheap to write."""
 
 
@@ -257,18 +256,35 @@ class Forwarder:
     def receive_run(self, session: Session, run: SegmentRun | None, now: float) -> bool:
         """Queue a peer's run of TCP/UDP segments for the TAP device; count None as malformed.
 
-        Return True if the run was accepted and its destination is known to be local.
+        Return True if the cache knows it to be local, in which case nothing else has changed.
         """
         counters, peer = self.counters, session.peer
         if run is None:
             counters.drops[DropReason.MALFORMED_PART] += 1
             return False
         session.was_used = True
-        count = run.frame_count
+        headers, _, _, payload_bytes, segment_bytes = run
+        count = -(-payload_bytes // segment_bytes)
+        is_cached = now < self._local_flows_expire_at and (
+            self._local_flows.get(headers[:_MACS_BYTES]) == (peer, self.switch.epoch.number)
+        )
+        if len(headers) + min(segment_bytes, payload_bytes) > self._max_frame_bytes:
+            counters.drops[DropReason.OVERSIZED_FRAME] += count
+            return False
+        if not is_cached and not self._admit_run(run, peer, now):
+            return False
+        self._frames.append(run)
+        counters.frames_received += count
+        counters.frame_bytes_received += count * len(headers) + payload_bytes
+        return is_cached
+
+    def _admit_run(self, run: SegmentRun, peer: PeerName, now: float) -> bool:
+        """Check a run of segments against the switch; return True if it is to be delivered."""
+        counters, count = self.counters, run.frame_count
         verdict = self.switch.from_peer(run.headers, peer, now)
-        if run.max_frame_bytes > self.switch.max_frame_bytes:
-            verdict = Verdict.OVERSIZED
-        if verdict is Verdict.FLOOD:
+        if verdict is Verdict.LOCAL:
+            self._cache_local_flow(run.headers, peer, now)
+        elif verdict is Verdict.FLOOD:
             if not self.may_flood(peer, count, run.payload_bytes, now):
                 counters.drops[DropReason.STORM] += count
                 return False
@@ -276,13 +292,10 @@ class Forwarder:
             for frame in run.frames():
                 self._quarantine_frame(frame, peer, now)
             return False
-        elif verdict is not Verdict.LOCAL:
+        else:
             counters.drops[_DROP_REASONS[verdict]] += count
             return False
-        self._frames.append(run)
-        counters.frames_received += count
-        counters.frame_bytes_received += run.frame_bytes
-        return verdict is Verdict.LOCAL
+        return True
 
     def deliver(self, frame: bytes, source: PeerName, now: float) -> None:
         """Deliver locally a peer's broadcast frame that storm control has already admitted."""

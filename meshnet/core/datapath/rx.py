@@ -30,7 +30,7 @@ from meshnet.wire.datagram import (
 )
 from meshnet.wire.inplace_aead import open_one
 from meshnet.wire.offload.bundles import Bundle, complete_segment
-from meshnet.wire.offload.rx_buffer import read_run
+from meshnet.wire.offload.run_reader import read_run
 from meshnet.wire.session import Session
 
 if TYPE_CHECKING:

@@ -16,15 +16,13 @@ from meshnet.core.datapath.rx import Receiver
 from meshnet.core.datapath.tx import Datagram
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
-from meshnet.wire.datagram import FRAME_PARTS, HEADER, HEADER_BYTES, DatagramType
-from meshnet.wire.offload.header_prediction import HeaderPredictor
+from meshnet.wire.datagram import HEADER, HEADER_BYTES, DatagramType, PartType
 from meshnet.wire.offload.relay_batch import RelayedBatch, parse_relayed_batch
+from meshnet.wire.offload.run_reader import RunReader
 from meshnet.wire.offload.rx_buffer import Burst
 from meshnet.wire.session import Session
 
 _DATA = int(DatagramType.DATA)
-# Header predictors per flow. This many streams between two peers' hosts can interleave cheaply.
-_MAX_PREDICTORS = 4
 
 
 class _Flow:
@@ -36,7 +34,7 @@ class _Flow:
         "expires_at",
         "is_clear",
         "min_bytes",
-        "predictors",
+        "reader",
         "session",
         "source",
         "tag_bytes",
@@ -54,8 +52,7 @@ class _Flow:
         self.expires_at = 0.0
         """Expiry time. 0 limits the entry to one burst, as each still changes session state."""
         self.epoch = 0
-        self.predictors: list[HeaderPredictor] = []
-        """Header predictors for complete, local super-frames, one of which most bursts match."""
+        self.reader = RunReader(self.tag_bytes)
 
 
 class RxFlowCache:
@@ -84,7 +81,10 @@ class RxFlowCache:
 
         On None, drain all data path outputs. Consume either result before the next receive.
         """
-        if burst.datagram_count == 1:
+        if (
+            burst.datagram_count == 1
+            and (burst.buffer.words[0], burst.size_bytes) not in self._flows
+        ):
             # Usually small, latency-sensitive frames.
             datagram = bytes(burst.buffer.view[: burst.size_bytes])
             if len(datagram) >= HEADER_BYTES and datagram[0] == _DATA:
@@ -96,10 +96,11 @@ class RxFlowCache:
             self.control_datagrams = self._receiver.receive_datagrams(burst.datagrams(), now)
             return None
         self._counters.datagrams_received += burst.datagram_count
-        run = self._open(burst, first, burst.source, now)
-        return (run,) if run is not None else None
+        return self._open(burst, first, burst.source, now)
 
-    def _open(self, burst: Burst, first: int | None, source: Remote, now: float) -> Delivery | None:
+    def _open(
+        self, burst: Burst, first: int | None, source: Remote, now: float
+    ) -> Sequence[Delivery] | None:
         """Decrypt and process a direct or decapsulated burst of datagrams of one type and session.
 
         ``first`` is the first counter if all counters are consecutive, and otherwise None.
@@ -132,19 +133,7 @@ class RxFlowCache:
                 session.last_received_at = now
             else:
                 self._receiver.mark_received(session, source, first + count - 1, now)
-        for predictor in flow.predictors:
-            if predictor.match(burst):
-                session.frame_came |= not flow.is_clear
-                self._counters.frames_received += predictor.frame_count
-                self._counters.frame_bytes_received += predictor.frame_bytes
-                return predictor
         self.verified = True
-        if flow.expires_at and burst.buffer.memory[HEADER_BYTES] in FRAME_PARTS:
-            plaintexts = burst.plaintexts(flow.tag_bytes)
-            if bundle := self._forwarder.extract_local_frames(plaintexts, session.peer, now):
-                session.was_used = True
-                session.frame_came |= not flow.is_clear
-                return bundle
         return self._dispatch(burst, flow, ((0, count),), now)
 
     def _create_flow(self, burst: Burst, source: Remote, now: float) -> _Flow | None:
@@ -193,40 +182,51 @@ class RxFlowCache:
 
     def _dispatch(
         self, burst: Burst, flow: _Flow, accepted: Sequence[tuple[int, int]], now: float
-    ) -> Delivery | None:
+    ) -> Sequence[Delivery] | None:
         """Dispatch a burst's accepted datagrams. Return its frames if they need no further work."""
         session, source, tag_bytes = flow.session, flow.source, flow.tag_bytes
-        receiver, forwarder, total = self._receiver, self._forwarder, burst.datagram_count
+        forwarder, total = self._forwarder, burst.datagram_count
         # Nested relay encapsulation is only useful to an attacker.
-        may_be_relayed = isinstance(source, Endpoint) and not flow.is_clear
-        if may_be_relayed and sum(count for _, count in accepted) == total:
+        if (
+            burst.buffer.memory[HEADER_BYTES] == PartType.RELAY
+            and isinstance(source, Endpoint)
+            and not flow.is_clear
+            and sum(count for _, count in accepted) == total
+        ):
             batch = parse_relayed_batch(burst, tag_bytes)
             if batch is not None and batch.destination == self._our_name:
                 return self._decapsulate(burst, batch, now)
             if batch is not None and self._batch_relay.relay(burst, batch, session, now):
                 return None
+        # A flow that is not cached may have raised session events.
+        is_complete = bool(flow.expires_at and self.verified)
         for index, count in accepted:
-            for item in burst.iter_runs(index, count, tag_bytes):
-                if isinstance(item, bytes):
-                    if flow.is_clear:
-                        receiver.receive_clear_parts(session, item, now)
-                    else:
-                        receiver.receive_payload(session, item, source, now)
-                    continue
-                session.frame_came |= not flow.is_clear
-                is_local = forwarder.receive_run(session, item, now)
-                is_complete = item is not None and len(item.payload) == total
-                if (
-                    item
-                    and is_complete
-                    and is_local
-                    and flow.expires_at
-                    and len(flow.predictors) < _MAX_PREDICTORS
-                ):
-                    flow.predictors.append(HeaderPredictor(burst, item, tag_bytes))
-        return None
+            for item in flow.reader.read(burst, index, count):
+                if isinstance(item, list):
+                    is_complete &= self._receive_plaintexts(item, flow, now)
+                else:
+                    session.frame_came |= not flow.is_clear
+                    is_complete &= forwarder.receive_run(session, item, now)
+        return forwarder.runs_to_deliver() if is_complete else None
 
-    def _decapsulate(self, burst: Burst, batch: RelayedBatch, now: float) -> Delivery | None:
+    def _receive_plaintexts(self, plaintexts: list[bytes], flow: _Flow, now: float) -> bool:
+        """Process decrypted datagrams; return True if they held only frames known to be local."""
+        session = flow.session
+        if bundle := self._forwarder.extract_local_frames(plaintexts, session.peer, now):
+            session.was_used = True
+            session.frame_came |= not flow.is_clear
+            self._forwarder.queue_for_delivery(bundle)
+            return True
+        for plaintext in plaintexts:
+            if flow.is_clear:
+                self._receiver.receive_clear_parts(session, plaintext, now)
+            else:
+                self._receiver.receive_payload(session, plaintext, flow.source, now)
+        return False
+
+    def _decapsulate(
+        self, burst: Burst, batch: RelayedBatch, now: float
+    ) -> Sequence[Delivery] | None:
         inner = self._batch_relay.decapsulate(burst, batch)
         first = inner.first_counter
         if first is not None or inner.is_uniform:

@@ -20,10 +20,9 @@ from meshnet.wire.datagram import (
     pack_part,
 )
 from meshnet.wire.offload.bundles import Bundle
-from meshnet.wire.offload.header_prediction import HeaderPredictor
 from meshnet.wire.offload.relay_batch import PAD
+from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.runs import HEADERS_OFFSET, RUN_HEADER
-from meshnet.wire.offload.rx_buffer import SegmentRun
 from meshnet.wire.offload.segmentation import TCP, UDP, read_layout, read_payload_length
 from meshnet.wire.offload.virtio import NEEDS_CHECKSUM, VIRTIO_HEADER, VIRTIO_HEADER_BYTES
 from support.data_path_pair import create_data_path_pair
@@ -40,11 +39,8 @@ COVERS = (
     "meshnet.wire.offload.segmentation:internet_checksum",
     "meshnet.wire.offload.segmentation:_sum",
     "meshnet.wire.offload.segmentation:_fold",
-    "meshnet.wire.offload.rx_buffer:read_run",
-    "meshnet.wire.offload.rx_buffer:_read_run_headers",
-    "meshnet.wire.offload.rx_buffer:_build_run",
     "meshnet.wire.offload.rx_buffer:Burst",
-    "meshnet.wire.offload.header_prediction",
+    "meshnet.wire.offload.run_reader",
     "meshnet.wire.offload.bundles:find_tcp_header",
     "meshnet.wire.offload.bundles:complete_segment",
     "meshnet.core.datapath.rx_flows:RxFlowCache.receive",
@@ -92,10 +88,9 @@ def check(data: bytes) -> None:
     assert bob.path.counters.drops.keys() <= known
 
 
-def check_run(item: SegmentRun | HeaderPredictor, max_bytes: int) -> None:
+def check_run(run: SegmentRun, max_bytes: int) -> None:
     """Assert the properties of a run that the kernel relies on but does not always verify."""
-    first, *others = item.iovecs()
-    run = item.as_run() if isinstance(item, HeaderPredictor) else item
+    first, *others = run.iovecs()
     whole = b"".join((first[VIRTIO_HEADER_BYTES:], *others))
     flags, kind, headers_bytes, segment_bytes, start, offset = VIRTIO_HEADER.unpack_from(first)
     assert flags == NEEDS_CHECKSUM

@@ -15,7 +15,8 @@ import pytest
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
 from meshnet.testing import Cluster, Host
 from meshnet.wire.datagram import PartType, pack_part, parse_parts
-from meshnet.wire.offload.rx_buffer import Burst, RxBuffer, SegmentRun
+from meshnet.wire.offload.run_reader import SegmentRun
+from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
 from meshnet.wire.offload.segmentation import TCP, UDP, internet_checksum
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
 from support.data_path_pair import (

@@ -9,8 +9,9 @@ import pytest
 from meshnet.errors import DropReason
 from meshnet.wire.datagram import HEADER, DatagramType, PartType, pack_part
 from meshnet.wire.offload.coalesce import SingleFrame
+from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.runs import MIN_SEGMENT_BYTES, RUN_HEADER
-from meshnet.wire.offload.rx_buffer import MAX_BURST_BYTES, Burst, SegmentRun
+from meshnet.wire.offload.rx_buffer import MAX_BURST_BYTES, Burst
 from meshnet.wire.offload.segmentation import TCP, UDP
 from meshnet.wire.offload.tx_buffer import SuperFrame
 from support.data_path_pair import DataPathEnd, create_data_path_pair, receive_burst, split_burst
