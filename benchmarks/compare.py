@@ -3,11 +3,11 @@
     python benchmarks/compare.py               # all tunnels; prints a time estimate first
     python benchmarks/compare.py --only veth meshnet tinc --rows tcp1 rtt
     python benchmarks/compare.py --build before=../old --beside before --only meshnet before
-    python benchmarks/compare.py --gate        # check the budgets; exits with 1 if one is missed
+    python benchmarks/compare.py --gate --build before=../old --build nebula-new=/opt/nebula
     python benchmarks/compare.py --rounds 0 --chart docs/images/tunnels.svg    # recorded results
 
-Install the other tunnels from Debian: apt-get install tinc fastd nebula wireguard-go
-wireguard-tools. benchmarks/README.md describes each row and metric.
+`tools/engines.sh bench` unpacks Debian's builds of the other tunnels, and the clients and servers.
+benchmarks/README.md describes each row and metric.
 """
 
 from __future__ import annotations
@@ -165,7 +165,9 @@ def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--gate", action="store_true", help="measure and check the budgets")
+    parser.add_argument(
+        "--gate", action="store_true", help="measure and check the budgets; exit with 1 on a miss"
+    )
     parser.add_argument(
         "--only",
         nargs="+",

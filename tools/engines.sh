@@ -3,7 +3,7 @@
 #   test    Open vSwitch, promtool, systemd-analyze
 #   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
 #           keepalived, and the Kubernetes test cluster (tools/kubernetes.sh)
-#   bench   also HAProxy, wrk, nginx, redis, PostgreSQL and wg
+#   bench   also HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
 
@@ -73,6 +73,10 @@ if [ "$1" = bench ]; then
   # redis-server is a link to a program in redis-tools, which also depends on the libraries.
   get redis-server redis-tools redis-server
   get wg wireguard-tools
+  get wireguard-go wireguard-go
+  get nebula nebula
+  get tincd tinc
+  get fastd fastd
   # The server's package is named after its major version, and installs its programs outside the PATH.
   if ! compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null; then
     postgres=$(apt-cache depends postgresql 2>/dev/null | awk '/Depends: postgresql-[0-9]/ { print $2 }') || postgres=

@@ -36,6 +36,10 @@ def _meshnet(name: str, checkout: Path) -> tuple[Tunnel, ...]:
             variant(f"-{driver}", UNENCRYPTED, trusted, driver)
             for driver in ("vxlan", "odp", "ovs")
         ),
+        MeshnetNode(f"{name}-containers", checkout=checkout, containers=True),
+        MeshnetNode(
+            f"{name}-containers-vxlan", UNENCRYPTED, trusted, "vxlan", checkout, containers=True
+        ),
     )
 
 
@@ -47,6 +51,7 @@ _ALL: tuple[Tunnel, ...] = (
     Veth(),
     Vxlan(),
     BridgedVxlan(),
+    BridgedVxlan(containers=True),
     OpenVSwitch(),
     *_meshnet("meshnet", THIS_CHECKOUT),
     Tinc(),

@@ -7,6 +7,8 @@ from typing import NamedTuple
 from tunnels.results import Results
 
 AEGIS = "AEGIS-128L"
+NEWEST_NEBULA, PREVIOUS_RELEASE = "nebula-new", "before"
+"""The baselines that `--build` must supply."""
 
 
 class MetricRef(NamedTuple):
@@ -55,6 +57,33 @@ def _datagrams(baseline: str) -> Gate:
     )
 
 
+def _compare(row: str, metric: str, baseline: str, limit: float, tunnel: str = "meshnet") -> Gate:
+    """Return a gate within one row: an upper limit for a latency, otherwise a lower limit."""
+    ours, theirs = MetricRef(row, tunnel, metric), MetricRef(row, baseline, metric)
+    return Gate(ours, theirs, limit, at_least=not metric.endswith("_ms"))
+
+
+_NEBULA_RATIOS = {
+    ("http", "requests_per_s"): 0.8,
+    ("http-new", "requests_per_s"): 1.1,
+    ("redis", "requests_per_s"): 1.0,
+    ("udp64", "kpps"): 0.9,
+    ("http-fanout", "requests_per_s"): 0.65,
+    ("tcp1-loss3", "gbit_per_s"): 0.8,
+    ("tcp1", "gbit_per_s"): 1.0,
+    ("tcp16", "gbit_per_s"): 0.8,
+    ("tcp1-relayed", "gbit_per_s"): 2.0,
+}
+_MUST_NOT_REGRESS = (
+    *_NEBULA_RATIOS,
+    *((row, "requests_per_s") for row in ("http-16k", "redis1", "pgbench")),
+    ("rtt", "p50_ms"),
+    *(
+        (row, "p99_ms")
+        for row in ("rtt", "http", "http-new", "http-16k", "http-fanout", "redis", "redis1")
+    ),
+)
+
 GATES = (
     _speed("meshnet", "tcp1", "tinc", 7.0, 12.0, cipher=AEGIS),
     _speed("meshnet", "tcp1", "fastd", 7.0, cipher=AEGIS),
@@ -87,6 +116,10 @@ GATES = (
     _round_trip("wireguard-go", 1.0),
     _datagrams("tinc"),
     _datagrams("nebula"),
+    *(_compare(*key, NEWEST_NEBULA, limit) for key, limit in _NEBULA_RATIOS.items()),
+    *(_compare(*key, PREVIOUS_RELEASE, 1.0) for key in _MUST_NOT_REGRESS),
+    _compare("tcp1", "gbit_per_s", "vxlan-bridge", 0.95, "meshnet-vxlan"),
+    _compare("http", "requests_per_s", "vxlan-bridge", 0.95, "meshnet-vxlan"),
 )
 
 
@@ -113,7 +146,7 @@ def check(results: Results) -> tuple[str, bool]:
         all_passed &= verdict == "pass"
         (row, tunnel, metric), (other_row, baseline, _) = gate.metric, gate.baseline
         label = f"{tunnel} / {baseline}" if row == other_row else f"{tunnel} / in {other_row}"
-        lines.append(f"{verdict:13}{row:12}{metric:14}{label:30}{detail}\n")
+        lines.append(f"{verdict:13}{row:14}{metric:16}{label:30}{detail}\n")
     return "".join(lines), all_passed
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import secrets
 import subprocess
 import sys
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import meshnet
 from meshnet.cli.lab.hosts import OPEN_VSWITCH, LabError, check_tools
@@ -17,6 +19,7 @@ from meshnet.cli.lab.ovs_instance import has_datapath
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.report import ConnectionReport, Report
+from tunnels.programs import run_program
 from tunnels.site import Condition, Host, Site
 from tunnels.tunnel import InvalidMeasurementError
 
@@ -32,7 +35,8 @@ class MeshnetNode:
 
     If ``fastpath`` names a driver, the kernel must forward the frames instead of the node. The node
     runs from ``checkout``, which may be another release, so only options common to all releases are
-    passed by default.
+    passed by default. With ``containers``, the node has the settings of `meshnet install`, which
+    imply a bridge and firewall rules, and the traffic flows between attached containers.
     """
 
     def __init__(
@@ -42,9 +46,13 @@ class MeshnetNode:
         options: Mapping[str, str] | None = None,
         fastpath: str = "",
         checkout: Path = THIS_CHECKOUT,
+        *,
+        containers: bool = False,
     ) -> None:
         self.name = name
-        self._command = _command(checkout)
+        self._checkout = checkout
+        self._command = _command(checkout, "meshnet.node")
+        self._containers = containers
         self._fastpath = fastpath
         self._cipher = cipher
         self._options = dict(options or {}) | ({"--fastpath": fastpath} if fastpath else {})
@@ -79,7 +87,12 @@ class MeshnetNode:
                 switch = ["env", f"OVS_RUNDIR={site.start_switch(host).directory}"]
             host.start(
                 *(*switch, *self._command),
-                *("--nickname", host.name, "--address", host.inner_cidr),
+                *(
+                    "--nickname",
+                    host.name,
+                    "--address",
+                    "auto" if self._containers else host.inner_cidr,
+                ),
                 *("--state-dir", str(host.directory / "state"), "--api", str(_api(host))),
                 *(word for pair in options.items() for word in pair),
                 *([target.endpoint(_PORT)] if host is not target else []),
@@ -88,6 +101,9 @@ class MeshnetNode:
         for host in site.hosts:
             for other in site.list_peers(host):
                 host.wait(partial(_has_path, host, other, path), f"no {path} path")
+        if self._containers:
+            for host in site.hosts:
+                self._attach_container(site, host)
         self._offloads = [_offloads(_fetch_report(host)) for host in site.hosts]
 
     def get_cipher(self, site: Site) -> str:
@@ -103,7 +119,22 @@ class MeshnetNode:
                 ciphers.add(rows[0]["cipher"])
             if reason := self._validate_offloads(at_start, _offloads(report), site.condition):
                 raise InvalidMeasurementError(reason)
+            if reason := _explain_inactive_sampling(report):
+                raise InvalidMeasurementError(f"traffic is not sampled: {reason}")
         return " and ".join(sorted(ciphers))
+
+    def _attach_container(self, site: Site, host: Host) -> None:
+        """Attach a new container, and make its allocated address the host's inner address."""
+        container = site.create_container(host)
+        # The container shares this machine's file system, so its resolv.conf must not be changed.
+        options = ("--no-dns", "--json", "--api", str(_api(host)))
+        command = (*_command(self._checkout, "meshnet"), "attach", str(container.pid), *options)
+        addresses = json.loads(run_program(*host.namespace.command(*command)))["addresses"]
+        host.inner = next(
+            cidr.partition("/")[0]
+            for cidr in addresses
+            if (":" in cidr) == site.condition.ipv6_inside
+        )
 
     def _validate_offloads(self, at_start: set[str], now: set[str], condition: Condition) -> str:
         """Return why the offload state invalidates the measurement, or "" if it is valid.
@@ -154,6 +185,12 @@ def _offloads(report: Report) -> set[str]:
     return {name for name, state in report["data_path"]["offloads"].items() if state == _ON}
 
 
+def _explain_inactive_sampling(report: Mapping[str, Any]) -> str:
+    """Return why the live view does not sample, or "" if it does or the release has no view."""
+    reason: str = report.get("view", {}).get("blind", "")
+    return reason
+
+
 def _has_path(host: Host, other: Host, path: str) -> bool:
     with contextlib.suppress(InvalidMeasurementError):
         return any(
@@ -163,11 +200,11 @@ def _has_path(host: Host, other: Host, path: str) -> bool:
     return False
 
 
-def _command(checkout: Path) -> tuple[str, ...]:
-    """Return the command that runs a checkout's node with this interpreter's packages."""
+def _command(checkout: Path, module: str) -> tuple[str, ...]:
+    """Return the command that runs a checkout's module with this interpreter's packages."""
     # --chdir selects the checkout for the node, and PYTHONPATH also for its child processes.
     where = ("--chdir", str(checkout), f"PYTHONPATH={checkout}")
-    return ("env", *where, sys.executable, "-m", "meshnet.node")
+    return ("env", *where, sys.executable, "-m", module)
 
 
 @functools.cache

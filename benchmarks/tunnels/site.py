@@ -172,6 +172,11 @@ class Site:
         """Return the hosts that exchange traffic with ``host``: the servers, or the client."""
         return self.hosts[1:] if host is self.hosts[0] else self.hosts[:1]
 
+    def create_container(self, host: Host) -> Namespace:
+        """Create a network namespace in which the host's clients and servers will run."""
+        host.workload = self._stack.enter_context(contextlib.closing(Namespace()))
+        return host.workload
+
     def start_switch(self, host: Host) -> OvsInstance:
         """Start an Open vSwitch instance for a host. Raises LabError on failure."""
         switch = OvsInstance(host.namespace, host.directory / "ovs")

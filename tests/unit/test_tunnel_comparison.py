@@ -1,4 +1,4 @@
-"""Tests for the tunnel benchmark's rate search, gates, tables and `--build` option."""
+"""Tests for the tunnel benchmark's rate search, gates, parsers, tables and `--build` option."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ import pytest
 from meshnet.cli.lab.hosts import LabError
 from support.tree import ROOT
 from tunnels import gates, table
-from tunnels.catalogue import build
-from tunnels.gates import AEGIS, GATES
+from tunnels.catalogue import TUNNELS, build
+from tunnels.gates import AEGIS, GATES, NEWEST_NEBULA, PREVIOUS_RELEASE
 from tunnels.results import Results
+from tunnels.rows import ROWS
 from tunnels.search import Probe, find_max_rate
+from tunnels.workloads import parse_wrk
 
 
 @pytest.mark.parametrize("capacity", [900.0, 19_000.0, 33_000.0, 1_000_000.0])
@@ -46,8 +48,8 @@ def results(tmp_path: Path) -> Results:
     for row, tunnels in required.items():
         for tunnel in tunnels:
             better = {"meshnet": 100.0, "meshnet-chacha": 100.0}.get(tunnel, 1.0)
-            more = dict.fromkeys(("gbit_per_s", "kpps"), better)
-            less = dict.fromkeys(("cpu_s_per_gb", "p50_ms"), 1 / better)
+            more = dict.fromkeys(("gbit_per_s", "kpps", "requests_per_s"), better)
+            less = dict.fromkeys(("cpu_s_per_gb", "p50_ms", "p99_ms"), 1 / better)
             results.add(row, tunnel, AEGIS, more | less)
     set_jumbo_frame_cost(results, 0.001)
     return results
@@ -71,6 +73,56 @@ def test_one_missed_budget_fails_only_its_gate(results: Results) -> None:
     assert not passed
     assert output.count("pass") == len(GATES) - 1
     assert "in tcp1-9000" in next(line for line in output.splitlines() if line.startswith("FAIL"))
+
+
+def test_higher_tail_latency_than_the_previous_release_fails(results: Results) -> None:
+    results.tunnels("http-fanout")["meshnet"]["rounds"][0]["p99_ms"] = 1.1
+    output, passed = gates.check(results)
+    [failure] = [line.split() for line in output.splitlines() if line.startswith("FAIL")]
+    assert not passed
+    assert failure[1:7] == ["http-fanout", "p99_ms", "meshnet", "/", "before", "1.10"]
+
+
+def test_every_gate_names_a_row_that_its_tunnels_support(tmp_path: Path) -> None:
+    (tmp_path / "nebula").touch(mode=0o755)
+    tunnels = TUNNELS | build(NEWEST_NEBULA, tmp_path / "nebula") | build(PREVIOUS_RELEASE, ROOT)
+    for row, names in gates.get_required_tunnels().items():
+        assert all(tunnels[name].supports(ROWS[row].condition) for name in names), row
+
+
+WRK_OUTPUT = """Running 2s test @ http://10.32.0.2:8080/page
+  1 threads and 32 connections
+  Thread Stats   Avg      Stdev     Max   +/- Stdev
+    Latency     2.10ms    1.02ms   1.30s    75.50%
+    Req/Sec     9.41k     1.10k   11.02k    70.99%
+  Latency Distribution
+     50%  850.00us
+     75%    2.50ms
+     90%    3.40ms
+     99%    1.20s
+  18800 requests in 2.00s, 22.20MB read
+  Socket errors: connect 1, read 0, write 0, timeout 2
+Requests/sec:   9400.00
+Transfer/sec:     11.10MB
+"""
+
+
+def test_wrk_latencies_are_converted_to_milliseconds() -> None:
+    assert parse_wrk(WRK_OUTPUT) == (18800, 9400.0, 0.85, 1200.0, 3)
+
+
+@pytest.mark.parametrize(
+    ("output", "reason"),
+    [
+        (f"{WRK_OUTPUT}  Non-2xx or 3xx responses: 5\n", "error status"),
+        (WRK_OUTPUT.replace("18800", "0"), "no response"),
+        ("unable to connect to 10.32.0.2:8080 Connection refused\n", "refused"),
+    ],
+    ids=["error pages", "no responses", "no server"],
+)
+def test_wrk_run_that_served_no_page_is_an_error(output: str, reason: str) -> None:
+    with pytest.raises(LabError, match=reason):
+        parse_wrk(output)
 
 
 def test_invalid_result_or_wrong_cipher_counts_as_not_measured(results: Results) -> None:
