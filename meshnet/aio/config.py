@@ -9,6 +9,7 @@ from typing import TypeVar, cast
 
 from attrs import astuple, define, evolve, field, fields
 
+from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS, MAX_RELAY_MBPS
 from meshnet.core.discovery.neighbours import DEFAULT_DEGREE, MIN_DEGREE
 from meshnet.core.links.manager import DEFAULT_CONN_LIMIT
 from meshnet.core.membership.leases import DEFAULT_PEER_LEASE_S
@@ -44,6 +45,7 @@ _FIXED_SETTINGS = (
     "degree",
     "peer_lease_s",
     "offloads",
+    "relay_mbps",
 )
 
 T = TypeVar("T")
@@ -83,6 +85,7 @@ class MeshConfig:
     - ``trusted_subnets``: CIDR subnets. Frames to and from peers in them are **not encrypted**,
       provided that the other end also trusts this peer's address.
     - ``offloads``: the offloads to use if the kernel supports them; all by default.
+    - ``relay_mbps``: the most traffic that this peer relays for one neighbour, in Mb/s.
     """
 
     nickname: str = ""
@@ -102,6 +105,7 @@ class MeshConfig:
     peer_lease_s: float | None = DEFAULT_PEER_LEASE_S
     trusted_subnets: tuple[str, ...] = field(default=(), converter=_to_strings)
     offloads: tuple[Offload, ...] | None = None
+    relay_mbps: int = DEFAULT_RELAY_MBPS
 
     def __attrs_post_init__(self) -> None:
         self._check_types()
@@ -139,6 +143,9 @@ class MeshConfig:
             raise ConfigError(f"invalid conn-limit {self.conn_limit}: expected 1 or more")
         if self.degree < MIN_DEGREE:
             raise ConfigError(f"invalid degree {self.degree}: expected {MIN_DEGREE} or more")
+        if not 1 <= self.relay_mbps <= MAX_RELAY_MBPS:
+            limit = f"1 to {MAX_RELAY_MBPS} Mb/s"
+            raise ConfigError(f"invalid relay-rate {self.relay_mbps}: expected {limit}")
         if self.ciphers is not None and not self.ciphers:
             raise ConfigError("the list of ciphers is empty")
         if not 0 < self.rekey_after_s <= REKEY_AFTER_S:
@@ -181,7 +188,7 @@ class MeshConfig:
         self._check_list_type("also_accept", "passwords (str) and psks (bytes)", str, bytes)
         for name in ("advertise", "peers", "trusted_subnets"):
             self._check_list_type(name, "address strings", str)
-        for name in ("mtu", "conn_limit", "degree"):
+        for name in ("mtu", "conn_limit", "degree", "relay_mbps"):
             self._check_type(name, "an integer", int)
         self._check_type("discovery", "True or False", bool)
         self._check_type("rekey_after_s", "a number", int, float)

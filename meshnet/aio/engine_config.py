@@ -73,6 +73,7 @@ def build_engine_config(
         key_life=KeyLifetime(config.rekey_after_s),
         conn_limit=config.conn_limit,
         degree=config.degree,
+        relay_mbps=config.relay_mbps,
         peer_lease_s=config.peer_lease_s,
         absent_s={PeerName.parse(name): gone_s for name, gone_s in absent_s.items()},
         trusted_subnets=config.subnets(),

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from meshnet.aio.config import DEFAULT_PORT
+from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS
 from meshnet.core.discovery.neighbours import DEFAULT_DEGREE
 from meshnet.core.links.manager import DEFAULT_CONN_LIMIT
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
@@ -131,6 +132,13 @@ CONN_LIMIT = Setting(
     DEFAULT_CONN_LIMIT,
     "maximum number of direct links; other peers are reached through relays",
     metavar="N",
+    is_live=False,
+)
+RELAY_RATE = Setting(
+    "relay-rate",
+    DEFAULT_RELAY_MBPS,
+    "maximum rate, in Mb/s, at which this node relays the traffic of one neighbour",
+    metavar="MBPS",
     is_live=False,
 )
 DEGREE = Setting(

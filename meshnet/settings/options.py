@@ -110,6 +110,7 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         mtu=settings[core.MTU],
         discovery=not settings[core.NO_DISCOVERY],
         conn_limit=settings[core.CONN_LIMIT],
+        relay_mbps=settings[core.RELAY_RATE],
         degree=settings[core.DEGREE],
         peer_lease_s=settings[core.PEER_LEASE],
         offloads=settings[core.OFFLOAD],

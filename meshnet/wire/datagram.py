@@ -31,6 +31,8 @@ class DatagramType(enum.IntEnum):
     """Unencrypted frames between two peers that both trust the subnet between them."""
     BROADCAST = 6
     """Encrypted with the source's sender key. Carried only inside BROADCAST parts."""
+    RELAYED = 7
+    """An encrypted hop header, followed by a DATA datagram for another peer (section 5.6)."""
 
 
 # From wire.md section 5.4.

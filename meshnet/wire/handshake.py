@@ -27,6 +27,7 @@ from meshnet.wire.session import Session
 # From wire.md section 4: session capabilities, which apply only if both peers set them.
 CLEAR_FRAMES = 1 << 0
 BUNDLES = 1 << 1
+HOP_HEADERS = 1 << 2
 
 # Outer header, MAC1, MAC2, e, encrypted s, and the encrypted payload without its cipher list.
 MIN_INITIATION_BYTES = (
@@ -212,4 +213,5 @@ def _create_session(
         now,
         key_life=key_life,
         accepts_bundles=bool(capabilities & BUNDLES),
+        accepts_relayed=bool(capabilities & HOP_HEADERS),
     )

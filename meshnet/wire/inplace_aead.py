@@ -32,6 +32,7 @@ _ZERO_KEY = bytes(max(cipher.key_bytes for cipher in CIPHERS.values()))
 _SEAL_LENGTH_ARG, _OPEN_LENGTH_ARG = 3, 4
 _MAX_CACHED_SIZES = 64
 _Calls = list[tuple[Any, ...]]
+_NO_CALLS: _Calls = []
 
 
 def seal_one(cipher: Cipher, key: bytes, header: bytes, plaintext: bytes) -> bytes:
@@ -65,7 +66,7 @@ class Slots:
     ``memory`` must not be resized while this object exists. Use `create_slots` to create one.
     """
 
-    def __init__(self, memory: bytearray, stride: int) -> None:
+    def __init__(self, memory: bytearray | memoryview, stride: int) -> None:
         self.stride = stride
         self._view = memoryview(memory)
 
@@ -130,7 +131,9 @@ class _SodiumSlots(Slots):
     all sessions, and no key outlives its session here.
     """
 
-    def __init__(self, bindings: _SodiumBindings, memory: bytearray, stride: int) -> None:
+    def __init__(
+        self, bindings: _SodiumBindings, memory: bytearray | memoryview, stride: int
+    ) -> None:
         super().__init__(memory, stride)
         self._bindings = bindings
         self._base = bindings.from_buffer(bindings.memory, memory)  # Pins the buffer.
@@ -149,8 +152,9 @@ class _SodiumSlots(Slots):
         count: int,
         last_plaintext_bytes: int,
     ) -> None:
-        cached = self._seal_calls.get((cipher.id, plaintext_bytes))
-        calls = (cached or self._prepare_to_seal(cipher, plaintext_bytes))[:count]
+        calls = self._seal_calls.get((cipher.id, plaintext_bytes), _NO_CALLS)[:count]
+        if len(calls) < count:
+            calls = self._prepare_to_seal(cipher, plaintext_bytes, 2 * count)[:count]
         if last_plaintext_bytes != plaintext_bytes:
             calls[-1] = _with_size(calls[-1], _SEAL_LENGTH_ARG, last_plaintext_bytes)
         self._key[: len(key)] = key
@@ -167,8 +171,9 @@ class _SodiumSlots(Slots):
         count: int,
         last_plaintext_bytes: int,
     ) -> Sequence[int]:
-        cached = self._open_calls.get((cipher.id, plaintext_bytes))
-        calls = (cached or self._prepare_to_open(cipher, plaintext_bytes))[:count]
+        calls = self._open_calls.get((cipher.id, plaintext_bytes), _NO_CALLS)[:count]
+        if len(calls) < count:
+            calls = self._prepare_to_open(cipher, plaintext_bytes, 2 * count)[:count]
         if last_plaintext_bytes != plaintext_bytes:
             last_bytes = last_plaintext_bytes + cipher.tag_bytes
             calls[-1] = _with_size(calls[-1], _OPEN_LENGTH_ARG, last_bytes)
@@ -179,25 +184,25 @@ class _SodiumSlots(Slots):
             self._key[:] = _ZERO_KEY
         return [number for number, failed in enumerate(results) if failed] if any(results) else ()
 
-    def _prepare_to_seal(self, cipher: Cipher, plaintext_bytes: int) -> _Calls:
+    def _prepare_to_seal(self, cipher: Cipher, plaintext_bytes: int, count: int) -> _Calls:
         null, calls = self._bindings.null, _Calls()
-        for header, plaintext, nonce in self._iter_pointers(cipher):
+        for header, plaintext, nonce in self._iter_pointers(cipher, count):
             inputs = plaintext, plaintext_bytes, header, HEADER_BYTES
             calls.append((plaintext, null, *inputs, null, nonce, self._key_pointer))
         self._seal_calls[cipher.id, plaintext_bytes] = calls
         return calls
 
-    def _prepare_to_open(self, cipher: Cipher, plaintext_bytes: int) -> _Calls:
+    def _prepare_to_open(self, cipher: Cipher, plaintext_bytes: int, count: int) -> _Calls:
         null, calls = self._bindings.null, _Calls()
-        for header, plaintext, nonce in self._iter_pointers(cipher):
+        for header, plaintext, nonce in self._iter_pointers(cipher, count):
             inputs = plaintext, plaintext_bytes + cipher.tag_bytes, header, HEADER_BYTES
             calls.append((plaintext, null, null, *inputs, nonce, self._key_pointer))
         self._open_calls[cipher.id, plaintext_bytes] = calls
         return calls
 
-    def _iter_pointers(self, cipher: Cipher) -> Iterator[tuple[Any, Any, Any]]:
-        """Yield pointers to the header, payload and nonce of each datagram in the buffer."""
-        for offset in self._starts:
+    def _iter_pointers(self, cipher: Cipher, count: int) -> Iterator[tuple[Any, Any, Any]]:
+        """Yield pointers to the header, payload and nonce of up to ``count`` datagrams."""
+        for offset in self._starts[:count]:
             plaintext = self._base + offset + HEADER_BYTES
             yield self._base + offset, plaintext, plaintext - cipher.nonce_bytes
 
@@ -206,7 +211,7 @@ def _with_size(arguments: tuple[Any, ...], index: int, size: int) -> tuple[Any, 
     return (*arguments[:index], size, *arguments[index + 1 :])
 
 
-def create_slots(memory: bytearray, stride: int) -> Slots:
+def create_slots(memory: bytearray | memoryview, stride: int) -> Slots:
     """Create an in-place AEAD for the datagrams in ``memory``, via libsodium calls if possible."""
     bindings = _load_bindings()
     return Slots(memory, stride) if bindings is None else _SodiumSlots(bindings, memory, stride)
@@ -215,9 +220,8 @@ def create_slots(memory: bytearray, stride: int) -> Slots:
 class SlotBuffer:
     """A preallocated buffer of datagrams, with cached in-place AEAD for each datagram size."""
 
-    def __init__(self, size_bytes: int) -> None:
-        self.memory = bytearray(size_bytes)
-        self.view = memoryview(self.memory)
+    def __init__(self, memory: bytearray | memoryview) -> None:
+        self.view = memoryview(memory)
         self.words = self.view.cast("Q")
         self._slots: dict[int, Slots] = {}
 
@@ -226,7 +230,7 @@ class SlotBuffer:
         if (slots := self._slots.get(datagram_bytes)) is None:
             if len(self._slots) >= _MAX_CACHED_SIZES:
                 self._slots.clear()
-            slots = self._slots[datagram_bytes] = create_slots(self.memory, datagram_bytes)
+            slots = self._slots[datagram_bytes] = create_slots(self.view, datagram_bytes)
         return slots
 
 

@@ -63,6 +63,8 @@ class Session:
     """The number of plaintexts fragmented so far, which also serves as their ID."""
     accepts_bundles: bool = False
     """True if the peer has the capability to receive SEGMENT parts, and padding in any datagram."""
+    accepts_relayed: bool = False
+    """True if the peer has the capability to receive RELAYED datagrams."""
     clear_with: Endpoint | None = None
     """The address with which both peers have agreed to exchange unencrypted frames."""
     clear_counter: int = 0

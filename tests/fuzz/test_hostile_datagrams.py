@@ -43,9 +43,9 @@ from meshnet.wire.datagram import (
     DatagramType,
     PartType,
     pack_part,
-    parse_parts,
 )
 from meshnet.wire.messages import MessageType
+from meshnet.wire.offload.relayed import HopHeader, compute_prefix_bytes, seal_relayed
 from meshnet.wire.sender_key import SenderKey, pack_key_request, pack_sender_key
 from meshnet.wire.session import Session
 from support.broadcasts import get_broadcaster
@@ -381,7 +381,8 @@ def test_datagrams_forged_by_a_malicious_relay_are_dropped(scenario: Scenario) -
     before = scenario.state()
     relay = get_session(plain, scenario.victim)
     to_far = get_session(scenario.victim, far)
-    recorded = [body[RELAY_HEADER.size :] for body in _iter_relay_bodies(scenario)]
+    relayed = scenario.by_type[DatagramType.RELAYED]
+    recorded = [data[compute_prefix_bytes(relay) :] for data, _ in relayed]
     assert recorded
     rng = scenario.rng
     count = 10_000
@@ -396,8 +397,11 @@ def test_datagrams_forged_by_a_malicious_relay_are_dropped(scenario: Scenario) -
         elif number % 4 == 3:
             # A datagram of the direct session, presented as relayed.
             inner = scenario.pick(scenario.by_type[DatagramType.DATA])[0]
-        relay_body = RELAY_HEADER.pack(far.name, scenario.victim.name, 3) + inner
-        sealed = relay.seal(pack_part(PartType.RELAY, relay_body))
+        route = HopHeader(far.name, scenario.victim.name, 3, len(inner))
+        if number % 8 < 4:
+            sealed = relay.seal(pack_part(PartType.RELAY, RELAY_HEADER.pack(*route[:3]) + inner))
+        else:
+            sealed = seal_relayed(relay, route, inner)
         assert scenario.deliver([(sealed, plain.address)]) == []
     after = scenario.state()
     changed = {peer for peer in before if after[peer] != before[peer]}
@@ -463,13 +467,3 @@ def test_invalid_handshakes_relayed_over_a_link_are_dropped(scenario: Scenario) 
         assert scenario.deliver([]) == []
     assert scenario.state() == before
     assert (Counter(engine.counters.drops) - dropped).total() == count
-
-
-def _iter_relay_bodies(scenario: Scenario) -> Iterator[bytes]:
-    """Decrypt the datagrams from `plain` and yield the bodies of their RELAY parts."""
-    sessions = {s.our_index: s for s in get_peer_state(scenario.victim, scenario.plain).sessions}
-    for data, _ in scenario.by_type[DatagramType.DATA]:
-        session = sessions.get(HEADER.unpack_from(data)[3])
-        if session is not None:
-            parts = parse_parts(session.open(data))
-            yield from (body for kind, body in parts if kind == PartType.RELAY)

@@ -112,6 +112,7 @@ def test_single_address_prefix_is_accepted_with_a_warning(
         (["--advertise", "224.0.0.1"], {}, "'224.0.0.1'.*dial"),
         (["--mtu", "100"], {}, "1280 to 9000"),
         (["--conn-limit", "0"], {}, "conn-limit 0: .*1"),
+        (["--relay-rate", "0"], {}, "relay-rate 0: .*1"),
         (["--degree", "3"], {}, "degree 3: .*4"),
         (["--peer-lease", "14"], {}, "--peer-lease '14': .*14d"),
         (["--peer-lease", "²d"], {}, "--peer-lease '²d': .*14d"),

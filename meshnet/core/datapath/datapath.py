@@ -19,7 +19,7 @@ from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.rx import Receiver
 from meshnet.core.datapath.rx_flows import RxFlowCache
 from meshnet.core.datapath.session_table import SessionTable
-from meshnet.core.datapath.tx import Datagram, Transmitter
+from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS, Datagram, Transmitter
 from meshnet.core.datapath.tx_flows import TxFlowCache
 from meshnet.core.switch.switch import Switch
 from meshnet.core.timers import earliest
@@ -33,12 +33,18 @@ __all__ = ["DataPath", "Datagram"]
 class DataPath:
     """Connects one peer's switch to its sessions and coordinates the data path's layers."""
 
-    def __init__(self, our_name: PeerName, switch: Switch, counters: Counters) -> None:
+    def __init__(
+        self,
+        our_name: PeerName,
+        switch: Switch,
+        counters: Counters,
+        relay_mbps: int = DEFAULT_RELAY_MBPS,
+    ) -> None:
         self.our_name = our_name
         self.switch = switch
         self.counters = counters
         self.sessions = sessions = SessionTable(switch.epoch)
-        self.transmitter = transmitter = Transmitter(our_name, sessions, counters)
+        self.transmitter = transmitter = Transmitter(our_name, sessions, counters, relay_mbps)
         self.forwarder = forwarder = Forwarder(our_name, switch, transmitter, sessions, counters)
         self.receiver = Receiver(our_name, forwarder, transmitter, sessions, counters)
         self.pmtud = transmitter.pmtud

@@ -218,9 +218,9 @@ class Forwarder:
         self.counters.frame_bytes_received += frame_bytes
         return bundle
 
-    def queue_for_delivery(self, bundle: Bundle) -> None:
+    def queue_for_delivery(self, *frames: Delivery) -> None:
         """Queue frames that are known to be local for delivery to the TAP device."""
-        self._frames.append(bundle)
+        self._frames += frames
 
     def receive_from_peer(self, frame: bytes, peer: PeerName, now: float) -> None:
         """Check a frame from ``peer`` against the switch and queue it for local delivery."""

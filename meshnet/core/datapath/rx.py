@@ -30,6 +30,7 @@ from meshnet.wire.datagram import (
 )
 from meshnet.wire.inplace_aead import open_one
 from meshnet.wire.offload.bundles import Bundle, complete_segment
+from meshnet.wire.offload.relayed import HopHeader, compute_prefix_bytes, parse_hop_header
 from meshnet.wire.offload.run_reader import read_run
 from meshnet.wire.session import Session
 
@@ -110,6 +111,8 @@ class Receiver:
                     self._forwarder.queue_for_delivery(frames)
             elif datagram[0] == DatagramType.CLEAR_DATA:
                 self._receive_clear(datagram, source, now)
+            elif datagram[0] == DatagramType.RELAYED:
+                self._receive_relayed(datagram, source, now)
             else:
                 others.append((datagram, source))
         return others
@@ -264,7 +267,7 @@ class Receiver:
                 self.messages.append((session.peer, PartType(part_type), body))
             elif part_type == PartType.RELAY:
                 if isinstance(source, Endpoint):
-                    self._receive_relayed(body, session.peer, now)
+                    self._receive_relay_part(body, session.peer, now)
                 else:
                     # Nested relay encapsulation is only useful to an attacker.
                     counters.drops[DropReason.MALFORMED_PART] += 1
@@ -300,25 +303,54 @@ class Receiver:
             # Fragments must not nest, because unbounded nesting would never finish.
             self.receive_payload(session, plaintext, source, now, reassembled=True)
 
-    def _receive_relayed(self, body: bytes, previous_hop: PeerName, now: float) -> None:
-        """Decapsulate a relayed datagram addressed to this peer, or relay it to the next hop."""
-        drops = self._counters.drops
-        inner = body[RELAY_HEADER.size :]
-        if len(inner) < HEADER_BYTES or inner[0] != DatagramType.DATA:
-            drops[DropReason.MALFORMED_PART] += 1
+    # Relayed datagrams.
+
+    def _receive_relay_part(self, body: bytes, previous_hop: PeerName, now: float) -> None:
+        if len(body) < RELAY_HEADER.size:
+            self._counters.drops[DropReason.MALFORMED_PART] += 1
             return
-        src_bytes, dst_bytes, hops_left = RELAY_HEADER.unpack_from(body)
-        src, dst = PeerName(src_bytes), PeerName(dst_bytes)
-        if dst == self._our_name:
-            if frames := self.receive_data(inner, src, now):
+        source, destination, hops_left = RELAY_HEADER.unpack_from(body)
+        inner = body[RELAY_HEADER.size :]
+        route = HopHeader(PeerName(source), PeerName(destination), hops_left, len(inner))
+        self.receive_inner(route, inner, previous_hop, now)
+
+    def _receive_relayed(self, datagram: bytes, source: Endpoint, now: float) -> None:
+        """Authenticate the hop header of a RELAYED datagram, and process the inner datagram."""
+        _type, _flags, _reserved, index, counter = HEADER.unpack_from(datagram)
+        if (session := self.lookup_session(index, 1, now)) is None:
+            return
+        prefix_bytes = compute_prefix_bytes(session)
+        try:
+            if len(datagram) < prefix_bytes:
+                raise AuthenticationError("shorter than a hop header")
+            route = parse_hop_header(session.open(datagram[:prefix_bytes]))
+        except AuthenticationError:
+            self._counters.drops[DropReason.BAD_TAG] += 1
+            return
+        if self.accept_counter(session, counter):
+            self.mark_received(session, source, counter, now)
+            self.receive_inner(route, datagram[prefix_bytes:], session.peer, now)
+
+    def receive_inner(
+        self, route: HopHeader, inner: bytes, previous_hop: PeerName, now: float
+    ) -> None:
+        """Process a relayed datagram addressed to this peer, or relay it to the next hop."""
+        drops, transmitter, size = self._counters.drops, self._transmitter, len(inner)
+        if size != route.inner_bytes or size < HEADER_BYTES or inner[0] != DatagramType.DATA:
+            drops[DropReason.MALFORMED_PART] += 1
+        elif route.destination == self._our_name:
+            if frames := self.receive_data(inner, route.source, now):
                 self._forwarder.queue_for_delivery(frames)
-        elif hops_left == 0:
+        elif route.hops_left == 0:
             drops[DropReason.HOP_LIMIT] += 1
-        elif not self._transmitter.may_relay(previous_hop, len(inner), now):
+        elif not (
+            transmitter.may_relay(previous_hop, size, now)
+            and transmitter.relay_rate.take(previous_hop, size, now)
+        ):
             drops[DropReason.RELAY_RATE] += 1
         else:
             self._counters.datagrams_relayed += 1
-            self._transmitter.relay(src, dst, hops_left - 1, inner, now)
+            transmitter.relay(route.source, route.destination, route.hops_left - 1, inner, now)
 
     # Unencrypted datagrams, which may carry only frames.
 

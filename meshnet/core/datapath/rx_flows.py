@@ -16,8 +16,13 @@ from meshnet.core.datapath.rx import Receiver
 from meshnet.core.datapath.tx import Datagram
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
-from meshnet.wire.datagram import HEADER, HEADER_BYTES, DatagramType, PartType
-from meshnet.wire.offload.relay_batch import RelayedBatch, parse_relayed_batch
+from meshnet.wire.datagram import HEADER, HEADER_BYTES, DatagramType
+from meshnet.wire.offload.relayed import (
+    compute_prefix_bytes,
+    open_hop_headers,
+    parse_hop_header,
+    parse_relayed_batch,
+)
 from meshnet.wire.offload.run_reader import RunReader
 from meshnet.wire.offload.rx_buffer import Burst
 from meshnet.wire.session import Session
@@ -33,6 +38,7 @@ class _Flow:
         "epoch",
         "expires_at",
         "is_clear",
+        "is_relayed",
         "min_bytes",
         "reader",
         "session",
@@ -41,13 +47,16 @@ class _Flow:
         "window",
     )
 
-    def __init__(self, session: Session, source: Remote, *, is_clear: bool) -> None:
+    def __init__(self, session: Session, source: Remote, kind: int, gap_bytes: int) -> None:
         self.session = session
         self.source = source
-        self.is_clear = is_clear
+        self.is_clear = is_clear = kind == DatagramType.CLEAR_DATA
+        self.is_relayed = kind == DatagramType.RELAYED
         self.window = session.clear_window if is_clear else session.window
-        self.tag_bytes = 0 if is_clear else session.cipher.tag_bytes
-        self.min_bytes = HEADER_BYTES + self.tag_bytes
+        self.tag_bytes = gap_bytes + (0 if is_clear else session.cipher.tag_bytes)
+        """The number of bytes between a plaintext and the next datagram."""
+        overhead_bytes = compute_prefix_bytes(session) if self.is_relayed else self.tag_bytes
+        self.min_bytes = HEADER_BYTES + overhead_bytes
         self.counter_limit = session.cipher.max_datagrams
         self.expires_at = 0.0
         """Expiry time. 0 limits the entry to one burst, as each still changes session state."""
@@ -71,7 +80,7 @@ class RxFlowCache:
         self._batch_relay = batch_relay
         self._epoch = forwarder.switch.epoch
         self._counters = forwarder.counters
-        self._flows: dict[tuple[int, int], _Flow] = {}
+        self._flows: dict[tuple[int, int, int], _Flow] = {}
 
     def clear(self) -> None:
         self._flows.clear()
@@ -83,7 +92,7 @@ class RxFlowCache:
         """
         if (
             burst.datagram_count == 1
-            and (burst.buffer.words[0], burst.size_bytes) not in self._flows
+            and (burst.buffer.words[0], burst.size_bytes, 0) not in self._flows
         ):
             # Usually small, latency-sensitive frames.
             datagram = bytes(burst.buffer.view[: burst.size_bytes])
@@ -105,7 +114,7 @@ class RxFlowCache:
 
         ``first`` is the first counter if all counters are consecutive, and otherwise None.
         """
-        key = burst.buffer.words[0], burst.datagram_bytes
+        key = burst.buffer.words[0], burst.datagram_bytes, burst.gap_bytes
         flow = self._flows.get(key)
         if (
             flow is None
@@ -120,7 +129,10 @@ class RxFlowCache:
         if burst.last_bytes < flow.min_bytes:
             self._receive_individually(burst, source, now)
             return None
-        failed = () if flow.is_clear else burst.open(session.cipher, session.receive_key)
+        if flow.is_relayed:
+            failed = open_hop_headers(burst, session)
+        else:
+            failed = () if flow.is_clear else burst.open(session.cipher, session.receive_key)
         if (
             failed
             or first is None
@@ -143,14 +155,14 @@ class RxFlowCache:
         is_clear = kind == DatagramType.CLEAR_DATA
         if is_clear and isinstance(source, Endpoint):
             session = receiver.lookup_clear_session(index, source, count, now)
-        elif kind == DatagramType.DATA:
+        elif kind in (DatagramType.DATA, DatagramType.RELAYED):
             session = receiver.lookup_session(index, count, now)
         else:
             self.control_datagrams = burst.datagrams()
             return None
         if session is None:
             return None
-        flow = _Flow(session, source, is_clear=is_clear)
+        flow = _Flow(session, source, kind, burst.gap_bytes)
         has_event = session.given_up or not session.confirmed or source != session.remote
         if is_clear or not has_event:
             flow.expires_at = min(now + FLOW_CACHE_TTL_S, session.expires_at)
@@ -184,20 +196,13 @@ class RxFlowCache:
         self, burst: Burst, flow: _Flow, accepted: Sequence[tuple[int, int]], now: float
     ) -> Sequence[Delivery] | None:
         """Dispatch a burst's accepted datagrams. Return its frames if they need no further work."""
-        session, source, tag_bytes = flow.session, flow.source, flow.tag_bytes
-        forwarder, total = self._forwarder, burst.datagram_count
-        # Nested relay encapsulation is only useful to an attacker.
-        if (
-            burst.buffer.memory[HEADER_BYTES] == PartType.RELAY
-            and isinstance(source, Endpoint)
-            and not flow.is_clear
-            and sum(count for _, count in accepted) == total
-        ):
-            batch = parse_relayed_batch(burst, tag_bytes)
-            if batch is not None and batch.destination == self._our_name:
-                return self._decapsulate(burst, batch, now)
-            if batch is not None and self._batch_relay.relay(burst, batch, session, now):
-                return None
+        session, forwarder = flow.session, self._forwarder
+        if flow.is_relayed:
+            frames = self._dispatch_relayed(burst, session, accepted, now)
+            if frames is None or flow.expires_at:
+                return frames
+            forwarder.queue_for_delivery(*frames)  # The hop's session may have raised events.
+            return None
         # A flow that is not cached may have raised session events.
         is_complete = bool(flow.expires_at and self.verified)
         for index, count in accepted:
@@ -224,17 +229,31 @@ class RxFlowCache:
                 self._receiver.receive_payload(session, plaintext, flow.source, now)
         return False
 
-    def _decapsulate(
-        self, burst: Burst, batch: RelayedBatch, now: float
+    def _dispatch_relayed(
+        self, burst: Burst, hop: Session, accepted: Sequence[tuple[int, int]], now: float
     ) -> Sequence[Delivery] | None:
-        inner = self._batch_relay.decapsulate(burst, batch)
-        first = inner.first_counter
-        if first is not None or inner.is_uniform:
-            return self._open(inner, first, batch.source, now)
-        self._receive_individually(inner, batch.source, now)
+        """Decapsulate or relay the accepted datagrams of a burst with decrypted hop headers."""
+        prefix_bytes = compute_prefix_bytes(hop)
+        is_intact = sum(count for _, count in accepted) == burst.datagram_count
+        route = parse_relayed_batch(burst, prefix_bytes) if is_intact else None
+        if route is not None and route.destination == self._our_name:
+            inner = burst.strip_prefixes(prefix_bytes)
+            if (first := inner.first_counter) is not None or inner.is_uniform:
+                return self._open(inner, first, route.source, now)
+        elif route is not None and self._batch_relay.relay(burst, route, hop, now):
+            return None
+        datagrams = burst.datagrams()
+        for index, count in accepted:
+            for datagram, _ in datagrams[index : index + count]:
+                route = parse_hop_header(datagram, HEADER_BYTES)
+                self._receiver.receive_inner(route, datagram[prefix_bytes:], hop.peer, now)
         return None
 
     def _receive_individually(self, burst: Burst, source: Remote, now: float) -> None:
+        if isinstance(source, Endpoint):
+            self._counters.datagrams_received -= burst.datagram_count  # `Receiver` counts them.
+            self.control_datagrams = self._receiver.receive_datagrams(burst.datagrams(), now)
+            return
         for datagram, _ in burst.datagrams():
             if frames := self._receiver.receive_data(datagram, source, now):
                 self._forwarder.queue_for_delivery(frames)

@@ -15,12 +15,15 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.datagram import PROBE_BYTES, RELAY_HEADER, PartType, pack_part
 from meshnet.wire.fragmentation import fragment_plaintext
 from meshnet.wire.offload.bundles import fill_datagrams
-from meshnet.wire.offload.relay_batch import RELAY_OVERHEAD_BYTES
-from meshnet.wire.path_mtu import MIN_DATAGRAM_BYTES
+from meshnet.wire.offload.relayed import HOP_HEADER_BYTES, HopHeader, seal_relayed
+from meshnet.wire.offload.rx_buffer import MAX_BURST_BYTES
 from meshnet.wire.session import Session
 
-# Relay rate limit per neighbour, so that no peer can flood others through this one: 200 Mb/s, with
-# a burst of half a second.
+# Relay rate limits per neighbour, so that no peer can flood others through this one. Both allow a
+# burst of half a second. The configurable one covers all unicast datagrams.
+DEFAULT_RELAY_MBPS = 10_000
+MAX_RELAY_MBPS = 1_000_000
+# Datagrams that are relayed one by one cost far more CPU time, so they are limited to 200 Mb/s too.
 RELAY_BYTES_PER_S = 25e6
 RELAY_BURST_BYTES = 12.5e6
 # Maximum size of a frame bundle for a relayed peer, whose datagrams are encapsulated again.
@@ -54,8 +57,13 @@ class SealedBurst(NamedTuple):
 class Transmitter:
     """Encrypts and queues outgoing datagrams, using the session with each peer."""
 
-    def __init__(self, our_name: PeerName, sessions: SessionTable, counters: Counters) -> None:
+    def __init__(
+        self, our_name: PeerName, sessions: SessionTable, counters: Counters, relay_mbps: int
+    ) -> None:
         self.counters = counters
+        bytes_per_s = relay_mbps * 1e6 / 8
+        self.relay_rate = TokenBuckets[PeerName](bytes_per_s, max(bytes_per_s / 2, MAX_BURST_BYTES))
+        """The configured limit of the bytes that are relayed for each neighbour."""
         self.next_hops: dict[PeerName, PeerName] = {}
         """The next hop towards each relayed peer, maintained by the router."""
         self.unanswered: list[Session] = []
@@ -157,16 +165,6 @@ class Transmitter:
         else:
             self.send_relayed(datagram, session.peer, now)
 
-    def max_datagram_bytes(self, session: Session, plaintext_bytes: int, now: float) -> int:
-        """Return the session's largest unfragmented datagram size, probing for more if needed."""
-        hop = session if session.path_mtu is not None else self.get_next_hop(session.peer)
-        if hop is None or hop.path_mtu is None:
-            return MIN_DATAGRAM_BYTES[False]
-        self.pmtud.on_sent(hop, plaintext_bytes, now)
-        if hop is session:
-            return hop.path_mtu.size_bytes
-        return hop.room_bytes - RELAY_OVERHEAD_BYTES
-
     def expect_response(self, session: Session, now: float) -> None:
         """Start failure detection for ``session``, unless it is already awaiting a response."""
         if session.unanswered_since <= session.last_received_at:
@@ -201,5 +199,15 @@ class Transmitter:
         if hop is None:
             self.counters.drops[DropReason.NO_ROUTE] += 1
             return
-        body = RELAY_HEADER.pack(src, dst, hops_left) + datagram
-        self.send(hop, pack_part(PartType.RELAY, body), now)
+        fits = HOP_HEADER_BYTES + len(datagram) <= hop.room_bytes
+        if not (hop.accepts_relayed and fits) or hop.spent(now):
+            # Unlike a RELAYED datagram, a part can be fragmented.
+            body = RELAY_HEADER.pack(src, dst, hops_left) + datagram
+            self.send(hop, pack_part(PartType.RELAY, body), now)
+            return
+        assert isinstance(hop.remote, Endpoint), "a next hop is reached directly"
+        self.expect_response(hop, now)
+        self.pmtud.on_sent(hop, HOP_HEADER_BYTES + len(datagram), now)
+        route = HopHeader(src, dst, hops_left, len(datagram))
+        self._datagrams.append((seal_relayed(hop, route, datagram), hop.remote))
+        self.counters.datagrams_sent += 1

@@ -25,7 +25,13 @@ from meshnet.wire.offload.bundles import (
     fill_datagrams,
     pack_frame,
 )
-from meshnet.wire.offload.runs import MAX_RUN_HEADER_BYTES, MIN_SEGMENT_BYTES, DatagramViews
+from meshnet.wire.offload.relayed import compute_prefix_bytes
+from meshnet.wire.offload.runs import (
+    MAX_RUN_HEADER_BYTES,
+    MIN_SEGMENT_BYTES,
+    DatagramLimits,
+    DatagramViews,
+)
 from meshnet.wire.offload.segmentation import TCP
 from meshnet.wire.session import Session
 
@@ -223,47 +229,58 @@ class TxFlowCache:
         counters, frames = self._counters, -(-payload_bytes // flow.segment_bytes)
         counters.frames_sent += frames
         counters.frame_bytes_sent += frames * len(headers) + payload_bytes
-        data = views.view[: count * views.stride - missing_bytes]
+        size_bytes = count * views.stride - missing_bytes
         if flow.hop is not None:
             self.deadlines_changed = True  # A response from the next hop may now be expected.
-            return self._batch_relay.encapsulate(data, views.stride, session.peer, flow.hop, now)
+            return self._batch_relay.encapsulate(
+                views.wire, size_bytes, views.stride, session.peer, flow.hop, now
+            )
         assert isinstance(session.remote, Endpoint), "a flow without a next hop is direct"
         counters.datagrams_sent += count
-        return SealedBurst(data, views.stride, session.remote)
+        return SealedBurst(views.wire.view[:size_bytes], views.stride, session.remote)
 
     def _create_super_flow(self, super_frame: SuperFrame, now: float) -> _SuperFlow | None:
         """Choose a TCP super-frame's session and datagram layout, or None if it is unbatchable."""
         headers = super_frame.headers
         peer = self._forwarder.lookup_destination(headers, now)
         session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
-        datagram_bytes = (
-            self._get_datagram_limit(super_frame, session, now) if session is not None else 0
-        )
-        if session is None or not datagram_bytes:
+        if session is None:
             return None
-        views = super_frame.lay_out_for(
-            0 if session.is_clear else session.cipher.tag_bytes, datagram_bytes
-        )
-        hop = None
-        if not isinstance(session.remote, Endpoint):
-            hop = self._batch_relay.find_next_hop(session.peer, views.stride, now)
-            if hop is None:
-                return None
+        is_direct = isinstance(session.remote, Endpoint)
+        hop = None if is_direct else self._transmitter.get_next_hop(session.peer)
+        limits = self._get_limits(super_frame, session, hop, now)
+        if limits is None:
+            return None
+        views = super_frame.lay_out_for(limits)
         self._transmitter.expect_response(session, now)
         flow = _SuperFlow(session, hop, views, self._epoch.number, now)
         self._insert(self._super_flows, (headers[:_MACS_BYTES], views), flow)
         return flow
 
-    def _get_datagram_limit(self, super_frame: SuperFrame, session: Session, now: float) -> int:
-        """Return the maximum datagram size for a TCP super-frame, or 0 if it cannot be batched."""
+    def _get_limits(
+        self, super_frame: SuperFrame, session: Session, hop: Session | None, now: float
+    ) -> DatagramLimits | None:
+        """Return the limits of a super-frame's datagrams, or None if it cannot be batched."""
+        first_hop = hop or session
         frame_bytes = len(super_frame.headers) + super_frame.segment_bytes
-        too_long = frame_bytes > self._forwarder.switch.max_frame_bytes
-        too_short = super_frame.segment_bytes < MIN_SEGMENT_BYTES
-        is_nested = super_frame.layout.nested_in is not None
-        if too_long or too_short or is_nested or session.spent(now):
-            return 0
-        datagram_bytes = self._transmitter.max_datagram_bytes(session, frame_bytes, now)
+        if (
+            frame_bytes > self._max_frame_bytes
+            or super_frame.segment_bytes < MIN_SEGMENT_BYTES
+            or super_frame.layout.nested_in is not None
+            or first_hop.path_mtu is None
+            or first_hop.spent(now)
+            or session.spent(now)
+        ):
+            return None
+        self._transmitter.pmtud.on_sent(first_hop, frame_bytes, now)
+        limits = DatagramLimits(
+            first_hop.path_mtu.size_bytes,
+            0 if session.is_clear else session.cipher.tag_bytes,
+            compute_prefix_bytes(hop) if hop is not None else 0,
+        )
         # UDP boundaries must be preserved, so an oversized UDP segment is fragmented instead.
-        tag_bytes = 0 if session.is_clear else session.cipher.tag_bytes
-        fits = HEADER_BYTES + frame_bytes + MAX_RUN_HEADER_BYTES + tag_bytes <= datagram_bytes
-        return datagram_bytes if fits or super_frame.layout.protocol == TCP else 0
+        overhead_bytes = (
+            limits.prefix_bytes + HEADER_BYTES + MAX_RUN_HEADER_BYTES + limits.tag_bytes
+        )
+        fits = overhead_bytes + frame_bytes <= limits.datagram_bytes
+        return limits if fits or super_frame.layout.protocol == TCP else None

@@ -33,7 +33,7 @@ from meshnet.crdt.dots import Origin
 from meshnet.events import Event
 from meshnet.ids import ChannelId
 from meshnet.ports import Rng
-from meshnet.wire.handshake import BUNDLES
+from meshnet.wire.handshake import BUNDLES, HOP_HEADERS
 
 # Each incarnation reserves as many handshake counters as fragment sequence numbers, and 2^24
 # incarnations fit in 64 bits. The counters therefore always increase, although the state on disk is
@@ -52,7 +52,8 @@ class Components:
         self.name = config.identity.name
         self.counters = Counters()
         mac_owners = MacOwners(self.name)
-        self.data_path = DataPath(self.name, Switch(config.overlay_mtu, mac_owners), self.counters)
+        switch = Switch(config.overlay_mtu, mac_owners)
+        self.data_path = DataPath(self.name, switch, self.counters, config.relay_mbps)
         self._network_id = config.network_id
         first_sequence = config.generation * HANDSHAKE_COUNTERS_PER_GENERATION
         self.records = KnownRecords()
@@ -76,7 +77,7 @@ class Components:
             self._network_id,
             config.psks,
             ciphers=config.ciphers,
-            capabilities=BUNDLES,
+            capabilities=BUNDLES | HOP_HEADERS,
             first_stamp=first_sequence,
             data_path=self.data_path,
             known_peers=known_peers,

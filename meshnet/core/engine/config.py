@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS
 from meshnet.core.discovery.neighbours import DEFAULT_DEGREE
 from meshnet.core.links.manager import DEFAULT_CONN_LIMIT
 from meshnet.core.membership.leases import DEFAULT_PEER_LEASE_S
@@ -50,6 +51,7 @@ class EngineConfig(Value, secret=("psk", "other_psks")):
     peer_lease_s: float | None = DEFAULT_PEER_LEASE_S
     absent_s: Mapping[PeerName, float] = {}
     version: str = ""
+    relay_mbps: int = DEFAULT_RELAY_MBPS
 
     @property
     def network_id(self) -> bytes:

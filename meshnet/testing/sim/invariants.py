@@ -101,7 +101,7 @@ class InvariantChecker:
         if len(data) < HEADER_BYTES:
             return
         kind, _flags, _reserved, index, counter = HEADER.unpack_from(data)
-        if kind == DatagramType.DATA:
+        if kind in (DatagramType.DATA, DatagramType.RELAYED):
             key = (incarnation, to, index)
             if counter <= self._counters.get(key, -1):
                 raise BrokenInvariantError(

@@ -52,7 +52,8 @@ def describe_datagram(data: bytes) -> str:
         name = DatagramType(kind).name
     except ValueError:
         name = f"type {kind}"
-    detail = f" index {index:08x} counter {counter}" if kind == DatagramType.DATA else ""
+    has_counter = kind in (DatagramType.DATA, DatagramType.RELAYED)
+    detail = f" index {index:08x} counter {counter}" if has_counter else ""
     return f"{name}{detail}, {len(data)} bytes"
 
 

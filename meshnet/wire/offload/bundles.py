@@ -101,7 +101,7 @@ class BundleBuffer(SlotBuffer):
     """The preallocated buffer in which the datagrams of a bundle are padded and encrypted."""
 
     def __init__(self) -> None:
-        super().__init__(_BUFFER_BYTES)
+        super().__init__(bytearray(_BUFFER_BYTES))
 
     def seal(
         self, session: Session, plaintexts: Sequence[bytes], *, clear: bool

@@ -157,15 +157,15 @@ class RunReader:
 
         Other datagrams are yielded as lists of plaintexts, and a malformed run as None.
         """
-        memory, step, end = burst.buffer.memory, burst.datagram_bytes, number + count
+        view, step, end = burst.buffer.view, burst.datagram_bytes, number + count
         while number < end:
             start = number * step + RUN_HEADER_OFFSET
-            if memory[start] == _RUN:
+            if view[start] == _RUN:
                 run = self._read_run(burst, number, end)
                 yield run
                 number += len(run.payload) if run is not None else 1
                 continue
-            others = memory[start : end * step : step].find(_RUN)
+            others = burst.buffer.read_column(start, end * step, step).find(_RUN)
             stop = end if others < 0 else number + others
             yield burst.plaintexts(number, stop, self._tag_bytes)
             number = stop

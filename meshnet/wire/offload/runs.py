@@ -18,8 +18,10 @@ import struct
 from typing import NamedTuple
 
 from meshnet.wire.datagram import HEADER_BYTES, PartType
-from meshnet.wire.inplace_aead import create_slots
+from meshnet.wire.inplace_aead import SlotBuffer, create_slots
 
+MAX_SUPER_FRAME_BYTES = 65536
+"""The largest frame that the kernel passes, including headers (GSO_LEGACY_MAX_SIZE)."""
 WORD_BYTES = 8
 RUN_HEADER = struct.Struct(">BBHH")
 """Type, padding length, segment size, and number of the first segment."""
@@ -34,6 +36,15 @@ HEADERS_OFFSET = HEADER_BYTES + RUN_HEADER.size
 """The offset of the padding, if any, which is followed by the frame headers."""
 
 
+class DatagramLimits(NamedTuple):
+    """The size of a path's datagrams, and the space in each that a RUN part cannot use."""
+
+    datagram_bytes: int
+    tag_bytes: int
+    prefix_bytes: int = 0
+    """The space before each datagram for a relay's hop header."""
+
+
 class RunGeometry(NamedTuple):
     """How a GSO super-frame is divided into datagrams. It rarely changes within a flow."""
 
@@ -42,6 +53,7 @@ class RunGeometry(NamedTuple):
     segments: int
     """The number of segments per datagram."""
     tag_bytes: int
+    prefix_bytes: int
 
     @property
     def run_bytes(self) -> int:
@@ -59,18 +71,17 @@ class RunGeometry(NamedTuple):
     @property
     def datagram_bytes(self) -> int:
         """The size of each datagram that carries a GSO super-frame, except the last."""
-        return self.payload_offset + self.run_bytes + self.tag_bytes
+        return self.prefix_bytes + self.payload_offset + self.run_bytes + self.tag_bytes
 
 
-def compute_geometry(
-    headers_bytes: int, segment_bytes: int, tag_bytes: int, datagram_bytes: int
-) -> RunGeometry:
+def compute_geometry(headers_bytes: int, segment_bytes: int, limits: DatagramLimits) -> RunGeometry:
     """Fit as many segments as possible into a datagram, shrinking TCP segments if none fits."""
+    datagram_bytes, tag_bytes, prefix_bytes = limits
     capacity_bytes = datagram_bytes - datagram_bytes % WORD_BYTES
-    capacity_bytes -= HEADERS_OFFSET + headers_bytes + tag_bytes
-    if segment_bytes > capacity_bytes:
-        return RunGeometry(headers_bytes, capacity_bytes, 1, tag_bytes)
-    return RunGeometry(headers_bytes, segment_bytes, capacity_bytes // segment_bytes, tag_bytes)
+    capacity_bytes -= prefix_bytes + HEADERS_OFFSET + headers_bytes + tag_bytes
+    segment_bytes = min(segment_bytes, capacity_bytes)
+    segments = capacity_bytes // segment_bytes
+    return RunGeometry(headers_bytes, segment_bytes, segments, tag_bytes, prefix_bytes)
 
 
 class DatagramViews:
@@ -79,8 +90,10 @@ class DatagramViews:
     def __init__(self, memory: bytearray, geometry: RunGeometry) -> None:
         self.geometry = geometry
         step = self.stride = geometry.datagram_bytes
-        starts = range(0, len(memory) // step * step, step)
-        self.view = view = memoryview(memory)
+        starts = range(0, -(-MAX_SUPER_FRAME_BYTES // geometry.run_bytes) * step, step)
+        self.wire = SlotBuffer(memory)
+        """The datagrams as they are sent, each including its prefix."""
+        view = self.wire.view[geometry.prefix_bytes :]
         payload_offset, run_bytes = geometry.payload_offset, geometry.run_bytes
         self.headers = [
             view[offset + HEADERS_OFFSET : offset + payload_offset] for offset in starts
@@ -89,8 +102,8 @@ class DatagramViews:
         self.payloads = [
             view[offset + payload_offset : offset + payload_offset + run_bytes] for offset in starts
         ]
-        self.slots = create_slots(memory, step)
-        self.plaintext_bytes = step - HEADER_BYTES - geometry.tag_bytes
+        self.slots = create_slots(view, step)
+        self.plaintext_bytes = step - geometry.prefix_bytes - HEADER_BYTES - geometry.tag_bytes
         """The plaintext size of every datagram except the last."""
         self._zeros = bytes(geometry.pad_bytes)
         self._words = view[: len(starts) * step].cast("Q")

@@ -29,10 +29,23 @@ _MAX_CACHED_SIZES = 64
 class RxBuffer(SlotBuffer):
     """The preallocated receive buffer of one UDP socket."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory: bytearray | None = None, offset: int = 0) -> None:
         # A maximum-size read must fit wherever it starts.
-        super().__init__(2 * (MAX_BURST_BYTES + 1))
+        self.memory = memory or bytearray(2 * (MAX_BURST_BYTES + 1))
+        super().__init__(memoryview(self.memory)[offset:])
+        self._offset = offset
+        self._shifted: dict[int, RxBuffer] = {}
         self._payloads: dict[tuple[int, int, int], list[memoryview]] = {}
+
+    def read_column(self, start: int, end: int, step: int) -> bytearray:
+        """Return every ``step``-th byte, which is much faster than a strided view."""
+        return self.memory[self._offset + start : self._offset + end : step]
+
+    def shift(self, offset: int) -> RxBuffer:
+        """Return a buffer whose views start ``offset`` bytes into the same memory."""
+        if (shifted := self._shifted.get(offset)) is None:
+            shifted = self._shifted[offset] = RxBuffer(self.memory, offset)
+        return shifted
 
     def payloads(
         self, datagram_bytes: int, payload_offset: int, run_bytes: int
@@ -52,10 +65,19 @@ class RxBuffer(SlotBuffer):
 class Burst:
     """Contiguous datagrams from one source in a receive buffer, valid until the next read.
 
-    All are ``datagram_bytes`` long, except that the last may be shorter.
+    All are ``datagram_bytes`` long, except that the last may be shorter. These sizes include
+    ``gap_bytes`` after each datagram, which only the result of `strip_prefixes` has.
     """
 
-    __slots__ = ("buffer", "datagram_bytes", "datagram_count", "last_bytes", "size_bytes", "source")
+    __slots__ = (
+        "buffer",
+        "datagram_bytes",
+        "datagram_count",
+        "gap_bytes",
+        "last_bytes",
+        "size_bytes",
+        "source",
+    )
 
     def __init__(
         self, buffer: RxBuffer, size_bytes: int, datagram_bytes: int, source: Endpoint
@@ -64,14 +86,22 @@ class Burst:
         self.size_bytes = size_bytes
         self.datagram_bytes = datagram_bytes
         self.source = source
+        self.gap_bytes = 0
         self.datagram_count = -(-size_bytes // datagram_bytes)
         self.last_bytes = size_bytes - (self.datagram_count - 1) * datagram_bytes
 
     def datagrams(self) -> list[tuple[bytes, Endpoint]]:
         """Return a copy of each datagram in the received burst, with the source address."""
-        view, step = self.buffer.view[: self.size_bytes], self.datagram_bytes
-        starts = range(0, self.size_bytes, step)
-        return [(bytes(view[offset : offset + step]), self.source) for offset in starts]
+        view, step = self.buffer.view[: self.size_bytes - self.gap_bytes], self.datagram_bytes
+        starts, size = range(0, self.size_bytes, step), step - self.gap_bytes
+        return [(bytes(view[offset : offset + size]), self.source) for offset in starts]
+
+    def strip_prefixes(self, prefix_bytes: int) -> Burst:
+        """Return the burst of the inner datagrams that follow each prefix, without copying."""
+        buffer = self.buffer.shift(prefix_bytes)
+        inner = Burst(buffer, self.size_bytes, self.datagram_bytes, self.source)
+        inner.gap_bytes = prefix_bytes
+        return inner
 
     @property
     def is_uniform(self) -> bool:
@@ -95,6 +125,10 @@ class Burst:
             or self.last_bytes < HEADER_BYTES
             # A datagram of another session in between would break the counter sequence.
             or words[last] != words[0]
+            # DATA and RELAYED share their counters, and neither may be read as the other.
+            or self.buffer.read_column(0, self.size_bytes, self.datagram_bytes).strip(
+                self.buffer.view[:1]
+            )
         ):
             return None
         found = words[1 : last + 2 : step].tobytes()
@@ -104,7 +138,7 @@ class Burst:
 
     def open(self, cipher: Cipher, key: bytes) -> Sequence[int]:
         """Decrypt the datagram burst in place; return the indexes that failed authentication."""
-        overhead_bytes = HEADER_BYTES + cipher.tag_bytes
+        overhead_bytes = HEADER_BYTES + cipher.tag_bytes + self.gap_bytes
         return self.buffer.slots(self.datagram_bytes).open(
             cipher,
             key,

@@ -12,7 +12,13 @@ from typing import NamedTuple
 
 from meshnet.wire.ciphers import LARGEST_TAG_BYTES
 from meshnet.wire.offload.coalesce import SingleFrame
-from meshnet.wire.offload.runs import DatagramViews, RunGeometry, compute_geometry
+from meshnet.wire.offload.runs import (
+    MAX_SUPER_FRAME_BYTES,
+    DatagramLimits,
+    DatagramViews,
+    RunGeometry,
+    compute_geometry,
+)
 from meshnet.wire.offload.segmentation import (
     MAX_HEADERS_BYTES,
     TCP,
@@ -33,10 +39,8 @@ from meshnet.wire.offload.virtio import (
 from meshnet.wire.packets import compute_max_packet_bytes
 from meshnet.wire.path_mtu import TYPICAL_DATAGRAM_BYTES
 
-# The largest frame that the kernel passes, including headers (GSO_LEGACY_MAX_SIZE).
-_MAX_FRAME_BYTES = 65536
-# Space for that payload, and as much again for per-datagram overhead.
-_BUFFER_BYTES = 2 * _MAX_FRAME_BYTES
+# With the longest headers, relayed at the minimum MTU, the payload is over a quarter of a datagram.
+_BUFFER_BYTES = 4 * MAX_SUPER_FRAME_BYTES
 _DEFAULT_DATAGRAM_BYTES = TYPICAL_DATAGRAM_BYTES[False]
 # Number of geometries cached, so that this many flows can interleave without recomputation.
 _MAX_GEOMETRIES = 64
@@ -65,11 +69,11 @@ class SuperFrame(NamedTuple):
         """Segment the GSO super-frame into complete Ethernet frames, for the slow path."""
         return list(segment_frames(self.headers, self.layout, self.payload, self.segment_bytes))
 
-    def lay_out_for(self, tag_bytes: int, datagram_bytes: int) -> DatagramViews:
-        """Lay out the GSO payload for an AEAD tag and datagram size; TCP segments may shrink."""
-        if self.buffer.laid_out_for == (tag_bytes, datagram_bytes):
+    def lay_out_for(self, limits: DatagramLimits) -> DatagramViews:
+        """Lay out the GSO payload for the datagrams of a path; TCP segments may shrink."""
+        if self.buffer.laid_out_for == limits:
             return self.views
-        return self.buffer.relayout(self, tag_bytes, datagram_bytes)
+        return self.buffer.relayout(self, limits)
 
 
 class _Signature(NamedTuple):
@@ -94,11 +98,11 @@ class TxBuffer:
     def __init__(self, overlay_mtu: int) -> None:
         self._overlay_mtu = overlay_mtu
         self._memory = bytearray(_BUFFER_BYTES)
-        self._read_buffer = bytearray(VIRTIO_HEADER_BYTES + _MAX_FRAME_BYTES)
+        self._read_buffer = bytearray(VIRTIO_HEADER_BYTES + MAX_SUPER_FRAME_BYTES)
         self._read_view = memoryview(self._read_buffer)
         self._views_by_geometry: dict[RunGeometry, DatagramViews] = {}
-        self.laid_out_for = (LARGEST_TAG_BYTES, _DEFAULT_DATAGRAM_BYTES)
-        """The tag and datagram sizes last sent, which predict the next ones."""
+        self.laid_out_for = DatagramLimits(_DEFAULT_DATAGRAM_BYTES, LARGEST_TAG_BYTES)
+        """The limits of the datagrams last sent, which predict the next ones."""
         self._predicted: DatagramViews | None = None
         """The predicted layout for the next read, or None for a contiguous read."""
         self._predicted_segment_bytes = 0
@@ -184,11 +188,9 @@ class TxBuffer:
         views = self._lay_out(payload, offset, len(first) - offset)
         return SuperFrame(bytes(headers), views, len(payload), len(first) - offset, layout, self)
 
-    def relayout(
-        self, super_frame: SuperFrame, tag_bytes: int, datagram_bytes: int
-    ) -> DatagramViews:
-        """Move a GSO payload into the buffer layout for another AEAD tag or datagram size."""
-        self.laid_out_for = (tag_bytes, datagram_bytes)
+    def relayout(self, super_frame: SuperFrame, limits: DatagramLimits) -> DatagramViews:
+        """Move a GSO payload into the buffer layout for other datagram limits."""
+        self.laid_out_for = limits
         payload, segment_bytes = super_frame.payload, super_frame.segment_bytes
         views = self._lay_out(payload, len(super_frame.headers), segment_bytes)
         if super_frame.views is self._predicted:
@@ -216,7 +218,7 @@ class TxBuffer:
 
     def _lay_out(self, payload: bytes, headers_bytes: int, segment_bytes: int) -> DatagramViews:
         """Copy ``payload`` into the payload areas of the datagrams that will carry it."""
-        geometry = compute_geometry(headers_bytes, segment_bytes, *self.laid_out_for)
+        geometry = compute_geometry(headers_bytes, segment_bytes, self.laid_out_for)
         views = self._views_by_geometry.pop(geometry, None) or DatagramViews(self._memory, geometry)
         self._views_by_geometry[geometry] = views
         if len(self._views_by_geometry) > _MAX_GEOMETRIES:
@@ -235,8 +237,7 @@ class TxBuffer:
             self.iovecs = (self._read_view,)
             return
         headers = self._read_view[: VIRTIO_HEADER_BYTES + views.geometry.headers_bytes]
-        count = -(-_MAX_FRAME_BYTES // views.geometry.run_bytes)
-        self.iovecs = (headers, *views.payloads[:count])
+        self.iovecs = (headers, *views.payloads)
 
 
 def _is_outer_gso(layout: Layout, read_buffer: bytearray) -> bool:

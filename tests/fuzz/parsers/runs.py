@@ -7,6 +7,7 @@ coalesced as by GRO, with missing or duplicate counters. Another peer announces 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from fuzz.plan import Plan, pack_sized
 from meshnet.errors import DropReason
@@ -20,11 +21,12 @@ from meshnet.wire.datagram import (
     pack_part,
 )
 from meshnet.wire.offload.bundles import Bundle
-from meshnet.wire.offload.relay_batch import PAD
+from meshnet.wire.offload.relayed import HopHeader, seal_relayed
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.runs import HEADERS_OFFSET, RUN_HEADER
 from meshnet.wire.offload.segmentation import TCP, UDP, read_layout, read_payload_length
 from meshnet.wire.offload.virtio import NEEDS_CHECKSUM, VIRTIO_HEADER, VIRTIO_HEADER_BYTES
+from meshnet.wire.session import Session
 from support.data_path_pair import create_data_path_pair
 from support.inner_frames import FROM, TO, has_valid_checksums, super_frame
 from support.samples import BOB, CAROL, endpoint, ethernet, mac
@@ -41,6 +43,8 @@ COVERS = (
     "meshnet.wire.offload.segmentation:_fold",
     "meshnet.wire.offload.rx_buffer:Burst",
     "meshnet.wire.offload.run_reader",
+    "meshnet.wire.offload.relayed:parse_hop_header",
+    "meshnet.wire.offload.relayed:parse_relayed_batch",
     "meshnet.wire.offload.bundles:find_tcp_header",
     "meshnet.wire.offload.bundles:complete_segment",
     "meshnet.core.datapath.rx_flows:RxFlowCache.receive",
@@ -51,6 +55,7 @@ COVERS = (
     "meshnet.core.datapath.forwarding:Forwarder.receive_run",
 )
 _COALESCED, _SKIP, _DUPLICATE, _DAMAGED, _UNKNOWN_SESSION, _CLEAR, _SHORT = 1, 2, 4, 8, 16, 32, 64
+_RELAYED = 128
 _REMOTE_MAC = mac(77)
 _SEGMENT = 64
 
@@ -67,6 +72,8 @@ def check(data: bytes) -> None:
     while not plan.exhausted:
         mode, plaintext = plan.read_int(), plan.read_sized(2)
         write = alice.session.write_clear if mode & _CLEAR else alice.session.seal
+        if mode & _RELAYED:
+            write = partial(seal_with_hop_header, alice.session)
         if mode & _SKIP:
             write(b"")
         datagrams.append(write(plaintext))
@@ -86,6 +93,15 @@ def check(data: bytes) -> None:
         bob.receive(datagrams, endpoint(1))
     known = set(DropReason)
     assert bob.path.counters.drops.keys() <= known
+
+
+def seal_with_hop_header(session: Session, data: bytes) -> bytes:
+    """Three bytes choose the destination, the hops left and an error in the length."""
+    (is_for_bob, hops_left, excess), inner = data[:3].ljust(3, b"\0"), data[3:60000]
+    destination = (BOB if is_for_bob else CAROL).name
+    return seal_relayed(
+        session, HopHeader(CAROL.name, destination, hops_left, len(inner) + excess), inner
+    )
 
 
 def check_run(run: SegmentRun, max_bytes: int) -> None:
@@ -208,4 +224,17 @@ def seeds() -> Iterator[bytes]:
         inner = RELAY_HEADER.pack(CAROL.name, to.name, 1) + HEADER.pack(
             DatagramType.DATA, 0, 0, 9, 0
         )
-        yield build_plan(*[pack_part(PartType.RELAY, inner + bytes(48)) + PAD] * 3)
+        yield build_plan(*[pack_part(PartType.RELAY, inner + bytes(48))] * 3)
+        inner = HEADER.pack(DatagramType.DATA, 0, 0, 9, 0) + bytes(48)
+        route = bytes((to is BOB, 1, 0))
+        for mode in (0, _COALESCED, _COALESCED | _DAMAGED, _COALESCED | _DUPLICATE, _SHORT):
+            yield build_plan(*[route + inner] * 3, mode=mode | _RELAYED)
+        for other in (
+            route + inner[:9],
+            route + inner[:24],
+            route[:2] + b"\1" + inner,
+            route + b"\5" + inner[1:],
+            route[:1] + bytes(2) + inner,
+        ):
+            yield build_plan(route + inner, other, route + inner, mode=_COALESCED | _RELAYED)
+            yield build_plan(route + inner, other, mode=_COALESCED | _RELAYED)

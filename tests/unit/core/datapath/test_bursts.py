@@ -6,7 +6,6 @@ import struct
 import tracemalloc
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import chain
 from random import Random
 from typing import TypeVar
 
@@ -14,7 +13,6 @@ import pytest
 
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
 from meshnet.testing import Cluster, Host
-from meshnet.wire.datagram import PartType, pack_part, parse_parts
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
 from meshnet.wire.offload.segmentation import TCP, UDP, internet_checksum
@@ -111,7 +109,7 @@ def warm_up(one: Host, middle: Host, other: Host) -> tuple[bytes, bytes]:
 
 
 @pytest.mark.parametrize("lost", [(), (0,), (2,), (3,), (1, 2)])
-def test_relay_re_encrypts_a_burst_in_place(lost: tuple[int, ...]) -> None:
+def test_relay_forwards_a_burst_in_place(lost: tuple[int, ...]) -> None:
     one, middle, other = hosts = create_relayed_mesh()
     headers, payload = warm_up(*hosts)
     burst = send_super_frame(
@@ -135,41 +133,6 @@ def test_relay_re_encrypts_a_burst_in_place(lost: tuple[int, ...]) -> None:
     received = b"".join(b"".join(run.payload) for run in runs if isinstance(run, SegmentRun))
     assert len(received) == len(payload) or lost
     assert received == payload or lost
-
-
-def replace_padding_with_part(plaintext: bytes) -> bytes:
-    return plaintext[:-4] + pack_part(PartType.UNLINKED, b"!")
-
-
-def zero_hop_count(plaintext: bytes) -> bytes:
-    return plaintext[:35] + b"\0" + plaintext[36:]
-
-
-def change_inner_type(plaintext: bytes) -> bytes:
-    return plaintext[:36] + b"\x06" + plaintext[37:]
-
-
-@pytest.mark.parametrize("spoil", [replace_padding_with_part, zero_hop_count, change_inner_type])
-def test_malformed_relay_batch_is_processed_per_datagram(spoil: Callable[[bytes], bytes]) -> None:
-    """A part after the RELAY part would otherwise be sent as if the relay had written it."""
-    one, middle, other = hosts = create_relayed_mesh()
-    headers, payload = warm_up(*hosts)
-    burst = send_super_frame(
-        one.engine.data_path, read_into_new_buffer(headers, payload), one.cluster.now
-    )
-    assert burst is not None
-    session = one.engine.data_path.transmitter.get_next_hop(other.name)
-    received_by = middle.engine.data_path.sessions.by_peer.get(one.name)
-    assert session is not None
-    assert received_by is not None
-    plaintexts = [received_by.open(each) for each in split_burst(burst)]
-    corrupted = [session.seal(spoil(plaintext)) for plaintext in plaintexts[:-1]]
-    relayed_datagrams = [*chain(*deliver_burst(middle, corrupted, one))]
-    to_other = other.engine.data_path.sessions.by_peer.get(middle.name)
-    assert to_other is not None
-    parts = [part for each in relayed_datagrams for part in parse_parts(to_other.open(each))]
-    assert {kind for kind, _ in parts} <= {PartType.RELAY}
-    assert len(parts) == (len(corrupted) if spoil is replace_padding_with_part else 0)
 
 
 def measure_peak(action: Callable[[], T]) -> tuple[int, T]:
