@@ -53,7 +53,7 @@ class RunGeometry(NamedTuple):
     segments: int
     """The number of segments per datagram."""
     tag_bytes: int
-    prefix_bytes: int
+    prefix_bytes: int = 0
 
     @property
     def run_bytes(self) -> int:
