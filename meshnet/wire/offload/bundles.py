@@ -117,7 +117,7 @@ class BundleBuffer(SlotBuffer):
         for burst in _split_bursts(plaintexts, size, _BUFFER_BYTES // stride):
             count, last = len(burst), burst.pop()
             header, counter = session.take_counters(count, clear=clear)
-            chunks = []
+            chunks: list[bytes] = []
             for plaintext in burst:
                 zeros = bytes(size - len(plaintext) - PART_HEADER_BYTES)
                 chunks += header, plaintext, PART_HEADER.pack(_PAD, len(zeros)), zeros, tag
