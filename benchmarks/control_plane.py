@@ -47,6 +47,7 @@ def main() -> int:
                     options.peers,
                     results.put,
                     options.only,
+                    settle_s=options.settle_s,
                     idle_s=options.idle_s,
                     busy=options.busy,
                 )
@@ -172,6 +173,12 @@ def _parse_args() -> argparse.Namespace:
     )
     real_parser.add_argument("--peers", type=int, nargs="+", default=[10, 40])
     real_parser.add_argument("--only", choices=real.SCENARIOS, nargs="+", default=real.SCENARIOS)
+    real_parser.add_argument(
+        "--settle-s",
+        type=float,
+        default=real.SETTLE_S,
+        help="how long `mesh` waits between formation and the idle period; default: %(default)s",
+    )
     real_parser.add_argument(
         "--idle-s",
         type=float,

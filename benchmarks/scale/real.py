@@ -25,7 +25,8 @@ from processes import cpu_s, is_listening, rss_mib, sent_bytes
 SCENARIOS = ("mesh", "loss", "death", "relay")
 # One rekey interval, so that every session's rekey is included.
 IDLE_S = 120.0
-SETTLE_S = 15.0
+# The sessions of pruned links are closed when their keys are nearly this old.
+SETTLE_S = 180.0
 # Generous, because starting many nodes can be slow.
 CONNECT_TIMEOUT_S = 120.0
 PING_INTERVAL_S = 0.01
@@ -37,7 +38,13 @@ Put = Callable[[str, dict[str, Any]], None]
 
 
 def measure(
-    counts: Sequence[int], put: Put, scenarios: Sequence[str], *, idle_s: float, busy: int
+    counts: Sequence[int],
+    put: Put,
+    scenarios: Sequence[str],
+    *,
+    settle_s: float,
+    idle_s: float,
+    busy: int,
 ) -> None:
     """Run the selected benchmarks on real nodes, and pass each result to ``put``.
 
@@ -46,7 +53,7 @@ def measure(
     if "mesh" in scenarios:
         for count in counts:
             with _keep_cores_busy(busy):
-                values = _measure_mesh(count, idle_s)
+                values = _measure_mesh(count, settle_s, idle_s)
             _record(put, f"real {count} peers" + (f", busy {busy}" if busy else ""), values)
     if "loss" in scenarios:
         for count in counts:
@@ -76,13 +83,13 @@ def _keep_cores_busy(per_core: int) -> Iterator[None]:
         yield
 
 
-def _measure_mesh(count: int, idle_s: float) -> dict[str, Any]:
+def _measure_mesh(count: int, settle_s: float, idle_s: float) -> dict[str, Any]:
     """Measure how long a mesh takes to form, then what its idle nodes use and lose."""
     with LabMesh(count) as mesh:
         connected_s = _time_formation(mesh)
         pids = [_pid(host) for host in mesh.hosts]
         formed_cpu_s = statistics.mean(map(cpu_s, pids))
-        time.sleep(SETTLE_S)
+        time.sleep(settle_s)
         # Reports take CPU time, so they are requested outside the idle period.
         lost_before = _count_lost_sessions(mesh)
         before = [(cpu_s(pid), sent_bytes(pid, "eth0")) for pid in pids]
@@ -99,7 +106,7 @@ def _measure_mesh(count: int, idle_s: float) -> dict[str, Any]:
             "idle_cpu_percent": 100.0 * statistics.mean(cpu) / idle_s,
             "idle_cpu_percent_max": 100.0 * max(cpu) / idle_s,
             "idle_kbit_per_s": 8e-3 * statistics.mean(sent) / idle_s,
-            "declared_dead_while_forming": lost_before,
+            "declared_dead_before_idle": lost_before,
             "declared_dead_while_idle": _count_lost_sessions(mesh) - lost_before,
         }
 
