@@ -40,7 +40,7 @@ class Neighbours:
         self, our_name: PeerName, network_id: bytes, degree: int, targets: Targets
     ) -> None:
         self.degree = degree
-        """Above this link count, we ask the other ends whether they need their links."""
+        """Up to this number of other reachable peers, we want a link to each."""
         self._our_name = our_name
         self._network_id = network_id
         self._targets = targets

@@ -1,6 +1,6 @@
 """Link pruning: closes links that neither end needs, by agreement (wire.md section 3.7).
 
-A peer with more links than --degree sends UNNEEDED on some that it does not want. The receiver
+In a partial mesh, a peer with many links sends UNNEEDED on some that it does not want. The receiver
 closes the link unless it wants it or has few links itself. So a link that either end wants survives
 even if their views of the mesh differ, and no peer is left without links.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 
-from meshnet.core.discovery.link_limits import MIN_OTHER_LINKS
+from meshnet.core.discovery.link_limits import MIN_OTHER_LINKS, count_kept_links
 from meshnet.core.discovery.neighbours import Neighbours
 from meshnet.core.links.manager import LinkManager
 from meshnet.core.timers import floor_to_second
@@ -55,6 +55,7 @@ class LinkPruner:
         self._links = links
         self._neighbours = neighbours
         self._records = records
+        self._kept_links = count_kept_links(neighbours.degree)
         # For each unwanted link: when it became unwanted, and when we last sent UNNEEDED.
         self._unwanted_since: dict[PeerName, float] = {}
         self._requested_at: dict[PeerName, float] = {}
@@ -69,6 +70,7 @@ class LinkPruner:
 
     def handle_timer(self, now: float) -> None:
         """Run a link pruning round if one is due: ask peers to close the surplus links."""
+        self.links_changed(now)  # The mesh may have become partial or full.
         if self._next_round is None or now < self._next_round:
             return
         self._next_round = floor_to_second(now + ROUND_S)
@@ -125,7 +127,9 @@ class LinkPruner:
 
     @property
     def _surplus(self) -> int:
-        return len(self._links.by_peer) - self._neighbours.degree
+        if not self._neighbours.is_partial_mesh:
+            return 0
+        return len(self._links.by_peer) - self._kept_links
 
     def _next_request_at(self, peer: PeerName) -> float:
         requested_at = self._requested_at.get(peer)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterator, Mapping
 
-from meshnet.core.discovery.link_limits import count_ring_links
+from meshnet.core.discovery.link_limits import count_kept_links, count_ring_links
 from meshnet.core.discovery.rings import Rings, count_rings
 from meshnet.core.topology.records import TOPOLOGY, read_record
 from meshnet.core.topology.routes import MAX_HOPS, Route
@@ -66,7 +66,7 @@ def list_pending_link_changes(cluster: Cluster) -> list[str]:
     """Return one line for each link that has yet to be established or pruned.
 
     This takes longer than convergence: unreachable peers are redialled with backoff, and links
-    beyond --degree that neither end needs are closed one at a time, by agreement.
+    that neither end needs are closed one at a time, by agreement.
     """
     hosts = {host.name: host for host in cluster.hosts if host.up}
     links = {name: host.engine.links.by_peer for name, host in hosts.items()}
@@ -81,7 +81,7 @@ def list_pending_link_changes(cluster: Cluster) -> list[str]:
     surplus = [
         f"{host.nickname} has {len(links[name])} links, and that to {remote.nickname} is surplus"
         for name, host in hosts.items()
-        if len(links[name]) > host.degree
+        if len(links[name]) > count_kept_links(host.degree)
         for other, remote in sorted(hosts.items())
         if other in links[name] and has_enough[other]
         if other not in expected[name] and name not in expected[other]

@@ -14,9 +14,9 @@ DEGREE, RING_LINKS = 4, 4
 REQUESTED_BY_S = 1.0 + MIN_UNWANTED_S + 2 * ROUND_S
 
 
-def link_guests(count: int) -> list[ScriptedPeer]:
+def link_guests(count: int, *, degree: int = DEGREE) -> list[ScriptedPeer]:
     """Return ``count`` guests that are all linked to one engine."""
-    first = ScriptedPeer(create_engine(degree=DEGREE)).dial()
+    first = ScriptedPeer(create_engine(degree=degree)).dial()
     names = (Identity.of_seed(bytes((number,)) * 32) for number in range(1, count))
     guests = [first, *(first.add_peer(who).dial() for who in names)]
     wait(guests, 0.1)
@@ -117,3 +117,16 @@ def test_inbound_link_from_a_configured_peer_evicts_another() -> None:
     back = configured.add_peer(configured.who).dial()
     assert back.established()
     assert [event.code for event in other.end.closed] == [CloseCode.TOO_MANY_LINKS]
+
+
+def test_mesh_that_outgrows_the_degree_prunes_down_to_its_ring_links() -> None:
+    degree, ring_links = 16, 8
+    guests = link_guests(degree, degree=degree)
+    wait(guests, REQUESTED_BY_S)
+    assert requested(guests) == []
+    newcomer = guests[0].add_peer(Identity.of_seed(b"\xff" * 32))
+    newcomer.now = guests[0].now
+    guests.append(newcomer.dial())
+    wait(guests, REQUESTED_BY_S)
+    assert len(requested(guests)) >= len(guests) - ring_links
+    assert not set(requested(guests)) & set(wanted(guests))
