@@ -75,6 +75,14 @@ def test_saturated_mesh_forms_and_stays_calm(seed: int, delay_s: float) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+def test_mesh_forms_although_timers_fire_seconds_late(seed: int) -> None:
+    cluster = form_mesh(4, seed, 2.0)
+    cluster.run_for(60.0)
+    assert cluster.meshed()
+    assert list_losses(cluster) == []
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_saturated_peers_still_measure_latency_and_loss(seed: int) -> None:
     cluster = form_mesh(3, seed, DELAYS_S[0])
     one, slow, lossy = cluster.hosts

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import math
+
 from meshnet.core.links.manager import LINK_ROAMED_S, LinkManager
+from meshnet.core.sessions.local_health import SUSPEND_THRESHOLD_S
 from meshnet.core.sessions.manager import SessionManager
+from meshnet.core.timers import earliest
 from meshnet.core.topology.cost import LinkCosts
 from meshnet.ids import PeerName
 
 # If a timer fires this late, input may have been lost and the mesh may have changed meanwhile.
-SUSPEND_THRESHOLD_S = 1.0
+LONG_STALL_S = 1.0
+# Stalls that recur within this time indicate overload, which rechecking all paths would worsen.
+RECURRING_STALL_S = 30.0
 
 
 class LivenessCoordinator:
@@ -19,6 +25,8 @@ class LivenessCoordinator:
         self._sessions = sessions
         self._signals = sessions.signals
         self._link_costs = link_costs
+        self._stalled_at = -math.inf
+        links.get_min_timeout_s = sessions.get_min_timeout_s
 
     def process_signals(self, now: float) -> bool:
         """Process session liveness and RTT signals; return True to announce a new link cost."""
@@ -71,8 +79,11 @@ class LivenessCoordinator:
 
     def was_suspended(self, now: float) -> bool:
         """Return True if timers are so overdue that the host or process was suspended."""
-        deadlines = (self._links.next_deadline(), self._sessions.next_deadline())
-        return any(at is not None and now - at > SUSPEND_THRESHOLD_S for at in deadlines)
+        due_at = earliest(self._links.next_deadline(), self._sessions.next_deadline())
+        if due_at is None or now - due_at <= LONG_STALL_S:
+            return False
+        previous_at, self._stalled_at = self._stalled_at, now
+        return now - previous_at > RECURRING_STALL_S or now - due_at >= SUSPEND_THRESHOLD_S
 
     def link_up(self, peer: PeerName) -> None:
         """Keep relaying datagrams to a newly linked peer until its direct path works."""

@@ -21,6 +21,7 @@ class Link:
     outbound: bool
     target_id: int | None
     authenticated: LinkAuthenticated | None = None
+    opened_at: float = 0.0
     last_received_at: float = 0.0
     ping: tuple[bytes, float] | None = None
     """The token and send time of the outstanding ping, if any."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
 from meshnet.core.counters import Counters
@@ -133,6 +133,8 @@ class LinkManager:
         self._config = config
         self.owner: LinkOwner
         """Must be set before the first link opens."""
+        self.get_min_timeout_s: Callable[[float], float] = lambda _now: 0.0
+        """Returns the shortest timeout of a liveness check that this node's load allows."""
         self._targets = targets
         self._counters = counters
         self._limit = limit
@@ -181,7 +183,9 @@ class LinkManager:
             self.close(idle, CloseCode.TIMEOUT, "evicted: too many half-open connections", now)
         serial = next(self._serials) if outbound else 0
         protocol = LinkProtocol(self._config, dialler=outbound, rng=self._rng, serial=serial)
-        link = Link(link_id, protocol, remote, outbound, target_id, last_received_at=now)
+        link = Link(
+            link_id, protocol, remote, outbound, target_id, opened_at=now, last_received_at=now
+        )
         self._links[link_id] = self._dirty[link_id] = link
         self._timers.set((_Task.HANDSHAKE_TIMEOUT, link_id), now + HANDSHAKE_TIMEOUT_S)
 
@@ -329,7 +333,11 @@ class LinkManager:
         code = CloseCode.TIMEOUT
         self._dirty[link.id] = link
         if task is _Task.HANDSHAKE_TIMEOUT:
-            self.close(link, code, "handshake timed out", now)
+            if stalled and now + HANDSHAKE_TIMEOUT_S <= link.opened_at + LINK_TIMEOUT_S:
+                # We may have delayed the handshake ourselves, and a redial would add to our load.
+                self._timers.set((task, link.id), now + HANDSHAKE_TIMEOUT_S)
+            else:
+                self.close(link, code, "handshake timed out", now)
         elif task is _Task.SUSPICION:
             suspected_at, link.suspected_at = link.suspected_at, None
             if suspected_at is None or link.last_received_at > suspected_at:
@@ -382,7 +390,8 @@ class LinkManager:
 
     def _suspect(self, link: Link, now: float, wait_s: float = LINK_SUSPECT_S) -> None:
         """Ping ``link``, and close it unless data arrives within ``wait_s``."""
-        key, deadline = (_Task.SUSPICION, link.id), now + wait_s
+        key = _Task.SUSPICION, link.id
+        deadline = now + max(wait_s, self.get_min_timeout_s(now))
         if link.suspected_at is None or link.last_received_at > link.suspected_at:
             link.suspected_at = now
             self._ping(link, now)

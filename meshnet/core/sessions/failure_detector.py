@@ -94,6 +94,10 @@ class FailureDetector:
         self._end_burst(peer)
         self._expected.cancel(peer)
 
+    def get_min_timeout_s(self, now: float) -> float:
+        """Return how long any peer must get to respond, given this node's event-loop lag."""
+        return LOST_RESPONSE_TIMES * self._local_health.estimate_response_s(now)
+
     def next_deadline(self) -> float | None:
         return earliest(self._timers.next_deadline(), self._expected.next_deadline())
 
@@ -131,8 +135,7 @@ class FailureDetector:
             self._end_burst(state.peer)
             self._timers.set(state.peer, probe_at)
             return None
-        overload_s = LOST_RESPONSE_TIMES * self._local_health.estimate_response_s(now)
-        lost_at = since + max(_compute_timeout_s(state), overload_s)
+        lost_at = since + max(_compute_timeout_s(state), self.get_min_timeout_s(now))
         if now >= lost_at:
             self._end_burst(state.peer)
             return Verdict.LOST

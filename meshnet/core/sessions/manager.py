@@ -71,6 +71,7 @@ class SessionManager:
         self._data_path = data_path
         self._local_health = local_health = LocalHealth()
         self._detector = detector = FailureDetector(local_health)
+        self.get_min_timeout_s = detector.get_min_timeout_s
         self._handshakes = handshakes = Handshakes(
             self,
             identity,

@@ -20,7 +20,7 @@ from meshnet.core.gossip.state.codec import (
 )
 from meshnet.core.gossip.state.fragments import MAX_SEQUENCE, Head
 from meshnet.core.gossip.state.merkle import MerkleTree
-from meshnet.core.links.manager import HANDSHAKE_TIMEOUT_S, LINK_KEEPALIVE_S
+from meshnet.core.links.manager import HANDSHAKE_TIMEOUT_S, LINK_KEEPALIVE_S, LINK_TIMEOUT_S
 from meshnet.core.membership import local_state
 from meshnet.core.topology.records import PeerRecord
 from meshnet.errors import CloseCode
@@ -219,6 +219,18 @@ def test_idle_unauthenticated_connection_times_out() -> None:
     remote.wait(0.2)
     assert remote.closed()
     assert get_rejection(remote).code is CloseCode.TIMEOUT
+
+
+def test_overloaded_node_extends_the_handshake_timeout_within_a_limit() -> None:
+    remote = ScriptedPeer(create_engine())
+    opened_at = remote.now
+    remote.engine.link_opened(1, remote.at, None, remote.now)
+    while not remote.closed():
+        assert remote.now - opened_at <= LINK_TIMEOUT_S
+        remote.now = remote.engine.next_deadline() + 0.5
+        remote.engine.handle_timer(remote.now)
+        remote.drain()
+    assert remote.now - opened_at > 3 * HANDSHAKE_TIMEOUT_S
 
 
 def test_trickling_unauthenticated_connection_times_out() -> None:
