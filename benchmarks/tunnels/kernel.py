@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.cli.lab.hosts import OPEN_VSWITCH, LabError, check_tools
 from meshnet.cli.lab.ovs_instance import has_datapath
-from tunnels.site import Site
+from tunnels.site import Condition, Site
 
 UNENCRYPTED = "none"
 
@@ -13,6 +13,9 @@ class Veth:
     """The bare underlay at its own MTU, which is the upper bound for any tunnel."""
 
     name = "veth"
+
+    def supports(self, condition: Condition) -> bool:
+        return not condition.relayed
 
     def check(self) -> None:
         """Do nothing: this baseline needs no tools beyond the lab's."""
@@ -29,6 +32,9 @@ class Vxlan:
     """One VXLAN device per host with a static remote, so that no multicast learning is needed."""
 
     name = "vxlan"
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         """Do nothing: this baseline needs no tools beyond the lab's."""
@@ -47,9 +53,17 @@ class Vxlan:
 
 
 class BridgedVxlan:
-    """A VXLAN device attached to a bridge that has the host's address, as containers require."""
+    """A VXLAN device attached to a bridge, as containers require.
 
-    name = "vxlan-bridge"
+    The address is on the bridge or, with ``containers``, in a container behind a veth pair.
+    """
+
+    def __init__(self, *, containers: bool = False) -> None:
+        self.name = "vxlan-containers" if containers else "vxlan-bridge"
+        self._containers = containers
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         """Do nothing: this baseline needs no tools beyond the lab's."""
@@ -64,7 +78,17 @@ class BridgedVxlan:
                 f"link add br0 mtu {mtu} type bridge",
                 f"link set vxlan0 mtu {mtu} master br0 up",
             )
-            host.configure_device("br0", mtu)
+            if not self._containers:
+                host.configure_device("br0", mtu)
+                continue
+            container = site.create_container(host)
+            host.namespace.ip(
+                f"link add port0 mtu {mtu} type veth"
+                f" peer name eth0 mtu {mtu} netns {container.pid}",
+                "link set port0 master br0 up",
+                "link set br0 up",
+            )
+            container.ip("link set eth0 up", f"addr add {host.inner_cidr} dev eth0")
 
     def get_cipher(self, _site: Site) -> str:
         return UNENCRYPTED
@@ -79,6 +103,9 @@ class OpenVSwitch:
         "in_port=LOCAL,actions=set_field:7->tun_id,set_field:{other}->tun_dst,output:1",
         "in_port=1,tun_id=7,tun_src={other},actions=LOCAL",
     )
+
+    def supports(self, condition: Condition) -> bool:
+        return condition.is_pair
 
     def check(self) -> None:
         check_tools(OPEN_VSWITCH)

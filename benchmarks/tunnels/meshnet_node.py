@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import secrets
 import subprocess
 import sys
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import meshnet
 from meshnet.cli.lab.hosts import OPEN_VSWITCH, LabError, check_tools
@@ -17,6 +19,7 @@ from meshnet.cli.lab.ovs_instance import has_datapath
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.report import ConnectionReport, Report
+from tunnels.programs import run_program
 from tunnels.site import Condition, Host, Site
 from tunnels.tunnel import InvalidMeasurementError
 
@@ -32,7 +35,8 @@ class MeshnetNode:
 
     If ``fastpath`` names a driver, the kernel must forward the frames instead of the node. The node
     runs from ``checkout``, which may be another release, so only options common to all releases are
-    passed by default.
+    passed by default. With ``containers``, the node has the settings of `meshnet install`, which
+    imply a bridge and firewall rules, and the traffic flows between attached containers.
     """
 
     def __init__(
@@ -42,18 +46,21 @@ class MeshnetNode:
         options: Mapping[str, str] | None = None,
         fastpath: str = "",
         checkout: Path = THIS_CHECKOUT,
+        *,
+        containers: bool = False,
     ) -> None:
         self.name = name
-        self._command = _command(checkout)
+        self._checkout = checkout
+        self._command = _command(checkout, "meshnet.node")
+        self._containers = containers
         self._fastpath = fastpath
         self._cipher = cipher
         self._options = dict(options or {}) | ({"--fastpath": fastpath} if fastpath else {})
         self._offloads: list[set[str]] = []
 
-    @property
-    def supports_relay(self) -> bool:
-        """True if this variant can be measured through a relay, which the fast path cannot."""
-        return not self._fastpath
+    def supports(self, condition: Condition) -> bool:
+        """Return False for a fast path through a relay, because the kernel does not relay."""
+        return not (condition.relayed and self._fastpath)
 
     def check(self) -> None:
         if self._fastpath in ("odp", "ovs"):
@@ -65,9 +72,8 @@ class MeshnetNode:
                 raise LabError(f"this version of meshnet.node has no option {option}")
 
     def start(self, site: Site) -> None:
-        near, far = site.hosts
-        [target] = site.relays or [near]
-        password = near.directory / "password"
+        [target] = site.relays or site.hosts[:1]
+        password = target.directory / "password"
         password.touch(mode=0o600)
         password.write_text(secrets.token_hex(16))
         options = {
@@ -75,37 +81,60 @@ class MeshnetNode:
             "--mtu": str(site.condition.inner_mtu),
             **self._options,
         }
-        for host in (*site.relays, near, far):
+        for host in (*site.relays, *site.hosts):
             switch = []
             if self._fastpath == "ovs":
                 switch = ["env", f"OVS_RUNDIR={site.start_switch(host).directory}"]
             host.start(
                 *(*switch, *self._command),
-                *("--nickname", host.name, "--address", host.inner_cidr),
+                *(
+                    "--nickname",
+                    host.name,
+                    "--address",
+                    "auto" if self._containers else host.inner_cidr,
+                ),
                 *("--state-dir", str(host.directory / "state"), "--api", str(_api(host))),
                 *(word for pair in options.items() for word in pair),
                 *([target.endpoint(_PORT)] if host is not target else []),
             )
         path = self._get_expected_path(site.condition)
-        for host, other in ((near, far), (far, near)):
-            host.wait(partial(_has_path, host, other, path), f"no {path} path")
+        for host in site.hosts:
+            for other in site.list_peers(host):
+                host.wait(partial(_has_path, host, other, path), f"no {path} path")
+        if self._containers:
+            for host in site.hosts:
+                self._attach_container(site, host)
         self._offloads = [_offloads(_fetch_report(host)) for host in site.hosts]
 
     def get_cipher(self, site: Site) -> str:
         ciphers = set()
-        near, far = site.hosts
-        for host, other, at_start in zip((near, far), (far, near), self._offloads, strict=True):
+        for host, at_start in zip(site.hosts, self._offloads, strict=True):
             report = _fetch_report(host)
-            connections = [row for row in report["connections"] if row["nickname"] == other.name]
-            if not connections:
-                raise InvalidMeasurementError("the connection was lost")
-            reason = self._validate_connection(
-                connections[0], site.condition
-            ) or self._validate_offloads(at_start, _offloads(report), site.condition)
-            if reason:
+            for other in site.list_peers(host):
+                rows = [row for row in report["connections"] if row["nickname"] == other.name]
+                if not rows:
+                    raise InvalidMeasurementError("the connection was lost")
+                if reason := self._validate_connection(rows[0], site.condition):
+                    raise InvalidMeasurementError(reason)
+                ciphers.add(rows[0]["cipher"])
+            if reason := self._validate_offloads(at_start, _offloads(report), site.condition):
                 raise InvalidMeasurementError(reason)
-            ciphers.add(connections[0]["cipher"])
+            if reason := _explain_inactive_sampling(report):
+                raise InvalidMeasurementError(f"traffic is not sampled: {reason}")
         return " and ".join(sorted(ciphers))
+
+    def _attach_container(self, site: Site, host: Host) -> None:
+        """Attach a new container, and make its allocated address the host's inner address."""
+        container = site.create_container(host)
+        # The container shares this machine's file system, so its resolv.conf must not be changed.
+        options = ("--no-dns", "--json", "--api", str(_api(host)))
+        command = (*_command(self._checkout, "meshnet"), "attach", str(container.pid), *options)
+        addresses = json.loads(run_program(*host.namespace.command(*command)))["addresses"]
+        host.inner = next(
+            cidr.partition("/")[0]
+            for cidr in addresses
+            if (":" in cidr) == site.condition.ipv6_inside
+        )
 
     def _validate_offloads(self, at_start: set[str], now: set[str], condition: Condition) -> str:
         """Return why the offload state invalidates the measurement, or "" if it is valid.
@@ -156,6 +185,12 @@ def _offloads(report: Report) -> set[str]:
     return {name for name, state in report["data_path"]["offloads"].items() if state == _ON}
 
 
+def _explain_inactive_sampling(report: Mapping[str, Any]) -> str:
+    """Return why the live view does not sample, or "" if it does or the release has no view."""
+    reason: str = report.get("view", {}).get("blind", "")
+    return reason
+
+
 def _has_path(host: Host, other: Host, path: str) -> bool:
     with contextlib.suppress(InvalidMeasurementError):
         return any(
@@ -165,11 +200,11 @@ def _has_path(host: Host, other: Host, path: str) -> bool:
     return False
 
 
-def _command(checkout: Path) -> tuple[str, ...]:
-    """Return the command that runs a checkout's node with this interpreter's packages."""
+def _command(checkout: Path, module: str) -> tuple[str, ...]:
+    """Return the command that runs a checkout's module with this interpreter's packages."""
     # --chdir selects the checkout for the node, and PYTHONPATH also for its child processes.
     where = ("--chdir", str(checkout), f"PYTHONPATH={checkout}")
-    return ("env", *where, sys.executable, "-m", "meshnet.node")
+    return ("env", *where, sys.executable, "-m", module)
 
 
 @functools.cache

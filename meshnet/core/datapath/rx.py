@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from meshnet.core.counters import Counters
@@ -14,6 +14,8 @@ from meshnet.errors import AuthenticationError, DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.datagram import (
+    ACK_DELAY_BYTES,
+    FRAME_PARTS,
     HEADER,
     HEADER_BYTES,
     PARTS_ACTED_ON,
@@ -27,11 +29,17 @@ from meshnet.wire.datagram import (
     parse_parts,
 )
 from meshnet.wire.inplace_aead import open_one
-from meshnet.wire.offload.rx_buffer import read_run
+from meshnet.wire.offload.bundles import Bundle, complete_segment
+from meshnet.wire.offload.relayed import HopHeader, compute_prefix_bytes, parse_hop_header
+from meshnet.wire.offload.run_reader import read_run
 from meshnet.wire.session import Session
 
 if TYPE_CHECKING:
     from meshnet.core.datapath.interfaces import KernelPaths, PartHandler
+
+# A shorter ack delay is not reported, because it cannot change a link cost.
+_MIN_ACK_DELAY_S = 0.0005
+_MAX_ACK_DELAY_US = 0xFFFF_FFFF
 
 
 class Receiver:
@@ -52,13 +60,18 @@ class Receiver:
         """Set if this node has workers."""
         self.fast_paths: KernelPaths | None = None
         """Set if this node uses the kernel fast path."""
+        self.get_arrival_time: Callable[[float], float] = lambda now: now
+        """Given ``now``, returns when the host received the datagram that is being processed.
+
+        The driver sets this if it has receive timestamps. It is called only for probes and acks.
+        """
         self.messages: list[tuple[PeerName, PartType, bytes]] = []
         """Received MESSAGE and MESSAGE_ACK parts, with their senders."""
         # The session manager drains the remaining lists.
         self.confirmed: list[Session] = []
         """Sessions whose first datagram has just confirmed the peer's keys."""
-        self.probe_acks: list[tuple[Session, int]] = []
-        """Acknowledged probes, with their IDs."""
+        self.probe_acks: list[tuple[Session, int, float]] = []
+        """Acknowledged probes, with their IDs and the seconds that they waited at the two hosts."""
         self.probed: list[Session] = []
         """Sessions whose peer sent a liveness probe while also sending frames."""
         self.roamed: list[Session] = []
@@ -69,7 +82,6 @@ class Receiver:
         """Sessions whose peer reports that the TCP link to it is down."""
         self._our_name = our_name
         self._forwarder = forwarder
-        self._receive_frame = forwarder.receive_from_peer
         self._transmitter = transmitter
         self._by_index = sessions.by_index
         self._counters = counters
@@ -99,6 +111,8 @@ class Receiver:
                     self._forwarder.queue_for_delivery(frames)
             elif datagram[0] == DatagramType.CLEAR_DATA:
                 self._receive_clear(datagram, source, now)
+            elif datagram[0] == DatagramType.RELAYED:
+                self._receive_relayed(datagram, source, now)
             else:
                 others.append((datagram, source))
         return others
@@ -113,7 +127,7 @@ class Receiver:
             return None
         return session
 
-    def receive_data(self, datagram: bytes, source: Remote, now: float) -> list[bytes] | None:
+    def receive_data(self, datagram: bytes, source: Remote, now: float) -> Bundle | None:
         """Decrypt and process a direct or relayed DATA datagram.
 
         Return its Ethernet frames if all are known to be local; else dispatch its payload and
@@ -141,7 +155,7 @@ class Receiver:
         else:
             has_event = self.mark_received(session, source, counter, now)
         if not has_event and (
-            frames := self._forwarder.extract_local_frames(payload, session.peer, now)
+            frames := self._forwarder.extract_local_frames((payload,), session.peer, now)
         ):
             session.was_used = session.frame_came = True
             return frames
@@ -205,16 +219,16 @@ class Receiver:
         except MalformedError:
             counters.drops[DropReason.MALFORMED_PART] += 1
             return
-        has_acted = False
+        has_acted, ack_delay_s = False, 0.0
         for part_type, body in parts:
             if part_type in PARTS_ACTED_ON:
                 if has_acted:
                     counters.drops[DropReason.MALFORMED_PART] += 1
                     continue
                 has_acted = True
-            if part_type == PartType.FRAME:
+            if part_type in FRAME_PARTS:
                 session.was_used = session.frame_came = True
-                self._receive_frame(body, session.peer, now)
+                self._receive_frame(part_type, body, session.peer, now)
             elif part_type == PartType.RUN:
                 session.frame_came = True
                 self._forwarder.receive_run(session, read_run(body), now)
@@ -224,15 +238,17 @@ class Receiver:
                 if len(body) != PROBE_BYTES:
                     counters.drops[DropReason.MALFORMED_PART] += 1
                 elif part_type == PartType.PROBE:
-                    ack = pack_part(PartType.PROBE_ACK, body)
-                    self._transmitter.send(session, ack, now, expects_response=False)
-                    if session.frame_came:
-                        session.frame_came = False
-                        self.probed.append(session)
+                    self._acknowledge_probe(session, body, now)
                 elif is_mtu_probe(probe_id := int.from_bytes(body, "big")):
                     self._transmitter.pmtud.on_probe_ack(session, probe_id, now)
                 else:
-                    self.probe_acks.append((session, probe_id))
+                    waited_s = ack_delay_s + now - self.get_arrival_time(now)
+                    self.probe_acks.append((session, probe_id, waited_s))
+            elif part_type == PartType.ACK_DELAY:
+                if len(body) != ACK_DELAY_BYTES:
+                    counters.drops[DropReason.MALFORMED_PART] += 1
+                else:
+                    ack_delay_s = int.from_bytes(body, "big") / 1e6
             elif part_type in PARTS_OF_BROADCASTS:
                 if (broadcast := self._forwarder.broadcast) is not None:
                     kind = PartType(part_type)
@@ -251,10 +267,28 @@ class Receiver:
                 self.messages.append((session.peer, PartType(part_type), body))
             elif part_type == PartType.RELAY:
                 if isinstance(source, Endpoint):
-                    self._receive_relayed(body, session.peer, now)
+                    self._receive_relay_part(body, session.peer, now)
                 else:
                     # Nested relay encapsulation is only useful to an attacker.
                     counters.drops[DropReason.MALFORMED_PART] += 1
+
+    def _receive_frame(self, part_type: int, body: bytes, peer: PeerName, now: float) -> None:
+        frame = complete_segment(body) if part_type == PartType.SEGMENT else body
+        if frame is None:
+            self._counters.drops[DropReason.MALFORMED_PART] += 1
+        else:
+            self._forwarder.receive_from_peer(frame, peer, now)
+
+    def _acknowledge_probe(self, session: Session, probe_id: bytes, now: float) -> None:
+        """Send a PROBE_ACK, with the time that the probe waited here (RFC 9002 section 5.3)."""
+        ack = pack_part(PartType.PROBE_ACK, probe_id)
+        if (delay_s := now - self.get_arrival_time(now)) >= _MIN_ACK_DELAY_S:
+            delay_us = min(round(delay_s * 1e6), _MAX_ACK_DELAY_US)
+            ack = pack_part(PartType.ACK_DELAY, delay_us.to_bytes(ACK_DELAY_BYTES, "big")) + ack
+        self._transmitter.send(session, ack, now, expects_response=False)
+        if session.frame_came:
+            session.frame_came = False
+            self.probed.append(session)
 
     def _receive_fragment(self, session: Session, body: bytes, source: Remote, now: float) -> None:
         discarded = session.assembly.discarded
@@ -269,25 +303,54 @@ class Receiver:
             # Fragments must not nest, because unbounded nesting would never finish.
             self.receive_payload(session, plaintext, source, now, reassembled=True)
 
-    def _receive_relayed(self, body: bytes, previous_hop: PeerName, now: float) -> None:
-        """Decapsulate a relayed datagram addressed to this peer, or relay it to the next hop."""
-        drops = self._counters.drops
-        inner = body[RELAY_HEADER.size :]
-        if len(inner) < HEADER_BYTES or inner[0] != DatagramType.DATA:
-            drops[DropReason.MALFORMED_PART] += 1
+    # Relayed datagrams.
+
+    def _receive_relay_part(self, body: bytes, previous_hop: PeerName, now: float) -> None:
+        if len(body) < RELAY_HEADER.size:
+            self._counters.drops[DropReason.MALFORMED_PART] += 1
             return
-        src_bytes, dst_bytes, hops_left = RELAY_HEADER.unpack_from(body)
-        src, dst = PeerName(src_bytes), PeerName(dst_bytes)
-        if dst == self._our_name:
-            if frames := self.receive_data(inner, src, now):
+        source, destination, hops_left = RELAY_HEADER.unpack_from(body)
+        inner = body[RELAY_HEADER.size :]
+        route = HopHeader(PeerName(source), PeerName(destination), hops_left, len(inner))
+        self.receive_inner(route, inner, previous_hop, now)
+
+    def _receive_relayed(self, datagram: bytes, source: Endpoint, now: float) -> None:
+        """Authenticate the hop header of a RELAYED datagram, and process the inner datagram."""
+        _type, _flags, _reserved, index, counter = HEADER.unpack_from(datagram)
+        if (session := self.lookup_session(index, 1, now)) is None:
+            return
+        prefix_bytes = compute_prefix_bytes(session)
+        try:
+            if len(datagram) < prefix_bytes:
+                raise AuthenticationError("shorter than a hop header")
+            route = parse_hop_header(session.open(datagram[:prefix_bytes]))
+        except AuthenticationError:
+            self._counters.drops[DropReason.BAD_TAG] += 1
+            return
+        if self.accept_counter(session, counter):
+            self.mark_received(session, source, counter, now)
+            self.receive_inner(route, datagram[prefix_bytes:], session.peer, now)
+
+    def receive_inner(
+        self, route: HopHeader, inner: bytes, previous_hop: PeerName, now: float
+    ) -> None:
+        """Process a relayed datagram addressed to this peer, or relay it to the next hop."""
+        drops, transmitter, size = self._counters.drops, self._transmitter, len(inner)
+        if size != route.inner_bytes or size < HEADER_BYTES or inner[0] != DatagramType.DATA:
+            drops[DropReason.MALFORMED_PART] += 1
+        elif route.destination == self._our_name:
+            if frames := self.receive_data(inner, route.source, now):
                 self._forwarder.queue_for_delivery(frames)
-        elif hops_left == 0:
+        elif route.hops_left == 0:
             drops[DropReason.HOP_LIMIT] += 1
-        elif not self._transmitter.may_relay(previous_hop, len(inner), now):
+        elif not (
+            transmitter.may_relay(previous_hop, size, now)
+            and transmitter.relay_rate.take(previous_hop, size, now)
+        ):
             drops[DropReason.RELAY_RATE] += 1
         else:
             self._counters.datagrams_relayed += 1
-            self._transmitter.relay(src, dst, hops_left - 1, inner, now)
+            transmitter.relay(route.source, route.destination, route.hops_left - 1, inner, now)
 
     # Unencrypted datagrams, which may carry only frames.
 
@@ -317,7 +380,7 @@ class Receiver:
 
     def receive_clear_parts(self, session: Session, plaintext: bytes, now: float) -> None:
         """Deliver the Ethernet frames in an unencrypted datagram, and drop its other contents."""
-        if frames := self._forwarder.extract_local_frames(plaintext, session.peer, now):
+        if frames := self._forwarder.extract_local_frames((plaintext,), session.peer, now):
             session.was_used = True
             self._forwarder.queue_for_delivery(frames)
             return
@@ -328,9 +391,9 @@ class Receiver:
             return
         session.was_used = True
         for part_type, body in parts:
-            if part_type == PartType.FRAME:
-                self._receive_frame(body, session.peer, now)
+            if part_type in FRAME_PARTS:
+                self._receive_frame(part_type, body, session.peer, now)
             elif part_type == PartType.RUN:
                 self._forwarder.receive_run(session, read_run(body), now)
-            else:
+            elif part_type != PartType.PAD:
                 self._counters.drops[DropReason.UNTRUSTED] += 1

@@ -10,21 +10,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
-from meshnet.core.datapath.forwarding import Forwarder
+from meshnet.core.datapath.forwarding import Delivery, Forwarder
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.rx import Receiver
 from meshnet.core.datapath.tx import Datagram
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
 from meshnet.wire.datagram import HEADER, HEADER_BYTES, DatagramType
-from meshnet.wire.offload.header_prediction import HeaderPredictor
-from meshnet.wire.offload.relay_batch import RelayedBatch, parse_relayed_batch
+from meshnet.wire.offload.relayed import (
+    compute_prefix_bytes,
+    open_hop_headers,
+    parse_hop_header,
+    parse_relayed_batch,
+)
+from meshnet.wire.offload.run_reader import RunReader
 from meshnet.wire.offload.rx_buffer import Burst
 from meshnet.wire.session import Session
 
 _DATA = int(DatagramType.DATA)
-# Header predictors per flow. This many streams between two peers' hosts can interleave cheaply.
-_MAX_PREDICTORS = 4
 
 
 class _Flow:
@@ -35,27 +38,30 @@ class _Flow:
         "epoch",
         "expires_at",
         "is_clear",
+        "is_relayed",
         "min_bytes",
-        "predictors",
+        "reader",
         "session",
         "source",
         "tag_bytes",
         "window",
     )
 
-    def __init__(self, session: Session, source: Remote, *, is_clear: bool) -> None:
+    def __init__(self, session: Session, source: Remote, kind: int, gap_bytes: int) -> None:
         self.session = session
         self.source = source
-        self.is_clear = is_clear
+        self.is_clear = is_clear = kind == DatagramType.CLEAR_DATA
+        self.is_relayed = kind == DatagramType.RELAYED
         self.window = session.clear_window if is_clear else session.window
-        self.tag_bytes = 0 if is_clear else session.cipher.tag_bytes
-        self.min_bytes = HEADER_BYTES + self.tag_bytes
+        self.tag_bytes = gap_bytes + (0 if is_clear else session.cipher.tag_bytes)
+        """The number of bytes between a plaintext and the next datagram."""
+        overhead_bytes = compute_prefix_bytes(session) if self.is_relayed else self.tag_bytes
+        self.min_bytes = HEADER_BYTES + overhead_bytes
         self.counter_limit = session.cipher.max_datagrams
         self.expires_at = 0.0
         """Expiry time. 0 limits the entry to one burst, as each still changes session state."""
         self.epoch = 0
-        self.predictors: list[HeaderPredictor] = []
-        """Header predictors for complete, local super-frames, one of which most bursts match."""
+        self.reader = RunReader(self.tag_bytes)
 
 
 class RxFlowCache:
@@ -74,38 +80,41 @@ class RxFlowCache:
         self._batch_relay = batch_relay
         self._epoch = forwarder.switch.epoch
         self._counters = forwarder.counters
-        self._flows: dict[tuple[int, int], _Flow] = {}
+        self._flows: dict[tuple[int, int, int], _Flow] = {}
 
     def clear(self) -> None:
         self._flows.clear()
 
-    def receive(self, burst: Burst, now: float) -> Sequence[bytes | HeaderPredictor] | None:
+    def receive(self, burst: Burst, now: float) -> Sequence[Delivery] | None:
         """Process one source's datagram burst. Return its local frames if it held nothing else.
 
         On None, drain all data path outputs. Consume either result before the next receive.
         """
-        if burst.datagram_count == 1:
+        if (
+            burst.datagram_count == 1
+            and (burst.buffer.words[0], burst.size_bytes, 0) not in self._flows
+        ):
             # Usually small, latency-sensitive frames.
             datagram = bytes(burst.buffer.view[: burst.size_bytes])
             if len(datagram) >= HEADER_BYTES and datagram[0] == _DATA:
                 self._counters.datagrams_received += 1
-                return self._receiver.receive_data(datagram, burst.source, now)
+                bundle = self._receiver.receive_data(datagram, burst.source, now)
+                return (bundle,) if bundle is not None else None
         first = burst.first_counter
         if first is None and not burst.is_uniform:
             self.control_datagrams = self._receiver.receive_datagrams(burst.datagrams(), now)
             return None
         self._counters.datagrams_received += burst.datagram_count
-        run = self._open(burst, first, burst.source, now)
-        return (run,) if run is not None else None
+        return self._open(burst, first, burst.source, now)
 
     def _open(
         self, burst: Burst, first: int | None, source: Remote, now: float
-    ) -> HeaderPredictor | None:
+    ) -> Sequence[Delivery] | None:
         """Decrypt and process a direct or decapsulated burst of datagrams of one type and session.
 
         ``first`` is the first counter if all counters are consecutive, and otherwise None.
         """
-        key = burst.buffer.words[0], burst.datagram_bytes
+        key = burst.buffer.words[0], burst.datagram_bytes, burst.gap_bytes
         flow = self._flows.get(key)
         if (
             flow is None
@@ -120,7 +129,10 @@ class RxFlowCache:
         if burst.last_bytes < flow.min_bytes:
             self._receive_individually(burst, source, now)
             return None
-        failed = () if flow.is_clear else burst.open(session.cipher, session.receive_key)
+        if flow.is_relayed:
+            failed = open_hop_headers(burst, session)
+        else:
+            failed = () if flow.is_clear else burst.open(session.cipher, session.receive_key)
         if (
             failed
             or first is None
@@ -133,12 +145,6 @@ class RxFlowCache:
                 session.last_received_at = now
             else:
                 self._receiver.mark_received(session, source, first + count - 1, now)
-        for predictor in flow.predictors:
-            if predictor.match(burst):
-                session.frame_came |= not flow.is_clear
-                self._counters.frames_received += predictor.frame_count
-                self._counters.frame_bytes_received += predictor.frame_bytes
-                return predictor
         self.verified = True
         return self._dispatch(burst, flow, ((0, count),), now)
 
@@ -149,14 +155,14 @@ class RxFlowCache:
         is_clear = kind == DatagramType.CLEAR_DATA
         if is_clear and isinstance(source, Endpoint):
             session = receiver.lookup_clear_session(index, source, count, now)
-        elif kind == DatagramType.DATA:
+        elif kind in (DatagramType.DATA, DatagramType.RELAYED):
             session = receiver.lookup_session(index, count, now)
         else:
             self.control_datagrams = burst.datagrams()
             return None
         if session is None:
             return None
-        flow = _Flow(session, source, is_clear=is_clear)
+        flow = _Flow(session, source, kind, burst.gap_bytes)
         has_event = session.given_up or not session.confirmed or source != session.remote
         if is_clear or not has_event:
             flow.expires_at = min(now + FLOW_CACHE_TTL_S, session.expires_at)
@@ -188,48 +194,66 @@ class RxFlowCache:
 
     def _dispatch(
         self, burst: Burst, flow: _Flow, accepted: Sequence[tuple[int, int]], now: float
-    ) -> HeaderPredictor | None:
-        """Dispatch a burst's accepted datagrams. Return a predicted TCP super-frame, if any."""
-        session, source, tag_bytes = flow.session, flow.source, flow.tag_bytes
-        receiver, forwarder, total = self._receiver, self._forwarder, burst.datagram_count
-        # Nested relay encapsulation is only useful to an attacker.
-        may_be_relayed = isinstance(source, Endpoint) and not flow.is_clear
-        if may_be_relayed and sum(count for _, count in accepted) == total:
-            batch = parse_relayed_batch(burst, tag_bytes)
-            if batch is not None and batch.destination == self._our_name:
-                return self._decapsulate(burst, batch, now)
-            if batch is not None and self._batch_relay.relay(burst, batch, session, now):
-                return None
+    ) -> Sequence[Delivery] | None:
+        """Dispatch a burst's accepted datagrams. Return its frames if they need no further work."""
+        session, forwarder = flow.session, self._forwarder
+        if flow.is_relayed:
+            frames = self._dispatch_relayed(burst, session, accepted, now)
+            if frames is None or flow.expires_at:
+                return frames
+            forwarder.queue_for_delivery(*frames)  # The hop's session may have raised events.
+            return None
+        # A flow that is not cached may have raised session events.
+        is_complete = bool(flow.expires_at and self.verified)
         for index, count in accepted:
-            for item in burst.iter_runs(index, count, tag_bytes):
-                if isinstance(item, bytes):
-                    if flow.is_clear:
-                        receiver.receive_clear_parts(session, item, now)
-                    else:
-                        receiver.receive_payload(session, item, source, now)
-                    continue
-                session.frame_came |= not flow.is_clear
-                is_local = forwarder.receive_run(session, item, now)
-                is_complete = item is not None and len(item.payload) == total
-                if (
-                    item
-                    and is_complete
-                    and is_local
-                    and flow.expires_at
-                    and len(flow.predictors) < _MAX_PREDICTORS
-                ):
-                    flow.predictors.append(HeaderPredictor(burst, item, tag_bytes))
-        return None
+            for item in flow.reader.read(burst, index, count):
+                if isinstance(item, list):
+                    is_complete &= self._receive_plaintexts(item, flow, now)
+                else:
+                    session.frame_came |= not flow.is_clear
+                    is_complete &= forwarder.receive_run(session, item, now)
+        return forwarder.runs_to_deliver() if is_complete else None
 
-    def _decapsulate(self, burst: Burst, batch: RelayedBatch, now: float) -> HeaderPredictor | None:
-        inner = self._batch_relay.decapsulate(burst, batch)
-        first = inner.first_counter
-        if first is not None or inner.is_uniform:
-            return self._open(inner, first, batch.source, now)
-        self._receive_individually(inner, batch.source, now)
+    def _receive_plaintexts(self, plaintexts: list[bytes], flow: _Flow, now: float) -> bool:
+        """Process decrypted datagrams; return True if they held only frames known to be local."""
+        session = flow.session
+        if bundle := self._forwarder.extract_local_frames(plaintexts, session.peer, now):
+            session.was_used = True
+            session.frame_came |= not flow.is_clear
+            self._forwarder.queue_for_delivery(bundle)
+            return True
+        for plaintext in plaintexts:
+            if flow.is_clear:
+                self._receiver.receive_clear_parts(session, plaintext, now)
+            else:
+                self._receiver.receive_payload(session, plaintext, flow.source, now)
+        return False
+
+    def _dispatch_relayed(
+        self, burst: Burst, hop: Session, accepted: Sequence[tuple[int, int]], now: float
+    ) -> Sequence[Delivery] | None:
+        """Decapsulate or relay the accepted datagrams of a burst with decrypted hop headers."""
+        prefix_bytes = compute_prefix_bytes(hop)
+        is_intact = sum(count for _, count in accepted) == burst.datagram_count
+        route = parse_relayed_batch(burst, prefix_bytes) if is_intact else None
+        if route is not None and route.destination == self._our_name:
+            inner = burst.strip_prefixes(prefix_bytes)
+            if (first := inner.first_counter) is not None or inner.is_uniform:
+                return self._open(inner, first, route.source, now)
+        elif route is not None and self._batch_relay.relay(burst, route, hop, now):
+            return None
+        datagrams = burst.datagrams()
+        for index, count in accepted:
+            for datagram, _ in datagrams[index : index + count]:
+                route = parse_hop_header(datagram, HEADER_BYTES)
+                self._receiver.receive_inner(route, datagram[prefix_bytes:], hop.peer, now)
         return None
 
     def _receive_individually(self, burst: Burst, source: Remote, now: float) -> None:
+        if isinstance(source, Endpoint):
+            self._counters.datagrams_received -= burst.datagram_count  # `Receiver` counts them.
+            self.control_datagrams = self._receiver.receive_datagrams(burst.datagrams(), now)
+            return
         for datagram, _ in burst.datagrams():
             if frames := self._receiver.receive_data(datagram, source, now):
                 self._forwarder.queue_for_delivery(frames)

@@ -7,6 +7,7 @@ coalesced as by GRO, with missing or duplicate counters. Another peer announces 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from fuzz.plan import Plan, pack_sized
 from meshnet.errors import DropReason
@@ -19,12 +20,13 @@ from meshnet.wire.datagram import (
     PartType,
     pack_part,
 )
-from meshnet.wire.offload.header_prediction import HeaderPredictor
-from meshnet.wire.offload.relay_batch import PAD
+from meshnet.wire.offload.bundles import Bundle
+from meshnet.wire.offload.relayed import HopHeader, seal_relayed
+from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.runs import HEADERS_OFFSET, RUN_HEADER
-from meshnet.wire.offload.rx_buffer import SegmentRun
 from meshnet.wire.offload.segmentation import TCP, UDP, read_layout, read_payload_length
 from meshnet.wire.offload.virtio import NEEDS_CHECKSUM, VIRTIO_HEADER, VIRTIO_HEADER_BYTES
+from meshnet.wire.session import Session
 from support.data_path_pair import create_data_path_pair
 from support.inner_frames import FROM, TO, has_valid_checksums, super_frame
 from support.samples import BOB, CAROL, endpoint, ethernet, mac
@@ -39,11 +41,12 @@ COVERS = (
     "meshnet.wire.offload.segmentation:internet_checksum",
     "meshnet.wire.offload.segmentation:_sum",
     "meshnet.wire.offload.segmentation:_fold",
-    "meshnet.wire.offload.rx_buffer:read_run",
-    "meshnet.wire.offload.rx_buffer:_read_run_headers",
-    "meshnet.wire.offload.rx_buffer:_build_run",
     "meshnet.wire.offload.rx_buffer:Burst",
-    "meshnet.wire.offload.header_prediction",
+    "meshnet.wire.offload.run_reader",
+    "meshnet.wire.offload.relayed:parse_hop_header",
+    "meshnet.wire.offload.relayed:parse_relayed_batch",
+    "meshnet.wire.offload.bundles:find_tcp_header",
+    "meshnet.wire.offload.bundles:complete_segment",
     "meshnet.core.datapath.rx_flows:RxFlowCache.receive",
     "meshnet.core.datapath.rx_flows:RxFlowCache._open",
     "meshnet.core.datapath.forwarding:Forwarder.extract_local_frames",
@@ -52,6 +55,7 @@ COVERS = (
     "meshnet.core.datapath.forwarding:Forwarder.receive_run",
 )
 _COALESCED, _SKIP, _DUPLICATE, _DAMAGED, _UNKNOWN_SESSION, _CLEAR, _SHORT = 1, 2, 4, 8, 16, 32, 64
+_RELAYED = 128
 _REMOTE_MAC = mac(77)
 _SEGMENT = 64
 
@@ -61,12 +65,15 @@ def check(data: bytes) -> None:
     alice, bob = create_data_path_pair(CipherId.CHACHA20_POLY1305, clear=True)
     max_bytes = bob.path.switch.max_frame_bytes
     bob.validate_run = lambda run: check_run(run, max_bytes)  # type: ignore[method-assign]
+    bob.validate_bundle = lambda bundle: check_bundle(bundle, max_bytes)
     bob.path.switch.owners.reachable = (CAROL.name,)
     bob.path.switch.owners.announce(_REMOTE_MAC, CAROL.name, 1)
     datagrams: list[bytes] = []
     while not plan.exhausted:
         mode, plaintext = plan.read_int(), plan.read_sized(2)
         write = alice.session.write_clear if mode & _CLEAR else alice.session.seal
+        if mode & _RELAYED:
+            write = partial(seal_with_hop_header, alice.session)
         if mode & _SKIP:
             write(b"")
         datagrams.append(write(plaintext))
@@ -88,10 +95,18 @@ def check(data: bytes) -> None:
     assert bob.path.counters.drops.keys() <= known
 
 
-def check_run(item: SegmentRun | HeaderPredictor, max_bytes: int) -> None:
+def seal_with_hop_header(session: Session, data: bytes) -> bytes:
+    """Three bytes choose the destination, the hops left and an error in the length."""
+    (is_for_bob, hops_left, excess), inner = data[:3].ljust(3, b"\0"), data[3:60000]
+    destination = (BOB if is_for_bob else CAROL).name
+    return seal_relayed(
+        session, HopHeader(CAROL.name, destination, hops_left, len(inner) + excess), inner
+    )
+
+
+def check_run(run: SegmentRun, max_bytes: int) -> None:
     """Assert the properties of a run that the kernel relies on but does not always verify."""
-    first, *others = item.iovecs()
-    run = item.as_run() if isinstance(item, HeaderPredictor) else item
+    first, *others = run.iovecs()
     whole = b"".join((first[VIRTIO_HEADER_BYTES:], *others))
     flags, kind, headers_bytes, segment_bytes, start, offset = VIRTIO_HEADER.unpack_from(first)
     assert flags == NEEDS_CHECKSUM
@@ -105,6 +120,18 @@ def check_run(item: SegmentRun | HeaderPredictor, max_bytes: int) -> None:
     for frame in run.frames():
         assert len(frame) <= max_bytes
         assert has_valid_checksums(frame, run.layout)
+
+
+def check_bundle(bundle: Bundle, max_bytes: int) -> None:
+    """Assert that the kernel is told to complete no checksum other than a TCP segment's."""
+    for header, frame in bundle:
+        flags, kind, _, _, start, offset = VIRTIO_HEADER.unpack(header)
+        assert not kind
+        assert 14 <= len(frame) <= max_bytes
+        if flags:
+            assert (frame[12:14], start) in ((b"\x08\x00", 34), (b"\x86\xdd", 54))
+            assert (frame[23 if start == 34 else 20], offset) == (TCP, 16)
+            assert start + 20 <= len(frame)
 
 
 def build_plan(*plaintexts: bytes, mode: int = _COALESCED) -> bytes:
@@ -171,6 +198,14 @@ def seeds() -> Iterator[bytes]:
         for plaintext in (small * 3, small + small[:-5], small + small[:9], small + b"\5\0\0"):
             yield build_plan(small, plaintext, mode=mode)
     yield build_plan(pack_part(PartType.FRAME, ethernet(FROM, TO)), mode=0)
+    for ipv6, protocol in ((False, TCP), (True, TCP), (False, UDP), (True, UDP)):
+        frame = super_frame(bytes(27), ipv6=ipv6, protocol=protocol) + bytes(27)
+        for body in (frame, frame[:60], frame[:20], frame[:12] + b"\x88\xb5" + frame[14:]):
+            padded = pack_part(PartType.SEGMENT, body) + pack_part(
+                PartType.PAD, bytes(-(len(body) + 6) % 8)
+            )
+            for mode in (0, _CLEAR):
+                yield build_plan(small, mode=0) + build_plan(*[padded] * 3, mode=_COALESCED | mode)
     udp6 = super_frame(bytes(20), ipv6=True, protocol=UDP)
     yield build_plan(*build_runs(udp6[:14] + b"\x40" + udp6[15:]))
     options = udp6[:20] + b"\x3c" + udp6[21:54] + bytes((UDP, 0)) + bytes(6) + udp6[54:]
@@ -189,4 +224,17 @@ def seeds() -> Iterator[bytes]:
         inner = RELAY_HEADER.pack(CAROL.name, to.name, 1) + HEADER.pack(
             DatagramType.DATA, 0, 0, 9, 0
         )
-        yield build_plan(*[pack_part(PartType.RELAY, inner + bytes(48)) + PAD] * 3)
+        yield build_plan(*[pack_part(PartType.RELAY, inner + bytes(48))] * 3)
+        inner = HEADER.pack(DatagramType.DATA, 0, 0, 9, 0) + bytes(48)
+        route = bytes((to is BOB, 1, 0))
+        for mode in (0, _COALESCED, _COALESCED | _DAMAGED, _COALESCED | _DUPLICATE, _SHORT):
+            yield build_plan(*[route + inner] * 3, mode=mode | _RELAYED)
+        for other in (
+            route + inner[:9],
+            route + inner[:24],
+            route[:2] + b"\1" + inner,
+            route + b"\5" + inner[1:],
+            route[:1] + bytes(2) + inner,
+        ):
+            yield build_plan(route + inner, other, route + inner, mode=_COALESCED | _RELAYED)
+            yield build_plan(route + inner, other, mode=_COALESCED | _RELAYED)
