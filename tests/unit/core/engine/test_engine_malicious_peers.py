@@ -90,6 +90,7 @@ PARTS: dict[PartType, list[bytes]] = {
     PartType.FRAME: [FRAME, FRAME[:13], FRAME + bytes(9000)],
     PartType.PROBE: [bytes(8)],
     PartType.PROBE_ACK: [bytes(8)],
+    PartType.ACK_DELAY: [bytes(4), b"\xff" * 4],
     PartType.RELAY: [
         RELAYED + HEADER.pack(DatagramType.DATA, 0, 0, 1, 1) + bytes(32),
         RELAY_HEADER.pack(BOB.name, CAROL.name, 255)
