@@ -88,6 +88,7 @@ MESSAGES: dict[MessageType, list[bytes]] = {
 }
 PARTS: dict[PartType, list[bytes]] = {
     PartType.FRAME: [FRAME, FRAME[:13], FRAME + bytes(9000)],
+    PartType.SEGMENT: [super_frame(bytes(100)) + bytes(100), FRAME],
     PartType.PROBE: [bytes(8)],
     PartType.PROBE_ACK: [bytes(8)],
     PartType.ACK_DELAY: [bytes(4), b"\xff" * 4],
