@@ -174,6 +174,30 @@ def test_flood_of_failing_connections(tmp_path: Path) -> None:
     assert growth_mib <= MAX_GROWTH_MIB
 
 
+def test_flood_of_refusals_behind_a_vip(tmp_path: Path) -> None:
+    """Each refusal causes a conntrack event, from which the node learns the VIP."""
+    with CpuAccounts() as accounts, contextlib.ExitStack() as stack:
+        hosts = {}
+        for name, directory, options in iter_variants(tmp_path):
+            site = stack.enter_context(Site(directory, 1))
+            host = hosts[name] = site.host(1, *AUTO, *options)
+            accounts.add(name, host.process.pid)
+            client, _ = host.attach(site.box()), host.attach(site.box(), labels={"app": "db"})
+            body = {"name": "db", "ports": ["80"], "select": ["app=db"]}
+            vip = host.call_api("POST", "services/create", **body)["service"]["addresses"][0]
+            stack.callback(terminate, [client.start(sys.executable, "-c", FLOOD, "80", "80", vip)])
+        view = stack.enter_context(run_view(hosts["watched"].api))
+        view.wait_for(
+            lambda seen: any("backend" in each for each in seen.items["failures"].values()),
+            "a refusal by the backend",
+        )
+        next(stack.enter_context(contextlib.closing(view.events())))
+        time.sleep(INTERVAL_S)
+        unwatched, watched = report_view_shares("refusals at a VIP", accounts.measure(INTERVAL_S))
+    assert unwatched <= MAX_UNWATCHED_PERCENT
+    assert watched <= MAX_WATCHED_PERCENT
+
+
 def test_single_requests_are_sampled_on_a_busy_host(tmp_path: Path) -> None:
     with CpuAccounts() as accounts, Site(tmp_path, 1) as site:
         host = site.host(1, *AUTO)

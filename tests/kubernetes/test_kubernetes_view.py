@@ -137,14 +137,11 @@ def test_the_inventory_lists_services_with_their_backends(add_on, pods):
 
 
 def diagnose(shop, connection):
-    """Return the check that `meshnet diagnose` names first, once all hosts respond in time."""
-
-    def run_checks():
+    """Return the check that `meshnet diagnose` names first. One run may time out."""
+    report = shop.run_meshnet("diagnose", *connection.split())
+    if "did not respond in time" in str(report):
         report = shop.run_meshnet("diagnose", *connection.split())
-        assert "did not respond in time" not in str(report)
-        return report
-
-    report = wait_until(run_checks, "a complete diagnosis")
+    assert "did not respond in time" not in str(report)
     assert report["first"], report
     return next(row for row in report["checks"] if row["check"] == report["first"])
 

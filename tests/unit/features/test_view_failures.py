@@ -443,6 +443,12 @@ class TestContainers:
         cluster.link("ash", "cedar", loss=loss)
         assert list_levels(cluster.build_page_state()) == levels
 
+    @pytest.mark.parametrize("worst", range(3))
+    def test_collapsed_lossy_links_have_the_level_of_the_worst(self, cluster, worst):
+        for number, pair in enumerate([("ash", "birch"), ("ash", "cedar"), ("birch", "cedar")]):
+            cluster.link(*pair, loss=0.2 if number == worst else 0.05)
+        assert list_levels(cluster.build_page_state()) == ["warn"]
+
     def test_large_services_are_sent_in_short_lines(self):
         facts = FactStore()
         for key in map(str, range(50)):

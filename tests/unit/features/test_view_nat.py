@@ -7,11 +7,14 @@ from ipaddress import ip_address, ip_network
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
+
 from meshnet.aio import clock
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.services.balancer import rules
 from meshnet.features.services.balancer.rejections import Rejection, RejectionReader
 from meshnet.features.view.facts import TranslationFact
+from meshnet.features.view.failure_log import Failure
 from meshnet.features.view.nat import translations
 from meshnet.features.view.record import Record
 from meshnet.features.view.series import STEP_S
@@ -92,6 +95,34 @@ def test_missing_ctnetlink_is_a_trouble_until_a_dump_succeeds(monkeypatch):
     vips, dumps = run_steps(monkeypatch, steps, is_watched=False, mesh=mesh)
     assert (vips[-1], dumps) == ("10.96.0.9", [0, 6])
     assert mesh.reports == [["conntrack-unread"], []]
+
+
+@pytest.mark.parametrize(("failure_at", "is_published"), [(0, True), (6, True), (20, False)])
+def test_a_refusal_is_published_only_once_it_is_a_failure(monkeypatch, failure_at, is_published):
+    """Healthy clients are refused too, such as over IPv6 before they fall back to IPv4."""
+    record, state = Record(), SimpleNamespace(now=0.0)
+    monitor = Mock(read=lambda _limit: [translate("10.96.0.9")] if not state.now else [])
+
+    async def sleep(delay_s):
+        state.now += delay_s
+        if state.now > failure_at:
+            record.failures.add(
+                Failure("refused", "tcp", "10.32.0.7", "10.32.0.8", 8080), 1, state.now
+            )
+
+    async def wait_readable(_descriptors):
+        if state.now:
+            raise EOFError
+
+    monkeypatch.setattr(clock, "now", lambda: state.now)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    monkeypatch.setattr(translations, "wait_readable", wait_readable)
+    monkeypatch.setattr(conntrack, "RefusalMonitor", lambda: monitor)
+    node = SimpleNamespace(settings=Settings({NODE_NAME.name: "n1"}), mesh=FakeMesh())
+    with pytest.raises(EOFError):
+        asyncio.run(translations._TranslationTracker(node, record, bool)._follow_refusals())
+    assert record.facts.change_log.count == is_published
+    assert (record.facts.get(f"translation/{FLOW}") is not None) == is_published
 
 
 def test_a_masqueraded_client_matches_by_its_translated_address():

@@ -191,7 +191,10 @@ class Findings:
             return "", "Start a backend, or repair its health check."
         # A starting pod has its address before the EndpointSlice lists it.
         pods = (each for each in self._state.endpoints.values() if each["health"] != "starting")
-        if any(each["service"] == service["group"] for each in pods):
+        hosts = {each["host"] for each in pods if each["service"] == service["group"]}
+        if hosts and not any(map(self._state.is_up, hosts)):
+            return ", because its pods' hosts are unreachable", "Restore them, or move the pods."
+        if hosts:
             return ", because its selector matches no pod", "Compare it with the pods' labels."
         for _, fact in reversed(self._state.past_endpoints):
             if get_service_name(fact) == service["group"]:

@@ -244,12 +244,12 @@ class _TroubleFormatter:
         return {"about": about, "text": text, "mark": f"address conflict on {address}"}
 
     def collapse(self, kind: str, items: list[Item]) -> Item:
-        """Collapse health warnings of one kind into one, with the oldest's text and advice."""
-        items.sort(key=lambda item: (item["since"], item["id"]))
-        oldest, count = items[0], len(items)
+        """Collapse health warnings of one kind into one, with the text of the worst and oldest."""
+        items.sort(key=lambda item: (item["rank"], item["since"], item["id"]))
+        first, count = items[0], len(items)
         mark = f"{kind.replace('-', ' ')} ({count} times)"
-        item = oldest | {"id": compute_id(kind), "mark": mark}
-        item["about"] = [*oldest["about"], *(each["about"][0] for each in items[1:])]
+        item = first | {"id": compute_id(kind), "mark": mark}
+        item["about"] = [*first["about"], *(each["about"][0] for each in items[1:])]
         if kind == "peer-lost":
             sites = Counter(self._hosts[id_]["labels"].get("site") for id_ in item["about"])
             is_one_site = len(sites) == 1 and all(sites)

@@ -39,10 +39,12 @@ _RECHECK_INTERVAL_S = 20.0
 # The share of a core that the dumps may use. One takes 15 ms, and 3 ms per 1,000 DNAT entries.
 _WATCHED_CPU_SHARE = 0.005
 _UNWATCHED_CPU_SHARE = 0.001
-# These bound the CPU time and the facts that a flood of refused connections can cause.
+# These bound the CPU time and the memory that a flood of refused connections can take.
 _BATCH_DELAY_S, _WATCHED_BATCH_DELAY_S = 1.0, 0.25
 _MAX_EVENTS_PER_BATCH = 64
-_MAX_REFUSED_PER_STEP = 64
+_MAX_PENDING_REFUSALS = 256
+# While unwatched, a failure reaches the log at the end of its step.
+_PENDING_S = 2 * STEP_S
 # Each attempt without ctnetlink makes the kernel run modprobe.
 _RETRY_INTERVAL_S = 30.0
 _TROUBLE_SOURCE = "view.conntrack"
@@ -64,8 +66,8 @@ class _TranslationTracker:
         self._is_kubernetes = bool(node.settings[NODE_NAME])
         self._vips = get_catalog(node.mesh).packed_addresses
         self._facts: dict[str, TranslationFact] = {}
-        self._refused: set[str] = set()
-        """The flows with a new refusal in this step, which the failure log may not have yet."""
+        self._pending: dict[str, tuple[TranslationFact, float]] = {}
+        """The refused flows that the failure log does not have yet, with their expiry times."""
         self._checked: set[str] = set()
         self._dumped_at, self._cost_s = -math.inf, 0.0
         self._has_failed = False
@@ -91,11 +93,10 @@ class _TranslationTracker:
                 listener.cancel()
 
     def _expire(self) -> None:
-        if unused := self._facts.keys() - self._record.flows.keys() - self._refused:
+        if unused := self._facts.keys() - self._record.flows.keys():
             for flow in unused.difference(each.flow for each in self._record.failures.rows):
                 del self._facts[flow]
                 self._record.facts.put(f"translation/{flow}", None, clock.now())
-        self._refused.clear()
         self._checked.intersection_update(self._record.flows)
 
     def _is_dump_due(self) -> bool:
@@ -131,22 +132,35 @@ class _TranslationTracker:
         # The dump fails for the same reasons, and reports them.
         with contextlib.suppress(OSError), contextlib.closing(RefusalMonitor()) as monitor:
             while True:
-                await wait_readable([monitor.fileno()])
+                if not self._pending:
+                    await wait_readable([monitor.fileno()])
                 for each in monitor.read(_MAX_EVENTS_PER_BATCH):
                     is_vip = self._is_kubernetes or each.destination in self._vips
                     # The entry of a UDP flow outlasts a refusal, so the dump finds it.
                     if is_vip and each.protocol == IPPROTO_TCP:
                         self._add_refusal(each)
+                self._publish_refusals()
                 await asyncio.sleep(
                     _WATCHED_BATCH_DELAY_S if self._is_watched() else _BATCH_DELAY_S
                 )
 
     def _add_refusal(self, translation: Translation) -> None:
-        if len(self._refused) < _MAX_REFUSED_PER_STEP:
-            for fact in _build_facts(translation):
-                if fact.flow not in self._facts:
-                    self._refused.add(fact.flow)
-                    self._put(fact)
+        for fact in _build_facts(translation):
+            if fact.flow not in self._facts:
+                self._pending[fact.flow] = fact, clock.now() + _PENDING_S
+                if len(self._pending) > _MAX_PENDING_REFUSALS:
+                    del self._pending[next(iter(self._pending))]
+
+    def _publish_refusals(self) -> None:
+        """Publish only the refusals that are failures.
+
+        Others, such as those before a fallback to IPv4, would evict history from the change log.
+        """
+        if self._pending:
+            for flow in self._pending.keys() & {each.flow for each in self._record.failures.rows}:
+                self._put(self._pending.pop(flow)[0])
+            now = clock.now()
+            self._pending = {flow: each for flow, each in self._pending.items() if each[1] > now}
 
     def _put(self, fact: TranslationFact) -> None:
         self._facts[fact.flow] = fact
