@@ -23,6 +23,7 @@ from meshnet.wire.key_lifetime import DEFAULT_KEY_LIFETIME, KeyLifetime
 from meshnet.wire.path_mtu import PathMtu
 from meshnet.wire.replay import ReplayWindow
 
+_CLEAR_DATA = int(DatagramType.CLEAR_DATA)
 MAX_TEXT_BYTES = 65535
 """The largest plaintext that a fragment header can describe, which exceeds any part sent."""
 
@@ -97,7 +98,7 @@ class Session:
 
     def write_clear(self, parts: bytes) -> bytes:
         """Build an unencrypted CLEAR_DATA datagram from the encoded messages ``parts``."""
-        header, _ = self.take_counters(1, clear=True)
+        header, _ = self.take_counters(1, DatagramType.CLEAR_DATA)
         return header + parts
 
     def spent(self, now: float) -> bool:
@@ -114,13 +115,13 @@ class Session:
         header, _ = self.take_counters(1)
         return seal_one(self.cipher, self.send_key, header, payload)
 
-    def take_counters(self, count: int, *, clear: bool = False) -> tuple[bytes, int]:
+    def take_counters(self, count: int, kind: int = DatagramType.DATA) -> tuple[bytes, int]:
         """Reserve ``count`` nonce counters; return the first datagram's header and counter."""
-        if clear:
-            kind, counter = DatagramType.CLEAR_DATA, self.clear_counter
+        if kind == _CLEAR_DATA:
+            counter = self.clear_counter
             self.clear_counter = counter + count
         else:
-            kind, counter = DatagramType.DATA, self.send_counter
+            counter = self.send_counter
             self.send_counter = counter + count
         return HEADER.pack(kind, 0, 0, self.their_index, counter), counter
 

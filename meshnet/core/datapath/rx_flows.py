@@ -27,7 +27,7 @@ from meshnet.wire.offload.run_reader import RunReader
 from meshnet.wire.offload.rx_buffer import Burst
 from meshnet.wire.session import Session
 
-_DATA = int(DatagramType.DATA)
+_DATA, _RELAYED = int(DatagramType.DATA), int(DatagramType.RELAYED)
 
 
 class _Flow:
@@ -43,7 +43,7 @@ class _Flow:
         "reader",
         "session",
         "source",
-        "tag_bytes",
+        "trailer_bytes",
         "window",
     )
 
@@ -53,15 +53,15 @@ class _Flow:
         self.is_clear = is_clear = kind == DatagramType.CLEAR_DATA
         self.is_relayed = kind == DatagramType.RELAYED
         self.window = session.clear_window if is_clear else session.window
-        self.tag_bytes = gap_bytes + (0 if is_clear else session.cipher.tag_bytes)
-        """The number of bytes between a plaintext and the next datagram."""
-        overhead_bytes = compute_prefix_bytes(session) if self.is_relayed else self.tag_bytes
+        self.trailer_bytes = gap_bytes + (0 if is_clear else session.cipher.tag_bytes)
+        """The tag, and in a decapsulated burst the prefix of the next datagram."""
+        overhead_bytes = compute_prefix_bytes(session) if self.is_relayed else self.trailer_bytes
         self.min_bytes = HEADER_BYTES + overhead_bytes
         self.counter_limit = session.cipher.max_datagrams
         self.expires_at = 0.0
         """Expiry time. 0 limits the entry to one burst, as each still changes session state."""
         self.epoch = 0
-        self.reader = RunReader(self.tag_bytes)
+        self.reader = RunReader(self.trailer_bytes)
 
 
 class RxFlowCache:
@@ -100,6 +100,9 @@ class RxFlowCache:
                 self._counters.datagrams_received += 1
                 bundle = self._receiver.receive_data(datagram, burst.source, now)
                 return (bundle,) if bundle is not None else None
+            if datagram[0] == _RELAYED:
+                self._receiver.receive_datagrams([(datagram, burst.source)], now)
+                return None
         first = burst.first_counter
         if first is None and not burst.is_uniform:
             self.control_datagrams = self._receiver.receive_datagrams(burst.datagrams(), now)

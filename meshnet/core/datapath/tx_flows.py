@@ -18,7 +18,7 @@ from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import SealedBurst, Transmitter
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.ids import Endpoint, PeerName
-from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER_BYTES
+from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER_BYTES, DatagramType
 from meshnet.wire.offload.bundles import (
     BundleBuffer,
     compute_bundle_capacity,
@@ -27,6 +27,7 @@ from meshnet.wire.offload.bundles import (
 )
 from meshnet.wire.offload.relayed import compute_prefix_bytes
 from meshnet.wire.offload.runs import (
+    MAX_BATCHED_HEADERS_BYTES,
     MAX_RUN_HEADER_BYTES,
     MIN_SEGMENT_BYTES,
     DatagramLimits,
@@ -222,7 +223,8 @@ class TxFlowCache:
             self._expect_response(session, now)
         missing_bytes = -payload_bytes % run_bytes
         count = (payload_bytes + missing_bytes) // run_bytes
-        views.write(headers, count, *session.take_counters(count, clear=flow.is_clear))
+        kind = DatagramType.CLEAR_DATA if flow.is_clear else DatagramType.DATA
+        views.write(headers, count, *session.take_counters(count, kind))
         if not flow.is_clear:
             size = views.plaintext_bytes
             views.slots.seal(session.cipher, session.send_key, size, count, size - missing_bytes)
@@ -267,6 +269,7 @@ class TxFlowCache:
             frame_bytes > self._max_frame_bytes
             or super_frame.segment_bytes < MIN_SEGMENT_BYTES
             or super_frame.layout.nested_in is not None
+            or len(super_frame.headers) > MAX_BATCHED_HEADERS_BYTES
             or first_hop.path_mtu is None
             or first_hop.spent(now)
             or session.spent(now)

@@ -13,7 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER, PART_HEADER_BYTES, PartType
+from meshnet.wire.datagram import (
+    HEADER_BYTES,
+    PART_HEADER,
+    PART_HEADER_BYTES,
+    DatagramType,
+    PartType,
+)
 from meshnet.wire.inplace_aead import SlotBuffer
 from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.runs import WORD_BYTES, pack_sequence
@@ -25,6 +31,9 @@ _FRAME, _SEGMENT, _PAD = int(PartType.FRAME), int(PartType.SEGMENT), int(PartTyp
 # The offsets of the TCP header without a VLAN tag, IPv4 options or IPv6 extension headers.
 _IPV4_START, _IPV6_START = 34, 54
 _TCP_HEADER_BYTES = 20
+# Big-endian fields compare like numbers.
+_MIN_IPV4_LENGTH, _MIN_IPV6_LENGTH = (40).to_bytes(2), (20).to_bytes(2)
+_UNFRAGMENTED = b"\x40\x00", b"\x00\x00"
 VIRTIO_HEADERS = {
     start: VIRTIO_HEADER.pack(NEEDS_CHECKSUM, GSO_NONE, 0, 0, start, TCP_CHECKSUM_OFFSET)
     for start in (_IPV4_START, _IPV6_START)
@@ -38,12 +47,16 @@ _BUFFER_BYTES = 65000
 
 
 def find_tcp_header(frame: bytes) -> int:
-    """Return the offset of the TCP header if a SEGMENT part can carry this frame, or else 0."""
-    if len(frame) >= _IPV4_START + _TCP_HEADER_BYTES:
-        if frame[12:15] == b"\x08\x00\x45":
-            return _IPV4_START if frame[23] == TCP else 0
-        if frame[12:14] == b"\x86\xdd" and len(frame) >= _IPV6_START + _TCP_HEADER_BYTES:
-            return _IPV6_START if frame[20] == TCP else 0
+    """Return the offset of the TCP header if a SEGMENT part can carry this frame, or else 0.
+
+    The IP length must cover that header, because the kernel trims a packet to it.
+    """
+    size = len(frame) - _TCP_HEADER_BYTES
+    if size >= _IPV4_START and frame[12:15] == b"\x08\x00\x45":
+        is_whole = frame[16:18] >= _MIN_IPV4_LENGTH and frame[20:22] in _UNFRAGMENTED
+        return _IPV4_START if is_whole and frame[23] == TCP else 0
+    if size >= _IPV6_START and frame[12:14] == b"\x86\xdd":
+        return _IPV6_START if frame[18:20] >= _MIN_IPV6_LENGTH and frame[20] == TCP else 0
     return 0
 
 
@@ -113,10 +126,11 @@ class BundleBuffer(SlotBuffer):
         size = max(map(len, plaintexts)) + PART_HEADER_BYTES
         size = min(size + -size % _SIZE_STEP_BYTES, session.room_bytes // WORD_BYTES * WORD_BYTES)
         tag = bytes(0 if clear else session.cipher.tag_bytes)
+        kind = DatagramType.CLEAR_DATA if clear else DatagramType.DATA
         stride = HEADER_BYTES + size + len(tag)
         for burst in _split_bursts(plaintexts, size, _BUFFER_BYTES // stride):
             count, last = len(burst), burst.pop()
-            header, counter = session.take_counters(count, clear=clear)
+            header, counter = session.take_counters(count, kind)
             chunks: list[bytes] = []
             for plaintext in burst:
                 zeros = bytes(size - len(plaintext) - PART_HEADER_BYTES)

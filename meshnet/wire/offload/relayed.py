@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from meshnet.ids import PeerName
-from meshnet.wire.datagram import HEADER, HEADER_BYTES, DatagramType
+from meshnet.wire.datagram import HEADER_BYTES, DatagramType
 from meshnet.wire.inplace_aead import SlotBuffer, seal_one
 from meshnet.wire.offload.runs import WORD_BYTES, pack_sequence
 from meshnet.wire.offload.rx_buffer import Burst
@@ -52,7 +52,7 @@ def parse_hop_header(data: bytes | memoryview, offset: int = 0) -> HopHeader:
 
 def seal_relayed(hop: Session, route: HopHeader, inner: bytes) -> bytes:
     """Build one RELAYED datagram for the next hop."""
-    header, _ = _take_counters(hop, 1)
+    header, _ = hop.take_counters(1, DatagramType.RELAYED)
     return seal_one(hop.cipher, hop.send_key, header, HOP_HEADER.pack(*route)) + inner
 
 
@@ -61,7 +61,7 @@ def seal_hop_headers(
 ) -> None:
     """Write and encrypt the prefix of each datagram in a burst, leaving inner datagrams intact."""
     count, step = -(-size_bytes // stride), stride // WORD_BYTES
-    header, counter = _take_counters(hop, count)
+    header, counter = hop.take_counters(count, DatagramType.RELAYED)
     prefix, view = header + HOP_HEADER.pack(*route), buffer.view
     size = len(prefix)
     for start in range(0, size_bytes, stride):
@@ -70,12 +70,6 @@ def seal_hop_headers(
     HOP_HEADER.pack_into(view, (count - 1) * stride + HEADER_BYTES, *route[:3], last_bytes)
     buffer.words[1 : count * step : step] = memoryview(pack_sequence(counter, count)).cast("Q")
     buffer.slots(stride).seal(hop.cipher, hop.send_key, HOP_HEADER_BYTES, count, HOP_HEADER_BYTES)
-
-
-def _take_counters(hop: Session, count: int) -> tuple[bytes, int]:
-    counter = hop.send_counter
-    hop.send_counter += count
-    return HEADER.pack(DatagramType.RELAYED, 0, 0, hop.their_index, counter), counter
 
 
 def open_hop_headers(burst: Burst, hop: Session) -> Sequence[int]:

@@ -142,10 +142,10 @@ def _compile_signature(layout: Layout, headers_offset: int) -> struct.Struct:
 
 
 class RunReader:
-    """Reads the decrypted bursts of one flow, which share a buffer, datagram size and tag size."""
+    """Reads the decrypted bursts of one flow, which share a buffer, datagram size and trailer."""
 
-    def __init__(self, tag_bytes: int) -> None:
-        self._tag_bytes = tag_bytes
+    def __init__(self, trailer_bytes: int) -> None:
+        self._trailer_bytes = trailer_bytes
         self._shape: _Shape | None = None
         self._signature_format = _NUMBER
         self._signature: tuple[object, ...] = ()
@@ -167,7 +167,7 @@ class RunReader:
                 continue
             others = burst.buffer.read_column(start, end * step, step).find(_RUN)
             stop = end if others < 0 else number + others
-            yield burst.plaintexts(number, stop, self._tag_bytes)
+            yield burst.plaintexts(number, stop, self._trailer_bytes)
             number = stop
 
     def _read_run(self, burst: Burst, number: int, end: int) -> SegmentRun | None:
@@ -178,14 +178,17 @@ class RunReader:
             shape is None
             or self._signature_format.unpack_from(buffer.view, start) != self._signature
         ):
-            stop = min((number + 1) * step, burst.size_bytes) - self._tag_bytes
+            stop = min((number + 1) * step, burst.size_bytes) - self._trailer_bytes
             if (shape := _read_shape(buffer.view[start:stop])) is None:
                 return None
             self._shape = shape
             self._signature_format = _compile_signature(shape.layout, shape.headers_offset)
             self._signature = self._signature_format.unpack_from(buffer.view, start)
         payload_offset = RUN_HEADER_OFFSET + shape.payload_offset
-        run_bytes, missing_bytes = step - self._tag_bytes - payload_offset, step - burst.last_bytes
+        run_bytes, missing_bytes = (
+            step - self._trailer_bytes - payload_offset,
+            step - burst.last_bytes,
+        )
         if missing_bytes >= run_bytes and end == total:
             end -= 1  # The last datagram ends before its payload offset.
         if run_bytes <= 0 or number == end:

@@ -22,6 +22,8 @@ from meshnet.wire.inplace_aead import SlotBuffer, create_slots
 
 MAX_SUPER_FRAME_BYTES = 65536
 """The largest frame that the kernel passes, including headers (GSO_LEGACY_MAX_SIZE)."""
+MAX_BATCHED_HEADERS_BYTES = 138
+"""Ethernet, a VLAN tag, and IPv4 and TCP with maximal options. Longer headers are segmented."""
 WORD_BYTES = 8
 RUN_HEADER = struct.Struct(">BBHH")
 """Type, padding length, segment size, and number of the first segment."""

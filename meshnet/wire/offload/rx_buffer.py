@@ -147,11 +147,13 @@ class Burst:
             self.last_bytes - overhead_bytes,
         )
 
-    def plaintexts(self, first: int, end: int, tag_bytes: int) -> list[bytes]:
+    def plaintexts(self, first: int, end: int, trailer_bytes: int) -> list[bytes]:
         """Return a copy of the plaintext of each decrypted datagram from ``first`` to ``end``."""
         step = self.datagram_bytes
-        data = bytes(self.buffer.view[first * step : min(end * step, self.size_bytes) - tag_bytes])
-        size = step - HEADER_BYTES - tag_bytes
+        data = bytes(
+            self.buffer.view[first * step : min(end * step, self.size_bytes) - trailer_bytes]
+        )
+        size = step - HEADER_BYTES - trailer_bytes
         return [data[start : start + size] for start in range(HEADER_BYTES, len(data) + 1, step)]
 
     def iter_counter_ranges(self, without: Sequence[int]) -> Iterator[tuple[int, int, int]]:

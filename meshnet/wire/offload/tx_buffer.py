@@ -13,6 +13,7 @@ from typing import NamedTuple
 from meshnet.wire.ciphers import LARGEST_TAG_BYTES
 from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.runs import (
+    MAX_BATCHED_HEADERS_BYTES,
     MAX_SUPER_FRAME_BYTES,
     DatagramLimits,
     DatagramViews,
@@ -39,9 +40,9 @@ from meshnet.wire.offload.virtio import (
 from meshnet.wire.packets import compute_max_packet_bytes
 from meshnet.wire.path_mtu import TYPICAL_DATAGRAM_BYTES
 
-# With the longest headers, relayed at the minimum MTU, the payload is over a quarter of a datagram.
+# Even with `MAX_BATCHED_HEADERS_BYTES`, relayed at the minimum MTU, a quarter of this is payload.
 _BUFFER_BYTES = 4 * MAX_SUPER_FRAME_BYTES
-_DEFAULT_DATAGRAM_BYTES = TYPICAL_DATAGRAM_BYTES[False]
+_DEFAULT_LIMITS = DatagramLimits(TYPICAL_DATAGRAM_BYTES[False], LARGEST_TAG_BYTES)
 # Number of geometries cached, so that this many flows can interleave without recomputation.
 _MAX_GEOMETRIES = 64
 # After this many consecutive non-GSO frames, switch to a contiguous read, which is cheaper.
@@ -101,7 +102,7 @@ class TxBuffer:
         self._read_buffer = bytearray(VIRTIO_HEADER_BYTES + MAX_SUPER_FRAME_BYTES)
         self._read_view = memoryview(self._read_buffer)
         self._views_by_geometry: dict[RunGeometry, DatagramViews] = {}
-        self.laid_out_for = DatagramLimits(_DEFAULT_DATAGRAM_BYTES, LARGEST_TAG_BYTES)
+        self.laid_out_for = _DEFAULT_LIMITS
         """The limits of the datagrams last sent, which predict the next ones."""
         self._predicted: DatagramViews | None = None
         """The predicted layout for the next read, or None for a contiguous read."""
@@ -218,7 +219,9 @@ class TxBuffer:
 
     def _lay_out(self, payload: bytes, headers_bytes: int, segment_bytes: int) -> DatagramViews:
         """Copy ``payload`` into the payload areas of the datagrams that will carry it."""
-        geometry = compute_geometry(headers_bytes, segment_bytes, self.laid_out_for)
+        is_batchable = headers_bytes <= MAX_BATCHED_HEADERS_BYTES
+        limits = self.laid_out_for if is_batchable else _DEFAULT_LIMITS
+        geometry = compute_geometry(headers_bytes, segment_bytes, limits)
         views = self._views_by_geometry.pop(geometry, None) or DatagramViews(self._memory, geometry)
         self._views_by_geometry[geometry] = views
         if len(self._views_by_geometry) > _MAX_GEOMETRIES:

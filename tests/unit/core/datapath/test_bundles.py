@@ -146,10 +146,17 @@ def test_a_segment_part_without_a_tcp_segment_is_malformed(clear):
     alice, bob = create_pair(clear=clear)
     transfer(alice, bob, [partial_frame(b"caches the flow")])
     write = alice.session.write_clear if clear else alice.session.seal
-    for body in (partial_frame(bytes(99), protocol=UDP).data, partial_frame(b"").data[:53]):
+    ipv4, ipv6 = partial_frame(b"").data, partial_frame(b"", ipv6=True).data
+    for body in (
+        partial_frame(bytes(99), protocol=UDP).data,
+        ipv4[:53],
+        ipv4[:16] + (39).to_bytes(2) + ipv4[18:],  # The IP length ends within the TCP header.
+        ipv6[:18] + (19).to_bytes(2) + ipv6[20:],
+        ipv4[:20] + b"\0\1" + ipv4[22:],  # A fragment.
+    ):
         bob.receive([write(pack_part(PartType.SEGMENT, body))], endpoint(1))
     assert len(bob.delivered) == 1
-    assert bob.path.counters.drops == {DropReason.MALFORMED_PART: 2}
+    assert bob.path.counters.drops == {DropReason.MALFORMED_PART: 5}
 
 
 def test_a_replayed_bundle_is_not_delivered_again():

@@ -104,11 +104,11 @@ class Chain:
             receiver.receive(relay.receive(datagrams, sender.address, 0.5), relay.address, 0.5)
             assert frame in receiver.delivered
             receiver.delivered.clear()
-        self._tx_buffer = TxBuffer(DEFAULT_OVERLAY_MTU)
+        self.tx_buffer = TxBuffer(DEFAULT_OVERLAY_MTU)
 
     def send(self, payload=PAYLOAD, headers=None):
         """Return the datagrams in which Alice sends one super-frame."""
-        packet = read_super_frame(self._tx_buffer, headers or super_frame(payload), payload, 1200)
+        packet = read_super_frame(self.tx_buffer, headers or super_frame(payload), payload, 1200)
         return split_burst(self.alice.path.tx_flows.send(packet, 1.0))
 
     def forward(self, datagrams, now=1.0):
@@ -248,3 +248,20 @@ def test_a_super_frame_with_maximal_headers_fits_at_the_minimum_mtu():
     chain = Chain(path_bytes=(548, 548))
     chain.forward(chain.send(payload, bytes(headers)))
     assert chain.received(138) == payload
+
+
+def test_a_super_frame_with_long_extension_headers_is_left_to_the_slow_path():
+    chain, payload = Chain(path_bytes=(548, 548)), Random(3).randbytes(65_000)
+    chain.send()
+    plain = super_frame(payload + bytes(120), ipv6=True)
+    headers = plain[:20] + b"\x3c" + plain[21:54] + b"\6\x0e" + bytes(118) + plain[54:]
+    packet = read_super_frame(chain.tx_buffer, headers, payload, 100)
+    assert chain.alice.path.tx_flows.send(packet, 1.0) is None
+    assert packet.payload == payload
+
+
+def test_a_lone_datagram_counts_against_the_limit_of_individual_datagrams(monkeypatch):
+    chain = Chain()
+    monkeypatch.setattr(chain.relay.path.transmitter, "may_relay", lambda *_: False)
+    assert chain.forward(chain.send()[:1]) == []
+    assert len(chain.forward(chain.send()[:2])) == 2
