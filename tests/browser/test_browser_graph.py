@@ -147,3 +147,19 @@ def test_blocks_collapse_by_keyboard_and_expand_by_mouse(show: Show, small: View
     # The toggle is at the left end of a header, which is 104 units wide.
     page.mouse.click(x - 45 * scale, y)
     wait_for_js(page, has_cell)
+
+
+def test_text_is_truncated_to_any_width_instead_of_condensed(show: Show, small: View) -> None:
+    excess = show(small).evaluate("""async () => {
+      const { Painter, readTheme } = await import("./painter.js");
+      const painter = new Painter(document.createElement("canvas"));
+      painter.begin({ width: 200, height: 20 }, readTheme(document.querySelector("canvas")));
+      const excess = [];
+      painter.context.fillText = (text, x, y, maxWidth) =>
+        excess.push(painter.context.measureText(text).width - maxWidth);
+      for (const text of ["client-kbv4p", "w-kbv4p", "db-0"]) {
+        for (let w = 14; w < 100; w++) painter.drawText(text, 0, 0, w, { size: 12 });
+      }
+      return excess;
+    }""")
+    assert max(excess) <= 0

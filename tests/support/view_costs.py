@@ -48,7 +48,8 @@ class CpuAccounts(contextlib.ExitStack):
         self._cgroups[name].add(pid)
         children = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False)
         for child in children.stdout.split():
-            self.add(name, int(child))
+            with contextlib.suppress(ProcessLookupError):  # The node also runs short commands.
+                self.add(name, int(child))
 
     def measure(self, interval_s):
         """Return each account's percentage of a core in `ROUNDS` consecutive intervals."""

@@ -99,6 +99,10 @@ export class Painter {
     let length = Math.min(head.length - 1, Math.ceil((text.length * maxWidth) / width));
     const cut = () => `${head.slice(0, length).join("")}…${tail}`;
     while (length > 1 && this.#measure(cut()) > maxWidth) length--;
-    return length > 0 ? cut() : text;
+    if (length > 0 && this.#measure(cut()) <= maxWidth) return cut();
+    // The canvas would otherwise condense the text to fit.
+    let end = [...(length > 0 ? tail : text)];
+    while (end.length > 0 && this.#measure(`…${end.join("")}`) > maxWidth) end = end.slice(1);
+    return `…${end.join("")}`;
   }
 }
