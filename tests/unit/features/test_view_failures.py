@@ -289,6 +289,14 @@ class TestFailures:
         [row] = FlowTable(Graph(cluster.build_state(), history), history).rows
         assert (row.destination.name, row.via.name, row.port) == ("db", "sql", 80)
 
+    def test_refusals_by_the_last_backend_are_part_of_the_outage(self, cluster):
+        add_service(cluster, "unhealthy")
+        cluster.put("ash", f"translation/{FLOW}", TranslationFact(FLOW, VIP, 80))
+        fail(cluster, "refused")
+        page = cluster.build_page_state()
+        assert list(page.failures()) == [("no-backend", "web", "sql", 80)]
+        assert list_levels(page) == ["bad"]
+
     def test_only_the_clients_host_judges_an_ipv6_refusal_behind_a_vip(self, cluster):
         cluster.add("ash", "web", WEB, addresses=(WEB, "fd00::1"))
         cluster.add("birch", "db", DB, addresses=(DB, "fd00::2"))

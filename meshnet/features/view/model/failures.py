@@ -180,9 +180,12 @@ class Failures:
         backend: Item = {}
         if translation := self._find_translation(failure):
             server = self._services.by_vip.get(translation.vip)
-            holder = self._find_holder(failure.server, report)
-            holder = holder or state.ensure_address(failure.server, report.peer)
-            backend = {"backend": holder["id"], "backend_port": failure.port}
+            if server is not None and not has_ready_backend(server):
+                outcome = NO_BACKEND  # The last backend refuses until the balancer has removed it.
+            else:
+                holder = self._find_holder(failure.server, report)
+                holder = holder or state.ensure_address(failure.server, report.peer)
+                backend = {"backend": holder["id"], "backend_port": failure.port}
             failure = failure._replace(server=translation.vip, port=translation.port)
         elif outcome == LOOKUP:
             server = self._find_named(failure.server, client, report.last)
