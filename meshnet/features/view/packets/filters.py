@@ -18,7 +18,8 @@ SNAP_BYTES = 112
 # A few long (coalesced) frames among many short ones would add high variance to a flow's estimate.
 SHORT, LONG = range(2)
 MIN_LONG_FRAME_BYTES = 4096
-DATA_BUDGETS = Budget(80, 1, 128), Budget(40, 1, 32)
+# The long frames of a bulk stream give a standard deviation of 3 % over 10 s, even while unwatched.
+DATA_BUDGETS = Budget(80, 1, 128), Budget(120, 1, 32)
 
 # A refusal has a class of its own, so that a client's successful connections do not hide it.
 HANDSHAKE, REFUSAL, ICMP_ERROR, RESOLUTION = range(4)
