@@ -23,7 +23,6 @@ from meshnet.wire.key_lifetime import DEFAULT_KEY_LIFETIME, KeyLifetime
 from meshnet.wire.path_mtu import PathMtu
 from meshnet.wire.replay import ReplayWindow
 
-_CLEAR_DATA = int(DatagramType.CLEAR_DATA)
 MAX_TEXT_BYTES = 65535
 """The largest plaintext that a fragment header can describe, which exceeds any part sent."""
 
@@ -62,10 +61,6 @@ class Session:
     assembly: FragmentReassembler = attrs.field(factory=FragmentReassembler)
     texts_cut: int = 0
     """The number of plaintexts fragmented so far, which also serves as their ID."""
-    accepts_bundles: bool = False
-    """True if the peer has the capability to receive SEGMENT parts, and padding in any datagram."""
-    accepts_relayed: bool = False
-    """True if the peer has the capability to receive RELAYED datagrams."""
     clear_with: Endpoint | None = None
     """The address with which both peers have agreed to exchange unencrypted frames."""
     clear_counter: int = 0
@@ -73,6 +68,10 @@ class Session:
     expires_at: float = attrs.Factory(
         lambda self: self.created_at + self.key_life.reject_after_s, takes_self=True
     )
+    accepts_bundles: bool = False
+    """True if the peer has the capability to receive SEGMENT parts, and padding in any datagram."""
+    accepts_relayed: bool = False
+    """True if the peer has the capability to receive RELAYED datagrams."""
 
     @property
     def room_bytes(self) -> int:
@@ -98,7 +97,7 @@ class Session:
 
     def write_clear(self, parts: bytes) -> bytes:
         """Build an unencrypted CLEAR_DATA datagram from the encoded messages ``parts``."""
-        header, _ = self.take_counters(1, DatagramType.CLEAR_DATA)
+        header, _ = self.take_counters(1, clear=True)
         return header + parts
 
     def spent(self, now: float) -> bool:
@@ -115,12 +114,15 @@ class Session:
         header, _ = self.take_counters(1)
         return seal_one(self.cipher, self.send_key, header, payload)
 
-    def take_counters(self, count: int, kind: int = DatagramType.DATA) -> tuple[bytes, int]:
+    def take_counters(
+        self, count: int, *, clear: bool = False, relayed: bool = False
+    ) -> tuple[bytes, int]:
         """Reserve ``count`` nonce counters; return the first datagram's header and counter."""
-        if kind == _CLEAR_DATA:
-            counter = self.clear_counter
+        if clear:
+            kind, counter = DatagramType.CLEAR_DATA, self.clear_counter
             self.clear_counter = counter + count
         else:
+            kind = DatagramType.RELAYED if relayed else DatagramType.DATA
             counter = self.send_counter
             self.send_counter = counter + count
         return HEADER.pack(kind, 0, 0, self.their_index, counter), counter

@@ -55,7 +55,10 @@ _RECORD_FRAME = """async () => {
   await new Promise(requestAnimationFrame);
   Object.assign(prototype, originals);
   const blocks = liveView.graph.getContents().blocks.length;
-  return JSON.stringify({ plates, lines, blocks });
+  // The canvas changes its size with the headline, so this must belong to the same frame.
+  const { width, height } = document.querySelector("#graph");
+  const viewport = [0, 0, width / devicePixelRatio, height / devicePixelRatio];
+  return JSON.stringify({ plates, lines, blocks, viewport });
 }"""
 
 
@@ -70,13 +73,13 @@ class _Plate:
         return " ".join(text for text, _ in self.texts)
 
 
-def _record_frame(page: Page) -> tuple[list[_Plate], list[_Plate], list[list[list[float]]]]:
-    """Return the blocks, the labels, and the points of each line."""
+def _record_frame(page: Page) -> tuple[list[_Plate], list[_Plate], list[list[list[float]]], Box]:
+    """Return the blocks, the labels, the points of each line, and the viewport."""
     get_positions(page)
     frame = json.loads(page.evaluate(_RECORD_FRAME))
     plates = [_Plate(*plate) for plate in frame["plates"]]
     assert len(plates) >= frame["blocks"], "some blocks are outside the viewport"
-    return plates[: frame["blocks"]], plates[frame["blocks"] :], frame["lines"]
+    return plates[: frame["blocks"]], plates[frame["blocks"] :], frame["lines"], frame["viewport"]
 
 
 def _overlap(one: Box, other: Box) -> bool:
@@ -94,16 +97,13 @@ def read_labels(page: Page) -> list[str]:
 
 def find_graph_defects(page: Page) -> list[str]:
     """Describe each overlap, each label at the edge, and each line behind an unrelated block."""
-    blocks, labels, lines = _record_frame(page)
+    blocks, labels, lines, viewport = _record_frame(page)
     plates = blocks + labels
     defects = [
         f"'{one}' overlaps '{other}'"
         for one, other in itertools.combinations(plates, 2)
         if _overlap(one.box, other.box)
     ]
-    canvas = page.locator("#graph").bounding_box()
-    assert canvas is not None
-    viewport = 0, 0, canvas["width"], canvas["height"]
     defects += [
         f"'{label}' touches the edge of the viewport"
         for label in labels

@@ -38,6 +38,7 @@ A = Origin(ALICE.name, 1)
         *(("peer_lease_s", value, "number or None") for value in ("9", True)),
         *(("trusted_subnets", value, "list of address") for value in ("::/0", [5])),
         *(("offloads", value, "Offload") for value in ("tso", ["tso"])),
+        *(("relay_mbps", value, "integer") for value in ("100", 1.5, True)),
     ],
 )
 def test_setting_of_wrong_type_is_rejected(setting: str, value: Any, expected: str) -> None:

@@ -18,7 +18,7 @@ from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import SealedBurst, Transmitter
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.ids import Endpoint, PeerName
-from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER_BYTES, DatagramType
+from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER_BYTES
 from meshnet.wire.offload.bundles import (
     BundleBuffer,
     compute_bundle_capacity,
@@ -223,8 +223,7 @@ class TxFlowCache:
             self._expect_response(session, now)
         missing_bytes = -payload_bytes % run_bytes
         count = (payload_bytes + missing_bytes) // run_bytes
-        kind = DatagramType.CLEAR_DATA if flow.is_clear else DatagramType.DATA
-        views.write(headers, count, *session.take_counters(count, kind))
+        views.write(headers, count, *session.take_counters(count, clear=flow.is_clear))
         if not flow.is_clear:
             size = views.plaintext_bytes
             views.slots.seal(session.cipher, session.send_key, size, count, size - missing_bytes)

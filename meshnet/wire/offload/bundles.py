@@ -17,7 +17,6 @@ from meshnet.wire.datagram import (
     HEADER_BYTES,
     PART_HEADER,
     PART_HEADER_BYTES,
-    DatagramType,
     PartType,
 )
 from meshnet.wire.inplace_aead import SlotBuffer
@@ -126,11 +125,10 @@ class BundleBuffer(SlotBuffer):
         size = max(map(len, plaintexts)) + PART_HEADER_BYTES
         size = min(size + -size % _SIZE_STEP_BYTES, session.room_bytes // WORD_BYTES * WORD_BYTES)
         tag = bytes(0 if clear else session.cipher.tag_bytes)
-        kind = DatagramType.CLEAR_DATA if clear else DatagramType.DATA
         stride = HEADER_BYTES + size + len(tag)
         for burst in _split_bursts(plaintexts, size, _BUFFER_BYTES // stride):
             count, last = len(burst), burst.pop()
-            header, counter = session.take_counters(count, kind)
+            header, counter = session.take_counters(count, clear=clear)
             chunks: list[bytes] = []
             for plaintext in burst:
                 zeros = bytes(size - len(plaintext) - PART_HEADER_BYTES)

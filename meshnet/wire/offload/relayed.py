@@ -52,7 +52,7 @@ def parse_hop_header(data: bytes | memoryview, offset: int = 0) -> HopHeader:
 
 def seal_relayed(hop: Session, route: HopHeader, inner: bytes) -> bytes:
     """Build one RELAYED datagram for the next hop."""
-    header, _ = hop.take_counters(1, DatagramType.RELAYED)
+    header, _ = hop.take_counters(1, relayed=True)
     return seal_one(hop.cipher, hop.send_key, header, HOP_HEADER.pack(*route)) + inner
 
 
@@ -61,7 +61,7 @@ def seal_hop_headers(
 ) -> None:
     """Write and encrypt the prefix of each datagram in a burst, leaving inner datagrams intact."""
     count, step = -(-size_bytes // stride), stride // WORD_BYTES
-    header, counter = hop.take_counters(count, DatagramType.RELAYED)
+    header, counter = hop.take_counters(count, relayed=True)
     prefix, view = header + HOP_HEADER.pack(*route), buffer.view
     size = len(prefix)
     for start in range(0, size_bytes, stride):

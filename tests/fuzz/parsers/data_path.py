@@ -25,6 +25,7 @@ from meshnet.wire.datagram import (
     pack_part,
 )
 from meshnet.wire.key_lifetime import KeyLifetime
+from meshnet.wire.offload.relayed import HopHeader, seal_relayed
 from meshnet.wire.offload.runs import RUN_HEADER
 from support.inner_frames import super_frame
 from support.samples import (
@@ -48,6 +49,8 @@ COVERS = (
     "meshnet.core.datapath.rx:Receiver.receive_clear_parts",
     "meshnet.core.datapath.rx:Receiver.receive_payload",
     "meshnet.core.datapath.rx:Receiver._receive_relayed",
+    "meshnet.core.datapath.rx:Receiver._receive_relay_part",
+    "meshnet.core.datapath.rx:Receiver.receive_inner",
     "meshnet.core.datapath.forwarding:Forwarder.receive_from_peer",
 )
 
@@ -106,6 +109,9 @@ def check(data: bytes) -> None:
             last = sender.seal(body)
         elif kind == _CLEAR:
             last = sender.write_clear(body)
+        elif kind == _RELAY and sender is far:
+            inner = far.seal(body)
+            last = seal_relayed(near, HopHeader(CAROL.name, ALICE.name, 1, len(inner)), inner)
         elif kind == _RELAY:
             # The near peer relays the datagram that the far peer sealed.
             header = RELAY_HEADER.pack(CAROL.name, ALICE.name, 1)
@@ -158,6 +164,10 @@ def seeds() -> Iterator[bytes]:
         *(pack_part(PartType.PROBE_ACK, bytes(size)) for size in (8, 9)),
         # Acknowledges a path MTU probe.
         pack_part(PartType.PROBE_ACK, b"\x80" + bytes(5) + b"\5\0"),
+        *(pack_part(PartType.ACK_DELAY, bytes(size)) for size in (3, 4)),
+        *(pack_part(PartType.SEGMENT, body) for body in (super_frame(b""), bytes(60))),
+        pack_part(PartType.PAD, bytes(3)),
+        pack_part(PartType.RELAY, b"short"),
         pack_part(PartType.UNLINKED, b""),
         *(pack_part(kind, bytes(30)) for kind in (PartType.KEY, PartType.BROADCAST)),
         pack_part(PartType.BROADCAST, broadcast),
@@ -177,7 +187,8 @@ def seeds() -> Iterator[bytes]:
             yield bytes((kind,)) + pack_sized(body, 2)
         # Steps from 64 select the far peer, and steps from 128 another source address.
         yield bytes((67,)) + pack_sized(body, 2)
-    for replayed_kind in (_SEAL, _CLEAR):
+    # Step 69 relays with a hop header.
+    for replayed_kind in (_SEAL, _CLEAR, 69):
         yield bytes((replayed_kind,)) + pack_sized(frame, 2) + bytes((_REPLAY, 0, 0))
         yield bytes((_WAIT, replayed_kind)) + pack_sized(frame, 2)
     known = pack_part(PartType.FRAME, ethernet(_LOCAL_MAC, mac(1), bytes(46)))
@@ -196,6 +207,8 @@ def seeds() -> Iterator[bytes]:
         whole,
         b"\x01" + whole[1:],
         b"\x05" + whole[1:],
+        b"\x07" + whole[1:],
+        b"\x07" + whole[1:] + bytes(60),
         inner,
     ):
         yield bytes((_RAW,)) + pack_sized(raw, 2)

@@ -117,6 +117,7 @@ def check_run(run: SegmentRun, max_bytes: int) -> None:
     assert layout == run.layout
     assert len(whole) == layout.payload_offset + run.payload_bytes
     assert read_payload_length(whole, layout) == run.payload_bytes
+    assert len(list(run.iovecs_per_frame())) == run.frame_count
     for frame in run.frames():
         assert len(frame) <= max_bytes
         assert has_valid_checksums(frame, run.layout)
