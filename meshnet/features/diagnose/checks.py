@@ -174,7 +174,7 @@ def _judge_path(near: Workload, far: Workload, path: PathState) -> Finding:
             detail = f"no frames pass between {between}: {path.causes[ExplainCause.NO_UDP_ANSWER]}"
             return Finding("failed", detail, "no-frames", _UDP_REMEDY)
         detail = f"host {far.host} is unreachable from {near.host}: no probe got a reply"
-        return Finding("failed", detail, "unreachable", f"Start {far.host}, or run {explain}.")
+        return Finding("failed", detail, "host-unreachable", f"Start {far.host}, or run {explain}.")
     if path.lost >= _MIN_LOST_PROBES:
         detail = f"{path.lost / path.sent:.0%} packet loss between {between}"
         detail += f" ({path.lost} of {path.sent} probes)"

@@ -64,7 +64,7 @@ def diagnose(
         ({"port": 5433, "lost": 10}, ("failed", "listener", "no-listener")),
         ({"port": 0}, ("incomplete", "listener", "no-port-given")),
         ({"lost": 10}, ("degraded", "path", "loss")),
-        ({"lost": 50, "port": 5433}, ("failed", "path", "unreachable")),
+        ({"lost": 50, "port": 5433}, ("failed", "path", "host-unreachable")),
         ({"lost": 50, "causes": ["no_udp_answer"]}, ("failed", "path", "no-frames")),
         ({"causes": ["relayed"]}, ("degraded", "path", "relayed")),
         ({"mtu": 1280}, ("degraded", "mtu", "mtu-differs")),
