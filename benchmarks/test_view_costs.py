@@ -26,6 +26,7 @@ from meshnet.client import Client
 from meshnet.features.view.failure_log import Failure
 from meshnet.features.view.lifecycle import TOPIC
 from netns.attaching import AUTO, Box, Host, Site
+from netns.policies import attach_labelled
 from netns.tools import (
     in_namespace,
     list_listening_sockets,
@@ -182,7 +183,8 @@ def test_flood_of_refusals_behind_a_vip(tmp_path: Path) -> None:
             site = stack.enter_context(Site(directory, 1))
             host = hosts[name] = site.host(1, *AUTO, *options)
             accounts.add(name, host.process.pid)
-            client, _ = host.attach(site.box()), host.attach(site.box(), labels={"app": "db"})
+            client = host.attach(site.box())
+            attach_labelled(host, site.box(), name="db-1", app="db")
             body = {"name": "db", "ports": ["80"], "select": ["app=db"]}
             vip = host.call_api("POST", "services/create", **body)["service"]["addresses"][0]
             stack.callback(terminate, [client.start(sys.executable, "-c", FLOOD, "80", "80", vip)])
