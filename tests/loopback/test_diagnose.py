@@ -210,7 +210,7 @@ def test_older_and_dead_hosts(with_site, monkeypatch):
         await wait_for_faults(site, "db", "web:80", {"endpoint": "failed: host-unreachable"})
         assert await diagnose(site, "web", f"{entry.addresses[0]}:80") == {
             "endpoint": "failed: host-unreachable",
-            "path": "failed: unreachable",
+            "path": "failed: host-unreachable",
         }
         await get_endpoints(site, "h1").put(Entry("next", "process", b"", entry.addresses))
         assert await diagnose(site, "db", "web:80") == {"endpoint": "failed: host-unreachable"}
