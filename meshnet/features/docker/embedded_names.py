@@ -42,7 +42,8 @@ class EmbeddedNames:
             names = {each.lower() for each in (inspected["Name"].lstrip("/"), *aliases)}
             if port in mesh_ports:
                 served |= names
-                addresses += filter(None, [settings.get("IPAddress")])
+                if address := settings.get("IPAddress"):
+                    addresses.append(address)
             elif settings.get("EndpointID") and network not in _PREDEFINED_NETWORKS:
                 pairs |= {(network, name) for name in names}
         for address in addresses:
