@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
-from netns.fast_path import retry_if_disrupted
 from netns.takeover import TakeoverContract
 from netns.tools import MARKER_BYTES, Capture, marker_stream
 from support.matrix import deep_only
@@ -26,11 +25,6 @@ def list_outbound_spis(host: LabHost) -> list[str]:
 @pytest.mark.timeout(300)
 class OneCoreContract(TakeoverContract):
     """The contract in a guest, where a starting successor shares one core with both nodes."""
-
-    def test_hosts_in_quick_succession_lose_no_datagram(self, fast: LabMesh) -> None:
-        """A node that is starved for 0.5 s causes a fallback, and only a tunnel in use is held."""
-        run = super().test_hosts_in_quick_succession_lose_no_datagram
-        retry_if_disrupted(fast, lambda _log: run(fast), ("heartbeats time out",))
 
 
 class TestEsp(OneCoreContract):
