@@ -184,6 +184,23 @@ def test_no_service_is_expected_for_a_container_without_service_labels(image):
     asyncio.run(test())
 
 
+def test_new_feed_defers_a_service_until_the_ability_to_balance_is_known():
+    async def test():
+        index = NameIndex()
+        async with host() as one, NameChannels(one.mesh) as channels:
+            catalog = get_catalog(one.mesh)
+            catalog.set_balancing(None)
+            catalog.put(KEY, ServiceSummary("web", "shop", "", (TWO,), (TWO,), ()))
+            async with ChangeFeed(channels) as feed:
+                for is_known in (False, True):
+                    async for change in feed.changes():
+                        index.apply(*change)
+                    assert index.expects_service((b"web",)) != is_known
+                    catalog.set_balancing(False)
+
+    asyncio.run(test())
+
+
 def test_former_release_resolves_a_service_to_its_ready_backends(tmp_path):
     environment = environment_of(unpack(SECOND_RELEASE, tmp_path / "code"))
     (tmp_path / "meshnet.toml").write_text(

@@ -202,7 +202,7 @@ class ChangeFeed:
 
     def _diff_values(self, current: dict[str, object]) -> Iterator[Change]:
         for kind, value in current.items():
-            if value != self._sent.get(kind):
+            if kind not in self._sent or value != self._sent[kind]:
                 self._sent[kind] = value
                 yield kind, value
 

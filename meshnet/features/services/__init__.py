@@ -69,6 +69,7 @@ def supports_services(settings: Settings) -> bool:
 @asynccontextmanager
 async def provide_services(node: Node) -> AsyncIterator[Services]:
     """Open the mesh's services, as a resource shared between features (`Node.shared`)."""
+    from meshnet.features.endpoints.catalog import get_catalog
     from meshnet.features.services.balancer import has_tables
     from meshnet.features.services.library import Services
 
@@ -84,6 +85,8 @@ async def provide_services(node: Node) -> AsyncIterator[Services]:
     backends = services.backends
     backends.on_label_keys.append(lambda: admission.set_label_keys(backends.label_keys, "services"))
     backends.flushes.append(wait_applied)
+    if supports_services(node.settings):
+        get_catalog(node.mesh).set_balancing(None)  # The services load before the balancer opens.
     async with services:
         yield services
 

@@ -17,19 +17,21 @@ _FIRST_PASS_TIMEOUT_S = 5.0
 
 @contextlib.asynccontextmanager
 async def report_balancing(mesh: Mesh, balancer: Balancer) -> AsyncIterator[None]:
-    """Keep `ServiceCatalog.can_balance` current. It is unknown until the balancer's first pass."""
+    """Keep `ServiceCatalog.can_balance` current. It is unknown until the balancer has a service."""
     catalog, tasks = get_catalog(mesh), Tasks("services")
 
     def report() -> None:
-        catalog.set_balancing(not balancer.error)
+        catalog.set_balancing(balancer.can_balance)
 
     async def report_first_pass() -> None:
-        with contextlib.suppress(TimeoutError):
+        try:
             async with asyncio.timeout(_FIRST_PASS_TIMEOUT_S):
                 await balancer.wait_applied()
-        report()
+        except TimeoutError:  # An earlier run's rules are still in force.
+            catalog.set_balancing(not balancer.error)
+        else:
+            report()
 
-    catalog.set_balancing(None)
     balancer.on_change.append(report)
     tasks.spawn(report_first_pass())
     try:

@@ -55,7 +55,9 @@ class Balancer:
 
     def __init__(self, node: Node, services: Services) -> None:
         self.on_change: list[Callable[[], None]] = []
-        """Called whenever `error` has changed."""
+        """Called whenever `can_balance` has changed."""
+        self.can_balance: bool | None = None if node.mesh.interface else True
+        """None until a pass has had a service to balance."""
         self.write_error = ""
         """Why the last pass could not write the table, or ""."""
         self._node = node
@@ -262,7 +264,8 @@ class Balancer:
         error = self.write_error = await self._write()
         if not is_needed:
             await host.release()
-        self._set_obstacle(host.find_obstacle(error) if has_services else None)
+        self._obstacle = host.find_obstacle(error) if has_services else None
+        self._set_can_balance(self._obstacle is None if has_services else None)
         return True
 
     async def _set_addresses(self, addresses: tuple[Interface, ...]) -> None:
@@ -337,9 +340,9 @@ class Balancer:
         for backend in inheritance.remote_published:
             compiler.keep_marking(backend, clock.now())
 
-    def _set_obstacle(self, obstacle: Obstacle | None) -> None:
-        if obstacle != self._obstacle:
-            self._obstacle = obstacle
+    def _set_can_balance(self, can_balance: bool | None) -> None:
+        if can_balance != self.can_balance:
+            self.can_balance = can_balance
             for callback in list(self.on_change):
                 callback()
 
