@@ -70,11 +70,12 @@ def test_short_name_that_only_docker_resolves_is_no_failed_look_up(host):
     options = f"--network mesh --dns {ADDRESS} --dns-search mesh.internal --dns-opt ndots:1"
     host.check_output(f"""set -e; docker network create back
     docker run -d --name local --network back --network-alias sidecar {IMAGE} busybox sleep 600
-    docker create --name dual {options} {IMAGE} busybox sleep 600
-    docker network connect back dual; docker start dual""")
+    docker create --name dual --link client:peer {options} {IMAGE} busybox sleep 600
+    docker network connect --link local:helper back dual; docker start dual""")
     [row] = wait_until(lambda: host.get_endpoints("dual"), 30, "the container's name")
     client = row["addresses"][0].partition("/")[0]
-    assert resolve(host, "sidecar", "dual") != ["none"]
+    for name in ("sidecar", "peer", "helper"):
+        assert resolve(host, name, "dual") != ["none"]
     assert resolve(host, "sidecat", "dual") == ["none"]
     failures = wait_until(lambda: read_failed_lookups(api, client), 30, "the failure")
     assert failures == {("sidecat.mesh.internal", "NXDOMAIN"): 1}

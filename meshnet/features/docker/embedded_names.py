@@ -1,4 +1,4 @@
-"""Tracks the names that only Docker's embedded resolver knows: those on other networks.
+"""Tracks the names that only Docker's embedded resolver knows: other networks' and links'.
 
 With ``ndots:1``, a client first queries a short name with its search domain, which the mesh's DNS
 server rejects. Docker then answers the short name itself, so that server never sees the success.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Container, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshnet.features.docker.metadata import iter_endpoints
 
@@ -17,41 +17,60 @@ _PREDEFINED_NETWORKS = ("bridge", "host", "none")
 _MAX_CLIENTS = 4096
 
 
+class _Client(NamedTuple):
+    networks: set[str]
+    links: set[tuple[str, str, str]]
+    """The alias, the network and the target's name of each ``--link``."""
+
+
 class EmbeddedNames:
     """The names of this host's containers on user-defined networks other than the mesh's."""
 
     def __init__(self, domain: str) -> None:
         self._suffix = f".{domain}"
         self._names: dict[str, set[tuple[str, str]]] = {}
-        """The pairs of a network and a name, by container."""
+        """The pairs of a network and a name, by container. Links refer to them as ``/NAME``."""
         self._holders: Counter[tuple[str, str]] = Counter()
-        self._networks: dict[str, set[str]] = {}
+        self._clients: dict[str, _Client] = {}
         """By overlay address. A client stays, as it may exit before its look-up is reported."""
 
     def resolves(self, client: str, name: str) -> bool:
         """Return True if Docker resolves the short form of ``name`` for this overlay address."""
+        if (known := self._clients.get(client)) is None:
+            return False
         short = name.removesuffix(self._suffix)
-        return any((network, short) in self._holders for network in self._networks.get(client, ()))
+        pairs = [(network, short) for network in known.networks]
+        pairs += [
+            (network, f"/{target}") for alias, network, target in known.links if alias == short
+        ]
+        return any(pair in self._holders for pair in pairs)
 
     def update(self, inspected: Mapping[str, Any], mesh_ports: Container[str]) -> None:
         """Replace a container's names and networks by those in its inspect document."""
-        pairs, served, addresses = set(), set(), []
+        pairs, served, addresses, client = set(), set(), [], _Client(set(), set())
         for port, network, settings in iter_endpoints(inspected):
+            if not settings.get("EndpointID") or network in _PREDEFINED_NETWORKS:
+                continue
             # DNSNames, which includes the host name, exists since Docker 25.
             aliases = settings.get("DNSNames") or settings.get("Aliases") or ()
             names = {each.lower() for each in (inspected["Name"].lstrip("/"), *aliases)}
+            pairs |= {(network, f"/{name}") for name in names}
+            for link in settings.get("Links") or ():
+                target, _, alias = link.lower().partition(":")
+                client.links.add((alias or target, network, target))
             if port in mesh_ports:
                 served |= names
                 if address := settings.get("IPAddress"):
                     addresses.append(address)
-            elif settings.get("EndpointID") and network not in _PREDEFINED_NETWORKS:
+            else:
+                client.networks.add(network)
                 pairs |= {(network, name) for name in names}
         for address in addresses:
-            self._networks.pop(address, None)
-            if pairs:
-                self._networks[address] = {network for network, _ in pairs}
-        while len(self._networks) > _MAX_CLIENTS:
-            del self._networks[next(iter(self._networks))]
+            self._clients.pop(address, None)
+            if any(client):
+                self._clients[address] = client
+        while len(self._clients) > _MAX_CLIENTS:
+            del self._clients[next(iter(self._clients))]
         # A client may append the mesh's domain itself to a name that the mesh serves.
         self._replace(inspected["Id"], {each for each in pairs if each[1] not in served})
 

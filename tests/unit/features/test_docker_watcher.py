@@ -173,6 +173,26 @@ def test_docker_resolves_only_the_names_that_a_client_shares_a_network_with():
     assert list_resolved("web") == []
 
 
+@pytest.mark.parametrize("network", ["mesh", "back"])
+def test_link_alias_resolves_only_for_its_client_and_while_its_target_runs(network):
+    def inspect(name, *links):
+        networks = {
+            each: {"EndpointID": each, "IPAddress": name, "Links": links if each == network else ()}
+            for each in ("mesh", "back")
+        }
+        inspected = {"Id": name, "Name": f"/{name}", "NetworkSettings": {"Networks": networks}}
+        names.update(inspected, {get_port_name("mesh")})
+
+    names = EmbeddedNames("mesh.internal")
+    inspect("web", "db:SQL", "absent:cache")
+    inspect("db")
+    assert names.resolves("web", "sql.mesh.internal")
+    assert not names.resolves("web", "cache")
+    assert not names.resolves("db", "sql")
+    names.disconnect("db", network)
+    assert not names.resolves("web", "sql")
+
+
 def container(name, project, network="mesh"):
     return Entry(f"{project}-{name}", names=(name,), project=project, network=network)
 
