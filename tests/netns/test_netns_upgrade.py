@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,9 +14,11 @@ from netns.routing import FORWARDING, PUBLISHED, get_ruleset, publish, set_sysct
 from netns.tools import (
     MESHNET,
     NODE,
+    Transfer,
     assert_no_traceback,
     node_arguments,
     parse_json_output,
+    pings,
     tcp_connection,
     tcp_listener,
     wait_until,
@@ -195,3 +198,35 @@ def test_upgrade_replaces_the_firewall_rules_without_cutting_a_connection(site):
     host.switch_release(previous_release)
     wait_until(has_previous_rules, 20, "the previous rules")
     exchange_data()
+
+
+@pytest.mark.timeout(300)
+def test_relayed_traffic_arrives_intact_with_every_mix_of_releases(site):
+    previous_release = unpack_previous_release(site)
+    site.underlay.cut(1, 3)
+    relay = start_host(site, 2, previous_release)
+    one, other = (start_host(site, n, previous_release, Underlay.ipv4(2)) for n in (1, 3))
+
+    def count_relayed():
+        return relay.report()["data_path"]["counters"]["datagrams_relayed"]
+
+    def check_transfer(source, destination):
+        address = destination.address()
+        wait_until(lambda: pings(source.namespace, address), 60, "a relayed path")
+        target = count_relayed() + 5000
+        with Transfer(
+            source, SimpleNamespace(namespace=destination.namespace, overlay_ipv4=address)
+        ):
+            wait_until(lambda: count_relayed() >= target, 60, "a relayed transfer")
+
+    # With both directions, these steps produce each of the six mixed paths.
+    for host, release in (
+        (one, CURRENT_RELEASE),
+        (other, CURRENT_RELEASE),
+        (relay, CURRENT_RELEASE),
+        (one, previous_release),
+        (other, previous_release),
+    ):
+        host.switch_release(release)
+        check_transfer(one, other)
+        check_transfer(other, one)
