@@ -15,6 +15,7 @@ would alter the hosts' traffic.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator
 from itertools import groupby
 from typing import NamedTuple
@@ -37,8 +38,10 @@ _IPV4_UDP_OFFSET, _IPV6_UDP_OFFSET, _LENGTH_OFFSET = 34, 54, 4
 _IPV4_PROTOCOL_OFFSET, _IPV6_PROTOCOL_OFFSET = 23, 20
 _IPV4_ADDRESSES_BYTES, _IPV6_ADDRESSES_BYTES = 8, 32
 _NO_CHECKSUM = b"\0\0"
-_MORE_FRAGMENTS_OFFSET = 20
-_DONT_FRAGMENT = 0x40
+_FRAGMENT_OFFSET = 20
+_DONT_FRAGMENT = b"\x40\x00"
+# All headers up to the UDP checksum, except the IPv4 identification and header checksum.
+_IPV4_FLOW_FIELDS = struct.Struct("18s2x4s2x14s")
 # The IP length limit, with a margin.
 _MAX_COALESCED_BYTES = 65000
 # Coalescing fewer frames does not pay off.
@@ -75,12 +78,12 @@ def group_frames(frames: list[SingleFrame]) -> Iterator[tuple[bool, list[SingleF
         yield False, frames
         return
     singles: list[SingleFrame] = []
-    for flow, group in groupby(frames, _get_flow_key):
+    for _, group in groupby(frames, _get_flow_key):
         members = list(group)
-        if (
-            flow is None
-            or len(members) < _MIN_COALESCED_FRAMES
-            or not all(map(_has_valid_checksum, members))
+        if not (
+            len(members) >= _MIN_COALESCED_FRAMES
+            and _is_coalescible(members[0])
+            and (members[0].checksum_offset or all(map(_has_valid_checksum, members)))
         ):
             singles += members
             continue
@@ -94,53 +97,43 @@ def group_frames(frames: list[SingleFrame]) -> Iterator[tuple[bool, list[SingleF
         yield False, singles
 
 
-def _get_flow_key(frame: SingleFrame) -> tuple[int, bytes] | None:
-    """Return the flow key shared by coalescible UDP frames, or None if this frame is not one."""
-    data = frame.data
-    if len(data) < _IPV4_UDP_OFFSET:
-        return None
-    if data[_ETHERTYPE_OFFSET : _ETHERTYPE_OFFSET + 3] == _IPV4:
-        # An IP fragment does not contain a complete datagram.
-        is_datagram = data[_MORE_FRAGMENTS_OFFSET] == _DONT_FRAGMENT
-        if (
-            data[_IPV4_PROTOCOL_OFFSET] == UDP
-            and is_datagram
-            and _is_coalescible(frame, _IPV4_UDP_OFFSET)
-        ):
-            return len(data), data[:16] + data[22:24] + data[26:38]
-    elif (
-        data[_ETHERTYPE_OFFSET : _ETHERTYPE_OFFSET + 2] == _IPV6
-        and data[_IPV6_PROTOCOL_OFFSET] == UDP
-        and _is_coalescible(frame, _IPV6_UDP_OFFSET)
-    ):
-        return len(data), data[:18] + data[20:58]
-    return None
+def _get_flow_key(frame: SingleFrame) -> tuple[object, ...]:
+    """Return a key that a UDP flow's frames share, and that determines `_is_coalescible`."""
+    data, _, checksum_offset = frame
+    size = len(data)
+    if size >= _IPV4_FLOW_FIELDS.size and data[_ETHERTYPE_OFFSET] == _IPV4[0]:
+        return size, checksum_offset, _IPV4_FLOW_FIELDS.unpack_from(data)
+    return size, checksum_offset, data[: _IPV6_UDP_OFFSET + UDP_CHECKSUM_OFFSET]
 
 
-def _is_coalescible(frame: SingleFrame, udp_offset: int) -> bool:
-    """Return True if a UDP datagram fills its frame and has a partial or non-zero checksum.
+def _is_coalescible(frame: SingleFrame) -> bool:
+    """Return True if a UDP datagram fills the frame, and any partial checksum is its own.
 
-    A partial checksum must be the datagram's own. Ethernet padding and UDP options (RFC 9868) are
-    not payload, so they rule out coalescing.
+    Ethernet padding and UDP options (RFC 9868) are not payload, so they rule out coalescing.
     """
-    data, checksum_offset, length_offset = (
-        frame.data,
-        udp_offset + UDP_CHECKSUM_OFFSET,
-        udp_offset + _LENGTH_OFFSET,
+    data = frame.data
+    if data.startswith(_IPV4, _ETHERTYPE_OFFSET):
+        udp_offset, protocol_offset = _IPV4_UDP_OFFSET, _IPV4_PROTOCOL_OFFSET
+        if not data.startswith(_DONT_FRAGMENT, _FRAGMENT_OFFSET):
+            return False  # An IP fragment does not contain a complete datagram.
+    elif data.startswith(_IPV6, _ETHERTYPE_OFFSET):
+        udp_offset, protocol_offset = _IPV6_UDP_OFFSET, _IPV6_PROTOCOL_OFFSET
+    else:
+        return False
+    length_offset, checksum_offset = udp_offset + _LENGTH_OFFSET, udp_offset + UDP_CHECKSUM_OFFSET
+    return (
+        len(data) >= checksum_offset + len(_NO_CHECKSUM)
+        and data[protocol_offset] == UDP
+        and frame.checksum_offset in (0, checksum_offset)
+        and udp_offset + int.from_bytes(data[length_offset:checksum_offset]) == len(data)
     )
-    if len(data) < checksum_offset + 2:
-        return False
-    if frame.checksum_offset != checksum_offset and (
-        frame.checksum_offset or data[checksum_offset : checksum_offset + 2] == _NO_CHECKSUM
-    ):
-        return False
-    return udp_offset + int.from_bytes(data[length_offset : length_offset + 2], "big") == len(data)
 
 
 def _has_valid_checksum(frame: SingleFrame) -> bool:
-    """Return True if a UDP checksum is partial or valid. Verifying is cheaper than not batching."""
-    if frame.checksum_offset:
-        return True
-    if frame.data[_ETHERTYPE_OFFSET : _ETHERTYPE_OFFSET + 2] == _IPV6:
-        return verify_transport_checksum(frame.data, _IPV6_UDP_OFFSET, _IPV6_ADDRESSES_BYTES, UDP)
-    return verify_transport_checksum(frame.data, _IPV4_UDP_OFFSET, _IPV4_ADDRESSES_BYTES, UDP)
+    """Return True if a datagram has a valid checksum. Verifying is cheaper than not batching."""
+    data = frame.data
+    udp_offset, addresses_bytes = _IPV4_UDP_OFFSET, _IPV4_ADDRESSES_BYTES
+    if data.startswith(_IPV6, _ETHERTYPE_OFFSET):
+        udp_offset, addresses_bytes = _IPV6_UDP_OFFSET, _IPV6_ADDRESSES_BYTES
+    has_checksum = not data.startswith(_NO_CHECKSUM, udp_offset + UDP_CHECKSUM_OFFSET)
+    return has_checksum and verify_transport_checksum(data, udp_offset, addresses_bytes, UDP)

@@ -89,6 +89,19 @@ def test_missing_or_invalid_checksum_prevents_coalescing(ipv6: bool, checksum: b
     assert [frame for _, group in group_frames(frames) for frame in group] == frames
 
 
+@pytest.mark.parametrize("ipv6", [False, True], ids=["v4", "v6"])
+def test_frame_that_differs_in_a_header_field_is_not_coalesced_with_its_flow(ipv6: bool) -> None:
+    start = 54 if ipv6 else 34
+    frame = SingleFrame(datagrams(12, ipv6=ipv6)[0].data, start, start + 6)
+    recomputed = () if ipv6 else (18, 19, 24, 25)
+    for at in range(start + 6):
+        frames = [frame] * 3 + [patch_frame(frame, at, bytes((frame.data[at] ^ 1,)))]
+        expected = (
+            [(True, frames)] if at in recomputed else [(True, frames[:3]), (False, frames[3:])]
+        )
+        assert list(group_frames(frames)) == expected
+
+
 def read_tunnelled(frame: Tunnelled) -> SingleFrame:
     return SingleFrame(frame.as_tap_read()[10:], frame.checksum_start, frame.checksum_field)
 
