@@ -189,6 +189,24 @@ def unblock(mesh: LabMesh) -> None:
     mesh.underlay.hub.nft("delete table bridge firewall\n")
 
 
+@contextlib.contextmanager
+def without_underlay_ipv6(mesh: LabMesh, host: LabHost) -> Iterator[None]:
+    """Remove a host's IPv6 address, to which a session moves if it times out on a busy machine."""
+    address = f"{Underlay.ipv6(host.number)}/64 dev eth0"
+    host.namespace.ip(f"addr del {address}")
+    try:
+        for other in set(mesh.hosts) - {host}:
+            wait_until(
+                lambda other=other: host.underlay_ipv4 in get_peer_addresses(other),
+                15,
+                "a session over IPv4",
+            )
+        mesh.wait_fast_paths(15)
+        yield
+    finally:
+        host.namespace.ip(f"addr add {address} nodad")
+
+
 def is_offloaded(host: LabHost, sender: Container, receiver: Container) -> bool:
     """Return True if pings from a container on ``host`` are forwarded by the fast path."""
     before = get_report(host)["fastpath"]["counters"]["frames_sent"]
@@ -559,7 +577,11 @@ class FastPathContract:
     @pytest.mark.timed
     def test_fast_path_follows_a_roaming_peer(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
-        with Transfer(one, two), PingStream(one.namespace, two.overlay_ipv4, 0.01) as stream:
+        with (
+            without_underlay_ipv6(fast, two),
+            Transfer(one, two),
+            PingStream(one.namespace, two.overlay_ipv4, 0.01) as stream,
+        ):
             time.sleep(0.5)
             two.namespace.ip("addr del 192.0.2.2/24 dev eth0", "addr add 192.0.2.77/24 dev eth0")
             try:

@@ -13,13 +13,14 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from meshnet.cli.lab import mesh
+from netns.tools import TIMEOUT_SCALE
 from support.matrix import IS_DEEP
 from uml.machine import SHARE_VARIABLE, find_skip_reason, run_in_guest
 from uml.starting import use_starter
@@ -28,7 +29,7 @@ _HERE = Path(__file__).parent
 _SHARE = os.environ.get(SHARE_VARIABLE)
 _REPORTS = "reports"
 _POLL_S = 0.1
-_TEST_TIMEOUT_S = 600 if IS_DEEP else 120
+_TEST_TIMEOUT_S = 600 if IS_DEEP else 360
 # This timeout detects a hung guest kernel.
 _HANG_TIMEOUT_S = _TEST_TIMEOUT_S + 300
 # The slowest class takes a third of the tier's time, so further guests would only use memory.
@@ -43,10 +44,16 @@ _reports: dict[pytest.Item, Iterator[pytest.TestReport | str]] = {}
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _low_overhead_labs() -> Iterator[None]:
+def _adapt_labs_to_the_guest() -> Iterator[None]:
     with use_starter(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(mesh, "_POLL_S", _LAB_POLL_S)
+        for name in ("wait_full_mesh", "wait_fast_paths"):
+            patch.setattr(mesh.LabMesh, name, _scale_timeout(getattr(mesh.LabMesh, name)))
         yield
+
+
+def _scale_timeout(wait: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda lab, timeout_s, *rest: wait(lab, TIMEOUT_SCALE * timeout_s, *rest)
 
 
 @pytest.hookimpl(trylast=True)

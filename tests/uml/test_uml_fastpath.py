@@ -281,6 +281,7 @@ class TestEsp(OdpContract):
         two.namespace.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
         with container(two.namespace, 125) as guest, Capture(fast.underlay.hub) as wires:
             guest.namespace.ip(f"route add {one.underlay_ipv4} via {two.overlay_ipv4}")
+            fast.wait_fast_paths(15)
             with udp_socket(guest.namespace) as out:
                 for marker, port in zip(markers, (VXLAN_PORT, VXLAN_PORT + 1), strict=True):
                     out.sendto(marker, (one.underlay_ipv4, port))

@@ -6,8 +6,6 @@ import os
 import re
 from pathlib import Path
 
-import pytest
-
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from netns.takeover import TakeoverContract
 from netns.tools import MARKER_BYTES, Capture, marker_stream
@@ -22,7 +20,6 @@ def list_outbound_spis(host: LabHost) -> list[str]:
     return re.findall(r"spi (\w+)", listed)
 
 
-@pytest.mark.timeout(300)
 class OneCoreContract(TakeoverContract):
     """The contract in a guest, where a starting successor shares one core with both nodes."""
 
