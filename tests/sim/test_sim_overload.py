@@ -74,7 +74,12 @@ def test_saturated_mesh_forms_and_stays_calm(seed: int, delay_s: float) -> None:
     assert saturated_bytes < 1.25 * idle_bytes
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+def test_liveness_checks_during_formation_do_not_change_link_costs() -> None:
+    cluster = form_mesh(12, 17, DELAYS_S[1])
+    assert [get_costs(host) for host in cluster.hosts] == [{HOP_COST}] * 12
+
+
+@pytest.mark.parametrize("seed", range(1, 21))
 def test_mesh_forms_although_timers_fire_seconds_late(seed: int) -> None:
     cluster = form_mesh(4, seed, 2.0)
     cluster.run_for(60.0)
@@ -93,7 +98,7 @@ def test_saturated_peers_still_measure_latency_and_loss(seed: int) -> None:
         cluster.run_for(10.0)
         costs.append(one.engine.parts.records[one.name].costs)
     assert costs[-1][slow.name] in map(step_to_cost, (3, 4, 5)), "10 ms + 30 ms, within a step"
-    assert max(each[lossy.name] for each in costs) > HOP_COST
+    assert any(each.get(lossy.name, 0) > HOP_COST for each in costs), "the loss may close the link"
     assert slow.engine.parts.records[slow.name].costs[lossy.name] == HOP_COST
 
 

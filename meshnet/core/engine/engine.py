@@ -320,6 +320,7 @@ class Engine:
 
     def handle_timer(self, now: float) -> None:
         self._now = now
+        self.parts.liveness.record_link_lag(now)
         if self.parts.liveness.was_suspended(now):
             self.path_changed(now)
         self.links.handle_timer(now)

@@ -77,6 +77,11 @@ class LivenessCoordinator:
         for peer in sorted(self._links.by_peer):
             self._suspect_link(peer, now)
 
+    def record_link_lag(self, now: float) -> None:
+        """Record how late the links' timers are. A node that is joining has few other timers."""
+        if (due_at := self._links.next_deadline()) is not None:
+            self._sessions.local_health.record_lag(now - due_at, now)
+
     def was_suspended(self, now: float) -> bool:
         """Return True if timers are so overdue that the host or process was suspended."""
         due_at = earliest(self._links.next_deadline(), self._sessions.next_deadline())
@@ -102,7 +107,9 @@ class LivenessCoordinator:
         """Record a link RTT sample; return True if the link's cost must be announced again."""
         if self._is_direct(peer):
             return False
-        return self._link_costs.add_samples([(peer, rtt_s)], now)
+        waited_s = self._sessions.local_health.estimate_response_s(now)
+        sample = self._link_costs.choose_sample_s(peer, rtt_s - waited_s, rtt_s)
+        return self._link_costs.add_samples([(peer, sample)], now)
 
     def _is_direct(self, peer: PeerName) -> bool:
         state = self._sessions.get_state(peer)

@@ -333,8 +333,12 @@ class LinkManager:
         code = CloseCode.TIMEOUT
         self._dirty[link.id] = link
         if task is _Task.HANDSHAKE_TIMEOUT:
-            if stalled and now + HANDSHAKE_TIMEOUT_S <= link.opened_at + LINK_TIMEOUT_S:
-                # We may have delayed the handshake ourselves, and a redial would add to our load.
+            # Either end may be overloaded, and a redial would add to the load. Progress excuses only
+            # a peer that we dialled, so that strangers cannot hold connections open.
+            is_progressing = link.outbound and link.last_received_at > link.opened_at
+            is_overloaded = stalled or self.get_min_timeout_s(now) > LINK_SUSPECT_S
+            can_wait = now + HANDSHAKE_TIMEOUT_S <= link.opened_at + LINK_TIMEOUT_S
+            if can_wait and (is_progressing or is_overloaded):
                 self._timers.set((task, link.id), now + HANDSHAKE_TIMEOUT_S)
             else:
                 self.close(link, code, "handshake timed out", now)
@@ -342,7 +346,8 @@ class LinkManager:
             suspected_at, link.suspected_at = link.suspected_at, None
             if suspected_at is None or link.last_received_at > suspected_at:
                 return
-            if stalled and now < link.last_received_at + LINK_HARD_TIMEOUT_S:
+            is_overloaded = stalled or now < suspected_at + self.get_min_timeout_s(now)
+            if is_overloaded and now < link.last_received_at + LINK_HARD_TIMEOUT_S:
                 # As in `sessions.failure_detector`: the reply may be waiting in the socket.
                 self._suspect(link, now)
             else:
@@ -364,11 +369,8 @@ class LinkManager:
     def ping(self, peer: PeerName, now: float) -> None:
         """Ping ``peer`` over its TCP link; a callback reports the RTT to the link's owner."""
         if (link := self._by_peer.get(peer)) is not None:
-            self._ping(link, now)
-
-    def _ping(self, link: Link, now: float) -> None:
-        link.ping = (self._rng(TOKEN_BYTES), now)
-        self._send(link, MessageType.PING, link.ping[0])
+            link.ping = (self._rng(TOKEN_BYTES), now)
+            self._send(link, MessageType.PING, link.ping[0])
 
     def _schedule_check(self, link: Link, deadline: float) -> None:
         """Schedule the next check of ``link`` for ``deadline``, or earlier if a rekey is due."""
@@ -394,7 +396,8 @@ class LinkManager:
         deadline = now + max(wait_s, self.get_min_timeout_s(now))
         if link.suspected_at is None or link.last_received_at > link.suspected_at:
             link.suspected_at = now
-            self._ping(link, now)
+            # The RTT of this ping is not a sample, because checks coincide with stalls.
+            self._send(link, MessageType.PING, self._rng(TOKEN_BYTES))
             # This is separate from the `CHECK` timer, which may need to rekey earlier.
             self._timers.set(key, deadline)
         elif deadline < (self._timers.get_deadline(key) or deadline):

@@ -12,6 +12,11 @@ import math
 
 # Decay time constant: one lag sample says little about a few seconds later.
 DECAY_S = 1.0
+# A process that keeps waiting seconds for the CPU also samples its lag only that often. A single
+# stall must not slow down failure detection, so this applies only to a long lag that recurs.
+OVERLOAD_DECAY_S = 4.0
+LONG_LAG_S = 0.5
+RECURRENCE_S = 10.0
 MAX_LAG_S = 1.0
 # A greater lag means that the machine was suspended rather than overloaded.
 SUSPEND_THRESHOLD_S = 5.0
@@ -26,16 +31,21 @@ class LocalHealth:
     def __init__(self) -> None:
         self._lag_s = 0.0
         self._recorded_at = -math.inf
+        self._decay_s = DECAY_S
 
     def record_lag(self, lag_s: float, now: float) -> None:
         """Record that a timer fired ``lag_s`` seconds late."""
         capped_s = min(lag_s, MAX_LAG_S)
         if 0.0 < lag_s < SUSPEND_THRESHOLD_S and capped_s >= self.estimate_lag_s(now):
+            if now > self._recorded_at:
+                has_recurred = now - self._recorded_at < RECURRENCE_S
+                is_long = min(self._lag_s, lag_s) >= LONG_LAG_S
+                self._decay_s = OVERLOAD_DECAY_S if has_recurred and is_long else DECAY_S
             self._lag_s, self._recorded_at = capped_s, now
 
     def estimate_lag_s(self, now: float) -> float:
         """Return the estimated event-loop lag: how long received data may wait to be read."""
-        return self._lag_s * math.exp((self._recorded_at - now) / DECAY_S)
+        return self._lag_s * math.exp((self._recorded_at - now) / self._decay_s)
 
     def estimate_response_s(self, now: float) -> float:
         """Return how long a peer's response may take because of event-loop lag alone."""

@@ -69,7 +69,7 @@ class SessionManager:
         self.signals = signals = SessionSignals()
         self._events = signals.events
         self._data_path = data_path
-        self._local_health = local_health = LocalHealth()
+        self.local_health = local_health = LocalHealth()
         self._detector = detector = FailureDetector(local_health)
         self.get_min_timeout_s = detector.get_min_timeout_s
         self._handshakes = handshakes = Handshakes(
@@ -301,7 +301,7 @@ class SessionManager:
 
     def handle_timer(self, now: float) -> None:
         if (due_at := self._tasks.next_deadline()) is not None:
-            self._local_health.record_lag(now - due_at, now)
+            self.local_health.record_lag(now - due_at, now)
         if self._data_path.sessions.requested:
             self.establish_wanted(now)
         handshakes = 0

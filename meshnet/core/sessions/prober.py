@@ -199,18 +199,13 @@ class Prober:
             # Left to the next poll, the losses of steady pings would expire together, and look like
             # an outage.
             self._expire_probes(state, probe.sent_at, _REORDER_WINDOW_S)
-        self._record_result(state, probe, self._estimate_path_rtt_s(state, probe, rtt_s - waited_s))
+        # This process may have been preempted before or after the probe left.
+        max_s = rtt_s - waited_s
+        min_s = max_s - probe.max_send_delay_s
+        sample_s = self._link_costs.choose_sample_s(state.peer, min_s, max_s)
+        self._record_result(state, probe, sample_s)
         if probe.for_user:
             self._signals.events.append(ProbeAnswered(state.peer, probe_id, rtt_s))
-
-    def _estimate_path_rtt_s(self, state: PeerState, probe: Probe, max_rtt_s: float) -> float:
-        """Return the RTT closest to the link's average that the probe's send time allows.
-
-        This process may have been preempted before or after the probe left, so the sample is an
-        interval. It moves the average only if the average lies outside that interval.
-        """
-        min_rtt_s = max_rtt_s - probe.max_send_delay_s
-        return min(max(self._link_costs.get_rtt_s(state.peer), min_rtt_s), max_rtt_s)
 
     def mark_bidirectional(self, state: PeerState) -> None:
         """Record that the peer also sends on the current session, and emit an event for that."""

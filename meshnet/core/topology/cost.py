@@ -188,10 +188,14 @@ class LinkCosts:
         cost = meter.cost if meter is not None else HOP_COST
         return cost + NO_UDP_COST if peer in self.without_udp else cost
 
-    def get_rtt_s(self, peer: PeerName) -> float:
-        """Return the smoothed RTT of the link to ``peer``, or 0 if it is not measured yet."""
+    def choose_sample_s(self, peer: PeerName, min_rtt_s: float, max_rtt_s: float) -> float:
+        """Return the RTT within these bounds that is closest to the link's average.
+
+        Scheduling delay makes a sample an interval, which moves the average only if the average
+        lies outside it.
+        """
         meter = self._meters.get(peer)
-        return meter.rtt_s if meter is not None else 0.0
+        return min(max(meter.rtt_s if meter is not None else 0.0, min_rtt_s), max_rtt_s)
 
     def seed(self, peer: PeerName, cost: int) -> None:
         """Seed a new link's routing cost with the one the peer still announces for the old link."""

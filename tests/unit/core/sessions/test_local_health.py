@@ -31,6 +31,15 @@ def test_lag_decays_within_seconds() -> None:
     assert health.estimate_response_s(4.0) < MIN_HANDSHAKE_BACKOFF_S
 
 
+def test_recurring_long_lag_is_remembered_for_longer_than_a_single_stall() -> None:
+    stalled, overloaded = LocalHealth(), LocalHealth()
+    overloaded.record_lag(1.5, 7.0)
+    for health in (stalled, stalled, overloaded):  # Several timers are late after one stall.
+        health.record_lag(1.5, 10.0)
+    assert stalled.estimate_lag_s(13.0) < 0.1 < overloaded.estimate_lag_s(13.0)
+    assert overloaded.estimate_lag_s(30.0) < 0.1
+
+
 def test_lag_is_capped() -> None:
     health = LocalHealth()
     health.record_lag(4.0, 10.0)
