@@ -333,8 +333,8 @@ class LinkManager:
         code = CloseCode.TIMEOUT
         self._dirty[link.id] = link
         if task is _Task.HANDSHAKE_TIMEOUT:
-            # Either end may be overloaded, and a redial would add to the load. Progress excuses only
-            # a peer that we dialled, so that strangers cannot hold connections open.
+            # Either end may be overloaded, and a redial would add to the load. Progress excuses
+            # only a peer that we dialled, so that strangers cannot hold connections open.
             is_progressing = link.outbound and link.last_received_at > link.opened_at
             is_overloaded = stalled or self.get_min_timeout_s(now) > LINK_SUSPECT_S
             can_wait = now + HANDSHAKE_TIMEOUT_S <= link.opened_at + LINK_TIMEOUT_S
