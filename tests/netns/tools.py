@@ -56,7 +56,7 @@ _IPCTNL_MSG_CT_DELETE = 2
 _CAPTURE_BUFFER_BYTES = 64 * 1024 * 1024
 _POLL_S = 0.02
 _IS_UML = "User Mode Linux" in Path("/proc/cpuinfo").read_text()
-# Under User-Mode Linux, a node takes 20 times as long to start, and all hosts share one CPU.
+# Under User-Mode Linux, a node takes several seconds to start, and all hosts share one CPU.
 TIMEOUT_SCALE = 4 if _IS_UML else 1
 _LIBC = ctypes.CDLL(None, use_errno=True)
 

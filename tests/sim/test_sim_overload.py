@@ -98,7 +98,7 @@ def test_saturated_peers_still_measure_latency_and_loss(seed: int) -> None:
         cluster.run_for(10.0)
         costs.append(one.engine.parts.records[one.name].costs)
     assert costs[-1][slow.name] in map(step_to_cost, (3, 4, 5)), "10 ms + 30 ms, within a step"
-    assert any(each.get(lossy.name, 0) > HOP_COST for each in costs), "the loss may close the link"
+    assert max(each[lossy.name] for each in costs) > HOP_COST
     assert slow.engine.parts.records[slow.name].costs[lossy.name] == HOP_COST
 
 

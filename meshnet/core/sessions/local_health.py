@@ -17,6 +17,7 @@ DECAY_S = 1.0
 OVERLOAD_DECAY_S = 4.0
 LONG_LAG_S = 0.5
 RECURRENCE_S = 10.0
+
 MAX_LAG_S = 1.0
 # A greater lag means that the machine was suspended rather than overloaded.
 SUSPEND_THRESHOLD_S = 5.0
@@ -37,7 +38,7 @@ class LocalHealth:
         """Record that a timer fired ``lag_s`` seconds late."""
         capped_s = min(lag_s, MAX_LAG_S)
         if 0.0 < lag_s < SUSPEND_THRESHOLD_S and capped_s >= self.estimate_lag_s(now):
-            if now > self._recorded_at:
+            if now > self._recorded_at:  # Timers that are late together count as one stall.
                 has_recurred = now - self._recorded_at < RECURRENCE_S
                 is_long = min(self._lag_s, lag_s) >= LONG_LAG_S
                 self._decay_s = OVERLOAD_DECAY_S if has_recurred and is_long else DECAY_S
