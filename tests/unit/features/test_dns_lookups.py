@@ -97,6 +97,19 @@ def test_a_look_up_whose_forms_all_fail_is_reported_once(tracker, script, name, 
     assert drain(tracker) == []
 
 
+@pytest.mark.parametrize("script", ["db.shop.@ db.shop.@.@", "db.shop.@.corp.example db.shop.@"])
+def test_a_qualified_name_that_the_mesh_lacks_is_reported_without_waiting(tracker, script):
+    observe(tracker, script)
+    assert [each[1:] for each in tracker.collect()] == [("db.shop.mesh.internal", "NXDOMAIN", 1)]
+    assert drain(tracker) == []
+
+
+@pytest.mark.parametrize("script", ["wiki.@ wiki", "x.org.@ x.org", "db.shop.@.@"])
+def test_a_look_up_with_further_possible_forms_is_not_reported_early(tracker, script):
+    observe(tracker, script)
+    assert tracker.collect() == []
+
+
 def test_the_success_of_another_client_does_not_hide_a_failure(tracker):
     observe(tracker, "db.@")
     observe(tracker, "db.@=ok", "10.32.0.8")

@@ -142,7 +142,7 @@ class LookupTracker:
             if is_held:
                 lookup.updated_in = self._interval
             is_complete = lookup.updated_in < self._interval
-            if is_complete or age >= MAX_HELD_INTERVALS:
+            if is_complete or age >= MAX_HELD_INTERVALS or self._is_conclusive(lookup):
                 failed = lookup.attempts
             else:  # The client repeats the look-up, and the latest attempt may still succeed.
                 failed = lookup.attempts - 1 if age > 1 and not is_held else 0
@@ -157,6 +157,22 @@ class LookupTracker:
         self._parsed = 0
         self._parsed_counts.clear()
         return failures
+
+    def _is_conclusive(self, lookup: _Lookup) -> bool:
+        """Return True if the client asked for a qualified name in the mesh that does not exist.
+
+        A query for that name followed by a search domain shows that the client's name was already
+        qualified, so no other form can be the one that it meant.
+        """
+        return any(
+            code == NXDOMAIN
+            and self._is_in_mesh(name)
+            and any(form != name and form[: len(name)] == name for form in lookup.codes)
+            for name, code in lookup.codes.items()
+        )
+
+    def _is_in_mesh(self, name: Labels) -> bool:
+        return any(name[-len(domain) :] == domain for domain in self.domains[:1])
 
     def _discard_related(self, key: _Key, response: bytes) -> None:
         name, type_ = parse_question(response)
@@ -186,7 +202,7 @@ class LookupTracker:
 
     def _is_required_service(self, name: Labels) -> bool:
         """Return False for an SRV query that is probably a probe with a fallback, as apt sends."""
-        return name[0] != _GRPC_PROBE and any(name[-len(d) :] == d for d in self.domains[:1])
+        return name[0] != _GRPC_PROBE and self._is_in_mesh(name)
 
     def _remove(self, key: _Key, lookup: _Lookup) -> None:
         self._lookups[key].remove(lookup)
