@@ -107,6 +107,15 @@ def test_silent_death_of_active_neighbour_is_detected_within_a_second() -> None:
     assert "nothing received" in event.reason
 
 
+def test_silent_death_on_a_lossy_path_is_detected_within_three_seconds() -> None:
+    one, other = hosts = build_mesh(2, loss=0.2)
+    exchange_traffic(one, other, hosts, for_s=65.0)
+    one.cluster.run_for(60.0)
+    other.crash(silent=True)
+    one.cluster.run_until(lambda: other.name not in one.peers, within_s=3.0)
+    assert other.name not in one.engine.links.by_peer
+
+
 def test_idle_peers_detect_death_by_next_keepalive() -> None:
     one, other, *others = build_mesh(5)
     other.crash(silent=True)

@@ -102,6 +102,27 @@ def test_saturated_peers_still_measure_latency_and_loss(seed: int) -> None:
     assert slow.engine.parts.records[slow.name].costs[lossy.name] == HOP_COST
 
 
+@pytest.mark.parametrize("seed", [2, 5, 17])
+def test_saturated_peers_keep_a_lossy_link_and_its_session(seed: int) -> None:
+    cluster = form_mesh(3, seed, DELAYS_S[0])
+    one, slow, lossy = cluster.hosts
+    cluster.impair(one, slow, delay_s=0.015)
+    cluster.impair(one, lossy, loss=0.2)
+    cluster.run_for(300.0)
+    assert list_losses(cluster) == []
+
+
+def test_both_ends_measure_an_idle_path_although_one_probes_it_frequently() -> None:
+    cluster = form_mesh(2, 1, 0.0)
+    one, other = cluster.hosts
+    cluster.impair(one, other, delay_s=0.015)
+    for _ in range(150):
+        other.engine.ping(one.name, cluster.now)
+        other.drain()
+        cluster.run_for(2.0)
+    assert min(get_costs(one)) > HOP_COST
+
+
 def test_probe_whose_ack_waits_in_the_socket_is_not_lost() -> None:
     cluster = form_mesh(2, 1, 0.0)
     one, other = cluster.hosts

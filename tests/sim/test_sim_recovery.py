@@ -58,7 +58,7 @@ def no_handshake_backoff(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_probe_grace_period(patch: pytest.MonkeyPatch) -> None:
-    for name in ("LOST_S", "LOST_IDLE_S"):
+    for name in ("LOST_S", "LOST_IDLE_S", "LOST_LOSSY_S"):
         patch.setattr(failure_detector, name, failure_detector.SILENT_S + 0.1)
     patch.setattr(failure_detector, "LOST_RTTS", 0.0)
 
@@ -78,7 +78,8 @@ def no_redialling(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_failure_detection(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(failure_detector, "LOST_S", NEVER_S)
+    for name in ("LOST_S", "LOST_LOSSY_S"):
+        patch.setattr(failure_detector, name, NEVER_S)
 
 
 def no_stream_reassembly(patch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from meshnet.core.links.manager import LINK_ROAMED_S, LinkManager
+from meshnet.core.links.manager import LINK_LOSSY_S, LINK_ROAMED_S, LINK_SUSPECT_S, LinkManager
 from meshnet.core.sessions.local_health import SUSPEND_THRESHOLD_S
 from meshnet.core.sessions.manager import SessionManager
 from meshnet.core.timers import earliest
@@ -50,7 +50,10 @@ class LivenessCoordinator:
         suspected, self._signals.suspected = self._signals.suspected, []
         timed_out, self._signals.timed_out = self._signals.timed_out, []
         for peer in suspected:
-            self._links.suspect(peer, now)
+            # The timeout of a dead peer's session closes its link without this wait.
+            state = self._sessions.get_state(peer)
+            is_lossy = state is not None and bool(state.loss)
+            self._links.suspect(peer, now, wait_s=LINK_LOSSY_S if is_lossy else LINK_SUSPECT_S)
         for peer in timed_out:
             self._links.close_if_unresponsive(peer, now)
         udp_blocked, self._signals.udp_blocked = self._signals.udp_blocked, []

@@ -51,6 +51,8 @@ LINK_HARD_TIMEOUT_S = 2 * LINK_TIMEOUT_S
 # Timeout of a liveness check, and the shorter one used after either end has roamed.
 LINK_SUSPECT_S = 1.5
 LINK_ROAMED_S = 0.6
+# On a lossy path, a check allows for five retransmissions, with a backoff from Linux's minimum RTO.
+LINK_LOSSY_S = 6.5
 # Default of --conn-limit.
 DEFAULT_CONN_LIMIT = 200
 

@@ -40,6 +40,9 @@ LOST_UNMEASURED_S = 3.0
 LOST_IDLE_S = 2.5
 # Long enough for the neighbours of a failed relay to notice it and reroute the session.
 LOST_RELAYED_S = 2.5
+# A path that loses this share of its probes would lose a whole burst of eight too often.
+HIGH_LOSS = 0.15
+LOST_LOSSY_S = 2.5
 MAX_LATE_CHECKS = 8
 # Under local overload, the timeout is at least this many expected response times.
 LOST_RESPONSE_TIMES = 2.0
@@ -166,6 +169,8 @@ def _compute_timeout_s(state: PeerState) -> float:
         min_s = LOST_RELAYED_S
     elif state.current is not None and state.current.unanswered_since == state.kept_alive_at:
         min_s = LOST_IDLE_S
+    elif (state.loss or 0.0) >= HIGH_LOSS:
+        min_s = LOST_LOSSY_S
     else:
         min_s = LOST_S if state.rtt_s is not None else LOST_UNMEASURED_S
     return max(min_s, LOST_RTTS * (state.rtt_s or 0.0))

@@ -29,6 +29,8 @@ KEEPALIVE_S = 10.0
 # The lesser name steps in first: with equal delays, simultaneous probes would stay in lockstep.
 KEEPALIVE_FALLBACK_S = 2.0
 KEEPALIVE_LATE_FALLBACK_S = 3.0
+# A peer that probes frequently defers our keepalives, but this end must measure the path as well.
+MAX_PROBE_INTERVAL_S = 30.0
 # A session is idle unless it sent more datagrams than this since the last check. Our own probes are
 # not counted, and a burst of the peer's probes needs fewer acks.
 IDLE_DATAGRAMS = 16
@@ -60,7 +62,8 @@ def compute_keepalive_time(state: PeerState, session: Session, *, lesser: bool) 
     """Return the time of an idle session's next keepalive; ``lesser`` if our name is lesser."""
     # A datagram that closely follows our own probe is only its ack.
     if session.last_received_at - state.probed_at >= KEEPALIVE_FALLBACK_S:
-        return floor_to_second(session.last_received_at + KEEPALIVE_S)
+        latest_at = state.probed_at + MAX_PROBE_INTERVAL_S
+        return floor_to_second(min(session.last_received_at + KEEPALIVE_S, latest_at))
     fallback_s = KEEPALIVE_FALLBACK_S if lesser else KEEPALIVE_LATE_FALLBACK_S
     return floor_to_second(state.probed_at + KEEPALIVE_S + fallback_s)
 
