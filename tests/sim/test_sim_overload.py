@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.core.topology.cost import HOP_COST, step_to_cost
+from meshnet.core.topology.cost import HOP_COST, NO_UDP_COST, step_to_cost
 from meshnet.core.topology.records import TOPOLOGY
 from meshnet.errors import CloseCode
 from meshnet.events import LinkLost, SessionLost
-from meshnet.testing import Cluster, Host
+from meshnet.testing import Cluster, Host, Transport
 from support.matrix import IS_DEEP, sample
 
 PEERS = 12 if IS_DEEP else 6
@@ -121,6 +121,30 @@ def test_both_ends_measure_an_idle_path_although_one_probes_it_frequently() -> N
         other.drain()
         cluster.run_for(2.0)
     assert min(get_costs(one)) > HOP_COST
+
+
+@pytest.mark.parametrize("delay_s", DELAYS_S)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_load_does_not_change_the_cost_of_a_link_without_udp(seed: int, delay_s: float) -> None:
+    cluster = form_mesh(3, seed, 0.0)
+    one, other, _ = cluster.hosts
+    cluster.cut(one, other, only=Transport.UDP)
+    cluster.run_for(60.0)
+    assert get_costs(one) == {HOP_COST, HOP_COST + NO_UDP_COST}
+    heads = get_record_heads(cluster)
+    set_load(cluster.hosts, delay_s)
+    cluster.run_for(SATURATED_S)
+    assert get_record_heads(cluster) == heads
+
+
+def test_link_without_udp_measures_latency_again_after_the_load() -> None:
+    cluster = form_mesh(3, 1, DELAYS_S[1])
+    one, other, _ = cluster.hosts
+    cluster.impair(one, other, delay_s=0.015)
+    cluster.cut(one, other, only=Transport.UDP)
+    set_load(cluster.hosts, 0.0)
+    cluster.run_for(900.0)
+    assert max(get_costs(one)) - NO_UDP_COST in map(step_to_cost, (3, 4, 5))
 
 
 def test_probe_whose_ack_waits_in_the_socket_is_not_lost() -> None:

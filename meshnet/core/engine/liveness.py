@@ -110,7 +110,7 @@ class LivenessCoordinator:
         """Record a link RTT sample; return True if the link's cost must be announced again."""
         if self._is_direct(peer):
             return False
-        waited_s = self._sessions.local_health.estimate_response_s(now)
+        waited_s = self._sessions.local_health.estimate_max_response_s(now)
         sample = self._link_costs.choose_sample_s(peer, rtt_s - waited_s, rtt_s)
         return self._link_costs.add_samples([(peer, sample)], now)
 

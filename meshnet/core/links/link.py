@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import attrs
 
 from meshnet.ids import Endpoint, PeerName
@@ -25,6 +27,8 @@ class Link:
     last_received_at: float = 0.0
     ping: tuple[bytes, float] | None = None
     """The token and send time of the outstanding ping, if any."""
+    previous_rtt_s: float = math.inf
+    """The RTT of the last ping that was answered."""
     suspected_at: float | None = None
     """The start of the pending liveness check, if any."""
 

@@ -289,7 +289,9 @@ class LinkManager:
     def _receive_pong(self, link: Link, token: bytes, now: float) -> None:
         if link.ping is not None and link.ping[0] == token and link.peer is not None:
             (_, sent_at), link.ping = link.ping, None
-            self.owner.link_ponged(link.peer, now - sent_at, now)
+            # Scheduling delay and retransmissions only add to an RTT, so the lesser one is better.
+            rtt_s, link.previous_rtt_s = min(now - sent_at, link.previous_rtt_s), now - sent_at
+            self.owner.link_ponged(link.peer, rtt_s, now)
 
     def _authenticated(self, link: Link, identity: LinkAuthenticated, now: float) -> None:
         link.authenticated = identity

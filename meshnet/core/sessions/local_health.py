@@ -18,6 +18,9 @@ OVERLOAD_DECAY_S = 4.0
 LONG_LAG_S = 0.5
 RECURRENCE_S = 10.0
 
+# An idle node samples its lag only every few seconds, so a bound on the lag must span many samples.
+BOUND_DECAY_S = 120.0
+
 MAX_LAG_S = 1.0
 # A greater lag means that the machine was suspended rather than overloaded.
 SUSPEND_THRESHOLD_S = 5.0
@@ -33,11 +36,16 @@ class LocalHealth:
         self._lag_s = 0.0
         self._recorded_at = -math.inf
         self._decay_s = DECAY_S
+        self._bound_s, self._bound_at = 0.0, -math.inf
 
     def record_lag(self, lag_s: float, now: float) -> None:
         """Record that a timer fired ``lag_s`` seconds late."""
+        if not 0.0 < lag_s < SUSPEND_THRESHOLD_S:
+            return
         capped_s = min(lag_s, MAX_LAG_S)
-        if 0.0 < lag_s < SUSPEND_THRESHOLD_S and capped_s >= self.estimate_lag_s(now):
+        if capped_s >= self._estimate_bound_s(now):
+            self._bound_s, self._bound_at = capped_s, now
+        if capped_s >= self.estimate_lag_s(now):
             if now > self._recorded_at:  # Timers that are late together count as one stall.
                 has_recurred = now - self._recorded_at < RECURRENCE_S
                 is_long = min(self._lag_s, lag_s) >= LONG_LAG_S
@@ -51,3 +59,10 @@ class LocalHealth:
     def estimate_response_s(self, now: float) -> float:
         """Return how long a peer's response may take because of event-loop lag alone."""
         return RESPONSE_LAG_FACTOR * self.estimate_lag_s(now)
+
+    def estimate_max_response_s(self, now: float) -> float:
+        """Return how much of an RTT the event-loop lag of the last minutes could explain."""
+        return RESPONSE_LAG_FACTOR * self._estimate_bound_s(now)
+
+    def _estimate_bound_s(self, now: float) -> float:
+        return self._bound_s * math.exp((self._bound_at - now) / BOUND_DECAY_S)
