@@ -13,8 +13,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshnet.aio import clock
 from meshnet.cli.lab.hosts import terminate
 from meshnet.client import Client
+from meshnet.features.view.series import STEP_S
 from netns.attaching import AUTO, Site
 from netns.balancing import list_addresses
 from netns.tools import (
@@ -159,6 +161,8 @@ def test_burst_after_idle_is_not_attributed_to_other_flows(lab):
             assert box.reaches(to[0])
             senders[name] = stack.enter_context(udp_socket(box))
         wait_until(lambda: lab.one.report()["view"]["one_of"] == 1, 30, "a quiet host")
+        # A node that is suspended at the end of a step averages its rates over more than a step.
+        time.sleep((STEP_S / 5 - clock.now()) % STEP_S)
         # Suspend the node, so that the whole burst is queued before it reads.
         lab.one.process.send_signal(signal.SIGSTOP)
         stack.callback(lab.one.process.send_signal, signal.SIGCONT)
