@@ -52,8 +52,8 @@ class LivenessCoordinator:
         for peer in suspected:
             # The timeout of a dead peer's session closes its link without this wait.
             state = self._sessions.get_state(peer)
-            is_lossy = state is not None and bool(state.loss)
-            self._links.suspect(peer, now, wait_s=LINK_LOSSY_S if is_lossy else LINK_SUSPECT_S)
+            has_loss = state is not None and bool(state.loss)
+            self._links.suspect(peer, now, wait_s=LINK_LOSSY_S if has_loss else LINK_SUSPECT_S)
         for peer in timed_out:
             self._links.close_if_unresponsive(peer, now)
         udp_blocked, self._signals.udp_blocked = self._signals.udp_blocked, []

@@ -169,8 +169,8 @@ def _compute_timeout_s(state: PeerState) -> float:
         min_s = LOST_RELAYED_S
     elif state.current is not None and state.current.unanswered_since == state.kept_alive_at:
         min_s = LOST_IDLE_S
-    elif (state.loss or 0.0) >= HIGH_LOSS:
-        min_s = LOST_LOSSY_S
+    elif state.rtt_s is None:
+        min_s = LOST_UNMEASURED_S
     else:
-        min_s = LOST_S if state.rtt_s is not None else LOST_UNMEASURED_S
+        min_s = LOST_LOSSY_S if (state.loss or 0.0) >= HIGH_LOSS else LOST_S
     return max(min_s, LOST_RTTS * (state.rtt_s or 0.0))
