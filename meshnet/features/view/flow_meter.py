@@ -46,10 +46,14 @@ _IPV4 = struct.Struct(">14xB5xHxB2x4s4s")
 _IPV6 = struct.Struct(">20xBx16s16s")
 _TCP_HEADER = struct.Struct(">HH8xBx")
 _PORTS = struct.Struct(">HH")
-# The fields that determine the flow and header length of a TCP or UDP packet, by IP protocol. They
-# include those that reveal IPv4 options and IP fragments, for which they are not sufficient.
-_IPV4_FIELDS = {TCP: struct.Struct(">15s5x4s2x8sHH8xB"), UDP: struct.Struct(">15s5x4s2x8sHH0s")}
-_IPV6_FIELDS = {TCP: struct.Struct(">14s6x2s32sHH8xB"), UDP: struct.Struct(">14s6x2s32sHH0s")}
+# The fields that determine the flow and header length of a packet, by IP protocol. They include
+# those that reveal IPv4 options and IP fragments, for which they are not sufficient. The type and
+# code of an ICMP message take the place of the ports.
+_TRANSPORT_FIELDS = {TCP: "HH8xB", UDP: "HH0s", ICMP: "BB0s", ICMPV6: "BB0s"}
+_IPV4_FIELDS, _IPV6_FIELDS = (
+    {protocol: struct.Struct(network + each) for protocol, each in _TRANSPORT_FIELDS.items()}
+    for network in (">15s5x4s2x8s", ">14s6x2s32s")
+)
 _MIN_HIGH_PORT = EPHEMERAL_PORTS.start
 _PLAIN_OFFSET_BY_ETHERTYPE = {0x08: 34, 0x86: 54}
 # Memory bound: 1 MB.
