@@ -70,7 +70,7 @@ class FramePort(Protocol):
 class OffloadPort(FramePort, Protocol):
     """A frame port with checksum and segmentation offloads.
 
-    `read_pieces` and `write_pieces` transfer super-frames with a virtio-net header
+    Its own methods transfer packets: frames or super-frames with a virtio-net header
     (`meshnet.wire.offload.virtio`). `read_frames` and `write_frames` still transfer plain frames.
     """
 
@@ -81,6 +81,17 @@ class OffloadPort(FramePort, Protocol):
 
     def stop_offloads(self, reason: str) -> None:
         """Disable the TAP device's offloads, so that it delivers frames one at a time."""
+        ...
+
+    def read_packets(self, limit: int) -> list[bytes]:
+        """Return up to ``limit`` packets from the host, possibly none, without blocking.
+
+        Raises TapError if the device has been removed.
+        """
+        ...
+
+    def write_packets(self, packets: Iterable[bytes]) -> int:
+        """Write packets to the host without blocking, and return the number that were dropped."""
         ...
 
     def read_pieces(self, targets: Sequence[memoryview]) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 # Lifetime of a cache entry. The switch, sessions and PMTUD learn of traffic at most this late.
-FLOW_CACHE_TTL_S = 0.05
+FLOW_CACHE_TTL_S = 0.5
 # More flows than a busy host has within one entry lifetime.
 MAX_CACHED_FLOWS = 1024
 

@@ -12,6 +12,7 @@ import fcntl
 import os
 import struct
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import repeat
 from pathlib import Path
 from typing import Self
 
@@ -21,9 +22,9 @@ from meshnet.errors import TapError
 from meshnet.ids import PeerName, mac_of
 from meshnet.ports import Offload
 from meshnet.tap.offload_probe import probe_offload
-from meshnet.wire.offload.coalesce import SingleFrame
+from meshnet.wire.offload.runs import MAX_SUPER_FRAME_BYTES
 from meshnet.wire.offload.tx_buffer import TxBuffer
-from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER
+from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER, VIRTIO_HEADER_BYTES, complete_packet
 
 # linux/if_tun.h, linux/if.h
 _TUNSETIFF = 0x400454CA
@@ -39,6 +40,7 @@ _SEND_DROPS = 11
 """The column of transmit drops in /proc/net/dev."""
 # Linux's IFNAMSIZ, minus the terminating NUL.
 _MAX_NAME_BYTES = 15
+_READ_SIZES = repeat(VIRTIO_HEADER_BYTES + MAX_SUPER_FRAME_BYTES)
 
 
 class _Flag(enum.IntFlag):
@@ -109,16 +111,37 @@ class TapQueue:
         for offload, existing in self.offloads.items():
             self.offloads[offload] = existing or reason
 
+    def read_packets(self, limit: int) -> list[bytes]:
+        # No bytecode runs between the system calls. Spectre mitigations flush the branch predictor
+        # in each, which makes the interpreter up to twice as slow afterwards.
+        packets: list[bytes] = []
+        try:
+            packets += map(os.read, repeat(self._fd, limit), _READ_SIZES)
+        except OSError as error:
+            if error.errno == errno.EBADFD:
+                raise self._build_deleted_error() from error
+        return packets
+
+    def write_packets(self, packets: Iterable[bytes]) -> int:
+        writes, dropped = map(os.write, repeat(self._fd), packets), 0
+        while True:
+            try:
+                sum(writes)
+            except OSError:
+                dropped += 1  # The queue is full or the device is down.
+            else:
+                return dropped
+
     def read_pieces(self, targets: Sequence[memoryview]) -> int:
         try:
             return os.readv(self._fd, targets)
-        except BlockingIOError:
-            return 0  # No frame is queued, or the device is down for now.
         except OSError as error:
             if error.errno == errno.EBADFD:
-                message = f"TAP {self._name} was deleted by another process; restart the node"
-                raise TapError(message) from error
-            return 0
+                raise self._build_deleted_error() from error
+            return 0  # No frame is queued, or the device is down for now.
+
+    def _build_deleted_error(self) -> TapError:
+        return TapError(f"TAP {self._name} was deleted by another process; restart the node")
 
     def write_pieces(self, pieces: Sequence[bytes | memoryview]) -> bool:
         try:
@@ -129,16 +152,16 @@ class TapQueue:
 
     def read_frames(self, limit: int) -> list[bytes]:
         frames: list[bytes] = []
-        while len(frames) < limit and (size := self.read_pieces(self._tx_buffer.iovecs)):
-            frame = self._tx_buffer.parse_read(size)
-            if isinstance(frame, SingleFrame):
-                frames.append(frame.with_checksum())
-            elif frame is not None:
-                frames += frame.frames()
+        while len(frames) < limit and (packets := self.read_packets(1)):
+            parsed = self._tx_buffer.parse_packet(packets[0])
+            if isinstance(parsed, bytes):
+                frames.append(complete_packet(parsed))
+            elif parsed is not None:
+                frames += parsed.frames()
         return frames
 
     def write_frames(self, frames: Iterable[bytes]) -> int:
-        return sum(not self.write_pieces((NO_OFFLOAD_HEADER, frame)) for frame in frames)
+        return self.write_packets(NO_OFFLOAD_HEADER + frame for frame in frames)
 
     def close(self) -> None:
         if self._fd >= 0:

@@ -31,7 +31,7 @@ _ZERO_KEY = bytes(max(cipher.key_bytes for cipher in CIPHERS.values()))
 # Position of the input length among the arguments of libsodium's encrypt and decrypt functions.
 _SEAL_LENGTH_ARG, _OPEN_LENGTH_ARG = 3, 4
 _MAX_CACHED_SIZES = 64
-_Calls = list[tuple[Any, ...]]
+_Calls = list[Sequence[Any]]
 _NO_CALLS: _Calls = []
 
 
@@ -156,7 +156,8 @@ class _SodiumSlots(Slots):
         if len(calls) < count:
             calls = self._prepare_to_seal(cipher, plaintext_bytes, 2 * count)[:count]
         if last_plaintext_bytes != plaintext_bytes:
-            calls[-1] = _with_size(calls[-1], _SEAL_LENGTH_ARG, last_plaintext_bytes)
+            calls[-1] = last = [*calls[-1]]
+            last[_SEAL_LENGTH_ARG] = last_plaintext_bytes
         self._key[: len(key)] = key
         try:
             list(starmap(self._bindings.seal[cipher.id], calls))
@@ -175,8 +176,8 @@ class _SodiumSlots(Slots):
         if len(calls) < count:
             calls = self._prepare_to_open(cipher, plaintext_bytes, 2 * count)[:count]
         if last_plaintext_bytes != plaintext_bytes:
-            last_bytes = last_plaintext_bytes + cipher.tag_bytes
-            calls[-1] = _with_size(calls[-1], _OPEN_LENGTH_ARG, last_bytes)
+            calls[-1] = last = [*calls[-1]]
+            last[_OPEN_LENGTH_ARG] = last_plaintext_bytes + cipher.tag_bytes
         self._key[: len(key)] = key
         try:
             results = list(starmap(self._bindings.open[cipher.id], calls))
@@ -207,10 +208,6 @@ class _SodiumSlots(Slots):
             yield self._base + offset, plaintext, plaintext - cipher.nonce_bytes
 
 
-def _with_size(arguments: tuple[Any, ...], index: int, size: int) -> tuple[Any, ...]:
-    return (*arguments[:index], size, *arguments[index + 1 :])
-
-
 def create_slots(memory: bytearray | memoryview, stride: int) -> Slots:
     """Create an in-place AEAD for the datagrams in ``memory``, via libsodium calls if possible."""
     bindings = _load_bindings()
@@ -224,6 +221,16 @@ class SlotBuffer:
         self.view = memoryview(memory)
         self.words = self.view.cast("Q")
         self._slots: dict[int, Slots] = {}
+        self._fields: dict[tuple[int, int, int], list[memoryview]] = {}
+
+    def get_fields(self, datagram_bytes: int, offset: int, size: int) -> list[memoryview]:
+        """Return a view of ``size`` bytes at ``offset`` in each datagram that the buffer holds."""
+        if (views := self._fields.get(key := (datagram_bytes, offset, size))) is None:
+            if len(self._fields) >= _MAX_CACHED_SIZES:
+                self._fields.clear()
+            starts = range(offset, len(self.view) - size + 1, datagram_bytes)
+            views = self._fields[key] = [self.view[start : start + size] for start in starts]
+        return views
 
     def slots(self, datagram_bytes: int) -> Slots:
         """Return the in-place AEAD for datagrams of this size."""

@@ -1,6 +1,7 @@
 """The anti-replay window, which accepts each counter once, in any order within the window.
 
-It is the ring of bit blocks from RFC 6479: advancing clears whole blocks and never shifts bits.
+Unlike the bitmap of RFC 6479, it records the counters that are missing. Nearly all datagrams arrive
+in order, and those only advance a number.
 """
 
 from __future__ import annotations
@@ -9,54 +10,49 @@ from __future__ import annotations
 # full datagrams, this tolerates 10 ms of reordering.
 WINDOW = 8192
 
-# Large blocks let most bursts be recorded in one operation. The ring has one spare block, so the
-# partially filled block never shortens the history.
-_BLOCK_BITS = 1024
-_BLOCKS = 17
-_SPAN = (_BLOCKS - 1) * _BLOCK_BITS
-assert _SPAN >= WINDOW
+_SPAN = 2 * WINDOW
+_SPAN_MASK = (1 << _SPAN) - 1
 
 
 class ReplayWindow:
     """A sliding anti-replay window of the u64 datagram counters that have been received."""
 
-    __slots__ = ("_bits", "_newest")
+    __slots__ = ("_gap_end", "_missing", "_next")
 
     def __init__(self) -> None:
-        self._bits = [0] * _BLOCKS
-        self._newest = -1
+        self._next = 0
+        self._gap_end = 0
+        """All counters from this one up to `_next` have been received."""
+        self._missing = 0
+        """Bit n is set if the counter ``_gap_end - 1 - n`` has not been received."""
 
     def is_too_old(self, counter: int) -> bool:
         """Return True if ``counter`` is too old for the anti-replay window to track."""
-        return self._newest - counter >= _SPAN
+        return self._next - counter > _SPAN
 
     def has_seen(self, counter: int) -> bool:
         """Return True if ``counter`` is a replay or too old. Safe before authentication."""
-        if counter > self._newest:
-            return False
-        block, bit = divmod(counter, _BLOCK_BITS)
-        return self.is_too_old(counter) or bool(self._bits[block % _BLOCKS] >> bit & 1)
+        if counter >= self._gap_end:
+            return counter < self._next
+        return self.is_too_old(counter) or not self._missing >> self._gap_end - 1 - counter & 1
 
     def is_newest(self, counter: int) -> bool:
         """Return True if the anti-replay window has accepted no counter above ``counter``."""
-        return counter >= self._newest
+        return counter >= self._next - 1
 
     def accept(self, counter: int) -> bool:
         """Record ``counter`` and return True, or return False if it is a replay or too old.
 
         Call this only after authentication, so that a forged counter cannot advance the window.
         """
-        block, newest, bits = counter // _BLOCK_BITS, self._newest, self._bits
-        slot, mask = block % _BLOCKS, 1 << (counter % _BLOCK_BITS)
-        if counter > newest:
-            newest_block = newest // _BLOCK_BITS
-            if block != newest_block:
-                for stale in range(max(newest_block + 1, block - _BLOCKS + 1), block + 1):
-                    bits[stale % _BLOCKS] = 0
-            self._newest = counter
-        elif self.is_too_old(counter) or bits[slot] & mask:
+        if counter == self._next:
+            self._next += 1
+            return True
+        if counter > self._next:
+            return self.accept_run(counter, 1)
+        if self.has_seen(counter):
             return False
-        bits[slot] |= mask
+        self._missing ^= 1 << self._gap_end - 1 - counter
         return True
 
     def accept_run(self, first: int, count: int) -> bool:
@@ -64,15 +60,10 @@ class ReplayWindow:
 
         Otherwise change nothing and return False; the caller then calls `accept` for each one.
         """
-        if first <= self._newest:
-            return False
-        block, bit = divmod(first, _BLOCK_BITS)
-        if (bits_left := _BLOCK_BITS - bit) < count:
-            return self.accept_run(first, bits_left) and self.accept_run(
-                first + bits_left, count - bits_left
-            )
-        if block != self._newest // _BLOCK_BITS:
-            self.accept(first)  # Clears the blocks that the window advances into.
-        self._bits[block % _BLOCKS] |= (1 << count) - 1 << bit
-        self._newest = first + count - 1
+        if gap := first - self._next:
+            if gap < 0:
+                return False
+            older = self._missing << min(first - self._gap_end, _SPAN) & _SPAN_MASK
+            self._missing, self._gap_end = older | (1 << min(gap, _SPAN)) - 1, first
+        self._next = first + count
         return True

@@ -294,7 +294,7 @@ def _snapshot_session(session: Session) -> tuple[object, ...]:
         session.last_received_at,
         session.send_counter,
         session.clear_counter,
-        [(window._newest, tuple(window._bits)) for window in windows],
+        [(window._next, window._gap_end, window._missing) for window in windows],
     )
 
 

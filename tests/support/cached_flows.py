@@ -15,9 +15,9 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.ciphers import CIPHERS, CipherId
 from meshnet.wire.datagram import HEADER, DatagramType, PartType, pack_part
 from meshnet.wire.identity import Identity
-from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
+from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER
 from meshnet.wire.path_mtu import TYPICAL_DATAGRAM_BYTES
 from meshnet.wire.session import Session
 from support.data_path_pair import read_super_frame, receive_burst, split_burst
@@ -52,7 +52,7 @@ class Sent(NamedTuple):
 def send_small(path: DataPath, frames: Sequence[bytes], now: float = 1.0) -> Sent | None:
     """Send complete frames to one peer; return None if the cache leaves them to `Forwarder`."""
     datagrams = []
-    for item in path.tx_flows.send_frames([SingleFrame(frame, 0, 0) for frame in frames], now):
+    for item in path.tx_flows.send_packets([NO_OFFLOAD_HEADER + frame for frame in frames], now):
         if isinstance(item, list):
             return None
         datagrams += split_burst(item)

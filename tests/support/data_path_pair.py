@@ -14,7 +14,6 @@ from meshnet.core.switch.switch import Switch
 from meshnet.ids import Endpoint
 from meshnet.wire.ciphers import CipherId
 from meshnet.wire.offload.bundles import Bundle
-from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
 from meshnet.wire.offload.segmentation import read_layout, read_nested_layout
@@ -27,7 +26,7 @@ from support.samples import ALICE, BOB, endpoint, ethernet, session_pair
 
 def read_super_frame(
     buffer: TxBuffer, headers: bytes, payload: bytes, segment_bytes: int
-) -> SingleFrame | SuperFrame | None:
+) -> bytes | SuperFrame | None:
     """Simulate reading a super-frame from a TAP device into a transmit buffer."""
     layout = read_layout(headers) or read_nested_layout(headers)
     assert layout is not None
@@ -37,7 +36,7 @@ def read_super_frame(
     )
 
 
-def read_raw(buffer: TxBuffer, data: bytes) -> SingleFrame | SuperFrame | None:
+def read_raw(buffer: TxBuffer, data: bytes) -> bytes | SuperFrame | None:
     """Simulate a TAP read of ``data``, which starts with its virtio header, and parse it."""
     offset = 0
     for target in buffer.iovecs:
@@ -63,9 +62,7 @@ class DataPathEnd:
         self.session.path_mtu.on_probe_ack(path_bytes, 0.0)
         self.tx_buffer, self.rx_buffer = TxBuffer(mtu), RxBuffer()
 
-    def read(
-        self, headers: bytes, payload: bytes, segment_bytes: int
-    ) -> SingleFrame | SuperFrame | None:
+    def read(self, headers: bytes, payload: bytes, segment_bytes: int) -> bytes | SuperFrame | None:
         return read_super_frame(self.tx_buffer, headers, payload, segment_bytes)
 
     def receive(self, datagrams: Sequence[bytes], source: Endpoint, now: float = 1.0) -> None:

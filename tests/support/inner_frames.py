@@ -78,6 +78,26 @@ def has_valid_checksums(frame: bytes, layout: Layout) -> bool:
     return reference_sum(pseudo + transport) == 0xFFFF
 
 
+class SingleFrame(NamedTuple):
+    """A frame with a partial checksum over the data from ``start``, unless the offset is 0."""
+
+    data: bytes
+    start: int
+    checksum_offset: int
+
+    def as_tap_read(self) -> bytes:
+        if not self.checksum_offset:
+            return bytes(10) + self.data
+        offset = self.checksum_offset - self.start
+        return struct.pack("=BBHHHH", 1, 0, 0, 0, self.start, offset) + self.data
+
+    def with_checksum(self) -> bytes:
+        if not (at := self.checksum_offset):
+            return self.data
+        checksum = 0xFFFF - reference_sum(self.data[self.start :]) or 0xFFFF
+        return self.data[:at] + checksum.to_bytes(2) + self.data[at + 2 :]
+
+
 class Tunnelled(NamedTuple):
     """A frame that contains a tunnelled packet.
 

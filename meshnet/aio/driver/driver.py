@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from meshnet.aio.driver.fastpath_io import FastPathIO
 
 # Limit reads per loop iteration, so that control traffic is not starved. This many bursts of up to
-# 64 KiB take about 1 ms.
-_MAX_BURSTS = 16
+# 128 KiB take about 2 ms.
+_MAX_BURSTS = 12
 _DIAL_TIMEOUT_S = 3.0
 # The delay of a drain triggered only by frames: shorter than any deadline that frames set, but long
 # enough to cover many frames.
@@ -227,33 +227,30 @@ class Driver:
             self.frame_io.deliver(frames)
 
     def _udp_readable(self) -> None:
-        receive, deliver = self._receive, self.frame_io.deliver
-        all_cached, needs_drain, has_read_frames = True, False, False
+        udp, now = self._udp, clock.now()
+        was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
+        all_cached, needs_drain = True, False
         for _ in range(_MAX_BURSTS):
-            if (burst := self._udp.receive()) is None:
+            if (burst := udp.receive()) is None:
                 break
-            now = clock.now()
-            was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
-            if (frames := receive(burst, now)) is not None:
-                deliver(frames)
-                if was_idle and burst.datagram_count == 1:
-                    # The host often replies during the write, so read its reply right away.
-                    self._frames_readable()
-                    has_read_frames = True
+            if (frames := self._receive(burst, now)) is not None:
+                self.frame_io.deliver(frames)
+                # After a gap, a datagram is probably alone, and the host has often replied already.
+                if udp.is_drained or (was_idle and burst.datagram_count == 1):
                     break
-                continue
-            all_cached = has_read_frames = False
-            needs_drain |= self._engine.follow_burst(now)
-            self._flush_data()
-        if self._udp.has_buffered:
+            else:
+                all_cached = False
+                needs_drain |= self._engine.follow_burst(now)
+                self._flush_data()
+            was_idle, now = False, clock.now()
+        if udp.has_buffered:
             # The socket may not become readable again for datagrams that are already buffered.
             self._read_handle = self._loop.call_soon(self._udp_readable)
-        if self._udp.empty_received:
-            self._engine.counters.datagrams_received += self._udp.empty_received
-            self._engine.counters.drops[DropReason.TRUNCATED] += self._udp.empty_received
-            self._udp.empty_received = 0
-        if not has_read_frames:
-            self._frames_readable()
+        if udp.empty_received:
+            self._engine.counters.datagrams_received += udp.empty_received
+            self._engine.counters.drops[DropReason.TRUNCATED] += udp.empty_received
+            udp.empty_received = 0
+        self._frames_readable()
         if needs_drain:
             self.drain()
         elif not all_cached:

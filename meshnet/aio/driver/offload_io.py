@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
@@ -10,25 +11,34 @@ from meshnet.aio.driver.frame_io import IDLE_GAP_S, MAX_BURST_FRAMES, PortIO
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.errors import DropReason
 from meshnet.ports import Offload, OffloadPort
-from meshnet.wire.offload.bundles import Bundle
-from meshnet.wire.offload.coalesce import SingleFrame, group_frames
+from meshnet.wire.offload.bundles import SEGMENT_HEADERS, Bundle
+from meshnet.wire.offload.coalesce import MAX_UDP_SEGMENTS, MIN_COALESCED_PACKETS, group_packets
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
-from meshnet.wire.offload.virtio import GSO_NONE, GSO_TYPE_OFFSET, GSO_UDP_L4, NO_OFFLOAD_HEADER
+from meshnet.wire.offload.virtio import (
+    GSO_NONE,
+    GSO_TYPE_OFFSET,
+    GSO_UDP_L4,
+    NO_OFFLOAD_HEADER,
+    VIRTIO_HEADER_BYTES,
+)
 
 if TYPE_CHECKING:
     from meshnet.core.datapath.forwarding import Delivery
     from meshnet.core.engine.engine import Engine
     from meshnet.core.workers.worker import Worker
 
-# This many super-frames of up to 64 KiB cost about as much as `MAX_BURST_FRAMES` plain frames.
-_MAX_SUPER_FRAMES = 16
+# A super-frame of up to 64 KiB counts as this many of the `MAX_BURST_FRAMES`.
+_SUPER_FRAME_COST = 4
 # Stop coalescing after this many consecutive rejected runs whose frames were accepted singly.
 _MAX_RUNS_REJECTED = 3
 _REJECTED_REASON = "the device rejects coalesced frames"
-# UDP_MAX_SEGMENTS (include/linux/udp.h) rose from 64 to 128 in Linux 6.9, so a sender may coalesce
-# more frames than the receiver's kernel accepts (virtio_net_hdr_to_skb, since Linux 6.6).
-_MAX_UDP_SEGMENTS = 64
+# A stream of datagrams is cheap per packet, and overflows the device's queue if it has to wait.
+# Other traffic is faster in smaller batches, which let the peers and applications work in parallel.
+_MAX_STREAM_PACKETS = 256
+
+_get_gso_type = itemgetter(GSO_TYPE_OFFSET)
+_get_virtio_header = itemgetter(slice(VIRTIO_HEADER_BYTES))
 
 
 class OffloadIO(PortIO):
@@ -43,49 +53,67 @@ class OffloadIO(PortIO):
         """The buffer for frames coalesced here; super-frames from the device use `_tx_buffer`."""
         self._flows = engine.data_path.tx_flows
         self._read_at = 0.0
-        self._was_alone = True
-        """False after a read of several frames: on a busy host, a gap is only scheduling delay."""
+        self._read_limit = 1
+        """The most packets to read next, or 1 if the last packet was alone."""
         self._accepts_runs = [not port.offloads.get(each) for each in (Offload.TSO, Offload.USO)]
         """Indexed by `is_udp`. A device that emits no super-frames may not accept them either."""
         self._runs_rejected = [0, 0]
         """Consecutive rejections, indexed by `is_udp`."""
 
     def read(self) -> bool:
-        buffer, read_pieces, now = self._tx_buffer, self._port.read_pieces, clock.now()
-        frames, plain_frames, super_frames = list[SingleFrame](), 0, 0
-        was_idle, self._read_at = now - self._read_at > IDLE_GAP_S, now
-        self._flows.deadlines_changed = False
-        while plain_frames < MAX_BURST_FRAMES and super_frames < _MAX_SUPER_FRAMES:
-            if not (size := read_pieces(buffer.iovecs)):
-                break
-            frame = buffer.parse_read(size)
-            if isinstance(frame, SingleFrame):
-                plain_frames += 1
-                if was_idle and self._was_alone:
-                    # The frame is probably alone. Yielding early lets other processes run.
-                    self._send_bundles([frame], now)
-                    break
-                frames.append(frame)
-                continue
-            super_frames += 1
-            if frame is None:
-                self._engine.counters.drops[DropReason.OVERSIZED_FRAME] += 1
-                continue
-            if frames:
-                self._send_plain(frames, now)  # Preserve the order of frames.
-                frames = []
-            self._send(frame, now)
-        if frames:
-            self._send_plain(frames, now)
-        if plain_frames:
-            self._was_alone = plain_frames == 1
-        return self._flows.deadlines_changed or self._udp.has_errors
+        flows, buffer, now = self._flows, self._tx_buffer, clock.now()
+        flows.deadlines_changed = False
+        if buffer.is_predicting:
+            self._send_mixed(self._read_scattered(), now)
+        else:
+            # After a gap, a packet is probably alone again. Sending it at once saves a failed read.
+            limit = self._read_limit
+            if limit == 1 and now - self._read_at <= IDLE_GAP_S:
+                limit = MAX_BURST_FRAMES
+            if not (packets := self._port.read_packets(limit)):
+                return False
+            self._read_at, self._read_limit = now, 1 if len(packets) == 1 else MAX_BURST_FRAMES
+            if any(map(_get_gso_type, packets)):
+                self._send_mixed(map(buffer.parse_packet, packets), now)
+            else:
+                self._send_plain(packets, now)
+        return flows.deadlines_changed or self._udp.has_errors
 
-    def _send_plain(self, frames: list[SingleFrame], now: float) -> None:
-        for is_flow, group in group_frames(frames):
+    def _read_scattered(self) -> Iterator[bytes | SuperFrame | None]:
+        """Read packets one by one, so that super-frames land where they will be encrypted."""
+        buffer, read_pieces, budget = self._tx_buffer, self._port.read_pieces, MAX_BURST_FRAMES
+        while budget > 0 and (size := read_pieces(buffer.iovecs)):
+            yield (parsed := buffer.parse_read(size))
+            budget -= 1 if isinstance(parsed, bytes) else _SUPER_FRAME_COST
+
+    def _send_mixed(self, items: Iterable[bytes | SuperFrame | None], now: float) -> None:
+        """Send the results of `TxBuffer.parse_packet` in order."""
+        packets: list[bytes] = []
+        for item in items:
+            if isinstance(item, bytes):
+                packets.append(item)
+            elif item is None:
+                self._engine.counters.drops[DropReason.OVERSIZED_FRAME] += 1
+            else:
+                if packets:
+                    self._send_plain(packets, now)
+                    packets = []
+                self._send(item, now)
+        if packets:
+            self._send_plain(packets, now)
+
+    def _send_plain(self, packets: list[bytes], now: float) -> None:
+        """Send packets that need no segmentation, coalescing those of UDP flows."""
+        if len(packets) < MIN_COALESCED_PACKETS or SEGMENT_HEADERS.keys() >= set(
+            map(_get_virtio_header, packets)
+        ):
+            self._send_bundles(packets, now)
+            return
+        for is_flow, group in group_packets(packets):
             coalesced = self._coalesce_buffer.coalesce(group) if is_flow else None
             if coalesced is not None:
                 self._send(coalesced, now)
+                self._read_limit = _MAX_STREAM_PACKETS
             else:
                 self._send_bundles(group, now)
 
@@ -96,8 +124,8 @@ class OffloadIO(PortIO):
         elif failed := self._udp.send_burst(burst):
             self._engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
 
-    def _send_bundles(self, frames: list[SingleFrame], now: float) -> None:
-        for item in self._flows.send_frames(frames, now):
+    def _send_bundles(self, packets: list[bytes], now: float) -> None:
+        for item in self._flows.send_packets(packets, now):
             if isinstance(item, list):
                 self._send_singly(item, now)
             elif failed := self._udp.send_burst(item):
@@ -116,7 +144,7 @@ class OffloadIO(PortIO):
         for frame in frames:
             if isinstance(frame, Bundle):
                 if accepts_runs[False]:
-                    dropped += len(frame) - sum(map(write, frame))
+                    dropped += self._port.write_packets(frame)
                 else:
                     dropped += self._port.write_frames(frame.frames())
                 continue
@@ -139,7 +167,7 @@ class OffloadIO(PortIO):
         dropped = sum(not self._port.write_pieces(pieces) for pieces in run.iovecs_per_frame())
         if self._accepts_runs[is_udp] and dropped < count and count > 1:
             self._engine.counters.offload_fallbacks += 1
-            if not is_udp or count <= _MAX_UDP_SEGMENTS:
+            if not is_udp or count <= MAX_UDP_SEGMENTS:
                 self._runs_rejected[is_udp] += 1
                 if self._runs_rejected[is_udp] == _MAX_RUNS_REJECTED:
                     self._disable_runs(is_udp=is_udp)

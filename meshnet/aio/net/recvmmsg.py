@@ -7,14 +7,16 @@ processing. The datagrams are placed contiguously, as GRO would place them.
 from __future__ import annotations
 
 import ctypes
+import functools
 import mmap
 import socket
 import struct
 import sys
+from itertools import groupby
 
-from meshnet.aio.net.pktinfo import Control
 from meshnet.aio.net.recv_batch import ANCILLARY_BYTES, Received, parse_ancillary
 from meshnet.aio.net.sockaddr import SocketAddress
+from meshnet.wire.offload.rx_buffer import MAX_BURST_BYTES, MAX_READ_BYTES
 
 # A burst holds 46 full-size datagrams.
 MAX_BATCH = 48
@@ -28,11 +30,13 @@ _MESSAGE = struct.Struct("@PIPNPNi4xI4x" if _IS_64_BIT else "@PIPNPNiI")
 _IOVEC = struct.Struct("@PN")
 _WORD_BYTES = 4
 _CONTROL_SIZE_AT, _SIZE_AT = (40, 56) if _IS_64_BIT else (20, 28)
-# struct sockaddr_in and sockaddr_in6, with the zero fields as padding.
-_IPV4 = struct.Struct("=H2s4s20x")
-_IPV6 = struct.Struct("=H2s4x16sI")
 # struct cmsghdr: length including the data, level, type.
 _CONTROL = struct.Struct("@Nii")
+_NAMES = struct.Struct(f"{_NAME_BYTES}s" * MAX_BATCH)
+_CONTROLS = struct.Struct(f"{ANCILLARY_BYTES}s" * MAX_BATCH)
+_NO_CONTROLS = bytes(_CONTROLS.size)
+_Metadata = tuple[SocketAddress, int, bytes]
+"""A datagram's source, its GRO segment size or 0, and its local address."""
 
 
 class BatchReader:
@@ -63,60 +67,55 @@ class BatchReader:
         Returns the number of bytes appended, and any datagrams that do not belong to the burst. A
         pending error from an earlier send is treated as an empty read.
         """
-        limit = min(MAX_BATCH, (len(self._memory) // 2 - 1 - at) // datagram_bytes)
+        limit = min(MAX_BATCH, (MAX_BURST_BYTES - at) // datagram_bytes)
         if limit <= 0:
             return 0, []
         _, headers = self._layouts.get((at, datagram_bytes)) or self._prepare(at, datagram_bytes)
         self._messages[: len(headers)] = headers
-        count = self._recvmmsg(fd, self._messages_at, limit, socket.MSG_DONTWAIT, None)
-        if count <= 0:
+        # The kernel overwrites only the bytes that it uses, but all of them are compared.
+        self._controls[:] = _NO_CONTROLS
+        total = self._recvmmsg(fd, self._messages_at, limit, socket.MSG_DONTWAIT, None)
+        if total <= 0:
             return 0, []
-        name = _pack_name(source)
-        if (
-            self._names.startswith(name * count)
-            and self._sizes[:count].tobytes() == datagram_bytes.to_bytes(4, _ORDER) * count
-            and self._controls.startswith(self._controls[:ANCILLARY_BYTES] * count)
-            and parse_ancillary(self._parse_control(0), datagram_bytes)
-            == (datagram_bytes, local_ip)
-        ):
-            return count * datagram_bytes, []
-        result = self._split_batch(at, count, datagram_bytes, name, local_ip)
-        # The kernel overwrites only the bytes that it uses, but the next call compares all of them.
-        self._controls[:] = bytes(len(self._controls))
-        return result
-
-    def _split_batch(
-        self, at: int, count: int, datagram_bytes: int, name: bytes, local_ip: bytes
-    ) -> tuple[int, list[Received]]:
-        grown, others, whole = 0, list[Received](), True
-        for number in range(count):
-            size = self._sizes[number]
-            sender = bytes(self._names[number * _NAME_BYTES : (number + 1) * _NAME_BYTES])
-            ancillary = segment_bytes, _ = parse_ancillary(self._parse_control(number), size)
-            belongs = (
-                sender == name and ancillary == (size, local_ip) and 0 < size <= datagram_bytes
-            )
-            if whole and not others and belongs:
-                grown += size
-                whole = size == datagram_bytes  # A shorter datagram ends the burst.
-                continue
-            start = at + number * datagram_bytes
-            data = bytes(self._memory[start : start + min(size, datagram_bytes)])
-            if (more := size - len(data)) > 0:
-                overflow_at = number * _MAX_DATAGRAM_BYTES
-                data += self._overflow[overflow_at : overflow_at + more]
-            others.append(Received(data, segment_bytes, _parse_name(sender), ancillary[1]))
+        grown, others, first = 0, list[Received](), 0
+        for size, count, (address, gro_bytes, local) in self._group_datagrams(total):
+            segment_bytes, end = gro_bytes or size, first + count
+            if (
+                not others
+                and grown % datagram_bytes == 0  # A shorter datagram ends the burst.
+                and (address, local, segment_bytes) == (source, local_ip, size)
+                and 0 < size <= datagram_bytes
+            ):
+                taken = count if size == datagram_bytes else 1
+                grown, first = grown + taken * size, first + taken
+            # Equal datagrams stay together, up to the size of one read.
+            step = MAX_READ_BYTES // size if size and not gro_bytes else 1
+            for start in range(first, end, step):
+                numbers = range(start, min(start + step, end))
+                data = self._copy_datagrams(at, datagram_bytes, numbers, size)
+                others.append(Received(data, segment_bytes, address, local))
+            first = end
         return grown, others
 
-    def _parse_control(self, number: int) -> Control:
-        """Return one received datagram's ancillary data in the format of `socket.recvmsg`."""
-        at = number * ANCILLARY_BYTES
-        end, ancillary = at + self._control_sizes[number], []
-        while at < end:
-            size, level, kind = _CONTROL.unpack_from(self._controls, at)
-            ancillary.append((level, kind, bytes(self._controls[at + _CONTROL.size : at + size])))
-            at += socket.CMSG_SPACE(size - _CONTROL.size)
-        return ancillary
+    def _group_datagrams(self, count: int) -> list[tuple[int, int, _Metadata]]:
+        """Return the size, count and metadata of each run of equal datagrams just received."""
+        names, controls = _NAMES.unpack(self._names), _CONTROLS.unpack(self._controls)
+        keys = zip(self._sizes[:count], names, controls, self._control_sizes, strict=False)
+        return [
+            (size, len(list(group)), _parse_metadata(name, control[:control_bytes]))
+            for (size, name, control, control_bytes), group in groupby(keys)
+        ]
+
+    def _copy_datagrams(self, at: int, slot_bytes: int, numbers: range, size: int) -> bytes:
+        """Return the concatenated datagrams of one ``size`` from the slots that start at ``at``."""
+        if size == slot_bytes:
+            return self._memory[at + numbers.start * size : at + numbers.stop * size].tobytes()
+        chunks: list[bytes | memoryview] = []
+        for number in numbers:
+            start, overflow_at = at + number * slot_bytes, number * _MAX_DATAGRAM_BYTES
+            chunks.append(self._memory[start : start + min(size, slot_bytes)])
+            chunks.append(self._overflow[overflow_at : overflow_at + max(0, size - slot_bytes)])
+        return b"".join(chunks)
 
     def _prepare(self, at: int, datagram_bytes: int) -> tuple[bytearray, bytes]:
         if len(self._layouts) >= _MAX_CACHED_LAYOUTS:
@@ -156,12 +155,14 @@ def _get_buffer_address(memory: bytearray | mmap.mmap) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 
-def _pack_name(source: SocketAddress) -> bytes:
-    port = source[1].to_bytes(2, "big")
-    if len(source) == 2:
-        return _IPV4.pack(socket.AF_INET, port, socket.inet_aton(source[0]))
-    host = socket.inet_pton(socket.AF_INET6, source[0].partition("%")[0])
-    return _IPV6.pack(socket.AF_INET6, port, host, source[3])
+@functools.lru_cache(256)
+def _parse_metadata(name: bytes, control: bytes) -> _Metadata:
+    at, ancillary = 0, []
+    while at < len(control):
+        size, level, kind = _CONTROL.unpack_from(control, at)
+        ancillary.append((level, kind, control[at + _CONTROL.size : at + size]))
+        at += socket.CMSG_SPACE(size - _CONTROL.size)
+    return _parse_name(name), *parse_ancillary(ancillary, 0)
 
 
 def _parse_name(name: bytes) -> SocketAddress:

@@ -32,7 +32,8 @@ from meshnet.errors import DropReason
 from meshnet.ids import Endpoint
 from meshnet.ports import Offload
 from meshnet.wire.datagram import DatagramType
-from meshnet.wire.offload.rx_buffer import MAX_BURST_BYTES, Burst, RxBuffer
+from meshnet.wire.offload.runs import WORD_BYTES
+from meshnet.wire.offload.rx_buffer import MAX_READ_BYTES, Burst, RxBuffer
 
 if TYPE_CHECKING:
     from meshnet.aio.net.recvmmsg import BatchReader
@@ -58,12 +59,15 @@ _MAX_SEND_BYTES = 65507
 # At 1 Gb/s, 4 MiB buffers 33 ms of datagrams while Python is busy.
 _SOCKET_BUFFER_BYTES = 4 * 1024 * 1024
 _MAX_CACHED_ADDRESSES = 4096
+_MAX_CACHED_CALLS = 1024
 # A shorter datagram (an ACK, a ping) is usually alone, and polling for more doubles its cost.
 _MIN_COALESCE_BYTES = 512
 # How long to bypass GSO for an endpoint after the kernel rejects it.
 _GSO_BYPASS_S = 60.0
 # Yield to other work after this many empty datagrams.
 _MAX_EMPTY_READS = 64
+_EMPTY_READS = range(_MAX_EMPTY_READS)
+_INITIATION = int(DatagramType.INITIATION)
 DISABLED_REASON = "switched off (--offload)"
 _TESTED_DATAGRAMS = (40, 1400)
 """The number and size of the datagrams in the loopback self-test."""
@@ -77,25 +81,14 @@ def compute_max_segments(datagram_bytes: int) -> int:
     return min(_MAX_SEGMENTS, _MAX_SEND_BYTES // datagram_bytes)
 
 
-class _SendCache(NamedTuple):
-    """The cached arguments of the last sendmsg; the next send usually has the same destination."""
+class _SendArguments(NamedTuple):
+    """The cached arguments of sendmsg for one endpoint and segment size."""
 
     endpoint: Endpoint
-    datagram_bytes: int
+    """The cache matches by identity, because equal endpoints may differ in source address."""
     max_bytes: int
     control: Control
     address: SocketAddress
-
-
-class _RecvCache(NamedTuple):
-    """The cached metadata of the last recvmsg; the next read usually has the same metadata."""
-
-    address: SocketAddress
-    ancillary: Control
-    segment_bytes: int
-    """The GRO segment size, or 0 for a single datagram."""
-    local_ip: bytes
-    endpoint: Endpoint
 
 
 class UdpSocket:
@@ -125,16 +118,18 @@ class UdpSocket:
         """Returns True for endpoints to block because they route via the overlay. Cached."""
         self._looping: set[Endpoint] = set()
         self._gso_bypass_until: dict[Endpoint, float] = {}
-        self._last_gso: _SendCache | None = None
-        self._last_single: _SendCache | None = None
+        self._send_cache: dict[tuple[Endpoint, int], _SendArguments] = {}
+        """Keyed by endpoint and GSO segment size, which is 0 for a single datagram."""
         self._gro = GroMonitor()
         self._was_coalesced = False
         """True if GRO coalesced any part of the last burst."""
         self._overflowed = 0
         self._rx_buffer = RxBuffer()
         self._rx_iovec = (self._rx_buffer.view,)
-        self._recv_cache: dict[int, _RecvCache] = {}
-        """Keyed by the number of control messages, which distinguishes GRO from plain reads."""
+        self._recv_cache: dict[tuple[object, ...], tuple[int, bytes, Endpoint]] = {}
+        """Maps recvmsg's address and ancillary data to GRO size or 0, local IP and endpoint."""
+        self.is_drained = False
+        """True if the last `receive` has already found that no further datagram waits."""
         self._batch_reader: BatchReader | None = None
         self._buffered: deque[Received] = deque()
         """Datagrams that were read from the kernel but not yet returned by `receive`."""
@@ -226,8 +221,8 @@ class UdpSocket:
     def _buffer_queued(self) -> None:
         """Read queued datagrams before disabling GRO, as their segment size is lost afterwards."""
         with contextlib.suppress(OSError):
-            for _ in range(_SOCKET_BUFFER_BYTES // MAX_BURST_BYTES):
-                data, ancillary, _, address = self._socket.recvmsg(MAX_BURST_BYTES, ANCILLARY_BYTES)
+            for _ in range(_SOCKET_BUFFER_BYTES // MAX_READ_BYTES):
+                data, ancillary, _, address = self._socket.recvmsg(MAX_READ_BYTES, ANCILLARY_BYTES)
                 segment_bytes, local_ip = parse_ancillary(ancillary, len(data))
                 self._buffered.append(Received(data, segment_bytes, address, local_ip))
 
@@ -235,7 +230,7 @@ class UdpSocket:
         """Invalidate the cached addresses and route checks after a routing change."""
         self._addresses.clear()
         self._looping.clear()
-        self._last_gso = self._last_single = None
+        self._send_cache.clear()
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -254,8 +249,8 @@ class UdpSocket:
         The burst refers to the socket's receive buffer, and is valid only until the next call.
         """
         buffer = self._rx_buffer
-        self._was_coalesced = False
-        for _ in range(_MAX_EMPTY_READS):
+        self._was_coalesced = self.is_drained = False
+        for _ in _EMPTY_READS:
             if self._buffered:
                 # An earlier read returned this, but it did not belong to that burst.
                 data, segment_bytes, address, local_ip = self._buffered.popleft()
@@ -276,27 +271,21 @@ class UdpSocket:
                 if not size:
                     self.empty_received += 1
                     continue
-                cached = self._recv_cache.get(len(ancillary))
-                if (
-                    cached is None
-                    or cached.address != address
-                    or cached.ancillary != ancillary
-                    or buffer.memory[0] == DatagramType.INITIATION
-                ):
+                cached = self._recv_cache.get(key := (address, *ancillary))
+                if cached is None or buffer.memory[0] == _INITIATION:
                     segment_bytes, local_ip = parse_ancillary(ancillary, 0)
-                    endpoint = self._get_endpoint(address, local_ip)
-                    cached = _RecvCache(address, ancillary, segment_bytes, local_ip, endpoint)
-                    self._recv_cache[len(ancillary)] = cached
-                segment_bytes, local_ip, endpoint = (
-                    cached.segment_bytes or size,
-                    cached.local_ip,
-                    cached.endpoint,
-                )
+                    cached = segment_bytes, local_ip, self._get_endpoint(address, local_ip)
+                    if len(self._recv_cache) >= _MAX_CACHED_CALLS:
+                        self._recv_cache.clear()
+                    self._recv_cache[key] = cached
+                segment_bytes, local_ip, endpoint = cached
+                segment_bytes = segment_bytes or size
                 self._was_coalesced = segment_bytes < size
             if (
                 size >= _MIN_COALESCE_BYTES
                 and size % segment_bytes == 0
-                and size <= MAX_BURST_BYTES // 2
+                and segment_bytes % WORD_BYTES == 0  # Others cannot be processed as a batch.
+                and size <= MAX_READ_BYTES
             ):
                 size = self._extend_burst(size, segment_bytes, address, local_ip)
             return Burst(buffer, size, segment_bytes, endpoint)
@@ -308,7 +297,7 @@ class UdpSocket:
         """Read more matching datagrams into the buffer at ``at``; return the new end offset."""
         buffer, empty = self._rx_buffer, 0
         is_single = at == datagram_bytes
-        while at % datagram_bytes == 0 and at <= MAX_BURST_BYTES // 2:
+        while at % datagram_bytes == 0 and at <= MAX_READ_BYTES:
             if self._buffered:
                 data, segment_bytes, address, next_local_ip = self._buffered.popleft()
                 size = len(data)
@@ -326,12 +315,17 @@ class UdpSocket:
                         (buffer.view[at:],), ANCILLARY_BYTES
                     )
                 except BlockingIOError:
+                    self.is_drained = True
                     break
                 except OSError:
                     if (empty := empty + 1) == _MAX_EMPTY_READS:
                         break
                     continue
-                segment_bytes, next_local_ip = parse_ancillary(ancillary, size)
+                cached = self._recv_cache.get((address, *ancillary))
+                segment_bytes, next_local_ip = (
+                    cached[:2] if cached else parse_ancillary(ancillary, 0)
+                )
+                segment_bytes = segment_bytes or size
                 self._was_coalesced |= segment_bytes < size
             if not size:
                 self.empty_received += 1
@@ -357,7 +351,7 @@ class UdpSocket:
     def _get_endpoint(self, source: SocketAddress, local_ip: bytes) -> Endpoint:
         """Return the cached UDP address of the sender of the datagram in the receive buffer."""
         endpoint = self._endpoints.get((source, local_ip))
-        if endpoint is None or (local_ip and self._rx_buffer.memory[0] == DatagramType.INITIATION):
+        if endpoint is None or (local_ip and self._rx_buffer.memory[0] == _INITIATION):
             # Routes change, so each handshake selects the source address again.
             endpoint = self._new_endpoint(source, local_ip)
         return endpoint
@@ -381,18 +375,16 @@ class UdpSocket:
     def send_burst(self, burst: SealedBurst) -> int:
         """Send contiguous datagrams to one UDP address, and return the number that failed."""
         data, datagram_bytes, endpoint = burst
-        is_single = len(data) <= datagram_bytes
-        last = self._last_single if is_single else self._last_gso
-        if (
-            last is not None
-            and last.endpoint is endpoint
-            and len(data) <= last.max_bytes
-            and (is_single or last.datagram_bytes == datagram_bytes)
-        ):
+        cached = self._send_cache.get((endpoint, datagram_bytes * (len(data) > datagram_bytes)))
+        if cached is not None and cached.endpoint is endpoint:
+            _, max_bytes, control, address = cached
             try:
-                self._socket.sendmsg((data,), last.control, 0, last.address)
+                while len(data) > max_bytes:
+                    self._socket.sendmsg((data[:max_bytes],), control, 0, address)
+                    data = data[max_bytes:]
+                self._socket.sendmsg((data,), control, 0, address)
             except OSError:
-                self._last_single = self._last_gso = None  # The slow path handles the error.
+                self._send_cache.clear()  # The code below handles the error.
             else:
                 return 0
         size, failed = datagram_bytes * compute_max_segments(datagram_bytes), 0
@@ -421,7 +413,9 @@ class UdpSocket:
                 gso_errno = error.errno
             else:
                 max_bytes = datagram_bytes * compute_max_segments(datagram_bytes)
-                self._last_gso = _SendCache(endpoint, datagram_bytes, max_bytes, control, address)
+                self._cache_send(
+                    datagram_bytes, _SendArguments(endpoint, max_bytes, control, address)
+                )
                 return 0
         failed = sum(
             self._send_one(chunk[at : at + datagram_bytes], endpoint)
@@ -441,7 +435,7 @@ class UdpSocket:
     def _send_one(self, datagram: bytes | memoryview, endpoint: Endpoint) -> int:
         try:
             control, address = self._send_to(endpoint, (datagram,), [])
-            self._last_single = _SendCache(endpoint, 0, _MAX_SEND_BYTES, control, address)
+            self._cache_send(0, _SendArguments(endpoint, _MAX_SEND_BYTES, control, address))
         except OSError as error:
             if error.errno != errno.EMSGSIZE:
                 return 1  # A full buffer or a missing route: count the datagram as lost.
@@ -449,6 +443,11 @@ class UdpSocket:
                 len(datagram), self.oversized.get(endpoint, len(datagram))
             )
         return 0
+
+    def _cache_send(self, segment_bytes: int, arguments: _SendArguments) -> None:
+        if len(self._send_cache) >= _MAX_CACHED_CALLS:
+            self._send_cache.clear()
+        self._send_cache[arguments.endpoint, segment_bytes] = arguments
 
     def _send_to(
         self, endpoint: Endpoint, buffers: Sequence[bytes | memoryview], control: Control
@@ -477,6 +476,7 @@ class UdpSocket:
             endpoint.source_ip = ""
             self._endpoints = {k: e for k, e in self._endpoints.items() if e is not endpoint}
             self._recv_cache.clear()
+            self._send_cache.clear()
             return self._send_to(endpoint, buffers, control)
         return ancillary, address
 
@@ -484,6 +484,7 @@ class UdpSocket:
         # Source addresses can be spoofed, so the cache must be bounded.
         if len(self._endpoints) >= _MAX_CACHED_ADDRESSES:
             self._endpoints.clear()
+        self._recv_cache.clear()
         endpoint = self._endpoints.get((address, local_ip)) or from_sockaddr(address)
         if local_ip:
             endpoint = TaggedEndpoint(*endpoint)

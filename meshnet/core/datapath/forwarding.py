@@ -27,7 +27,7 @@ from meshnet.errors import DropReason
 from meshnet.events import Event, FloodLimited, LoopSuspected
 from meshnet.ids import Address, PeerName, format_mac
 from meshnet.wire.datagram import PART_HEADER, PART_HEADER_BYTES, PartType
-from meshnet.wire.offload.bundles import VIRTIO_HEADERS, Bundle, find_tcp_header
+from meshnet.wire.offload.bundles import Bundle, find_segment_header
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER
 from meshnet.wire.packets import VIP_MAC
@@ -79,9 +79,11 @@ class Forwarder:
         self._events: deque[Event] = deque()
         self._frames: list[Delivery] = []
         self._max_frame_bytes = switch.max_frame_bytes
-        self._local_flows: dict[bytes, tuple[PeerName, int]] = {}
-        """Cache of frames known to be local: MAC address pair -> (sending peer, cache epoch)."""
+        self._local_flows: dict[bytes, PeerName] = {}
+        """Cache of frames known to be local: MAC address pair -> sending peer."""
         self._local_flows_expire_at = 0.0
+        self._local_flows_epoch = 0
+        self._epoch = switch.epoch
 
     # Frames from the local segment.
 
@@ -188,35 +190,54 @@ class Forwarder:
     def extract_local_frames(
         self, plaintexts: Iterable[bytes], peer: PeerName, now: float
     ) -> Bundle | None:
-        """Return the frames of decrypted datagrams if all are cached as local, or else None."""
-        if now >= self._local_flows_expire_at:
-            return None
+        """Return the frames of decrypted datagrams if all are known to be local, or else None."""
+        local_flows = self._get_local_flows(now)
         bundle, frame_bytes, max_bytes = Bundle(), 0, self._max_frame_bytes
-        local_flows, expected = self._local_flows, (peer, self.switch.epoch.number)
         for plaintext in plaintexts:
             end, size = 0, len(plaintext)
             while (start := end + PART_HEADER_BYTES) <= size:
                 kind, length = _unpack_part_header(plaintext, end)
                 end = start + length
-                if kind == _PAD:
-                    continue
-                frame = plaintext[start:end]
-                header = NO_OFFLOAD_HEADER if kind == _FRAME else None
                 if kind == _SEGMENT:
-                    header = VIRTIO_HEADERS.get(find_tcp_header(frame))
-                if (
-                    header is None
-                    or not HEADER_BYTES <= length <= max_bytes
-                    or local_flows.get(frame[:_MACS_BYTES]) != expected
+                    header = find_segment_header(frame := plaintext[start:end])
+                elif kind == _PAD:
+                    continue
+                elif kind == _FRAME and length >= HEADER_BYTES:
+                    header, frame = NO_OFFLOAD_HEADER, plaintext[start:end]
+                else:
+                    return None
+                if header is None or length > max_bytes:
+                    return None
+                if local_flows.get(frame[:_MACS_BYTES]) != peer and not (
+                    end <= size and self._renew_local_flow(frame, peer, now)
                 ):
                     return None
-                bundle.append((header, frame))
+                bundle.append(header + frame)
                 frame_bytes += length
             if end != size:
                 return None
-        self.counters.frames_received += len(bundle)
-        self.counters.frame_bytes_received += frame_bytes
+        counters = self.counters
+        counters.frames_received += len(bundle)
+        counters.frame_bytes_received += frame_bytes
         return bundle
+
+    def _get_local_flows(self, now: float) -> dict[bytes, PeerName]:
+        if now >= self._local_flows_expire_at or self._local_flows_epoch != self._epoch.number:
+            self._local_flows.clear()
+            self._local_flows_expire_at = now + FLOW_CACHE_TTL_S
+            self._local_flows_epoch = self._epoch.number
+        return self._local_flows
+
+    def _renew_local_flow(self, frame: bytes, peer: PeerName, now: float) -> bool:
+        """Cache a flow and return True if it is local, and the switch has nothing new to learn."""
+        switch = self.switch
+        if (
+            not switch.has_learned(frame[MAC_BYTES:_MACS_BYTES], peer)
+            or switch.from_peer(frame, peer, now) is not Verdict.LOCAL
+        ):
+            return False
+        self._cache_local_flow(frame, peer, now)
+        return True
 
     def queue_for_delivery(self, *frames: Delivery) -> None:
         """Queue frames that are known to be local for delivery to the TAP device."""
@@ -248,10 +269,9 @@ class Forwarder:
         counters.frame_bytes_received += len(frame)
 
     def _cache_local_flow(self, frame: bytes, peer: PeerName, now: float) -> None:
-        if now >= self._local_flows_expire_at or len(self._local_flows) >= MAX_CACHED_FLOWS:
-            self._local_flows.clear()
-            self._local_flows_expire_at = now + FLOW_CACHE_TTL_S
-        self._local_flows[frame[:_MACS_BYTES]] = peer, self.switch.epoch.number
+        if len(local_flows := self._get_local_flows(now)) >= MAX_CACHED_FLOWS:
+            local_flows.clear()
+        local_flows[frame[:_MACS_BYTES]] = peer
 
     def receive_run(self, session: Session, run: SegmentRun | None, now: float) -> bool:
         """Queue a peer's run of TCP/UDP segments for the TAP device; count None as malformed.
@@ -265,9 +285,7 @@ class Forwarder:
         session.was_used = True
         headers, _, _, payload_bytes, segment_bytes = run
         count = -(-payload_bytes // segment_bytes)
-        is_cached = now < self._local_flows_expire_at and (
-            self._local_flows.get(headers[:_MACS_BYTES]) == (peer, self.switch.epoch.number)
-        )
+        is_cached = self._get_local_flows(now).get(headers[:_MACS_BYTES]) == peer
         if len(headers) + min(segment_bytes, payload_bytes) > self._max_frame_bytes:
             counters.drops[DropReason.OVERSIZED_FRAME] += count
             return False

@@ -59,7 +59,7 @@ class BatchRelay:
             transmitter.counters.drops[DropReason.RELAY_RATE] += count
             return True
         transmitter.counters.datagrams_relayed += count
-        route = route._replace(hops_left=route.hops_left - 1)
+        route = HopHeader(route.source, route.destination, route.hops_left - 1, route.inner_bytes)
         self._relayed = self._seal(burst.buffer, size_bytes, burst.datagram_bytes, hop, route, now)
         return True
 

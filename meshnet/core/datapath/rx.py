@@ -139,12 +139,8 @@ class Receiver:
             self.lookup_session(index, 1, now)  # Counts the drop.
             return None
         try:
-            payload = open_one(
-                session.cipher,
-                session.receive_key,
-                datagram[:HEADER_BYTES],
-                datagram[HEADER_BYTES:],
-            )
+            header, sealed = datagram[:HEADER_BYTES], datagram[HEADER_BYTES:]
+            payload = open_one(session.cipher, session.receive_key, header, sealed)
         except AuthenticationError:
             self._counters.drops[DropReason.BAD_TAG] += 1
             return None

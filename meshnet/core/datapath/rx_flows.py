@@ -18,6 +18,7 @@ from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
 from meshnet.wire.datagram import HEADER, HEADER_BYTES, DatagramType
 from meshnet.wire.offload.relayed import (
+    HOP_HEADER_BYTES,
     compute_prefix_bytes,
     open_hop_headers,
     parse_hop_header,
@@ -90,13 +91,11 @@ class RxFlowCache:
 
         On None, drain all data path outputs. Consume either result before the next receive.
         """
-        if (
-            burst.datagram_count == 1
-            and (burst.buffer.words[0], burst.size_bytes, 0) not in self._flows
-        ):
+        buffer, size_bytes = burst.buffer, burst.size_bytes
+        if burst.datagram_count == 1 and (buffer.words[0], size_bytes, 0) not in self._flows:
             # Usually small, latency-sensitive frames.
-            datagram = bytes(burst.buffer.view[: burst.size_bytes])
-            if len(datagram) >= HEADER_BYTES and datagram[0] == _DATA:
+            datagram = buffer.view[:size_bytes].tobytes()
+            if datagram[0] == _DATA and size_bytes >= HEADER_BYTES:
                 self._counters.datagrams_received += 1
                 bundle = self._receiver.receive_data(datagram, burst.source, now)
                 return (bundle,) if bundle is not None else None
@@ -248,7 +247,7 @@ class RxFlowCache:
         datagrams = burst.datagrams()
         for index, count in accepted:
             for datagram, _ in datagrams[index : index + count]:
-                route = parse_hop_header(datagram, HEADER_BYTES)
+                route = parse_hop_header(datagram[HEADER_BYTES:][:HOP_HEADER_BYTES])
                 self._receiver.receive_inner(route, datagram[prefix_bytes:], hop.peer, now)
         return None
 

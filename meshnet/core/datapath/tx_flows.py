@@ -8,7 +8,7 @@ cannot be cached: floods, and frames without a session.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, TypeVar
 
 from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
@@ -18,12 +18,12 @@ from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import SealedBurst, Transmitter
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.ids import Endpoint, PeerName
-from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER_BYTES
+from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER, PART_HEADER_BYTES, PartType
 from meshnet.wire.offload.bundles import (
     BundleBuffer,
     compute_bundle_capacity,
     fill_datagrams,
-    pack_frame,
+    is_segment,
 )
 from meshnet.wire.offload.relayed import compute_prefix_bytes
 from meshnet.wire.offload.runs import (
@@ -34,13 +34,15 @@ from meshnet.wire.offload.runs import (
     DatagramViews,
 )
 from meshnet.wire.offload.segmentation import TCP
+from meshnet.wire.offload.virtio import PREFIX_BYTES, VIRTIO_HEADER_BYTES, complete_packet
 from meshnet.wire.session import Session
 
 if TYPE_CHECKING:
-    from meshnet.wire.offload.coalesce import SingleFrame
     from meshnet.wire.offload.tx_buffer import SuperFrame
 
 _MACS_BYTES = 2 * MAC_BYTES
+_FRAME, _SEGMENT = int(PartType.FRAME), int(PartType.SEGMENT)
+_pack_part_header = PART_HEADER.pack
 KeyT = TypeVar("KeyT")
 FlowT = TypeVar("FlowT", bound="_Flow")
 
@@ -54,6 +56,7 @@ class _Flow:
         "epoch",
         "expires_at",
         "is_clear",
+        "keeps_partial",
         "largest_sent_bytes",
         "max_frame_bytes",
         "session",
@@ -62,6 +65,8 @@ class _Flow:
     def __init__(self, session: Session, epoch: int, now: float) -> None:
         self.session = session
         self.is_clear = session.is_clear
+        self.keeps_partial = False
+        """True if the frames travel as SEGMENT parts, with a partial checksum."""
         self.capacity_bytes = compute_bundle_capacity(session)
         self.max_frame_bytes = self.capacity_bytes - PART_HEADER_BYTES
         self.counter_limit = session.cipher.max_datagrams
@@ -108,56 +113,55 @@ class TxFlowCache:
         self.deadlines_changed = False
         """Set when deadlines may have changed. Reset by the driver."""
         self._flows: dict[bytes, _Flow] = {}
-        """Keyed by the destination and source MAC addresses."""
+        """Keyed by the first `PREFIX_BYTES` of a packet, which include both MAC addresses."""
         self._super_flows: dict[tuple[bytes, DatagramViews], _SuperFlow] = {}
-        """Also keyed by buffer layout, because streams with different layouts interleave."""
+        """Keyed by MAC addresses and buffer layout, because streams with several layouts mix."""
 
     def clear(self) -> None:
         self._flows.clear()
         self._super_flows.clear()
 
-    def send_frames(
-        self, frames: Iterable[SingleFrame], now: float
-    ) -> Iterator[SealedBurst | list[bytes]]:
-        """Encrypt frames in one bundle per peer. Yield bursts, and lists of frames for `Forwarder`.
+    def send_packets(self, packets: Iterable[bytes], now: float) -> list[SealedBurst | list[bytes]]:
+        """Encrypt packets that need no segmentation, in one bundle per peer.
 
-        Send each item before taking the next, which preserves the order of each peer's frames.
+        Return bursts, and lists of frames for `Forwarder`, in the order in which to send them.
         """
+        output: list[SealedBurst | list[bytes]] = []
         bundles: dict[Session, tuple[_Flow, list[bytes]]] = {}
-        uncached: list[bytes] = []
-        macs, flow = b"", None
-        for frame in frames:
-            data = frame.data
-            if data[:_MACS_BYTES] != macs:
-                macs = data[:_MACS_BYTES]
-                flow = self._flows.get(macs)
+        prefix = flow = parts = None
+        for packet in packets:
+            if packet[:PREFIX_BYTES] != prefix:
+                flow, parts = self._flows.get(prefix := packet[:PREFIX_BYTES]), None
                 if (
                     flow is None
                     or now >= flow.expires_at
                     or flow.epoch != self._epoch.number
                     or flow.session.send_counter >= flow.counter_limit
                 ):
-                    flow = self._create_flow(data, now)
-            if flow is None or len(data) > flow.max_frame_bytes:
+                    flow = self._create_flow(packet, now)
+            size = len(packet) - VIRTIO_HEADER_BYTES
+            if flow is None or size > flow.max_frame_bytes:
                 while bundles:
-                    yield from self._seal_bundle(*bundles.popitem()[1], now)
-                uncached.append(frame.with_checksum())
+                    output += self._seal_bundle(*bundles.popitem()[1], now)
+                if not output or not isinstance(uncached := output[-1], list):
+                    output.append(uncached := [])
+                uncached.append(complete_packet(packet))
+                parts = None
                 continue
-            if uncached:
-                yield uncached
-                uncached = []
-            part = pack_frame(frame, keep_partial=flow.session.accepts_bundles)
-            if (bundle := bundles.get(flow.session)) is None:
-                bundles[flow.session] = flow, [part]
+            if parts is None:
+                parts = bundles.setdefault(flow.session, (flow, []))[1]
+            if flow.keeps_partial:
+                parts.append(_pack_part_header(_SEGMENT, size) + packet[VIRTIO_HEADER_BYTES:])
             else:
-                bundle[1].append(part)
+                parts.append(_pack_part_header(_FRAME, size) + complete_packet(packet))
         for flow, parts in bundles.values():
-            yield from self._seal_bundle(flow, parts, now)
-        if uncached:
-            yield uncached
+            output += self._seal_bundle(flow, parts, now)
+        return output
 
-    def _seal_bundle(self, flow: _Flow, parts: list[bytes], now: float) -> Iterator[SealedBurst]:
-        session, counters, size_bytes = flow.session, self._counters, sum(map(len, parts))
+    def _seal_bundle(self, flow: _Flow, parts: list[bytes], now: float) -> list[SealedBurst]:
+        session, counters, joined = flow.session, self._counters, b"".join(parts)
+        size_bytes, remote = len(joined), session.remote  # Equal endpoints may differ in source.
+        assert isinstance(remote, Endpoint), "small relayed frames are never cached"
         if size_bytes > flow.largest_sent_bytes:
             # Report the whole size, so that discovery probes for an MTU that fits more frames.
             flow.largest_sent_bytes = size_bytes
@@ -165,29 +169,29 @@ class TxFlowCache:
             self._transmitter.pmtud.on_sent(session, size_bytes, now)
         if session.unanswered_since <= session.last_received_at:
             self._expect_response(session, now)
-        plaintexts = fill_datagrams(parts, flow.capacity_bytes) if len(parts) > 1 else parts
-        counters.datagrams_sent += len(plaintexts)
         counters.frames_sent += len(parts)
         counters.frame_bytes_sent += size_bytes - PART_HEADER_BYTES * len(parts)
-        remote = session.remote  # An equal endpoint may carry another local source address.
-        assert isinstance(remote, Endpoint), "small relayed frames are never cached"
-        if len(plaintexts) > 1 and session.accepts_bundles:
-            for data, stride in self._bundle_buffer.seal(session, plaintexts, clear=flow.is_clear):
-                yield SealedBurst(data, stride, remote)
-            return
-        for plaintext in plaintexts:
-            datagram = session.write_clear(plaintext) if flow.is_clear else session.seal(plaintext)
-            yield SealedBurst(datagram, len(datagram), remote)
+        seal = session.write_clear if flow.is_clear else session.seal
+        if size_bytes <= flow.capacity_bytes:
+            counters.datagrams_sent += 1
+            return [SealedBurst(datagram := seal(joined), len(datagram), remote)]
+        plaintexts = fill_datagrams(parts, flow.capacity_bytes)
+        counters.datagrams_sent += len(plaintexts)
+        if not session.accepts_bundles:
+            return [SealedBurst(each, len(each), remote) for each in map(seal, plaintexts)]
+        bursts = self._bundle_buffer.seal(session, plaintexts, clear=flow.is_clear)
+        return [SealedBurst(data, stride, remote) for data, stride in bursts]
 
-    def _create_flow(self, frame: bytes, now: float) -> _Flow | None:
-        peer = self._forwarder.lookup_destination(frame, now)
+    def _create_flow(self, packet: bytes, now: float) -> _Flow | None:
+        peer = self._forwarder.lookup_destination(packet[VIRTIO_HEADER_BYTES:], now)
         session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
         if session is None or session.path_mtu is None or session.spent(now):
             return None
         self._transmitter.expect_response(session, now)
         flow = _Flow(session, self._epoch.number, now)
+        flow.keeps_partial = session.accepts_bundles and is_segment(packet)
         flow.max_frame_bytes = min(flow.max_frame_bytes, self._max_frame_bytes)
-        self._insert(self._flows, frame[:_MACS_BYTES], flow)
+        self._insert(self._flows, packet[:PREFIX_BYTES], flow)
         return flow
 
     def _expect_response(self, session: Session, now: float) -> None:

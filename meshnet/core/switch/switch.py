@@ -136,6 +136,11 @@ class Switch:
             found is not None and found[0] is None and now - found[1] <= MAC_AGE_S
         )
 
+    def has_learned(self, mac: bytes, peer: PeerName) -> bool:
+        """Return True if the last frame from ``mac`` came from ``peer``."""
+        found = self._table.get(mac)
+        return found is not None and found[0] == peer
+
     def learn_locations(self, locations: Mapping[bytes, PeerName | None], now: float) -> None:
         """Learn the MAC address locations observed by workers or the kernel fast path."""
         for mac, location in locations.items():

@@ -64,6 +64,12 @@ class MemoryOffloadPort(MemoryPort):
     def stop_offloads(self, reason: str) -> None:
         self.offloads = dict.fromkeys(self.offloads, reason)
 
+    def read_packets(self, limit: int) -> list[bytes]:
+        return super().read_frames(limit)
+
+    def write_packets(self, packets: Iterable[bytes]) -> int:
+        return super().write_frames(packets)
+
     def read_pieces(self, targets: Sequence[memoryview]) -> int:
         try:
             size = self._node.recvmsg_into(targets)[0]
@@ -83,7 +89,7 @@ class MemoryOffloadPort(MemoryPort):
         return True
 
     def read_frames(self, limit: int) -> list[bytes]:
-        return [frame[VIRTIO_HEADER_BYTES:] for frame in super().read_frames(limit)]
+        return [frame[VIRTIO_HEADER_BYTES:] for frame in self.read_packets(limit)]
 
     def write_frames(self, frames: Iterable[bytes]) -> int:
-        return super().write_frames(NO_OFFLOAD_HEADER + frame for frame in frames)
+        return self.write_packets(NO_OFFLOAD_HEADER + frame for frame in frames)

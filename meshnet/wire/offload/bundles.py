@@ -11,7 +11,10 @@ UDP checksums are always completed, because some DHCP clients read raw frames an
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import functools
+import re
+import struct
+from collections.abc import Sequence
 
 from meshnet.wire.datagram import (
     HEADER_BYTES,
@@ -20,24 +23,37 @@ from meshnet.wire.datagram import (
     PartType,
 )
 from meshnet.wire.inplace_aead import SlotBuffer
-from meshnet.wire.offload.coalesce import SingleFrame
-from meshnet.wire.offload.runs import WORD_BYTES, pack_sequence
-from meshnet.wire.offload.segmentation import TCP, TCP_CHECKSUM_OFFSET
-from meshnet.wire.offload.virtio import GSO_NONE, NEEDS_CHECKSUM, NO_OFFLOAD_HEADER, VIRTIO_HEADER
+from meshnet.wire.offload.runs import WORD_BYTES
+from meshnet.wire.offload.segmentation import TCP_CHECKSUM_OFFSET
+from meshnet.wire.offload.virtio import (
+    GSO_NONE,
+    NEEDS_CHECKSUM,
+    VIRTIO_HEADER,
+    VIRTIO_HEADER_BYTES,
+    complete_packet,
+)
 from meshnet.wire.session import Session
 
-_FRAME, _SEGMENT, _PAD = int(PartType.FRAME), int(PartType.SEGMENT), int(PartType.PAD)
-# The offsets of the TCP header without a VLAN tag, IPv4 options or IPv6 extension headers.
-_IPV4_START, _IPV6_START = 34, 54
-_TCP_HEADER_BYTES = 20
-# Big-endian fields compare like numbers.
-_MIN_IPV4_LENGTH, _MIN_IPV6_LENGTH = (40).to_bytes(2), (20).to_bytes(2)
-_UNFRAGMENTED = b"\x40\x00", b"\x00\x00"
-VIRTIO_HEADERS = {
-    start: VIRTIO_HEADER.pack(NEEDS_CHECKSUM, GSO_NONE, 0, 0, start, TCP_CHECKSUM_OFFSET)
-    for start in (_IPV4_START, _IPV6_START)
-}
-"""The virtio header of a SEGMENT part's frame, by the offset of its TCP header."""
+_PAD = int(PartType.PAD)
+_ETHERTYPE_OFFSET = VIRTIO_HEADER_BYTES + 12
+# TCP without a VLAN tag, IPv4 options or IPv6 extension headers. The IP length must cover the TCP
+# header, because the kernel trims a packet to it. A pattern is three times as fast as comparisons.
+_SEGMENT = re.compile(
+    rb"""
+    .{12} (?:
+        (\x08\x00\x45) . (?: [^\0]. | \0[\x28-\xff] )  # IPv4, with a length of at least 40,
+        .. [\0\x40]\0 . \x06 .{30}                     # unfragmented, and TCP.
+      | (\x86\xdd) .{4} (?: [^\0]. | \0[\x14-\xff] )   # IPv6, with a length of at least 20,
+        \x06 .{53}                                     # and TCP.
+    )""",
+    re.DOTALL | re.VERBOSE,
+)
+_IPV4_HEADER, _IPV6_HEADER = (
+    VIRTIO_HEADER.pack(NEEDS_CHECKSUM, GSO_NONE, 0, 0, tcp_offset, TCP_CHECKSUM_OFFSET)
+    for tcp_offset in (34, 54)
+)
+SEGMENT_HEADERS = {_IPV4_HEADER: b"\x08\x00\x45", _IPV6_HEADER: b"\x86\xdd"}
+"""The virtio header of a SEGMENT part's frame, and the bytes that follow its MAC addresses."""
 # Padded datagrams have few distinct sizes, because both ends cache AEAD arguments for each size.
 _SIZE_STEP_BYTES = 64
 MAX_PADDING_RATIO = 0.25
@@ -45,50 +61,33 @@ MAX_PADDING_RATIO = 0.25
 _BUFFER_BYTES = 65000
 
 
-def find_tcp_header(frame: bytes) -> int:
-    """Return the offset of the TCP header if a SEGMENT part can carry this frame, or else 0.
-
-    The IP length must cover that header, because the kernel trims a packet to it.
-    """
-    size = len(frame) - _TCP_HEADER_BYTES
-    if size >= _IPV4_START and frame[12:15] == b"\x08\x00\x45":
-        is_whole = frame[16:18] >= _MIN_IPV4_LENGTH and frame[20:22] in _UNFRAGMENTED
-        return _IPV4_START if is_whole and frame[23] == TCP else 0
-    if size >= _IPV6_START and frame[12:14] == b"\x86\xdd":
-        return _IPV6_START if frame[18:20] >= _MIN_IPV6_LENGTH and frame[20] == TCP else 0
-    return 0
+def find_segment_header(frame: bytes) -> bytes | None:
+    """Return the virtio header for the frame of a SEGMENT part, or None if that is malformed."""
+    if (match := _SEGMENT.match(frame)) is None:
+        return None
+    return _IPV4_HEADER if match.lastindex == 1 else _IPV6_HEADER
 
 
-def pack_frame(frame: SingleFrame, *, keep_partial: bool) -> bytes:
-    """Encode a frame as a SEGMENT part if ``keep_partial`` and its layout allow, else as FRAME."""
-    data, start, checksum_offset = frame
-    if (
-        keep_partial
-        and start
-        and checksum_offset == start + TCP_CHECKSUM_OFFSET
-        and start == find_tcp_header(data)
-    ):
-        return PART_HEADER.pack(_SEGMENT, len(data)) + data
-    return PART_HEADER.pack(_FRAME, len(data)) + frame.with_checksum()
+def is_segment(packet: bytes) -> bool:
+    """Return True if a packet is for a SEGMENT part. This depends only on its `PREFIX_BYTES`."""
+    ethertype = SEGMENT_HEADERS.get(packet[:VIRTIO_HEADER_BYTES])
+    return ethertype is not None and packet.startswith(ethertype, _ETHERTYPE_OFFSET)
 
 
 def complete_segment(frame: bytes) -> bytes | None:
     """Return the frame of a SEGMENT part with its checksum completed, or None if malformed."""
-    start = find_tcp_header(frame)
-    return SingleFrame(frame, start, start + TCP_CHECKSUM_OFFSET).with_checksum() if start else None
+    header = find_segment_header(frame)
+    return complete_packet(header + frame) if header is not None else None
 
 
-class Bundle(list[tuple[bytes, bytes]]):
-    """Received frames for the local segment, each with the virtio header to write before it."""
+class Bundle(list[bytes]):
+    """Received frames for the local segment, as packets with their virtio headers."""
 
     __slots__ = ()
 
     def frames(self) -> list[bytes]:
         """Return the frames with complete checksums, for a device without offloads."""
-        return [
-            frame if header is NO_OFFLOAD_HEADER else complete_segment(frame) or frame
-            for header, frame in self
-        ]
+        return list(map(complete_packet, self))
 
 
 def fill_datagrams(parts: Sequence[bytes], capacity_bytes: int) -> list[bytes]:
@@ -117,41 +116,46 @@ class BundleBuffer(SlotBuffer):
 
     def seal(
         self, session: Session, plaintexts: Sequence[bytes], *, clear: bool
-    ) -> Iterator[tuple[memoryview, int]]:
-        """Yield bursts of datagrams with their datagram size. Each is valid until the next.
+    ) -> list[tuple[bytes, int]]:
+        """Return bursts of datagrams, each with its datagram size.
 
         No plaintext may exceed `compute_bundle_capacity`.
         """
-        size = max(map(len, plaintexts)) + PART_HEADER_BYTES
+        sizes = list(map(len, plaintexts))
+        size = max(sizes) + PART_HEADER_BYTES
         size = min(size + -size % _SIZE_STEP_BYTES, session.room_bytes // WORD_BYTES * WORD_BYTES)
-        tag = bytes(0 if clear else session.cipher.tag_bytes)
-        stride = HEADER_BYTES + size + len(tag)
-        for burst in _split_bursts(plaintexts, size, _BUFFER_BYTES // stride):
-            count, last = len(burst), burst.pop()
-            header, counter = session.take_counters(count, clear=clear)
-            chunks: list[bytes] = []
-            for plaintext in burst:
-                zeros = bytes(size - len(plaintext) - PART_HEADER_BYTES)
-                chunks += header, plaintext, PART_HEADER.pack(_PAD, len(zeros)), zeros, tag
-            data = b"".join((*chunks, header, last, tag))
-            self.view[: len(data)] = data
-            step, counters = stride // WORD_BYTES, pack_sequence(counter, count)
-            self.words[1 : count * step : step] = memoryview(counters).cast("Q")
+        overhead_bytes = HEADER_BYTES + (0 if clear else session.cipher.tag_bytes)
+        stride, view, bursts, first = size + overhead_bytes, self.view, [], 0
+        pack_datagram, pack_pad = _compile_datagram(size).pack_into, PART_HEADER.pack
+        for end in _split_bursts(sizes, size, _BUFFER_BYTES // stride):
+            header, counter = session.take_counters(end - first, clear=clear)
+            offset, room = 0, size - PART_HEADER_BYTES
+            for plaintext in plaintexts[first:end]:
+                padded = plaintext + pack_pad(_PAD, room - len(plaintext))
+                pack_datagram(view, offset, header, counter, padded)
+                offset, counter = offset + stride, counter + 1
+            last_bytes = sizes[end - 1]  # The last datagram is not padded.
             if not clear:
-                self.slots(stride).seal(session.cipher, session.send_key, size, count, len(last))
-            yield self.view[: len(data)], stride
+                key = session.send_key
+                self.slots(stride).seal(session.cipher, key, size, end - first, last_bytes)
+            bursts.append((view[: offset - size + last_bytes].tobytes(), stride))
+            first = end
+        return bursts
 
 
-def _split_bursts(plaintexts: Sequence[bytes], size: int, max_count: int) -> Iterator[list[bytes]]:
-    """Group plaintexts into bursts, in which all but the last will be padded to ``size``."""
-    allowance = MAX_PADDING_RATIO * sum(map(len, plaintexts))
-    burst: list[bytes] = []
-    for plaintext in plaintexts:
-        burst.append(plaintext)
-        if size - len(plaintext) > allowance or len(burst) == max_count:
-            yield burst
-            burst = []
+@functools.lru_cache(256)
+def _compile_datagram(plaintext_bytes: int) -> struct.Struct:
+    """Return the format of a header's first half, a counter, and a plaintext padded with zeros."""
+    return struct.Struct(f">8sQ{plaintext_bytes}s")
+
+
+def _split_bursts(sizes: Sequence[int], size: int, max_count: int) -> Sequence[int]:
+    """Return the end index of each burst, in which all but the last size are padded to ``size``."""
+    allowance = MAX_PADDING_RATIO * sum(sizes)
+    ends, first = [], 0
+    for end, plaintext_bytes in enumerate(sizes[:-1], 1):
+        if size - plaintext_bytes > allowance or end - first == max_count:
+            ends.append(first := end)
         else:
-            allowance -= size - len(plaintext)
-    if burst:
-        yield burst
+            allowance -= size - plaintext_bytes
+    return [*ends, len(sizes)]

@@ -15,17 +15,16 @@ would alter the hosts' traffic.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterator
 from itertools import groupby
-from typing import NamedTuple
+from operator import itemgetter
 
-from meshnet.wire.offload.segmentation import (
-    TCP_CHECKSUM_OFFSET,
-    UDP,
-    UDP_CHECKSUM_OFFSET,
-    complete_checksum,
-    verify_transport_checksum,
+from meshnet.wire.offload.segmentation import UDP, UDP_CHECKSUM_OFFSET, verify_transport_checksum
+from meshnet.wire.offload.virtio import (
+    NEEDS_CHECKSUM,
+    PREFIX_BYTES,
+    VIRTIO_HEADER,
+    VIRTIO_HEADER_BYTES,
 )
 
 # Layout of an Ethernet frame with UDP over IP, without a VLAN tag or options. The headers of a
@@ -40,100 +39,78 @@ _IPV4_ADDRESSES_BYTES, _IPV6_ADDRESSES_BYTES = 8, 32
 _NO_CHECKSUM = b"\0\0"
 _FRAGMENT_OFFSET = 20
 _DONT_FRAGMENT = b"\x40\x00"
-# All headers up to the UDP checksum, except the IPv4 identification and header checksum.
-_IPV4_FLOW_FIELDS = struct.Struct("18s2x4s2x14s")
 # The IP length limit, with a margin.
 _MAX_COALESCED_BYTES = 65000
-# Coalescing fewer frames does not pay off.
-_MIN_COALESCED_FRAMES = 3
+MAX_UDP_SEGMENTS = 64
+"""The most datagrams in a super-frame that every kernel accepts (virtio_net_hdr_to_skb).
+
+UDP_MAX_SEGMENTS (include/linux/udp.h) rose to 128 in Linux 6.9, so applications may send more.
+"""
+MIN_COALESCED_PACKETS = 3
+"""Coalescing fewer packets does not pay off."""
+
+_get_prefix = itemgetter(slice(PREFIX_BYTES))
+# A packet's headers up to the UDP checksum, except the IPv4 identification and header checksum.
+_get_ipv4_flow = itemgetter(slice(28), slice(30, 34), slice(36, 50))
+_get_ipv6_flow = itemgetter(slice(70))
 
 
-class SingleFrame(NamedTuple):
-    """One Ethernet frame as read from the TAP device, without segmentation offload.
-
-    ``checksum_offset`` locates a partial checksum over the data from ``start`` on, or is 0 if none.
-    """
-
-    data: bytes
-    start: int
-    checksum_offset: int
-
-    @property
-    def is_tcp(self) -> bool:
-        """True if the frame is a TCP segment whose checksum the kernel left partial."""
-        return self.checksum_offset == self.start + TCP_CHECKSUM_OFFSET
-
-    def with_checksum(self) -> bytes:
-        """Return the Ethernet frame with its partial transport checksum completed."""
-        if not self.checksum_offset:
-            return self.data
-        frame = bytearray(self.data)
-        complete_checksum(frame, self.start, self.checksum_offset)
-        return bytes(frame)
-
-
-def group_frames(frames: list[SingleFrame]) -> Iterator[tuple[bool, list[SingleFrame]]]:
-    """Group frames in order, yielding (True, group) if a group can form a GSO super-frame."""
-    if len(frames) < _MIN_COALESCED_FRAMES or all(frame.is_tcp for frame in frames):
-        yield False, frames
-        return
-    singles: list[SingleFrame] = []
-    for _, group in groupby(frames, _get_flow_key):
-        members = list(group)
-        if not (
-            len(members) >= _MIN_COALESCED_FRAMES
-            and _is_coalescible(members[0])
-            and (members[0].checksum_offset or all(map(_has_valid_checksum, members)))
-        ):
-            singles += members
+def group_packets(packets: list[bytes]) -> Iterator[tuple[bool, list[bytes]]]:
+    """Group packets in order, yielding (True, group) if a group can form a GSO super-frame."""
+    singles: list[bytes] = []
+    for group in _split_flows(packets):
+        if len(group) < MIN_COALESCED_PACKETS or not _are_coalescible(group):
+            singles += group
             continue
         if singles:
             yield False, singles
             singles = []
-        max_frames = _MAX_COALESCED_BYTES // len(members[0].data)
-        for offset in range(0, len(members), max_frames):
-            yield True, members[offset : offset + max_frames]
+        max_packets = min(MAX_UDP_SEGMENTS, _MAX_COALESCED_BYTES // len(group[0]))
+        for offset in range(0, len(group), max_packets):
+            yield True, group[offset : offset + max_packets]
     if singles:
         yield False, singles
 
 
-def _get_flow_key(frame: SingleFrame) -> tuple[object, ...]:
-    """Return a key that a UDP flow's frames share, and that determines `_is_coalescible`."""
-    data, _, checksum_offset = frame
-    size = len(data)
-    if size >= _IPV4_FLOW_FIELDS.size and data[_ETHERTYPE_OFFSET] == _IPV4[0]:
-        return size, checksum_offset, _IPV4_FLOW_FIELDS.unpack_from(data)
-    return size, checksum_offset, data[: _IPV6_UDP_OFFSET + UDP_CHECKSUM_OFFSET]
+def _split_flows(packets: list[bytes]) -> Iterator[list[bytes]]:
+    """Yield the runs of packets that have the same size and, if they are UDP, the same headers."""
+    for _, equal_sizes in groupby(packets, len):
+        for prefix, neighbours in groupby(equal_sizes, _get_prefix):
+            get_flow = _get_ipv4_flow if prefix.endswith(_IPV4) else _get_ipv6_flow
+            for _, flow in groupby(neighbours, get_flow):
+                yield list(flow)
 
 
-def _is_coalescible(frame: SingleFrame) -> bool:
-    """Return True if a UDP datagram fills the frame, and any partial checksum is its own.
+def _are_coalescible(packets: list[bytes]) -> bool:
+    """Return True if UDP datagrams fill a flow's frames, with valid or own partial checksums.
 
     Ethernet padding and UDP options (RFC 9868) are not payload, so they rule out coalescing.
     """
-    data = frame.data
-    if data.startswith(_IPV4, _ETHERTYPE_OFFSET):
+    flags, _, _, _, start, offset = VIRTIO_HEADER.unpack_from(packets[0])
+    frame = packets[0][VIRTIO_HEADER_BYTES:]
+    if frame.startswith(_IPV4, _ETHERTYPE_OFFSET):
         udp_offset, protocol_offset = _IPV4_UDP_OFFSET, _IPV4_PROTOCOL_OFFSET
-        if not data.startswith(_DONT_FRAGMENT, _FRAGMENT_OFFSET):
+        if not frame.startswith(_DONT_FRAGMENT, _FRAGMENT_OFFSET):
             return False  # An IP fragment does not contain a complete datagram.
-    elif data.startswith(_IPV6, _ETHERTYPE_OFFSET):
+    elif frame.startswith(_IPV6, _ETHERTYPE_OFFSET):
         udp_offset, protocol_offset = _IPV6_UDP_OFFSET, _IPV6_PROTOCOL_OFFSET
     else:
         return False
     length_offset, checksum_offset = udp_offset + _LENGTH_OFFSET, udp_offset + UDP_CHECKSUM_OFFSET
-    return (
-        len(data) >= checksum_offset + len(_NO_CHECKSUM)
-        and data[protocol_offset] == UDP
-        and frame.checksum_offset in (0, checksum_offset)
-        and udp_offset + int.from_bytes(data[length_offset:checksum_offset]) == len(data)
-    )
+    if (
+        len(frame) < checksum_offset + len(_NO_CHECKSUM)
+        or frame[protocol_offset] != UDP
+        or udp_offset + int.from_bytes(frame[length_offset:checksum_offset]) != len(frame)
+    ):
+        return False
+    if flags & NEEDS_CHECKSUM:
+        return bool(start + offset == checksum_offset)
+    return all(_has_valid_checksum(each[VIRTIO_HEADER_BYTES:], udp_offset) for each in packets)
 
 
-def _has_valid_checksum(frame: SingleFrame) -> bool:
+def _has_valid_checksum(frame: bytes, udp_offset: int) -> bool:
     """Return True if a datagram has a valid checksum. Verifying is cheaper than not batching."""
-    data = frame.data
-    udp_offset, addresses_bytes = _IPV4_UDP_OFFSET, _IPV4_ADDRESSES_BYTES
-    if data.startswith(_IPV6, _ETHERTYPE_OFFSET):
-        udp_offset, addresses_bytes = _IPV6_UDP_OFFSET, _IPV6_ADDRESSES_BYTES
-    has_checksum = not data.startswith(_NO_CHECKSUM, udp_offset + UDP_CHECKSUM_OFFSET)
-    return has_checksum and verify_transport_checksum(data, udp_offset, addresses_bytes, UDP)
+    is_ipv4 = udp_offset == _IPV4_UDP_OFFSET
+    addresses_bytes = _IPV4_ADDRESSES_BYTES if is_ipv4 else _IPV6_ADDRESSES_BYTES
+    has_checksum = not frame.startswith(_NO_CHECKSUM, udp_offset + UDP_CHECKSUM_OFFSET)
+    return has_checksum and verify_transport_checksum(frame, udp_offset, addresses_bytes, UDP)

@@ -13,6 +13,7 @@ own end-to-end tag. ``length`` is authenticated so that nobody can append data f
 
 from __future__ import annotations
 
+import functools
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -26,7 +27,7 @@ from meshnet.wire.session import Session
 
 HOP_HEADER = struct.Struct(">16s16sB5xH")
 HOP_HEADER_BYTES = HOP_HEADER.size
-_HOP_WORDS = range(HEADER_BYTES // WORD_BYTES, (HEADER_BYTES + HOP_HEADER_BYTES) // WORD_BYTES)
+_LENGTH_BYTES = 2
 _DATA = bytes((DatagramType.DATA,))
 
 
@@ -44,9 +45,10 @@ def compute_prefix_bytes(hop: Session) -> int:
     return HEADER_BYTES + HOP_HEADER_BYTES + hop.cipher.tag_bytes
 
 
-def parse_hop_header(data: bytes | memoryview, offset: int = 0) -> HopHeader:
-    """Parse the `HOP_HEADER_BYTES` decrypted bytes at ``offset``."""
-    source, destination, hops_left, inner_bytes = HOP_HEADER.unpack_from(data, offset)
+@functools.lru_cache(256)
+def parse_hop_header(data: bytes) -> HopHeader:
+    """Parse `HOP_HEADER_BYTES` decrypted bytes."""
+    source, destination, hops_left, inner_bytes = HOP_HEADER.unpack(data)
     return HopHeader(PeerName(source), PeerName(destination), hops_left, inner_bytes)
 
 
@@ -62,12 +64,11 @@ def seal_hop_headers(
     """Write and encrypt the prefix of each datagram in a burst, leaving inner datagrams intact."""
     count, step = -(-size_bytes // stride), stride // WORD_BYTES
     header, counter = hop.take_counters(count, relayed=True)
-    prefix, view = header + HOP_HEADER.pack(*route), buffer.view
-    size = len(prefix)
-    for start in range(0, size_bytes, stride):
-        view[start : start + size] = prefix
+    prefix = header + HOP_HEADER.pack(*route)
+    for view in (prefixes := buffer.get_fields(stride, 0, len(prefix))[:count]):
+        view[:] = prefix
     last_bytes = route.inner_bytes - -size_bytes % stride
-    HOP_HEADER.pack_into(view, (count - 1) * stride + HEADER_BYTES, *route[:3], last_bytes)
+    prefixes[-1][-_LENGTH_BYTES:] = last_bytes.to_bytes(_LENGTH_BYTES)
     buffer.words[1 : count * step : step] = memoryview(pack_sequence(counter, count)).cast("Q")
     buffer.slots(stride).seal(hop.cipher, hop.send_key, HOP_HEADER_BYTES, count, HOP_HEADER_BYTES)
 
@@ -80,17 +81,14 @@ def open_hop_headers(burst: Burst, hop: Session) -> Sequence[int]:
 
 def parse_relayed_batch(burst: Burst, prefix_bytes: int) -> HopHeader | None:
     """Return the route if all decrypted hop headers of a burst share it and are valid."""
-    view, step, count = burst.buffer.view, burst.datagram_bytes, burst.datagram_count
-    route = parse_hop_header(view, HEADER_BYTES)
-    last = parse_hop_header(view, (count - 1) * step + HEADER_BYTES)
+    buffer, step, count = burst.buffer, burst.datagram_bytes, burst.datagram_count
+    headers = b"".join(buffer.get_fields(step, HEADER_BYTES, HOP_HEADER_BYTES)[:count])
+    route = parse_hop_header(first := headers[:HOP_HEADER_BYTES])
+    last_length = (burst.last_bytes - prefix_bytes).to_bytes(_LENGTH_BYTES)
     if (
         route.inner_bytes != step - prefix_bytes
-        or last != (*route[:3], burst.last_bytes - prefix_bytes)
-        or burst.buffer.read_column(prefix_bytes, burst.size_bytes, step) != _DATA * count
+        or headers != (first * count)[:-_LENGTH_BYTES] + last_length
+        or buffer.read_column(prefix_bytes, burst.size_bytes, step) != _DATA * count
     ):
         return None
-    for word in _HOP_WORDS if count > 1 else ():
-        column = burst.get_word_column(word, 0, count - 1).tobytes()
-        if column != column[:WORD_BYTES] * (count - 1):
-            return None
     return route

@@ -111,7 +111,7 @@ def _build_run(
 ) -> SegmentRun:
     """Build the run whose RUN part is at ``start``, with headers that describe only its payload."""
     layout, headers_offset, payload_offset, segment_bytes = shape
-    headers = bytes(view[start + headers_offset : start + payload_offset])
+    headers = view[start + headers_offset : start + payload_offset].tobytes()
     (first,), total_bytes = _NUMBER.unpack_from(view, start), read_payload_length(headers, layout)
     if first or payload_bytes != total_bytes:
         offset = first * segment_bytes
@@ -141,80 +141,102 @@ def _compile_signature(layout: Layout, headers_offset: int) -> struct.Struct:
     return struct.Struct(fields)
 
 
+class _Prediction(NamedTuple):
+    """All that follows from the `_Shape` of the last RUN part, and the size of its datagram."""
+
+    shape: _Shape
+    signature_format: struct.Struct
+    signature: tuple[object, ...]
+    payloads: list[memoryview]
+    """The payload of each datagram in the receive buffer."""
+    run_bytes: int
+    max_datagrams: int
+    """The most datagrams that one run may span."""
+    number_step: int
+    """The difference between the first words of the RUN parts in consecutive datagrams."""
+
+
 class RunReader:
     """Reads the decrypted bursts of one flow, which share a buffer, datagram size and trailer."""
 
     def __init__(self, trailer_bytes: int) -> None:
         self._trailer_bytes = trailer_bytes
-        self._shape: _Shape | None = None
-        self._signature_format = _NUMBER
-        self._signature: tuple[object, ...] = ()
+        self._prediction: _Prediction | None = None
 
-    def read(
-        self, burst: Burst, number: int, count: int
-    ) -> Iterator[SegmentRun | list[bytes] | None]:
-        """Yield the contents of datagrams with consecutive counters, coalescing their segments.
+    def read(self, burst: Burst, number: int, count: int) -> list[SegmentRun | list[bytes] | None]:
+        """Return the contents of datagrams with consecutive counters, coalescing their segments.
 
-        Other datagrams are yielded as lists of plaintexts, and a malformed run as None.
+        Other datagrams are returned as lists of plaintexts, and a malformed run as None.
         """
         view, step, end = burst.buffer.view, burst.datagram_bytes, number + count
+        items: list[SegmentRun | list[bytes] | None] = []
         while number < end:
             start = number * step + RUN_HEADER_OFFSET
             if view[start] == _RUN:
-                run = self._read_run(burst, number, end)
-                yield run
+                items.append(run := self._read_run(burst, number, end, start))
                 number += len(run.payload) if run is not None else 1
                 continue
             others = burst.buffer.read_column(start, end * step, step).find(_RUN)
             stop = end if others < 0 else number + others
-            yield burst.plaintexts(number, stop, self._trailer_bytes)
+            items.append(burst.plaintexts(number, stop, self._trailer_bytes))
             number = stop
+        return items
 
-    def _read_run(self, burst: Burst, number: int, end: int) -> SegmentRun | None:
-        """Return the run of segments that starts at datagram ``number`` and ends by ``end``."""
-        buffer, step, total = burst.buffer, burst.datagram_bytes, burst.datagram_count
-        start, shape = number * step + RUN_HEADER_OFFSET, self._shape
-        if (
-            shape is None
-            or self._signature_format.unpack_from(buffer.view, start) != self._signature
-        ):
-            stop = min((number + 1) * step, burst.size_bytes) - self._trailer_bytes
-            if (shape := _read_shape(buffer.view[start:stop])) is None:
+    def _read_run(self, burst: Burst, number: int, end: int, start: int) -> SegmentRun | None:
+        """Return the run from datagram ``number``, at ``start``, up to at most ``end``."""
+        view, step, found = burst.buffer.view, burst.datagram_bytes, self._prediction
+        if found is None or found.signature_format.unpack_from(view, start) != found.signature:
+            if (found := self._predict(burst, start)) is None:
                 return None
-            self._shape = shape
-            self._signature_format = _compile_signature(shape.layout, shape.headers_offset)
-            self._signature = self._signature_format.unpack_from(buffer.view, start)
-        payload_offset = RUN_HEADER_OFFSET + shape.payload_offset
-        run_bytes, missing_bytes = (
-            step - self._trailer_bytes - payload_offset,
-            step - burst.last_bytes,
-        )
-        if missing_bytes >= run_bytes and end == total:
-            end -= 1  # The last datagram ends before its payload offset.
-        if run_bytes <= 0 or number == end:
+            self._prediction = found
+        shape, _, _, payloads, run_bytes, max_datagrams, number_step = found
+        missing_bytes = step - burst.last_bytes
+        # The last datagram may end before its payload offset.
+        end = min(end, number + max_datagrams, burst.datagram_count - (missing_bytes >= run_bytes))
+        if end - number > 1:
+            words = burst.buffer.words[start // WORD_BYTES : end * step // WORD_BYTES]
+            end = number + _count_contiguous(words[:: step // WORD_BYTES].tobytes(), number_step)
+        elif end == number:
             return None
-        # Enforce the IP length limit on the super-frame, whatever the sender claims.
-        end = min(end, number + (_MAX_IP_BYTES - shape.layout.payload_offset) // run_bytes)
-        end = number + _count_contiguous(burst, number, end, run_bytes, shape.segment_bytes)
-        payload = buffer.payloads(step, payload_offset, run_bytes)[number:end]
-        payload_bytes = (end - number) * run_bytes
-        if missing_bytes and end == total:
+        payload, payload_bytes = payloads[number:end], (end - number) * run_bytes
+        if missing_bytes and end == burst.datagram_count:
             payload[-1], payload_bytes = payload[-1][:-missing_bytes], payload_bytes - missing_bytes
-        return _build_run(buffer.view, start, shape, payload, payload_bytes)
+        return _build_run(view, start, shape, payload, payload_bytes)
+
+    def _predict(self, burst: Burst, start: int) -> _Prediction | None:
+        """Parse the RUN part at ``start``. Return None if it is malformed."""
+        view, step = burst.buffer.view, burst.datagram_bytes
+        stop = min(start - RUN_HEADER_OFFSET + step, burst.size_bytes) - self._trailer_bytes
+        if (shape := _read_shape(view[start:stop])) is None:
+            return None
+        payload_offset = RUN_HEADER_OFFSET + shape.payload_offset
+        if (run_bytes := step - self._trailer_bytes - payload_offset) <= 0:
+            return None
+        segments, rest = divmod(run_bytes, shape.segment_bytes)
+        signature_format = _compile_signature(shape.layout, shape.headers_offset)
+        return _Prediction(
+            shape,
+            signature_format,
+            signature_format.unpack_from(view, start),
+            burst.buffer.get_fields(step, payload_offset, run_bytes),
+            run_bytes,
+            # Enforce the IP length limit on the super-frame, whatever the sender claims.
+            1 if rest else (_MAX_IP_BYTES - shape.layout.payload_offset) // run_bytes,
+            segments << NUMBER_SHIFT,
+        )
 
 
-def _count_contiguous(
-    burst: Burst, number: int, end: int, run_bytes: int, segment_bytes: int
-) -> int:
-    """Count the datagrams from ``number`` on that carry contiguous TCP/UDP segments."""
-    count = end - number
-    if count == 1 or run_bytes % segment_bytes:
-        return 1
-    words = burst.get_word_column(RUN_HEADER_OFFSET // WORD_BYTES, number, end).tobytes()
-    step = run_bytes // segment_bytes << NUMBER_SHIFT
-    expected = pack_sequence(int.from_bytes(words[:WORD_BYTES], "big"), count, step)
+def _count_contiguous(words: bytes, step: int) -> int:
+    """Count the leading RUN headers whose segment numbers continue those of the first."""
+    count = len(words) // WORD_BYTES
+    expected = _pack_run_words(words[:WORD_BYTES], count, step)
     if words == expected:
         return count
     # The most significant differing bit belongs to the first datagram that does not continue.
-    difference = int.from_bytes(words, "big") ^ int.from_bytes(expected, "big")
+    difference = int.from_bytes(words) ^ int.from_bytes(expected)
     return count - 1 - (difference.bit_length() - 1) // (8 * WORD_BYTES)
+
+
+@functools.lru_cache(64)
+def _pack_run_words(first: bytes, count: int, step: int) -> bytes:
+    return pack_sequence(int.from_bytes(first), count, step)

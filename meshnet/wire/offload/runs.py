@@ -108,7 +108,8 @@ class DatagramViews:
         self.plaintext_bytes = step - geometry.prefix_bytes - HEADER_BYTES - geometry.tag_bytes
         """The plaintext size of every datagram except the last."""
         self._zeros = bytes(geometry.pad_bytes)
-        self._words = view[: len(starts) * step].cast("Q")
+        words = view[: len(starts) * step].cast("Q")
+        self._columns = [words[number :: step // WORD_BYTES] for number in range(3)]
         run_header = RUN_HEADER.pack(PartType.RUN, geometry.pad_bytes, geometry.segment_bytes, 0)
         first_word = int.from_bytes(run_header.ljust(WORD_BYTES, b"\0"), "big")
         run_words = pack_sequence(first_word, len(starts), geometry.segments << NUMBER_SHIFT)
@@ -116,11 +117,10 @@ class DatagramViews:
 
     def write(self, headers: bytes, count: int, header: bytes, first_counter: int) -> None:
         """Write the outer, segment-run and frame headers of ``count`` datagrams, not payloads."""
-        step = self.stride // WORD_BYTES
-        words, end = self._words, count * step
-        words[0:end:step] = memoryview(header[:WORD_BYTES] * count).cast("Q")
-        words[1:end:step] = memoryview(pack_sequence(first_counter, count)).cast("Q")
-        words[2:end:step] = self._run_words[:count]
+        kinds, counters, run_headers = self._columns
+        kinds[:count] = memoryview(header[:WORD_BYTES] * count).cast("Q")
+        counters[:count] = memoryview(pack_sequence(first_counter, count)).cast("Q")
+        run_headers[:count] = self._run_words[:count]
         headers = self._zeros + headers
         for view in self.headers[:count]:
             view[:] = headers

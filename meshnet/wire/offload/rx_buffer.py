@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
+from itertools import groupby
+from operator import sub
 
 from meshnet.ids import Endpoint
 from meshnet.wire.ciphers import Cipher
@@ -19,23 +21,21 @@ from meshnet.wire.offload.runs import (
     pack_sequence,
 )
 
-MAX_BURST_BYTES = 65535
-"""The maximum size of one read, and of a burst assembled from individual datagrams."""
+MAX_READ_BYTES = 65535
+"""The maximum size of one read. A burst of up to this size is extended by a further read."""
+MAX_BURST_BYTES = 2 * MAX_READ_BYTES
 _MAX_COUNTER = 2**64 - 1
-# Number of datagram sizes and layouts whose views are cached.
-_MAX_CACHED_SIZES = 64
 
 
 class RxBuffer(SlotBuffer):
     """The preallocated receive buffer of one UDP socket."""
 
     def __init__(self, memory: bytearray | None = None, offset: int = 0) -> None:
-        # A maximum-size read must fit wherever it starts.
-        self.memory = memory or bytearray(2 * (MAX_BURST_BYTES + 1))
+        # A burst's last datagram has a whole slot, however short it is.
+        self.memory = memory or bytearray(3 * (MAX_READ_BYTES + 1))
         super().__init__(memoryview(self.memory)[offset:])
         self._offset = offset
         self._shifted: dict[int, RxBuffer] = {}
-        self._payloads: dict[tuple[int, int, int], list[memoryview]] = {}
 
     def read_column(self, start: int, end: int, step: int) -> bytearray:
         """Return every ``step``-th byte, which is much faster than a strided view."""
@@ -46,20 +46,6 @@ class RxBuffer(SlotBuffer):
         if (shifted := self._shifted.get(offset)) is None:
             shifted = self._shifted[offset] = RxBuffer(self.memory, offset)
         return shifted
-
-    def payloads(
-        self, datagram_bytes: int, payload_offset: int, run_bytes: int
-    ) -> list[memoryview]:
-        """Return a receive-buffer view of each datagram's payload, for this size and layout."""
-        key = (datagram_bytes, payload_offset, run_bytes)
-        if (views := self._payloads.get(key)) is None:
-            if len(self._payloads) >= _MAX_CACHED_SIZES:
-                self._payloads.clear()
-            starts = range(payload_offset, len(self.view) - run_bytes, datagram_bytes)
-            views = self._payloads[key] = [
-                self.view[offset : offset + run_bytes] for offset in starts
-            ]
-        return views
 
 
 class Burst:
@@ -87,8 +73,8 @@ class Burst:
         self.datagram_bytes = datagram_bytes
         self.source = source
         self.gap_bytes = 0
-        self.datagram_count = -(-size_bytes // datagram_bytes)
-        self.last_bytes = size_bytes - (self.datagram_count - 1) * datagram_bytes
+        full, rest = divmod(size_bytes - 1, datagram_bytes)
+        self.datagram_count, self.last_bytes = full + 1, rest + 1
 
     def datagrams(self) -> list[tuple[bytes, Endpoint]]:
         """Return a copy of each datagram in the received burst, with the source address."""
@@ -109,32 +95,22 @@ class Burst:
         if self.datagram_bytes % WORD_BYTES or self.last_bytes < HEADER_BYTES:
             return False
         first = bytes(self.buffer.view[:WORD_BYTES])
-        return self.get_word_column(0).tobytes() == first * self.datagram_count
+        return self._read_word_column(0) == first * self.datagram_count
 
     @property
     def first_counter(self) -> int | None:
         """The first nonce counter of a one-session datagram burst if consecutive, else None."""
-        count, step, words = (
-            self.datagram_count,
-            self.datagram_bytes // WORD_BYTES,
-            self.buffer.words,
-        )
-        last = (count - 1) * step
-        if (
-            self.datagram_bytes % WORD_BYTES
-            or self.last_bytes < HEADER_BYTES
-            # A datagram of another session in between would break the counter sequence.
-            or words[last] != words[0]
-            # DATA and RELAYED share their counters, and neither may be read as the other.
-            or self.buffer.read_column(0, self.size_bytes, self.datagram_bytes).strip(
-                self.buffer.view[:1]
-            )
-        ):
+        step, unaligned = divmod(self.datagram_bytes, WORD_BYTES)
+        if unaligned or self.last_bytes < HEADER_BYTES:
             return None
-        found = words[1 : last + 2 : step].tobytes()
-        first = int.from_bytes(found[:WORD_BYTES], "big")
-        is_consecutive = first <= _MAX_COUNTER - count and found == pack_sequence(first, count)
-        return first if is_consecutive else None
+        count, words = self.datagram_count, self.buffer.words
+        end = count * step
+        kinds, counters = words[:end:step].tobytes(), words[1:end:step].tobytes()
+        first = int.from_bytes(counters[:WORD_BYTES])
+        # DATA and RELAYED share their counters, and neither may be read as the other.
+        if first > _MAX_COUNTER - count or kinds != kinds[:WORD_BYTES] * count:
+            return None
+        return first if counters == pack_sequence(first, count) else None
 
     def open(self, cipher: Cipher, key: bytes) -> Sequence[int]:
         """Decrypt the datagram burst in place; return the indexes that failed authentication."""
@@ -161,24 +137,19 @@ class Burst:
 
         The datagrams whose indexes are in ``without`` are skipped.
         """
-        count = self.datagram_count
-        words = self.get_word_column(1).tobytes()
-        first = int.from_bytes(words[:WORD_BYTES], "big")
-        if not without and first <= _MAX_COUNTER - count and words == pack_sequence(first, count):
-            yield 0, count, first
-            return
-        found = struct.unpack(f">{count}Q", words)
-        skipped, start = frozenset(without), 0
-        for number in range(1, count + 1):
-            if number == count or number in skipped or found[number] != found[number - 1] + 1:
-                if start not in skipped:
-                    yield start, number - start, found[start]
-                start = number
-            elif start in skipped:
-                start = number
+        count, index = self.datagram_count, 0
+        counters = struct.unpack(f">{count}Q", self._read_word_column(1))
+        # Consecutive counters have the same distance from their indexes.
+        distances: list[int | None] = list(map(sub, counters, range(count)))
+        for skipped in without:
+            distances[skipped] = None
+        for distance, group in groupby(distances):
+            length = len(list(group))
+            if distance is not None:
+                yield index, length, counters[index]
+            index += length
 
-    def get_word_column(self, offset: int, first: int = 0, end: int | None = None) -> memoryview:
-        """Return a strided view of one 64-bit word in each datagram from ``first`` to ``end``."""
+    def _read_word_column(self, offset: int) -> bytes:
+        """Return one 64-bit word of each datagram."""
         step = self.datagram_bytes // WORD_BYTES
-        last = (self.datagram_count if end is None else end) - 1
-        return self.buffer.words[offset + first * step : offset + last * step + 1 : step]
+        return self.buffer.words[offset : self.datagram_count * step : step].tobytes()

@@ -46,7 +46,12 @@ MAX_HEADERS_BYTES = 256
 """Ethernet, a VLAN tag and maximal IPv4 and TCP headers take 138 bytes."""
 
 _U16 = struct.Struct(">H")
-_U32 = struct.Struct(">I")
+# Total length, identification, the next four bytes, checksum, and both addresses.
+_IPV4_FIELDS = struct.Struct(">HHIH8s")
+# Sequence number, the next five bytes, flags, window and checksum.
+_TCP_FIELDS = struct.Struct(">I5sBHH")
+# Length and checksum.
+_UDP_FIELDS = struct.Struct(">HH")
 
 
 class Layout(NamedTuple):
@@ -157,41 +162,35 @@ def build_run_headers(
 
     The run starts at segment ``first`` (from 0), ``first_offset`` bytes into the payload, and has
     ``payload_bytes``. The transport checksum is left partial, as the kernel expects: it holds the
-    uninverted sum of the pseudo-header.
+    uninverted sum of the pseudo-header. `_sum` explains the arithmetic.
     """
     run = bytearray(headers)
-    ip_offset, transport_offset = layout.ip_offset, layout.transport_offset
-    transport_bytes = layout.payload_offset - transport_offset + payload_bytes
-    if layout.nested_in is not None:
-        set_packet_bytes(run, layout.nested_in, transport_offset - ip_offset + transport_bytes)
-    if layout.is_ipv6:
+    ip_offset, transport_offset, payload_offset, is_ipv6, protocol, nested_in = layout
+    transport_bytes = payload_offset - transport_offset + payload_bytes
+    packet_bytes = payload_offset - ip_offset + payload_bytes
+    if nested_in is not None:
+        set_packet_bytes(run, nested_in, packet_bytes)
+    if is_ipv6:
+        _U16.pack_into(run, ip_offset + 4, packet_bytes - _IPV6_HEADER_BYTES)
+        addresses = run[ip_offset + 8 : ip_offset + 40]
+    else:
+        _, identification, flags, _, addresses = _IPV4_FIELDS.unpack_from(run, ip_offset + 2)
+        identification = identification + first & 0xFFFF
+        _IPV4_FIELDS.pack_into(
+            run, ip_offset + 2, packet_bytes, identification, flags, 0, addresses
+        )
         _U16.pack_into(
-            run, ip_offset + 4, transport_offset - ip_offset - _IPV6_HEADER_BYTES + transport_bytes
+            run, ip_offset + 10, -int.from_bytes(run[ip_offset:transport_offset]) % 0xFFFF
         )
-    else:
-        _U16.pack_into(run, ip_offset + 2, transport_offset - ip_offset + transport_bytes)
-        (identification,) = _U16.unpack_from(run, ip_offset + 4)
-        _U16.pack_into(run, ip_offset + 4, (identification + first) & 0xFFFF)
-        _U16.pack_into(run, ip_offset + 10, 0)
-        _U16.pack_into(run, ip_offset + 10, internet_checksum(run[ip_offset:transport_offset]))
-    if layout.protocol == UDP:
-        _U16.pack_into(run, transport_offset + 4, transport_bytes)
-    else:
-        (sequence,) = _U32.unpack_from(run, transport_offset + _TCP_SEQUENCE_OFFSET)
-        _U32.pack_into(
-            run, transport_offset + _TCP_SEQUENCE_OFFSET, (sequence + first_offset) & 0xFFFFFFFF
-        )
-        if not is_last:
-            run[transport_offset + TCP_FLAGS_OFFSET] &= ~_TCP_LAST_SEGMENT_FLAGS
-        if first:
-            run[transport_offset + TCP_FLAGS_OFFSET] &= ~CWR
-    addresses = (
-        run[ip_offset + 8 : ip_offset + 40]
-        if layout.is_ipv6
-        else run[ip_offset + 12 : ip_offset + 20]
-    )
-    pseudo_sum = _fold(_sum(addresses) + layout.protocol + transport_bytes)
-    _U16.pack_into(run, layout.checksum_offset, pseudo_sum)
+    pseudo_sum = (int.from_bytes(addresses) + protocol + transport_bytes - 1) % 0xFFFF + 1
+    if protocol == UDP:
+        _UDP_FIELDS.pack_into(run, transport_offset + 4, transport_bytes, pseudo_sum)
+        return run
+    offset = transport_offset + _TCP_SEQUENCE_OFFSET
+    sequence, ack, flags, window, _ = _TCP_FIELDS.unpack_from(run, offset)
+    flags &= ~((0 if is_last else _TCP_LAST_SEGMENT_FLAGS) | (CWR if first else 0))
+    sequence = sequence + first_offset & 0xFFFFFFFF
+    _TCP_FIELDS.pack_into(run, offset, sequence, ack, flags, window, pseudo_sum)
     return run
 
 
@@ -251,9 +250,3 @@ def _sum(data: bytes | bytearray) -> int:
     """
     number = int.from_bytes(data, "big") << (8 * (len(data) & 1))
     return (number - 1) % 0xFFFF + 1 if number else 0
-
-
-def _fold(total: int) -> int:
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return total

@@ -8,10 +8,10 @@ misprediction costs one copy.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 from meshnet.wire.ciphers import LARGEST_TAG_BYTES
-from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.runs import (
     MAX_BATCHED_HEADERS_BYTES,
     MAX_SUPER_FRAME_BYTES,
@@ -23,6 +23,7 @@ from meshnet.wire.offload.runs import (
 from meshnet.wire.offload.segmentation import (
     MAX_HEADERS_BYTES,
     TCP,
+    TCP_CHECKSUM_OFFSET,
     TCP_LENGTH_OFFSET,
     Layout,
     build_run_headers,
@@ -34,6 +35,7 @@ from meshnet.wire.offload.virtio import (
     GSO_NONE,
     GSO_TYPE_OFFSET,
     NEEDS_CHECKSUM,
+    PREFIX_BYTES,
     VIRTIO_HEADER,
     VIRTIO_HEADER_BYTES,
 )
@@ -45,10 +47,9 @@ _BUFFER_BYTES = 4 * MAX_SUPER_FRAME_BYTES
 _DEFAULT_LIMITS = DatagramLimits(TYPICAL_DATAGRAM_BYTES[False], LARGEST_TAG_BYTES)
 # Number of geometries cached, so that this many flows can interleave without recomputation.
 _MAX_GEOMETRIES = 64
-# After this many consecutive non-GSO frames, switch to a contiguous read, which is cheaper.
-_CONTIGUOUS_READ_THRESHOLD = 8
-# The virtio header, both MAC addresses, the EtherType and the IP header length.
-_PREFIX_BYTES = VIRTIO_HEADER_BYTES + 15
+# A scattered read saves a copy of a super-frame, but is slower for other frames. The prediction
+# therefore ends after one such frame for this many bytes of the last super-frame.
+_BYTES_PER_SINGLE_FRAME = 1024
 
 
 class SuperFrame(NamedTuple):
@@ -83,12 +84,18 @@ class _Signature(NamedTuple):
     The virtio header's checksum fields imply the protocol and the length of the IP headers.
     """
 
-    prefix: bytes
+    prefixes: tuple[bytes, bytes]
+    """The first `PREFIX_BYTES` of a GSO packet, and of a packet with a single segment."""
+    single_bytes: int
+    """The size of a packet with one full TCP segment, such as a retransmit, or 0 for UDP.
+
+    It travels like a super-frame, as datagrams of another size would break the receiver's bursts.
+    """
     length_offset: int
     """The offset of the TCP header length field."""
     length: int
+    headers: memoryview
     views: DatagramViews
-    layout: Layout
     trailing_fields: tuple[int, Layout, TxBuffer]
     """The trailing fields of every matching `SuperFrame`."""
 
@@ -108,32 +115,33 @@ class TxBuffer:
         """The predicted layout for the next read, or None for a contiguous read."""
         self._predicted_segment_bytes = 0
         self._last: _Signature | None = None
-        self._consecutive_singles = 0
+        self._credit_bytes = 0
+        self.is_predicting = False
+        """True if the next read should use `iovecs` and `parse_read` rather than `parse_packet`."""
         self.iovecs: Sequence[memoryview] = (self._read_view,)
         """The scatter list for reading the next virtio header and frame."""
 
-    def parse_read(self, size_bytes: int) -> SingleFrame | SuperFrame | None:
-        """Parse the frame just read from the TAP device; None for an unsegmentable GSO packet.
-
-        The caller must consume a returned super-frame before the next read.
-        """
+    def parse_read(self, size_bytes: int) -> bytes | SuperFrame | None:
+        """Parse the packet just read into `iovecs`. The result is that of `parse_packet`."""
         read_buffer, last = self._read_buffer, self._last
-        if read_buffer[GSO_TYPE_OFFSET] == GSO_NONE:
-            flags, _, _, _, start, offset = VIRTIO_HEADER.unpack_from(read_buffer)
-            frame = self._gather(size_bytes)
-            self._consecutive_singles += 1
-            if self._consecutive_singles == _CONTIGUOUS_READ_THRESHOLD:
-                self._predict(None)
-            return SingleFrame(frame, start, start + offset if flags & NEEDS_CHECKSUM else 0)
-        self._consecutive_singles = 0
+        is_single = read_buffer[GSO_TYPE_OFFSET] == GSO_NONE
+        self._credit_bytes = (
+            self._credit_bytes - _BYTES_PER_SINGLE_FRAME if is_single else size_bytes
+        )
         if (
             last is not None
-            and read_buffer[:_PREFIX_BYTES] == last.prefix
+            and read_buffer.startswith(last.prefixes)
             and read_buffer[last.length_offset] == last.length
+            and (not is_single or (size_bytes == last.single_bytes and self._credit_bytes >= 0))
         ):
-            end = VIRTIO_HEADER_BYTES + last.layout.payload_offset
-            headers = bytes(self._read_view[VIRTIO_HEADER_BYTES:end])
-            return SuperFrame(headers, last.views, size_bytes - end, *last.trailing_fields)
+            headers = last.headers.tobytes()
+            payload_bytes = size_bytes - VIRTIO_HEADER_BYTES - len(headers)
+            return SuperFrame(headers, last.views, payload_bytes, *last.trailing_fields)
+        if is_single:
+            packet = self._gather(size_bytes)
+            if self._credit_bytes < 0:
+                self._predict(None)
+            return packet
         segment_bytes = VIRTIO_HEADER.unpack_from(read_buffer)[3]
         if (
             views := self._predicted
@@ -149,13 +157,23 @@ class TxBuffer:
                 segment_bytes = self._clamp_segment(segment_bytes, layout)
                 self._last = self._build_signature(views, layout, segment_bytes)
                 return SuperFrame(headers, views, size_bytes - end, segment_bytes, layout, self)
-        frame = self._gather(size_bytes)
+        return self.parse_packet(self._gather(size_bytes))
+
+    def parse_packet(self, packet: bytes) -> bytes | SuperFrame | None:
+        """Return a GSO packet as a super-frame or None if it is unsegmentable, others unchanged.
+
+        The caller must consume a returned super-frame before the next read or call.
+        """
+        _, gso_type, _, segment_bytes, _, _ = VIRTIO_HEADER.unpack_from(packet)
+        if gso_type == GSO_NONE:
+            return packet
+        self._credit_bytes, frame = len(packet), packet[VIRTIO_HEADER_BYTES:]
         layout = read_layout(frame) or read_nested_layout(frame)
         if (
             layout is None
             or not segment_bytes
             or layout.payload_offset > MAX_HEADERS_BYTES
-            or not _is_outer_gso(layout, read_buffer)
+            or not _is_outer_gso(layout, packet)
         ):
             return None
         headers, payload = frame[: layout.payload_offset], frame[layout.payload_offset :]
@@ -167,22 +185,33 @@ class TxBuffer:
     def _build_signature(
         self, views: DatagramViews, layout: Layout, segment_bytes: int
     ) -> _Signature:
-        length_offset = _PREFIX_BYTES - 1  # Redundant for UDP, whose header length is fixed.
+        length_offset = PREFIX_BYTES - 1  # Redundant for UDP, whose header length is fixed.
+        single_bytes = 0
         if layout.protocol == TCP:
             length_offset = VIRTIO_HEADER_BYTES + layout.transport_offset + TCP_LENGTH_OFFSET
-        prefix, length = bytes(self._read_buffer[:_PREFIX_BYTES]), self._read_buffer[length_offset]
+            single_bytes = VIRTIO_HEADER_BYTES + layout.payload_offset + segment_bytes
+        prefix = bytes(self._read_buffer[:PREFIX_BYTES])
+        single = VIRTIO_HEADER.pack(
+            NEEDS_CHECKSUM, GSO_NONE, 0, 0, layout.transport_offset, TCP_CHECKSUM_OFFSET
+        )
         return _Signature(
-            prefix, length_offset, length, views, layout, (segment_bytes, layout, self)
+            (prefix, single + prefix[VIRTIO_HEADER_BYTES:]),
+            single_bytes,
+            length_offset,
+            self._read_buffer[length_offset],
+            self._read_view[VIRTIO_HEADER_BYTES:][: layout.payload_offset],
+            views,
+            (segment_bytes, layout, self),
         )
 
-    def coalesce(self, frames: Sequence[SingleFrame]) -> SuperFrame | None:
-        """Coalesce equally sized frames of one flow. Return None if they cannot be coalesced."""
-        first = frames[0].data
+    def coalesce(self, packets: Sequence[bytes]) -> SuperFrame | None:
+        """Coalesce equally sized packets of one flow. Return None if they cannot be coalesced."""
+        first = packets[0][VIRTIO_HEADER_BYTES:]
         layout = read_layout(first)
         if layout is None or layout.payload_offset == len(first):
             return None
         offset = layout.payload_offset
-        payload = b"".join([frame.data[offset:] for frame in frames])
+        payload = b"".join(map(itemgetter(slice(VIRTIO_HEADER_BYTES + offset, None)), packets))
         headers = build_run_headers(
             first[:offset], layout, len(payload), first=0, first_offset=0, is_last=True
         )
@@ -213,9 +242,9 @@ class TxBuffer:
     def _gather(self, size_bytes: int) -> bytes:
         first = self.iovecs[0]
         if size_bytes <= len(first):
-            return bytes(first[VIRTIO_HEADER_BYTES:size_bytes])
+            return bytes(first[:size_bytes])
         others = -(-(size_bytes - len(first)) // len(self.iovecs[1]))
-        return b"".join(self.iovecs[: 1 + others])[VIRTIO_HEADER_BYTES:size_bytes]
+        return b"".join(self.iovecs[: 1 + others])[:size_bytes]
 
     def _lay_out(self, payload: bytes, headers_bytes: int, segment_bytes: int) -> DatagramViews:
         """Copy ``payload`` into the payload areas of the datagrams that will carry it."""
@@ -235,7 +264,7 @@ class TxBuffer:
     def _predict(self, views: DatagramViews | None, segment_bytes: int = 0) -> None:
         """Set up the next TAP read for the predicted datagram layout, or contiguously if None."""
         self._predicted, self._predicted_segment_bytes = views, segment_bytes
-        self._last = None
+        self._last, self.is_predicting = None, views is not None
         if views is None:
             self.iovecs = (self._read_view,)
             return
@@ -243,12 +272,12 @@ class TxBuffer:
         self.iovecs = (headers, *views.payloads)
 
 
-def _is_outer_gso(layout: Layout, read_buffer: bytearray) -> bool:
+def _is_outer_gso(layout: Layout, packet: bytes | bytearray) -> bool:
     """Return True if segmentation applies to the outer payload, not to a tunnelled packet.
 
     Linux segments tunnelled packets itself unless the reader enables TUN_F_UDP_TUNNEL_GSO
     (set_offload in drivers/net/tun.c, Linux 6.17). meshnet does not enable it, and the virtio
     header of such a packet would describe headers other than the parsed ones.
     """
-    flags, _, _, _, start, _ = VIRTIO_HEADER.unpack_from(read_buffer)
+    flags, _, _, _, start, _ = VIRTIO_HEADER.unpack_from(packet)
     return not flags & NEEDS_CHECKSUM or start == layout.transport_offset

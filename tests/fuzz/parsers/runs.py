@@ -38,18 +38,17 @@ COVERS = (
     "meshnet.wire.offload.segmentation:build_run_headers",
     "meshnet.wire.offload.segmentation:segment_frames",
     "meshnet.wire.offload.segmentation:complete_checksum",
-    "meshnet.wire.offload.segmentation:internet_checksum",
     "meshnet.wire.offload.segmentation:_sum",
-    "meshnet.wire.offload.segmentation:_fold",
     "meshnet.wire.offload.rx_buffer:Burst",
     "meshnet.wire.offload.run_reader",
     "meshnet.wire.offload.relayed:parse_hop_header",
     "meshnet.wire.offload.relayed:parse_relayed_batch",
-    "meshnet.wire.offload.bundles:find_tcp_header",
+    "meshnet.wire.offload.bundles:find_segment_header",
     "meshnet.wire.offload.bundles:complete_segment",
     "meshnet.core.datapath.rx_flows:RxFlowCache.receive",
     "meshnet.core.datapath.rx_flows:RxFlowCache._open",
     "meshnet.core.datapath.forwarding:Forwarder.extract_local_frames",
+    "meshnet.core.datapath.forwarding:Forwarder._renew_local_flow",
     "meshnet.core.datapath.rx_flows:RxFlowCache._select_valid",
     "meshnet.core.datapath.rx_flows:RxFlowCache._dispatch",
     "meshnet.core.datapath.forwarding:Forwarder.receive_run",
@@ -125,8 +124,9 @@ def check_run(run: SegmentRun, max_bytes: int) -> None:
 
 def check_bundle(bundle: Bundle, max_bytes: int) -> None:
     """Assert that the kernel is told to complete no checksum other than a TCP segment's."""
-    for header, frame in bundle:
-        flags, kind, _, _, start, offset = VIRTIO_HEADER.unpack(header)
+    for packet in bundle:
+        flags, kind, _, _, start, offset = VIRTIO_HEADER.unpack_from(packet)
+        frame = packet[VIRTIO_HEADER_BYTES:]
         assert not kind
         assert 14 <= len(frame) <= max_bytes
         if flags:

@@ -10,12 +10,11 @@ from meshnet.errors import DropReason
 from meshnet.wire.ciphers import CipherId
 from meshnet.wire.datagram import PartType, pack_part, parse_parts
 from meshnet.wire.offload.bundles import MAX_PADDING_RATIO
-from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.segmentation import TCP, UDP, read_layout
 from meshnet.wire.offload.virtio import NEEDS_CHECKSUM, VIRTIO_HEADER
 from support.cached_flows import add_peer_session, send_from_peer
 from support.data_path_pair import create_data_path_pair, split_burst
-from support.inner_frames import FROM, TO, has_valid_checksums, super_frame
+from support.inner_frames import FROM, TO, SingleFrame, has_valid_checksums, super_frame
 from support.samples import CAROL, endpoint, ethernet, mac
 
 
@@ -38,7 +37,7 @@ def create_pair(*arguments, sources=(FROM,), **options):
 def send(end, frames):
     """Send frames as the driver does; return each system call's address and datagrams."""
     calls = []
-    for item in end.path.tx_flows.send_frames(frames, 1.0):
+    for item in end.path.tx_flows.send_packets([each.as_tap_read() for each in frames], 1.0):
         if isinstance(item, list):
             end.path.receive_frames(item, 1.0)
             calls += [(remote, [datagram]) for datagram, remote in end.path.datagrams_to_send()]
@@ -108,7 +107,7 @@ def test_only_tcp_checksums_are_left_to_the_receiving_kernel(ipv6):
     writes = []
     bob.validate_bundle = writes.extend
     transfer(alice, bob, frames)
-    assert [(VIRTIO_HEADER.unpack(header), frame) for header, frame in writes] == [
+    assert [(VIRTIO_HEADER.unpack_from(packet), packet[10:]) for packet in writes] == [
         ((NEEDS_CHECKSUM, 0, 0, 0, frames[0].start, 16), frames[0].data),
         ((0,) * 6, frames[1].with_checksum()),
     ]

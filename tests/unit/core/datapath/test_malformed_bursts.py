@@ -8,10 +8,9 @@ import pytest
 
 from meshnet.errors import DropReason
 from meshnet.wire.datagram import HEADER, DatagramType, PartType, pack_part
-from meshnet.wire.offload.coalesce import SingleFrame
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.runs import MIN_SEGMENT_BYTES, RUN_HEADER
-from meshnet.wire.offload.rx_buffer import MAX_BURST_BYTES, Burst
+from meshnet.wire.offload.rx_buffer import MAX_READ_BYTES, Burst
 from meshnet.wire.offload.segmentation import TCP, UDP
 from meshnet.wire.offload.tx_buffer import SuperFrame
 from support.data_path_pair import DataPathEnd, create_data_path_pair, receive_burst, split_burst
@@ -128,14 +127,14 @@ def test_coalesced_runs_never_exceed_the_ip_length_limit() -> None:
     ]
     datagrams = [alice.session.seal(plaintext) for plaintext in plaintexts]
     data = b"".join(datagrams)
-    assert len(data) > MAX_BURST_BYTES, "two reads can return this much"
+    assert len(data) > MAX_READ_BYTES, "two reads can return this much"
     bob.rx_buffer.view[: len(data)] = data
     burst = Burst(bob.rx_buffer, len(data), len(datagrams[0]), endpoint(1))
     runs = receive_burst(bob.path, burst, 1.0)
     assert all(isinstance(run, SegmentRun) for run in runs)
     sizes = [sum(map(len, run.iovecs())) for run in runs if isinstance(run, SegmentRun)]
     assert len(sizes) == 2
-    assert max(sizes) <= MAX_BURST_BYTES
+    assert max(sizes) <= MAX_READ_BYTES
 
 
 def test_burst_of_a_cached_flow_may_contain_two_super_frames() -> None:
@@ -154,7 +153,7 @@ def test_burst_of_a_cached_flow_may_contain_two_super_frames() -> None:
         bob.receive(sent(), endpoint(1))
     datagrams = [*sent(), *sent()]
     data = b"".join(datagrams)
-    assert len(data) > MAX_BURST_BYTES
+    assert len(data) > MAX_READ_BYTES
     bob.rx_buffer.view[: len(data)] = data
     burst = Burst(bob.rx_buffer, len(data), len(datagrams[0]), endpoint(1))
     runs = receive_burst(bob.path, burst, 1.0)
@@ -205,7 +204,7 @@ def test_coalescing_unencrypted_frames_does_not_corrupt_the_next_read() -> None:
         bob.receive(send_super_frame(alice), endpoint(1))
     alice.session.clear_with = agreed_with
     datagram = super_frame(bytes(500), protocol=UDP) + bytes(500)
-    coalesced = alice.tx_buffer.coalesce([SingleFrame(datagram, 0, 0)] * 5)
+    coalesced = alice.tx_buffer.coalesce([bytes(10) + datagram] * 5)
     assert coalesced is not None
     assert alice.path.tx_flows.send(coalesced, 1.0) is not None
     bob.delivered.clear()

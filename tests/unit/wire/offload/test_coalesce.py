@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.wire.offload.coalesce import SingleFrame, group_frames
+from meshnet.wire.offload.coalesce import group_packets
 from meshnet.wire.offload.segmentation import TCP, UDP, read_layout, segment_frames
+from meshnet.wire.offload.virtio import complete_packet
 from support.inner_frames import (
     GENEVE,
     VXLAN,
+    SingleFrame,
     Tunnelled,
     build_tunnelled,
     has_valid_checksums,
@@ -17,6 +19,12 @@ from support.inner_frames import (
 
 ETHERNET_BYTES = 60
 """The minimum size of a frame on the wire. Shorter frames are padded."""
+
+
+def group_frames(frames):
+    by_packet = {frame.as_tap_read(): frame for frame in frames}
+    for is_flow, packets in group_packets([frame.as_tap_read() for frame in frames]):
+        yield is_flow, [by_packet[packet] for packet in packets]
 
 
 def datagrams(size_bytes: int, *, ipv6: bool = False, padded: bool = False) -> list[SingleFrame]:
@@ -123,7 +131,7 @@ def test_tunnelled_partial_checksum_is_completed_without_coalescing(
     # Append frames that can be coalesced, so that grouping runs.
     assert list(group_frames(frames + datagrams(12))) == [(False, frames), (True, datagrams(12))]
     for frame, plain in zip(sent, frames, strict=True):
-        assert plain.with_checksum() == frame.complete
+        assert complete_packet(plain.as_tap_read()) == frame.complete
         inner = read_layout(frame.complete[frame.checksum_start - 34 :])
         assert inner is not None
         assert has_valid_checksums(frame.complete[frame.checksum_start - 34 :], inner)
@@ -138,3 +146,9 @@ def test_udp_lite_and_tagged_frames_are_not_coalesced() -> None:
     ]
     for frames in (lite, [SingleFrame(frame.data, 34, 40) for frame in lite], tagged):
         assert list(group_frames(frames)) == [(False, frames)]
+
+
+def test_a_long_stream_is_coalesced_into_groups_that_every_kernel_accepts() -> None:
+    frames = datagrams(12) * 30
+    groups = [(is_flow, len(group)) for is_flow, group in group_frames(frames)]
+    assert groups == [(True, 64), (True, 64), (True, 22)]
