@@ -203,6 +203,11 @@ def _resize_buffers(s: socket.socket, size_bytes: int) -> None:
             s.setsockopt(socket.SOL_SOCKET, plain, buffer_bytes)
 
 
+def pack_request(message_type: int, body: bytes) -> bytes:
+    """Encode a netlink request to which the kernel responds only if it fails."""
+    return _pack_batch([(message_type, _NLM_F_REQUEST, body)], 1, 0)
+
+
 def _pack_batch(requests: Sequence[RequestMessage], first: int, acknowledged: int) -> bytes:
     """Encode netlink requests numbered from ``first``; only ``acknowledged`` asks for an ACK."""
     packed = []

@@ -100,11 +100,13 @@ def test_new_holder_of_an_address_receives_no_replies_for_the_previous_one(site)
 
 
 @pytest.mark.parametrize("bridge_filtering", [0, 1])
-@pytest.mark.parametrize("options", [(), ("--no-sampling",)], ids=["promiscuous", "plain"])
-def test_published_port_is_reached_from_the_bridge_exactly_once(site, bridge_filtering, options):
+@pytest.mark.parametrize("mode", ["on", "off"], ids=["promiscuous", "plain"])
+def test_published_port_is_reached_from_the_bridge_exactly_once(site, bridge_filtering, mode):
     set_sysctls(site.underlay.hosts[0], f"{BRIDGE_FILTERING}={bridge_filtering}")
-    one, other = site.pair(*options)
+    one, other = site.pair()
     web, neighbour = publish(site, one), one.attach(site.box())
+    for host in one, other:
+        host.namespace.ip(f"link set meshbr0 promisc {mode}")
     with udp_socket(web, port=80) as inbox:
         for client, address in ((web, HOST), (neighbour, HOST), (other.namespace, one.address())):
             assert call(client, web, "0.0.0.0", 80, via=(address, 8080))

@@ -17,6 +17,7 @@ from meshnet.aio import clock
 from meshnet.cli.lab.hosts import terminate
 from meshnet.client import Client
 from meshnet.features.view.series import STEP_S
+from meshnet.linux.firewall.nflog import LogSocket
 from netns.attaching import AUTO, Site
 from netns.balancing import list_addresses
 from netns.tools import (
@@ -310,4 +311,46 @@ def test_fast_path_traffic_is_sampled_by_only_sampling_host(tmp_path):
         check_failures_are_counted(two, db, db.address, {web.address: web}, "10.32.200.200")
         assert "--no-sampling" in state.named("hosts")["host-1"]["blind"]
         assert "blind" not in state.named("hosts")["host-2"]
-        assert "promiscuity 0" in one.namespace.run("ip", "-d", "link", "show", "meshbr0").stdout
+        assert not is_promiscuous(one)
+        assert not is_promiscuous(two)
+
+
+def is_promiscuous(host):
+    return "promiscuity 0" not in host.namespace.run("ip", "-d", "link", "show", "meshbr0").stdout
+
+
+def has_sampling_rules(host):
+    return "meshnet_samples_meshbr0" in host.namespace.run("nft", "list", "tables").stdout
+
+
+def test_sampling_rules_return_after_a_flush_and_never_outlive_their_use(tmp_path):
+    with Site(tmp_path, 1) as site:
+        host = site.host(1, *AUTO)
+        web, db = (host.attach(site.box(), names=[name]) for name in ("web", "db"))
+        wait_until(lambda: has_sampling_rules(host), 20, "the rules")
+        host.namespace.nft("flush ruleset")
+        site.callback(terminate, [web.start("ping", "-i0.1", db.address)])
+        with run_view(host.api) as view:
+            view.wait_for(lambda s: ("web", "db", "icmp", 0) in s.flows(), "the pings")
+        host.stop()
+        assert not has_sampling_rules(host)
+        host.start()
+        wait_until(lambda: has_sampling_rules(host), 20, "the rules")
+        host.kill()
+        host = site.host(1, *AUTO, "--no-sampling")
+        wait_until(lambda: not has_sampling_rules(host), 20, "the removal of the rules")
+
+
+def test_bridge_is_sampled_in_promiscuous_mode_if_nflog_is_unavailable(tmp_path):
+    with Site(tmp_path, 1) as site:
+        namespace = site.underlay.hosts[0]
+        with contextlib.suppress(OSError):
+            while True:  # Take every group.
+                site.callback(in_namespace(namespace, partial(LogSocket, 0, 64, 1, 1)).close)
+        host = site.host(1, *AUTO)
+        web, db = (host.attach(site.box(), names=[name]) for name in ("web", "db"))
+        site.callback(terminate, [web.start("ping", "-i0.1", db.address)])
+        with run_view(host.api) as view:
+            view.wait_for(lambda s: ("web", "db", "icmp", 0) in s.flows(), "the pings")
+        assert is_promiscuous(host)
+        assert "NFLOG" in host.report()["view"]["promiscuous"]

@@ -71,7 +71,7 @@ class _Direction(NamedTuple):
     port: int
 
 
-_Verdict = tuple[int, str, bool, int]
+_Verdict = tuple[bytes, str, bool, int]
 """A packet's sampling key, its flow key or "", True if the server sent it, and its header bytes."""
 
 
@@ -128,13 +128,13 @@ class FlowMeter:
 
     def receive(
         self, samples: Iterable[tuple[bytes, int]], plans: Sequence[Plan], overflow: float = 1.0
-    ) -> list[Counter[int]]:
+    ) -> list[Counter[bytes]]:
         """Count (frame header, frame length) samples, and return their numbers by class and key.
 
         Each sample stands for ``overflow`` times as many frames as its class's plan implies.
         """
         sizes: list[tuple[str, bool, float]] = []
-        keys: list[list[int]] = [[] for _ in plans]
+        keys: list[list[bytes]] = [[] for _ in plans]
         verdicts = self._verdicts
         for header, length in samples:
             try:

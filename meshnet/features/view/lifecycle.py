@@ -52,6 +52,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             "watchers": recorder.watchers,
             "one_of": recorder.sampler.one_in,
             "blind": recorder.sampler.inactive_reason,
+            "promiscuous": recorder.sampler.promiscuous_reason,
             "flows": len(recorder.record.flows),
         }
 

@@ -6,11 +6,13 @@ The device is the bridge if there is one, which sees both userspace and fast-pat
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from functools import partial
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
+from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.view import NO_SAMPLING
@@ -19,12 +21,15 @@ from meshnet.features.view.flow_meter import FlowMeter
 from meshnet.features.view.packets.segment import Segment
 from meshnet.ids import Address, Network
 from meshnet.linux.addresses import host_addresses
+from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.tables import SAMPLES, build_table_id
 from meshnet.linux.links import Link, find_link
 from meshnet.linux.monitor import Changes
 from meshnet.linux.watcher import ChangeWatcher, poll
 
 if TYPE_CHECKING:
     from meshnet.features.view.sample_reader import SampleReader
+    from meshnet.features.view.sample_sources import RuleSource, Source
 
 _DeviceState = tuple[Link | None, tuple[Address, ...], frozenset[Network]]
 _DISABLED_HINT = "Its node runs with --no-sampling: remove that option to see its traffic."
@@ -46,7 +51,11 @@ class Sampler:
         self._is_enabled = is_enabled
         self._node = node
         self._failures = failures
+        self.promiscuous_reason = ""
+        """Why the sampler has to keep the bridge promiscuous, or an empty string."""
         self._reader: SampleReader | None = None
+        self._rules: RuleSource | None = None
+        self._index: int | None = None
         self._tasks = Tasks("view")
         self._device_states: dict[str, _DeviceState] = {}
         self._cluster_ip_ranges = self._catalog.cluster_ip_ranges
@@ -77,8 +86,7 @@ class Sampler:
                     if (segment, ranges) != (self.meter.segment, self._cluster_ip_ranges):
                         self.meter.segment, self._cluster_ip_ranges = segment, ranges
                         self.meter.flush_cache()
-                    index = self._reader.index if self._reader else None
-                    if self._is_enabled and index != (device.index if device else None):
+                    if self._index != (device.index if device else None):
                         await self._attach(device)
         finally:
             self._catalog.on_change.remove(self._on_service_change)
@@ -94,6 +102,8 @@ class Sampler:
 
     def _note_changes(self, changes: Changes) -> bool:
         """Discard the device's cached state and return True if the changes may affect it."""
+        if self._rules is not None:
+            self._rules.note_changed_ports(None if changes.missed else changes.devices)
         if is_relevant := changes.addresses or changes.missed or self._name in changes.devices:
             self._device_states.clear()
         return is_relevant
@@ -112,28 +122,62 @@ class Sampler:
     async def _attach(self, device: Link | None) -> None:
         await self._tasks.cancel_all()
         previous, self._reader, self.since = self._reader, None, None
+        self._rules, self._index, self.promiscuous_reason = None, None, ""
         if previous is not None:
             await previous.close()
         if device is None:
             return
+        if not self._is_enabled:
+            self._index = device.index
+            await asyncio.to_thread(_remove_stale_rules, device)
+            return
         from meshnet.features.view.failures.attempts import AttemptReporter
         from meshnet.features.view.sample_reader import SampleReader
 
-        reporter = AttemptReporter(self._node, self._failures)
         try:
-            self._reader = await asyncio.to_thread(
-                SampleReader, device, self.meter, reporter, lambda: self.watchers > 0
-            )
+            source = await self._open_source(device)
         except OSError as error:
             self.inactive_reason = (
                 f"Its node cannot sample packets on {device.name} ({error.strerror}): "
                 "grant it CAP_NET_RAW and AF_PACKET, as the `meshnet install` unit does."
             )
             return
-        self.since, self.inactive_reason = clock.now(), ""
+        reporter = AttemptReporter(self._node, self._failures)
+        self._reader = SampleReader(source, self.meter, reporter, lambda: self.watchers > 0)
+        self._index, self.since, self.inactive_reason = device.index, clock.now(), ""
         self._tasks.spawn(self._reader.run())
+
+    async def _open_source(self, device: Link) -> Source:
+        """Sample a bridge by nftables rules if the host supports them. Raises OSError."""
+        from meshnet.features.view.sample_sources import RuleSource, SocketSource
+
+        if device.kind == "bridge" and self._mesh.port is not None:
+            opening = asyncio.create_task(
+                asyncio.to_thread(RuleSource, device, self._mesh.port.name)
+            )
+            try:
+                self._rules = await asyncio.shield(opening)
+            except (OSError, MeshError) as error:
+                self.promiscuous_reason = reason_of(error)
+            except asyncio.CancelledError:
+                with contextlib.suppress(
+                    OSError, MeshError
+                ):  # The rules must not outlive the node.
+                    (await opening).close()
+                raise
+            else:
+                return self._rules
+        return await asyncio.to_thread(SocketSource, device)
 
     async def read(self) -> None:
         """Feed all pending packet samples to the flow meter and the failure detector."""
         if self._reader is not None:
             await self._reader.read()
+
+
+def _remove_stale_rules(device: Link) -> None:
+    """Remove the rules that a killed node has left on a bridge."""
+    table = build_table_id("bridge", SAMPLES, device.name)
+    with contextlib.suppress(OSError):  # The kernel has no nftables.
+        if device.kind == "bridge" and nftables.read_table_handle(table) is not None:
+            nftables.remove_table(table)

@@ -56,7 +56,7 @@ _TABLE_NAME = _RULE_TABLE = 1
 _CHAIN_TABLE, _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 1, 3, 4, 5, 7
 _HOOK_NUMBER = 1
 _HOOKS = {1: "input", 2: "forward"}
-_TABLE_FLAGS, _DORMANT = 2, 0x1
+_TABLE_FLAGS, _TABLE_HANDLE, _DORMANT = 2, 4, 0x1
 _GEN_ID = 1
 _LIST_ELEM, _ELEM_KEY, _ELEM_DATA, _ELEM_EXPIRATION, _ELEM_EXPR = 1, 1, 2, 5, 7
 _DATA_VALUE, _DATA_VERDICT, _EXPR_DATA = 1, 2, 2
@@ -72,7 +72,7 @@ _MAX_ELEMENTS_PER_MESSAGE = 500
 _MAX_DRAIN_S = 0.001
 # NLMSG_GOODSIZE, the largest datagram of notifications.
 MAX_NOTIFICATION_BYTES = 8192
-_IGNORABLE_TABLES = (b"kube-proxy\0", b"meshnet_policy_", b"meshnet_services_")
+_IGNORABLE_TABLES = (b"kube-proxy\0", b"meshnet_policy_", b"meshnet_services_", b"meshnet_samples_")
 # The attribute that names the chain, in the messages that create or delete a chain or a rule.
 _CHAIN_ATTRIBUTES = {
     _SUBSYSTEM << 8 | 3: 3,
@@ -114,8 +114,8 @@ class NotificationSocket:
     """A socket that is readable after any change to the host's nftables ruleset. Raises OSError.
 
     It calls ``ignore_generation`` with the generation id of each transaction that has changed only
-    the objects of kube-proxy, of the policy enforcer or of the balancer. They do that with every
-    container in the cluster, and it affects no other rule.
+    the objects of kube-proxy, of the policy enforcer, of the balancer or of the live view. They do
+    that all the time, and it affects no other rule.
     """
 
     def __init__(self, ignore_generation: Callable[[int], None] = lambda _: None) -> None:
@@ -180,7 +180,7 @@ def ends_transaction(datagram: bytes) -> bool:
 
 
 def _is_ignorable(kind: int, body: bytes) -> bool:
-    """Return True for a change within the tables of the policy, of services or of kube-proxy."""
+    """Return True for a change within the `_IGNORABLE_TABLES`, or in a chain of kube-proxy."""
     if kind in (_NEWTABLE, _DELTABLE):
         return False
     # Every object's first attribute is its table, and its chain is among the next two.
@@ -275,9 +275,21 @@ def list_filter_chains() -> list[FilterChain]:
 
 def is_dormant(table: TableId) -> bool:
     """Return True if the chains of an nftables table are disabled. Raises OSError."""
+    return bool(int.from_bytes(_read_table(table)[_TABLE_FLAGS], "big") & _DORMANT)
+
+
+def read_table_handle(table: TableId) -> int | None:
+    """Return a number that changes when a table is replaced, or None without it. Raises OSError."""
+    try:
+        return int.from_bytes(_read_table(table)[_TABLE_HANDLE], "big")
+    except FileNotFoundError:
+        return None
+
+
+def _read_table(table: TableId) -> dict[int, bytes]:
     body = _HEADER.pack(FAMILIES[table.family], 0, 0) + pack_attr(_TABLE_NAME, pack_str(table.name))
     [(_, values)] = _parse_objects(exchange(_GETTABLE, Flags.ACK, body, NETLINK_NETFILTER))
-    return bool(int.from_bytes(values[_TABLE_FLAGS], "big") & _DORMANT)
+    return values
 
 
 def read_rules(table: TableId) -> list[bytes]:

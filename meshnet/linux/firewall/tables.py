@@ -16,8 +16,8 @@ IP_FAMILIES = {4: "ip", 6: "ip6"}
 """The nftables family of each IP version. Not all kernels have the inet family."""
 GATEWAY_BRIDGE = "docker_gwbridge"
 """The bridge on which Docker gives a container of the mesh its default route."""
-POLICY, SERVICES = "policy", "services"
-INCREMENTAL_KINDS = (POLICY, SERVICES)
+POLICY, SERVICES, SAMPLES = "policy", "services", "samples"
+INCREMENTAL_KINDS = (POLICY, SERVICES, SAMPLES)
 """The kinds of table that their features write, and that `HostFirewall` only removes."""
 OUTSIDER_DSCP = 11
 """Tells a backend's policy that a host's address stands for an outside client of a published port.
@@ -27,7 +27,7 @@ the TOS bits that old applications set (RFC 1349). A sender gains nothing by for
 """
 
 # Only these kinds of table are meshnet's, because an operator may use similar names.
-_TABLE_NAME = re.compile(r"meshnet_(?:in|out|probe|dns|policy|services)_(\w+)(?:\.copy)?")
+_TABLE_NAME = re.compile(r"meshnet_(?:in|out|probe|dns|policy|services|samples)_(\w+)(?:\.copy)?")
 # `nft` cannot escape a quote, and treats a final asterisk as a wildcard.
 _QUOTABLE_NAME = re.compile(r"[\w.:@+=,-]+", re.ASCII)
 _CHAIN_BODY = re.compile(r"^ *chain \w+ \{$(.*?)^ *\}$", re.MULTILINE | re.DOTALL)

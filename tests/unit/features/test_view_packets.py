@@ -1,11 +1,6 @@
 """The sampling filters, run by the kernel on a Unix socket, their plans, and failure detection."""
 
-import array
-import contextlib
 import random
-import socket
-import struct
-import sys
 from collections import Counter
 from ipaddress import ip_address
 
@@ -13,75 +8,24 @@ import pytest
 
 from meshnet.features.view.packets import filters
 from meshnet.features.view.packets.detector import MAX_ENTRIES, FailureDetector
-from meshnet.features.view.packets.filters import ACK, RST, SYN
+from meshnet.features.view.packets.filters import ACK, RST
 from meshnet.features.view.packets.rates import Budget, Plan, RatePlanner
+from support.sampled_frames import (
+    UNICAST,
+    accept,
+    port_unreachable,
+    refuse,
+    resolve,
+    run_filter,
+    syn,
+    tcp,
+    udp,
+)
 
 A, B, C = "10.32.0.1", "10.32.0.2", "10.32.0.3"
 FAMILIES = pytest.mark.parametrize("ends", [(A, B), ("fd00::8000:1", "fd00::2")])
-UNICAST, BROADCAST = b"\2" * 12, b"\xff" * 6 + b"\2" * 6
 ALL = [Plan()] * 4
 NEVER = 2**32
-SO_ATTACH_FILTER = 26
-
-
-def ip(source, destination, protocol, payload, macs=UNICAST):
-    ends = ip_address(source).packed + ip_address(destination).packed
-    if len(ends) == 8:
-        header = struct.pack(">HBxH5xB2x", 0x0800, 0x45, 20 + len(payload), protocol)
-    else:
-        header = struct.pack(">H4xHBx", 0x86DD, len(payload), protocol)
-    return macs + header + ends + payload
-
-
-def tcp(source, destination, ports, flags, sequence=0, ack=0, data=b""):
-    header = struct.pack(">HHIIBB6x", *ports, sequence, ack % 2**32, 5 << 4, flags)
-    return ip(source, destination, 6, header + data)
-
-
-def syn(client, server, isn, port=80, data=b""):
-    return tcp(client, server, (40000, port), SYN, isn, data=data)
-
-
-def accept(client, server, isn, port=80):
-    return tcp(server, client, (port, 40000), SYN | ACK, 7, isn + 1)
-
-
-def refuse(client, server, isn, port=80):
-    return tcp(server, client, (port, 40000), RST | ACK, 0, isn + 1)
-
-
-def udp(client, server, port):
-    return ip(client, server, 17, struct.pack(">HH4x", 40000, port) + b"?")
-
-
-def port_unreachable(client, server, frame):
-    protocol, header = (58, b"\1\4") if ":" in client else (1, b"\3\3")
-    return ip(server, client, protocol, header + bytes(6) + frame[14:])
-
-
-def resolve(client, target, macs=BROADCAST, is_reply=False):
-    if ":" in client:
-        body = bytes([135 + is_reply]) + bytes(7) + ip_address(target).packed
-        return ip(*((target, client) if is_reply else (client, "ff02::1:ff00:2")), 58, body, macs)
-    ends = (
-        ip_address(each).packed for each in ((target, client) if is_reply else (client, target))
-    )
-    return macs + struct.pack(">H6xH6x4s6x4s", 0x0806, 1 + is_reply, *ends)
-
-
-def run_filter(program, frames):
-    if sys.platform != "linux":
-        pytest.skip("not on this machine: needs Linux")
-    sender, receiver = socket.socketpair(type=socket.SOCK_DGRAM)
-    instructions, samples = array.array("B", program), []
-    with sender, receiver:
-        fprog = struct.pack("HP", len(program) // 8, instructions.buffer_info()[0])
-        receiver.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, fprog)
-        for frame in frames:
-            sender.send(frame)
-            with contextlib.suppress(BlockingIOError):
-                samples.append(receiver.recv(256, socket.MSG_DONTWAIT))
-    return samples
 
 
 def is_same_server(one, other):
@@ -200,7 +144,7 @@ def test_server_that_has_answered_before_needs_two_timeouts_or_a_long_one():
 def test_subsampled_client_has_no_false_failure_and_hides_no_real_one():
     wire, isns = Wire(), random.Random(1).sample(range(2**32), 3000)
     wire.send(0, *(syn(A, B, isn) for isn in isns[:1000]))
-    heavy = Plan({filters.compute_client_key(ip_address(A).packed): 10})
+    heavy = Plan({ip_address(A).packed: 8})
     wire.set_plans([heavy, *ALL[1:]])
     wire.send(0, *(syn(A, B, isn) for isn in isns[1000:2000]))
     wire.send(1, *(accept(A, B, isn) for isn in isns[:2000]), syn(C, B, 1, 81))

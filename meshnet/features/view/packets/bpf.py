@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from meshnet.features.view.packets.rates import Plan
@@ -13,13 +13,14 @@ WORD, HALF, BYTE, FRAME_LENGTH, CONSTANT = 0x20, 0x28, 0x30, 0x80, 0x00
 WORD_AFTER_X, HALF_AFTER_X, BYTE_AFTER_X = 0x40, 0x48, 0x50
 LOAD, LOAD_X, STORE = 0x60, 0x61, 0x02
 SET_X, IPV4_HEADER_TO_X, A_TO_X, X_TO_A = 0x01, 0xB1, 0x07, 0x87
-ADD, ADD_X, SUBTRACT, MULTIPLY, AND, SHIFT_RIGHT, XOR_X = 0x04, 0x0C, 0x14, 0x24, 0x54, 0x74, 0xAC
-JUMP, IF_EQUAL, IF_GREATER, IF_GREATER_THAN_X, IF_ANY_BIT = 0x05, 0x15, 0x25, 0x2D, 0x45
+ADD, ADD_X, MULTIPLY, AND, SHIFT_RIGHT, XOR_X = 0x04, 0x0C, 0x24, 0x54, 0x74, 0xAC
+JUMP, IF_EQUAL, IF_GREATER, IF_GREATER_THAN_X = 0x05, 0x15, 0x25, 0x2D
+IF_ANY_BIT, IF_ANY_BIT_OF_X = 0x45, 0x4D
 RETURN = 0x06
 RANDOM = 2**32 - 0x1000 + 56
 
 KEY, DRAW = 0, 1
-"""The scratch memory cells of a packet's key and of its uniformly distributed 32-bit number."""
+"""The scratch memory cells of a packet's key and of a number whose low bits are uniform."""
 KEY_MASK = 2**31 - 1
 """The kernel needs two instructions to compare with a larger constant."""
 
@@ -60,21 +61,17 @@ def assemble(steps: Sequence[Step]) -> bytes:
     return bytes(program)
 
 
-def compute_max_draw(one_in: int) -> int:
-    """Return the largest `DRAW` with which a packet is sampled."""
-    return (2**32 - 1) // one_in
-
-
-def build_sampling(plan: Plan, snap_bytes: int) -> bytes:
+def build_sampling(plan: Plan, hash_key: Callable[[bytes], int], snap_bytes: int) -> bytes:
     """Build the instructions that accept a packet by its `KEY` and `DRAW`, or else fall through."""
+    entries = {hash_key(key) & KEY_MASK: one_in for key, one_in in plan.heavy.items()}
     return assemble(
         (
-            Insn(SET_X, compute_max_draw(plan.default)),
+            Insn(SET_X, plan.default - 1),
             Insn(LOAD, KEY),
             Insn(AND, KEY_MASK),
-            _build_search(sorted(plan.heavy.items()), 0),
+            _build_search(sorted(entries.items()), 0),
             Insn(LOAD, DRAW),
-            Insn(IF_GREATER_THAN_X, then="end"),
+            Insn(IF_ANY_BIT_OF_X, then="end"),
             Insn(RETURN, snap_bytes),
             "end",
         )
@@ -86,8 +83,7 @@ def _build_search(entries: Sequence[tuple[int, int]], following: int) -> bytes:
     pack = _INSTRUCTION.pack
     if len(entries) <= _MAX_LINEAR_KEYS:
         tests = (
-            pack(IF_EQUAL, 0, 1, key) + pack(SET_X, 0, 0, compute_max_draw(one_in))
-            for key, one_in in entries
+            pack(IF_EQUAL, 0, 1, key) + pack(SET_X, 0, 0, one_in - 1) for key, one_in in entries
         )
         return b"".join(tests) + pack(JUMP, 0, 0, following)
     middle = len(entries) // 2

@@ -10,7 +10,7 @@ import contextlib
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from meshnet.features.view.failure_log import REFUSED, UNANSWERED
 from meshnet.features.view.packets import filters
@@ -19,8 +19,8 @@ from meshnet.features.view.packets.filters import (
     ICMP_ERROR,
     REFUSAL,
     RESOLUTION,
-    compute_client_key,
-    is_sampled,
+    is_handshake_sampled,
+    is_resolution_sampled,
 )
 from meshnet.features.view.packets.lru import put_lru
 from meshnet.features.view.packets.rates import Plan
@@ -49,6 +49,8 @@ _IPV6 = struct.Struct(">4xHBx16s16s")
 _TCP = struct.Struct(">HHIIBB")
 _QUOTED = struct.Struct(">HHI")
 _ARP = struct.Struct(">20xH6x4s6x4s")
+
+T = TypeVar("T")
 
 
 class Attempt(NamedTuple):
@@ -96,7 +98,7 @@ class FailureDetector:
         self._on_accept = on_accept
         self._is_same_server = is_same_server
         self._plans: Sequence[Plan] = [Plan()] * len(filters.CONTROL_BUDGETS)
-        self._counts: list[Counter[int]] = []
+        self._counts: list[Counter[bytes]] = []
         self._syns: dict[int, _Pending] = {}
         self._settled: OrderedDict[int, None] = OrderedDict()
         """The ISNs whose further packets are retransmits or copies."""
@@ -117,12 +119,12 @@ class FailureDetector:
         self._syns = {
             isn: each
             for isn, each in self._syns.items()
-            if is_sampled(isn, self._get_one_in(HANDSHAKE, each.attempt.client))
+            if is_handshake_sampled(isn, self._get_one_in(HANDSHAKE, each.attempt.client))
         }
         self._resolutions = {
             (client, target): each
             for (client, target), each in self._resolutions.items()
-            if is_sampled(int.from_bytes(target[-4:]), self._get_one_in(RESOLUTION, client))
+            if is_resolution_sampled(target, self._get_one_in(RESOLUTION, client))
         }
 
     def discard_pending(self) -> None:
@@ -130,7 +132,7 @@ class FailureDetector:
         self._syns.clear()
         self._resolutions.clear()
 
-    def receive(self, frames: Iterable[bytes], now: float) -> list[Counter[int]]:
+    def receive(self, frames: Iterable[bytes], now: float) -> list[Counter[bytes]]:
         """Process samples that were taken before ``now``; return their numbers by class and key."""
         self._counts = [Counter() for _ in self._plans]
         for frame in frames:
@@ -147,15 +149,16 @@ class FailureDetector:
         return failures
 
     def _get_one_in(self, kind: int, client: bytes) -> int:
-        return self._plans[kind].get_one_in(compute_client_key(client))
+        return self._plans[kind].get_one_in(client)
 
-    def _admit(self, kind: int, client: bytes, value: int) -> int:
+    def _admit(
+        self, kind: int, client: bytes, is_sampled: Callable[[T, int], bool], draw: T
+    ) -> int:
         """Count a sample and return its weight, or return 0 if its class's plan excludes it."""
-        key = compute_client_key(client)
-        one_in = self._plans[kind].get_one_in(key)
-        if not is_sampled(value, one_in):
+        one_in = self._get_one_in(kind, client)
+        if not is_sampled(draw, one_in):
             return 0
-        self._counts[kind][key] += 1
+        self._counts[kind][client] += 1
         return one_in
 
     def _receive_frame(self, frame: bytes, now: float) -> None:
@@ -172,7 +175,9 @@ class FailureDetector:
             if flags & filters.ACK:
                 attempt = Attempt(frame[:6], destination, source, "tcp", source_port)
                 self._receive_response(attempt, (ack - 1) % 2**32, flags, now)
-            elif self._admit(HANDSHAKE, source, sequence) and end <= offset + 4 * (words >> 4):
+            elif self._admit(
+                HANDSHAKE, source, is_handshake_sampled, sequence
+            ) and end <= offset + 4 * (words >> 4):
                 # A SYN with payload (RFC 7413) is skipped, as its response acknowledges more.
                 self._receive_syn(
                     Attempt(frame[6:12], source, destination, "tcp", port), sequence, now
@@ -188,12 +193,12 @@ class FailureDetector:
     def _receive_syn(self, attempt: Attempt, isn: int, now: float) -> None:
         if isn in self._settled:
             self._settled.move_to_end(isn)
-        # The bridge does not pass up the SYN-ACK of a backend that is balanced to itself.
+        # The SYN-ACK of a backend that is balanced to itself may not be sampled.
         elif len(self._syns) < MAX_ENTRIES and attempt.client != attempt.server:
             self._syns.setdefault(isn, _Pending(attempt, now))
 
     def _receive_response(self, attempt: Attempt, isn: int, flags: int, now: float) -> None:
-        weight = self._admit(HANDSHAKE, attempt.client, isn)
+        weight = self._admit(HANDSHAKE, attempt.client, is_handshake_sampled, isn)
         # A SYN that the host has translated may have the host's MAC address, unlike its response.
         key = attempt.client_mac, attempt.port
         if pending := self._syns.pop(isn, None):
@@ -204,7 +209,7 @@ class FailureDetector:
             put_lru(self._accepted_at, ends, now, MAX_ENTRIES)
             self._accept_fallback(key, attempt)
         else:
-            weights = weight, self._admit(REFUSAL, attempt.client, isn)
+            weights = weight, self._admit(REFUSAL, attempt.client, is_handshake_sampled, isn)
             if any(weights) and isn not in self._settled:
                 self._refuse(key, attempt, min(filter(None, weights)), now)
         put_lru(self._settled, isn, None, MAX_ENTRIES)
@@ -233,7 +238,8 @@ class FailureDetector:
         self._held = {key: held for key, held in self._held.items() if held}
 
     def _receive_unreachable(self, frame: bytes, destination: bytes, offset: int) -> None:
-        weight = self._admit(ICMP_ERROR, destination, 0)
+        self._counts[ICMP_ERROR][destination] += 1
+        weight = self._get_one_in(ICMP_ERROR, destination)
         if frame[offset + 1] not in _REFUSING_CODES[frame[offset]]:
             return
         protocol, client, server, quoted, _ = _parse_ip(frame, offset + 8, len(destination) == 4)
@@ -246,7 +252,7 @@ class FailureDetector:
 
     def _receive_solicitation(self, attempt: Attempt, now: float) -> None:
         ends = client, target = attempt.client, attempt.server
-        if not self._admit(RESOLUTION, client, int.from_bytes(target[-4:])):
+        if not self._admit(RESOLUTION, client, is_resolution_sampled, target):
             return
         # Announcements and duplicate address detection expect no reply (RFC 5227, RFC 4862).
         if client == target or not any(client) or LINK_LOCAL in (client[:2], target[:2]):
@@ -258,7 +264,7 @@ class FailureDetector:
             self._resolutions[ends] = known._replace(repeated_at=now)
 
     def _receive_advertisement(self, client: bytes, target: bytes) -> None:
-        self._admit(RESOLUTION, client, int.from_bytes(target[-4:]))
+        self._admit(RESOLUTION, client, is_resolution_sampled, target)
         self._resolutions.pop((client, target), None)
 
     def _fail(self, outcome: str, isn: int, attempt: Attempt) -> None:

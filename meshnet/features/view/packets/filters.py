@@ -9,7 +9,7 @@ import struct
 from collections.abc import Sequence
 
 from meshnet.features.view.packets import bpf
-from meshnet.features.view.packets.bpf import DRAW, KEY, KEY_MASK, Insn, Step
+from meshnet.features.view.packets.bpf import DRAW, KEY, Insn, Step
 from meshnet.features.view.packets.rates import Budget, Plan
 
 SNAP_BYTES = 112
@@ -32,12 +32,16 @@ ARP_REQUEST = 1
 # Linux's default ip_local_port_range (Documentation/networking/ip-sysctl.rst).
 EPHEMERAL_PORTS = range(32768, 61000)
 
+ISN_SHIFT = 8
+"""An ISN's draw omits the low bits, so that its acknowledgement number has the same draw."""
+
 _MULTIPLIER = 0x9E3779B1  # Fibonacci hashing spreads consecutive values evenly.
 _SOURCE, _DESTINATION, _PORT = 2, 3, 4  # Scratch memory cells.
 _IP = 14
-_IPV4 = struct.Struct(">14xB5xHxB2xII")
-_IPV6 = struct.Struct(">20xB13xI12xI")
+_IPV4 = struct.Struct(">14xB5xHxB2x8s")
+_IPV6 = struct.Struct(">20xBx32s")
 _PORTS = struct.Struct(">HH")
+_KEY_PORT = struct.Struct(">H2x")
 
 
 def _parse_ip(ipv4: str, fragment: str, ipv6: str, otherwise: str) -> tuple[Step, ...]:
@@ -70,9 +74,8 @@ def _copy(offset: int, cell: int) -> tuple[Step, ...]:
 
 
 def _select(key: Insn, table: str) -> tuple[Step, ...]:
-    """Draw by the hash of A, load the ``key``, and jump to a class's table."""
-    draw = Insn(bpf.MULTIPLY, _MULTIPLIER), Insn(bpf.STORE, DRAW)
-    return *draw, key, Insn(bpf.STORE, KEY), Insn(bpf.JUMP, then=table)
+    """Draw by A, load the ``key``, and jump to a class's table."""
+    return Insn(bpf.STORE, DRAW), key, Insn(bpf.STORE, KEY), Insn(bpf.JUMP, then=table)
 
 
 _DROP = Insn(bpf.RETURN, 0)
@@ -175,14 +178,15 @@ _CLASSIFY_CONTROL = (
     Insn(bpf.WORD_AFTER_X, _IP + 4),
     Insn(bpf.IF_EQUAL, 0, otherwise="drop"),
     Insn(bpf.WORD_AFTER_X, _IP + 8),
-    Insn(bpf.SUBTRACT, 1),
+    Insn(bpf.SHIFT_RIGHT, ISN_SHIFT),
     *_select(_BY_DESTINATION, "refusal"),
     "syn-ack",
     Insn(bpf.WORD_AFTER_X, _IP + 8),
-    Insn(bpf.SUBTRACT, 1),
+    Insn(bpf.SHIFT_RIGHT, ISN_SHIFT),
     *_select(_BY_DESTINATION, "handshake"),
     "syn",
     Insn(bpf.WORD_AFTER_X, _IP + 4),
+    Insn(bpf.SHIFT_RIGHT, ISN_SHIFT),
     *_select(_BY_SOURCE, "handshake"),
     "drop",
     _DROP,
@@ -191,36 +195,52 @@ _CLASSIFY_CONTROL = (
 
 def build_data_filter(plans: Sequence[Plan]) -> bytes:
     """Build the program that samples IP packets with payload at random."""
-    short, long = (bpf.build_sampling(plan, SNAP_BYTES) for plan in plans)
+    short, long = (bpf.build_sampling(plan, _hash_flow_key, SNAP_BYTES) for plan in plans)
     return bpf.assemble((*_CLASSIFY_DATA, "short", short, _DROP, "long", long, _DROP))
 
 
 def build_control_filter(plans: Sequence[Plan]) -> bytes:
     """Build the program that samples TCP handshakes, refusals, ICMP errors, ARP and ND."""
-    handshake, refusal, icmp, resolution = (bpf.build_sampling(plan, SNAP_BYTES) for plan in plans)
+    handshake, refusal, icmp, resolution = (
+        bpf.build_sampling(plan, _get_last_word, SNAP_BYTES) for plan in plans
+    )
     # A refusal falls through to the handshakes, as it must be sampled whenever its SYN is.
     tcp = "refusal", refusal, "handshake", handshake, _DROP
     others = "icmp error", icmp, _DROP, "resolution", resolution, _DROP
     return bpf.assemble((*_CLASSIFY_CONTROL, *tcp, *others))
 
 
-def compute_flow_key(header: bytes) -> int:
-    """Return a data sample's key: a hash of both addresses and a port that is not ephemeral."""
+def compute_flow_key(header: bytes) -> bytes:
+    """Return a data sample's key: both addresses, and the lower port unless it is ephemeral.
+
+    The key has the format of an nftables element. The key of a control packet is its client.
+    """
     if header[12] == 0x08:
-        first, fragment, protocol, source, destination = _IPV4.unpack_from(header)
+        first, fragment, protocol, addresses = _IPV4.unpack_from(header)
         offset = 0 if fragment & 0x1FFF else _IP + 4 * (first & 15)
     else:
-        (protocol, source, destination), offset = _IPV6.unpack_from(header), _IP + 40
-    port = min(_PORTS.unpack_from(header, offset)) if offset and protocol in (TCP, UDP) else 0
-    hashed: int = source * _MULTIPLIER ^ destination * _MULTIPLIER
-    return (hashed ^ port if port < EPHEMERAL_PORTS.start else hashed) & KEY_MASK
+        (protocol, addresses), offset = _IPV6.unpack_from(header), _IP + 40
+    if not offset or protocol not in (TCP, UDP):
+        return bytes(addresses)
+    port = min(_PORTS.unpack_from(header, offset))
+    return bytes(addresses) + (_KEY_PORT.pack(port) if port < EPHEMERAL_PORTS.start else b"")
 
 
-def compute_client_key(address: bytes) -> int:
-    """Return the key of a client's control packets."""
-    return int.from_bytes(address[-4:]) & KEY_MASK
+def _hash_flow_key(key: bytes) -> int:
+    size = 4 if len(key) < 32 else 16
+    source, destination = _get_last_word(key[:size]), _get_last_word(key[size : 2 * size])
+    return source * _MULTIPLIER ^ destination * _MULTIPLIER ^ int.from_bytes(key[2 * size :][:2])
 
 
-def is_sampled(value: int, one_in: int) -> bool:
-    """Return True if the control filter samples an ISN, or a target address's last word."""
-    return one_in == 1 or value * _MULTIPLIER & 0xFFFFFFFF <= bpf.compute_max_draw(one_in)
+def _get_last_word(address: bytes) -> int:
+    return int.from_bytes(address[-4:])
+
+
+def is_handshake_sampled(isn: int, one_in: int) -> bool:
+    """Return True if the kernel samples both the SYN with this ISN and its response."""
+    return not (isn | isn + 1) >> ISN_SHIFT & one_in - 1
+
+
+def is_resolution_sampled(target: bytes, one_in: int) -> bool:
+    """Return True if the kernel samples the ARP or ND messages about an address."""
+    return not _get_last_word(target) & one_in - 1

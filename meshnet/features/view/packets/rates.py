@@ -16,7 +16,8 @@ _WATCHED_FACTOR = 4
 # Fewer samples do not give a usable estimate of a key's packet rate.
 _MIN_SAMPLES = 8
 # A sampling rate stays while it is within this factor of the ideal one.
-_TOLERANCE = 1.4
+_TOLERANCE = 1.6
+MAX_ONE_IN = 2**16
 
 
 class Budget(NamedTuple):
@@ -32,12 +33,15 @@ class Budget(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The N of the 1-in-N sampling of each ``heavy`` key, and of all other keys."""
+    """The N of the 1-in-N sampling of each ``heavy`` key, and of all other keys.
 
-    heavy: Mapping[int, int] = {}
+    N is a power of two up to `MAX_ONE_IN`, because an nftables rule needs a constant for each.
+    """
+
+    heavy: Mapping[bytes, int] = {}
     default: int = 1
 
-    def get_one_in(self, key: int) -> int:
+    def get_one_in(self, key: bytes) -> int:
         return self.heavy.get(key, self.default)
 
 
@@ -49,12 +53,12 @@ class RatePlanner:
         self._budget = budget
         self._factor = 1
         self._since = now
-        self._counts: dict[int, float] = defaultdict(float)
+        self._counts: dict[bytes, float] = defaultdict(float)
         self._total = self._expected_per_s = 0.0
-        self._packet_rates: dict[int, float] = {}
+        self._packet_rates: dict[bytes, float] = {}
         """The estimates on which the plan's heavy keys are based."""
 
-    def record(self, counts: Mapping[int, int], overflow: float = 1.0) -> None:
+    def record(self, counts: Mapping[bytes, int], overflow: float = 1.0) -> None:
         """Account for samples by key. The kernel selected ``overflow`` times as many."""
         for key, count in counts.items():
             self._counts[key] += count * overflow if count >= _MIN_SAMPLES else count
@@ -74,7 +78,7 @@ class RatePlanner:
         self._counts.clear()
         return self.plan != previous
 
-    def _estimate_rates(self, elapsed_s: float, is_complete: bool) -> dict[int, float]:
+    def _estimate_rates(self, elapsed_s: float, is_complete: bool) -> dict[bytes, float]:
         """Return the packets per second of the keys that may be heavy."""
         rates = dict(self._packet_rates)
         if is_complete:  # A heavy key may lack samples by chance, so its rate only decays.
@@ -85,7 +89,7 @@ class RatePlanner:
                 rates[key] = count * self.plan.get_one_in(key) / elapsed_s
         return rates
 
-    def _replan(self, rates: dict[int, float], elapsed_s: float) -> None:
+    def _replan(self, rates: dict[bytes, float], elapsed_s: float) -> None:
         plan, budget, total = self.plan, self._budget, self._budget.total * self._factor
         share = max(budget.floor * self._factor, _compute_fair_share(rates.values(), total))
         heavy = {}
@@ -112,4 +116,6 @@ def _compute_fair_share(rates: Collection[float], total: float) -> float:
 
 
 def _adjust(one_in: int, ideal: float) -> int:
-    return one_in if 1 / _TOLERANCE < ideal / one_in < _TOLERANCE else max(1, round(ideal))
+    if 1 / _TOLERANCE < ideal / one_in < _TOLERANCE:
+        return one_in
+    return min(MAX_ONE_IN, 1 << round(math.log2(max(1, ideal))))

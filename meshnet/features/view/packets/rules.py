@@ -1,0 +1,185 @@
+"""The nftables rules that sample a bridge's frames, and their map elements for a set of plans.
+
+They select the same packets as the socket filters in `filters`. A packet socket would need a
+promiscuous bridge, which clones every forwarded frame. The rules never change: each class of
+packets has verdict maps that lead from a key to the chain for its sampling rate. Sans-IO.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from meshnet.features.view.packets.filters import (
+    EPHEMERAL_PORTS,
+    ISN_SHIFT,
+    MIN_LONG_FRAME_BYTES,
+)
+from meshnet.features.view.packets.rates import MAX_ONE_IN, Plan
+
+FOREIGN_PORTS = "foreign_ports"
+"""The set of other bridges' ports. `meta ibrname` would need a module that some kernels lack."""
+
+_DATA_CLASSES = "short", "long"
+_CONTROL_CLASSES = "handshake", "refusal", "icmp_error", "resolution"
+# The suffix of a map's name and the type of its keys, by their size.
+_FLOW_KEYS = {
+    8: ("hosts4", "ipv4_addr . ipv4_addr"),
+    12: ("ports4", "ipv4_addr . ipv4_addr . inet_service"),
+    32: ("hosts6", "ipv6_addr . ipv6_addr"),
+    36: ("ports6", "ipv6_addr . ipv6_addr . inet_service"),
+}
+_CLIENT_KEYS = {4: ("clients4", "ipv4_addr"), 16: ("clients6", "ipv6_addr")}
+_ETHERTYPES = b"\x08\x00", b"\x86\xdd", b"\x08\x06"
+
+# The priority follows that of br_netfilter, so that a frame has its destination after DNAT. The
+# output hook runs once for each port to which the host's broadcast is flooded.
+_HOOKS = """
+set {foreign} {{ type ifname; }}
+chain prerouting {{
+  type filter hook prerouting priority 100;
+  iifname != @{foreign} goto classify
+}}
+chain output {{
+  type filter hook output priority -300;
+  ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 oifname != @{foreign} goto classify
+  oifname "{tap}" goto classify
+}}
+chain classify {{
+  meta protocol ip goto ipv4
+  meta protocol ip6 goto ipv6
+  arp operation request ether daddr ff:ff:ff:ff:ff:ff goto arp_request
+  arp operation reply goto arp_reply
+}}
+chain ipv4 {{
+  ip frag-off & 0x1fff != 0 goto no_ports4
+  ip protocol tcp goto tcp4
+  ip protocol udp goto ports4
+  icmp type destination-unreachable goto icmp_error4
+  goto no_ports4
+}}
+chain ipv6 {{
+  ip6 nexthdr tcp goto tcp6
+  ip6 nexthdr udp goto ports6
+  ip6 nexthdr != icmpv6 goto no_ports6
+  icmpv6 type destination-unreachable goto icmp_error6
+  icmpv6 type nd-neighbor-solicit ip6 daddr ff00::/8 goto solicitation
+  icmpv6 type nd-neighbor-advert goto advertisement
+  goto no_ports6
+}}
+"""
+# Segments without payload would be half of all samples. Most have no options, or only timestamps.
+_IP_VERSION = """
+chain tcp{v} {{
+  tcp flags & (syn | rst) != 0 goto tcp_control{v}
+  {ip} length {with_timestamps} tcp doff 8 return
+  {ip} length {without_options} return
+  goto ports{v}
+}}
+chain tcp_control{v} {{
+  tcp flags & (syn | rst | ack) == syn goto syn{v}
+  tcp flags & (syn | rst | ack) == syn | ack goto syn_ack{v}
+  tcp flags & (syn | rst | ack) == rst | ack tcp sequence 0 goto refusal{v}
+}}
+chain ports{v} {{
+  th dport >= {ephemeral} th sport >= {ephemeral} goto no_ports{v}
+  {ip} length >= {long} goto long_ports{v}
+  goto short_ports{v}
+}}
+chain no_ports{v} {{
+  {ip} length >= {long} goto long_hosts{v}
+  goto short_hosts{v}
+}}
+"""
+# A request and its response have the same draw (see `filters`).
+_RATE = """
+chain data_{one_in} {{
+  meta random & {mask} == 0 goto data_1
+}}
+chain control_{one_in} {{
+  tcp flags & ack == 0 tcp sequence & {isn_mask} == 0 goto control_1
+  tcp flags & ack != 0 tcp ackseq & {isn_mask} == 0 goto control_1
+  arp operation request @nh,208,16 & {mask} == 0 goto control_1
+  arp operation reply @nh,128,16 & {mask} == 0 goto control_1
+  icmpv6 type nd-neighbor-solicit @th,176,16 & {mask} == 0 goto control_1
+  icmpv6 type nd-neighbor-advert @th,176,16 & {mask} == 0 goto control_1
+  icmpv6 type destination-unreachable meta random & {mask} == 0 goto control_1
+  icmp type destination-unreachable meta random & {mask} == 0 goto control_1
+}}
+"""
+
+
+def build_chains(tap: str, data_group: int, control_group: int) -> str:
+    """Return the table's content in `nft` syntax. It samples nothing until it has its elements."""
+    parts = [*_declare_maps(), _HOOKS.format(foreign=FOREIGN_PORTS, tap=tap)]
+    parts += _build_ip_version(4, "ip", header_bytes=20, uncounted_bytes=14)
+    parts += _build_ip_version(6, "ip6", header_bytes=0, uncounted_bytes=54)
+    parts += (
+        _build_lookup("arp_request", "resolution", "clients4", "arp saddr ip"),
+        _build_lookup("arp_reply", "resolution", "clients4", "arp daddr ip"),
+        _build_lookup("solicitation", "resolution", "clients6", "ip6 saddr"),
+        _build_lookup("advertisement", "resolution", "clients6", "ip6 daddr"),
+        f"chain data_1 {{\n  log group {data_group}\n}}",
+        f"chain control_1 {{\n  log group {control_group}\n}}",
+    )
+    for exponent in range(1, MAX_ONE_IN.bit_length()):
+        mask = 2**exponent - 1
+        parts.append(_RATE.format(one_in=mask + 1, mask=mask, isn_mask=mask << ISN_SHIFT))
+    return "\n".join(parts)
+
+
+def _declare_maps() -> Iterator[str]:
+    for classes, keys in (_DATA_CLASSES, _FLOW_KEYS), (_CONTROL_CLASSES, _CLIENT_KEYS):
+        for name in classes:
+            for suffix, types in (*keys.values(), ("default", "ether_type")):
+                yield f"map {name}_{suffix} {{ type {types} : verdict; }}"
+
+
+def _build_ip_version(v: int, ip: str, header_bytes: int, uncounted_bytes: int) -> Iterator[str]:
+    """The IP length includes ``header_bytes``, and lacks ``uncounted_bytes`` of the frame."""
+    yield _IP_VERSION.format(
+        v=v,
+        ip=ip,
+        with_timestamps=header_bytes + 32,
+        without_options=header_bytes + 20,
+        ephemeral=EPHEMERAL_PORTS.start,
+        long=MIN_LONG_FRAME_BYTES - uncounted_bytes,
+    )
+    hosts = f"{ip} saddr . {ip} daddr"
+    # Rules cannot compare the ports. The higher one is hardly ever a key for the same hosts.
+    ports = [f"th {end} < {EPHEMERAL_PORTS.start} {hosts} . th {end}" for end in ("dport", "sport")]
+    for name in _DATA_CLASSES:
+        yield _build_lookup(f"{name}_ports{v}", name, f"ports{v}", *ports)
+        yield _build_lookup(f"{name}_hosts{v}", name, f"hosts{v}", hosts)
+    yield _build_lookup(f"syn{v}", "handshake", f"clients{v}", f"{ip} saddr")
+    yield _build_lookup(f"syn_ack{v}", "handshake", f"clients{v}", f"{ip} daddr")
+    yield _build_lookup(f"refusal{v}", "refusal", f"clients{v}", f"{ip} daddr")
+    yield _build_lookup(f"icmp_error{v}", "icmp_error", f"clients{v}", f"{ip} daddr")
+
+
+def _build_lookup(chain: str, class_name: str, suffix: str, *keys: str) -> str:
+    """Return a chain that applies the rate of the first key that is heavy, or else the default."""
+    rules = "".join(f"  {key} vmap @{class_name}_{suffix}\n" for key in keys)
+    return f"chain {chain} {{\n{rules}  meta protocol vmap @{class_name}_default\n}}"
+
+
+def build_elements(data: Sequence[Plan], control: Sequence[Plan]) -> dict[str, dict[bytes, str]]:
+    """Return the elements of each verdict map that has any: the chain for each key."""
+    handshake, refusal, *others = control
+    # A refusal must be sampled whenever its SYN is.
+    refusal = Plan(
+        {
+            key: min(refusal.get_one_in(key), handshake.get_one_in(key))
+            for key in (*refusal.heavy, *handshake.heavy)
+        },
+        min(refusal.default, handshake.default),
+    )
+    elements: dict[str, dict[bytes, str]] = {}
+    for kind, classes, plans, keys in (
+        ("data", _DATA_CLASSES, data, _FLOW_KEYS),
+        ("control", _CONTROL_CLASSES, (handshake, refusal, *others), _CLIENT_KEYS),
+    ):
+        for name, plan in zip(classes, plans, strict=True):
+            elements[f"{name}_default"] = dict.fromkeys(_ETHERTYPES, f"{kind}_{plan.default}")
+            for key, one_in in plan.heavy.items():
+                elements.setdefault(f"{name}_{keys[len(key)][0]}", {})[key] = f"{kind}_{one_in}"
+    return elements

@@ -1,0 +1,161 @@
+"""The two ways to have the kernel sample a device: nftables rules, and packet sockets.
+
+Each has a data and a control queue, so that an overflow of the former loses no handshake. All
+methods of a source block, and its owner calls them one at a time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Collection, Sequence
+
+from meshnet.errors import MeshError
+from meshnet.features.view.packets import filters, rules
+from meshnet.features.view.packets.rates import Plan
+from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.nflog import LogSocket
+from meshnet.linux.firewall.nftables import ElementChange
+from meshnet.linux.firewall.tables import (
+    SAMPLES,
+    Table,
+    build_script,
+    build_table_id,
+    is_quotable,
+    pack_ifname,
+)
+from meshnet.linux.links import Link
+from meshnet.linux.netlink import NETLINK_NETFILTER, open_batch_socket
+from meshnet.linux.packet_sampler import SampleSocket
+
+DATA_CAPACITY, _CONTROL_CAPACITY = 1024, 512
+"""The number of samples that each queue holds."""
+# This many messages fill one of the kernel's buffers of 8 kB.
+_DATA_BATCH_SIZE = 24
+_NO_DATA_PLANS = [Plan()] * len(filters.DATA_BUDGETS)
+_NO_CONTROL_PLANS = [Plan()] * len(filters.CONTROL_BUDGETS)
+
+
+class SocketSource:
+    """Samples through packet sockets with BPF filters. Opening it raises OSError.
+
+    It makes a bridge promiscuous, or the sockets would miss the frames that the bridge forwards.
+    """
+
+    def __init__(self, device: Link) -> None:
+        def open_socket(program: bytes, capacity: int) -> SampleSocket:
+            is_bridge = device.kind != "tun"
+            return SampleSocket(device.name, device.index, program, capacity, promiscuous=is_bridge)
+
+        self.data = open_socket(filters.build_data_filter(_NO_DATA_PLANS), DATA_CAPACITY)
+        try:
+            program = filters.build_control_filter(_NO_CONTROL_PLANS)
+            self.control = open_socket(program, _CONTROL_CAPACITY)
+        except OSError:
+            self.data.close()
+            raise
+
+    def set_data_plans(self, plans: Sequence[Plan]) -> None:
+        self.data.set_filter(filters.build_data_filter(plans))
+
+    def set_control_plans(self, plans: Sequence[Plan]) -> None:
+        self.control.set_filter(filters.build_control_filter(plans))
+
+    def close(self) -> None:
+        self.data.close()
+        self.control.close()
+
+
+class RuleSource:
+    """Samples a bridge through nftables rules and NFLOG. Methods raise OSError or MeshError."""
+
+    def __init__(self, bridge: Link, tap: str) -> None:
+        if not is_quotable(tap):
+            raise MeshError(f"an nftables rule cannot name {tap}")
+        self._id = build_table_id("bridge", SAMPLES, bridge.name)
+        self._data_plans: Sequence[Plan] = _NO_DATA_PLANS
+        self._control_plans: Sequence[Plan] = _NO_CONTROL_PLANS
+        self._foreign_ports: set[str] = set()
+        self._changed_ports: set[str] = set()
+        self._elements: dict[str, dict[bytes, str]] = {}
+        """The elements that the kernel's table has."""
+        self._handle: int | None = None
+        with contextlib.ExitStack() as stack:
+
+            def open_socket(capacity: int, batch_size: int) -> LogSocket:
+                log = LogSocket(bridge.index, filters.SNAP_BYTES, capacity, batch_size)
+                return stack.enter_context(contextlib.closing(log))
+
+            self.data = open_socket(DATA_CAPACITY, _DATA_BATCH_SIZE)
+            self.control = open_socket(_CONTROL_CAPACITY, 1)
+            self._netlink = stack.enter_context(open_batch_socket(NETLINK_NETFILTER))
+            self._chains = rules.build_chains(tap, self.data.group, self.control.group)
+            stack.callback(self._remove_table)
+            self.restore()
+            self._resources = stack.pop_all()
+
+    def is_intact(self) -> bool:
+        """Return False if the table was flushed or replaced. This does not block."""
+        return nftables.read_table_handle(self._id) == self._handle is not None
+
+    def restore(self) -> None:
+        """Replace the table, and apply the current plans."""
+        self._handle, self._elements = None, {}
+        nftables.load(build_script([Table(self._id, self._chains)]))
+        self._handle = nftables.read_table_handle(self._id)
+        self._write_elements()
+
+    def set_data_plans(self, plans: Sequence[Plan]) -> None:
+        self._data_plans = plans
+        self._write_elements()
+
+    def set_control_plans(self, plans: Sequence[Plan]) -> None:
+        self._control_plans = plans
+        self._write_elements()
+
+    def note_changed_ports(self, names: Collection[str] | None) -> None:
+        """Record devices that may have left another bridge, or None for all. Does not block."""
+        self._changed_ports |= self._foreign_ports.intersection(
+            self._foreign_ports if names is None else names
+        )
+
+    @property
+    def has_port_changes(self) -> bool:
+        return bool(self._changed_ports or self.data.foreign_ports or self.control.foreign_ports)
+
+    def update_ports(self) -> None:
+        """Stop sampling the ports of other bridges that samples have revealed."""
+        changed, self._changed_ports = self._changed_ports, set()
+        names = self._foreign_ports - changed
+        for indexes in self.data.foreign_ports, self.control.foreign_ports:
+            while indexes:
+                with contextlib.suppress(OSError):  # The port no longer exists.
+                    names.add(socket.if_indextoname(indexes.pop()))
+        self._foreign_ports = names - changed
+        self._write_elements()
+
+    def _write_elements(self) -> None:
+        desired = rules.build_elements(self._data_plans, self._control_plans)
+        desired[rules.FOREIGN_PORTS] = dict.fromkeys(map(pack_ifname, self._foreign_ports), "")
+        changes = []
+        for name in desired.keys() | self._elements.keys():
+            before, after = self._elements.get(name, {}).items(), desired.get(name, {}).items()
+            changes.append(
+                ElementChange(self._id, name, dict(after - before), dict(before - after))
+            )
+        handle, self._handle = self._handle, None  # After a failure, the table must be restored.
+        if requests := nftables.pack_element_changes(changes):
+            nftables.run_transaction(requests, self._netlink)
+        self._handle, self._elements = handle, desired
+
+    def _remove_table(self) -> None:
+        # During a takeover, the table may already be the successor's.
+        with contextlib.suppress(OSError):
+            if self._handle is None or self.is_intact():
+                nftables.remove_table(self._id)
+
+    def close(self) -> None:
+        self._resources.close()
+
+
+Source = RuleSource | SocketSource
