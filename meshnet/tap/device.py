@@ -113,7 +113,7 @@ class TapQueue:
 
     def read_packets(self, limit: int) -> list[bytes]:
         # No bytecode runs between the system calls. Spectre mitigations flush the branch predictor
-        # in each, which makes the interpreter up to twice as slow afterwards.
+        # in each, which makes the interpreter slower afterwards.
         packets: list[bytes] = []
         try:
             packets += map(os.read, repeat(self._fd, limit), _READ_SIZES)

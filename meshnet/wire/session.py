@@ -25,7 +25,6 @@ from meshnet.wire.replay import ReplayWindow
 
 MAX_TEXT_BYTES = 65535
 """The largest plaintext that a fragment header can describe, which exceeds any part sent."""
-_DATA = int(DatagramType.DATA)
 
 
 @attrs.define(eq=False, repr=False)
@@ -112,8 +111,7 @@ class Session:
 
     def seal(self, payload: bytes) -> bytes:
         """Encrypt ``payload``, a sequence of encoded messages, into a session's DATA datagram."""
-        header = HEADER.pack(_DATA, 0, 0, self.their_index, self.send_counter)
-        self.send_counter += 1
+        header, _ = self.take_counters(1)
         return seal_one(self.cipher, self.send_key, header, payload)
 
     def take_counters(

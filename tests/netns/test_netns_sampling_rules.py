@@ -161,3 +161,39 @@ def test_a_successor_keeps_its_rules_when_the_predecessor_closes(lab):
     assert read(successor.control) == [syn(*IPV4, 1)]
     lab.call(successor.close)
     assert not lab.host.run("nft", "list", "ruleset").stdout
+
+
+def test_a_table_without_its_rules_is_recognised_and_still_removed(lab):
+    lab.host.nft("flush table bridge meshnet_samples_ours")
+    assert not lab.call(lab.source.is_intact)
+    lab.call(lab.source.close)
+    assert not lab.host.run("nft", "list", "ruleset").stdout
+
+
+def test_plans_that_could_not_be_applied_are_not_restored(lab):
+    frame, source = udp(*IPV4, 53), lab.source
+    lab.host.nft("flush ruleset")
+    with pytest.raises(FileNotFoundError):
+        source.set_data_plans([Plan({filters.compute_flow_key(frame): MAX_ONE_IN}), Plan()])
+    lab.call(source.restore)
+    lab.send([frame])
+    assert read(source.data) == [frame]
+
+
+def test_a_read_is_bounded_while_a_flood_refills_the_queue(lab, monkeypatch):
+    queue, frames = lab.source.data, [udp(*IPV4, 53)] * 24
+    real = queue._socket
+    with raw_socket(lab.host, "box-end") as raw:
+
+        def refill_and_receive(size):
+            for frame in frames:
+                raw.send(frame)
+            return real.recv(size)
+
+        lab.send(frames * 4)
+        flooded = SimpleNamespace(
+            recv=refill_and_receive, send=real.send, getsockopt=real.getsockopt
+        )
+        with monkeypatch.context() as patch:
+            patch.setattr(queue, "_socket", flooded)
+            assert queue.read_counts()[1] < DATA_CAPACITY

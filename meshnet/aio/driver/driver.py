@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from meshnet.aio.driver.fastpath_io import FastPathIO
 
 # Limit reads per loop iteration, so that control traffic is not starved. This many bursts of up to
-# 128 KiB take about 2 ms.
+# 128 KiB take a few milliseconds.
 _MAX_BURSTS = 12
 _DIAL_TIMEOUT_S = 3.0
 # The delay of a drain triggered only by frames: shorter than any deadline that frames set, but long

@@ -66,7 +66,6 @@ _MIN_COALESCE_BYTES = 512
 _GSO_BYPASS_S = 60.0
 # Yield to other work after this many empty datagrams.
 _MAX_EMPTY_READS = 64
-_EMPTY_READS = range(_MAX_EMPTY_READS)
 _INITIATION = int(DatagramType.INITIATION)
 DISABLED_REASON = "switched off (--offload)"
 _TESTED_DATAGRAMS = (40, 1400)
@@ -250,7 +249,7 @@ class UdpSocket:
         """
         buffer = self._rx_buffer
         self._was_coalesced = self.is_drained = False
-        for _ in _EMPTY_READS:
+        for _ in range(_MAX_EMPTY_READS):
             if self._buffered:
                 # An earlier read returned this, but it did not belong to that burst.
                 data, segment_bytes, address, local_ip = self._buffered.popleft()
@@ -285,7 +284,6 @@ class UdpSocket:
                 size >= _MIN_COALESCE_BYTES
                 and size % segment_bytes == 0
                 and segment_bytes % WORD_BYTES == 0  # Others cannot be processed as a batch.
-                and size <= MAX_READ_BYTES
             ):
                 size = self._extend_burst(size, segment_bytes, address, local_ip)
             return Burst(buffer, size, segment_bytes, endpoint)

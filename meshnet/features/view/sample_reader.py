@@ -82,8 +82,8 @@ class _Channel:
         plans = [planner.plan for planner in self._planners]
         if plans == self.plans:
             return False
-        self.plans = plans
         await asyncio.to_thread(self._set_plans, plans)
+        self.plans = plans
         return True
 
 

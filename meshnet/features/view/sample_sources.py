@@ -1,14 +1,14 @@
 """The two ways to have the kernel sample a device: nftables rules, and packet sockets.
 
-Each has a data and a control queue, so that an overflow of the former loses no handshake. All
-methods of a source block, and its owner calls them one at a time.
+Each has a data and a control queue, so that an overflow of the former loses no handshake. Unless
+stated otherwise, a source's methods block, and its owner calls them one at a time.
 """
 
 from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from meshnet.errors import MeshError
 from meshnet.features.view.packets import filters, rules
@@ -69,10 +69,14 @@ class SocketSource:
 class RuleSource:
     """Samples a bridge through nftables rules and NFLOG. Methods raise OSError or MeshError."""
 
-    def __init__(self, bridge: Link, tap: str) -> None:
+    def __init__(
+        self, bridge: Link, tap: str, is_replaced: Callable[[], bool] = lambda: False
+    ) -> None:
+        """The rules remain if ``is_replaced`` returns True when the source closes."""
         if not is_quotable(tap):
             raise MeshError(f"an nftables rule cannot name {tap}")
         self._id = build_table_id("bridge", SAMPLES, bridge.name)
+        self._is_replaced = is_replaced
         self._data_plans: Sequence[Plan] = _NO_DATA_PLANS
         self._control_plans: Sequence[Plan] = _NO_CONTROL_PLANS
         self._foreign_ports: set[str] = set()
@@ -96,22 +100,24 @@ class RuleSource:
 
     def is_intact(self) -> bool:
         """Return False if the table was flushed or replaced. This does not block."""
-        return nftables.read_table_handle(self._id) == self._handle is not None
+        return (
+            self._handle is not None
+            and nftables.read_table_handle(self._id) == self._handle
+            and bool(nftables.read_rules(self._id, "prerouting"))  # `flush table` keeps the handle.
+        )
 
     def restore(self) -> None:
         """Replace the table, and apply the current plans."""
         self._handle, self._elements = None, {}
         nftables.load(build_script([Table(self._id, self._chains)]))
         self._handle = nftables.read_table_handle(self._id)
-        self._write_elements()
+        self._write_elements(self._data_plans, self._control_plans)
 
     def set_data_plans(self, plans: Sequence[Plan]) -> None:
-        self._data_plans = plans
-        self._write_elements()
+        self._write_elements(plans, self._control_plans)
 
     def set_control_plans(self, plans: Sequence[Plan]) -> None:
-        self._control_plans = plans
-        self._write_elements()
+        self._write_elements(self._data_plans, plans)
 
     def note_changed_ports(self, names: Collection[str] | None) -> None:
         """Record devices that may have left another bridge, or None for all. Does not block."""
@@ -129,13 +135,14 @@ class RuleSource:
         names = self._foreign_ports - changed
         for indexes in self.data.foreign_ports, self.control.foreign_ports:
             while indexes:
-                with contextlib.suppress(OSError):  # The port no longer exists.
+                with contextlib.suppress(OSError):  # The index is unknown after a deletion.
                     names.add(socket.if_indextoname(indexes.pop()))
         self._foreign_ports = names - changed
-        self._write_elements()
+        self._write_elements(self._data_plans, self._control_plans)
 
-    def _write_elements(self) -> None:
-        desired = rules.build_elements(self._data_plans, self._control_plans)
+    def _write_elements(self, data: Sequence[Plan], control: Sequence[Plan]) -> None:
+        """Apply the plans and the foreign ports. After a failure, the previous plans remain."""
+        desired = rules.build_elements(data, control)
         desired[rules.FOREIGN_PORTS] = dict.fromkeys(map(pack_ifname, self._foreign_ports), "")
         changes = []
         for name in desired.keys() | self._elements.keys():
@@ -147,11 +154,14 @@ class RuleSource:
         if requests := nftables.pack_element_changes(changes):
             nftables.run_transaction(requests, self._netlink)
         self._handle, self._elements = handle, desired
+        self._data_plans, self._control_plans = data, control
 
     def _remove_table(self) -> None:
-        # During a takeover, the table may already be the successor's.
+        if self._is_replaced():
+            return
         with contextlib.suppress(OSError):
-            if self._handle is None or self.is_intact():
+            # Another handle means that the table belongs to another process.
+            if self._handle in (None, nftables.read_table_handle(self._id)):
                 nftables.remove_table(self._id)
 
     def close(self) -> None:

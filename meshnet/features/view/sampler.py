@@ -137,6 +137,7 @@ class Sampler:
         try:
             source = await self._open_source(device)
         except OSError as error:
+            self.promiscuous_reason = ""
             self.inactive_reason = (
                 f"Its node cannot sample packets on {device.name} ({error.strerror}): "
                 "grant it CAP_NET_RAW and AF_PACKET, as the `meshnet install` unit does."
@@ -152,17 +153,16 @@ class Sampler:
         from meshnet.features.view.sample_sources import RuleSource, SocketSource
 
         if device.kind == "bridge" and self._mesh.port is not None:
-            opening = asyncio.create_task(
-                asyncio.to_thread(RuleSource, device, self._mesh.port.name)
-            )
+            arguments = device, self._mesh.port.name, lambda: self._node.is_replaced
+            opening = asyncio.create_task(asyncio.to_thread(RuleSource, *arguments))
             try:
                 self._rules = await asyncio.shield(opening)
             except (OSError, MeshError) as error:
                 self.promiscuous_reason = reason_of(error)
+                await asyncio.to_thread(_remove_stale_rules, device)
             except asyncio.CancelledError:
-                with contextlib.suppress(
-                    OSError, MeshError
-                ):  # The rules must not outlive the node.
+                # The rules must not outlive the node.
+                with contextlib.suppress(OSError, MeshError):
                     (await opening).close()
                 raise
             else:

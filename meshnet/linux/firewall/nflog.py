@@ -111,12 +111,13 @@ class LogSocket:
         return len(self._messages) - before + lost, len(self._messages) - before
 
     def _receive(self) -> None:
-        """Receive only what is queued now, because a flood could keep the socket readable."""
+        """Receive about what is queued now, because a flood could keep the socket readable."""
         queued_bytes, _ = self._read_memory()
         with contextlib.suppress(BlockingIOError):
-            for _ in range(queued_bytes // _BATCH_BYTES):
-                messages = parse_messages(self._socket.recv(_RECEIVE_BYTES))
-                self._messages += (body for kind, body in messages if kind == _PACKET)
+            while queued_bytes > 0:
+                batch = self._socket.recv(_RECEIVE_BYTES)
+                queued_bytes -= len(batch) + _BATCH_BYTES
+                self._messages += (body for kind, body in parse_messages(batch) if kind == _PACKET)
 
     def _read_memory(self) -> tuple[int, int]:
         return _MEMORY.unpack(self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import select
 import socket
 import struct
 import time
@@ -53,6 +54,7 @@ _NOTIFICATIONS = 1 << 6  # NFNLGRP_NFTABLES
 _NLA_F_NESTED = 0x8000
 _LIST_TABLE, _LIST_SET, _LIST_ELEMENTS = 1, 2, 3
 _TABLE_NAME = _RULE_TABLE = 1
+_RULE_CHAIN = 2
 _CHAIN_TABLE, _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 1, 3, 4, 5, 7
 _HOOK_NUMBER = 1
 _HOOKS = {1: "input", 2: "forward"}
@@ -120,13 +122,16 @@ class NotificationSocket:
 
     def __init__(self, ignore_generation: Callable[[int], None] = lambda _: None) -> None:
         self._socket = open_notification_socket()
+        # libuv stops watching a socket that has overflowed (see `monitor.ChangeSocket`).
+        self._poll = select.epoll()
+        self._poll.register(self._socket, select.EPOLLIN)
         self._ignore_generation = ignore_generation
         self._has_overflowed = False
         # The socket may have missed the beginning of the first transaction.
         self._is_transaction_ignorable = False
 
     def fileno(self) -> int:
-        return self._socket.fileno()
+        return self._poll.fileno()
 
     def drain(self) -> bool:
         """Read a bounded batch of notifications; return True unless all are ignorable."""
@@ -154,6 +159,7 @@ class NotificationSocket:
         return is_relevant
 
     def close(self) -> None:
+        self._poll.close()
         self._socket.close()
 
 
@@ -292,9 +298,10 @@ def _read_table(table: TableId) -> dict[int, bytes]:
     return values
 
 
-def read_rules(table: TableId) -> list[bytes]:
-    """Return the rules of an nftables table in the kernel's encoding, or []. Raises OSError."""
+def read_rules(table: TableId, chain: str = "") -> list[bytes]:
+    """Return the rules of a table, or of one chain, in the kernel's encoding. Raises OSError."""
     body = _HEADER.pack(FAMILIES[table.family], 0, 0) + pack_attr(_RULE_TABLE, pack_str(table.name))
+    body += pack_attr(_RULE_CHAIN, pack_str(chain)) if chain else b""
     responses = exchange(_GETRULE, Flags.DUMP, body, NETLINK_NETFILTER)
     return [response[_HEADER.size :] for response in responses]
 

@@ -37,7 +37,7 @@ from meshnet.wire.session import Session
 _PAD = int(PartType.PAD)
 _ETHERTYPE_OFFSET = VIRTIO_HEADER_BYTES + 12
 # TCP without a VLAN tag, IPv4 options or IPv6 extension headers. The IP length must cover the TCP
-# header, because the kernel trims a packet to it. A pattern is three times as fast as comparisons.
+# header, because the kernel trims a packet to it.
 _SEGMENT = re.compile(
     rb"""
     .{12} (?:

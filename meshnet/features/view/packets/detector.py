@@ -175,10 +175,10 @@ class FailureDetector:
             if flags & filters.ACK:
                 attempt = Attempt(frame[:6], destination, source, "tcp", source_port)
                 self._receive_response(attempt, (ack - 1) % 2**32, flags, now)
-            elif self._admit(
-                HANDSHAKE, source, is_handshake_sampled, sequence
-            ) and end <= offset + 4 * (words >> 4):
-                # A SYN with payload (RFC 7413) is skipped, as its response acknowledges more.
+                return
+            # A SYN with payload (RFC 7413) is skipped, as its response acknowledges more.
+            has_payload = end > offset + 4 * (words >> 4)
+            if self._admit(HANDSHAKE, source, is_handshake_sampled, sequence) and not has_payload:
                 self._receive_syn(
                     Attempt(frame[6:12], source, destination, "tcp", port), sequence, now
                 )
