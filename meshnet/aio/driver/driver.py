@@ -36,9 +36,8 @@ from meshnet.ports import FramePort, JournalPort, OffloadPort
 if TYPE_CHECKING:
     from meshnet.aio.driver.fastpath_io import FastPathIO
 
-# Limit reads per loop iteration, so that control traffic is not starved. This many bursts of up to
-# 128 KiB take a few milliseconds.
-_MAX_BURSTS = 12
+# Limit reads per loop iteration, so that control traffic is not starved.
+_MAX_BURSTS, _MAX_ITERATION_BYTES = 16, 1024 * 1024
 _DIAL_TIMEOUT_S = 3.0
 # The delay of a drain triggered only by frames: shorter than any deadline that frames set, but long
 # enough to cover many frames.
@@ -229,7 +228,7 @@ class Driver:
     def _udp_readable(self) -> None:
         udp, now = self._udp, clock.now()
         was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
-        all_cached, needs_drain = True, False
+        all_cached, needs_drain, budget_bytes = True, False, _MAX_ITERATION_BYTES
         for _ in range(_MAX_BURSTS):
             if (burst := udp.receive()) is None:
                 break
@@ -242,6 +241,8 @@ class Driver:
                 all_cached = False
                 needs_drain |= self._engine.follow_burst(now)
                 self._flush_data()
+            if (budget_bytes := budget_bytes - burst.size_bytes) <= 0:
+                break
             was_idle, now = False, clock.now()
         if udp.has_buffered:
             # The socket may not become readable again for datagrams that are already buffered.

@@ -10,7 +10,7 @@ import contextlib
 import socket
 from collections.abc import Callable, Collection, Sequence
 
-from meshnet.errors import MeshError
+from meshnet.errors import TapError
 from meshnet.features.view.packets import filters, rules
 from meshnet.features.view.packets.rates import Plan
 from meshnet.linux.firewall import nftables
@@ -74,7 +74,7 @@ class RuleSource:
     ) -> None:
         """The rules remain if ``is_replaced`` returns True when the source closes."""
         if not is_quotable(tap):
-            raise MeshError(f"an nftables rule cannot name {tap}")
+            raise TapError(f"an nftables rule cannot name {tap}")
         self._id = build_table_id("bridge", SAMPLES, bridge.name)
         self._is_replaced = is_replaced
         self._data_plans: Sequence[Plan] = _NO_DATA_PLANS
