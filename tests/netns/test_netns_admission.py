@@ -37,6 +37,7 @@ async def run(node):
     admission.hooks.append(admit)
     admission.on_change = observe
     admission.set_label_keys(["com.example.operators.tier"])
+    observe()  # The ports may have synced before this feature started.
     yield Parts(routes={{("GET", "/v1/undescribed"): report}})
 
 FEATURE = Feature("observer", run)
