@@ -70,7 +70,7 @@ class Mesh:
     def broadcast(self, number: int) -> bytes:
         self.sent_count += 1
         frame = ethernet(BROADCAST, mac(number + 1), self.sent_count.to_bytes(4, "big"))
-        self.peers[number].send(frame, self.now)
+        self.peers[number].send([frame], self.now)
         self.collect()
         return frame
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from meshnet.core.links.manager import HANDSHAKE_TIMEOUT_S
 from meshnet.core.topology.cost import HOP_COST, NO_UDP_COST, step_to_cost
 from meshnet.core.topology.records import TOPOLOGY
 from meshnet.errors import CloseCode
-from meshnet.events import LinkLost, SessionLost
+from meshnet.events import LinkLost, LinkRefused, SessionLost, SessionRenewed
+from meshnet.ids import Endpoint
 from meshnet.testing import Cluster, Host, Transport
+from meshnet.wire.datagram import DatagramType
 from support.matrix import IS_DEEP, sample
 
 PEERS = 12 if IS_DEEP else 6
@@ -50,6 +53,10 @@ def list_losses(cluster: Cluster) -> list[object]:
         if isinstance(event, LinkLost | SessionLost)
         and event.reason != CloseCode.DUPLICATE_LINK.text
     ]
+
+
+def count_handshakes(cluster: Cluster) -> int:
+    return sum(host.engine.counters.handshakes_started for host in cluster.hosts)
 
 
 def measure_sent_bytes(cluster: Cluster, duration_s: float) -> int:
@@ -157,3 +164,40 @@ def test_probe_whose_ack_waits_in_the_socket_is_not_lost() -> None:
     cluster.run_for(20.0)
     assert state.loss == 0.0
     assert one.engine.parts.link_costs.is_stable(other.name)
+
+
+def test_session_with_a_slow_peer_takes_one_handshake() -> None:
+    cluster = Cluster(seed=1, delay_s=0.5)
+    one, other = cluster.add_many(2)
+    other.connect(one)
+    cluster.run_until(cluster.meshed, within_s=30.0)
+    assert count_handshakes(cluster) == 1
+
+
+def test_lost_rekey_responses_do_not_move_the_session_to_another_address() -> None:
+    cluster = Cluster(seed=1)
+    one, other = cluster.add_many(2)
+    for number, host in enumerate(cluster.hosts, 1):
+        host.engine.set_endpoints([host.address, Endpoint(f"10.9.9.{number}", host.address.port)])
+    other.connect(one)
+    cluster.run_for(10.0)
+    initiations = []
+
+    def drop_two_responses(_source: Endpoint, to: Endpoint, data: bytes) -> bool:
+        if data[0] == DatagramType.INITIATION:
+            initiations.append(to)
+        return data[0] != DatagramType.RESPONSE or len(initiations) > 2
+
+    cluster.datagram_filter = drop_two_responses
+    cluster.run_until(lambda: bool(one.events_of(SessionRenewed)), within_s=180.0, every_s=1.0)
+    assert len(set(initiations)) == 1
+    assert count_handshakes(cluster) == 1 + len(initiations)
+
+
+def test_dialler_waits_longer_for_a_peer_that_was_too_slow_to_accept() -> None:
+    cluster = Cluster(seed=1)
+    slow, dialler = cluster.add_many(2)
+    slow.pause_for(4 * HANDSHAKE_TIMEOUT_S)
+    dialler.connect(slow)
+    cluster.run_until(cluster.meshed, within_s=30.0)
+    assert len(dialler.events_of(LinkRefused)) == 1

@@ -13,7 +13,7 @@ so an attacker who forges a counter cannot suppress the genuine datagram.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from meshnet.backoff import compute_backoff_s
 from meshnet.core.datapath.forwarding import Forwarder
@@ -138,18 +138,20 @@ class TreeBroadcaster:
             tree = self._sessions.neighbours
         return [peer for peer in tree if peer not in (previous_hop, source) and peer in reachable]
 
-    def send(self, frame: bytes, now: float) -> DropReason | None:
-        """Send a local frame to all peers. Return the drop reason if it was not sent."""
+    def send(self, frames: Sequence[bytes], now: float) -> DropReason | None:
+        """Send local frames to all peers in one datagram. Return the drop reason, if any."""
+        size_bytes = sum(map(len, frames))
         children = self.get_next_hops(self._our_name, None, now)
         if not children:
             return DropReason.NO_SESSION
-        if not self._forwarder.may_flood(None, len(children), len(frame), now):
+        if not self._forwarder.may_flood(None, len(children), size_bytes, now):
             return DropReason.STORM
-        datagram = self._get_local_key(now).seal(pack_part(PartType.FRAME, frame))
+        parts = b"".join([pack_part(PartType.FRAME, frame) for frame in frames])
+        datagram = self._get_local_key(now).seal(parts)
         self._send_to(children, self._our_name, MAX_HOPS, datagram, now)
         counters = self._counters
-        counters.frames_sent += 1
-        counters.frame_bytes_sent += len(frame)
+        counters.frames_sent += len(frames)
+        counters.frame_bytes_sent += size_bytes
         counters.broadcasts_sent += 1
         return None
 

@@ -39,6 +39,9 @@ _DROP_REASONS = {
     Verdict.BAD_SOURCE: DropReason.BAD_SOURCE,
 }
 
+# Every peer relays a broadcast, so announcements share one. This many fit in any path MTU.
+ANNOUNCEMENTS_PER_BROADCAST = 8
+
 _FRAME, _SEGMENT, _PAD = int(PartType.FRAME), int(PartType.SEGMENT), int(PartType.PAD)
 _MACS_BYTES = 2 * MAC_BYTES
 _unpack_part_header = PART_HEADER.unpack_from
@@ -140,7 +143,6 @@ class Forwarder:
 
     def _flood(self, frame: bytes, now: float) -> None:
         """Flood a local frame to every peer, unless the ARP/ND proxy can answer it."""
-        drops, sessions = self.counters.drops, self._by_peer.values()
         if frame[0] & 1:
             self._snoop(frame, None, now)
             if (
@@ -156,15 +158,20 @@ class Forwarder:
             if self._arp_proxy is not None and (reply := self._arp_proxy.build_reply(frame, now)):
                 self._frames.append(reply)
             return  # No peer has this address.
+        self._send_to_all((frame,), now)
+
+    def _send_to_all(self, frames: Sequence[bytes], now: float) -> None:
+        drops, sessions = self.counters.drops, self._by_peer.values()
         if self._sessions.is_partial_mesh and self.broadcast is not None:
-            if (drop := self.broadcast.send(frame, now)) is not None:
-                drops[drop] += 1
+            if (drop := self.broadcast.send(frames, now)) is not None:
+                drops[drop] += len(frames)
         elif not sessions:
             return  # A flood without recipients loses nothing, as on the first host of a mesh.
-        elif self.may_flood(None, len(sessions), len(frame), now):
-            self._transmitter.send_frame(sessions, frame, now)
+        elif self.may_flood(None, len(sessions), sum(map(len, frames)), now):
+            for frame in frames:
+                self._transmitter.send_frame(sessions, frame, now)
         else:
-            drops[DropReason.STORM] += 1
+            drops[DropReason.STORM] += len(frames)
 
     def _queue_for_session(self, peer: PeerName, frame: bytes, now: float) -> None:
         if peer not in self.pending:
@@ -411,6 +418,10 @@ class Forwarder:
         elif peer in sessions.neighbours and not sessions.has_other_neighbour(peer):
             self._announcer.peer_up(ALL_PEERS, session.created_at)
 
+    def defer_announcements(self, until: float) -> None:
+        """Postpone the broadcast of ARP/ND announcements of local addresses."""
+        self._announcer.defer_broadcast(until)
+
     def peer_down(self, peer: PeerName) -> None:
         """Cancel ARP/ND announcements of local addresses to a peer that became unreachable."""
         self._announcer.peer_down(peer)
@@ -430,10 +441,11 @@ class Forwarder:
 
     def handle_timer(self, now: float) -> None:
         for peer, frames in self._announcer.pop_due(now):
-            for frame in frames:
-                if peer is ALL_PEERS:
-                    self._flood(frame, now)
-                else:
+            if peer is ALL_PEERS:
+                for at in range(0, len(frames), ANNOUNCEMENTS_PER_BROADCAST):
+                    self._send_to_all(frames[at : at + ANNOUNCEMENTS_PER_BROADCAST], now)
+            else:
+                for frame in frames:
                     self._transmitter.send_frame([self._by_peer[peer]], frame, now)
         if self.conflicts.deadline is not None and now >= self.conflicts.deadline:
             self._probe_claimants(now)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from meshnet.errors import DropReason
@@ -13,8 +14,8 @@ from meshnet.wire.datagram import PartType
 class Broadcaster(Protocol):
     """Distributes flooded frames in a mesh where a peer has sessions with only some peers."""
 
-    def send(self, frame: bytes, now: float) -> DropReason | None:
-        """Send a local frame to all peers. Return the drop reason if it was not sent."""
+    def send(self, frames: Sequence[bytes], now: float) -> DropReason | None:
+        """Send local frames, which fit one datagram, to all peers. Return any drop reason."""
 
     def receive(
         self, kind: PartType, body: bytes, previous_hop: PeerName, now: float

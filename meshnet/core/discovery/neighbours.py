@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from meshnet.core.discovery.dial_delays import ROUTE_WAIT_S
+from meshnet.core.discovery.join_burst import QUIET_S, JoinBurst
 from meshnet.core.discovery.link_limits import count_isolation_links, count_ring_links
 from meshnet.core.discovery.rings import Rings, count_rings
 from meshnet.core.discovery.target import DialPriority
@@ -28,6 +30,10 @@ FULL_MESH_AFTER_S = 60.0
 NEIGHBOUR_DEBOUNCE_S = 0.5
 # After a restart, our former neighbours have this long to respond before we dial other peers.
 RESTART_GRACE_S = 1.0
+# Broadcasts are flooded while links are being established, so peers that join together announce
+# their addresses afterwards, each at its own time. The duration of their burst shows how slow the
+# mesh is, and is negligible for a peer that joins an established mesh alone.
+ANNOUNCE_SPREAD = 3.0
 
 
 class Neighbours:
@@ -37,10 +43,17 @@ class Neighbours:
     """
 
     def __init__(
-        self, our_name: PeerName, network_id: bytes, degree: int, targets: Targets
+        self,
+        our_name: PeerName,
+        network_id: bytes,
+        degree: int,
+        targets: Targets,
+        estimate_response_s: Callable[[float], float] = lambda _now: 0.0,
     ) -> None:
         self.degree = degree
         """Up to this number of other reachable peers, we want a link to each."""
+        self.announce_at = -math.inf
+        """When to broadcast this host's addresses after a join burst; infinite during one."""
         self._our_name = our_name
         self._network_id = network_id
         self._targets = targets
@@ -58,11 +71,12 @@ class Neighbours:
         self._is_partial_mesh = False
         self._small_since: float | None = None
         self._links_before = 0
+        self._burst = JoinBurst(estimate_response_s)
 
     @property
     def is_partial_mesh(self) -> bool:
-        """True if the mesh has more peers than the degree, and so is not a full mesh."""
-        return self._is_partial_mesh
+        """True if the mesh has more peers than the degree, or may have once all have joined."""
+        return self._is_partial_mesh or bool(self._burst.deferred)
 
     def reaches(self, peer: PeerName) -> bool:
         """Return True if ``peer`` is reachable, directly or via relays."""
@@ -85,17 +99,33 @@ class Neighbours:
 
         A configured address does not affect the result, because it has a target of its own.
         """
+        if peer in self._burst.deferred:
+            return DialPriority.UNNEEDED
         if peer not in self._reachable:
             return DialPriority.UNREACHABLE
         wanted = not self._is_partial_mesh or peer in self._ring_neighbours
         return DialPriority.WANTED if wanted else DialPriority.UNNEEDED
+
+    def add_new_peers(
+        self, discovered: AbstractSet[PeerName], expected: AbstractSet[PeerName], now: float
+    ) -> None:
+        """Defer the dials to new peers if many are joining.
+
+        A neighbour has links to the ``expected`` peers, whose records have yet to arrive.
+        """
+        was_burst = bool(self._burst.deferred)
+        self._burst.add(discovered, expected, now)
+        if not was_burst:
+            self._update_priorities(self._burst.deferred, now)
+        if 2 * len(self._burst.deferred) > self._targets.discovered_count:
+            self.announce_at = math.inf
 
     def get_initial_priority(self, peer: PeerName, now: float) -> DialPriority:
         """Return the dial priority of a just-discovered peer, whose route may not be known yet."""
         discovered = self._targets.discovered_count
         if discovered >= self.degree:
             self._end_grace(now)
-        elif discovered < self._isolation_links:
+        elif discovered < self._isolation_links and peer not in self._burst.deferred:
             # We know few peers, so we want a link to every reachable one. This one is probably
             # reachable via the peer that announced it.
             self._provisional.add(peer)
@@ -133,6 +163,7 @@ class Neighbours:
         if joined or left:
             self._targets.set_reachable(self._reachable)
             self._ring_neighbours = self._rings.get_neighbours(self._our_name)
+        self._burst.update_reachable(joined, self._reachable, now)
         was_partial_mesh = self._is_partial_mesh
         self._update_mesh_mode(now)
         if self._is_partial_mesh is not was_partial_mesh:
@@ -141,13 +172,15 @@ class Neighbours:
             changed = joined | left
             if self._is_partial_mesh:
                 changed |= old_neighbours ^ self._ring_neighbours
-        has_enough_links = self._targets.expected_link_count >= self.ring_links
-        delay_s = NEIGHBOUR_DEBOUNCE_S if has_enough_links else 0.0
-        for peer in sorted(changed):
-            self._targets.set_priority(peer, self.get_priority(peer), now, delay_s=delay_s)
+        self._update_priorities(changed, now)
         self._update_boost(now)
 
     def handle_timer(self, now: float) -> None:
+        if deferred := self._burst.pop_if_ended(now):
+            self._update_priorities(deferred, now)
+            if self.announce_at == math.inf:
+                spread_s = ANNOUNCE_SPREAD * max(0.0, self._burst.duration_s - QUIET_S)
+                self.announce_at = now + spread_s * (1 + self._our_name[0] / 255)
         if self._grace_ends_at is not None and now >= self._grace_ends_at:
             self._end_grace(now)
             self._update_boost(now)
@@ -156,12 +189,18 @@ class Neighbours:
 
     def next_deadline(self) -> float | None:
         small_until = None if self._small_since is None else self._small_since + FULL_MESH_AFTER_S
-        return earliest(self._grace_ends_at, small_until)
+        return earliest(self._grace_ends_at, small_until, self._burst.next_deadline())
+
+    def _update_priorities(self, peers: AbstractSet[PeerName], now: float) -> None:
+        has_enough_links = self._targets.expected_link_count >= self.ring_links
+        delay_s = NEIGHBOUR_DEBOUNCE_S if has_enough_links else 0.0
+        for peer in sorted(peers):
+            self._targets.set_priority(peer, self.get_priority(peer), now, delay_s=delay_s)
 
     def _end_grace(self, now: float) -> None:
         """End the grace period of newly discovered peers, marking those without a route."""
         for peer in sorted(self._provisional - self._reachable):
-            self._targets.set_priority(peer, DialPriority.UNREACHABLE, now)
+            self._targets.set_priority(peer, self.get_priority(peer), now)
         self._provisional.clear()
         self._grace_ends_at = None
 

@@ -143,7 +143,7 @@ class Target:
             self._record_result(LINKED)
         self.was_peer_full = self.failure is DialFailure.PEER_FULL
         self.state, self.reason, self.failure = TargetState.LINKED, "", None
-        self.has_left = False
+        self.has_left, self.close_code = False, None
 
     def link_ended(self, reason: str, failure: DialFailure, lasted_s: float) -> None:
         """Record that the link to the target's peer closed after ``lasted_s`` seconds."""

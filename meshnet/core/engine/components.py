@@ -65,6 +65,7 @@ class Components:
             announces_link=self.records.announces_link,
             is_alive=lambda peer: self.membership.is_alive(peer),
             ephemeral_channels=BUILTIN_CHANNELS,
+            estimate_response_s=lambda now: self.sessions.local_health.estimate_response_s(now),
         )
         self.macs = MacTable(self.name, mac_owners, self.data_path.forwarder, self.gossip)
         # Each start has its own dot origin, so a cloned or restored disk never reuses a dot.
@@ -89,7 +90,11 @@ class Components:
         self.messaging = ReliableMessaging(self.name, config.life, self.data_path.transmitter)
         self.targets = Targets(self.name, rng)
         self.neighbours = Neighbours(
-            self.name, self._network_id, config.effective_degree, self.targets
+            self.name,
+            self._network_id,
+            config.effective_degree,
+            self.targets,
+            self.sessions.local_health.estimate_response_s,
         )
         self.broadcast = self.data_path.forwarder.broadcast = TreeBroadcaster(
             config.identity,
@@ -132,6 +137,7 @@ class Components:
             self.gossip,
             self.channels,
             self.macs,
+            self.sessions.local_health.estimate_response_s,
         )
         self.events: deque[Event] = deque()
         """Events that do not come from a component's own event queue."""

@@ -223,6 +223,10 @@ class Engine:
         self._now = now
         self.links.receive(link_id, data, now)
 
+    def record_input_delay(self, delay_s: float, now: float) -> None:
+        """Report that received data has waited for this node, so that timeouts allow for it."""
+        self._sessions.local_health.record_lag(delay_s, now)
+
     def records_written(self, now: float) -> None:
         """Acknowledge that the last batch of state journal records is durable on disk."""
         self._now = now
@@ -346,10 +350,11 @@ class Engine:
         self._process_session_signals(now)
         if self.data_path.sessions.paths_changed or routes_due:
             self._route_updates.step(now)
+        self.parts.neighbours.handle_timer(now)
+        self.data_path.forwarder.defer_announcements(self.parts.neighbours.announce_at)
         self.data_path.handle_timer(now)
         self.parts.broadcast.handle_timer(now)
         self.unicast.handle_timer(now)
-        self.parts.neighbours.handle_timer(now)
         if self.data_path.sessions.on_demand != self.parts.neighbours.is_partial_mesh:
             self._route_updates.step(now)  # The mesh has returned to full-mesh mode.
         self.parts.pruner.handle_timer(now)

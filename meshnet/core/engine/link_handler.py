@@ -36,13 +36,14 @@ class LinkHandler:
             relay=False,
             lead=link.outbound,
             now=now,
+            link_setup_s=link.setup_s,
         )
         if first:
             if components.records.has_shut_down(identity.peer):
                 components.records.starting.add(identity.peer)
             components.liveness.link_up(identity.peer)
             components.router.link_changed(identity.peer)
-            components.local_state.link_added(now)
+            components.local_state.link_added(now, is_urgent=not was_reachable)
             self._links_changed(now)
 
     def link_down(

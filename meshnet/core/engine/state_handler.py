@@ -15,7 +15,7 @@ from meshnet.core.gossip.state.events import (
 from meshnet.core.links.link import Link
 from meshnet.core.membership.peer_records import KnownRecords
 from meshnet.core.switch.mac_owners import MACS
-from meshnet.core.topology.records import TOPOLOGY
+from meshnet.core.topology.records import TOPOLOGY, PeerRecord
 from meshnet.errors import AuthenticationError, CloseCode, DropReason
 from meshnet.events import (
     ChannelFound,
@@ -98,6 +98,7 @@ class StateHandler:
         if theirs != ours and (known is None or known.overlay_mtu != theirs):
             components.events.append(MtuDiffered(writer, ours, theirs))
         if components.config.discovery and not components.is_loading:
+            self._report_new_peers(record, is_new=known is None, now=now)
             priority = components.neighbours.get_initial_priority(writer, now)
             components.targets.set_discovered(writer, record.endpoints, now, priority=priority)
         linked = components.linked.get(writer)
@@ -120,6 +121,13 @@ class StateHandler:
         if known != record:
             components.router.record_changed(writer)
             components.route_updates.schedule(now)
+
+    def _report_new_peers(self, record: PeerRecord, *, is_new: bool, now: float) -> None:
+        components = self._components
+        links = record.links if record.name in components.linked else ()
+        expected = {peer for peer in links if peer not in components.records}
+        if is_new or expected:
+            components.neighbours.add_new_peers({record.name} if is_new else set(), expected, now)
 
     def _forget_record(self, writer: PeerName, now: float) -> None:
         """Remove the gossiped record, routes and dial target of a peer without a valid record."""

@@ -294,7 +294,7 @@ class LinkManager:
             self.owner.link_ponged(link.peer, rtt_s, now)
 
     def _authenticated(self, link: Link, identity: LinkAuthenticated, now: float) -> None:
-        link.authenticated = identity
+        link.authenticated, link.setup_s = identity, now - link.opened_at
         self._timers.cancel((_Task.HANDSHAKE_TIMEOUT, link.id))
         known = self._by_peer.get(identity.peer)
         # The peer may already have rejected us at its own limit; then no eviction is needed.
@@ -341,8 +341,11 @@ class LinkManager:
             # only a peer that we dialled, so that strangers cannot hold connections open.
             is_progressing = link.outbound and link.last_received_at > link.opened_at
             is_overloaded = stalled or self.get_min_timeout_s(now) > LINK_SUSPECT_S
+            # Each redial would move us to the end of an overloaded peer's accept queue.
+            target = self._targets.get(link.target_id) if link.target_id is not None else None
+            is_slow = target is not None and target.close_code is code
             can_wait = now + HANDSHAKE_TIMEOUT_S <= link.opened_at + LINK_TIMEOUT_S
-            if can_wait and (is_progressing or is_overloaded):
+            if can_wait and (is_progressing or is_overloaded or is_slow):
                 self._timers.set((task, link.id), now + HANDSHAKE_TIMEOUT_S)
             else:
                 self.close(link, code, "handshake timed out", now)
@@ -397,6 +400,9 @@ class LinkManager:
     def _suspect(self, link: Link, now: float, wait_s: float = LINK_SUSPECT_S) -> None:
         """Ping ``link``, and close it unless data arrives within ``wait_s``."""
         key = _Task.SUSPICION, link.id
+        if now < link.opened_at + LINK_HARD_TIMEOUT_S:
+            # The load that slowed its handshake, at either end, has probably not ended yet.
+            wait_s = max(wait_s, 2 * link.setup_s)
         deadline = now + max(wait_s, self.get_min_timeout_s(now))
         if link.suspected_at is None or link.last_received_at > link.suspected_at:
             link.suspected_at = now

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Collection, MutableMapping
+from collections.abc import Callable, Collection, MutableMapping
 
 from meshnet.backoff import compute_backoff_s
 from meshnet.core.gossip.channels.manager import ChannelManager
@@ -37,6 +37,9 @@ PUBLISH_DELAY_S = 0.05
 PUBLISH_BACKOFF_FACTOR = 4.0
 MAX_PUBLISH_BACKOFF_S = 2.0
 PUBLISH_BACKOFF_RESET_S = 3.0
+# An overloaded peer has little time for the records of others, who are probably overloaded too. It
+# publishes a link that only shortens routes after this many of its own response times.
+OVERLOAD_RESPONSE_TIMES = 5.0
 # Minimum interval between records that change only costs, which are long-term averages anyway.
 # Measurements from an overloaded host must not add load to all the others.
 COST_INTERVAL_S = 10.0
@@ -72,6 +75,7 @@ class LocalState:
         gossip: Gossip,
         channels: ChannelManager,
         macs: MacTable,
+        estimate_response_s: Callable[[float], float],
     ) -> None:
         self.superseded_counts: Counter[ChannelId] = Counter()
         """For each channel, how often the mesh held a newer fragment of ours than we did."""
@@ -84,6 +88,7 @@ class LocalState:
         self._gossip = gossip
         self._channels = channels
         self._macs = macs
+        self._estimate_response_s = estimate_response_s
         self._written_elsewhere: dict[ChannelId, Fragment] = {}
         self._stopping = False
         self._was_linked = False
@@ -120,8 +125,11 @@ class LocalState:
         """Schedule a prompt peer record update, so that others stop routing over a lost link."""
         self._publish_by(now + PUBLISH_DELAY_S)
 
-    def link_added(self, now: float) -> None:
-        """Schedule a peer record update for a new link, backing off after recent updates."""
+    def link_added(self, now: float, *, is_urgent: bool = False) -> None:
+        """Schedule a peer record update for a new link, backing off after recent updates.
+
+        A link ``is_urgent`` if it is the only path to its peer.
+        """
         if now >= self._published_at + PUBLISH_BACKOFF_RESET_S:
             self._recent_records = 0
         delay_s = compute_backoff_s(
@@ -130,6 +138,8 @@ class LocalState:
             max_s=MAX_PUBLISH_BACKOFF_S,
             factor=PUBLISH_BACKOFF_FACTOR,
         )
+        if not is_urgent:
+            delay_s = max(delay_s, OVERLOAD_RESPONSE_TIMES * self._estimate_response_s(now))
         self._publish_by(now + delay_s)
 
     def costs_changed(self, now: float) -> None:

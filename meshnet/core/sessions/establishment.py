@@ -28,6 +28,9 @@ from meshnet.wire.session import Session
 HANDSHAKE_FALLBACK_S = 1.5
 # Direct handshake attempts to a linked peer before relayed ones are tried too.
 DIRECT_ATTEMPTS = 3
+# Rekey attempts over the current path before the others are tried. One lost or late response must
+# not move the session to another address, which also interrupts its fast path.
+CURRENT_PATH_ATTEMPTS = 3
 # After a link is lost, the direct path has this long to prove that it still works.
 PATH_CHECK_S = 0.7
 # Backoff between attempts to upgrade a relayed session to a direct one.
@@ -79,7 +82,7 @@ class Rekeyer:
             self._tasks.set((Task.REKEY, state.peer), now)
 
     def rekey(self, state: PeerState, now: float) -> None:
-        """Initiate a rekey over the current path, and over the other paths on retries."""
+        """Initiate a rekey over the current path, and over the others if that keeps failing."""
         session = state.current
         if session is None:
             return
@@ -88,10 +91,10 @@ class Rekeyer:
             self._teardown.close_if_idle(state, session, now)
             return
         self._handshakes.abandon(state)
-        retry_at = now + self._handshakes.compute_timeout_s(state.attempts, now)
+        retry_at = now + self._handshakes.compute_timeout_s(state, now)
         self._tasks.set((Task.REKEY, state.peer), retry_at)
         paths = tuple(dict.fromkeys((session.remote, *state.candidates)))
-        remote = paths[state.attempts % len(paths)]
+        remote = paths[max(0, state.attempts + 1 - CURRENT_PATH_ATTEMPTS) % len(paths)]
         state.attempts += 1
         self._handshakes.start(state, remote, now)
 
@@ -143,12 +146,15 @@ class SessionEstablisher:
             # Try the relayed path first, as it is known to work; upgrade to a direct one later.
             state.attempts = state.path_index = 0
             # After a path failure, do not wait: a peer that only receives may not have noticed.
-            wait_s = 0.0 if lead or state.has_lost_path else HANDSHAKE_FALLBACK_S
+            wait_s = 0.0 if lead or state.has_lost_path else self._compute_fallback_s(state, now)
             wait_s += ROUTE_PROPAGATION_S if lost_link else 0.0
             self._tasks.set((Task.HANDSHAKE, state.peer), now + wait_s)
         elif not relay and state.path == "relay":
-            wait_s = 0.0 if lead else HANDSHAKE_FALLBACK_S
+            wait_s = 0.0 if lead else self._compute_fallback_s(state, now)
             self._tasks.set((Task.TRY_DIRECT, state.peer), now + wait_s)
+
+    def _compute_fallback_s(self, state: PeerState, now: float) -> float:
+        return max(HANDSHAKE_FALLBACK_S, self._handshakes.compute_timeout_s(state, now))
 
     def _needs_session(self, state: PeerState) -> bool:
         return not state.relay or (state.is_idle and not self._peer_table.on_demand)
@@ -172,7 +178,7 @@ class SessionEstablisher:
             state.attempts = 0
             # If the peer has just initiated, that handshake may complete before we start ours.
             has_initiated = state.unconfirmed is not None
-            wait_s = self._handshakes.compute_timeout_s(0, now) if has_initiated else 0.0
+            wait_s = self._handshakes.compute_timeout_s(state, now) if has_initiated else 0.0
             self._tasks.set((Task.HANDSHAKE, peer), now + wait_s)
         state.is_idle = False
         return state
@@ -183,7 +189,7 @@ class SessionEstablisher:
             state.reinitiated_at = now
             state.attempts = 0
             self._handshakes.abandon(state)
-            retry_at = now + self._handshakes.compute_timeout_s(0, now)
+            retry_at = now + self._handshakes.compute_timeout_s(state, now)
             self._tasks.set((Task.HANDSHAKE, state.peer), retry_at)
             self._handshakes.start(state, remote, now)
 
@@ -199,7 +205,7 @@ class SessionEstablisher:
             state.is_idle = True
             self._peer_table.forget_if_unused(state)
             return
-        retry_at = now + self._handshakes.compute_timeout_s(state.attempts, now)
+        retry_at = now + self._handshakes.compute_timeout_s(state, now)
         self._tasks.set((Task.HANDSHAKE, state.peer), retry_at)
         paths = self._list_paths(state)
         if not paths:

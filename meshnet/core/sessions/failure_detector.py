@@ -36,6 +36,10 @@ LOST_S = 0.9
 SILENT_RTTS = 1.5
 LOST_RTTS = 4.0
 LOST_UNMEASURED_S = 3.0
+# A long timeout gets about as many probes as a short one. Dozens of neighbours that each probed an
+# overloaded peer at the full rate would keep it overloaded.
+PROBE_GAP_RTTS = 0.25
+UNMEASURED_GAP_S = 0.25
 # An idle session has no frames to lose, and its RTT may have grown in the 20 s between probes.
 LOST_IDLE_S = 2.5
 # Long enough for the neighbours of a failed relay to notice it and reroute the session.
@@ -142,7 +146,7 @@ class FailureDetector:
         if now >= lost_at:
             self._end_burst(state.peer)
             return Verdict.LOST
-        gap_s = max(PROBE_GAP_S, self._local_health.estimate_lag_s(now))
+        gap_s = max(_compute_probe_gap_s(state), self._local_health.estimate_lag_s(now))
         self._timers.set(state.peer, min(now + gap_s, lost_at))
         known_since, probes = self._probed.get(state.peer, (since, 0))
         probes = probes + 1 if known_since == since else 1
@@ -161,7 +165,12 @@ def _is_quiet(state: PeerState, now: float) -> bool:
 
 
 def _compute_probe_delay_s(state: PeerState) -> float:
-    return max(SILENT_S, SILENT_RTTS * (state.rtt_s or 0.0))
+    return max(SILENT_S, SILENT_RTTS * state.expected_rtt_s)
+
+
+def _compute_probe_gap_s(state: PeerState) -> float:
+    min_s = UNMEASURED_GAP_S if state.rtt_s is None else PROBE_GAP_S
+    return max(min_s, PROBE_GAP_RTTS * state.expected_rtt_s)
 
 
 def _compute_timeout_s(state: PeerState) -> float:
@@ -173,4 +182,4 @@ def _compute_timeout_s(state: PeerState) -> float:
         min_s = LOST_UNMEASURED_S
     else:
         min_s = LOST_LOSSY_S if (state.loss or 0.0) >= HIGH_LOSS else LOST_S
-    return max(min_s, LOST_RTTS * (state.rtt_s or 0.0))
+    return max(min_s, LOST_RTTS * state.expected_rtt_s)

@@ -37,6 +37,8 @@ HANDSHAKES_BURST = 20.0
 # recovery, and doubles up to WireGuard's 5 s.
 MIN_HANDSHAKE_BACKOFF_S = 0.3
 MAX_HANDSHAKE_BACKOFF_S = 5.0
+# A retransmission voids the response to its predecessor, so it must wait for a slow peer.
+HANDSHAKE_TIMEOUT_RTTS = 2.0
 # LRU limit on the stored handshake counters (anti-replay). An eviction lets one replayed INITIATION
 # get a response, which is useless to the attacker.
 MAX_STAMPS = 8192
@@ -136,13 +138,14 @@ class Handshakes:
         self._last_stamps: dict[PeerName, int] = {}
         self._pending: dict[int, PeerState] = {}
 
-    def compute_timeout_s(self, attempts: int, now: float) -> float:
-        """Return the handshake timeout after ``attempts`` unanswered attempts."""
+    def compute_timeout_s(self, state: PeerState, now: float) -> float:
+        """Return the timeout of the next handshake with a peer, given its unanswered attempts."""
         wait_s = compute_backoff_s(
-            attempts, min_s=MIN_HANDSHAKE_BACKOFF_S, max_s=MAX_HANDSHAKE_BACKOFF_S
+            state.attempts, min_s=MIN_HANDSHAKE_BACKOFF_S, max_s=MAX_HANDSHAKE_BACKOFF_S
         )
         response_s = self._local_health.estimate_response_s(now)
-        return min(max(wait_s, response_s), MAX_HANDSHAKE_BACKOFF_S)
+        rtts_s = HANDSHAKE_TIMEOUT_RTTS * state.expected_rtt_s
+        return min(max(wait_s, response_s, rtts_s), MAX_HANDSHAKE_BACKOFF_S)
 
     def get_last_stamp(self, peer: PeerName) -> int:
         """Return the highest handshake counter accepted from ``peer``, or -1 if there is none."""

@@ -252,8 +252,9 @@ class Worker:
 
     # The `Broadcaster` protocol.
 
-    def send(self, frame: bytes, now: float) -> DropReason | None:
+    def send(self, frames: Sequence[bytes], now: float) -> DropReason | None:
         """Punt a worker's uncached frame to the node, or queue it while its flow switches over."""
+        [frame] = frames  # Only the node announces addresses, several at a time.
         destination = frame[:MAC_BYTES]
         peer = self.switch.find_lane_peer(destination)
         if peer is None or peer not in self.switch.waiting:

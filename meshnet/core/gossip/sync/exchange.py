@@ -69,6 +69,7 @@ class Gossip:
     ``announces_link(writer, peer)`` is true if ``writer`` has a link to ``peer`` and so updates it
     directly. ``is_alive(peer)`` is true if the mesh sees the peer, whose fragments others then
     cannot remove. In ``ephemeral_channels`` the local fragment is rebuilt at every start.
+    ``estimate_response_s(now)`` is the time that a round trip takes because of local load.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Gossip:
         announces_link: Callable[[PeerName, PeerName], bool],
         is_alive: Callable[[PeerName], bool],
         ephemeral_channels: Collection[ChannelId] = (),
+        estimate_response_s: Callable[[float], float] = lambda _now: 0.0,
     ) -> None:
         context = self._context = SyncContext(network_id, ephemeral_channels)
         self.replica = context.replica
@@ -95,7 +97,9 @@ class Gossip:
             ephemeral_channels=ephemeral_channels,
         )
         self._debouncer = SyncDebouncer()
-        self._plumtree = Plumtree(identity.name, self.replica, self._neighbours, announces_link)
+        self._plumtree = Plumtree(
+            identity.name, self.replica, self._neighbours, announces_link, estimate_response_s
+        )
         self._applier = Applier(context, signer, self._plumtree, self._debouncer)
         self._remover = Remover(context, signer, is_alive)
         self._fetcher = Fetcher(context, signer, self._applier)

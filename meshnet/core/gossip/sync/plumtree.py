@@ -30,7 +30,8 @@ MIN_EAGER_WHILE_BATCHING = 3
 # end with the lower name announces first and the other end need not.
 MIN_ANNOUNCE_DELAY_S = 0.2
 MAX_ANNOUNCE_DELAY_S = 0.5
-# Time to wait after an announcement for the update to arrive from another neighbour.
+# Time to wait after an announcement for the update to arrive from another neighbour. Under load it
+# is extended by the local response time, as the update may be waiting to be read.
 GRAFT_TIMEOUT_S = 0.3
 MAX_MISSING = 1024
 """Announcements stored per neighbour until they are checked and requested, which stalls if the
@@ -46,6 +47,7 @@ class Plumtree:
         replica: Replica,
         neighbours: Mapping[PeerName, Neighbour],
         announces_link: Callable[[PeerName, PeerName], bool],
+        estimate_response_s: Callable[[float], float],
     ) -> None:
         self.batcher = UpdateBatcher()
         """Other peers' updates that are waiting to be relayed."""
@@ -53,6 +55,7 @@ class Plumtree:
         self._replica = replica
         self._neighbours = neighbours
         self._announces_link = announces_link
+        self._estimate_response_s = estimate_response_s
         spread_s = MAX_ANNOUNCE_DELAY_S - MIN_ANNOUNCE_DELAY_S
         self._announce_delay_s = MIN_ANNOUNCE_DELAY_S + spread_s * our_name[0] / 255
         self._announce_at: float | None = None
@@ -168,13 +171,14 @@ class Plumtree:
 
     def _request_missing(self, now: float, requested: set[bytes]) -> None:
         """Request each missing state fragment from just one neighbour that announced it."""
+        timeout_s = GRAFT_TIMEOUT_S + self._estimate_response_s(now)
         for neighbour in self._neighbours.values():
             for short_id, (sequence, since) in list(neighbour.missing.items()):
                 key = self._replica.find_by_short_id(short_id)
                 stored = self._replica.get(*key) if key is not None else None
                 if stored is not None and stored.head.sequence >= sequence:
                     del neighbour.missing[short_id]
-                elif now >= since + GRAFT_TIMEOUT_S and short_id not in requested:
+                elif now >= since + timeout_s and short_id not in requested:
                     del neighbour.missing[short_id]
                     requested.add(short_id)
                     neighbour.eager = neighbour.feed_due = True

@@ -67,7 +67,7 @@ class Peer:
 
     def send_broadcast(self, frame: bytes = FRAME, now: float = NOW) -> bytes:
         """Broadcast a frame, and return the part body that one neighbour receives."""
-        assert self.broadcaster.send(frame, now) is None
+        assert self.broadcaster.send([frame], now) is None
         return self.carrier.pop_sent(PartType.BROADCAST)[-1][1]
 
     def key(self, now: float = NOW) -> bytes:
@@ -86,7 +86,7 @@ def dave(life: int = LIFE) -> Peer:
 
 def test_frame_is_encrypted_and_sent_once_to_each_neighbour() -> None:
     peer = alice()
-    assert peer.broadcaster.send(FRAME, NOW) is None
+    assert peer.broadcaster.send([FRAME], NOW) is None
     [(first, body), (second, same)] = peer.carrier.pop_sent(PartType.BROADCAST)
     assert (first, second) == (BOB.name, CAROL.name)
     assert body == same
@@ -112,10 +112,10 @@ def test_relaying_follows_the_tree_or_falls_back_to_all_neighbours() -> None:
 
 
 def test_nothing_is_encrypted_without_neighbours_or_over_the_rate_limit() -> None:
-    assert Peer(ALICE).broadcaster.send(FRAME, NOW) is DropReason.NO_SESSION
+    assert Peer(ALICE).broadcaster.send([FRAME], NOW) is DropReason.NO_SESSION
     peer = alice()
     peer.carrier.within_rate_limit = False
-    assert peer.broadcaster.send(FRAME, NOW) is DropReason.STORM
+    assert peer.broadcaster.send([FRAME], NOW) is DropReason.STORM
     assert peer.broadcaster._local_key is None
 
 

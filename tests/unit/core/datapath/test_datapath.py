@@ -76,8 +76,8 @@ def test_partial_mesh_broadcasts_addresses_when_the_first_neighbour_is_up() -> N
     flooded: list[bytes] = []
 
     class RecordingBroadcaster:
-        def send(self, frame: bytes, now: float) -> DropReason | None:
-            flooded.append(frame)
+        def send(self, frames: list[bytes], now: float) -> DropReason | None:
+            flooded.extend(frames)
             return None
 
         def receive(

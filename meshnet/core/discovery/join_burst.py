@@ -1,0 +1,79 @@
+"""Detects that many peers are joining at once, so that links to them can wait for the last one.
+
+A node that has discovered 15 of 80 joining peers cannot tell which links it will want, nor that the
+mesh will outgrow ``--degree``. Most links and sessions that it established now would be closed
+later. Each of them changes two peer records, which all peers process, and so delays the discovery
+of the remaining peers. The new peers are reachable meanwhile, through the peers that they dialled.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from collections.abc import Set as AbstractSet
+
+from meshnet.core.discovery.dial_delays import LINKED_ROUTE_WAIT_S
+from meshnet.ids import PeerName
+
+# A smaller group is cheap to link fully, and does so without delay.
+MIN_BURST_PEERS = 12
+# A burst ends once no peer has joined for this long, plus the response time under the local load.
+QUIET_S = 1.0
+# The same period while records are missing. The neighbour that must send them has the most work.
+RECORD_WAIT_S = 10.0
+# Peers that keep joining, or that a malicious peer keeps inventing, must not prevent links.
+MAX_BURST_S = 30.0
+
+
+class JoinBurst:
+    """Collects the peers that appear in quick succession."""
+
+    def __init__(self, estimate_response_s: Callable[[float], float]) -> None:
+        self._estimate_response_s = estimate_response_s
+        self._peers: set[PeerName] = set()
+        self._undiscovered: set[PeerName] = set()
+        self._started_at = self._extended_at = self._ends_at = -math.inf
+
+    @property
+    def deferred(self) -> AbstractSet[PeerName]:
+        """The peers that must not be dialled yet; empty unless a burst is in progress."""
+        return self._peers if len(self._peers) >= MIN_BURST_PEERS else frozenset()
+
+    @property
+    def duration_s(self) -> float:
+        """The time between the first and the last peer of the latest burst."""
+        return self._extended_at - self._started_at
+
+    def add(
+        self, discovered: AbstractSet[PeerName], expected: AbstractSet[PeerName], now: float
+    ) -> None:
+        """Record new peers: those whose records have arrived, and those whose records will."""
+        if not self.deferred and now >= self._ends_at:
+            self._peers, self._undiscovered, self._started_at = set(), set(), now
+        if discovered or not expected <= self._peers:
+            self._peers.update(discovered, expected)
+            self._undiscovered |= expected
+            self._undiscovered -= discovered
+            self._extend(LINKED_ROUTE_WAIT_S, now)
+
+    def update_reachable(
+        self, joined: AbstractSet[PeerName], reachable: AbstractSet[PeerName], now: float
+    ) -> None:
+        """Record that routes to ``joined`` have appeared, which may lag their discovery."""
+        if now < self._ends_at and not joined.isdisjoint(self._peers):
+            self._extend(QUIET_S if self._peers <= reachable else LINKED_ROUTE_WAIT_S, now)
+
+    def pop_if_ended(self, now: float) -> AbstractSet[PeerName]:
+        """Return the deferred peers and forget them if their burst has ended."""
+        if not self.deferred or now < self._ends_at:
+            return frozenset()
+        peers, self._peers = self._peers, set()
+        return peers
+
+    def next_deadline(self) -> float | None:
+        return self._ends_at if self.deferred else None
+
+    def _extend(self, wait_s: float, now: float) -> None:
+        wait_s = RECORD_WAIT_S if self._undiscovered else wait_s
+        quiet_at = now + wait_s + self._estimate_response_s(now)
+        self._extended_at, self._ends_at = now, min(quiet_at, self._started_at + MAX_BURST_S)
