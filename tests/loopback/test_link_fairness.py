@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import socket
 import time
 
 import pytest
@@ -117,5 +119,44 @@ def test_reading_pauses_while_there_is_a_backlog() -> None:
                 max_backlog = max(max_backlog, len(link._unread))
             # The backlog is limited to about one read, not everything that the peer sent.
             assert driver_module.LINK_SLICE_BYTES < max_backlog < 600_000
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+
+
+def test_many_busy_links_share_one_budget_per_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
+    served: list[int] = []
+
+    def slow(_self: Engine, link_id: int, _data: bytes, _now: float) -> None:
+        served.append(link_id)
+        busy_until = time.thread_time() + 0.002
+        while time.thread_time() < busy_until:
+            pass
+
+    async def test() -> None:
+        async with Mesh(MeshConfig(listen="127.0.0.1:0")) as mesh, contextlib.AsyncExitStack() as s:
+            host, _, port = str(mesh.address).rpartition(":")
+            clients = [s.enter_context(socket.create_connection((host, port))) for _ in range(12)]
+            while len(list(mesh._engine.links)) < len(clients):
+                await asyncio.sleep(0.01)
+            monkeypatch.setattr(Engine, "receive_link_bytes", slow)
+            for client in clients:
+                client.sendall(b"x")
+            while len(served) < len(clients):
+                before = len(served)
+                await asyncio.sleep(0)
+                assert len(served) - before <= 2
+            assert len(set(served)) == len(clients)
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+
+
+def test_both_ends_of_a_link_send_small_messages_without_delay() -> None:
+    async def test() -> None:
+        async with two() as meshes:
+            for mesh in meshes:
+                for link in mesh._driver._links.values():
+                    sock = link._transport.get_extra_info("socket")
+                    assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+                assert mesh._driver._links
 
     asyncio.run(asyncio.wait_for(test(), 30))

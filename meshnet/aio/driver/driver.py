@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, cast
 from meshnet.aio import clock
 from meshnet.aio.driver.frame_io import IDLE_GAP_S, FrameIO, PortIO
 from meshnet.aio.driver.offload_io import OffloadIO
+from meshnet.aio.net.acceptor import Acceptor
 from meshnet.aio.net.resolver import ResolveError, Resolver
 from meshnet.aio.net.route_lookup import LoopGuard
 from meshnet.aio.net.sockaddr import from_sockaddr, to_sockaddr
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 
 # Limit reads per loop iteration, so that control traffic is not starved.
 _MAX_BURSTS, _MAX_ITERATION_BYTES = 16, 1024 * 1024
+_UNCACHED_BUDGET_S = 0.01
 _DIAL_TIMEOUT_S = 3.0
 # The delay of a drain triggered only by frames: shorter than any deadline that frames set, but long
 # enough to cover many frames.
@@ -50,6 +52,9 @@ LINK_SLICE_BYTES = 4096
 # next slice is halved, down to about one such message.
 _SLOW_SLICE_S = 0.002
 _MIN_SLICE_BYTES = 256
+# CPU time for all links per loop iteration. A node with many links must still answer probes, run
+# its timers and send its own gossip when all neighbours send at once.
+_LINKS_BUDGET_S = 0.003
 # Limits the memory that a peer can consume by not reading.
 MAX_LINK_BACKLOG_BYTES = 8 * 1024 * 1024
 # How long a closed link may flush its buffer. Without a limit, a peer could pin one buffer after
@@ -94,10 +99,12 @@ class Driver:
         self._resolver = Resolver()
         self.failure: asyncio.Future[MeshError] = self._loop.create_future()
         """Resolves to the error if the mesh fails fatally."""
-        self._server: asyncio.Server | None = None
+        self._acceptor = Acceptor(listener, lambda: _LinkTransport(self, None))
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: float | None = None
-        self._drain_handle: asyncio.Handle | None = None
+        self._readable_links: dict[_LinkTransport, float] = {}
+        """The links with unprocessed data, in round-robin order, and since when each waits."""
+        self._links_handle: asyncio.Handle | None = None
         self._drain_timer: asyncio.TimerHandle | None = None
         self._read_handle: asyncio.Handle | None = None
         self._no_links = asyncio.Event()
@@ -118,21 +125,16 @@ class Driver:
             self._udp.invalidate_routes()
 
     async def start(self) -> None:
-        # Serve in a separate step, so that the server can be closed on cancellation. A loop that
-        # still watches a closed socket misses events on the next one with the same descriptor.
-        self._server = await self._loop.create_server(
-            lambda: _LinkTransport(self, None), sock=self._listener, start_serving=False
-        )
         try:
-            await self._server.start_serving()
+            self._acceptor.start()
             self._loop.add_reader(self._udp.fileno(), self._udp_readable)
             if self._frame_port is not None:
                 self._loop.add_reader(self._frame_port.fileno(), self._frames_readable)
         except BaseException:
-            self._server.close()
+            # A loop that still watches a closed socket misses events on the next one with the same
+            # descriptor.
+            self._acceptor.close()
             self._loop.remove_reader(self._udp.fileno())
-            for link in list(self._links.values()):
-                link.abort()
             raise
         self.drain()
 
@@ -153,8 +155,7 @@ class Driver:
             await self._close()
 
     async def _close(self) -> None:
-        if self._server is not None:
-            self._server.close()
+        self._acceptor.close()
         self._engine.stop(clock.now())
         self.drain()
         for dial in self._dials:
@@ -170,7 +171,7 @@ class Driver:
             if self._journal is not None:
                 await self._journal.close()
         finally:
-            for handle in (self._drain_handle, self._drain_timer, self._read_handle):
+            for handle in (self._links_handle, self._drain_timer, self._read_handle):
                 if handle is not None:
                     handle.cancel()
             self._udp.close()
@@ -181,10 +182,9 @@ class Driver:
     def drain(self) -> None:
         """Perform the engine's pending I/O and dispatch its events. Call this after every input."""
         engine = self._engine
-        for handle in (self._drain_handle, self._drain_timer):
-            if handle is not None:
-                handle.cancel()
-        self._drain_handle = self._drain_timer = None
+        if self._drain_timer is not None:
+            self._drain_timer.cancel()
+            self._drain_timer = None
         for output in engine.links_to_send():
             link = self._links.get(output.link)
             if link is not None:
@@ -203,10 +203,22 @@ class Driver:
             self._on_event(event)
         self._schedule(engine.next_deadline())
 
-    def _drain_soon(self) -> None:
-        """Schedule one flush of the engine's output for after all readable links are read."""
-        if self._drain_handle is None:
-            self._drain_handle = self._loop.call_soon(self.drain)
+    def _read_links(self) -> None:
+        """Process one slice of each readable link while the budget lasts, and drain once."""
+        readable, now = self._readable_links, clock.now()
+        self._links_handle = None
+        self._engine.record_input_delay(now - next(iter(readable.values()), now), now)
+        until = time.thread_time() + _LINKS_BUDGET_S
+        try:
+            for link in list(readable):
+                del readable[link]
+                link.process_slice()
+                if time.thread_time() >= until:
+                    break
+        finally:
+            if readable and self._links_handle is None:
+                self._links_handle = self._loop.call_soon(self._read_links)
+        self.drain()
 
     def _drain_later(self) -> None:
         """Schedule one delayed flush of the engine after frames that only changed deadlines."""
@@ -229,6 +241,7 @@ class Driver:
         udp, now = self._udp, clock.now()
         was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
         all_cached, needs_drain, budget_bytes = True, False, _MAX_ITERATION_BYTES
+        budget_s = _UNCACHED_BUDGET_S
         for _ in range(_MAX_BURSTS):
             if (burst := udp.receive()) is None:
                 break
@@ -241,6 +254,9 @@ class Driver:
                 all_cached = False
                 needs_drain |= self._engine.follow_burst(now)
                 self._flush_data()
+                # Handshakes, and broadcasts for many peers, take milliseconds each.
+                if (budget_s := budget_s - (clock.now() - now)) <= 0:
+                    break
             if (budget_bytes := budget_bytes - burst.size_bytes) <= 0:
                 break
             was_idle, now = False, clock.now()
@@ -371,10 +387,14 @@ class Driver:
         if writable:
             self.drain()
 
+    def link_readable(self, link: _LinkTransport) -> None:
+        self._readable_links.setdefault(link, clock.now())
+        if self._links_handle is None:
+            self._links_handle = self._loop.call_soon(self._read_links)
+
     def link_data(self, link_id: LinkId, data: bytes) -> None:
         self._engine.counters.link_bytes_received += len(data)
         self._engine.receive_link_bytes(link_id, data, clock.now())
-        self._drain_soon()
 
     def link_closed(self, link_id: LinkId, reason: str) -> None:
         if self._links.pop(link_id, None) is not None:
@@ -405,7 +425,6 @@ class _LinkTransport(asyncio.Protocol):
         self._close_timer: asyncio.TimerHandle | None = None
         self._unread = bytearray()
         self._slice_bytes = LINK_SLICE_BYTES
-        self._slice_handle: asyncio.Handle | None = None
         self._lost_reason: str | None = None
         """The reason why the connection was lost, or None while it is open."""
         self.local_host = ""
@@ -438,14 +457,15 @@ class _LinkTransport(asyncio.Protocol):
         self._link_id = self._driver.link_connected(self, remote, self._target_id)
 
     def data_received(self, data: bytes) -> None:
-        self._unread += data
-        if self._slice_handle is None:
-            self._process_slice()
-
-    def _process_slice(self) -> None:
-        """Feed the engine one chunk of received TCP data, and yield to the loop before more."""
         assert self._transport is not None, "nothing is received before the connection is made"
-        self._slice_handle = None
+        self._unread += data
+        if len(self._unread) > self._slice_bytes:
+            self._transport.pause_reading()
+        self._driver.link_readable(self)
+
+    def process_slice(self) -> None:
+        """Feed the engine one chunk of received TCP data, and queue the link again for more."""
+        assert self._transport is not None, "nothing is received before the connection is made"
         chunk = bytes(self._unread[: self._slice_bytes])
         del self._unread[: self._slice_bytes]
         if self._link_id is not None and chunk:
@@ -458,9 +478,7 @@ class _LinkTransport(asyncio.Protocol):
         if self._lost_reason is None and self._transport.is_closing():
             return  # `connection_lost` resumes processing.
         if self._unread:
-            if self._lost_reason is None:
-                self._transport.pause_reading()
-            self._slice_handle = asyncio.get_running_loop().call_soon(self._process_slice)
+            self._driver.link_readable(self)
         elif self._lost_reason is None:
             self._transport.resume_reading()
         elif self._link_id is not None:
@@ -478,8 +496,10 @@ class _LinkTransport(asyncio.Protocol):
         if self._close_timer is not None:
             self._close_timer.cancel()
         self._lost_reason = getattr(exc, "strerror", None) or "the other end closed the connection"
-        if self._slice_handle is None and self._transport is not None:
-            self._process_slice()  # The remaining data may contain a close message.
+        if self._unread:
+            self._driver.link_readable(self)  # The remaining data may contain a close message.
+        elif self._link_id is not None:
+            self._driver.link_closed(self._link_id, self._lost_reason)
 
     def send(self, data: bytes, *, close: bool) -> None:
         assert self._transport is not None, "the link is registered in connection_made"

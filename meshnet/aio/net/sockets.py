@@ -49,6 +49,7 @@ async def connect_tcp(endpoint: Endpoint, template: socket.socket) -> socket.soc
     sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
     try:
         set_fwmark(sock, get_fwmark(template))
+        _disable_nagle(sock)
         loop = asyncio.get_running_loop()
         await loop.sock_connect(sock, (endpoint.host, endpoint.port))
     except BaseException:
@@ -100,9 +101,15 @@ def _listen(host: str, port: int, mark: int) -> tuple[socket.socket, UdpSocket]:
             raise
         for sock in (tcp, udp):
             set_fwmark(sock, mark)
+        _disable_nagle(tcp)  # Accepted connections inherit this.
         tcp.listen(_BACKLOG)
         return tcp, UdpSocket(udp)
     raise ListenError("no port is free for both TCP and UDP")
+
+
+def _disable_nagle(sock: socket.socket) -> None:
+    # asyncio's default loop does this only for sockets created with an explicit IPPROTO_TCP.
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def _bind(host: str, port: int, kind: socket.SocketKind, option: str = "--listen") -> socket.socket:
