@@ -32,6 +32,7 @@ from netns.containers import container
 from netns.fast_path import (
     FALLBACKS,
     MAX_FAILOVER_S,
+    OUTAGES,
     VNI,
     VXLAN_PORT,
     FastPathContract,
@@ -48,6 +49,7 @@ from netns.fast_path import (
     unblock,
     vxlan_packet,
     wait_for_pings,
+    without_underlay_ipv6,
 )
 from netns.tools import (
     MARKER_BYTES,
@@ -277,16 +279,20 @@ class TestEsp(OdpContract):
     def test_forwarded_packet_to_the_tunnel_port_of_a_peer_is_dropped(self, fast: LabMesh) -> None:
         """The host's NAT could otherwise give the packet a source port that the tunnels use."""
         one, two, _ = fast.hosts
-        markers = [os.urandom(MARKER_BYTES) for _ in range(2)]
         two.namespace.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
-        with container(two.namespace, 125) as guest, Capture(fast.underlay.hub) as wires:
-            guest.namespace.ip(f"route add {one.underlay_ipv4} via {two.overlay_ipv4}")
-            fast.wait_fast_paths(15)
-            with udp_socket(guest.namespace) as out:
+
+        def check(_log: MeshLog) -> None:
+            markers = [os.urandom(MARKER_BYTES) for _ in range(2)]
+            with udp_socket(guest.namespace) as out, Capture(fast.underlay.hub) as wires:
                 for marker, port in zip(markers, (VXLAN_PORT, VXLAN_PORT + 1), strict=True):
                     out.sendto(marker, (one.underlay_ipv4, port))
-            wait_until(lambda: wires.has(markers[1]), 5, "the packet to the other port")
-            assert not wires.has(markers[0])
+                wait_until(lambda: wires.has(markers[1]), 5, "the packet to the other port")
+                assert not wires.has(markers[0]), "the packet to the tunnel port was forwarded"
+
+        # The policies that encrypt and drop such packets exist only for a session's address.
+        with without_underlay_ipv6(fast, one), container(two.namespace, 125) as guest:
+            guest.namespace.ip(f"route add {one.underlay_ipv4} via {two.overlay_ipv4}")
+            retry_if_disrupted(fast, check, OUTAGES)
 
     def test_packet_for_a_closed_port_does_not_leak_through_icmp(self) -> None:
         """An ICMP error quotes the packet, so decryption must stop before the port closes."""
