@@ -373,6 +373,29 @@ class TestEsp(OdpContract):
             assert arrived == [marker]
             assert any(map(self.is_tunnelled, loopback.frames())), "no drain probe followed it"
 
+    def test_key_in_use_survives_newer_keys_until_the_peer_uses_one(self) -> None:
+        old, reverse, *newer = (EspKey(0x1000 + number, os.urandom(36)) for number in range(10))
+        to = Underlay.ipv4(2), VXLAN_PORT
+        with (
+            Underlay(2) as underlay,
+            udp_socket(underlay.hosts[0], Underlay.ipv4(1)) as out,
+            udp_socket(underlay.hosts[1], *to) as port,
+        ):
+            one, two = underlay.hosts
+            create = partial(Ipsec, PeerName(bytes(16)), VXLAN_PORT, any_source=True)
+            sender, receiver = (in_namespace(host, create) for host in underlay.hosts)
+            port.settimeout(5)
+            for outbound, inbound_keys in ((old, [old, *newer[:5]]), (newer[4], newer[5:])):
+                in_namespace(one, partial(sender.seal, to[0], Seal(reverse, outbound, VXLAN_PORT)))
+                for key in inbound_keys:
+                    seal = Seal(key, reverse, VXLAN_PORT)
+                    in_namespace(two, partial(receiver.seal, Underlay.ipv4(1), seal))
+                    out.sendto(b"sealed", to)
+                    assert port.recv(64) == b"sealed"
+            states = two.run("ip", "xfrm", "state", "list", "dst", to[0]).stdout
+            assert states.count("proto esp") == 3
+            assert f"{old.spi:#010x}" not in states
+
     def test_wall_clock_jump_does_not_expire_keys(self, fast: LabMesh) -> None:
         """The kernel checks a key's lifetime 1 s after installation, and this mesh rekeys every 5
         s."""

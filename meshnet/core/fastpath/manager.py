@@ -619,8 +619,8 @@ class FastPaths:
 
     def _advertise(self, peer: PeerName, path: _Path, now: float) -> None:
         ours, wants_ack = path.ours, not path.is_acknowledged
-        if peer in self._holds and self.flows.is_sealing(path.host):
-            # A node that is starting may need longer than `KEY_INSTALL_S`.
+        if self.flows.is_sealing(path.host):
+            # A node that is starting or overloaded may need longer than `KEY_INSTALL_S`.
             ours.advertise_at = now + ADVERTISE_INTERVAL_S
             return
         acked_cookie = NO_COOKIE

@@ -55,8 +55,10 @@ _ID = struct.Struct("=16s4sB3x")
 # soft and hard limits: bytes, packets, seconds since creation, seconds since first use
 _LIFETIME = struct.Struct("=QQQQQQQQ")
 _SPENT_BYTES, _STATS_BYTES = 32, 12
-# The creation time within the spent lifetime, by the wall clock.
-_ADDED_AT = struct.Struct("=16xQ")
+# The packet count and the wall-clock creation time within an SA's spent lifetime.
+_SPENT = struct.Struct("=8xQQ")
+_SOURCE_OFFSET = _SELECTOR.size + _ID.size
+_SPENT_OFFSET = _SOURCE_OFFSET + _ADDRESS_BYTES + _LIFETIME.size
 # sequence, reqid, family, mode, replay window, flags
 _SA_END = struct.Struct("=IIHBBB7x")
 # priority, index, direction, action, flags, share
@@ -201,8 +203,10 @@ class Ipsec:
                 state.expires_at[outbound] = time.monotonic() + _KEY_LIFETIME_S
                 _send_batch([_build_sa_add(source, host, seal.outbound, self._reqid)])
                 _send_batch([_build_sa_delete(previous)] if previous is not None else [])
-        excess = len(state.inbound) - _MAX_INBOUND_SAS
-        _send_batch([_build_sa_delete(state.inbound.pop(0)) for _ in range(excess)])
+        while len(state.inbound) > _MAX_INBOUND_SAS:
+            # Sessions may be replaced several times before the peer learns of any newer key.
+            is_oldest_replaced = any(map(_has_packets, state.inbound[1:]))
+            _send_batch([_build_sa_delete(state.inbound.pop(0 if is_oldest_replaced else 1))])
 
     def remove_stale_policies(self) -> None:
         """Remove closed tunnels' IPsec policies, which could block traffic. Raises OSError."""
@@ -275,17 +279,24 @@ def remove_keys(peer: PeerName) -> None:
 
 
 def _list_sas(reqid: int) -> Iterator[_InstalledSa]:
-    source_offset = _SELECTOR.size + _ID.size
-    spent_offset = source_offset + _ADDRESS_BYTES + _LIFETIME.size
     for response in _dump(_GET_SA):
-        end = _SA_END.unpack_from(response, spent_offset + _SPENT_BYTES + _STATS_BYTES)
+        end = _SA_END.unpack_from(response, _SPENT_OFFSET + _SPENT_BYTES + _STATS_BYTES)
         _sequence, found, family, *_rest = end
         if found == reqid:
             size = 4 if family == socket.AF_INET else _ADDRESS_BYTES
             destination, spi, _protocol = _ID.unpack_from(response, _SELECTOR.size)
             sa = str(ipaddress.ip_address(destination[:size])), int.from_bytes(spi, "big")
-            [added_at] = _ADDED_AT.unpack_from(response, spent_offset)
-            yield _InstalledSa(added_at, bytes(response[source_offset:][:size]), sa)
+            _packets, added_at = _SPENT.unpack_from(response, _SPENT_OFFSET)
+            yield _InstalledSa(added_at, bytes(response[_SOURCE_OFFSET:][:size]), sa)
+
+
+def _has_packets(sa: _Sa) -> bool:
+    """Return True if the kernel has processed a packet with ``sa``."""
+    try:
+        [response] = exchange(_GET_SA, Flags.ACK, _pack_sa_id(sa), NETLINK_XFRM)
+    except OSError:
+        return False
+    return bool(_SPENT.unpack_from(response, _SPENT_OFFSET)[0])
 
 
 def remove_policies(peer: PeerName) -> None:
@@ -389,10 +400,13 @@ def _build_sa_add(source: str, destination: str, key: EspKey, reqid: int) -> Req
 
 
 def _build_sa_delete(sa: _Sa) -> RequestMessage:
+    return _DELETE_SA, Flags.ACK, _pack_sa_id(sa)
+
+
+def _pack_sa_id(sa: _Sa) -> bytes:
     destination, spi = sa
     address, family = _pack_address(destination), _get_family(destination)
-    body = _SA_ID.pack(address, spi.to_bytes(4, "big"), family, socket.IPPROTO_ESP)
-    return _DELETE_SA, Flags.ACK, body
+    return _SA_ID.pack(address, spi.to_bytes(4, "big"), family, socket.IPPROTO_ESP)
 
 
 def _pack_policy(host: str, policy: _Policy) -> bytes:

@@ -223,6 +223,24 @@ def test_new_sessions_replace_esp_keys_without_interruption() -> None:
     two.close()
 
 
+def test_new_esp_key_is_advertised_only_once_the_kernel_has_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    two = PeerPair(clear=False, can_seal=True)
+    two.run_for(2.0)
+    for session in two.sessions:
+        session.created_at = 100.0
+    for is_kernel_busy in (True, False):
+        with monkeypatch.context() as patch:
+            if is_kernel_busy:
+                patch.setattr(two.b.paths.flows, "take_diff", lambda: None)
+            for _ in range(50):
+                assert two.is_offloaded()
+                two.b.kernel.received.clear()
+                two.run_for(0.01)
+    two.close()
+
+
 def test_vni_mismatch_prevents_a_tunnel() -> None:
     two = PeerPair(vni=6)
     two.run_for(5.0)
