@@ -40,6 +40,15 @@ def _real(name: str, key: str) -> Callable[[Mapping[str, Any]], Any]:
     return lambda results: results[name][key]
 
 
+def _compare_idle(key: str) -> Callable[[Mapping[str, Any]], Any]:
+    return lambda results: results["real 40 peers"][key] / results["real 20 peers"][key]
+
+
+def _count_declared_dead(results: Mapping[str, Any]) -> float:
+    busy = results["real 40 peers, busy 1"]
+    return float(busy["declared_dead_before_idle"] + busy["declared_dead_while_idle"])
+
+
 _BIG = (BIG_PEERS, BIG_PEERS)
 
 GATES = (
@@ -52,6 +61,16 @@ GATES = (
         "s",
         _real("real 40 peers", "connected_s"),
     ),
+    Gate(
+        "80 real nodes: every pair connected or routed",
+        60.0,
+        "s",
+        _real("real 80 peers", "connected_s"),
+    ),
+    Gate("40 real nodes: idle CPU", 0.5, "% of a core", _real("real 40 peers", "idle_cpu_percent")),
+    Gate("40 real nodes: idle CPU, relative to 20", 1.0, "", _compare_idle("idle_cpu_percent")),
+    Gate("40 real nodes: idle traffic, relative to 20", 1.0, "", _compare_idle("idle_kbit_per_s")),
+    Gate("40 real nodes on busy cores: declared dead", 0.0, "sessions", _count_declared_dead),
     Gate("1,000 peers: an update reaches 99 %", 2.0, "s", _sim(*_BIG, "disseminate", "t99_s")),
     Gate("1,000 peers: idle traffic", 5.0, "kbit/s", _sim(*_BIG, "idle", "kbit_per_s_mean")),
     Gate(

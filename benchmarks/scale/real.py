@@ -30,6 +30,7 @@ SETTLE_S = 180.0
 # Generous, because starting many nodes can be slow.
 CONNECT_TIMEOUT_S = 120.0
 PING_INTERVAL_S = 0.01
+_CALM_WINDOW_S = 2.0
 _PORT = 6783
 _SPIN = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(10**5))"
 _SEQUENCE = re.compile(rb"icmp_seq=(\d+)")
@@ -89,7 +90,10 @@ def _measure_mesh(count: int, settle_s: float, idle_s: float) -> dict[str, Any]:
         connected_s = _time_formation(mesh)
         pids = [_pid(host) for host in mesh.hosts]
         formed_cpu_s = statistics.mean(map(cpu_s, pids))
-        time.sleep(settle_s)
+        formed_at = time.monotonic()
+        _wait(partial(_is_calm, pids), CONNECT_TIMEOUT_S)
+        calm_s = connected_s + time.monotonic() - formed_at - _CALM_WINDOW_S
+        time.sleep(max(0.0, formed_at + settle_s - time.monotonic()))
         # Reports take CPU time, so they are requested outside the idle period.
         lost_before = _count_lost_sessions(mesh)
         before = [(cpu_s(pid), sent_bytes(pid, "eth0")) for pid in pids]
@@ -99,6 +103,7 @@ def _measure_mesh(count: int, settle_s: float, idle_s: float) -> dict[str, Any]:
         rss = [rss_mib(pid) for pid in pids]
         return {
             "connected_s": connected_s,
+            "calm_s": calm_s,
             "cpu_s_until_connected": formed_cpu_s,
             "rss_mib_mean": statistics.mean(rss),
             "rss_mib_max": max(rss),
@@ -109,6 +114,14 @@ def _measure_mesh(count: int, settle_s: float, idle_s: float) -> dict[str, Any]:
             "declared_dead_before_idle": lost_before,
             "declared_dead_while_idle": _count_lost_sessions(mesh) - lost_before,
         }
+
+
+def _is_calm(pids: Sequence[int]) -> bool:
+    """Return True if the nodes together use less than half of the cores."""
+    before_s = sum(map(cpu_s, pids))
+    time.sleep(_CALM_WINDOW_S)
+    used_s = sum(map(cpu_s, pids)) - before_s
+    return used_s < 0.5 * _CALM_WINDOW_S * len(os.sched_getaffinity(0))
 
 
 def _count_lost_sessions(mesh: LabMesh) -> int:
