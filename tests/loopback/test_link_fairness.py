@@ -160,3 +160,23 @@ def test_both_ends_of_a_link_send_small_messages_without_delay() -> None:
                 assert mesh._driver._links
 
     asyncio.run(asyncio.wait_for(test(), 30))
+
+
+def test_link_whose_data_raises_is_closed_and_redialled(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(*_: object) -> None:
+        monkeypatch.undo()
+        raise RuntimeError
+
+    async def test() -> None:
+        async with two() as (one, other):
+            before = set(one._driver._links)
+            monkeypatch.setattr(one._engine, "receive_link_bytes", fail)
+            other._engine.links.send(one.name, MessageType.PONG, bytes(8))
+            other._drain()
+            while before & set(one._driver._links) or not one._engine.links.by_peer:
+                await asyncio.sleep(0.01)
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+    assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [RuntimeError]

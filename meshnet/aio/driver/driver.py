@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 # Limit reads per loop iteration, so that control traffic is not starved.
 _MAX_BURSTS, _MAX_ITERATION_BYTES = 16, 1024 * 1024
+# The time per iteration for datagrams that miss the flow cache. Handshakes, and broadcasts for many
+# peers, take milliseconds each.
 _UNCACHED_BUDGET_S = 0.01
 _DIAL_TIMEOUT_S = 3.0
 # The delay of a drain triggered only by frames: shorter than any deadline that frames set, but long
@@ -209,15 +211,18 @@ class Driver:
         self._links_handle = None
         self._engine.record_input_delay(now - next(iter(readable.values()), now), now)
         until = time.thread_time() + _LINKS_BUDGET_S
-        try:
-            for link in list(readable):
-                del readable[link]
+        for link in list(readable):
+            del readable[link]
+            try:
                 link.process_slice()
-                if time.thread_time() >= until:
-                    break
-        finally:
-            if readable and self._links_handle is None:
-                self._links_handle = self._loop.call_soon(self._read_links)
+            except Exception:
+                # As the loop does for `data_received`. The other links must still be served.
+                _log.exception("a link's data cannot be processed")
+                link.abort_with_reason("internal error; see the node's log")
+            if time.thread_time() >= until:
+                break
+        if readable and self._links_handle is None:
+            self._links_handle = self._loop.call_soon(self._read_links)
         self.drain()
 
     def _drain_later(self) -> None:
@@ -254,7 +259,6 @@ class Driver:
                 all_cached = False
                 needs_drain |= self._engine.follow_burst(now)
                 self._flush_data()
-                # Handshakes, and broadcasts for many peers, take milliseconds each.
                 if (budget_s := budget_s - (clock.now() - now)) <= 0:
                     break
             if (budget_bytes := budget_bytes - burst.size_bytes) <= 0:
@@ -379,8 +383,9 @@ class Driver:
         return link_id
 
     @property
-    def is_at_capacity(self) -> bool:
-        return len(self._links) >= self._engine.config.conn_limit + MAX_UNAUTHENTICATED
+    def accepts_links(self) -> bool:
+        has_capacity = len(self._links) < self._engine.config.conn_limit + MAX_UNAUTHENTICATED
+        return has_capacity and not self._engine.parts.is_stopping
 
     def link_writable(self, link_id: LinkId, writable: bool) -> None:
         self._engine.link_writable(link_id, writable, clock.now())
@@ -441,7 +446,7 @@ class _LinkTransport(asyncio.Protocol):
         if (
             not peername
             or not sockname
-            or (self._target_id is None and self._driver.is_at_capacity)
+            or (self._target_id is None and not self._driver.accepts_links)
         ):
             transport.abort()
             if self._target_id is not None:

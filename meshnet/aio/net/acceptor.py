@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import socket
 from collections.abc import Callable
 
@@ -17,6 +18,8 @@ MAX_BATCH = 16
 # The listener stays readable after these errors, so accepting pauses (accept(2)).
 _RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _PAUSE_S = 0.5
+
+_log = logging.getLogger("meshnet")
 
 
 class Acceptor:
@@ -30,6 +33,7 @@ class Acceptor:
         self._loop = asyncio.get_running_loop()
         self._opening: dict[asyncio.Task[object], socket.socket] = {}
         self._resume_timer: asyncio.TimerHandle | None = None
+        self._is_failing = False
 
     def start(self) -> None:
         self._listener.setblocking(False)
@@ -51,13 +55,21 @@ class Acceptor:
                 connection, _address = self._listener.accept()
             except OSError as error:
                 if error.errno in _RESOURCE_ERRNOS:
-                    self._loop.remove_reader(self._listener.fileno())
-                    self._resume_timer = self._loop.call_later(_PAUSE_S, self.start)
+                    self._pause(error)
+                elif error.errno == errno.EAGAIN:
+                    self._is_failing = False
                 return
             opening = self._loop.connect_accepted_socket(self._create_protocol, connection)
             task = self._loop.create_task(opening)
             self._opening[task] = connection
             task.add_done_callback(self._finish_opening)
+
+    def _pause(self, error: OSError) -> None:
+        if not self._is_failing:
+            _log.warning("links cannot be accepted", extra={"reason": error.strerror})
+        self._is_failing = True
+        self._loop.remove_reader(self._listener.fileno())
+        self._resume_timer = self._loop.call_later(_PAUSE_S, self.start)
 
     def _finish_opening(self, task: asyncio.Task[object]) -> None:
         connection = self._opening.pop(task)
