@@ -48,7 +48,7 @@ def build_data_path_report(
     if port is not None and (overflowed := port.overflowed):
         counters.drops[DropReason.TAP_QUEUE_FULL] = overflowed
     return {
-        "on_demand": engine.data_path.sessions.on_demand,
+        "on_demand": engine.parts.neighbours.exceeds_degree,
         "offloads": _describe_offloads(driver, udp, port),
         "counters": {
             "frames_sent": counters.frames_sent,

@@ -195,7 +195,7 @@ def enable_partial_mesh(mesh: Mesh) -> None:
     """Put the peer in partial-mesh mode, as if the peer count exceeded ``--degree``."""
     engine = mesh._running_engine
     engine.parts.neighbours.degree = 1
-    engine.parts.neighbours._is_partial_mesh = True
+    engine.parts.neighbours._exceeds_degree = True
     engine.data_path.sessions.is_partial_mesh = engine.data_path.sessions.on_demand = True
 
 

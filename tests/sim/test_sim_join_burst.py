@@ -9,7 +9,8 @@ import pytest
 from meshnet.core.discovery.join_burst import MAX_BURST_S, MIN_BURST_PEERS
 from meshnet.core.switch.announce import build_gratuitous_arp
 from meshnet.events import LinkEstablished, SessionLost
-from meshnet.testing import Cluster, Host
+from meshnet.ids import PeerName
+from meshnet.testing import Cluster, Host, Transport
 from support.matrix import sample
 from support.samples import mac
 
@@ -97,3 +98,46 @@ def test_peers_that_keep_joining_do_not_prevent_links():
     *_, deferred = join(cluster, first, MIN_BURST_PEERS + 1, 0.0, degree=4)
     join(cluster, first, int(MAX_BURST_S / 0.9) + 3, 0.9, degree=4)
     assert len(deferred.engine.links.by_peer) > 1
+
+
+def test_small_mesh_with_a_host_without_udp_leaves_the_burst_completely():
+    cluster = Cluster(seed=1, keep_packets=100)
+    first = cluster.add("h1")
+    announcer, *others, blocked = join(cluster, first, MIN_BURST_PEERS + 2, 0.0)
+    for host in cluster.hosts[:-1]:
+        cluster.cut(host, blocked, only=Transport.UDP)
+    announcement = set_address(announcer, 1)
+    for _ in range(20):
+        cluster.run_for(0.5)
+        assert not blocked.engine.views.reachable_peers()
+    assert not any(host.engine.data_path.sessions.is_partial_mesh for host in others)
+    [newcomer] = join(cluster, first, 1, 5.0)
+    assert announcement in newcomer.frames
+
+
+def test_established_host_announces_its_address_to_a_burst_of_newcomers():
+    cluster = Cluster(seed=1, keep_packets=100)
+    first = cluster.add("h1")
+    join(cluster, first, MIN_BURST_PEERS + 1, 0.0)
+    announcement = set_address(first, 1)
+    cluster.run_for(10.0)
+    newcomers = join(cluster, cluster.hosts[1], MIN_BURST_PEERS, 0.0)
+    cluster.run_for(10.0)
+    assert all(announcement in host.frames for host in newcomers)
+
+
+def test_neighbour_that_keeps_inventing_links_causes_one_burst(monkeypatch):
+    cluster = Cluster(seed=1, keep_packets=100)
+    first = cluster.add("h1")
+    [victim] = join(cluster, first, 1, 5.0)
+    local_state = first.engine.own_state
+    on_demand = []
+    for turn in range(int(3 * MAX_BURST_S)):
+        invented = [PeerName(bytes((turn + 1, n)) * 8) for n in range(MIN_BURST_PEERS)]
+        monkeypatch.setattr(local_state, "_linked", [victim.name, *invented])
+        local_state.link_lost(cluster.now)
+        first.drain()
+        cluster.run_for(1.0)
+        on_demand.append(victim.engine.data_path.sessions.on_demand)
+    assert any(on_demand)
+    assert not any(on_demand[int(MAX_BURST_S) + 1 :])

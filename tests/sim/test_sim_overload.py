@@ -201,3 +201,14 @@ def test_dialler_waits_longer_for_a_peer_that_was_too_slow_to_accept() -> None:
     dialler.connect(slow)
     cluster.run_until(cluster.meshed, within_s=30.0)
     assert len(dialler.events_of(LinkRefused)) == 1
+
+
+def test_stall_during_a_link_handshake_delays_failure_detection_only_briefly() -> None:
+    cluster = Cluster(seed=1)
+    slow, dialler = cluster.add_many(2)
+    slow.pause_for(4 * HANDSHAKE_TIMEOUT_S)
+    dialler.connect(slow)
+    sessions = dialler.engine.data_path.sessions.by_peer
+    cluster.run_until(lambda: bool(sessions), within_s=30.0, every_s=0)
+    slow.crash(silent=True)
+    cluster.run_until(lambda: not sessions, within_s=7.0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, groupby
 from typing import cast
 
@@ -64,6 +64,8 @@ class Forwarder:
         self.switch = switch
         self.counters = counters
         self.broadcast: Broadcaster | None = None
+        self.may_announce_to_all: Callable[[], bool] = lambda: self._sessions.is_partial_mesh
+        """Returns False if addresses must be announced to each peer when its session comes up."""
         """Set by the engine. Floods frames when there are more peers than sessions."""
         self.pending = PendingFrames()
         """Frames waiting for an on-demand session."""
@@ -407,20 +409,20 @@ class Forwarder:
         """Set this host's overlay addresses, announce them, and watch ARP/ND for conflicts."""
         self.claims.set_own(mac, addresses)
         self.conflicts.end_released()
-        peers = (ALL_PEERS,) if self._sessions.is_partial_mesh else self._by_peer
+        peers = (ALL_PEERS,) if self.may_announce_to_all() else self._by_peer
         self._announcer.set_own(mac, addresses, router=router, peers=peers, now=now)
 
     def peer_up(self, session: Session) -> None:
         """Schedule ARP/ND announcements of local addresses to a newly reachable peer."""
         peer, sessions = session.peer, self._sessions
-        if not sessions.is_partial_mesh:
+        if not self.may_announce_to_all():
             self._announcer.peer_up(peer, session.created_at)
         elif peer in sessions.neighbours and not sessions.has_other_neighbour(peer):
             self._announcer.peer_up(ALL_PEERS, session.created_at)
 
-    def defer_announcements(self, until: float) -> None:
-        """Postpone the broadcast of ARP/ND announcements of local addresses."""
-        self._announcer.defer_broadcast(until)
+    def announce_to_all(self, at: float) -> None:
+        """Schedule a broadcast of ARP/ND announcements of local addresses."""
+        self._announcer.peer_up(ALL_PEERS, at)
 
     def peer_down(self, peer: PeerName) -> None:
         """Cancel ARP/ND announcements of local addresses to a peer that became unreachable."""

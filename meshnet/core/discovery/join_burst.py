@@ -23,6 +23,12 @@ QUIET_S = 1.0
 RECORD_WAIT_S = 10.0
 # Peers that keep joining, or that a malicious peer keeps inventing, must not prevent links.
 MAX_BURST_S = 30.0
+# No burst starts for this long after one that timed out, for the same reason.
+HOLD_DOWN_S = 300.0
+# Establishing the deferred links takes about this many times as long as the burst did, or this many
+# response times. The lesser counts, as a burst also lasts long if hosts merely start one by one.
+LINKING_BURSTS, LINKING_RESPONSE_TIMES = 3.0, 30.0
+MAX_LINKING_S = 30.0
 
 
 class JoinBurst:
@@ -32,24 +38,32 @@ class JoinBurst:
         self._estimate_response_s = estimate_response_s
         self._peers: set[PeerName] = set()
         self._undiscovered: set[PeerName] = set()
-        self._started_at = self._extended_at = self._ends_at = -math.inf
+        self._started_at = self._extended_at = self._ends_at = self._held_until = -math.inf
+        self._max_response_s = 0.0
 
     @property
     def deferred(self) -> AbstractSet[PeerName]:
         """The peers that must not be dialled yet; empty unless a burst is in progress."""
         return self._peers if len(self._peers) >= MIN_BURST_PEERS else frozenset()
 
-    @property
-    def duration_s(self) -> float:
-        """The time between the first and the last peer of the latest burst."""
-        return self._extended_at - self._started_at
+    def estimate_linking_s(self) -> float:
+        """Return how long overloaded peers will take for their links after the latest burst.
+
+        Broadcasts are flooded during that time, which multiplies their cost.
+        """
+        duration_s = max(0.0, self._extended_at - self._started_at - QUIET_S)
+        by_load_s = LINKING_RESPONSE_TIMES * self._max_response_s
+        return min(LINKING_BURSTS * duration_s, by_load_s, MAX_LINKING_S)
 
     def add(
         self, discovered: AbstractSet[PeerName], expected: AbstractSet[PeerName], now: float
     ) -> None:
         """Record new peers: those whose records have arrived, and those whose records will."""
+        if now < self._held_until:
+            return
         if not self.deferred and now >= self._ends_at:
-            self._peers, self._undiscovered, self._started_at = set(), set(), now
+            self._peers, self._undiscovered = set(), set()
+            self._started_at, self._max_response_s = now, 0.0
         if discovered or not expected <= self._peers:
             self._peers.update(discovered, expected)
             self._undiscovered |= expected
@@ -63,10 +77,16 @@ class JoinBurst:
         if now < self._ends_at and not joined.isdisjoint(self._peers):
             self._extend(QUIET_S if self._peers <= reachable else LINKED_ROUTE_WAIT_S, now)
 
+    def end(self, now: float) -> None:
+        """End the burst early, because this node has no other way to reach the peers."""
+        self._ends_at = min(self._ends_at, now)
+
     def pop_if_ended(self, now: float) -> AbstractSet[PeerName]:
         """Return the deferred peers and forget them if their burst has ended."""
         if not self.deferred or now < self._ends_at:
             return frozenset()
+        has_timed_out = bool(self._undiscovered) or now >= self._started_at + MAX_BURST_S
+        self._held_until = now + HOLD_DOWN_S if has_timed_out else now
         peers, self._peers = self._peers, set()
         return peers
 
@@ -75,5 +95,7 @@ class JoinBurst:
 
     def _extend(self, wait_s: float, now: float) -> None:
         wait_s = RECORD_WAIT_S if self._undiscovered else wait_s
-        quiet_at = now + wait_s + self._estimate_response_s(now)
+        response_s = self._estimate_response_s(now)
+        self._max_response_s = max(self._max_response_s, response_s)
+        quiet_at = now + wait_s + response_s
         self._extended_at, self._ends_at = now, min(quiet_at, self._started_at + MAX_BURST_S)

@@ -5,12 +5,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from meshnet.core.discovery.dial_delays import ROUTE_WAIT_S
-from meshnet.core.discovery.join_burst import QUIET_S, JoinBurst
+from meshnet.core.discovery.join_burst import JoinBurst
 from meshnet.core.discovery.link_limits import count_isolation_links, count_ring_links
 from meshnet.core.discovery.rings import Rings, count_rings
 from meshnet.core.discovery.target import DialPriority
@@ -30,10 +29,6 @@ FULL_MESH_AFTER_S = 60.0
 NEIGHBOUR_DEBOUNCE_S = 0.5
 # After a restart, our former neighbours have this long to respond before we dial other peers.
 RESTART_GRACE_S = 1.0
-# Broadcasts are flooded while links are being established, so peers that join together announce
-# their addresses afterwards, each at its own time. The duration of their burst shows how slow the
-# mesh is, and is negligible for a peer that joins an established mesh alone.
-ANNOUNCE_SPREAD = 3.0
 
 
 class Neighbours:
@@ -52,8 +47,6 @@ class Neighbours:
     ) -> None:
         self.degree = degree
         """Up to this number of other reachable peers, we want a link to each."""
-        self.announce_at = -math.inf
-        """When to broadcast this host's addresses after a join burst; infinite during one."""
         self._our_name = our_name
         self._network_id = network_id
         self._targets = targets
@@ -68,7 +61,7 @@ class Neighbours:
         # Newly discovered peers, which we dial before knowing whether they are reachable.
         self._provisional: set[PeerName] = set()
         self._grace_ends_at: float | None = None
-        self._is_partial_mesh = False
+        self._exceeds_degree = False
         self._small_since: float | None = None
         self._links_before = 0
         self._burst = JoinBurst(estimate_response_s)
@@ -76,7 +69,21 @@ class Neighbours:
     @property
     def is_partial_mesh(self) -> bool:
         """True if the mesh has more peers than the degree, or may have once all have joined."""
-        return self._is_partial_mesh or bool(self._burst.deferred)
+        return self._exceeds_degree or bool(self._burst.deferred)
+
+    @property
+    def exceeds_degree(self) -> bool:
+        """True if the mesh has more peers than the degree, and so is not a full mesh."""
+        return self._exceeds_degree
+
+    def may_announce_to_all(self) -> bool:
+        """Return True if this host's addresses are announced by broadcast, not to each peer."""
+        return self._exceeds_degree and not self._is_joining
+
+    @property
+    def _is_joining(self) -> bool:
+        """True during a burst of most known peers, to which this node is therefore new as well."""
+        return 2 * len(self._burst.deferred) > self._targets.discovered_count
 
     def reaches(self, peer: PeerName) -> bool:
         """Return True if ``peer`` is reachable, directly or via relays."""
@@ -84,7 +91,7 @@ class Neighbours:
 
     def wants(self, peer: PeerName) -> bool:
         """Return True if this node wants a link to ``peer``."""
-        return not self._is_partial_mesh or self.always_wants(peer)
+        return not self._exceeds_degree or self.always_wants(peer)
 
     def always_wants(self, peer: PeerName) -> bool:
         """Return True if ``peer`` is configured or a hash ring neighbour, so needs a link."""
@@ -103,7 +110,7 @@ class Neighbours:
             return DialPriority.UNNEEDED
         if peer not in self._reachable:
             return DialPriority.UNREACHABLE
-        wanted = not self._is_partial_mesh or peer in self._ring_neighbours
+        wanted = not self._exceeds_degree or peer in self._ring_neighbours
         return DialPriority.WANTED if wanted else DialPriority.UNNEEDED
 
     def add_new_peers(
@@ -117,8 +124,6 @@ class Neighbours:
         self._burst.add(discovered, expected, now)
         if not was_burst:
             self._update_priorities(self._burst.deferred, now)
-        if 2 * len(self._burst.deferred) > self._targets.discovered_count:
-            self.announce_at = math.inf
 
     def get_initial_priority(self, peer: PeerName, now: float) -> DialPriority:
         """Return the dial priority of a just-discovered peer, whose route may not be known yet."""
@@ -164,28 +169,32 @@ class Neighbours:
             self._targets.set_reachable(self._reachable)
             self._ring_neighbours = self._rings.get_neighbours(self._our_name)
         self._burst.update_reachable(joined, self._reachable, now)
-        was_partial_mesh = self._is_partial_mesh
+        if left and not self._reachable:
+            self._burst.end(now)
+        exceeded_degree = self._exceeds_degree
         self._update_mesh_mode(now)
-        if self._is_partial_mesh is not was_partial_mesh:
+        if self._exceeds_degree is not exceeded_degree:
             changed = self._reachable | left
         else:
             changed = joined | left
-            if self._is_partial_mesh:
+            if self._exceeds_degree:
                 changed |= old_neighbours ^ self._ring_neighbours
         self._update_priorities(changed, now)
         self._update_boost(now)
 
-    def handle_timer(self, now: float) -> None:
+    def handle_timer(self, now: float) -> float | None:
+        """Run due timers. After joining a large mesh, return when to announce our addresses."""
+        was_joining, announce_at = self._is_joining, None
         if deferred := self._burst.pop_if_ended(now):
             self._update_priorities(deferred, now)
-            if self.announce_at == math.inf:
-                spread_s = ANNOUNCE_SPREAD * max(0.0, self._burst.duration_s - QUIET_S)
-                self.announce_at = now + spread_s * (1 + self._our_name[0] / 255)
+            if was_joining and self._exceeds_degree:
+                announce_at = now + self._burst.estimate_linking_s() * (1 + self._our_name[0] / 255)
         if self._grace_ends_at is not None and now >= self._grace_ends_at:
             self._end_grace(now)
             self._update_boost(now)
         if self._small_since is not None and now >= self._small_since + FULL_MESH_AFTER_S:
             self.update_reachable(self._reachable, now)
+        return announce_at
 
     def next_deadline(self) -> float | None:
         small_until = None if self._small_since is None else self._small_since + FULL_MESH_AFTER_S
@@ -206,11 +215,11 @@ class Neighbours:
 
     def _update_mesh_mode(self, now: float) -> None:
         if len(self._reachable) > self.degree:
-            self._is_partial_mesh, self._small_since = True, None
-        elif self._is_partial_mesh and self._small_since is None:
+            self._exceeds_degree, self._small_since = True, None
+        elif self._exceeds_degree and self._small_since is None:
             self._small_since = now
         elif self._small_since is not None and now >= self._small_since + FULL_MESH_AFTER_S:
-            self._is_partial_mesh, self._small_since = False, None
+            self._exceeds_degree, self._small_since = False, None
 
     def _update_boost(self, now: float) -> None:
         """Boost dials to unreachable peers if we may be on the minority side of a partition.

@@ -96,6 +96,7 @@ class Components:
             self.targets,
             self.sessions.local_health.estimate_response_s,
         )
+        self.data_path.forwarder.may_announce_to_all = self.neighbours.may_announce_to_all
         self.broadcast = self.data_path.forwarder.broadcast = TreeBroadcaster(
             config.identity,
             self._network_id,

@@ -350,13 +350,13 @@ class Engine:
         self._process_session_signals(now)
         if self.data_path.sessions.paths_changed or routes_due:
             self._route_updates.step(now)
-        self.parts.neighbours.handle_timer(now)
-        self.data_path.forwarder.defer_announcements(self.parts.neighbours.announce_at)
+        if (announce_at := self.parts.neighbours.handle_timer(now)) is not None:
+            self.data_path.forwarder.announce_to_all(announce_at)
         self.data_path.handle_timer(now)
         self.parts.broadcast.handle_timer(now)
         self.unicast.handle_timer(now)
         if self.data_path.sessions.on_demand != self.parts.neighbours.is_partial_mesh:
-            self._route_updates.step(now)  # The mesh has returned to full-mesh mode.
+            self._route_updates.step(now)  # Sessions start or stop being on demand.
         self.parts.pruner.handle_timer(now)
         self._dial_due(now)
 

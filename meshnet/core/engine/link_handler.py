@@ -36,7 +36,7 @@ class LinkHandler:
             relay=False,
             lead=link.outbound,
             now=now,
-            link_setup_s=link.setup_s,
+            link_rtt_s=link.handshake_rtt_s,
         )
         if first:
             if components.records.has_shut_down(identity.peer):

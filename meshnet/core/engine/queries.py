@@ -22,7 +22,7 @@ class Queries:
     def reachable_peers(self) -> list[PeerName]:
         """Return the peers that frames can reach, over an existing or an on-demand session."""
         with_session = self.peers_with_session()
-        if not self._components.data_path.sessions.on_demand:
+        if not self._components.neighbours.exceeds_degree:
             return with_session
         return list(dict.fromkeys([*with_session, *self._components.router.routes]))
 
@@ -35,7 +35,7 @@ class Queries:
         # A relayed session outlives its route for a grace period.
         if state is not None and (state.path == "direct" or (state.path and peer in routes)):
             return state.path
-        return "on_demand" if self._components.sessions.on_demand and peer in routes else ""
+        return "on_demand" if self._components.neighbours.exceeds_degree and peer in routes else ""
 
     def is_connected(self, peer: PeerName) -> bool:
         """Return True if frames flow both ways with ``peer`` and its peer record has arrived."""

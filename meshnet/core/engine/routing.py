@@ -82,7 +82,7 @@ class Router:
         self._committed: deque[PeerName] = deque()
         # Peers that have changed since the sessions were last reconciled.
         self._changed: dict[PeerName, None] = {}
-        self._is_computing = False
+        self._is_computing = self._exceeds_degree = False
         self.changed_routes: dict[PeerName, None] = {}
         """Peers whose routes have changed; `RouteUpdates` reports and clears them."""
 
@@ -181,8 +181,9 @@ class Router:
         were_on_demand = self._session_table.on_demand
         self._session_table.on_demand = self._neighbours.is_partial_mesh
         self._session_table.is_partial_mesh = self._has_partial_sessions()
-        if were_on_demand != self._session_table.on_demand:
-            # In on-demand mode, a route alone makes a peer reachable.
+        if self._exceeds_degree != self._neighbours.exceeds_degree:
+            self._exceeds_degree = self._neighbours.exceeds_degree
+            # In a mesh of that size, a route alone makes a peer reachable.
             self.changed_routes |= dict.fromkeys(self.routes)
         if were_on_demand and not self._session_table.on_demand:
             # All peers now need sessions, including those whose route is unchanged.
@@ -200,13 +201,14 @@ class Router:
     def _has_partial_sessions(self) -> bool:
         """Return True if this node has sessions with only some of the peers.
 
-        This stays True until every peer has a session, so that none misses a broadcast meanwhile.
+        This stays True until every peer that datagrams can reach has a session, so that none misses
+        a broadcast meanwhile.
         """
         if self._session_table.on_demand:
             return True
         reached = self._session_table.by_peer
         return self._session_table.is_partial_mesh and not all(
-            peer in reached for peer in self.routes
+            peer in reached for peer in self._data_path.transmitter.next_hops
         )
 
     def _set_relayed(self, peer: PeerName, now: float) -> None:

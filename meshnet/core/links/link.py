@@ -29,8 +29,8 @@ class Link:
     """The token and send time of the outstanding ping, if any."""
     previous_rtt_s: float = math.inf
     """The RTT of the last ping that was answered."""
-    setup_s: float = 0.0
-    """How long the handshake took, once it is complete."""
+    handshake_rtt_s: float = 0.0
+    """The RTT that the duration of the handshake suggests, including the load at both ends."""
     suspected_at: float | None = None
     """The start of the pending liveness check, if any."""
 

@@ -53,6 +53,10 @@ LINK_SUSPECT_S = 1.5
 LINK_ROAMED_S = 0.6
 # On a lossy path, a check allows for five retransmissions, with a backoff from Linux's minimum RTO.
 LINK_LOSSY_S = 6.5
+# The check of a new link allows this many of its handshake's RTTs. A single stall or retransmission
+# inflates those, so they are capped.
+SUSPECT_RTTS = 4.0
+MAX_HANDSHAKE_RTT_S = 1.5
 # Default of --conn-limit.
 DEFAULT_CONN_LIMIT = 200
 
@@ -294,7 +298,9 @@ class LinkManager:
             self.owner.link_ponged(link.peer, rtt_s, now)
 
     def _authenticated(self, link: Link, identity: LinkAuthenticated, now: float) -> None:
-        link.authenticated, link.setup_s = identity, now - link.opened_at
+        link.authenticated = identity
+        round_trips = 3 if link.outbound else 2
+        link.handshake_rtt_s = min((now - link.opened_at) / round_trips, MAX_HANDSHAKE_RTT_S)
         self._timers.cancel((_Task.HANDSHAKE_TIMEOUT, link.id))
         known = self._by_peer.get(identity.peer)
         # The peer may already have rejected us at its own limit; then no eviction is needed.
@@ -400,9 +406,9 @@ class LinkManager:
     def _suspect(self, link: Link, now: float, wait_s: float = LINK_SUSPECT_S) -> None:
         """Ping ``link``, and close it unless data arrives within ``wait_s``."""
         key = _Task.SUSPICION, link.id
-        if now < link.opened_at + LINK_HARD_TIMEOUT_S:
+        if wait_s >= LINK_SUSPECT_S and now < link.opened_at + LINK_HARD_TIMEOUT_S:
             # The load that slowed its handshake, at either end, has probably not ended yet.
-            wait_s = max(wait_s, 2 * link.setup_s)
+            wait_s = max(wait_s, SUSPECT_RTTS * link.handshake_rtt_s)
         deadline = now + max(wait_s, self.get_min_timeout_s(now))
         if link.suspected_at is None or link.last_received_at > link.suspected_at:
             link.suspected_at = now

@@ -154,7 +154,9 @@ class SessionEstablisher:
             self._tasks.set((Task.TRY_DIRECT, state.peer), now + wait_s)
 
     def _compute_fallback_s(self, state: PeerState, now: float) -> float:
-        return max(HANDSHAKE_FALLBACK_S, self._handshakes.compute_timeout_s(state, now))
+        # The peer's first datagram confirms its session two RTTs after our end of the link is up.
+        wait_s = HANDSHAKE_FALLBACK_S + 2 * state.expected_rtt_s
+        return max(wait_s, self._handshakes.compute_timeout_s(state, now))
 
     def _needs_session(self, state: PeerState) -> bool:
         return not state.relay or (state.is_idle and not self._peer_table.on_demand)

@@ -147,13 +147,13 @@ class SessionManager:
         relay: bool,
         lead: bool,
         now: float,
-        link_setup_s: float = 0.0,
+        link_rtt_s: float = 0.0,
     ) -> None:
         """Record that ``peer`` is linked or, with ``relay``, reachable via other peers.
 
         ``direct`` lists its addresses, best first. With ``lead`` we initiate the handshake
-        immediately; otherwise the peer gets time to do so. ``link_setup_s`` is how long the
-        handshake of its new link took.
+        immediately; otherwise the peer gets time to do so. ``link_rtt_s`` is the RTT that the
+        handshake of its new link suggests.
         """
         state = self._states.get(peer)
         if state is not None and state.life != life:
@@ -164,7 +164,7 @@ class SessionManager:
         is_new = state is None
         if state is None:
             state = self._peer_table.add(KnownPeer(peer, static, life, ()))
-        state.link_setup_s = link_setup_s or state.link_setup_s
+        state.link_rtt_s = link_rtt_s or state.link_rtt_s
         self._establisher.update_path(state, direct, relay=relay, lead=lead, is_new=is_new, now=now)
 
     def peer_unreachable(self, peer: PeerName, *, gone: bool, reason: str, now: float) -> None:

@@ -73,8 +73,8 @@ class PeerState:
     unconfirmed: Session | None = None
     reason: str = ""
     rtt_s: float | None = None
-    link_setup_s: float = 0.0
-    """How long the link's handshake took, which bounds the RTT until a probe measures it."""
+    link_rtt_s: float = 0.0
+    """The RTT that the link's handshake suggests, for use until a probe has measured it."""
     outcomes: deque[bool] = attrs.field(factory=lambda: deque[bool](maxlen=LOSS_WINDOW_PROBES))
     path_outcome_count: int = 0
     """How many of the latest outcomes, at most, belong to the current path."""
@@ -109,7 +109,7 @@ class PeerState:
     @property
     def expected_rtt_s(self) -> float:
         """How long the peer takes to respond, including its load; 0 if that is unknown."""
-        return self.link_setup_s if self.rtt_s is None else self.rtt_s
+        return self.link_rtt_s if self.rtt_s is None else self.rtt_s
 
     @property
     def has_lost_path(self) -> bool:

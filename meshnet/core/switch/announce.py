@@ -9,7 +9,6 @@ their arrival is announced to the other switches with RARP.
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Address, IPv6Address
@@ -159,7 +158,6 @@ class Announcer:
         self._frames: tuple[bytes, ...] = ()
         self._remaining: dict[PeerName | None, int] = {}
         self._timers: Timers[PeerName | None] = Timers()
-        self._broadcast_at = -math.inf
 
     def set_own(
         self,
@@ -180,21 +178,14 @@ class Announcer:
         for peer in peers:
             self.peer_up(peer, now)
 
-    def peer_up(self, peer: PeerName | None, now: float) -> None:
-        """Start a series of gratuitous ARP and neighbour advertisements to ``peer``."""
-        if not self._frames or (peer is ALL_PEERS and self._broadcast_at == math.inf):
+    def peer_up(self, peer: PeerName | None, at: float) -> None:
+        """Start a series of gratuitous ARP and neighbour advertisements to ``peer`` by ``at``."""
+        if not self._frames:
             return
-        is_deferred = peer is ALL_PEERS and now < self._broadcast_at
-        if peer not in self._remaining or is_deferred:
-            self._timers.set(peer, now)
+        due_at = self._timers.get_deadline(peer)
+        if due_at is None or due_at > at + ANNOUNCE_INTERVAL_S:
+            self._timers.set(peer, at)
         self._remaining[peer] = ANNOUNCEMENTS
-
-    def defer_broadcast(self, until: float) -> None:
-        """Replace the announcements to all peers by a series at ``until``, which may be inf."""
-        if until != self._broadcast_at:
-            self._broadcast_at = until
-            self.peer_down(ALL_PEERS)
-            self.peer_up(ALL_PEERS, until)
 
     def peer_down(self, peer: PeerName | None) -> None:
         """Cancel the pending gratuitous ARP and neighbour advertisements to ``peer``."""
