@@ -7,6 +7,7 @@ firewall rejects the port, the ICMP error quotes the start of the frame, and is 
 from __future__ import annotations
 
 import contextlib
+import time
 
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
@@ -30,6 +31,9 @@ chain output {{
   {match} {port} oifname != "lo" drop
 }}
 """
+# A kernel that has never accepted the rules probably lacks a module. Each attempt runs nft three
+# times on the event loop, so it is not repeated for every change of the host's ruleset.
+_RETRY_INTERVAL_S = 60.0
 
 
 class IcmpFilter:
@@ -45,7 +49,7 @@ class IcmpFilter:
             id_: Table(id_, _RULES.format(match=_MATCHES[id_.family], port=port))
             for id_ in _list_tables(peer)
         }
-        self._writer.write(self._tables)
+        self._write()
 
     @property
     def error(self) -> str:
@@ -54,8 +58,13 @@ class IcmpFilter:
 
     def restore(self) -> None:
         """Write the ICMP filter again if it is missing. Raises OSError."""
-        if self._writer.has_foreign_changes() and (self._writer.is_damaged or self.error):
-            self._writer.write(self._tables)
+        is_retry_due = bool(self.error) and time.monotonic() >= self._retry_at
+        if self._writer.has_foreign_changes() and (self._writer.is_damaged or is_retry_due):
+            self._write()
+
+    def _write(self) -> None:
+        self._retry_at = time.monotonic() + _RETRY_INTERVAL_S
+        self._writer.write(self._tables)
 
     def close(self) -> None:
         remove_icmp_filter(self._peer)
