@@ -67,6 +67,10 @@ class PodCluster:
             namespace.ip(*(f"route add {address} dev eth0" for address in others))
         for name, addresses in NODES.items():
             subnets = f"10.0.{name[1:]}.0/24", f"fd00::{name[1:]}:0/112"
+            # Either node may dial first, and a tunnel needs the same addresses in both directions.
+            for other in NODES.keys() - {name}:
+                route = f"{NODES[other]['IPv4']} dev eth0 src {addresses['IPv4']}"
+                ends[name].ip(f"route replace {route}")
             routes = zip(subnets, addresses.values(), strict=True)
             ends["out"].ip(*(f"route add {subnet} via {node}" for subnet, node in routes))
             set_sysctls(ends[name], f"{FORWARDING}=1", "net.ipv6.conf.all.forwarding=1")
