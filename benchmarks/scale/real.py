@@ -136,8 +136,8 @@ def _time_formation(mesh: LabMesh) -> float:
         # Check through /proc, because the local API becomes available only later.
         _wait(partial(is_listening, _pid(host), _PORT), CONNECT_TIMEOUT_S)
     start = time.monotonic()
-    for host in mesh.hosts:
-        # Poll one node at a time, because each request adds load to the node.
+    # Each request adds load, so poll one node at a time, and last the one that all others dial.
+    for host in reversed(mesh.hosts):
         _wait(partial(_reaches, host, len(mesh.hosts) - 1), CONNECT_TIMEOUT_S)
     return time.monotonic() - start
 

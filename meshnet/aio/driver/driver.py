@@ -39,9 +39,9 @@ if TYPE_CHECKING:
 
 # Limit reads per loop iteration, so that control traffic is not starved.
 _MAX_BURSTS, _MAX_ITERATION_BYTES = 16, 1024 * 1024
-# The time per iteration for datagrams that miss the flow cache. Handshakes, and broadcasts for many
-# peers, take milliseconds each.
-_UNCACHED_BUDGET_S = 0.01
+# Datagrams that miss the flow cache are limited by their CPU time instead of their count. An
+# overloaded node must answer hundreds of probes per iteration, but only a few handshakes fit.
+_UNCACHED_BUDGET_S = 0.005
 _DIAL_TIMEOUT_S = 3.0
 # The delay of a drain triggered only by frames: shorter than any deadline that frames set, but long
 # enough to cover many frames.
@@ -246,11 +246,10 @@ class Driver:
         udp, now = self._udp, clock.now()
         was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
         all_cached, needs_drain, budget_bytes = True, False, _MAX_ITERATION_BYTES
-        budget_s = _UNCACHED_BUDGET_S
-        for _ in range(_MAX_BURSTS):
-            if (burst := udp.receive()) is None:
-                break
+        bursts, cpu_deadline = _MAX_BURSTS, 0.0
+        while bursts and (burst := udp.receive()) is not None:
             if (frames := self._receive(burst, now)) is not None:
+                bursts -= 1
                 self.frame_io.deliver(frames)
                 # After a gap, a datagram is probably alone, and the host has often replied already.
                 if udp.is_drained or (was_idle and burst.datagram_count == 1):
@@ -259,7 +258,8 @@ class Driver:
                 all_cached = False
                 needs_drain |= self._engine.follow_burst(now)
                 self._flush_data()
-                if (budget_s := budget_s - (clock.now() - now)) <= 0:
+                cpu_s = time.thread_time()
+                if cpu_s >= (cpu_deadline := cpu_deadline or cpu_s + _UNCACHED_BUDGET_S):
                     break
             if (budget_bytes := budget_bytes - burst.size_bytes) <= 0:
                 break

@@ -25,9 +25,9 @@ RECORD_WAIT_S = 10.0
 MAX_BURST_S = 30.0
 # No burst starts for this long after one that timed out, for the same reason.
 HOLD_DOWN_S = 300.0
-# Establishing the deferred links takes about this many times as long as the burst did, or this many
-# response times. The lesser counts, as a burst also lasts long if hosts merely start one by one.
-LINKING_BURSTS, LINKING_RESPONSE_TIMES = 3.0, 30.0
+# Establishing the deferred links takes about this many times as long as the burst did. The local
+# load is no guide, because the node is nearly idle until then.
+LINKING_BURSTS = 3.0
 MAX_LINKING_S = 30.0
 
 
@@ -39,7 +39,6 @@ class JoinBurst:
         self._peers: set[PeerName] = set()
         self._undiscovered: set[PeerName] = set()
         self._started_at = self._extended_at = self._ends_at = self._held_until = -math.inf
-        self._max_response_s = 0.0
 
     @property
     def deferred(self) -> AbstractSet[PeerName]:
@@ -47,13 +46,12 @@ class JoinBurst:
         return self._peers if len(self._peers) >= MIN_BURST_PEERS else frozenset()
 
     def estimate_linking_s(self) -> float:
-        """Return how long overloaded peers will take for their links after the latest burst.
+        """Return how long the peers may take for their links after the latest burst.
 
         Broadcasts are flooded during that time, which multiplies their cost.
         """
         duration_s = max(0.0, self._extended_at - self._started_at - QUIET_S)
-        by_load_s = LINKING_RESPONSE_TIMES * self._max_response_s
-        return min(LINKING_BURSTS * duration_s, by_load_s, MAX_LINKING_S)
+        return min(LINKING_BURSTS * duration_s, MAX_LINKING_S)
 
     def add(
         self, discovered: AbstractSet[PeerName], expected: AbstractSet[PeerName], now: float
@@ -62,8 +60,7 @@ class JoinBurst:
         if now < self._held_until:
             return
         if not self.deferred and now >= self._ends_at:
-            self._peers, self._undiscovered = set(), set()
-            self._started_at, self._max_response_s = now, 0.0
+            self._peers, self._undiscovered, self._started_at = set(), set(), now
         if discovered or not expected <= self._peers:
             self._peers.update(discovered, expected)
             self._undiscovered |= expected
@@ -95,7 +92,5 @@ class JoinBurst:
 
     def _extend(self, wait_s: float, now: float) -> None:
         wait_s = RECORD_WAIT_S if self._undiscovered else wait_s
-        response_s = self._estimate_response_s(now)
-        self._max_response_s = max(self._max_response_s, response_s)
-        quiet_at = now + wait_s + response_s
+        quiet_at = now + wait_s + self._estimate_response_s(now)
         self._extended_at, self._ends_at = now, min(quiet_at, self._started_at + MAX_BURST_S)
