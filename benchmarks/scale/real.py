@@ -19,8 +19,8 @@ from typing import Any
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.client import Client
-from meshnet.report import Report
 from processes import cpu_s, is_listening, rss_mib, sent_bytes
+from scale import formation_probe
 
 SCENARIOS = ("mesh", "loss", "death", "relay")
 # One rekey interval, so that every session's rekey is included.
@@ -86,7 +86,7 @@ def _keep_cores_busy(per_core: int) -> Iterator[None]:
 
 def _measure_mesh(count: int, settle_s: float, idle_s: float) -> dict[str, Any]:
     """Measure how long a mesh takes to form, then what its idle nodes use and lose."""
-    with LabMesh(count) as mesh:
+    with _start_mesh(count) as mesh:
         connected_s = _time_formation(mesh)
         pids = [_pid(host) for host in mesh.hosts]
         formed_cpu_s = statistics.mean(map(cpu_s, pids))
@@ -130,21 +130,31 @@ def _count_lost_sessions(mesh: LabMesh) -> int:
     return sum(report["control"]["counters"]["sessions_lost"] for report in reports)
 
 
+def _start_mesh(count: int) -> LabMesh:
+    os.environ[formation_probe.PEERS_VARIABLE] = str(count - 1)
+    return LabMesh(count, options=("--feature", formation_probe.__file__))
+
+
 def _time_formation(mesh: LabMesh) -> float:
-    """Return the time from the last node listening until every node has a path to every other."""
+    """Return the time from the last node listening until every node is connected to every other."""
     for host in mesh.hosts:
         # Check through /proc, because the local API becomes available only later.
         _wait(partial(is_listening, _pid(host), _PORT), CONNECT_TIMEOUT_S)
     start = time.monotonic()
-    # Each request adds load, so poll one node at a time, and last the one that all others dial.
-    for host in reversed(mesh.hosts):
-        _wait(partial(_reaches, host, len(mesh.hosts) - 1), CONNECT_TIMEOUT_S)
-    return time.monotonic() - start
+    for host in mesh.hosts:
+        _wait(partial(_read_formed_at, host), CONNECT_TIMEOUT_S, interval_s=0.1)
+    return max(0.0, max(map(_read_formed_at, mesh.hosts)) - start)
+
+
+def _read_formed_at(host: LabHost) -> float:
+    """Return when the host's node had connected to all others, or 0 if it has not yet."""
+    found = re.search(rf"{formation_probe.MARKER} (\S+)\n", host.log.read_text())
+    return float(found[1]) if found else 0.0
 
 
 def _measure_first_loss(count: int) -> dict[str, Any]:
     """Kill a node right after the mesh forms, and time until all other nodes have detected it."""
-    with LabMesh(count) as mesh:
+    with _start_mesh(count) as mesh:
         connected_s = _time_formation(mesh)
         *others, lost = mesh.hosts
         start = time.monotonic()
@@ -153,17 +163,6 @@ def _measure_first_loss(count: int) -> dict[str, Any]:
             # Poll round robin, so that request latency counts once instead of once per node.
             others = [host for host in others if _is_connected(host, lost)]
         return {"connected_s": connected_s, "seen_by_all_s": time.monotonic() - start}
-
-
-def _reaches(host: LabHost, others: int) -> bool:
-    """Return True if the host has a session or a route to at least ``others`` peers."""
-    report = host.report()
-    return report is not None and len(_get_reachable_peers(report)) >= others
-
-
-def _get_reachable_peers(report: Report) -> set[str]:
-    connected = {row["peer"] for row in report["connections"] if row["state"] == "established"}
-    return connected | {route["peer"] for route in report["routes"]}
 
 
 def _measure_failure_detection() -> dict[str, Any]:
@@ -226,13 +225,13 @@ def _is_connected(one: LabHost, other: LabHost) -> bool:
     )
 
 
-def _wait(condition: Callable[[], bool], timeout_s: float) -> None:
+def _wait(condition: Callable[[], object], timeout_s: float, interval_s: float = 0.01) -> None:
     """Poll until the condition holds. Raises TimeoutError after ``timeout_s``."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(f"condition not met within {timeout_s:.0f} s")
-        time.sleep(0.01)
+        time.sleep(interval_s)
 
 
 def _pid(host: LabHost) -> int:
