@@ -64,9 +64,9 @@ class Forwarder:
         self.switch = switch
         self.counters = counters
         self.broadcast: Broadcaster | None = None
+        """Set by the engine. Floods frames when there are more peers than sessions."""
         self.may_announce_to_all: Callable[[], bool] = lambda: self._sessions.is_partial_mesh
         """Returns False if addresses must be announced to each peer when its session comes up."""
-        """Set by the engine. Floods frames when there are more peers than sessions."""
         self.pending = PendingFrames()
         """Frames waiting for an on-demand session."""
         self._transmitter = transmitter

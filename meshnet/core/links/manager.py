@@ -299,7 +299,7 @@ class LinkManager:
 
     def _authenticated(self, link: Link, identity: LinkAuthenticated, now: float) -> None:
         link.authenticated = identity
-        round_trips = 3 if link.outbound else 2
+        round_trips = 3 if link.outbound else 2  # The dialler also awaits the first record.
         link.handshake_rtt_s = min((now - link.opened_at) / round_trips, MAX_HANDSHAKE_RTT_S)
         self._timers.cancel((_Task.HANDSHAKE_TIMEOUT, link.id))
         known = self._by_peer.get(identity.peer)

@@ -204,7 +204,8 @@ class Ipsec:
                 _send_batch([_build_sa_add(source, host, seal.outbound, self._reqid)])
                 _send_batch([_build_sa_delete(previous)] if previous is not None else [])
         while len(state.inbound) > _MAX_INBOUND_SAS:
-            # Sessions may be replaced several times before the peer learns of any newer key.
+            # Keep the oldest SA until a newer one has carried a packet: sessions may be replaced
+            # several times before the peer learns of any newer key.
             is_oldest_replaced = any(map(_has_packets, state.inbound[1:]))
             _send_batch([_build_sa_delete(state.inbound.pop(0 if is_oldest_replaced else 1))])
 
