@@ -7,8 +7,10 @@ firewall rejects the port, the ICMP error quotes the start of the frame, and is 
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 
+from meshnet.backoff import compute_backoff_s
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
 from meshnet.linux.firewall import nftables
@@ -31,9 +33,9 @@ chain output {{
   {match} {port} oifname != "lo" drop
 }}
 """
-# A kernel that has never accepted the rules probably lacks a module. Each attempt runs nft three
-# times on the event loop, so it is not repeated for every change of the host's ruleset.
-_RETRY_INTERVAL_S = 60.0
+# A failure may be transient, or permanent on a kernel that lacks a module.
+_MIN_BACKOFF_S = 1.0
+_MAX_BACKOFF_S = 60.0
 
 
 class IcmpFilter:
@@ -43,7 +45,14 @@ class IcmpFilter:
     """
 
     def __init__(self, peer: PeerName, port: int) -> None:
+        self.error = ""
+        """Why the ICMP filter for IPv4 is missing, or ""; a kernel may have no IPv6 at all."""
         self._peer = peer
+        self._needs_check = False
+        self._retries = 0
+        self._retry_at = 0.0
+        self._retry_thread: threading.Thread | None = None
+        """This thread has exclusive use of the writer while it is alive."""
         self._writer = TableWriter()
         self._tables = {
             id_: Table(id_, _RULES.format(match=_MATCHES[id_.family], port=port))
@@ -51,22 +60,44 @@ class IcmpFilter:
         }
         self._write()
 
-    @property
-    def error(self) -> str:
-        """Why the ICMP filter for IPv4 is missing, or ""; a kernel may have no IPv6 at all."""
-        return next((text for id_, text in self._writer.errors.items() if id_.family == "ip"), "")
+    def maintain(self, *, has_ruleset_changed: bool) -> None:
+        """Restore a damaged filter, and retry a failed write with backoff. Raises OSError.
 
-    def restore(self) -> None:
-        """Write the ICMP filter again if it is missing. Raises OSError."""
-        is_retry_due = bool(self.error) and time.monotonic() >= self._retry_at
-        if self._writer.has_foreign_changes() and (self._writer.is_damaged or is_retry_due):
+        Call this periodically, and after each change of the host's ruleset.
+        """
+        self._needs_check |= has_ruleset_changed
+        if self._retry_thread is not None and self._retry_thread.is_alive():
+            return
+        needs_check, self._needs_check = self._needs_check, False
+        if needs_check and self._writer.has_foreign_changes() and self._writer.is_damaged:
+            self._write()
+        elif self._retries and time.monotonic() >= self._retry_at:
+            # A rejected write runs nft three times, which would stall a slow host's event loop
+            # until its peers declare it dead.
+            self._retry_thread = threading.Thread(target=self._retry_write, name="icmp-filter")
+            self._retry_thread.start()
+
+    def _retry_write(self) -> None:
+        with contextlib.suppress(OSError):  # The next retry is already scheduled.
             self._write()
 
     def _write(self) -> None:
-        self._retry_at = time.monotonic() + _RETRY_INTERVAL_S
+        backoff_s = compute_backoff_s(self._retries, min_s=_MIN_BACKOFF_S, max_s=_MAX_BACKOFF_S)
+        self._retry_at = time.monotonic() + backoff_s
+        self._retries += 1
         self._writer.write(self._tables)
+        errors = self._writer.errors
+        self.error = next((text for id_, text in errors.items() if id_.family == "ip"), "")
+        if not errors:
+            self._retries = 0
+
+    def wait_for_retry(self) -> None:
+        """Block until a retry that is in progress has finished."""
+        if self._retry_thread is not None:
+            self._retry_thread.join()
 
     def close(self) -> None:
+        self.wait_for_retry()
         remove_icmp_filter(self._peer)
 
 

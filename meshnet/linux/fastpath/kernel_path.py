@@ -174,11 +174,15 @@ class KernelPath:
             self._rule_changes = self._stack.enter_context(contextlib.closing(changes))
 
     def _check_rules(self) -> None:
-        """Respond to a change of the host's nftables rules. Raises OSError or FastPathError."""
-        if self._rule_changes is not None and self._rule_changes.drain():
-            for table in (self._icmp_filter, self._marker):
-                if table is not None:
-                    table.restore()
+        """Restore the fast path's missing nftables rules. Raises OSError or FastPathError."""
+        if self._rule_changes is None:
+            return
+        has_changed = self._rule_changes.drain()
+        if self._icmp_filter is not None:
+            self._icmp_filter.maintain(has_ruleset_changed=has_changed)
+        if has_changed:
+            if self._marker is not None:
+                self._marker.restore()
             self._tunnels.check()
 
     def _find_bridge_and_tap(self) -> tuple[Link, Link]:
@@ -401,6 +405,8 @@ class KernelPath:
     def abandon(self) -> None:
         self._stack.pop_all()
         self._stack.callback(self._ports.close_sockets)
+        if self._icmp_filter is not None:
+            self._stack.callback(self._icmp_filter.wait_for_retry)
         if self._rule_changes is not None:
             self._stack.callback(self._rule_changes.close)
         with contextlib.suppress(OSError):  # The successor's own check detects the remains.
