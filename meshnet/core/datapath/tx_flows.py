@@ -114,8 +114,12 @@ class TxFlowCache:
         """Set when deadlines may have changed. Reset by the driver."""
         self._flows: dict[bytes, _Flow] = {}
         """Keyed by the first `PREFIX_BYTES` of a packet, which include both MAC addresses."""
-        self._super_flows: dict[tuple[bytes, DatagramViews], _SuperFlow] = {}
-        """Keyed by MAC addresses and buffer layout, because streams with several layouts mix."""
+        self._super_flows: dict[tuple[bytes, DatagramViews, int], _SuperFlow] = {}
+        """Keyed by MAC addresses and buffer layout, because streams with several layouts mix.
+
+        The key includes the original segment size, because the layout for another path may have
+        shrunk the segments, which would change the boundaries of UDP datagrams.
+        """
 
     def clear(self) -> None:
         self._flows.clear()
@@ -210,8 +214,8 @@ class TxFlowCache:
 
     def send(self, super_frame: SuperFrame, now: float) -> SealedBurst | None:
         """Encrypt a TCP super-frame in place. Return None if it must be sent frame by frame."""
-        headers, views, payload_bytes = super_frame[:3]
-        flow = self._super_flows.get((headers[:_MACS_BYTES], views))
+        headers, views, payload_bytes, segment_bytes = super_frame[:4]
+        flow = self._super_flows.get((headers[:_MACS_BYTES], views, segment_bytes))
         if (
             flow is None
             or now >= flow.expires_at
@@ -259,7 +263,8 @@ class TxFlowCache:
         views = super_frame.lay_out_for(limits)
         self._transmitter.expect_response(session, now)
         flow = _SuperFlow(session, hop, views, self._epoch.number, now)
-        self._insert(self._super_flows, (headers[:_MACS_BYTES], views), flow)
+        key = headers[:_MACS_BYTES], views, super_frame.segment_bytes
+        self._insert(self._super_flows, key, flow)
         return flow
 
     def _get_limits(
