@@ -11,6 +11,7 @@ import pytest
 
 from meshnet import Mesh, MeshConfig
 from meshnet.aio.driver import driver as driver_module
+from meshnet.aio.net.udp import UdpSocket
 from meshnet.core.engine.engine import Engine
 from meshnet.wire.messages import MessageType
 from support.two_meshes import two
@@ -180,3 +181,23 @@ def test_link_whose_data_raises_is_closed_and_redialled(
 
     asyncio.run(asyncio.wait_for(test(), 30))
     assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [RuntimeError]
+
+
+def test_udp_backlog_gets_one_budget_per_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The socket stays readable while datagrams that were read ahead also wait."""
+    reads = []
+
+    async def test() -> None:
+        async with Mesh(MeshConfig(listen="127.0.0.1:0")) as mesh:
+            host, _, port = str(mesh.address).rpartition(":")
+            with monkeypatch.context() as patch, socket.socket(type=socket.SOCK_DGRAM) as client:
+                patch.setattr(UdpSocket, "has_buffered", True)
+                patch.setattr(UdpSocket, "receive", lambda _self: reads.append(None))
+                client.sendto(b"x", (host, int(port)))
+                while not reads:
+                    await asyncio.sleep(0)
+                for _ in range(20):
+                    await asyncio.sleep(0)
+        assert 20 <= len(reads) <= 22
+
+    asyncio.run(asyncio.wait_for(test(), 30))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import socket
 import time
@@ -243,6 +244,8 @@ class Driver:
             self.frame_io.deliver(frames)
 
     def _udp_readable(self) -> None:
+        if self._read_handle is not None:
+            return  # A second read per iteration would double the budget, and schedule a third.
         udp, now = self._udp, clock.now()
         was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
         all_cached, needs_drain, budget_bytes = True, False, _MAX_ITERATION_BYTES
@@ -266,7 +269,7 @@ class Driver:
             was_idle, now = False, clock.now()
         if udp.has_buffered:
             # The socket may not become readable again for datagrams that are already buffered.
-            self._read_handle = self._loop.call_soon(self._udp_readable)
+            self._read_handle = self._loop.call_soon(self._read_buffered)
         if udp.empty_received:
             self._engine.counters.datagrams_received += udp.empty_received
             self._engine.counters.drops[DropReason.TRUNCATED] += udp.empty_received
@@ -276,6 +279,10 @@ class Driver:
             self.drain()
         elif not all_cached:
             self._drain_later()
+
+    def _read_buffered(self) -> None:
+        self._read_handle = None
+        self._udp_readable()
 
     def _frames_readable(self) -> None:
         try:
@@ -301,7 +308,8 @@ class Driver:
         self._timer = None
         if deadline is not None:
             wait_s = min(max(0.0, deadline - clock.now()), MAX_TIMER_S)
-            self._timer = self._loop.call_later(wait_s, self._on_timer)
+            # uvloop rounds to the nearest millisecond, and would spin for a shorter remainder.
+            self._timer = self._loop.call_later(math.ceil(wait_s * 1e3) / 1e3, self._on_timer)
 
     def _on_timer(self) -> None:
         deadline, self._timer_at = self._timer_at, None
