@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from meshnet.aio.mesh import Mesh
@@ -64,6 +64,17 @@ async def iter_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
         yield item
         if number % _BATCH_ITEMS == 0:
             await asyncio.sleep(0)
+
+
+async def wait_first(*waits: Awaitable[object]) -> None:
+    """Wait until one of ``waits`` returns or raises, and cancel the others."""
+    tasks = [asyncio.ensure_future(wait) for wait in waits]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def wait_readable(fds: Iterable[int]) -> None:

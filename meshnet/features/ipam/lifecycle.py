@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
+from meshnet.aio.tasks import wait_first
 from meshnet.errors import MeshError
 from meshnet.feature import Node, Parts
 from meshnet.features.ipam import BOOK, OWNERS_JOURNAL, RANGE, service_of
@@ -16,8 +16,6 @@ from meshnet.settings.parsing import AUTO
 if TYPE_CHECKING:
     from meshnet.http.messages import Request
 
-# A check costs about 1 microsecond, and waking up for it about 100.
-_POLL_INTERVAL_S = 1.0
 # Long enough for a standalone host to have its address before the other features start.
 _FIRST_ADDRESS_S = 2.0
 _PATHS = {"": "GET", "/lookup": "GET", "/allocate": "POST", "/claim": "POST", "/release": "POST"}
@@ -67,10 +65,10 @@ def _has_allocated_before(node: Node) -> bool:
 
 async def _work(node: Node) -> None:
     shared = node.shared(service_of)
-    while shared.running is None and not _is_used(node):
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_POLL_INTERVAL_S):
-                await shared.started()
+    if node.settings[RANGE] is None:
+        await shared.started()
+    elif not _is_used(node):
+        await wait_first(node.mesh.wait_for_channel(*BOOK), shared.started())
     service = await shared.start()
     node.mesh.troubles.follow("ipam", service.troubles)
     await service.work()

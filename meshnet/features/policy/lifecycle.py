@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.tasks import wait_first
 from meshnet.errors import TapError
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_admission
@@ -82,15 +83,10 @@ async def _work(node: Node, sources: Sources) -> None:
             changed.clear()
 
     sources.on_change.append(changed.set)
-    waits = node.mesh.wait_for_channel(*CHANNEL), wait_for_source(), shared.started()
-    tasks = [asyncio.ensure_future(wait) for wait in waits]
     try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        await wait_first(node.mesh.wait_for_channel(*CHANNEL), wait_for_source(), shared.started())
     finally:
         sources.on_change.remove(changed.set)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
     from meshnet.features.policy.health import iter_troubles
 
     service = await shared.start()

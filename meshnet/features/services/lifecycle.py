@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from meshnet.aio.tasks import wait_first
 from meshnet.errors import MeshError
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_admission
@@ -93,13 +94,7 @@ async def _defer_firewall(node: Node) -> AsyncIterator[None]:
 async def _work(node: Node) -> None:
     shared = node.shared(provide_services)
     waits = node.mesh.wait_for_channel(*SERVICES), _wait_for_declaration(node), shared.started()
-    tasks = [asyncio.ensure_future(wait) for wait in waits]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    await wait_first(*waits)
     from meshnet.features.services.health import iter_troubles
 
     services, balancer = await shared.start(), await node.shared(provide_balancer).start()
