@@ -164,3 +164,10 @@ def build_tunnelled(
     return Tunnelled(
         frame, inner_at + inner_layout.transport_offset, inner_at + at, inner[at : at + 2]
     )
+
+
+def partial_frame(payload, **options):
+    """Build a frame as the kernel passes it with checksum offload."""
+    data = super_frame(payload, **options) + payload
+    layout = read_layout(data)
+    return SingleFrame(data, layout.transport_offset, layout.checksum_offset)

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import cached_property
+
 from meshnet.core.datapath.tx import SealedBurst, Transmitter
 from meshnet.core.topology.routes import MAX_HOPS
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.datagram import RELAY_HEADER, PartType, pack_part
 from meshnet.wire.inplace_aead import SlotBuffer
-from meshnet.wire.offload.relayed import HopHeader, compute_prefix_bytes, seal_hop_headers
+from meshnet.wire.offload.relayed import (
+    HopHeader,
+    compute_prefix_bytes,
+    seal_hop_headers,
+    seal_relayed,
+)
 from meshnet.wire.offload.rx_buffer import Burst
 from meshnet.wire.session import Session
 
 # Makes a RELAY part as long as a hop header, which keeps the datagrams of a burst aligned.
 _PAD = pack_part(PartType.PAD, b"\0")
+# A bundle's burst has at most 64 KiB, and its datagrams are longer than their prefixes.
+_BUNDLE_BUFFER_BYTES = 128 * 1024
 
 
 class BatchRelay:
@@ -41,6 +51,24 @@ class BatchRelay:
         """Encapsulate encrypted datagrams for ``peer``, each of which has room for its prefix."""
         route = HopHeader(self._our_name, peer, MAX_HOPS, stride - compute_prefix_bytes(hop))
         return self._seal(buffer, size_bytes, stride, hop, route, now)
+
+    def encapsulate_bundle(
+        self, bursts: Iterable[tuple[bytes, int]], peer: PeerName, hop: Session, now: float
+    ) -> list[SealedBurst]:
+        """Encapsulate bursts of encrypted datagrams, each given with its datagram size."""
+        buffer, prefix, sealed = self._bundle_buffer, bytes(compute_prefix_bytes(hop)), []
+        for data, size in bursts:
+            spaced = prefix + prefix.join(
+                [data[at : at + size] for at in range(0, len(data), size)]
+            )
+            buffer.view[: len(spaced)] = spaced
+            burst = self.encapsulate(buffer, len(spaced), len(prefix) + size, peer, hop, now)
+            sealed.append(SealedBurst(bytes(burst[0]), *burst[1:]))
+        return sealed
+
+    @cached_property
+    def _bundle_buffer(self) -> SlotBuffer:
+        return SlotBuffer(bytearray(_BUNDLE_BUFFER_BYTES))
 
     def relay(self, burst: Burst, route: HopHeader, ingress: Session, now: float) -> bool:
         """Relay a burst with decrypted hop headers. Return False to relay one by one instead."""
@@ -77,6 +105,9 @@ class BatchRelay:
         self._transmitter.pmtud.on_sent(hop, stride, now)
         self._transmitter.counters.datagrams_sent += -(-size_bytes // stride)
         data = buffer.view[:size_bytes]
+        if hop.accepts_relayed and size_bytes == stride:  # A lone datagram may be unaligned.
+            inner = bytes(data[-route.inner_bytes :])
+            return SealedBurst(seal_relayed(hop, route, inner), stride, hop.remote)
         if hop.accepts_relayed:
             seal_hop_headers(buffer, size_bytes, stride, hop, route)
             return SealedBurst(data, stride, hop.remote)

@@ -35,6 +35,7 @@ from meshnet.wire.offload.runs import (
 )
 from meshnet.wire.offload.segmentation import TCP
 from meshnet.wire.offload.virtio import PREFIX_BYTES, VIRTIO_HEADER_BYTES, complete_packet
+from meshnet.wire.path_mtu import TYPICAL_DATAGRAM_BYTES
 from meshnet.wire.session import Session
 
 if TYPE_CHECKING:
@@ -42,9 +43,18 @@ if TYPE_CHECKING:
 
 _MACS_BYTES = 2 * MAC_BYTES
 _FRAME, _SEGMENT = int(PartType.FRAME), int(PartType.SEGMENT)
+# Limits a relayed bundle's datagrams, because later hops may lack the jumbo frames of the first.
+_MAX_RELAYED_BYTES = TYPICAL_DATAGRAM_BYTES[False]
 _pack_part_header = PART_HEADER.pack
 KeyT = TypeVar("KeyT")
 FlowT = TypeVar("FlowT", bound="_Flow")
+
+
+def _compute_relayed_room(session: Session, hop: Session) -> int:
+    """Return the largest plaintext of ``session`` that fits in one datagram to the next hop."""
+    assert hop.path_mtu is not None, "a next hop is reached directly"
+    inner_bytes = min(hop.path_mtu.size_bytes, _MAX_RELAYED_BYTES) - compute_prefix_bytes(hop)
+    return inner_bytes - HEADER_BYTES - session.cipher.tag_bytes
 
 
 class _Flow:
@@ -55,6 +65,7 @@ class _Flow:
         "counter_limit",
         "epoch",
         "expires_at",
+        "hop",
         "is_clear",
         "keeps_partial",
         "largest_sent_bytes",
@@ -62,12 +73,15 @@ class _Flow:
         "session",
     )
 
-    def __init__(self, session: Session, epoch: int, now: float) -> None:
+    def __init__(self, session: Session, hop: Session | None, epoch: int, now: float) -> None:
         self.session = session
+        self.hop = hop
+        """The session with the next hop, if the peer is reached through a relay."""
         self.is_clear = session.is_clear
         self.keeps_partial = False
         """True if the frames travel as SEGMENT parts, with a partial checksum."""
-        self.capacity_bytes = compute_bundle_capacity(session)
+        room_bytes = session.room_bytes if hop is None else _compute_relayed_room(session, hop)
+        self.capacity_bytes = compute_bundle_capacity(room_bytes)
         self.max_frame_bytes = self.capacity_bytes - PART_HEADER_BYTES
         self.counter_limit = session.cipher.max_datagrams
         self.epoch = epoch
@@ -79,14 +93,12 @@ class _Flow:
 class _SuperFlow(_Flow):
     """A transmit flow cache entry for TCP super-frames with one MAC pair and segment layout."""
 
-    __slots__ = ("hop", "run_bytes", "segment_bytes", "views")
+    __slots__ = ("run_bytes", "segment_bytes", "views")
 
     def __init__(
         self, session: Session, hop: Session | None, views: DatagramViews, epoch: int, now: float
     ) -> None:
-        super().__init__(session, epoch, now)
-        self.hop = hop
-        """The session with the next hop, if the peer is reached through a relay."""
+        super().__init__(session, hop, epoch, now)
         self.views = views
         self.run_bytes = views.geometry.run_bytes
         self.segment_bytes = views.geometry.segment_bytes
@@ -141,6 +153,7 @@ class TxFlowCache:
                     or now >= flow.expires_at
                     or flow.epoch != self._epoch.number
                     or flow.session.send_counter >= flow.counter_limit
+                    or (flow.hop is not None and flow.hop.spent(now))
                 ):
                     flow = self._create_flow(packet, now)
             size = len(packet) - VIRTIO_HEADER_BYTES
@@ -164,39 +177,54 @@ class TxFlowCache:
 
     def _seal_bundle(self, flow: _Flow, parts: list[bytes], now: float) -> list[SealedBurst]:
         session, counters, joined = flow.session, self._counters, b"".join(parts)
-        size_bytes, remote = len(joined), session.remote  # Equal endpoints may differ in source.
-        assert isinstance(remote, Endpoint), "small relayed frames are never cached"
+        size_bytes, capacity_bytes, hop = len(joined), flow.capacity_bytes, flow.hop
+        remote = (hop or session).remote  # Equal endpoints may differ in source.
+        assert isinstance(remote, Endpoint), "the first hop is reached directly"
         if size_bytes > flow.largest_sent_bytes:
             # Report the whole size, so that discovery probes for an MTU that fits more frames.
             flow.largest_sent_bytes = size_bytes
             self.deadlines_changed = True
-            self._transmitter.pmtud.on_sent(session, size_bytes, now)
+            self._transmitter.pmtud.on_sent(hop or session, size_bytes, now)
         if session.unanswered_since <= session.last_received_at:
             self._expect_response(session, now)
         counters.frames_sent += len(parts)
         counters.frame_bytes_sent += size_bytes - PART_HEADER_BYTES * len(parts)
         seal = session.write_clear if flow.is_clear else session.seal
-        if size_bytes <= flow.capacity_bytes:
+        if size_bytes <= capacity_bytes and hop is None:
             counters.datagrams_sent += 1
             return [SealedBurst(datagram := seal(joined), len(datagram), remote)]
-        plaintexts = fill_datagrams(parts, flow.capacity_bytes)
+        plaintexts = fill_datagrams(parts, capacity_bytes)
+        if session.accepts_bundles and len(plaintexts) > 1:
+            bursts = self._bundle_buffer.seal(
+                session, plaintexts, capacity_bytes, clear=flow.is_clear
+            )
+        else:
+            bursts = [(each, len(each)) for each in map(seal, plaintexts)]
+        if hop is not None:
+            self.deadlines_changed = True  # A response from the next hop may now be expected.
+            return self._batch_relay.encapsulate_bundle(bursts, session.peer, hop, now)
         counters.datagrams_sent += len(plaintexts)
-        if not session.accepts_bundles:
-            return [SealedBurst(each, len(each), remote) for each in map(seal, plaintexts)]
-        bursts = self._bundle_buffer.seal(session, plaintexts, clear=flow.is_clear)
         return [SealedBurst(data, stride, remote) for data, stride in bursts]
 
     def _create_flow(self, packet: bytes, now: float) -> _Flow | None:
         peer = self._forwarder.lookup_destination(packet[VIRTIO_HEADER_BYTES:], now)
         session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
-        if session is None or session.path_mtu is None or session.spent(now):
+        if session is None or session.spent(now):
+            return None
+        hop = self._find_hop(session)
+        if (first_hop := hop or session).path_mtu is None or first_hop.spent(now):
             return None
         self._transmitter.expect_response(session, now)
-        flow = _Flow(session, self._epoch.number, now)
+        flow = _Flow(session, hop, self._epoch.number, now)
         flow.keeps_partial = session.accepts_bundles and is_segment(packet)
         flow.max_frame_bytes = min(flow.max_frame_bytes, self._max_frame_bytes)
         self._insert(self._flows, packet[:PREFIX_BYTES], flow)
         return flow
+
+    def _find_hop(self, session: Session) -> Session | None:
+        """Return the session with the first relay, or None if ``session`` is direct or unrouted."""
+        is_direct = isinstance(session.remote, Endpoint)
+        return None if is_direct else self._transmitter.get_next_hop(session.peer)
 
     def _expect_response(self, session: Session, now: float) -> None:
         """Restart peer failure detection after a response, as this frame may be the last sent."""
@@ -255,8 +283,7 @@ class TxFlowCache:
         session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
         if session is None:
             return None
-        is_direct = isinstance(session.remote, Endpoint)
-        hop = None if is_direct else self._transmitter.get_next_hop(session.peer)
+        hop = self._find_hop(session)
         limits = self._get_limits(super_frame, session, hop, now)
         if limits is None:
             return None

@@ -103,9 +103,9 @@ def fill_datagrams(parts: Sequence[bytes], capacity_bytes: int) -> list[bytes]:
     return plaintexts
 
 
-def compute_bundle_capacity(session: Session) -> int:
-    """Return the largest plaintext that can be padded to an aligned size within the path MTU."""
-    return session.room_bytes // WORD_BYTES * WORD_BYTES - PART_HEADER_BYTES
+def compute_bundle_capacity(room_bytes: int) -> int:
+    """Return the largest plaintext that can be padded to an aligned size within ``room_bytes``."""
+    return room_bytes // WORD_BYTES * WORD_BYTES - PART_HEADER_BYTES
 
 
 class BundleBuffer(SlotBuffer):
@@ -115,15 +115,15 @@ class BundleBuffer(SlotBuffer):
         super().__init__(bytearray(_BUFFER_BYTES))
 
     def seal(
-        self, session: Session, plaintexts: Sequence[bytes], *, clear: bool
+        self, session: Session, plaintexts: Sequence[bytes], capacity_bytes: int, *, clear: bool
     ) -> list[tuple[bytes, int]]:
         """Return bursts of datagrams, each with its datagram size.
 
-        No plaintext may exceed `compute_bundle_capacity`.
+        No plaintext may exceed ``capacity_bytes``, which is a result of `compute_bundle_capacity`.
         """
         sizes = list(map(len, plaintexts))
         size = max(sizes) + PART_HEADER_BYTES
-        size = min(size + -size % _SIZE_STEP_BYTES, session.room_bytes // WORD_BYTES * WORD_BYTES)
+        size = min(size + -size % _SIZE_STEP_BYTES, capacity_bytes + PART_HEADER_BYTES)
         overhead_bytes = HEADER_BYTES + (0 if clear else session.cipher.tag_bytes)
         stride, view, bursts, first = size + overhead_bytes, self.view, [], 0
         pack_datagram, pack_pad = _compile_datagram(size).pack_into, PART_HEADER.pack

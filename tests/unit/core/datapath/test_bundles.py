@@ -14,15 +14,14 @@ from meshnet.wire.offload.segmentation import TCP, UDP, read_layout
 from meshnet.wire.offload.virtio import NEEDS_CHECKSUM, VIRTIO_HEADER
 from support.cached_flows import add_peer_session, send_from_peer
 from support.data_path_pair import create_data_path_pair, split_burst
-from support.inner_frames import FROM, TO, SingleFrame, has_valid_checksums, super_frame
+from support.inner_frames import (
+    FROM,
+    TO,
+    SingleFrame,
+    has_valid_checksums,
+    partial_frame,
+)
 from support.samples import CAROL, endpoint, ethernet, mac
-
-
-def partial_frame(payload, **options):
-    """Build a frame as the kernel passes it with checksum offload."""
-    data = super_frame(payload, **options) + payload
-    layout = read_layout(data)
-    return SingleFrame(data, layout.transport_offset, layout.checksum_offset)
 
 
 def create_pair(*arguments, sources=(FROM,), **options):

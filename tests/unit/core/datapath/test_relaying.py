@@ -19,9 +19,10 @@ from meshnet.wire.offload.relayed import HOP_HEADER, HopHeader, compute_prefix_b
 from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
 from meshnet.wire.offload.segmentation import internet_checksum
 from meshnet.wire.offload.tx_buffer import TxBuffer
+from meshnet.wire.offload.virtio import complete_packet
 from meshnet.wire.session import Session
 from support.data_path_pair import read_super_frame, receive_burst, split_burst
-from support.inner_frames import FROM, TO, super_frame
+from support.inner_frames import FROM, TO, partial_frame, super_frame
 from support.samples import ALICE, BOB, CAROL, endpoint, ethernet, flip
 
 AEGIS, CHACHA = CipherId.AEGIS_128L, CipherId.CHACHA20_POLY1305
@@ -265,3 +266,28 @@ def test_a_lone_datagram_counts_against_the_limit_of_individual_datagrams(monkey
     monkeypatch.setattr(chain.relay.path.transmitter, "may_relay", lambda *_: False)
     assert chain.forward(chain.send()[:1]) == []
     assert len(chain.forward(chain.send()[:2])) == 2
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_any_bundle_crosses_any_two_hops_complete_and_in_order(seed):
+    rng = Random(seed)
+    path_bytes = rng.choices([1232, 1445, 1472, 8972], k=2)
+    chain = Chain(rng.choices([AEGIS, CHACHA], k=2), path_bytes, rng.choices([True, False], k=2))
+    chain.alice.sessions[chain.bob.name].accepts_bundles = seed % 4 != 0
+    for count in (1, 2, 10, 256):
+        sizes = rng.choices([0, 1, 100, 1000, rng.randrange(1000)], k=count)
+        packets = [partial_frame(rng.randbytes(size)).as_tap_read() for size in sizes]
+        for burst in chain.alice.path.tx_flows.send_packets(packets, 1.0):
+            datagrams = split_burst(burst)
+            assert max(map(len, datagrams)) <= min(path_bytes[0], 1472)
+            chain.forward(datagrams)
+        assert chain.bob.delivered == list(map(complete_packet, packets))
+        chain.bob.delivered.clear()
+
+
+def test_a_relayed_bundle_takes_one_system_call():
+    chain = Chain()
+    chain.alice.sessions[chain.bob.name].accepts_bundles = True
+    packets = [partial_frame(bytes(1000 + number)).as_tap_read() for number in range(20)]
+    [burst] = chain.alice.path.tx_flows.send_packets(packets, 1.0)
+    assert len(chain.forward(split_burst(burst))) == len(chain.bob.delivered) == 20

@@ -75,16 +75,14 @@ def test_unencrypted_frames_are_accepted_only_from_the_agreed_address(form: str)
 
 
 def test_next_frame_follows_a_switch_between_direct_and_relayed(flow: Flow) -> None:
-    """Small frames for a relayed peer are never cached."""
     add_peer_session(flow.path, CAROL, endpoint(3), 21)
     flow.path.transmitter.next_hops[BOB.name] = CAROL.name
     for index in (31, 51):
         assert flow.warm_up().to == endpoint(2)
         add_peer_session(flow.path, BOB, BOB.name, index)
         sent = flow.send()
-        assert (sent.to if sent is not None else None) == (None if flow.is_small else endpoint(3))
-        if not flow.is_small:
-            assert flow.warm_up().index == 22
+        assert sent.to == endpoint(3)
+        assert flow.warm_up().index == 22
         add_peer_session(flow.path, BOB, endpoint(2), index + 10)
         sent = flow.send()
         assert sent is not None
