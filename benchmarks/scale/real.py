@@ -91,8 +91,10 @@ def _measure_mesh(count: int, settle_s: float, idle_s: float) -> dict[str, Any]:
         pids = [_pid(host) for host in mesh.hosts]
         formed_cpu_s = statistics.mean(map(cpu_s, pids))
         formed_at = time.monotonic()
-        _wait(partial(_is_calm, pids), CONNECT_TIMEOUT_S)
-        calm_s = connected_s + time.monotonic() - formed_at - _CALM_WINDOW_S
+        calm_s = None
+        with contextlib.suppress(TimeoutError):
+            _wait(partial(_is_calm, pids), CONNECT_TIMEOUT_S)
+            calm_s = connected_s + time.monotonic() - formed_at - _CALM_WINDOW_S
         time.sleep(max(0.0, formed_at + settle_s - time.monotonic()))
         # Reports take CPU time, so they are requested outside the idle period.
         lost_before = _count_lost_sessions(mesh)

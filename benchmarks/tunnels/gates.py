@@ -118,8 +118,14 @@ GATES = (
     _datagrams("nebula"),
     *(_compare(*key, NEWEST_NEBULA, limit) for key, limit in _NEBULA_RATIOS.items()),
     *(_compare(*key, PREVIOUS_RELEASE, 1.0) for key in _MUST_NOT_REGRESS),
-    _compare("tcp1", "gbit_per_s", "vxlan-bridge", 0.95, "meshnet-vxlan"),
-    _compare("http", "requests_per_s", "vxlan-bridge", 0.95, "meshnet-vxlan"),
+    *(
+        _compare(*key, baseline, 0.95, tunnel)
+        for key in (("tcp1", "gbit_per_s"), ("http", "requests_per_s"))
+        for tunnel, baseline in (
+            ("meshnet-vxlan", "vxlan-bridge"),
+            ("meshnet-containers-vxlan", "vxlan-containers"),
+        )
+    ),
 )
 
 
