@@ -11,7 +11,7 @@ from meshnet.core.switch.announce import build_gratuitous_arp
 from meshnet.events import LinkEstablished, SessionLost
 from meshnet.ids import PeerName
 from meshnet.testing import Cluster, Host, Transport
-from support.matrix import sample
+from support.matrix import IS_DEEP, sample
 from support.samples import mac
 
 SEEDS = sample(range(1, 11), 1)
@@ -92,11 +92,13 @@ def test_peers_reach_each_other_when_their_only_neighbour_fails_during_the_burst
     cluster.run_until(cluster.meshed, within_s=30.0)
 
 
-def test_peers_that_keep_joining_do_not_prevent_links():
+def test_peers_that_keep_joining_do_not_prevent_links(monkeypatch):
+    limit_s = MAX_BURST_S if IS_DEEP else 30.0  # The real limit takes over a hundred peers.
+    monkeypatch.setattr("meshnet.core.discovery.join_burst.MAX_BURST_S", limit_s)
     cluster = Cluster(seed=1, keep_packets=100)
     first = cluster.add("h1", degree=4)
     *_, deferred = join(cluster, first, MIN_BURST_PEERS + 1, 0.0, degree=4)
-    join(cluster, first, int(MAX_BURST_S / 0.9) + 3, 0.9, degree=4)
+    join(cluster, first, int(limit_s / 0.9) + 3, 0.9, degree=4)
     assert len(deferred.engine.links.by_peer) > 1
 
 
@@ -133,7 +135,7 @@ def test_neighbour_that_keeps_inventing_links_causes_one_burst(monkeypatch):
     local_state = first.engine.own_state
     on_demand = []
     for turn in range(int(3 * MAX_BURST_S)):
-        invented = [PeerName(bytes((turn + 1, n)) * 8) for n in range(MIN_BURST_PEERS)]
+        invented = [PeerName(bytes((1, *divmod(turn, 256), n)) * 4) for n in range(MIN_BURST_PEERS)]
         monkeypatch.setattr(local_state, "_linked", [victim.name, *invented])
         local_state.link_lost(cluster.now)
         first.drain()

@@ -6,6 +6,7 @@ from collections import Counter
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.sender_keys import KeyName
+from meshnet.core.local_health import LocalHealth
 from meshnet.ids import PeerName
 from meshnet.wire.datagram import PartType, parse_parts
 from meshnet.wire.sender_key import parse_key_request
@@ -16,6 +17,7 @@ class FakeDataPath:
 
     def __init__(self, *neighbours: PeerName) -> None:
         self.counters = Counters()
+        self.local_health = LocalHealth()
         self.neighbours = self.by_peer = neighbours
         self.sent: list[tuple[PeerName, PartType, bytes]] = []
         self.delivered: list[tuple[PeerName, bytes]] = []

@@ -334,7 +334,9 @@ class TreeBroadcaster:
             pending.attempts, min_s=MIN_KEY_REQUEST_BACKOFF_S, max_s=MAX_KEY_REQUEST_BACKOFF_S
         )
         pending.attempts += 1
-        self._timers.set(name, now + wait_s)
+        self._timers.set(
+            name, now + max(wait_s, self._forwarder.local_health.estimate_response_s(now))
+        )
 
     def _abandon_request(self, name: KeyName) -> None:
         self._timers.cancel(name)

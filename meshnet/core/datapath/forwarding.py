@@ -13,6 +13,7 @@ from meshnet.core.datapath.interfaces import Broadcaster
 from meshnet.core.datapath.pending_frames import PendingFrames
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import Transmitter
+from meshnet.core.local_health import LocalHealth
 from meshnet.core.switch.address_conflicts import ClaimTable
 from meshnet.core.switch.announce import ALL_PEERS, Announcer, build_rarp_announcement
 from meshnet.core.switch.arp_proxy import ArpProxy, Neighbours
@@ -67,6 +68,7 @@ class Forwarder:
         """Set by the engine. Floods frames when there are more peers than sessions."""
         self.may_announce_to_all: Callable[[], bool] = lambda: self._sessions.is_partial_mesh
         """Returns False if addresses must be announced to each peer when its session comes up."""
+        self.local_health = LocalHealth()
         self.pending = PendingFrames()
         """Frames waiting for an on-demand session."""
         self._transmitter = transmitter
@@ -442,7 +444,7 @@ class Forwarder:
         )
 
     def handle_timer(self, now: float) -> None:
-        for peer, frames in self._announcer.pop_due(now):
+        for peer, frames in self._announcer.pop_due(now, self.local_health.compute_backoff_s(now)):
             if peer is ALL_PEERS:
                 for at in range(0, len(frames), ANNOUNCEMENTS_PER_BROADCAST):
                     self._send_to_all(frames[at : at + ANNOUNCEMENTS_PER_BROADCAST], now)

@@ -238,7 +238,7 @@ class Receiver:
                 elif is_mtu_probe(probe_id := int.from_bytes(body, "big")):
                     self._transmitter.pmtud.on_probe_ack(session, probe_id, now)
                 else:
-                    waited_s = ack_delay_s + now - self.get_arrival_time(now)
+                    waited_s = ack_delay_s + self._measure_wait_s(now)
                     self.probe_acks.append((session, probe_id, waited_s))
             elif part_type == PartType.ACK_DELAY:
                 if len(body) != ACK_DELAY_BYTES:
@@ -275,10 +275,16 @@ class Receiver:
         else:
             self._forwarder.receive_from_peer(frame, peer, now)
 
+    def _measure_wait_s(self, now: float) -> float:
+        """Return how long this datagram was queued. A backlog delays acks, but not the timers."""
+        wait_s = now - self.get_arrival_time(now)
+        self._forwarder.local_health.record_lag(wait_s, now)
+        return wait_s
+
     def _acknowledge_probe(self, session: Session, probe_id: bytes, now: float) -> None:
         """Send a PROBE_ACK, with the time that the probe waited here (RFC 9002 section 5.3)."""
         ack = pack_part(PartType.PROBE_ACK, probe_id)
-        if (delay_s := now - self.get_arrival_time(now)) >= _MIN_ACK_DELAY_S:
+        if (delay_s := self._measure_wait_s(now)) >= _MIN_ACK_DELAY_S:
             delay_us = min(round(delay_s * 1e6), _MAX_ACK_DELAY_US)
             ack = pack_part(PartType.ACK_DELAY, delay_us.to_bytes(ACK_DELAY_BYTES, "big")) + ack
         self._transmitter.send(session, ack, now, expects_response=False)

@@ -11,6 +11,9 @@ A partition heals only because each side keeps dialling the other, for days if n
 unreachable peer is dialled every `UNREACHABLE_INTERVAL_S`, however many there are: the one whose
 backoff ends first. A recently lost peer has a short backoff, so it is dialled sooner and more
 often. The rate increases while we have almost no links left.
+
+An overloaded node that has a link dials the last two groups only once per overload backoff. Its
+view of the mesh is stale, so it would later prune most of the links that it wants now.
 """
 
 from __future__ import annotations
@@ -118,6 +121,8 @@ class DialQueue:
         # Maps each target to the time it became due.
         self._not_urgent: dict[Target, float] = {}
         self._next_not_urgent = -math.inf
+        self._dialled_at = -math.inf
+        self._overload_backoff_s = 0.0
         # Includes finished dials until `_connecting` prunes them.
         self._dialled: list[Target] = []
 
@@ -170,8 +175,9 @@ class DialQueue:
     def end_boost(self) -> None:
         self._unreachable.end_boost()
 
-    def pop_due_targets(self, now: float) -> list[Target]:
+    def pop_due_targets(self, now: float, overload_backoff_s: float = 0.0) -> list[Target]:
         """Return the targets to dial now, and mark them as CONNECTING."""
+        self._overload_backoff_s = overload_backoff_s
         busy = {target.peer for target in self._connecting() if target.peer is not None}
         chosen: list[Target] = []
         while not self._is_full and (target := self._pop_due(now)) is not None:
@@ -191,8 +197,9 @@ class DialQueue:
         if self._is_full:
             return None
         deadlines = [self._wanted.next_deadline()]
-        if not self._is_unreachable_limit_reached:
-            deadlines.append(self._unreachable.next_deadline())
+        unreachable_at = self._unreachable.next_deadline()
+        if unreachable_at is not None and not self._is_unreachable_limit_reached:
+            deadlines.append(max(unreachable_at, self._throttled_until))
         if self._not_urgent:
             deadlines.append(self._not_urgent_from())
         return earliest(*deadlines)
@@ -206,10 +213,14 @@ class DialQueue:
             self._not_urgent[target] = now
             if self._may_dial_not_urgent(now):
                 return self._pop_not_urgent(now)
-        return None if self._is_unreachable_limit_reached else self._unreachable.pop(now)
+        if self._is_unreachable_limit_reached or now < self._throttled_until:
+            return None
+        if (target := self._unreachable.pop(now)) is not None:
+            self._dialled_at = now
+        return target
 
     def _pop_not_urgent(self, now: float) -> Target:
-        self._next_not_urgent = now + LAZY_INTERVAL_S
+        self._dialled_at, self._next_not_urgent = now, now + LAZY_INTERVAL_S
         target = next(iter(self._not_urgent))
         del self._not_urgent[target]
         return target
@@ -224,12 +235,20 @@ class DialQueue:
             return -math.inf
         reachable = self._contacts.reachable
         dials = sum(target.peer in reachable for target in self._connecting())
-        return self._next_not_urgent if dials < MAX_LAZY_DIALS else None
+        return max(self._next_not_urgent, self._throttled_until) if dials < MAX_LAZY_DIALS else None
+
+    @property
+    def _is_throttled(self) -> bool:
+        return bool(self._overload_backoff_s and self._contacts.linked)
+
+    @property
+    def _throttled_until(self) -> float:
+        return self._dialled_at + self._overload_backoff_s if self._is_throttled else -math.inf
 
     @property
     def _needs_links(self) -> bool:
         """True if this node has so few peer links that every dial is urgent."""
-        return self.expected_link_count < EAGER_DIAL_LINKS
+        return self.expected_link_count < EAGER_DIAL_LINKS and not self._is_throttled
 
     @property
     def _is_unreachable_limit_reached(self) -> bool:

@@ -21,8 +21,9 @@ MIN_BURST_PEERS = 12
 QUIET_S = 1.0
 # The same period while records are missing. The neighbour that must send them has the most work.
 RECORD_WAIT_S = 10.0
-# Peers that keep joining, or that a malicious peer keeps inventing, must not prevent links.
-MAX_BURST_S = 30.0
+# Peers that keep joining, or that a malicious peer keeps inventing, must not prevent links. The
+# limit leaves an overloaded neighbour the time to send a hundred peers each other's records.
+MAX_BURST_S = 90.0
 # No burst starts for this long after one that timed out, for the same reason.
 HOLD_DOWN_S = 300.0
 # Establishing the deferred links takes about this many times as long as the burst did. The local

@@ -221,9 +221,9 @@ class Targets:
                 target.reset()
                 self._schedule(target, now, now)
 
-    def pop_due_targets(self, now: float) -> list[Target]:
+    def pop_due_targets(self, now: float, overload_backoff_s: float = 0.0) -> list[Target]:
         """Return the peers and addresses to dial now. Report outcomes to `failed` or `linked`."""
-        return self._queue.pop_due_targets(now)
+        return self._queue.pop_due_targets(now, overload_backoff_s)
 
     def next_deadline(self) -> float | None:
         """Return when the next dial is due; None if none is queued or at the concurrency limit."""

@@ -138,7 +138,7 @@ class Components:
             self.gossip,
             self.channels,
             self.macs,
-            self.sessions.local_health.estimate_response_s,
+            self.sessions.local_health,
         )
         self.events: deque[Event] = deque()
         """Events that do not come from a component's own event queue."""

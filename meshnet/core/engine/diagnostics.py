@@ -40,6 +40,9 @@ _BOOT_GRACE_S = 60.0
 _DIRECT_GRACE_S = 30.0
 # Lower loss rates barely slow TCP when the RTT is short.
 _LOSS_THRESHOLD = 0.1
+# A shorter overload backoff, or one that ends with the formation of a mesh, is barely noticeable.
+_MIN_REPORTED_BACKOFF_S = 5.0
+_OVERLOAD_GRACE_S = 30.0
 
 # The age of a symptom is shown only from this age on.
 _SHOW_AGE_AFTER_S = 60.0
@@ -67,6 +70,7 @@ def find_troubles(components: Components, symptoms: Symptoms, now: float) -> lis
         *finder.check_paths(),
         *finder.check_mtus(),
         *finder.check_disk(),
+        *finder.check_overload(now),
     ]
 
 
@@ -201,6 +205,16 @@ class _TroubleFinder:
                 text += f"but this host has {ours}: large frames may be dropped"
                 advice = "Set the same --mtu on all hosts."
                 yield Trouble("mtu-differs", text, str(record.name), advice, "", _RESTART_GRACE_S)
+
+    def check_overload(self, now: float) -> Iterator[Trouble]:
+        backoff_s = self._components.sessions.local_health.compute_backoff_s(now)
+        if backoff_s >= _MIN_REPORTED_BACKOFF_S:
+            text = (
+                "the node keeps waiting for the CPU, so it detects failures, dials peers and "
+                f"publishes links up to {backoff_s:.0f} s late"
+            )
+            advice = "Raise the node's CPU limit or weight, or reduce the load on this host."
+            yield Trouble("cpu-starved", text, "", advice, lasts_s=_OVERLOAD_GRACE_S)
 
     def check_disk(self) -> Iterator[Trouble]:
         if reason := self._components.channels.write_error:

@@ -33,9 +33,9 @@ class Dialer:
         self._conn_limit = conn_limit
         self._dials: list[Dial] = []
 
-    def poll(self, now: float) -> None:
+    def poll(self, now: float, overload_backoff_s: float) -> None:
         """Queue dials for the due targets, failing those that the link limit excludes."""
-        for target in self._targets.pop_due_targets(now):
+        for target in self._targets.pop_due_targets(now, overload_backoff_s):
             if self._links.is_full and self._pruner.select_eviction(target.peer) is None:
                 reason = (
                     f"not dialled: the limit of {self._conn_limit} links is reached (--conn-limit)"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from meshnet.core.links.manager import LINK_LOSSY_S, LINK_ROAMED_S, LINK_SUSPECT_S, LinkManager
-from meshnet.core.sessions.local_health import SUSPEND_THRESHOLD_S
+from meshnet.core.local_health import SUSPEND_THRESHOLD_S
 from meshnet.core.sessions.manager import SessionManager
 from meshnet.core.timers import earliest
 from meshnet.core.topology.cost import LinkCosts
@@ -27,6 +27,7 @@ class LivenessCoordinator:
         self._link_costs = link_costs
         self._stalled_at = -math.inf
         links.get_min_timeout_s = sessions.get_min_timeout_s
+        links.get_overload_backoff_s = sessions.local_health.compute_backoff_s
 
     def process_signals(self, now: float) -> bool:
         """Process session liveness and RTT signals; return True to announce a new link cost."""

@@ -95,6 +95,10 @@ class Router:
 
         The first call only requests the computation, which runs at `next_deadline`.
         """
+        if source != self._our_name and self._trees.behind:
+            # A flood costs the mesh more than a batch does. If only timers advanced the trees,
+            # floods would starve the computation that ends them.
+            self._trees.work(LINKS_PER_BATCH, now)
         children = self._trees.children(source, now)
         if self._trees.behind or children is None:
             self._is_computing = self._is_computing or self._trees.behind

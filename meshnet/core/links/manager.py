@@ -141,6 +141,8 @@ class LinkManager:
         """Must be set before the first link opens."""
         self.get_min_timeout_s: Callable[[float], float] = lambda _now: 0.0
         """Returns the shortest timeout of a liveness check that this node's load allows."""
+        self.get_overload_backoff_s: Callable[[float], float] = lambda _now: 0.0
+        """Returns how long received data may wait for this node under sustained overload."""
         self._targets = targets
         self._counters = counters
         self._limit = limit
@@ -341,6 +343,7 @@ class LinkManager:
 
     def _check(self, link: Link, task: _Task, now: float, *, stalled: bool) -> None:
         code = CloseCode.TIMEOUT
+        silent_since = link.last_received_at + self.get_overload_backoff_s(now)
         self._dirty[link.id] = link
         if task is _Task.HANDSHAKE_TIMEOUT:
             # Either end may be overloaded, and a redial would add to the load. Progress excuses
@@ -360,16 +363,16 @@ class LinkManager:
             if suspected_at is None or link.last_received_at > suspected_at:
                 return
             is_overloaded = stalled or now < suspected_at + self.get_min_timeout_s(now)
-            if is_overloaded and now < link.last_received_at + LINK_HARD_TIMEOUT_S:
+            if is_overloaded and now < silent_since + LINK_HARD_TIMEOUT_S:
                 # As in `sessions.failure_detector`: the reply may be waiting in the socket.
                 self._suspect(link, now)
             else:
                 self.close(link, code, "no response to a liveness check", now)
-        elif now >= link.last_received_at + (LINK_HARD_TIMEOUT_S if stalled else LINK_TIMEOUT_S):
+        elif now >= silent_since + (LINK_HARD_TIMEOUT_S if stalled else LINK_TIMEOUT_S):
             self.close(link, code, f"nothing received for {LINK_TIMEOUT_S:.0f} s", now)
         elif not link.protocol.rekey_if_due(now):
             self._teardown(link, KEYS_EXPIRED, now, code=None, by_peer=False)
-        elif now >= link.last_received_at + LINK_TIMEOUT_S:
+        elif now >= silent_since + LINK_TIMEOUT_S:
             # This process was stalled, so data may be waiting in the socket.
             self._suspect(link, now)
             self._schedule_check(link, now + LINK_SUSPECT_S)
@@ -377,7 +380,7 @@ class LinkManager:
             if link.peer is not None:
                 self.owner.link_keepalive_due(link.peer, now)
             keepalive_at = floor_to_second(now + LINK_KEEPALIVE_S)
-            self._schedule_check(link, min(keepalive_at, link.last_received_at + LINK_TIMEOUT_S))
+            self._schedule_check(link, min(keepalive_at, silent_since + LINK_TIMEOUT_S))
 
     def ping(self, peer: PeerName, now: float) -> None:
         """Ping ``peer`` over its TCP link; a callback reports the RTT to the link's owner."""

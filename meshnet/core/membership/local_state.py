@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Collection, MutableMapping
+from collections.abc import Collection, MutableMapping
 
 from meshnet.backoff import compute_backoff_s
 from meshnet.core.gossip.channels.manager import ChannelManager
@@ -17,6 +17,7 @@ from meshnet.core.gossip.state.events import WrittenElsewhere
 from meshnet.core.gossip.state.fragments import Fragment
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.gossip.sync.exchange import Gossip
+from meshnet.core.local_health import LocalHealth
 from meshnet.core.membership.mac_table import MacTable
 from meshnet.core.switch.mac_owners import MACS
 from meshnet.core.timers import TimerKey, Timers
@@ -26,8 +27,8 @@ from meshnet.events import IdentityConflict
 from meshnet.ids import ChannelId, Endpoint, PeerName
 
 # A lost link is published after this delay, so one signature covers many changes. Together with
-# `routing.ROUTES_DELAY_S` it must stay within 200 ms. It does not back off, because other peers
-# lose the broadcasts that they send over the link until they learn of it.
+# `routing.ROUTES_DELAY_S` it must stay within 200 ms. It backs off only under overload, because
+# other peers lose the broadcasts that they send over the link until they learn of it.
 PUBLISH_DELAY_S = 0.05
 # A new link is published after the same delay if the record has been stable. (Publishing the first
 # link immediately would briefly give only one end a route to the other.) When many hosts start
@@ -40,6 +41,9 @@ PUBLISH_BACKOFF_RESET_S = 3.0
 # An overloaded peer has little time for the records of others, who are probably overloaded too. It
 # publishes a link that only shortens routes after this many of its own response times.
 OVERLOAD_RESPONSE_TIMES = 5.0
+OVERLOAD_RECHECK_S = 1.0
+# Until the only link to a peer is published, all others consider that peer unreachable and dial it.
+MAX_URGENT_BACKOFF_S = 4.0
 # Minimum interval between records that change only costs, which are long-term averages anyway.
 # Measurements from an overloaded host must not add load to all the others.
 COST_INTERVAL_S = 10.0
@@ -75,7 +79,7 @@ class LocalState:
         gossip: Gossip,
         channels: ChannelManager,
         macs: MacTable,
-        estimate_response_s: Callable[[float], float],
+        local_health: LocalHealth,
     ) -> None:
         self.superseded_counts: Counter[ChannelId] = Counter()
         """For each channel, how often the mesh held a newer fragment of ours than we did."""
@@ -88,10 +92,11 @@ class LocalState:
         self._gossip = gossip
         self._channels = channels
         self._macs = macs
-        self._estimate_response_s = estimate_response_s
+        self._local_health = local_health
         self._written_elsewhere: dict[ChannelId, Fragment] = {}
         self._stopping = False
         self._was_linked = False
+        self._has_urgent_link = False
         self._recent_records = 0
         self._published_at = -math.inf
         self._timers: Timers[_Task] = Timers()
@@ -138,8 +143,10 @@ class LocalState:
             max_s=MAX_PUBLISH_BACKOFF_S,
             factor=PUBLISH_BACKOFF_FACTOR,
         )
+        self._has_urgent_link |= is_urgent
         if not is_urgent:
-            delay_s = max(delay_s, OVERLOAD_RESPONSE_TIMES * self._estimate_response_s(now))
+            response_s = self._local_health.estimate_response_s(now)
+            delay_s = max(delay_s, OVERLOAD_RESPONSE_TIMES * response_s)
         self._publish_by(now + delay_s)
 
     def costs_changed(self, now: float) -> None:
@@ -177,9 +184,7 @@ class LocalState:
     def handle_timer(self, now: float) -> None:
         for task in self._timers.pop_due(now):
             if task is _Task.PUBLISH:
-                self._published_at = now
-                self._recent_records += 1
-                self._publish()
+                self._publish_unless_overloaded(now)
             elif task is _Task.REWRITE:
                 self._rewrite(now)
             else:
@@ -196,9 +201,22 @@ class LocalState:
         if at is None or at > deadline:
             self._timers.set(_Task.PUBLISH, deadline)
 
+    def _publish_unless_overloaded(self, now: float) -> None:
+        """Publish our record, but at most once per overload backoff, which changes meanwhile."""
+        backoff_s = self._local_health.compute_backoff_s(now)
+        if self._has_urgent_link:
+            backoff_s = min(backoff_s, MAX_URGENT_BACKOFF_S)
+        if now < self._published_at + backoff_s:
+            self._timers.set(_Task.PUBLISH, now + OVERLOAD_RECHECK_S)
+            return
+        self._published_at = now
+        self._recent_records += 1
+        self._publish()
+
     def _publish(self, *, force: bool = False) -> None:
         """Sign and publish our peer record if it has changed or ``force`` is set."""
         self._timers.cancel(_Task.PUBLISH)
+        self._has_urgent_link = False
         linked = () if self._stopping else self._linked
         costs = {peer: self._link_costs.get(peer) for peer in linked}
         record = PeerRecord(self._name, self._public_key, self._description, costs)

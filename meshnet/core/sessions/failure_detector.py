@@ -19,7 +19,7 @@ import enum
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from meshnet.core.sessions.local_health import LocalHealth
+from meshnet.core.local_health import LocalHealth
 from meshnet.core.sessions.peer_state import PeerState
 from meshnet.core.timers import STALL_THRESHOLD_S, Timers, earliest
 from meshnet.ids import Endpoint, PeerName
@@ -146,7 +146,8 @@ class FailureDetector:
         if now >= lost_at:
             self._end_burst(state.peer)
             return Verdict.LOST
-        gap_s = max(_compute_probe_gap_s(state), self._local_health.estimate_lag_s(now))
+        response_s = self._local_health.estimate_response_s(now)
+        gap_s = max(_compute_probe_gap_s(state), PROBE_GAP_RTTS * response_s)
         self._timers.set(state.peer, min(now + gap_s, lost_at))
         known_since, probes = self._probed.get(state.peer, (since, 0))
         probes = probes + 1 if known_since == since else 1

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from meshnet.backoff import compute_backoff_s
 from meshnet.core.datapath.datapath import Datagram, DataPath
-from meshnet.core.sessions.local_health import LocalHealth
+from meshnet.core.local_health import LocalHealth
 from meshnet.core.sessions.peer_state import NO_ANSWER, PeerState
 from meshnet.core.sessions.trusted_subnets import TrustedSubnets
 from meshnet.core.token_buckets import TokenBuckets, compute_source_key
@@ -145,7 +145,8 @@ class Handshakes:
         )
         response_s = self._local_health.estimate_response_s(now)
         rtts_s = HANDSHAKE_TIMEOUT_RTTS * state.expected_rtt_s
-        return min(max(wait_s, response_s, rtts_s), MAX_HANDSHAKE_BACKOFF_S)
+        max_s = MAX_HANDSHAKE_BACKOFF_S + self._local_health.compute_backoff_s(now)
+        return min(max(wait_s, response_s, rtts_s), max_s)
 
     def get_last_stamp(self, peer: PeerName) -> int:
         """Return the highest handshake counter accepted from ``peer``, or -1 if there is none."""

@@ -20,7 +20,6 @@ from meshnet.core.sessions.establishment import Rekeyer, SessionEstablisher
 from meshnet.core.sessions.failure_detector import FailureDetector
 from meshnet.core.sessions.handshakes import Handshakes
 from meshnet.core.sessions.known_peers import KnownPeer, KnownPeers
-from meshnet.core.sessions.local_health import LocalHealth
 from meshnet.core.sessions.peer_state import PeerState
 from meshnet.core.sessions.peer_table import PeerTable, SessionSignals, Task
 from meshnet.core.sessions.prober import Prober
@@ -69,7 +68,7 @@ class SessionManager:
         self.signals = signals = SessionSignals()
         self._events = signals.events
         self._data_path = data_path
-        self.local_health = local_health = LocalHealth()
+        self.local_health = local_health = data_path.forwarder.local_health
         self._detector = detector = FailureDetector(local_health)
         self.get_min_timeout_s = detector.get_min_timeout_s
         self._handshakes = handshakes = Handshakes(
@@ -87,7 +86,9 @@ class SessionManager:
         )
         self._peer_table = peer_table = PeerTable(path, known_peers, handshakes, detector)
         self._states, self._tasks = peer_table.states, peer_table.tasks
-        self._prober = prober = Prober(us, path.transmitter, link_costs, peer_table, signals)
+        self._prober = prober = Prober(
+            us, path.transmitter, link_costs, local_health, peer_table, signals
+        )
         self._teardown = SessionTeardown(
             path, key_life, detector, handshakes, peer_table, prober, signals
         )

@@ -12,6 +12,7 @@ lost while its ack may be waiting. Timeouts and pings use the whole RTT, as appl
 from __future__ import annotations
 
 from meshnet.core.datapath.tx import Transmitter
+from meshnet.core.local_health import LocalHealth
 from meshnet.core.sessions.failure_detector import SILENT_S
 from meshnet.core.sessions.peer_state import PeerState, Probe
 from meshnet.core.sessions.peer_table import PeerTable, SessionSignals, Task
@@ -37,6 +38,9 @@ IDLE_DATAGRAMS = 16
 # An unanswered probe counts as lost once we read a datagram from the peer this much later. Time
 # alone proves nothing, because either end may not have been scheduled.
 PROBE_TIMEOUT_S = 2.0
+# An overloaded end keeps sending while the probe or its ack waits in its socket. The peer's backlog
+# shows in the RTT, and ours in the overload backoff, so both extend that timeout.
+PROBE_TIMEOUT_RTTS = 4.0
 # A probe is also lost once a ping that was sent this much later is answered, as in RFC 8985.
 _REORDER_WINDOW_S = 0.4
 # Bounds the memory used for a peer that never responds.
@@ -76,12 +80,14 @@ class Prober:
         our_name: PeerName,
         transmitter: Transmitter,
         link_costs: LinkCosts,
+        local_health: LocalHealth,
         peer_table: PeerTable,
         signals: SessionSignals,
     ) -> None:
         self._our_name = our_name
         self._transmitter = transmitter
         self._link_costs = link_costs
+        self._local_health = local_health
         self._tasks = peer_table.tasks
         self._signals = signals
         self._next_id = 1
@@ -165,7 +171,9 @@ class Prober:
         if state.current is None:
             self._expire_probes(state, now, PROBE_TIMEOUT_S)
         else:
-            self._expire_probes(state, state.current.last_received_at, PROBE_TIMEOUT_S)
+            timeout_s = max(PROBE_TIMEOUT_S, PROBE_TIMEOUT_RTTS * state.expected_rtt_s)
+            timeout_s += self._local_health.compute_backoff_s(now)
+            self._expire_probes(state, state.current.last_received_at, timeout_s)
             next_at = self._probe_if_due(state, state.current, now)
             self._tasks.set((Task.PROBE, state.peer), next_at)
 

@@ -195,12 +195,20 @@ class Announcer:
     def next_deadline(self) -> float | None:
         return self._timers.next_deadline()
 
-    def pop_due(self, now: float) -> list[tuple[PeerName | None, tuple[bytes, ...]]]:
-        """Return the due gratuitous ARP and neighbour advertisements as (peer, frames) pairs."""
+    def pop_due(
+        self, now: float, backoff_s: float = 0.0
+    ) -> list[tuple[PeerName | None, tuple[bytes, ...]]]:
+        """Return the due gratuitous ARP and neighbour advertisements as (peer, frames) pairs.
+
+        A broadcast, which every peer must process, is deferred by an overloaded node's backoff.
+        """
         due: list[tuple[PeerName | None, tuple[bytes, ...]]] = []
         for peer in self._timers.pop_due(now):
             if self._remaining[peer] == 0:
                 del self._remaining[peer]  # The last interval has passed; a new series may start.
+                continue
+            if peer is ALL_PEERS and backoff_s:
+                self._timers.set(peer, now + ANNOUNCE_INTERVAL_S + backoff_s)
                 continue
             self._remaining[peer] -= 1
             self._timers.set(peer, now + ANNOUNCE_INTERVAL_S)

@@ -8,6 +8,7 @@ last version, skip neighbours that have sent it in the meantime, and do so in on
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from meshnet.core.gossip.state.replica import FragmentId
 from meshnet.ids import ChannelId
@@ -15,6 +16,8 @@ from meshnet.ids import ChannelId
 # Delay per update received in about the last second: at 1,000 updates/s, a hop takes 0.2 s. A total
 # below the minimum, that is under 100 updates/s, means no delay.
 DELAY_PER_UPDATE_S = 2e-4
+# An overloaded peer cannot reach that rate, so each update adds this share of its response time.
+RESPONSE_TIMES_PER_UPDATE = 0.025
 MIN_BATCH_DELAY_S = 0.02
 MAX_BATCH_DELAY_S = 0.25
 # Number of channels without pending updates whose rate is remembered.
@@ -24,7 +27,8 @@ MAX_IDLE_CHANNELS = 64
 class _ChannelBatch:
     """The gossip updates awaiting relay, and the recent update rate, of one replicated channel."""
 
-    def __init__(self) -> None:
+    def __init__(self, estimate_response_s: Callable[[float], float]) -> None:
+        self._estimate_response_s = estimate_response_s
         self.pending: dict[FragmentId, None] = {}
         self.due_at = math.inf
         # Exponentially decaying update count, in which a second-old update weighs about a third.
@@ -39,14 +43,16 @@ class _ChannelBatch:
             self.due_at = now + self.get_batch_delay_s(now)
 
     def get_batch_delay_s(self, now: float) -> float:
-        delay_s = self._rate * math.exp(self._counted_at - now) * DELAY_PER_UPDATE_S
+        loaded_s = RESPONSE_TIMES_PER_UPDATE * self._estimate_response_s(now)
+        delay_s = self._rate * math.exp(self._counted_at - now) * max(DELAY_PER_UPDATE_S, loaded_s)
         return min(delay_s, MAX_BATCH_DELAY_S) if delay_s >= MIN_BATCH_DELAY_S else 0.0
 
 
 class UpdateBatcher:
     """Delays gossip updates to relay them in batches, independently for each replicated channel."""
 
-    def __init__(self) -> None:
+    def __init__(self, estimate_response_s: Callable[[float], float] = lambda _now: 0.0) -> None:
+        self._estimate_response_s = estimate_response_s
         self._channels: dict[ChannelId, _ChannelBatch] = {}
         self._due_at = math.inf
 
@@ -56,7 +62,7 @@ class UpdateBatcher:
         if channel is None:
             if len(self._channels) > MAX_IDLE_CHANNELS:
                 self._channels = {k: batch for k, batch in self._channels.items() if batch.pending}
-            channel = self._channels[key[0]] = _ChannelBatch()
+            channel = self._channels[key[0]] = _ChannelBatch(self._estimate_response_s)
         channel.add(key, now)
         self._due_at = min(self._due_at, channel.due_at)
 

@@ -96,7 +96,7 @@ class Gossip:
             first_sequence=first_sequence,
             ephemeral_channels=ephemeral_channels,
         )
-        self._debouncer = SyncDebouncer()
+        self._debouncer = SyncDebouncer(estimate_response_s)
         self._plumtree = Plumtree(
             identity.name, self.replica, self._neighbours, announces_link, estimate_response_s
         )

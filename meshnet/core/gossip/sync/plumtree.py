@@ -27,7 +27,7 @@ MIN_EAGER = 6
 # The minimum while updates are being batched, when latency is preferable to fourfold duplicates.
 MIN_EAGER_WHILE_BATCHING = 3
 # Range of the delay before a lazy announcement. The delay derives from the peer name, so the link
-# end with the lower name announces first and the other end need not.
+# end with the lower name announces first and the other end need not. Load extends the delay.
 MIN_ANNOUNCE_DELAY_S = 0.2
 MAX_ANNOUNCE_DELAY_S = 0.5
 # Time to wait after an announcement for the update to arrive from another neighbour. Under load it
@@ -49,7 +49,7 @@ class Plumtree:
         announces_link: Callable[[PeerName, PeerName], bool],
         estimate_response_s: Callable[[float], float],
     ) -> None:
-        self.batcher = UpdateBatcher()
+        self.batcher = UpdateBatcher(estimate_response_s)
         """Other peers' updates that are waiting to be relayed."""
         self._our_name = our_name
         self._replica = replica
@@ -103,7 +103,7 @@ class Plumtree:
     def _announce(self, neighbour: Neighbour, key: FragmentId, now: float) -> None:
         neighbour.unannounced[key] = None
         if self._announce_at is None:
-            self._announce_at = now + self._announce_delay_s
+            self._announce_at = now + self._announce_delay_s + self._estimate_response_s(now)
 
     def handle_duplicate(self, neighbour: Neighbour, writer: PeerName, now: float) -> None:
         """Stop eager gossip push on a link that delivered a duplicate, if enough others remain."""

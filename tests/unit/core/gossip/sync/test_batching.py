@@ -80,3 +80,12 @@ def test_only_the_last_version_in_a_batch_is_relayed() -> None:
     assert stored is not None
     assert stored.tree.get(b"key") == b"third"
     assert [message[:2] for message in net.sent] == [(A, B), (A, B), (B, C)]
+
+
+def test_overloaded_peer_batches_at_a_rate_at_which_an_idle_one_does_not() -> None:
+    idle, overloaded = UpdateBatcher(), UpdateBatcher(lambda _now: 1.0)
+    for writer in WRITERS[:10]:
+        for batcher in (idle, overloaded):
+            batcher.add((ONE, writer), 5.0)
+    assert overloaded.is_batching(5.0)
+    assert not idle.is_batching(5.0)

@@ -81,3 +81,10 @@ def test_previously_reachable_neighbour_is_synced_after_the_quiet_period() -> No
 
 def test_previously_unreachable_neighbour_is_synced_immediately() -> None:
     assert _sends_request(_build_busy_peer(was_reachable=False), C)
+
+
+def test_overloaded_peer_starts_one_deferred_sync_per_response_time() -> None:
+    debouncer = SyncDebouncer(lambda _now: 5.0)
+    debouncer.record_update(0.0)
+    assert all(debouncer.defer(peer, 2.0) for peer in (A, B, C))
+    assert [debouncer.pop_due(at) for at in (4.0, 5.0, 9.0, 10.0, 15.0)] == [[], [A], [], [B], [C]]

@@ -4,11 +4,16 @@ A response waits in our socket until we read it. Peers on the same host, and oft
 together, are as overloaded as we are. Retransmitting meanwhile adds load and increases the lag:
 forty nodes starting on two cores would spend most of their time on requests that were already
 answered. So timeouts grow with our own lag. A node without lag uses the normal timeouts.
+
+A node that has waited for much of the last minute is overloaded. Its backoff grows for as long as
+that lasts, which lowers the rate of new work until the node can keep up.
 """
 
 from __future__ import annotations
 
 import math
+
+from meshnet.core.timers import STALL_THRESHOLD_S
 
 # Decay time constant: one lag sample says little about a few seconds later.
 DECAY_S = 1.0
@@ -28,6 +33,17 @@ SUSPEND_THRESHOLD_S = 5.0
 # allow for peers with more lag than ours.
 RESPONSE_LAG_FACTOR = 4.0
 
+# Pressure is the recent time spent in stalls, as in Linux's pressure stall information. It decays
+# with this time constant, and so approaches this value on a node that always lags.
+PRESSURE_DECAY_S = 30.0
+# A single stall adds less pressure than is tolerated, so only recurring ones cause a backoff.
+MAX_STALL_PRESSURE_S = 2.0
+TOLERATED_PRESSURE_S = 3.0
+# The backoff is this multiple of the excess, and so below a minute.
+BACKOFF_FACTOR = 2.0
+# Queues hold several iterations' work under overload, so a response may take this share of it.
+RESPONSE_BACKOFF_SHARE = 0.25
+
 
 class LocalHealth:
     """Tracks the recent peak of event-loop lag, with exponential decay."""
@@ -37,16 +53,21 @@ class LocalHealth:
         self._recorded_at = -math.inf
         self._decay_s = DECAY_S
         self._bound_s, self._bound_at = 0.0, -math.inf
+        self._pressure_s, self._pressure_at = 0.0, -math.inf
 
     def record_lag(self, lag_s: float, now: float) -> None:
-        """Record that a timer fired ``lag_s`` seconds late."""
+        """Record that a timer or received data has waited ``lag_s`` seconds for this process."""
+        if lag_s > STALL_THRESHOLD_S and now > self._pressure_at:
+            stalled_s = min(lag_s, now - self._pressure_at, MAX_STALL_PRESSURE_S)
+            self._pressure_s, self._pressure_at = self._estimate_pressure_s(now) + stalled_s, now
         if not 0.0 < lag_s < SUSPEND_THRESHOLD_S:
             return
         capped_s = min(lag_s, MAX_LAG_S)
         if capped_s >= self._estimate_bound_s(now):
             self._bound_s, self._bound_at = capped_s, now
         if capped_s >= self.estimate_lag_s(now):
-            if now > self._recorded_at:  # Timers that are late together count as one stall.
+            # A wait that mostly precedes the last sample belongs to the same stall.
+            if now - self._recorded_at > lag_s / 2:
                 has_recurred = now - self._recorded_at < RECURRENCE_S
                 is_long = min(self._lag_s, lag_s) >= LONG_LAG_S
                 self._decay_s = OVERLOAD_DECAY_S if has_recurred and is_long else DECAY_S
@@ -58,7 +79,12 @@ class LocalHealth:
 
     def estimate_response_s(self, now: float) -> float:
         """Return how long a peer's response may take because of event-loop lag alone."""
-        return RESPONSE_LAG_FACTOR * self.estimate_lag_s(now)
+        queued_s = RESPONSE_BACKOFF_SHARE * self.compute_backoff_s(now)
+        return max(RESPONSE_LAG_FACTOR * self.estimate_lag_s(now), queued_s)
+
+    def compute_backoff_s(self, now: float) -> float:
+        """Return how long to defer work that loads all peers; 0 unless this node is overloaded."""
+        return BACKOFF_FACTOR * max(0.0, self._estimate_pressure_s(now) - TOLERATED_PRESSURE_S)
 
     def estimate_max_response_s(self, now: float) -> float:
         """Return how much of an RTT the event-loop lag of the last minutes could explain."""
@@ -66,3 +92,6 @@ class LocalHealth:
 
     def _estimate_bound_s(self, now: float) -> float:
         return self._bound_s * math.exp((self._bound_at - now) / BOUND_DECAY_S)
+
+    def _estimate_pressure_s(self, now: float) -> float:
+        return self._pressure_s * math.exp((self._pressure_at - now) / PRESSURE_DECAY_S)
