@@ -67,10 +67,11 @@ async def iter_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
 
 
 async def wait_first(*waits: Awaitable[object]) -> None:
-    """Wait until one of ``waits`` returns or raises, and cancel the others."""
+    """Wait until one of ``waits`` finishes, cancel the others, and raise its exception."""
     tasks = [asyncio.ensure_future(wait) for wait in waits]
     try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
     finally:
         for task in tasks:
             task.cancel()

@@ -55,9 +55,12 @@ class LocalHealth:
         self._bound_s, self._bound_at = 0.0, -math.inf
         self._pressure_s, self._pressure_at = 0.0, -math.inf
 
-    def record_lag(self, lag_s: float, now: float) -> None:
-        """Record that a timer or received data has waited ``lag_s`` seconds for this process."""
-        if lag_s > STALL_THRESHOLD_S and now > self._pressure_at:
+    def record_lag(self, lag_s: float, now: float, threshold_s: float = STALL_THRESHOLD_S) -> None:
+        """Record that a timer or received data has waited ``lag_s`` seconds for this process.
+
+        A wait above ``threshold_s`` is a stall, which adds pressure.
+        """
+        if lag_s > threshold_s and now > self._pressure_at:
             stalled_s = min(lag_s, now - self._pressure_at, MAX_STALL_PRESSURE_S)
             self._pressure_s, self._pressure_at = self._estimate_pressure_s(now) + stalled_s, now
         if not 0.0 < lag_s < SUSPEND_THRESHOLD_S:
@@ -79,10 +82,10 @@ class LocalHealth:
 
     def estimate_response_s(self, now: float) -> float:
         """Return how long a peer's response may take because of event-loop lag alone."""
-        queued_s = RESPONSE_BACKOFF_SHARE * self.compute_backoff_s(now)
+        queued_s = RESPONSE_BACKOFF_SHARE * self.get_overload_backoff_s(now)
         return max(RESPONSE_LAG_FACTOR * self.estimate_lag_s(now), queued_s)
 
-    def compute_backoff_s(self, now: float) -> float:
+    def get_overload_backoff_s(self, now: float) -> float:
         """Return how long to defer work that loads all peers; 0 unless this node is overloaded."""
         return BACKOFF_FACTOR * max(0.0, self._estimate_pressure_s(now) - TOLERATED_PRESSURE_S)
 

@@ -51,8 +51,8 @@ def test_first_lost_link_is_published_promptly_and_later_ones_together():
     sequence = get_sequence(busy)
     for host in others:
         host.crash()
-        overload(busy, 3)
-    overload(busy, 60)
+        cluster.run_for(0.5)
+    overload(busy, 4)
     assert get_sequence(busy) == sequence + 1
     assert survivor.engine.parts.records[busy.name].links == {survivor.name}
 
@@ -81,7 +81,7 @@ def test_overloaded_peer_reaches_all_over_few_links_and_dials_the_rest_later(see
     assert len(busy.engine.links.by_peer) == 15
 
 
-def test_addresses_are_broadcast_after_the_overload():
+def test_addresses_are_broadcast_late_although_the_overload_continues():
     cluster = form_mesh(8, degree=4)
     busy, *others = cluster.hosts
     overload(busy, 30)
@@ -89,7 +89,7 @@ def test_addresses_are_broadcast_after_the_overload():
     busy.engine.set_own_addresses(mac(1), [address], router=False, now=cluster.now)
     overload(busy, 10)
     assert busy.engine.counters.broadcasts_sent == 0
-    cluster.run_for(RECOVERY_S)
+    overload(busy, 60)
     assert all(build_gratuitous_arp(address, mac(1)) in host.frames for host in others)
 
 
@@ -160,3 +160,40 @@ def test_overload_is_a_trouble_while_it_lasts():
     assert trouble.id == "cpu-starved"
     cluster.run_for(RECOVERY_S)
     assert not find_troubles(busy.engine.parts, Symptoms(), cluster.now)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_partition_heals_although_all_peers_stay_overloaded(seed):
+    cluster = form_mesh(7, seed)
+    configured, *hosts = cluster.hosts
+    configured.crash()
+    for host in hosts:
+        host.scheduling_delay_s = 1.0
+    cluster.partition(hosts[:3])
+    cluster.run_for(180.0)
+    for host in hosts:
+        assert host.engine.parts.sessions.local_health.get_overload_backoff_s(cluster.now)
+        assert len(host.engine.routes()) == 2
+    cluster.mend()
+    cluster.run_until(
+        lambda: all(len(host.engine.routes()) == 5 for host in hosts), within_s=60.0, every_s=1.0
+    )
+
+
+def test_socket_that_traffic_keeps_full_is_not_overload():
+    cluster = form_mesh(2)
+    busy, other = cluster.hosts
+    busy.engine.data_path.receiver.get_arrival_time = lambda now: now - 0.2
+
+    def receive(data, source):
+        busy.engine.receive_datagrams([(data, source)], cluster.now)
+        busy.drain()
+
+    busy.receive_datagram = receive
+    for _ in range(200):
+        other.engine.ping(busy.name, cluster.now)
+        other.drain()
+        cluster.run_for(0.3)
+    health = busy.engine.parts.sessions.local_health
+    assert health.estimate_lag_s(cluster.now) > 0.1
+    assert health.get_overload_backoff_s(cluster.now) == 0.0

@@ -444,7 +444,9 @@ class Forwarder:
         )
 
     def handle_timer(self, now: float) -> None:
-        for peer, frames in self._announcer.pop_due(now, self.local_health.compute_backoff_s(now)):
+        for peer, frames in self._announcer.pop_due(
+            now, self.local_health.get_overload_backoff_s(now)
+        ):
             if peer is ALL_PEERS:
                 for at in range(0, len(frames), ANNOUNCEMENTS_PER_BROADCAST):
                     self._send_to_all(frames[at : at + ANNOUNCEMENTS_PER_BROADCAST], now)

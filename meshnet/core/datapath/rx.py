@@ -40,6 +40,9 @@ if TYPE_CHECKING:
 # A shorter ack delay is not reported, because it cannot change a link cost.
 _MIN_ACK_DELAY_S = 0.0005
 _MAX_ACK_DELAY_US = 0xFFFF_FFFF
+# Traffic above the node's capacity fills the socket for up to this long. That is not a stall,
+# because the control plane still gets its share of each iteration.
+_MAX_TRAFFIC_WAIT_S = 1.0
 
 
 class Receiver:
@@ -278,7 +281,7 @@ class Receiver:
     def _measure_wait_s(self, now: float) -> float:
         """Return how long this datagram was queued. A backlog delays acks, but not the timers."""
         wait_s = now - self.get_arrival_time(now)
-        self._forwarder.local_health.record_lag(wait_s, now)
+        self._forwarder.local_health.record_lag(wait_s, now, _MAX_TRAFFIC_WAIT_S)
         return wait_s
 
     def _acknowledge_probe(self, session: Session, probe_id: bytes, now: float) -> None:

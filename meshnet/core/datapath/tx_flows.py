@@ -15,7 +15,7 @@ from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.session_table import SessionTable
-from meshnet.core.datapath.tx import SealedBurst, Transmitter
+from meshnet.core.datapath.tx import RELAYED_BUNDLE_BYTES, SealedBurst, Transmitter
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER, PART_HEADER_BYTES, PartType
@@ -35,7 +35,6 @@ from meshnet.wire.offload.runs import (
 )
 from meshnet.wire.offload.segmentation import TCP
 from meshnet.wire.offload.virtio import PREFIX_BYTES, VIRTIO_HEADER_BYTES, complete_packet
-from meshnet.wire.path_mtu import TYPICAL_DATAGRAM_BYTES
 from meshnet.wire.session import Session
 
 if TYPE_CHECKING:
@@ -43,8 +42,6 @@ if TYPE_CHECKING:
 
 _MACS_BYTES = 2 * MAC_BYTES
 _FRAME, _SEGMENT = int(PartType.FRAME), int(PartType.SEGMENT)
-# Limits a relayed bundle's datagrams, because later hops may lack the jumbo frames of the first.
-_MAX_RELAYED_BYTES = TYPICAL_DATAGRAM_BYTES[False]
 _pack_part_header = PART_HEADER.pack
 KeyT = TypeVar("KeyT")
 FlowT = TypeVar("FlowT", bound="_Flow")
@@ -53,7 +50,7 @@ FlowT = TypeVar("FlowT", bound="_Flow")
 def _compute_relayed_room(session: Session, hop: Session) -> int:
     """Return the largest plaintext of ``session`` that fits in one datagram to the next hop."""
     assert hop.path_mtu is not None, "a next hop is reached directly"
-    inner_bytes = min(hop.path_mtu.size_bytes, _MAX_RELAYED_BYTES) - compute_prefix_bytes(hop)
+    inner_bytes = hop.path_mtu.size_bytes - compute_prefix_bytes(hop)
     return inner_bytes - HEADER_BYTES - session.cipher.tag_bytes
 
 
@@ -193,7 +190,9 @@ class TxFlowCache:
         if size_bytes <= capacity_bytes and hop is None:
             counters.datagrams_sent += 1
             return [SealedBurst(datagram := seal(joined), len(datagram), remote)]
-        plaintexts = fill_datagrams(parts, capacity_bytes)
+        # A later hop may have a smaller MTU than the first, and would have to fragment.
+        fill_bytes = capacity_bytes if hop is None else min(capacity_bytes, RELAYED_BUNDLE_BYTES)
+        plaintexts = fill_datagrams(parts, fill_bytes)
         if session.accepts_bundles and len(plaintexts) > 1:
             bursts = self._bundle_buffer.seal(
                 session, plaintexts, capacity_bytes, clear=flow.is_clear

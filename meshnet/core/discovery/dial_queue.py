@@ -12,8 +12,8 @@ unreachable peer is dialled every `UNREACHABLE_INTERVAL_S`, however many there a
 backoff ends first. A recently lost peer has a short backoff, so it is dialled sooner and more
 often. The rate increases while we have almost no links left.
 
-An overloaded node that has a link dials the last two groups only once per overload backoff. Its
-view of the mesh is stale, so it would later prune most of the links that it wants now.
+An overloaded node that has a link dials each of the last two groups once per overload backoff.
+Its view of the mesh is stale, so it would later prune most of the links that it wants now.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ K = TypeVar("K", bound=Hashable)
 
 # At least one unreachable peer must be dialled every 3 s.
 UNREACHABLE_INTERVAL_S = 2.0
+# A partition must heal even if both sides stay overloaded.
+MAX_OVERLOADED_INTERVAL_S = 10.0
 # Duration of the increased dial rate after we lost our links.
 BOOST_S = 60.0
 # Dial burst size, for when a whole site comes back. `MAX_DIALS_PER_S` applies beyond it.
@@ -120,8 +122,7 @@ class DialQueue:
         self._unreachable: UnreachableQueue[Target] = UnreachableQueue()
         # Maps each target to the time it became due.
         self._not_urgent: dict[Target, float] = {}
-        self._next_not_urgent = -math.inf
-        self._dialled_at = -math.inf
+        self._not_urgent_dialled_at = self._unreachable_dialled_at = -math.inf
         self._overload_backoff_s = 0.0
         # Includes finished dials until `_connecting` prunes them.
         self._dialled: list[Target] = []
@@ -199,7 +200,7 @@ class DialQueue:
         deadlines = [self._wanted.next_deadline()]
         unreachable_at = self._unreachable.next_deadline()
         if unreachable_at is not None and not self._is_unreachable_limit_reached:
-            deadlines.append(max(unreachable_at, self._throttled_until))
+            deadlines.append(max(unreachable_at, self._unreachable_from))
         if self._not_urgent:
             deadlines.append(self._not_urgent_from())
         return earliest(*deadlines)
@@ -213,14 +214,14 @@ class DialQueue:
             self._not_urgent[target] = now
             if self._may_dial_not_urgent(now):
                 return self._pop_not_urgent(now)
-        if self._is_unreachable_limit_reached or now < self._throttled_until:
+        if self._is_unreachable_limit_reached or now < self._unreachable_from:
             return None
         if (target := self._unreachable.pop(now)) is not None:
-            self._dialled_at = now
+            self._unreachable_dialled_at = now
         return target
 
     def _pop_not_urgent(self, now: float) -> Target:
-        self._dialled_at, self._next_not_urgent = now, now + LAZY_INTERVAL_S
+        self._not_urgent_dialled_at = now
         target = next(iter(self._not_urgent))
         del self._not_urgent[target]
         return target
@@ -235,20 +236,22 @@ class DialQueue:
             return -math.inf
         reachable = self._contacts.reachable
         dials = sum(target.peer in reachable for target in self._connecting())
-        return max(self._next_not_urgent, self._throttled_until) if dials < MAX_LAZY_DIALS else None
+        interval_s = max(LAZY_INTERVAL_S, self._throttle_s)
+        return self._not_urgent_dialled_at + interval_s if dials < MAX_LAZY_DIALS else None
 
     @property
-    def _is_throttled(self) -> bool:
-        return bool(self._overload_backoff_s and self._contacts.linked)
+    def _throttle_s(self) -> float:
+        """The minimum interval between optional dials because of overload."""
+        return self._overload_backoff_s if self._contacts.linked else 0.0
 
     @property
-    def _throttled_until(self) -> float:
-        return self._dialled_at + self._overload_backoff_s if self._is_throttled else -math.inf
+    def _unreachable_from(self) -> float:
+        return self._unreachable_dialled_at + min(self._throttle_s, MAX_OVERLOADED_INTERVAL_S)
 
     @property
     def _needs_links(self) -> bool:
         """True if this node has so few peer links that every dial is urgent."""
-        return self.expected_link_count < EAGER_DIAL_LINKS and not self._is_throttled
+        return self.expected_link_count < EAGER_DIAL_LINKS and not self._throttle_s
 
     @property
     def _is_unreachable_limit_reached(self) -> bool:

@@ -207,7 +207,7 @@ class _TroubleFinder:
                 yield Trouble("mtu-differs", text, str(record.name), advice, "", _RESTART_GRACE_S)
 
     def check_overload(self, now: float) -> Iterator[Trouble]:
-        backoff_s = self._components.sessions.local_health.compute_backoff_s(now)
+        backoff_s = self._components.sessions.local_health.get_overload_backoff_s(now)
         if backoff_s >= _MIN_REPORTED_BACKOFF_S:
             text = (
                 "the node keeps waiting for the CPU, so it detects failures, dials peers and "

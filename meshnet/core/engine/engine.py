@@ -442,4 +442,4 @@ class Engine:
 
     def _dial_due(self, now: float) -> None:
         if not self.parts.is_stopping:
-            self._dialer.poll(now, self._sessions.local_health.compute_backoff_s(now))
+            self._dialer.poll(now, self._sessions.local_health.get_overload_backoff_s(now))

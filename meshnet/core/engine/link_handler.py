@@ -63,7 +63,7 @@ class LinkHandler:
                 part = pack_part(PartType.UNLINKED, b"")
                 components.data_path.transmitter.send_part(peer, part, now, expects_response=False)
             components.router.link_changed(peer)
-            components.local_state.link_lost(now)
+            components.local_state.link_lost(now, is_urgent=goodbye or not peer_knows)
             self._links_changed(now)
             # Reroute immediately, because traffic over this link is lost until then.
             components.route_updates.step(now)

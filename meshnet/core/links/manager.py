@@ -343,6 +343,7 @@ class LinkManager:
 
     def _check(self, link: Link, task: _Task, now: float, *, stalled: bool) -> None:
         code = CloseCode.TIMEOUT
+        # Under overload, the peer's data may wait this long before this node processes it.
         silent_since = link.last_received_at + self.get_overload_backoff_s(now)
         self._dirty[link.id] = link
         if task is _Task.HANDSHAKE_TIMEOUT:
@@ -369,7 +370,7 @@ class LinkManager:
             else:
                 self.close(link, code, "no response to a liveness check", now)
         elif now >= silent_since + (LINK_HARD_TIMEOUT_S if stalled else LINK_TIMEOUT_S):
-            self.close(link, code, f"nothing received for {LINK_TIMEOUT_S:.0f} s", now)
+            self.close(link, code, f"nothing received for {now - link.last_received_at:.0f} s", now)
         elif not link.protocol.rekey_if_due(now):
             self._teardown(link, KEYS_EXPIRED, now, code=None, by_peer=False)
         elif now >= silent_since + LINK_TIMEOUT_S:

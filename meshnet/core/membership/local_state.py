@@ -41,8 +41,9 @@ PUBLISH_BACKOFF_RESET_S = 3.0
 # An overloaded peer has little time for the records of others, who are probably overloaded too. It
 # publishes a link that only shortens routes after this many of its own response times.
 OVERLOAD_RESPONSE_TIMES = 5.0
+MAX_NEW_LINK_DELAY_S = 20.0
 OVERLOAD_RECHECK_S = 1.0
-# Until the only link to a peer is published, all others consider that peer unreachable and dial it.
+# Limits the overload backoff of a change that affects which peers are reachable, or loses frames.
 MAX_URGENT_BACKOFF_S = 4.0
 # Minimum interval between records that change only costs, which are long-term averages anyway.
 # Measurements from an overloaded host must not add load to all the others.
@@ -96,7 +97,7 @@ class LocalState:
         self._written_elsewhere: dict[ChannelId, Fragment] = {}
         self._stopping = False
         self._was_linked = False
-        self._has_urgent_link = False
+        self._has_urgent_change = False
         self._recent_records = 0
         self._published_at = -math.inf
         self._timers: Timers[_Task] = Timers()
@@ -126,8 +127,12 @@ class LocalState:
         if self._was_linked and not self._records[self._name].links:
             self._publish()
 
-    def link_lost(self, now: float) -> None:
-        """Schedule a prompt peer record update, so that others stop routing over a lost link."""
+    def link_lost(self, now: float, *, is_urgent: bool = True) -> None:
+        """Schedule a prompt peer record update, so that others stop routing over a lost link.
+
+        The loss ``is_urgent`` unless the link was pruned or replaced, which keeps its session.
+        """
+        self._has_urgent_change |= is_urgent
         self._publish_by(now + PUBLISH_DELAY_S)
 
     def link_added(self, now: float, *, is_urgent: bool = False) -> None:
@@ -143,10 +148,10 @@ class LocalState:
             max_s=MAX_PUBLISH_BACKOFF_S,
             factor=PUBLISH_BACKOFF_FACTOR,
         )
-        self._has_urgent_link |= is_urgent
+        self._has_urgent_change |= is_urgent
         if not is_urgent:
             response_s = self._local_health.estimate_response_s(now)
-            delay_s = max(delay_s, OVERLOAD_RESPONSE_TIMES * response_s)
+            delay_s = max(delay_s, min(OVERLOAD_RESPONSE_TIMES * response_s, MAX_NEW_LINK_DELAY_S))
         self._publish_by(now + delay_s)
 
     def costs_changed(self, now: float) -> None:
@@ -155,7 +160,7 @@ class LocalState:
         if any(published.get(peer, 0) < NO_UDP_COST for peer in without_udp):
             self.link_lost(now)
         elif any(c >= NO_UDP_COST and p not in without_udp for p, c in published.items()):
-            self.link_added(now)
+            self.link_added(now, is_urgent=True)
         else:
             self._publish_by(max(now + PUBLISH_DELAY_S, self._published_at + COST_INTERVAL_S))
 
@@ -203,8 +208,8 @@ class LocalState:
 
     def _publish_unless_overloaded(self, now: float) -> None:
         """Publish our record, but at most once per overload backoff, which changes meanwhile."""
-        backoff_s = self._local_health.compute_backoff_s(now)
-        if self._has_urgent_link:
+        backoff_s = self._local_health.get_overload_backoff_s(now)
+        if self._has_urgent_change:
             backoff_s = min(backoff_s, MAX_URGENT_BACKOFF_S)
         if now < self._published_at + backoff_s:
             self._timers.set(_Task.PUBLISH, now + OVERLOAD_RECHECK_S)
@@ -216,7 +221,7 @@ class LocalState:
     def _publish(self, *, force: bool = False) -> None:
         """Sign and publish our peer record if it has changed or ``force`` is set."""
         self._timers.cancel(_Task.PUBLISH)
-        self._has_urgent_link = False
+        self._has_urgent_change = False
         linked = () if self._stopping else self._linked
         costs = {peer: self._link_costs.get(peer) for peer in linked}
         record = PeerRecord(self._name, self._public_key, self._description, costs)

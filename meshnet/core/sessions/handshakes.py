@@ -145,7 +145,7 @@ class Handshakes:
         )
         response_s = self._local_health.estimate_response_s(now)
         rtts_s = HANDSHAKE_TIMEOUT_RTTS * state.expected_rtt_s
-        max_s = MAX_HANDSHAKE_BACKOFF_S + self._local_health.compute_backoff_s(now)
+        max_s = MAX_HANDSHAKE_BACKOFF_S + self._local_health.get_overload_backoff_s(now)
         return min(max(wait_s, response_s, rtts_s), max_s)
 
     def get_last_stamp(self, peer: PeerName) -> int:

@@ -172,7 +172,7 @@ class Prober:
             self._expire_probes(state, now, PROBE_TIMEOUT_S)
         else:
             timeout_s = max(PROBE_TIMEOUT_S, PROBE_TIMEOUT_RTTS * state.expected_rtt_s)
-            timeout_s += self._local_health.compute_backoff_s(now)
+            timeout_s += self._local_health.get_overload_backoff_s(now)
             self._expire_probes(state, state.current.last_received_at, timeout_s)
             next_at = self._probe_if_due(state, state.current, now)
             self._tasks.set((Task.PROBE, state.peer), next_at)

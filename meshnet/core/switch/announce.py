@@ -156,6 +156,7 @@ class Announcer:
 
     def __init__(self) -> None:
         self._frames: tuple[bytes, ...] = ()
+        self._is_deferred = False
         self._remaining: dict[PeerName | None, int] = {}
         self._timers: Timers[PeerName | None] = Timers()
 
@@ -200,16 +201,18 @@ class Announcer:
     ) -> list[tuple[PeerName | None, tuple[bytes, ...]]]:
         """Return the due gratuitous ARP and neighbour advertisements as (peer, frames) pairs.
 
-        A broadcast, which every peer must process, is deferred by an overloaded node's backoff.
+        A broadcast, which every peer must process, is deferred once by the overload backoff.
         """
         due: list[tuple[PeerName | None, tuple[bytes, ...]]] = []
         for peer in self._timers.pop_due(now):
             if self._remaining[peer] == 0:
                 del self._remaining[peer]  # The last interval has passed; a new series may start.
                 continue
-            if peer is ALL_PEERS and backoff_s:
-                self._timers.set(peer, now + ANNOUNCE_INTERVAL_S + backoff_s)
-                continue
+            if peer is ALL_PEERS:
+                self._is_deferred = bool(backoff_s) and not self._is_deferred
+                if self._is_deferred:
+                    self._timers.set(peer, now + backoff_s)
+                    continue
             self._remaining[peer] -= 1
             self._timers.set(peer, now + ANNOUNCE_INTERVAL_S)
             due.append((peer, self._frames))

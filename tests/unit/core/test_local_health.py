@@ -59,7 +59,7 @@ def test_backlog_of_one_stall_is_not_overload(stall_s: float) -> None:
     health = LocalHealth()
     for number in range(100):
         health.record_lag(stall_s, 4000.0 + number / 1000)
-    assert health.compute_backoff_s(4000.1) == 0.0
+    assert health.get_overload_backoff_s(4000.1) == 0.0
     assert health.estimate_lag_s(4003.0) < 0.1
 
 
@@ -67,13 +67,13 @@ def test_backoff_grows_while_overload_lasts_and_ends_after_it() -> None:
     health, backoffs = LocalHealth(), []
     for second in range(600):
         health.record_lag(1.0, second)
-        backoffs.append(health.compute_backoff_s(second))
+        backoffs.append(health.get_overload_backoff_s(second))
     assert 0.0 == backoffs[1] < backoffs[10] < backoffs[30] < backoffs[-1] < 60.0
-    assert health.compute_backoff_s(675.0) == 0.0
+    assert health.get_overload_backoff_s(675.0) == 0.0
 
 
 def test_occasional_stalls_and_constant_short_lag_cause_no_backoff() -> None:
     health = LocalHealth()
     for tick in range(6000):
         health.record_lag(0.3 if tick % 100 == 0 else 0.05, tick / 20)
-        assert health.compute_backoff_s(tick / 20) == 0.0
+        assert health.get_overload_backoff_s(tick / 20) == 0.0

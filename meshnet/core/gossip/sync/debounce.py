@@ -7,6 +7,7 @@ anti-entropy repairs a lost delta. A neighbour that was unreachable before its l
 synced immediately, since its updates have no other path.
 
 An overloaded peer starts one deferred sync per response time, as they all find the same updates.
+The limit then holds only for the first of them.
 """
 
 from __future__ import annotations

@@ -279,7 +279,7 @@ def test_any_bundle_crosses_any_two_hops_complete_and_in_order(seed):
         packets = [partial_frame(rng.randbytes(size)).as_tap_read() for size in sizes]
         for burst in chain.alice.path.tx_flows.send_packets(packets, 1.0):
             datagrams = split_burst(burst)
-            assert max(map(len, datagrams)) <= min(path_bytes[0], 1472)
+            assert max(map(len, datagrams)) <= min(path_bytes[0], 1400)
             chain.forward(datagrams)
         assert chain.bob.delivered == list(map(complete_packet, packets))
         chain.bob.delivered.clear()
