@@ -78,7 +78,7 @@ class LocalHealth:
 
     def estimate_lag_s(self, now: float) -> float:
         """Return the estimated event-loop lag: how long received data may wait to be read."""
-        return self._lag_s * math.exp((self._recorded_at - now) / self._decay_s)
+        return _decay(self._lag_s, now - self._recorded_at, self._decay_s)
 
     def estimate_response_s(self, now: float) -> float:
         """Return how long a peer's response may take because of event-loop lag alone."""
@@ -94,7 +94,12 @@ class LocalHealth:
         return RESPONSE_LAG_FACTOR * self._estimate_bound_s(now)
 
     def _estimate_bound_s(self, now: float) -> float:
-        return self._bound_s * math.exp((self._bound_at - now) / BOUND_DECAY_S)
+        return _decay(self._bound_s, now - self._bound_at, BOUND_DECAY_S)
 
     def _estimate_pressure_s(self, now: float) -> float:
-        return self._pressure_s * math.exp((self._pressure_at - now) / PRESSURE_DECAY_S)
+        return _decay(self._pressure_s, now - self._pressure_at, PRESSURE_DECAY_S)
+
+
+def _decay(value: float, age_s: float, time_constant_s: float) -> float:
+    # Gossip passes the time of its last input, which can precede the sample, even by a suspend.
+    return value * math.exp(-max(0.0, age_s) / time_constant_s)

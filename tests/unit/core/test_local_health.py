@@ -77,3 +77,10 @@ def test_occasional_stalls_and_constant_short_lag_cause_no_backoff() -> None:
     for tick in range(6000):
         health.record_lag(0.3 if tick % 100 == 0 else 0.05, tick / 20)
         assert health.get_overload_backoff_s(tick / 20) == 0.0
+
+
+@pytest.mark.parametrize("stale_s", [3.0, 86400.0])
+def test_time_before_the_last_sample_does_not_inflate_the_estimate(stale_s: float) -> None:
+    health = LocalHealth()
+    health.record_lag(0.5, 1e5)
+    assert health.estimate_response_s(1e5 - stale_s) == health.estimate_response_s(1e5)
