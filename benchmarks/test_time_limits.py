@@ -33,6 +33,13 @@ def test_the_page_shows_each_planted_fault_within_its_limit(monkeypatch):
     check_medians("planted faults", ["tests/netns/test_netns_compose.py::TestPlantedFaults"])
 
 
+@pytest.mark.timeout(3600)
+def test_each_path_through_nat_and_over_tcp_comes_up_within_its_limit(monkeypatch):
+    monkeypatch.setenv("DEEP", "1")
+    files = [f"tests/netns/test_netns_{name}.py" for name in ("nat_traversal", "tcp_fallback")]
+    check_medians("NAT and blocked UDP", ["-m", "timed", *files])
+
+
 @pytest.mark.timeout(7200)
 def test_the_page_shows_each_fault_on_kubernetes_within_its_limit(monkeypatch):
     add_unpacked_to_environment()

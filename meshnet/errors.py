@@ -209,6 +209,8 @@ class DropReason(enum.Enum):
     NO_ROUTE = "no_route"
     HOP_LIMIT = "hop_limit"
     RELAY_RATE = "relay_rate"
+    CHECK_RATE = "check_rate"
+    TUNNEL_CONGESTED = "tunnel_congested"
     # Broadcasts, which need no session with their origin.
     NO_SENDER_KEY = "no_sender_key"
     BAD_SENDER_KEY = "bad_sender_key"

@@ -49,6 +49,9 @@ class PeerReport(TypedDict):
     connections: list[PeerConnection]
 
 
+ConnectionPath = Literal["direct", "relay", "tcp", "fastpath", ""]
+
+
 class ConnectionReport(TypedDict):
     """One linked peer or, if ``peer`` is empty, one address that is being dialled.
 
@@ -64,7 +67,7 @@ class ConnectionReport(TypedDict):
     direction: Literal["outbound", "inbound"]
     state: ConnectionState
     reason: str
-    path: Literal["direct", "relay", "fastpath", ""]
+    path: ConnectionPath
     fastpath: str
     encrypted: bool
     cipher: str
@@ -87,7 +90,7 @@ class RouteReport(TypedDict):
     """The route to one peer.
 
     ``cost`` is the sum of its link costs, in units of 0.1 ms (wire.md section 6.5). ``udp`` is true
-    if UDP works on every hop, which frames require.
+    if UDP works on every hop. Otherwise frames pass only if ``tcp`` is true, through tunnels.
     """
 
     peer: str
@@ -95,6 +98,7 @@ class RouteReport(TypedDict):
     hops: int
     cost: int
     udp: bool
+    tcp: NotRequired[bool]
 
 
 class TargetReport(TypedDict):
@@ -126,6 +130,16 @@ class ExplainCause(enum.StrEnum):
     """There is a link, and frames take the direct path."""
     RELAYED = "relayed"
     """Frames are relayed through other peers."""
+    TCP_FALLBACK = "tcp_fallback"
+    """No route has UDP on every hop, so frames travel over TCP."""
+    NO_TCP_FALLBACK = "no_tcp_fallback"
+    """No route has UDP on every hop, and frames cannot travel over TCP either."""
+    NAT_TRAVERSED = "nat_traversed"
+    """Frames take a direct path through NAT, which needs no link between the two peers."""
+    NAT_INCOMPATIBLE = "nat_incompatible"
+    """A direct path through the two NATs would require guessing ports."""
+    NAT_NOT_TRAVERSED = "nat_not_traversed"
+    """Hole punching is in progress, has failed so far, or is unavailable."""
     DIALLING = "dialling"
     """The first TCP connection attempt is pending or in progress."""
     DIAL_FAILED = "dial_failed"
@@ -192,6 +206,34 @@ class AttemptReport(TypedDict):
     result: str
 
 
+class NatKind(enum.StrEnum):
+    """The behaviour of the NAT in front of a peer, with the names of RFC 3489 section 5."""
+
+    NONE = "none"
+    """Other peers see the peer at an address that it has or announces."""
+    FULL_CONE = "full-cone"
+    """A port has one mapping, to which any host may send."""
+    RESTRICTED = "restricted"
+    """A port has one mapping, which admits the hosts that it has contacted."""
+    PORT_RESTRICTED = "port-restricted"
+    """A port has one mapping, which admits only the hosts and ports that it has contacted."""
+    SYMMETRIC = "symmetric"
+    """A port has a different mapping for each destination."""
+    CONE = "full-cone-or-restricted"
+    """Only a third host can tell these two apart."""
+    UNCLASSIFIED = "unclassified"
+    """There is a NAT, but the test is in progress or needs a second host outside the NAT."""
+    UNKNOWN = "unknown"
+    """No peer sees the peer's UDP traffic, or it does not take part in NAT traversal."""
+
+
+class NatReport(TypedDict):
+    """The NAT in front of one peer, and the public addresses at which it was last seen."""
+
+    kind: NatKind
+    addresses: list[str]
+
+
 class Explanation(TypedDict):
     """The connectivity diagnosis for one peer, or for one dialled address.
 
@@ -206,6 +248,8 @@ class Explanation(TypedDict):
     connection: ConnectionReport | None
     route: RouteReport | None
     attempts: list[AttemptReport]
+    local_nat: NotRequired[NatReport]
+    remote_nat: NotRequired[NatReport]
     troubles: NotRequired[list[TroubleReport]]
 
 

@@ -203,7 +203,7 @@ def _list_reasons(report: Report) -> list[str]:
     covered = {subject for row in report.get("troubles", ()) for subject in row["about"].split()}
     return [
         f"{row['nickname'] or row['address']}: "
-        + ("relayed: " if row["path"] == "relay" else "")
+        + {"relay": "relayed: ", "tcp": "over TCP: "}.get(row["path"], "")
         + row["reason"]
         for row in report["connections"]
         if row["reason"] and covered.isdisjoint((row["peer"], row["address"]))
@@ -327,8 +327,12 @@ def render_explanation(explained: Explanation, nicknames: Mapping[str, str]) -> 
         via = nicknames.get(route["via"]) or route["via"][:8]
         relayed = f"{route['hops']} hops, via {via}"
         path = "direct neighbour" if route["hops"] == 1 else relayed
-        caveat = "" if route["udp"] else "; TCP only, cannot forward frames"
-        add_row(table, "Route", path + caveat)
+        if route["hops"] > 1 and row is not None and row["path"] in ("direct", "fastpath"):
+            path += "; frames bypass it"
+        elif not route["udp"]:
+            path += "; TCP only" if route.get("tcp") else "; TCP only, cannot forward frames"
+        add_row(table, "Route", path)
+    _add_list(table, "NAT", _describe_nats(explained))
     _add_list(table, "Why", [f"{row['cause']}: {row['text']}" for row in explained["causes"]])
     attempts = explained["attempts"]
     tried = [f"{row['address']} over {row['transport']}: {row['result']}" for row in attempts]
@@ -336,6 +340,18 @@ def render_explanation(explained: Explanation, nicknames: Mapping[str, str]) -> 
     for number, trouble in enumerate(explained.get("troubles", ())):
         add_row(table, "" if number else "Troubles", _format_trouble(trouble))
     return table
+
+
+def _describe_nats(explained: Explanation) -> list[str]:
+    """Describe the NAT at each end, unless neither is known to have one."""
+    local, remote = explained.get("local_nat"), explained.get("remote_nat")
+    if not local or not remote or {local["kind"], remote["kind"]} <= {"none", "unknown"}:
+        return []
+    return [
+        f"{name}: {nat['kind']}"
+        + (f", seen at {' '.join(nat['addresses'])}" if nat["addresses"] else "")
+        for name, nat in (("this host", local), (explained["nickname"] or "the peer", remote))
+    ]
 
 
 def format_pong(peer: str, reply: Pong) -> str:

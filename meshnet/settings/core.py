@@ -141,6 +141,18 @@ RELAY_RATE = Setting(
     metavar="MBPS",
     is_live=False,
 )
+NO_NAT_TRAVERSAL = Setting(
+    "no-nat-traversal",
+    False,
+    "neither punch holes through NATs nor help other peers to do so",
+    is_live=False,
+)
+NO_TCP_FALLBACK = Setting(
+    "no-tcp-fallback",
+    False,
+    "never carry frames over TCP, even if UDP is blocked on every route",
+    is_live=False,
+)
 DEGREE = Setting(
     "degree",
     DEFAULT_DEGREE,

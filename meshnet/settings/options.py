@@ -111,6 +111,8 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         discovery=not settings[core.NO_DISCOVERY],
         conn_limit=settings[core.CONN_LIMIT],
         relay_mbps=settings[core.RELAY_RATE],
+        tcp_fallback=not settings[core.NO_TCP_FALLBACK],
+        nat_traversal=not settings[core.NO_NAT_TRAVERSAL],
         degree=settings[core.DEGREE],
         peer_lease_s=settings[core.PEER_LEASE],
         offloads=settings[core.OFFLOAD],

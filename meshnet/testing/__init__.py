@@ -31,6 +31,7 @@ from meshnet.testing.sim.faults import end_faults as end_faults
 from meshnet.testing.sim.faults import schedule as schedule
 from meshnet.testing.sim.host import Host as Host
 from meshnet.testing.sim.invariants import BrokenInvariantError as BrokenInvariantError
+from meshnet.testing.sim.nat import Masquerade as Masquerade
 from meshnet.testing.sim.nat import Nat as Nat
 from meshnet.testing.sim.nat import NatRule as NatRule
 from meshnet.testing.sim.scenario import Scenario as Scenario
@@ -46,6 +47,7 @@ __all__ = [
     "Fault",
     "FaultKind",
     "Host",
+    "Masquerade",
     "MemoryFastPath",
     "MemoryJournal",
     "MemoryOffloadPort",

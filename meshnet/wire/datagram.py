@@ -33,6 +33,8 @@ class DatagramType(enum.IntEnum):
     """Encrypted with the source's sender key. Carried only inside BROADCAST parts."""
     RELAYED = 7
     """An encrypted hop header, followed by a DATA datagram for another peer (section 5.6)."""
+    CHECK = 8
+    """A connectivity check of NAT traversal, which does not move its session (section 4.5)."""
 
 
 # From wire.md section 5.4.
@@ -73,6 +75,8 @@ class PartType(enum.IntEnum):
     """A frame with a TCP segment whose checksum is partial (section 5.17)."""
     ACK_DELAY = 17
     """The microseconds for which the probe of the following PROBE_ACK waited at the sender."""
+    TRAVERSAL = 18
+    """A message that coordinates NAT traversal (section 4.5)."""
 
 
 FRAME_PARTS = frozenset((PartType.FRAME, PartType.SEGMENT))
@@ -83,6 +87,7 @@ PARTS_OF_BROADCASTS = frozenset((PartType.BROADCAST, PartType.KEY_WANT, PartType
 PARTS_OF_PROCESSES = frozenset((PartType.LANE, PartType.FAST_PATH))
 PARTS_ACTED_ON = (
     frozenset((PartType.PROBE, PartType.RELAY, PartType.MESSAGE, PartType.UNLINKED))
+    | {PartType.TRAVERSAL}
     | PARTS_OF_BROADCASTS
     | PARTS_OF_PROCESSES
 )

@@ -28,6 +28,7 @@ from meshnet.wire.session import Session
 CLEAR_FRAMES = 1 << 0
 BUNDLES = 1 << 1
 HOP_HEADERS = 1 << 2
+NAT_TRAVERSAL = 1 << 3
 
 # Outer header, MAC1, MAC2, e, encrypted s, and the encrypted payload without its cipher list.
 MIN_INITIATION_BYTES = (
@@ -214,4 +215,5 @@ def _create_session(
         key_life=key_life,
         accepts_bundles=bool(capabilities & BUNDLES),
         accepts_relayed=bool(capabilities & HOP_HEADERS),
+        accepts_checks=bool(capabilities & NAT_TRAVERSAL),
     )

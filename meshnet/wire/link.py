@@ -39,6 +39,8 @@ HELLO_BYTES = len(MAGIC) + 4 + NETWORK_ID_BYTES
 SIZE_BYTES = 2
 HEADER_BYTES = SIZE_BYTES + 1
 MAX_RECORD_BYTES = 65535 - noise.TAG_BYTES - 1
+TUNNEL = 1 << 0
+"""The capability bit with which a dialler opens a tunnel instead of a link (section 3.8)."""
 
 # Limits buffering for unauthenticated sources. Message 2, the longest, is 32 + 48 + 48 + 16 bytes.
 MAX_HANDSHAKE_FRAME_BYTES = 1024

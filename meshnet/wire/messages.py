@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 
-from meshnet.wire.cursor import MalformedError
+from meshnet.wire.cursor import Cursor, MalformedError
 
 TOKEN_BYTES = 8
+# From wire.md section 3.8. This exceeds the largest datagram together with its relay header.
+MAX_TUNNELLED_BYTES = 16384
 
 
 class MessageType(enum.IntEnum):
@@ -26,6 +29,8 @@ class MessageType(enum.IntEnum):
     """The sender does not need this link. The receiver closes it if it agrees (section 3.7)."""
     REMOVAL = 11
     """A request to remove a fragment, naming the peer that issued it (section 6.7)."""
+    DATAGRAMS = 12
+    """Relayed DATA datagrams. Only a tunnel carries this message (section 3.8)."""
 
 
 GOSSIP_MESSAGES = frozenset(
@@ -60,3 +65,16 @@ def parse_message(plaintext: bytes) -> tuple[MessageType | None, bytes]:
     if message_type in (MessageType.PING, MessageType.PONG) and len(body) != TOKEN_BYTES:
         raise MalformedError(f"{message_type.name} with a token of {len(body)} bytes")
     return message_type, body
+
+
+def pack_datagrams(datagrams: Iterable[bytes]) -> bytes:
+    """Encode datagrams, each with its relay header, as the body of a DATAGRAMS message."""
+    return b"".join([len(each).to_bytes(2, "big") + each for each in datagrams])
+
+
+def parse_datagrams(body: bytes) -> list[bytes]:
+    """Split the body of a DATAGRAMS message. Raises MalformedError if a length is invalid."""
+    cursor, datagrams = Cursor(body), []
+    while cursor.remaining:
+        datagrams.append(cursor.read_sized(MAX_TUNNELLED_BYTES, "a tunnelled datagram"))
+    return datagrams

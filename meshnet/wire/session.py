@@ -72,6 +72,10 @@ class Session:
     """True if the peer has the capability to receive SEGMENT parts, and padding in any datagram."""
     accepts_relayed: bool = False
     """True if the peer has the capability to receive RELAYED datagrams."""
+    accepts_checks: bool = False
+    """True if both peers have the capability of NAT traversal."""
+    check_window: ReplayWindow = attrs.field(factory=ReplayWindow)
+    """Separate from ``window``, because a check may overtake any number of relayed datagrams."""
 
     @property
     def room_bytes(self) -> int:
@@ -112,6 +116,11 @@ class Session:
     def seal(self, payload: bytes) -> bytes:
         """Encrypt ``payload``, a sequence of encoded messages, into a session's DATA datagram."""
         header, _ = self.take_counters(1)
+        return seal_one(self.cipher, self.send_key, header, payload)
+
+    def seal_check(self, payload: bytes) -> bytes:
+        """Encrypt a CHECK datagram, which shares the counters of DATA so that no nonce repeats."""
+        header = bytes((DatagramType.CHECK,)) + self.take_counters(1)[0][1:]
         return seal_one(self.cipher, self.send_key, header, payload)
 
     def take_counters(

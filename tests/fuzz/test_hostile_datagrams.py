@@ -29,6 +29,8 @@ from meshnet.core.datapath.sender_keys import (
     MAX_PENDING_SOURCES,
     MAX_QUEUED_BYTES,
 )
+from meshnet.core.nat.messages import Request
+from meshnet.core.nat.messages import pack_message as pack_check
 from meshnet.core.sessions.handshakes import COOKIELESS_BURST
 from meshnet.core.sessions.peer_state import PeerState
 from meshnet.errors import DropReason
@@ -101,6 +103,8 @@ class Scenario:
         self.far.connect(self.plain)
         known = {self.clear.name, self.plain.name, self.far.name}
         cluster.run_until(lambda: self.victim.peers >= known, within_s=30.0)
+        check = get_session(self.plain, self.victim).seal_check(pack_check(Request(1)))
+        cluster.carry_datagram(self.plain, check, self.victim.address)
         for _ in range(50):
             for number, host in enumerate((*others, self.far)):
                 host.send(ethernet(BROADCAST, mac(number)))

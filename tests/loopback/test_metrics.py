@@ -20,6 +20,7 @@ from attrs import evolve
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshnet import Mesh, MeshConfig
+from meshnet.aio.net.udp import UdpSocket
 from meshnet.core.gossip.state.codec import pack_announcement
 from meshnet.core.gossip.state.fragments import sign_fragment
 from meshnet.core.gossip.state.merkle import EMPTY
@@ -178,6 +179,21 @@ async def exchange_frames() -> BeforeAfter:
             for unit, amount in (("", 1), ("_bytes", len(FRAME))):
                 name = f"meshnet_frames_{direction}{unit}_total"
                 assert after[name, ()] - before[name, ()] == amount
+        return before, after
+
+
+async def tunnel_frame() -> BeforeAfter:
+    async with meshes(LOCAL, LOCAL) as (nodes, ports):
+        before = await scrape_samples(nodes[0])
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(UdpSocket, "send", lambda *_: 0)
+            async with asyncio.timeout(30):
+                while await nodes[0].ping(nodes[1].name, timeout_s=0.1) is None:
+                    await asyncio.sleep(0.05)
+            ports[0].send(FRAME)
+            await ports[1].receive()
+            after = await scrape_samples(nodes[0])
+        assert after["meshnet_sessions", (("path", "tcp"),)] == 1
         return before, after
 
 
@@ -408,6 +424,7 @@ SCENARIOS: list[tuple[Callable[[], Awaitable[BeforeAfter]], set[str]]] = [
             "meshnet_datagrams_received_total",
         },
     ),
+    (tunnel_frame, {"meshnet_datagrams_tunnelled_total"}),
     (relay_frame, {"meshnet_datagrams_relayed_total"}),
     (
         wake_idle_session,

@@ -104,6 +104,15 @@ def test_invalid_command_fails_with_one_line(
         assert term in line
 
 
+def test_blocked_udp_is_listed_until_it_is_healed(lab: LabCommand) -> None:
+    lab.control("block-udp", "h2", "--direction", "in")
+    assert [row["udp_blocked_to"] for row in lab.status()["hosts"]] == [["h2"], [], ["h2"]]
+    lab.control("heal", "h2", "h1")
+    assert [row["udp_blocked_to"] for row in lab.status()["hosts"]] == [[], [], ["h2"]]
+    lab.control("heal", "h2")
+    assert not any(row["udp_blocked_to"] for row in lab.status()["hosts"])
+
+
 def test_command_that_conflicts_with_a_fault_names_the_repair_command(lab: LabCommand) -> None:
     lab.control("cut", "h1")
     assert "`meshnet lab heal h1`" in get_error_line(lab.meshnet("lab", "heal", "h2", "h1"), 1)

@@ -4,29 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.cli.lab.mesh import LabMesh
 from meshnet.core.discovery.join_burst import MIN_BURST_PEERS
+from netns.paths import mix_releases
 from netns.tools import assert_no_traceback, pings, wait_until
-from support.former_release import SECOND_RELEASE, environment_of, unpack
 from support.matrix import deep_only
 
 
 @deep_only
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(("degree", "old_parity"), [(32, 0), (8, 1)])
-def test_burst_of_mixed_releases_forms_a_mesh(degree, old_parity, tmp_path, monkeypatch):
+def test_burst_of_mixed_releases_forms_a_mesh(degree, old_parity, tmp_path):
     """The dialled node runs this release in the full mesh, and the previous in the partial one."""
-    environment = environment_of(unpack(SECOND_RELEASE, tmp_path / "previous"))
-
-    class MixedMesh(LabMesh):
-        def start_node(self, host, *options):
-            with monkeypatch.context() as patch:
-                if host.number % 2 == old_parity:
-                    for key in ("PYTHONPATH", "PYTHONSAFEPATH"):
-                        patch.setenv(key, environment[key])
-                super().start_node(host, *options)
-
-    with MixedMesh(MIN_BURST_PEERS + 4, options=("--degree", str(degree))) as mesh:
+    lab = mix_releases(tmp_path, lambda number: number % 2 == old_parity)
+    with lab(MIN_BURST_PEERS + 4, options=("--degree", str(degree))) as mesh:
         mesh.wait_full_mesh(180)
         *others, one, another = mesh.hosts
         assert one.report().keys() != another.report().keys(), "the releases must differ"

@@ -103,7 +103,7 @@ def test_peers_that_keep_joining_do_not_prevent_links(monkeypatch):
 
 
 def test_small_mesh_with_a_host_without_udp_leaves_the_burst_completely():
-    cluster = Cluster(seed=1, keep_packets=100)
+    cluster = Cluster(seed=1, keep_packets=100, config={"tcp_fallback": False})
     first = cluster.add("h1")
     announcer, *others, blocked = join(cluster, first, MIN_BURST_PEERS + 2, 0.0)
     for host in cluster.hosts[:-1]:

@@ -132,7 +132,7 @@ def test_relayed_status_is_debounced_and_cleared() -> None:
 
 
 def test_peer_without_data_path_is_gone_despite_its_link() -> None:
-    cluster = Cluster(seed=1, delay_s=0.005)
+    cluster = Cluster(seed=1, delay_s=0.005, config={"tcp_fallback": False})
     one, other = cluster.add_many(2)
     one.connect(other)
     cluster.run_for(3.0)

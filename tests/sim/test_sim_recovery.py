@@ -26,8 +26,8 @@ FRAMES = [ethernet(BROADCAST, mac(1), number.to_bytes(2, "big") * 25) for number
 Disabler = Callable[[pytest.MonkeyPatch], None]
 
 
-def build_mesh(count: int, seed: int = 1) -> list[Host]:
-    cluster = Cluster(seed=seed)
+def build_mesh(count: int, seed: int = 1, **config: Any) -> list[Host]:
+    cluster = Cluster(seed=seed, config=config)
     hosts = cluster.add_many(count)
     for host in hosts[1:]:
         host.connect(hosts[0])
@@ -38,7 +38,7 @@ def build_mesh(count: int, seed: int = 1) -> list[Host]:
 
 def build_impaired_cluster(count: int, **conditions: Any) -> Cluster:
     """Return a cluster whose hosts first connect under the given impairments."""
-    cluster = Cluster(seed=3)
+    cluster = Cluster(seed=3, config={"tcp_fallback": False})  # UDP itself must recover.
     cluster.impair(**conditions)
     hosts = cluster.add_many(count)
     for host in hosts[1:]:
@@ -168,7 +168,7 @@ def partition_heals() -> None:
 
 def one_way_udp_block_is_detected() -> None:
     """The direction that still works must not keep the session alive."""
-    one, other = build_mesh(2)
+    one, other = build_mesh(2, tcp_fallback=False)
     one.cluster.cut(one, other, one_way=True, only=Transport.UDP)
     one.cluster.run_until(
         lambda: one.peers == other.peers == set(), within_s=3 * prober.KEEPALIVE_S

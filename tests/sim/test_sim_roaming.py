@@ -33,9 +33,9 @@ NEVER_S = 1e9
 Disabler = Callable[[pytest.MonkeyPatch], None]
 
 
-def build_mesh(count: int, nats: dict[int, Nat] | None = None) -> list[Host]:
+def build_mesh(count: int, nats: dict[int, Nat] | None = None, **config) -> list[Host]:
     """Build a mesh in which all hosts dial the last one. ``nats`` places hosts behind NATs."""
-    cluster = Cluster(seed=4)
+    cluster = Cluster(seed=4, config=config)
     hosts = cluster.add_many(count)
     for number, nat in (nats or {}).items():
         cluster.put_behind(nat, hosts[number])
@@ -128,7 +128,7 @@ def no_keepalive(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_link_suspicion(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LinkManager, "_suspect", lambda self, link, now, wait_s=0.0: None)
+    patch.setattr(LinkManager, "check_liveness", lambda self, link, now, wait_s=0.0: None)
 
 
 # The properties that must hold.
@@ -213,7 +213,9 @@ def keepalives_refresh_nat_mapping() -> None:
 
 def relayed_session_upgrades_after_roaming() -> None:
     hosts = build_mesh(
-        3, {0: Nat(OUTER, mapping=SYMMETRIC), 1: Nat(OTHER_OUTER, mapping=SYMMETRIC)}
+        3,
+        {0: Nat(OUTER, mapping=SYMMETRIC), 1: Nat(OTHER_OUTER, mapping=SYMMETRIC)},
+        nat_traversal=False,
     )
     one, other, _ = hosts
     cluster = one.cluster
@@ -234,7 +236,7 @@ def relayed_session_upgrades_after_roaming() -> None:
 
 
 def datagram_from_lost_peer_triggers_handshake() -> None:
-    hosts = one, other = build_mesh(2)
+    hosts = one, other = build_mesh(2, tcp_fallback=False)
     one.cluster.cut(one, other, only=Transport.UDP)
     stream(hosts, 1, 0, for_s=1.3)
     one.cluster.run_for(1.3)

@@ -40,8 +40,9 @@ def get_paths_to(host: Host, others: list[Host]) -> set[str]:
     }
 
 
-def test_host_without_udp_causes_no_routing_loops() -> None:
-    cluster = Cluster(seed=4)
+@pytest.mark.parametrize(("fallback", "path"), [(True, "tcp"), (False, "")])
+def test_host_without_udp_causes_no_routing_loops(fallback, path) -> None:
+    cluster = Cluster(seed=4, config={"tcp_fallback": fallback})
     firewalled, *others = cluster.add_many(5)
     for other in others:
         cluster.cut(firewalled, other, only=Transport.UDP)
@@ -50,9 +51,7 @@ def test_host_without_udp_causes_no_routing_loops() -> None:
     received, looped = measure_one_minute(cluster)
     assert received < MAX_IDLE_DATAGRAMS_PER_MINUTE
     assert looped == 0
-    assert get_paths_to(firewalled, others) == {""}, (
-        "no peer may report a path to the firewalled host"
-    )
+    assert get_paths_to(firewalled, others) == {path}
     assert get_paths_to(others[0], others[1:]) == {"direct"}
 
 
@@ -98,9 +97,9 @@ def test_frames_bypass_link_without_udp() -> None:
     assert [frame for frame in d.frames if frame in frames] == frames
 
 
-def build_line(seed: int = 1) -> tuple[Host, Host, Host]:
+def build_line(seed: int = 1, **config) -> tuple[Host, Host, Host]:
     """Build a line of three hosts, in which the second connects the first and the last."""
-    cluster = Cluster(seed=seed)
+    cluster = Cluster(seed=seed, config=config)
     first, second, last = cluster.add_many(3)
     cluster.cut(first, last)
     first.connect(second)
@@ -111,7 +110,7 @@ def build_line(seed: int = 1) -> tuple[Host, Host, Host]:
 @pytest.mark.parametrize("outage_s", [1.5, 3.0])
 def test_relayed_peer_is_reachable_soon_after_udp_outage(outage_s: float) -> None:
     """The recovery of UDP is announced as promptly as its failure."""
-    first, second, last = build_line()
+    first, second, last = build_line(tcp_fallback=False)
     cluster = first.cluster
     cluster.run_for(30.0)
     last.send(ethernet(b"\xff" * 6, mac(4)))
@@ -133,7 +132,7 @@ def test_relayed_peer_is_reachable_soon_after_udp_outage(outage_s: float) -> Non
 
 def test_peer_behind_link_without_udp_gets_no_session() -> None:
     """Otherwise the handshake would repeatedly succeed over links, and the session then fail."""
-    first, second, last = build_line()
+    first, second, last = build_line(tcp_fallback=False)
     cluster = first.cluster
     cluster.cut(second, last, only=Transport.UDP)
     cluster.run_for(30.0)

@@ -22,14 +22,14 @@ from meshnet.aio.driver.frame_io import IDLE_GAP_S, FrameIO, PortIO
 from meshnet.aio.driver.offload_io import OffloadIO
 from meshnet.aio.net.acceptor import Acceptor
 from meshnet.aio.net.resolver import ResolveError, Resolver
-from meshnet.aio.net.route_lookup import LoopGuard
+from meshnet.aio.net.route_lookup import LoopGuard, is_local_host
 from meshnet.aio.net.sockaddr import from_sockaddr, to_sockaddr
 from meshnet.aio.net.sockets import connect_tcp
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.aio.persistence.journal import JournalWriter
 from meshnet.core.engine.dialer import Dial
 from meshnet.core.engine.engine import Engine
-from meshnet.core.links.link import LinkId
+from meshnet.core.links.link import LinkId, LinkOutput
 from meshnet.errors import DropReason, MeshError, TapError
 from meshnet.events import Event
 from meshnet.ids import Endpoint
@@ -55,6 +55,10 @@ LINK_SLICE_BYTES = 4096
 # next slice is halved, down to about one such message.
 _SLOW_SLICE_S = 0.002
 _MIN_SLICE_BYTES = 256
+# Frames cost much less per byte than gossip.
+_TUNNEL_SLICE_BYTES = 128 * 1024
+# The unsent bytes of a tunnel that the event loop and the kernel may each hold ahead of a probe.
+_TUNNEL_BUFFER_BYTES = 8 * 1024
 # CPU time for all links per loop iteration. A node with many links must still answer probes, run
 # its timers and send its own gossip when all neighbours send at once.
 _LINKS_BUDGET_S = 0.003
@@ -88,6 +92,9 @@ class Driver:
         self._engine = engine
         self._listener = listener
         self._udp = udp
+        self._reading = udp
+        """The UDP socket that was read last, which may be that of a spare port."""
+        self._spare_ports = engine.nat.ports.open
         self._frame_port = frame_port
         self.frame_io = _create_frame_io(engine, frame_port, udp)
         self._received_at = 0.0
@@ -109,12 +116,13 @@ class Driver:
         """The links with unprocessed data, in round-robin order, and since when each waits."""
         self._links_handle: asyncio.Handle | None = None
         self._drain_timer: asyncio.TimerHandle | None = None
-        self._read_handle: asyncio.Handle | None = None
+        self._read_handles: dict[UdpSocket, asyncio.Handle] = {}
         self._no_links = asyncio.Event()
         self.fast_path_io: FastPathIO | None = None
         self._loop_guard = LoopGuard(listener)
         udp.routes_via_overlay = self._loop_guard.routes_via_overlay
-        engine.data_path.receiver.get_arrival_time = udp.get_arrival_time
+        engine.data_path.receiver.get_arrival_time = lambda now: self._reading.get_arrival_time(now)
+        engine.nat.observations.is_local_host = is_local_host
 
     @property
     def overlay_addresses(self) -> Collection[str]:
@@ -130,7 +138,7 @@ class Driver:
     async def start(self) -> None:
         try:
             self._acceptor.start()
-            self._loop.add_reader(self._udp.fileno(), self._udp_readable)
+            self._loop.add_reader(self._udp.fileno(), self._udp_readable, self._udp)
             if self._frame_port is not None:
                 self._loop.add_reader(self._frame_port.fileno(), self._frames_readable)
         except BaseException:
@@ -166,6 +174,7 @@ class Driver:
         if self._timer is not None:
             self._timer.cancel()
         self._loop.remove_reader(self._udp.fileno())
+        self._bind_spare_ports(frozenset())
         if self._frame_port is not None:
             self._loop.remove_reader(self._frame_port.fileno())
         try:
@@ -174,7 +183,7 @@ class Driver:
             if self._journal is not None:
                 await self._journal.close()
         finally:
-            for handle in (self._links_handle, self._drain_timer, self._read_handle):
+            for handle in (self._links_handle, self._drain_timer, *self._read_handles.values()):
                 if handle is not None:
                     handle.cancel()
             self._udp.close()
@@ -188,11 +197,7 @@ class Driver:
         if self._drain_timer is not None:
             self._drain_timer.cancel()
             self._drain_timer = None
-        for output in engine.links_to_send():
-            link = self._links.get(output.link)
-            if link is not None:
-                link.send(output.data, close=output.close)
-                engine.counters.link_bytes_sent += len(output.data)
+        self._write_links(engine.links_to_send())
         for dial in engine.dials_to_make():
             task = self._loop.create_task(self._dial(dial))
             self._dials[task] = dial.target_id
@@ -205,6 +210,13 @@ class Driver:
         while (event := engine.next_event()) is not None:
             self._on_event(event)
         self._schedule(engine.next_deadline())
+
+    def _write_links(self, outputs: list[LinkOutput]) -> None:
+        for output in outputs:
+            if (link := self._links.get(output.link)) is not None:
+                link.send(output.data, close=output.close)
+                if not link.is_tunnel:
+                    self._engine.counters.link_bytes_sent += len(output.data)
 
     def _read_links(self) -> None:
         """Process one slice of each readable link while the budget lasts, and drain once."""
@@ -233,20 +245,38 @@ class Driver:
 
     def _flush_data(self) -> None:
         engine, failed = self._engine, 0
+        if engine.nat.ports.open is not self._spare_ports and not engine.parts.is_stopping:
+            self._bind_spare_ports(engine.nat.ports.open)
         if (burst := engine.data_path.batch_relay.pop_relayed()) is not None:
             failed += self._udp.send_burst(burst)
         if datagrams := engine.datagrams_to_send():
             failed += self._udp.send(datagrams)
         if failed:
             engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
-        self._udp.sync(engine.data_path)
+        self._reading.sync(engine.data_path)
+        while engine.tunnels.ready:
+            self._write_links(engine.tunnels_to_send(clock.now()))
         if frames := engine.data_path.runs_to_deliver():
             self.frame_io.deliver(frames)
 
-    def _udp_readable(self) -> None:
-        if self._read_handle is not None:
+    def _bind_spare_ports(self, ports: frozenset[int]) -> None:
+        """Open and close sockets, so that they match the engine's spare UDP ports."""
+        for port in self._udp.spares.keys() - ports:
+            spare, self._reading = self._udp.spares.pop(port), self._udp
+            if (handle := self._read_handles.pop(spare, None)) is not None:
+                handle.cancel()
+            self._loop.remove_reader(spare.fileno())
+            spare.close()
+        for port in ports - self._spare_ports:
+            with contextlib.suppress(OSError):  # The engine's next attempt draws another port.
+                spare = self._udp.open_spare(port)
+                self._loop.add_reader(spare.fileno(), self._udp_readable, spare)
+        self._spare_ports = ports
+
+    def _udp_readable(self, udp: UdpSocket) -> None:
+        if udp in self._read_handles:
             return  # A second read per iteration would double the budget, and schedule a third.
-        udp, now = self._udp, clock.now()
+        self._reading, now = udp, clock.now()
         was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
         all_cached, needs_drain, budget_bytes = True, False, _MAX_ITERATION_BYTES
         bursts, cpu_deadline = _MAX_BURSTS, 0.0
@@ -269,7 +299,7 @@ class Driver:
             was_idle, now = False, clock.now()
         if udp.has_buffered:
             # The socket may not become readable again for datagrams that are already buffered.
-            self._read_handle = self._loop.call_soon(self._read_buffered)
+            self._read_handles[udp] = self._loop.call_soon(self._read_buffered, udp)
         if udp.empty_received:
             self._engine.counters.datagrams_received += udp.empty_received
             self._engine.counters.drops[DropReason.TRUNCATED] += udp.empty_received
@@ -280,9 +310,9 @@ class Driver:
         elif not all_cached:
             self._drain_later()
 
-    def _read_buffered(self) -> None:
-        self._read_handle = None
-        self._udp_readable()
+    def _read_buffered(self, udp: UdpSocket) -> None:
+        del self._read_handles[udp]
+        self._udp_readable(udp)
 
     def _frames_readable(self) -> None:
         try:
@@ -406,8 +436,12 @@ class Driver:
             self._links_handle = self._loop.call_soon(self._read_links)
 
     def link_data(self, link_id: LinkId, data: bytes) -> None:
-        self._engine.counters.link_bytes_received += len(data)
-        self._engine.receive_link_bytes(link_id, data, clock.now())
+        engine, link = self._engine, self._links.get(link_id)
+        engine.receive_link_bytes(link_id, data, clock.now())
+        if link is not None and not link.is_tunnel:
+            engine.counters.link_bytes_received += len(data)
+            if engine.tunnels.find(link_id) is not None:
+                link.configure_tunnel()
 
     def link_closed(self, link_id: LinkId, reason: str) -> None:
         if self._links.pop(link_id, None) is not None:
@@ -441,6 +475,7 @@ class _LinkTransport(asyncio.Protocol):
         self._lost_reason: str | None = None
         """The reason why the connection was lost, or None while it is open."""
         self.local_host = ""
+        self.is_tunnel = False
 
     @property
     def is_registered(self) -> bool:
@@ -469,6 +504,18 @@ class _LinkTransport(asyncio.Protocol):
             return
         self._link_id = self._driver.link_connected(self, remote, self._target_id)
 
+    def configure_tunnel(self) -> None:
+        """Shrink the send buffers, so that a backlog forms in the engine's priority queue."""
+        assert self._transport is not None, "a tunnel has completed its handshake"
+        self.is_tunnel = True
+        if not self._transport.is_closing():
+            self._transport.set_write_buffer_limits(_TUNNEL_BUFFER_BYTES)
+            connection = self._transport.get_extra_info("socket")
+            with contextlib.suppress(OSError):
+                connection.setsockopt(
+                    socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _TUNNEL_BUFFER_BYTES
+                )
+
     def data_received(self, data: bytes) -> None:
         assert self._transport is not None, "nothing is received before the connection is made"
         self._unread += data
@@ -487,7 +534,8 @@ class _LinkTransport(asyncio.Protocol):
             if time.thread_time() - started_at > _SLOW_SLICE_S:
                 self._slice_bytes = max(_MIN_SLICE_BYTES, self._slice_bytes // 2)
             else:
-                self._slice_bytes = min(LINK_SLICE_BYTES, self._slice_bytes * 2)
+                max_bytes = _TUNNEL_SLICE_BYTES if self.is_tunnel else LINK_SLICE_BYTES
+                self._slice_bytes = min(max_bytes, self._slice_bytes * 2)
         if self._lost_reason is None and self._transport.is_closing():
             return  # `connection_lost` resumes processing.
         if self._unread:

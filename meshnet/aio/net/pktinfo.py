@@ -13,7 +13,7 @@ import struct
 
 from meshnet.aio.net.route_lookup import find_source_address, get_fwmark
 from meshnet.aio.net.sockaddr import SocketAddress
-from meshnet.ids import Endpoint
+from meshnet.core.nat.spare_ports import BoundEndpoint
 
 # linux/in.h; the socket module lacks it.
 _IP_PKTINFO = 8
@@ -28,7 +28,7 @@ Control = list[tuple[int, int, bytes]]
 """Ancillary data in the format of `socket.sendmsg`."""
 
 
-class TaggedEndpoint(Endpoint):
+class TaggedEndpoint(BoundEndpoint):
     """A remote endpoint tagged with the local address, ``local_ip``, to which it sent a datagram.
 
     It compares equal to the plain endpoint; only the socket that sends to it uses the tag.

@@ -56,6 +56,12 @@ def find_source_address(
         return None
 
 
+def is_local_host(host: str) -> bool:
+    """Return True if ``host`` is an address of this host, which then is its own source address."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return find_source_address((host, 9), family, 0) in (host, "127.0.0.1")
+
+
 class LoopGuard:
     """Detects underlay traffic that would be routed back into the overlay."""
 

@@ -26,8 +26,10 @@ from meshnet.aio import clock
 from meshnet.aio.net.gro import GroMonitor
 from meshnet.aio.net.pktinfo import Control, SourceSelector, TaggedEndpoint
 from meshnet.aio.net.recv_batch import ANCILLARY_BYTES, SOL_UDP, Received, parse_ancillary
+from meshnet.aio.net.route_lookup import get_fwmark, set_fwmark
 from meshnet.aio.net.sockaddr import SocketAddress, from_sockaddr, to_sockaddr
 from meshnet.core.datapath.tx import SealedBurst
+from meshnet.core.nat.spare_ports import BoundEndpoint, get_local_port
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint
 from meshnet.ports import Offload
@@ -52,6 +54,7 @@ _SIOCGSTAMPNS = 0x8907  # asm-generic/sockios.h
 _TIMESPEC = struct.Struct("@ll")
 _MEMORY = struct.Struct("=9I")
 _SEGMENT_SIZE = struct.Struct("=H")
+_TTL = struct.Struct("=i")
 _MAX_SEGMENTS = 64
 # The maximum UDP payload over IPv4.
 _MAX_SEND_BYTES = 65507
@@ -99,8 +102,11 @@ class UdpSocket:
     source.
     """
 
-    def __init__(self, bound: socket.socket) -> None:
+    def __init__(self, bound: socket.socket, spare_port: int = 0) -> None:
         self._socket = bound
+        self._spare_port = spare_port
+        self.spares: dict[int, UdpSocket] = {}
+        """The sockets of the spare ports, to which this one passes the datagrams for them."""
         self._mapped = bound.family == socket.AF_INET6
         self._source_selector = SourceSelector(bound)
         self._endpoints: dict[tuple[SocketAddress, bytes], Endpoint] = {}
@@ -147,11 +153,16 @@ class UdpSocket:
             except PermissionError:
                 bound.setsockopt(socket.SOL_SOCKET, plain, _SOCKET_BUFFER_BYTES)
 
-    def use_offloads(self, wanted: Iterable[Offload]) -> None:
-        """Enable the requested socket offloads (GSO, GRO) that pass a loopback self-test."""
+    def use_offloads(
+        self, wanted: Iterable[Offload], tested: dict[Offload, str] | None = None
+    ) -> None:
+        """Enable the requested socket offloads (GSO, GRO) that pass a loopback self-test.
+
+        ``tested`` has the results of an earlier self-test, if there was one.
+        """
         requested = self.offloads.keys() & set(wanted)
         if requested:
-            works = probe_offloads()
+            works = tested or probe_offloads()
             self.offloads |= {offload: works[offload] for offload in requested}
         if not self.offloads[Offload.GRO]:
             self._socket.setsockopt(SOL_UDP, _UDP_GRO, 1)
@@ -159,6 +170,24 @@ class UdpSocket:
 
             with contextlib.suppress(AttributeError):  # recvmmsg is only an optimisation.
                 self._batch_reader = BatchReader(self._rx_buffer.memory)
+
+    def open_spare(self, port: int) -> UdpSocket:
+        """Bind a spare port with this socket's address and options. Raises OSError."""
+        host, _, *scope = self._socket.getsockname()
+        bound = socket.socket(self._socket.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        try:
+            if self._mapped:
+                bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            set_fwmark(bound, get_fwmark(self._socket))
+            bound.bind((host, port, *scope))
+            spare = UdpSocket(bound, port)
+            spare.use_offloads(self.offloads, tested=self.offloads)
+        except OSError:
+            bound.close()
+            raise
+        spare.routes_via_overlay, spare.oversized = self.routes_via_overlay, self.oversized
+        self.spares[port] = spare
+        return spare
 
     @property
     def has_errors(self) -> bool:
@@ -180,6 +209,8 @@ class UdpSocket:
 
     def count_overflow(self, data_path: DataPath) -> None:
         """Add the kernel's receive-buffer drops since the last call to the drop counters."""
+        for spare in self.spares.values():
+            spare.count_overflow(data_path)
         try:
             memory = self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size)
         except OSError:
@@ -229,6 +260,8 @@ class UdpSocket:
         """Invalidate the cached addresses and route checks after a routing change."""
         self._addresses.clear()
         self._looping.clear()
+        for spare in self.spares.values():
+            spare.invalidate_routes()
         self._send_cache.clear()
 
     def fileno(self) -> int:
@@ -385,6 +418,8 @@ class UdpSocket:
                 self._send_cache.clear()  # The code below handles the error.
             else:
                 return 0
+        if (spare := self.spares.get(get_local_port(endpoint))) is not None:
+            return spare.send_burst(burst)
         size, failed = datagram_bytes * compute_max_segments(datagram_bytes), 0
         for at in range(0, len(data), size):
             failed += self._send_segments((data[at : at + size],), datagram_bytes, endpoint)
@@ -394,6 +429,8 @@ class UdpSocket:
         self, buffers: Sequence[bytes | memoryview], datagram_bytes: int, endpoint: Endpoint
     ) -> int:
         """Send ``buffers`` as datagrams of one size, with GSO if possible. Return the failures."""
+        if self.spares and (spare := self.spares.get(get_local_port(endpoint))) is not None:
+            return spare._send_segments(buffers, datagram_bytes, endpoint)
         if len(buffers) == 1 and len(buffers[0]) <= datagram_bytes:
             return self._send_one(buffers[0], endpoint)
         gso_errno = None
@@ -432,7 +469,7 @@ class UdpSocket:
 
     def _send_one(self, datagram: bytes | memoryview, endpoint: Endpoint) -> int:
         try:
-            control, address = self._send_to(endpoint, (datagram,), [])
+            control, address = self._send_to(endpoint, (datagram,), _build_ttl_control(endpoint))
             self._cache_send(0, _SendArguments(endpoint, _MAX_SEND_BYTES, control, address))
         except OSError as error:
             if error.errno != errno.EMSGSIZE:
@@ -484,9 +521,10 @@ class UdpSocket:
             self._endpoints.clear()
         self._recv_cache.clear()
         endpoint = self._endpoints.get((address, local_ip)) or from_sockaddr(address)
-        if local_ip:
+        if local_ip or self._spare_port:
             endpoint = TaggedEndpoint(*endpoint)
-            endpoint.local_ip, endpoint.source_ip = local_ip, None
+            endpoint.local_ip, endpoint.source_ip = local_ip, None if local_ip else ""
+            endpoint.local_port = self._spare_port
         self._endpoints[address, local_ip] = endpoint
         return endpoint
 
@@ -510,6 +548,15 @@ class UdpSocket:
 
 def _build_gso_control(datagram_bytes: int) -> list[tuple[int, int, bytes]]:
     return [(SOL_UDP, _UDP_SEGMENT, _SEGMENT_SIZE.pack(datagram_bytes))]
+
+
+def _build_ttl_control(endpoint: Endpoint) -> Control:
+    if not isinstance(endpoint, BoundEndpoint) or not endpoint.ttl:
+        return []
+    # An IPv6 socket takes IPv4 options for an IPv4-mapped address (udpv6_sendmsg in Linux).
+    if endpoint.is_ipv6:
+        return [(socket.IPPROTO_IPV6, socket.IPV6_HOPLIMIT, _TTL.pack(endpoint.ttl))]
+    return [(socket.IPPROTO_IP, socket.IP_TTL, _TTL.pack(endpoint.ttl))]
 
 
 def probe_offloads() -> dict[Offload, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import signal
@@ -19,6 +20,7 @@ from meshnet.cli.lab.control import LabServer
 from meshnet.cli.lab.hosts import MAX_HOSTS, OPEN_VSWITCH, LabError, Underlay, check_tools
 from meshnet.cli.lab.impairments import Impairments
 from meshnet.cli.lab.mesh import LabMesh
+from meshnet.cli.lab.nat import DEFAULT_KIND, KINDS
 from meshnet.cli.lab.rootless import reexec_in_user_namespace
 from meshnet.cli.lab.topology import TOPOLOGIES
 from meshnet.cli.options import Amount
@@ -29,8 +31,8 @@ _FAST_PATH_TIMEOUT_S = 10.0
 MAX_DELAY_MS = 500
 
 
-class _HostsBehindNat(click.ParamType[str]):
-    """The value of --nat: a count of hosts, taken from the end, or host names: `2`, `h1,h3`."""
+class _HostSelection(click.ParamType[str]):
+    """A count of hosts, taken from the end, or host names: `2`, `h1,h3`."""
 
     name = "N|HOST[,HOST...]"
 
@@ -95,8 +97,18 @@ for command in fault_commands.COMMANDS:
 )
 @click.option(
     "--nat",
-    type=_HostsBehindNat(),
+    type=_HostSelection(),
     help="Put hosts behind their own NAT gateways: a count (the last hosts), or their names.",
+)
+@click.option(
+    "--nat-kind",
+    metavar="KIND[,KIND...]",
+    help=f"The kind of all NAT gateways, or of each: {', '.join(KINDS)}. Default: {DEFAULT_KIND}.",
+)
+@click.option(
+    "--block-udp",
+    type=_HostSelection(),
+    help="Drop all UDP packets of hosts: a count (the last hosts), or their names.",
 )
 @click.option(
     "--fastpath",
@@ -113,6 +125,8 @@ def run(
     jitter_ms: float,
     rate_mbit: float | None,
     nat: str | None,
+    nat_kind: str | None,
+    block_udp: str | None,
     fastpath: str | None,
     sealed: bool,
     check: bool,
@@ -123,7 +137,9 @@ def run(
     """
     if sealed and fastpath is None:
         raise click.UsageError("--sealed needs --fastpath: it encrypts the kernel data path")
-    behind_nat = _parse_nat_hosts(nat, hosts)
+    behind_nat = _parse_hosts("--nat", nat, hosts)
+    nat_kinds = _parse_nat_kinds(nat_kind, behind_nat)
+    without_udp = _parse_hosts("--block-udp", block_udp, hosts)
     impairments = Impairments(
         loss_percent=loss_percent,
         delay_s=delay_ms / 1e3,
@@ -131,7 +147,7 @@ def run(
         rate_bits_per_s=(rate_mbit or 0.0) * 1e6,
     )
     check_tools(("ping", "iputils-ping"))
-    if loss_percent or behind_nat or fastpath is not None:
+    if loss_percent or behind_nat or without_udp or fastpath is not None:
         check_tools(("nft", "nftables"))
     if fastpath == "ovs":
         check_tools(OPEN_VSWITCH)
@@ -152,6 +168,8 @@ def run(
         topology=topology,
         impairments=impairments,
         behind_nat=behind_nat,
+        nat_kinds=nat_kinds,
+        without_udp=without_udp,
         fastpath=fastpath,
         sealed=sealed,
     ) as mesh:
@@ -181,16 +199,29 @@ def run(
         raise LabError(f"{len(failed)} of {len(results)} pairs failed")
 
 
-def _parse_nat_hosts(value: str | None, hosts: int) -> list[int]:
+def _parse_hosts(option: str, value: str | None, hosts: int) -> list[int]:
     if value is None:
         return []
     if value.isdigit():
         numbers = list(range(hosts - int(value) + 1, hosts + 1))
     else:
-        numbers = sorted({int(name.removeprefix("h")) for name in value.split(",")})
+        numbers = list(dict.fromkeys(int(name.removeprefix("h")) for name in value.split(",")))
     if not all(1 <= number <= hosts for number in numbers):
-        raise click.UsageError(f"--nat {value}: there are {hosts} hosts, h1 to h{hosts}.")
+        raise click.UsageError(f"{option} {value}: there are {hosts} hosts, h1 to h{hosts}.")
     return numbers
+
+
+def _parse_nat_kinds(value: str | None, behind_nat: list[int]) -> dict[int, str]:
+    if value is None:
+        return {}
+    kinds = value.split(",")
+    if not set(kinds) <= set(KINDS):
+        raise click.UsageError(f"--nat-kind {value}: the kinds are {', '.join(KINDS)}.")
+    if not behind_nat:
+        raise click.UsageError("--nat-kind needs --nat, which selects the hosts behind NAT.")
+    if len(kinds) not in (1, len(behind_nat)):
+        raise click.UsageError(f"--nat-kind {value}: give one kind, or one per host of --nat.")
+    return dict(zip(behind_nat, itertools.cycle(kinds)))
 
 
 def _exit_on_signal(number: int, _frame: FrameType | None) -> NoReturn:

@@ -12,6 +12,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, TypedDict, cast
 
@@ -21,6 +22,8 @@ from meshnet.cli.lab.directory import list_lab_directories
 from meshnet.cli.lab.hosts import LabError
 from meshnet.cli.lab.mesh import LabHost, LabMesh, host_name
 from meshnet.errors import MeshError
+
+DIRECTIONS = ("both", "in", "out")
 
 _SOCKET = "control.sock"
 _PEER_CREDENTIALS = struct.Struct("=iII")  # struct ucred: pid, uid, gid
@@ -40,6 +43,9 @@ class HostStatus(TypedDict):
     underlay: str
     nat: str | None
     """The address of the host's NAT gateway, if it has one."""
+    nat_kind: str | None
+    udp_blocked_to: list[str]
+    """The hosts that UDP packets from this host do not reach."""
     cut_off_from: list[str]
     """The hosts from which this host is partitioned."""
     enter: str
@@ -180,6 +186,10 @@ class LabServer:
             "node": "running" if host.is_running else ended,
             "underlay": host.underlay_ipv4,
             "nat": underlay.ipv4(host.number) if host.behind_nat else None,
+            "nat_kind": underlay.nat_kinds.get(host.number),
+            "udp_blocked_to": [
+                host_name(b) for a, b in sorted(underlay.cuts.udp) if a == host.number
+            ],
             "cut_off_from": cut,
             "enter": host.namespace.get_enter_command(),
             "api": str(host.api),
@@ -189,6 +199,7 @@ class LabServer:
         return {
             "status": lambda: None,
             "cut": self._cut,
+            **{f"block-udp {each}": partial(self._block_udp, each) for each in DIRECTIONS},
             "heal": self._heal,
             "kill": self._kill,
             "start": self._start,
@@ -199,6 +210,11 @@ class LabServer:
         if first is second:
             raise LabError(f"cannot partition {first.nickname} from itself")
         self._mesh.underlay.cut(first.number, second.number if second else None)
+
+    def _block_udp(self, direction: str, first: LabHost, second: LabHost | None = None) -> None:
+        if first is second:
+            raise LabError(f"cannot block UDP between {first.nickname} and itself")
+        self._mesh.underlay.block_udp(first.number, second.number if second else None, direction)
 
     def _heal(self, first: LabHost | None = None, second: LabHost | None = None) -> None:
         for host in (first, second) if second else ():

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import click
 from rich.text import Text
 
-from meshnet.cli.lab.control import HostStatus, LabStatus, find_lab
+from meshnet.cli.lab.control import DIRECTIONS, HostStatus, LabStatus, find_lab
 from meshnet.cli.output import show
 from meshnet.cli.render import Listing, add_row
 
@@ -46,12 +46,37 @@ def cut(first: str, second: str | None, name: str | None, as_json: bool) -> None
     _print_result(response, as_json, f"{message}; to undo: meshnet lab heal {' '.join(hosts)}")
 
 
+@click.command("block-udp")
+@click.argument("first", metavar="HOST")
+@click.argument("second", metavar="[HOST]", required=False)
+@click.option(
+    "--direction",
+    type=click.Choice(DIRECTIONS),
+    default="both",
+    show_default=True,
+    help="Which packets of the first HOST to drop.",
+)
+@_lab_options
+def block_udp(
+    first: str, second: str | None, direction: str, name: str | None, as_json: bool
+) -> None:
+    """Drop UDP between HOST and all other hosts, or between two hosts.
+
+    TCP still passes. Undo it with `meshnet lab heal`.
+    """
+    hosts, other = _drop_none(first, second), second or "all other hosts"
+    response = find_lab(name).request(f"block-udp {direction}", *hosts)
+    path = {"in": f"from {other} to {first}", "out": f"from {first} to {other}"}
+    message = "blocked UDP " + path.get(direction, f"between {first} and {other}")
+    _print_result(response, as_json, f"{message}; to undo: meshnet lab heal {' '.join(hosts)}")
+
+
 @click.command()
 @click.argument("first", metavar="[HOST]", required=False)
 @click.argument("second", metavar="[HOST]", required=False)
 @_lab_options
 def heal(first: str | None, second: str | None, name: str | None, as_json: bool) -> None:
-    """Heal all partitions, those of HOST, or the one between two hosts."""
+    """Undo all partitions and UDP blocks, those of HOST, or those between two hosts."""
     lab = find_lab(name)
     before = lab.request("status")
     hosts = _drop_none(first, second)
@@ -87,7 +112,7 @@ def rebind(host: str, name: str | None, as_json: bool) -> None:
     _print_result(response, as_json, f"flushed the NAT mappings of {host}")
 
 
-COMMANDS: list[click.Command] = [status, cut, heal, kill, start, rebind]
+COMMANDS: list[click.Command] = [status, cut, block_udp, heal, kill, start, rebind]
 
 
 def _drop_none(*hosts: str | None) -> list[str]:
@@ -97,12 +122,17 @@ def _drop_none(*hosts: str | None) -> list[str]:
 def describe_heal(named: Sequence[str], before: list[HostStatus], after: list[HostStatus]) -> str:
     """Describe the effect of healing the ``named`` hosts, or all hosts if none is named."""
     where = ("", " at ", " between ")[len(named)] + " and ".join(named)
-    if [row["cut_off_from"] for row in before] == [row["cut_off_from"] for row in after]:
+    if list(map(_list_faults, before)) == list(map(_list_faults, after)):
         message = f"there was no partition{where}"
     else:
         message = f"connectivity restored{where}"
-    remaining = [row["host"] for row in after if row["cut_off_from"]]
+    remaining = [row["host"] for row in after if _list_faults(row)]
     return f"{message}; still partitioned: {', '.join(remaining)}" if remaining else message
+
+
+def _list_faults(row: HostStatus) -> list[str]:
+    """Return the hosts that a host cannot reach at all, or over UDP."""
+    return [*row["cut_off_from"], *(f"{host} (UDP)" for host in row.get("udp_blocked_to", ()))]
 
 
 def _print_result(response: LabStatus, as_json: bool, line: str) -> None:
@@ -121,8 +151,8 @@ def _build_table(hosts: list[HostStatus]) -> Listing:
             row["host"],
             Text(row["node"], "green" if row["node"] == "running" else "red"),
             row["underlay"],
-            row["nat"] or "-",
+            " ".join(filter(None, (row["nat"], row.get("nat_kind")))) or "-",
             row["enter"],
-            Text(", ".join(row["cut_off_from"]) or "-", "red" if row["cut_off_from"] else ""),
+            Text(", ".join(faults := _list_faults(row)) or "-", "red" if faults else ""),
         )
     return table

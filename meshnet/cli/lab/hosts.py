@@ -20,7 +20,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Self
 
@@ -161,7 +161,8 @@ class Underlay:
     """An emulated underlay: a hub bridge and ``count`` dual-stack hosts, each in a namespace.
 
     With ``edges``, a host has routes only to its neighbours; otherwise all share one subnet. A host
-    in ``behind_nat`` has no IPv6, and its own NAT gateway holds its underlay IPv4 address.
+    in ``behind_nat`` has no IPv6, and its own NAT gateway holds its underlay IPv4 address. That
+    gateway is port-restricted, unless ``nat_kinds`` has another kind for the host.
     """
 
     def __init__(
@@ -172,6 +173,7 @@ class Underlay:
         edges: list[Edge] | None = None,
         impairments: Impairments = Impairments(),  # noqa: B008  (immutable)
         behind_nat: Collection[int] = (),
+        nat_kinds: Mapping[int, str] | None = None,
     ) -> None:
         if not 1 <= count <= MAX_HOSTS:
             raise LabError(f"invalid host count {count}: use 1 to {MAX_HOSTS}")
@@ -180,6 +182,7 @@ class Underlay:
         self._impairments = impairments
         self._stack = contextlib.ExitStack()
         self._rebind_counts = dict.fromkeys(sorted(behind_nat), 0)
+        self.nat_kinds = {**dict.fromkeys(behind_nat, nat.DEFAULT_KIND), **(nat_kinds or {})}
         self.cuts = Partitions()
         self.hosts: list[Namespace] = []
         self.gateways: dict[int, Namespace] = {}
@@ -210,6 +213,16 @@ class Underlay:
         """Silently drop all packets of one host, or between two, until healed. Raises LabError."""
         self._apply(self.cuts.with_cut(first, second))
 
+    def block_udp(self, first: int, second: int | None = None, direction: str = "both") -> None:
+        """Drop a host's UDP traffic with all hosts or one, until healed. Raises LabError.
+
+        ``direction`` is "both", or "in" or "out" as seen from ``first``.
+        """
+        others = {second} if second is not None else set(range(1, len(self.hosts) + 1)) - {first}
+        outbound = {(first, other) for other in others if direction != "in"}
+        inbound = {(other, first) for other in others if direction != "out"}
+        self._apply(self.cuts.replaced(udp=self.cuts.udp | outbound | inbound))
+
     def heal(self, first: int | None = None, second: int | None = None) -> None:
         """Heal all network partitions, those of one host, or one between two. Raises LabError."""
         self._apply(Partitions() if first is None else self.cuts.healed(first, second))
@@ -218,7 +231,9 @@ class Underlay:
         """Flush a host's NAT mappings, so that new ones use other ports. Raises LabError."""
         gateway = self.gateways[number]
         self._rebind_counts[number] += 1
-        gateway.nft(nat.build_gateway_rules(self._rebind_counts[number]))
+        gateway.nft(
+            nat.build_gateway_rules(number, self.nat_kinds[number], self._rebind_counts[number])
+        )
         result = gateway.run(sys.executable, "-m", nat.__name__)
         if result.returncode != 0:
             raise LabError(f"cannot flush the NAT mappings: {result.stderr.splitlines()[-1]}")
@@ -266,7 +281,7 @@ class Underlay:
             f"addr add {nat.inside_ipv4(number)}/{nat.INSIDE_BITS} dev eth0",
             f"route add default via {nat.gateway_ipv4(number)}",
         )
-        gateway.nft(nat.build_gateway_rules(rebind_count=0))
+        gateway.nft(nat.build_gateway_rules(number, self.nat_kinds[number], rebind_count=0))
         result = gateway.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
         if result.returncode != 0:
             raise LabError(f"cannot enable forwarding on a NAT gateway: {result.stderr.strip()}")

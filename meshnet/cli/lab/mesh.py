@@ -7,7 +7,7 @@ import ipaddress
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
@@ -139,6 +139,8 @@ class LabMesh:
         options: Sequence[str] = (),
         impairments: Impairments = Impairments(),  # noqa: B008  (immutable)
         behind_nat: Collection[int] = (),
+        nat_kinds: Mapping[int, str] | None = None,
+        without_udp: Collection[int] = (),
         fastpath: str | None = None,
         sealed: bool = False,
     ) -> None:
@@ -146,7 +148,8 @@ class LabMesh:
 
         Without ``password``, a random key is used. ``fastpath`` names a driver, which is
         unencrypted unless ``sealed``. Each node dials its lower-numbered neighbours, or in a full
-        mesh only the first host. A host in ``behind_nat`` dials others but is never dialled.
+        mesh only the first host. A host in ``behind_nat`` dials others but is never dialled. UDP
+        is blocked for the hosts in ``without_udp``.
         """
         self.edges = TOPOLOGIES[topology](count)
         self.topology = topology
@@ -174,8 +177,11 @@ class LabMesh:
                     edges=None if self._is_full else self.edges,
                     impairments=impairments,
                     behind_nat=self._behind_nat,
+                    nat_kinds=nat_kinds,
                 )
             )
+            for number in without_udp:
+                self.underlay.block_udp(number)
             self._stack.callback(self._stop_nodes)
             self.hosts = [
                 LabHost(number, namespace, self.directory, behind_nat=number in self._behind_nat)
@@ -213,9 +219,9 @@ class LabMesh:
     def wait_full_mesh(self, timeout_s: float, log: Callable[[str], None] | None = None) -> float:
         """Wait until every node is connected to every other, and return the elapsed seconds.
 
-        Adjacent hosts must have a direct path, unless both are behind NAT. If sessions are set up
-        on demand, reachability is enough. ``log`` receives progress lines. On timeout, raises
-        LabError that lists the missing connections.
+        Adjacent hosts must have a direct path, unless both are behind NAT or UDP is blocked. If
+        sessions are set up on demand, reachability is enough. ``log`` receives progress lines. On
+        timeout, raises LabError that lists the missing connections.
         """
         start = time.monotonic()
         expected = len(self.hosts) * (len(self.hosts) - 1)
@@ -257,18 +263,20 @@ class LabMesh:
 
     def _find_missing(self) -> list[str]:
         missing: list[str] = []
+        blocked = self.underlay.cuts.udp
+        with_udp = [(a, b) for a, b in self._direct_edges if not {(a, b), (b, a)} & blocked]
         for host in self.hosts:
             others = {other.nickname for other in self.hosts if other is not host}
             report = host.report()
             host.raise_if_exited()
             rows = report["connections"] if report is not None else []
             reasons = {row["nickname"]: row["reason"] for row in rows}
-            adjacent = {host_name(number) for number in neighbours(self._direct_edges, host.number)}
+            adjacent = {host_name(number) for number in neighbours(with_udp, host.number)}
             done = {
                 row["nickname"]
                 for row in rows
                 if row["state"] == "established"
-                and (row["path"] != "relay" or row["nickname"] not in adjacent)
+                and (row["path"] not in ("relay", "tcp") or row["nickname"] not in adjacent)
             }
             if report is not None and report["data_path"]["on_demand"]:
                 done |= {

@@ -2,7 +2,7 @@
 
     host: eth0 192.168.N.2 -- gateway: inside 192.168.N.1, eth0 192.0.2.N -- hub
 
-Like a home router, it admits only replies and silently drops unsolicited inbound packets.
+By default it admits only replies, and silently drops unsolicited packets, like a home router.
 """
 
 from __future__ import annotations
@@ -10,6 +10,10 @@ from __future__ import annotations
 import os
 import socket
 import struct
+
+DEFAULT_KIND = "port-restricted"
+KINDS = ("full-cone", "restricted", DEFAULT_KIND, "symmetric", "masquerade")
+"""The kinds of RFC 3489 section 5, and Linux's masquerade on a gateway without a firewall."""
 
 # The network behind the gateway of host N is 192.168.N.0/24.
 _INSIDE = "192.168.{}.{}"
@@ -38,29 +42,55 @@ def gateway_ipv4(number: int) -> str:
     return _INSIDE.format(number, 1)
 
 
-def build_gateway_rules(rebind_count: int) -> str:
-    """Build a NAT gateway's nftables script: ports are preserved until its first rebinding."""
+def build_gateway_rules(number: int, kind: str, rebind_count: int) -> str:
+    """Build the nftables script of host ``number``'s gateway, which has one of `KINDS`.
+
+    Unless the NAT is symmetric, it preserves ports until its first rebinding.
+    """
     ports = ""
-    if rebind_count:
+    if rebind_count and kind != "masquerade":
         first = _FIRST_PORT + (rebind_count - 1) % _PORT_RANGES * _PORTS_PER_RANGE
         ports = f" to :{first}-{first + _PORTS_PER_RANGE - 1}"
+    flags = " fully-random" if kind == "symmetric" else ""
+    cone = _build_cone_rules(number, kind) if kind in ("full-cone", "restricted") else ""
+    # The hub is a bridge, so this TTL check stands for the routers between any two real gateways.
+    unsolicited = "ip ttl 1" if kind == "masquerade" else "ct state != { established, related }"
     return f"""\
 table ip lab
 delete table ip lab
 table ip lab {{
-chain translate {{
+{cone}chain translate {{
 type nat hook postrouting priority srcnat;
-oifname eth0 meta l4proto {{ tcp, udp }} masquerade{ports}
+oifname eth0 meta l4proto {{ tcp, udp }} masquerade{ports}{flags}
 oifname eth0 masquerade
 }}
 chain to_gateway {{
 type filter hook input priority filter;
-iifname eth0 ct state != {{ established, related }} drop
+iifname eth0 {unsolicited} drop
 }}
 chain to_host {{
 type filter hook forward priority filter;
+ct status dnat accept
 iifname eth0 ct state != {{ established, related }} drop
 }}
+}}
+"""
+
+
+def _build_cone_rules(number: int, kind: str) -> str:
+    """Build the rules that record each UDP mapping, and admit new inbound flows to it."""
+    admits = "ip saddr . udp dport @contacted " if kind == "restricted" else ""
+    return f"""\
+map ports {{ type inet_service : inet_service; flags dynamic; timeout 2m; }}
+set contacted {{ type ipv4_addr . inet_service; flags dynamic; timeout 2m; }}
+chain record {{
+type filter hook postrouting priority srcnat + 1;
+oifname eth0 meta l4proto udp ct status snat update @ports {{ udp sport : ct original proto-src }}
+oifname eth0 meta l4proto udp update @contacted {{ ip daddr . udp sport }}
+}}
+chain admit {{
+type nat hook prerouting priority dstnat;
+iifname eth0 meta l4proto udp {admits}dnat to {inside_ipv4(number)} : udp dport map @ports
 }}
 """
 

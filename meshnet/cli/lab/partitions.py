@@ -19,19 +19,23 @@ class Partitions(Value):
 
     hosts: frozenset[int] = frozenset()
     pairs: frozenset[Edge] = frozenset()
+    udp: frozenset[Edge] = frozenset()
+    """The (source, destination) pairs between which only UDP is dropped."""
 
     def with_cut(self, first: int, second: int | None = None) -> Partitions:
         """Return a copy of the network partitions that cuts ``first`` from ``second``, or all."""
         if second is None:
-            return Partitions(self.hosts | {first}, self.pairs)
-        return Partitions(self.hosts, self.pairs | {_pair(first, second)})
+            return self.replaced(hosts=self.hosts | {first})
+        return self.replaced(pairs=self.pairs | {_pair(first, second)})
 
     def healed(self, first: int, second: int | None = None) -> Partitions:
         """Return the network partitions minus those of ``first``, or its one with ``second``."""
         if second is None:
             remaining = (pair for pair in self.pairs if first not in pair)
-            return Partitions(self.hosts - {first}, frozenset(remaining))
-        return Partitions(self.hosts, self.pairs - {_pair(first, second)})
+            udp = (pair for pair in self.udp if first not in pair)
+            return Partitions(self.hosts - {first}, frozenset(remaining), frozenset(udp))
+        both = {(first, second), (second, first)}
+        return Partitions(self.hosts, self.pairs - both, self.udp - both)
 
     def partners(self, number: int) -> list[int]:
         """Return the lab hosts that a pairwise network partition cuts off from host ``number``."""
@@ -56,6 +60,9 @@ def build_hub_rules(cuts: Partitions, loss_percent: float) -> str:
         rules += [f"{side} {{ {', '.join(hosts)} }} drop" for side in ("iifname", "oifname")]
     if pairs:
         rules.append(f"iifname . oifname {{ {', '.join(pairs)} }} drop")
+    if cuts.udp:
+        paths = ", ".join(f"{port_name(a)} . {port_name(b)}" for a, b in sorted(cuts.udp))
+        rules.append(f"iifname . oifname {{ {paths} }} meta l4proto udp drop")
     if loss_percent:
         lost = round(loss_percent / 100 * _DRAWS)
         # nft rejects a comparison with a value outside the generator's range.

@@ -70,6 +70,8 @@ class Receiver:
         """
         self.messages: list[tuple[PeerName, PartType, bytes]] = []
         """Received MESSAGE and MESSAGE_ACK parts, with their senders."""
+        self.traversal: list[tuple[Session, bytes]] = []
+        """Received TRAVERSAL parts."""
         # The session manager drains the remaining lists.
         self.confirmed: list[Session] = []
         """Sessions whose first datagram has just confirmed the peer's keys."""
@@ -83,6 +85,7 @@ class Receiver:
         """Sessions that were declared dead but have received a datagram."""
         self.unlinked: list[Session] = []
         """Sessions whose peer reports that the TCP link to it is down."""
+        self._is_from_tunnel = False
         self._our_name = our_name
         self._forwarder = forwarder
         self._transmitter = transmitter
@@ -99,6 +102,7 @@ class Receiver:
             or self.roamed
             or self.revived
             or self.unlinked
+            or self.traversal
         )
 
     def receive_datagrams(self, datagrams: Iterable[Datagram], now: float) -> list[Datagram]:
@@ -256,6 +260,8 @@ class Receiver:
                         counters.drops[drop] += 1
             elif part_type == PartType.UNLINKED:
                 self.unlinked.append(session)
+            elif part_type == PartType.TRAVERSAL and session.accepts_checks:
+                self.traversal.append((session, body))
             elif part_type in PARTS_OF_PROCESSES:
                 handler = self.lanes if part_type == PartType.LANE else self.fast_paths
                 drop = handler.receive(session.peer, body, now) if handler is not None else None
@@ -280,6 +286,8 @@ class Receiver:
 
     def _measure_wait_s(self, now: float) -> float:
         """Return how long this datagram was queued. A backlog delays acks, but not the timers."""
+        if self._is_from_tunnel:
+            return 0.0  # The arrival time belongs to the last UDP datagram, which may be very old.
         wait_s = now - self.get_arrival_time(now)
         self._forwarder.local_health.record_lag(wait_s, now, _MAX_TRAFFIC_WAIT_S)
         return wait_s
@@ -309,6 +317,15 @@ class Receiver:
             self.receive_payload(session, plaintext, source, now, reassembled=True)
 
     # Relayed datagrams.
+
+    def receive_tunnelled(self, datagrams: list[bytes], previous_hop: PeerName, now: float) -> None:
+        """Process datagrams from a TCP tunnel, each of which starts with a relay header."""
+        self._is_from_tunnel = True
+        try:
+            for datagram in datagrams:
+                self._receive_relay_part(datagram, previous_hop, now)
+        finally:
+            self._is_from_tunnel = False
 
     def _receive_relay_part(self, body: bytes, previous_hop: PeerName, now: float) -> None:
         if len(body) < RELAY_HEADER.size:

@@ -23,6 +23,8 @@ class SessionTable:
         """The session used for sending to each peer. Read-only for other layers."""
         self.neighbours: Collection[PeerName] = ()
         """Live view of the peers with a TCP link, set by the engine."""
+        self.tunnels: Collection[PeerName] = ()
+        """Live view of the neighbours with a TCP tunnel, set by the engine."""
         self.is_partial_mesh = False
         """True if the mesh has more peers than this peer has sessions. Set by the router."""
         self.on_demand = False

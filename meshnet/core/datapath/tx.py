@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 from meshnet.core.counters import Counters
@@ -66,6 +66,8 @@ class Transmitter:
         """The configured limit of the bytes that are relayed for each neighbour."""
         self.next_hops: dict[PeerName, PeerName] = {}
         """The next hop towards each relayed peer, maintained by the router."""
+        self.send_tunnelled: Callable[[PeerName, bytes, float], bool] = lambda *_: False
+        """Sends a relayed datagram to a neighbour over TCP, or returns False without a tunnel."""
         self.unanswered: list[Session] = []
         """Sessions that have just started awaiting a response, drained by the session manager."""
         self.pmtud = PathMtuDiscovery(self._seal_and_send, sessions.epoch)
@@ -78,6 +80,11 @@ class Transmitter:
     def datagrams_to_send(self) -> Sequence[Datagram]:
         datagrams, self._datagrams = self._datagrams, []
         return datagrams
+
+    def send_datagram(self, datagram: bytes, to: Endpoint) -> None:
+        """Send a datagram that is already encrypted."""
+        self._datagrams.append((datagram, to))
+        self.counters.datagrams_sent += 1
 
     def send_frame(self, sessions: Collection[Session], frame: bytes, now: float) -> None:
         """Send a copy of an Ethernet frame to the peer of each of ``sessions``."""
@@ -197,7 +204,9 @@ class Transmitter:
         """Encapsulate an encrypted datagram and send it to the next hop towards ``dst``."""
         hop = self.get_next_hop(dst)
         if hop is None:
-            self.counters.drops[DropReason.NO_ROUTE] += 1
+            via, body = self.next_hops.get(dst), RELAY_HEADER.pack(src, dst, hops_left) + datagram
+            if via is None or not self.send_tunnelled(via, body, now):
+                self.counters.drops[DropReason.NO_ROUTE] += 1
             return
         fits = HOP_HEADER_BYTES + len(datagram) <= hop.room_bytes
         if not (hop.accepts_relayed and fits) or hop.spent(now):

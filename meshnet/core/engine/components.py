@@ -18,11 +18,13 @@ from meshnet.core.gossip.state.fragments import SEQUENCES_PER_START
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.links.manager import LinkManager
 from meshnet.core.links.pruning import LinkPruner
+from meshnet.core.links.tunnels import Tunnels
 from meshnet.core.membership.leases import Leases
 from meshnet.core.membership.local_state import LocalState
 from meshnet.core.membership.mac_table import MacTable
 from meshnet.core.membership.manager import BUILTIN_CHANNELS, Membership
 from meshnet.core.membership.peer_records import KnownRecords
+from meshnet.core.nat.traversal import NatTraversal
 from meshnet.core.sessions.known_peers import KnownPeers
 from meshnet.core.sessions.manager import SessionManager
 from meshnet.core.sessions.trusted_subnets import TrustedSubnets
@@ -33,7 +35,7 @@ from meshnet.crdt.dots import Origin
 from meshnet.events import Event
 from meshnet.ids import ChannelId
 from meshnet.ports import Rng
-from meshnet.wire.handshake import BUNDLES, HOP_HEADERS
+from meshnet.wire.handshake import BUNDLES, HOP_HEADERS, NAT_TRAVERSAL
 
 # Each incarnation reserves as many handshake counters as fragment sequence numbers, and 2^24
 # incarnations fit in 64 bits. The counters therefore always increase, although the state on disk is
@@ -78,7 +80,7 @@ class Components:
             self._network_id,
             config.psks,
             ciphers=config.ciphers,
-            capabilities=BUNDLES | HOP_HEADERS,
+            capabilities=BUNDLES | HOP_HEADERS | (NAT_TRAVERSAL if config.nat_traversal else 0),
             first_stamp=first_sequence,
             data_path=self.data_path,
             known_peers=known_peers,
@@ -87,6 +89,7 @@ class Components:
             key_life=config.key_life,
         )
         self.sessions.use_trusted(TrustedSubnets(config.trusted_subnets), now)
+        self.nat = NatTraversal(self.records, self.sessions, self.data_path, rng)
         self.messaging = ReliableMessaging(self.name, config.life, self.data_path.transmitter)
         self.targets = Targets(self.name, rng)
         self.neighbours = Neighbours(
@@ -113,7 +116,12 @@ class Components:
             config.link_config, self.targets, self.counters, limit=config.conn_limit, rng=rng
         )
         self.linked = self.data_path.sessions.neighbours = self.links.by_peer
-        self.liveness = LivenessCoordinator(self.links, self.sessions, self.link_costs)
+        self.tunnels = Tunnels(self.links, self.counters)
+        self.data_path.sessions.tunnels = self.tunnels.by_peer
+        self.data_path.transmitter.send_tunnelled = self.tunnels.send
+        self.liveness = LivenessCoordinator(
+            self.links, self.tunnels, self.sessions, self.link_costs
+        )
         self.pruner = LinkPruner(self.name, self.links, self.neighbours, self.records)
         leases = Leases(config.peer_lease_s, config.absent_s, rng)
         self.membership = Membership(self.name, self.records, self.linked, self.gossip, leases)
@@ -121,6 +129,7 @@ class Components:
             self.name,
             self.records,
             self.links,
+            self.tunnels,
             self.link_costs,
             self.sessions,
             self.data_path,

@@ -9,7 +9,7 @@ from meshnet.core.discovery.neighbours import DEFAULT_DEGREE
 from meshnet.core.links.manager import DEFAULT_CONN_LIMIT
 from meshnet.core.membership.leases import DEFAULT_PEER_LEASE_S
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
-from meshnet.core.topology.records import Description
+from meshnet.core.topology.records import TCP_FALLBACK, Description
 from meshnet.ids import Endpoint, Network, PeerName, network_id
 from meshnet.values import Value
 from meshnet.wire.ciphers import DEFAULT_PREFERENCE, CipherId
@@ -52,6 +52,8 @@ class EngineConfig(Value, secret=("psk", "other_psks")):
     absent_s: Mapping[PeerName, float] = {}
     version: str = ""
     relay_mbps: int = DEFAULT_RELAY_MBPS
+    tcp_fallback: bool = True
+    nat_traversal: bool = True
 
     @property
     def network_id(self) -> bytes:
@@ -68,7 +70,7 @@ class EngineConfig(Value, secret=("psk", "other_psks")):
         return Description(
             self.nickname,
             self.overlay_mtu,
-            self.capabilities,
+            self.capabilities | (TCP_FALLBACK if self.tcp_fallback else 0),
             self.life,
             self.endpoints,
             self.version,

@@ -13,6 +13,7 @@ from shlex import quote
 
 from meshnet.core.discovery.target import DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
+from meshnet.core.engine.explain_nat import explain_nat
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.sessions.peer_state import PeerState
 from meshnet.core.topology.records import PeerRecord
@@ -179,7 +180,10 @@ class _TroubleFinder:
                     yield Trouble("packets-lost", text, peer, advice, "", _BOOT_GRACE_S)
                 continue
             why, advice = self._diagnose_indirect(state)
-            if state.path == "relay":
+            if state.path == "relay" and self._components.router.is_tunnelled(state.peer):
+                text = f"frames to {name} travel over TCP, which is slower, because {why}"
+                yield Trouble("tcp-fallback", text, peer, advice, "", _LINK_GRACE_S)
+            elif state.path == "relay":
                 via = self._describe_peer(self._components.router.routes[state.peer].via)
                 text = f"frames to {name} are relayed via {via}, because {why}"
                 yield Trouble("relayed", text, peer, advice, "", _DIRECT_GRACE_S)
@@ -188,6 +192,9 @@ class _TroubleFinder:
                 yield Trouble("no-frames", text, peer, advice, "", _LINK_GRACE_S)
 
     def _diagnose_indirect(self, state: PeerState) -> tuple[str, str]:
+        if (cause := explain_nat(self._components, state)) is not None:
+            advice = "Allow outbound UDP at both hosts, or forward the mesh's port to one of them "
+            return cause[1], advice + "and set --advertise there."
         if not state.direct:
             why = "it announces no address"
             return why, "Set --advertise on that host to an address that other peers can reach."

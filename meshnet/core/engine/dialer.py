@@ -6,6 +6,7 @@ from meshnet.core.discovery.target import DialFailure
 from meshnet.core.discovery.targets import Targets
 from meshnet.core.links.manager import LinkManager
 from meshnet.core.links.pruning import LinkPruner
+from meshnet.core.links.tunnels import Tunnels
 from meshnet.values import Value
 
 
@@ -25,16 +26,23 @@ class Dialer:
     """Queues a TCP connection request for each due dial target, subject to the link limit."""
 
     def __init__(
-        self, targets: Targets, links: LinkManager, pruner: LinkPruner, conn_limit: int
+        self,
+        targets: Targets,
+        links: LinkManager,
+        tunnels: Tunnels,
+        pruner: LinkPruner,
+        conn_limit: int,
     ) -> None:
         self._targets = targets
         self._links = links
+        self._tunnels = tunnels
         self._pruner = pruner
         self._conn_limit = conn_limit
         self._dials: list[Dial] = []
 
     def poll(self, now: float, overload_backoff_s: float) -> None:
-        """Queue dials for the due targets, failing those that the link limit excludes."""
+        """Queue dials for the due tunnels and targets; fail the targets beyond the link limit."""
+        self._dials += [Dial(dial_id, *address) for dial_id, address in self._tunnels.poll(now)]
         for target in self._targets.pop_due_targets(now, overload_backoff_s):
             if self._links.is_full and self._pruner.select_eviction(target.peer) is None:
                 reason = (

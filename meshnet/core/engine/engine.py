@@ -5,8 +5,9 @@ The contract for its driver (`meshnet.aio` in production, or a test under virtua
 1. Pass in one input: `link_opened`, `receive_link_bytes`, `link_ended`, `dial_failed`,
    `link_writable`, `receive_datagrams`, `receive_frames`, `records_written`, `records_refused`,
    `handle_timer`, or a user's call. All take ``now``.
-2. Drain the outputs: call `links_to_send`, `dials_to_make`, `datagrams_to_send`,
+2. Drain the outputs: call `links_to_send`, `tunnels_to_send`, `dials_to_make`, `datagrams_to_send`,
    `frames_to_deliver`, `records_to_write` and `next_event`, each until it returns nothing.
+   Before sending datagrams, bind the UDP ports in ``nat.ports.open`` (see `BoundEndpoint`).
    After `handle_timer`, then call `timer_output_sent`.
 3. Wait for the next input, or call `handle_timer` at `next_deadline`.
 
@@ -27,7 +28,7 @@ from meshnet.core.engine.link_handler import LinkHandler
 from meshnet.core.engine.queries import Queries
 from meshnet.core.engine.state_handler import StateHandler
 from meshnet.core.gossip.channels.manager import BadEntry, LatticeT, OpenChannel
-from meshnet.core.links.link import LinkId, LinkOutput
+from meshnet.core.links.link import LinkId, LinkOutput, is_tunnel_dial
 from meshnet.core.membership.manager import BUILTIN_CHANNELS
 from meshnet.core.sessions.trusted_subnets import TrustedSubnets
 from meshnet.core.switch.switch import SWEEP_INTERVAL_S
@@ -37,6 +38,7 @@ from meshnet.errors import CloseCode, ConfigError, DropReason
 from meshnet.events import ContentIgnored, DialFailed, Event
 from meshnet.ids import Address, ChannelId, Endpoint, Network, PeerName
 from meshnet.ports import Rng
+from meshnet.wire.datagram import DatagramType
 
 if TYPE_CHECKING:
     from meshnet.core.engine.reports import Reporter
@@ -64,6 +66,8 @@ class Engine:
         self.channels = parts.channels
         self.unicast = parts.messaging
         self.links = parts.links
+        self.tunnels = parts.tunnels
+        self.nat = parts.nat
         self.attendance = parts.membership
         self.own_state = parts.local_state
         self.views = Queries(parts)
@@ -71,7 +75,9 @@ class Engine:
         self._route_updates = parts.route_updates
         self._state_handler = StateHandler(parts)
         parts.links.owner = LinkHandler(parts, self._state_handler)
-        self._dialer = Dialer(parts.targets, parts.links, parts.pruner, config.conn_limit)
+        self._dialer = Dialer(
+            parts.targets, parts.links, parts.tunnels, parts.pruner, config.conn_limit
+        )
         self._timers: Timers[_Task] = Timers()
         self._timers.set(_Task.SWEEP, now + SWEEP_INTERVAL_S)
         self._timers.set(_Task.PERSIST, now + PERSIST_INTERVAL_S)
@@ -222,6 +228,8 @@ class Engine:
         """Process an arbitrary chunk of a link's byte stream; ignore it if the link is closed."""
         self._now = now
         self.links.receive(link_id, data, now)
+        if self.tunnels.by_peer:
+            self._process_datagrams((), now)
 
     def record_input_delay(self, delay_s: float, now: float) -> None:
         """Report that received data has waited for this node, so that timeouts allow for it."""
@@ -245,6 +253,8 @@ class Engine:
         self._now = now
         if (peer := self.links.get_peer(link_id)) is not None:
             self.gossip.set_writable(peer, writable)
+        else:
+            self.tunnels.set_writable(link_id, writable)
 
     def link_ended(self, link_id: LinkId, reason: str, now: float) -> None:
         """Report that a TCP connection closed; do nothing if the engine closed the link itself."""
@@ -252,8 +262,9 @@ class Engine:
 
     def dial_failed(self, target_id: int, reason: str, now: float) -> None:
         """Report that an outbound TCP connection attempt failed, so that its target backs off."""
-        target = self.parts.targets.get(target_id)
-        if target is not None:
+        if is_tunnel_dial(target_id):
+            self.tunnels.dial_failed(target_id, reason, now)
+        elif (target := self.parts.targets.get(target_id)) is not None:
             address = str(target)
             self.parts.targets.failed(target_id, reason, now, rejected=False)
             self.parts.events.append(DialFailed(address, reason, target.failures))
@@ -278,8 +289,9 @@ class Engine:
         if not (others or receiver.has_session_events or receiver.messages or paths_differ):
             return False
         for datagram, source in others:
-            drop = self._sessions.receive_datagram(datagram, source, now)
-            if drop is not None:
+            if datagram[0] == DatagramType.CHECK:
+                self.nat.receive_check(datagram, source, now)
+            elif (drop := self._sessions.receive_datagram(datagram, source, now)) is not None:
                 self.counters.drops[drop] += 1
         if receiver.has_session_events:
             self._sessions.drain_data_path(now)
@@ -307,6 +319,7 @@ class Engine:
     def _process_session_signals(self, now: float) -> None:
         if self.parts.liveness.process_signals(now):
             self.own_state.costs_changed(now)
+        self.nat.process_signals(now)
 
     def _receive_messages(self, now: float) -> None:
         receiver = self.data_path.receiver
@@ -352,6 +365,7 @@ class Engine:
             self._route_updates.step(now)
         if (announce_at := self.parts.neighbours.handle_timer(now)) is not None:
             self.data_path.forwarder.announce_to_all(announce_at)
+        self.nat.handle_timer(now)
         self.data_path.handle_timer(now)
         self.parts.broadcast.handle_timer(now)
         self.unicast.handle_timer(now)
@@ -375,6 +389,11 @@ class Engine:
         for datagram, peer in self._sessions.relayed_to_send():
             self.parts.router.send(datagram, peer)
         self._send_gossip()
+        return self.links.links_to_send()
+
+    def tunnels_to_send(self, now: float) -> list[LinkOutput]:
+        """Return the next output of the TCP tunnels. Report backpressure before the next call."""
+        self.tunnels.flush(now)
         return self.links.links_to_send()
 
     def dials_to_make(self) -> list[Dial]:
@@ -411,12 +430,14 @@ class Engine:
             self.gossip.next_deadline(),
             self.links.next_deadline(),
             self._sessions.next_deadline(),
+            self.nat.next_deadline(),
             self.data_path.next_deadline(),
             self.parts.broadcast.next_deadline(),
             self.unicast.next_deadline(),
             self.parts.neighbours.next_deadline(),
             self.parts.pruner.next_deadline(),
             self.parts.targets.next_deadline() if not self.parts.is_stopping else None,
+            self.tunnels.next_deadline() if not self.parts.is_stopping else None,
             self._now if self.gossip.has_more_to_send else None,
             self.parts.macs.next_deadline(self._now),
             self.channels.next_work_at(self._now),

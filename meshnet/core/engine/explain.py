@@ -8,7 +8,9 @@ from collections.abc import Iterable, Iterator
 
 from meshnet.core.discovery.target import LINKED, DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
+from meshnet.core.engine.explain_nat import explain_nat
 from meshnet.core.sessions.peer_state import ANSWERED, NO_ANSWER, PeerState
+from meshnet.core.topology.cost import NO_UDP_COST
 from meshnet.ids import Endpoint, PeerName, Remote, join_host_port, split_host_port
 from meshnet.report import AttemptReport, CauseReport, ExplainCause, Explanation, RouteNote, span
 
@@ -25,6 +27,7 @@ _CAUSE_BY_FAILURE = {
 }
 # These causes are also consistent with the peer being down.
 _PEER_DOWN_CAUSES = (ExplainCause.DIALLING, ExplainCause.DIAL_FAILED, ExplainCause.LINK_LOST)
+_BOTH_BEHIND_NAT = {ExplainCause.NAT_TRAVERSED, ExplainCause.NAT_INCOMPATIBLE}
 _UDP_CAUSES = (ExplainCause.NO_UDP_ANSWER, ExplainCause.SESSION_STARTING)
 
 
@@ -38,7 +41,8 @@ def explain_peer(components: Components, peer: PeerName, now: float) -> list[Cau
     is_idle = state is None or state.is_idle
     if is_idle and peer in components.router.routes and components.sessions.on_demand:
         causes = [(ExplainCause.ON_DEMAND, "no session yet: it is established on demand")]
-    if peer not in components.linked:
+    # Dials to a private address behind another NAT are expected to fail.
+    if peer not in components.linked and _BOTH_BEHIND_NAT.isdisjoint(row[0] for row in causes):
         missing = [*_explain_missing_link(components, peer, now)]
         # For an unreachable peer, the missing link is the primary cause.
         first, then = (causes, missing) if peer in components.router.routes else (missing, causes)
@@ -125,14 +129,23 @@ def _explain_session(components: Components, state: PeerState | None) -> Iterato
     if state.current is None and state.previous:
         yield ExplainCause.PROBES_LOST, state.reason or "the session timed out"
     if state.path == "direct":
+        if (traversed := explain_nat(components, state)) is not None:
+            yield traversed
         if state.loss:
             lost = f"{state.loss:.0%} of the last {len(state.loss_samples)} probes were lost"
             yield ExplainCause.PROBE_LOSS, lost
         return
-    if state.path == "relay":
+    if state.path == "relay" and components.router.is_tunnelled(state.peer):
+        text = "frames travel over TCP, because UDP fails on every route"
+        if components.router.routes[state.peer].hops > 1:
+            text += f"; they are relayed via {_describe_next_hop(components, state.peer)}"
+        yield ExplainCause.TCP_FALLBACK, text
+    elif state.path == "relay":
         via = _describe_next_hop(components, state.peer)
         yield ExplainCause.RELAYED, f"frames are relayed via {via}"
-    if not state.direct:
+    if (not_traversed := explain_nat(components, state)) is not None:
+        yield not_traversed
+    elif not state.direct:
         text = "the peer announces no address, so it must start the handshake"
         yield ExplainCause.NO_ADDRESS, text
     elif silent:
@@ -140,6 +153,22 @@ def _explain_session(components: Components, state: PeerState | None) -> Iterato
         yield ExplainCause.NO_UDP_ANSWER, text
     elif state.path == "":
         yield ExplainCause.SESSION_STARTING, state.reason or "the data session is being established"
+    if silent and not state.path and (obstacle := _find_fallback_obstacle(components, state.peer)):
+        yield ExplainCause.NO_TCP_FALLBACK, f"frames cannot fall back to TCP: {obstacle}"
+
+
+def _find_fallback_obstacle(components: Components, peer: PeerName) -> str:
+    """Return what keeps frames for ``peer`` off a route without UDP, or "" if nothing does."""
+    route = components.router.routes.get(peer)
+    if route is None or route.cost < NO_UDP_COST:
+        return ""
+    if not components.config.tcp_fallback:
+        return "this node has --no-tcp-fallback"
+    for record in map(components.records.get, (peer, route.via)):
+        if record is not None and not record.has_tcp_fallback:
+            name = record.nickname or record.name.short
+            return f"{name} runs an older release, or has --no-tcp-fallback"
+    return components.tunnels.get_failure(route.via)
 
 
 def _explain_missing_link(components: Components, peer: PeerName, now: float) -> Iterator[Cause]:

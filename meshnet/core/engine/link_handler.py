@@ -5,10 +5,11 @@ from __future__ import annotations
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.state_handler import StateHandler, list_udp_candidates
 from meshnet.core.links.link import Link
+from meshnet.errors import CloseCode
 from meshnet.ids import PeerName
 from meshnet.wire.crypto import convert_public_to_x25519
 from meshnet.wire.datagram import PartType, pack_part
-from meshnet.wire.messages import GOSSIP_MESSAGES, MessageType
+from meshnet.wire.messages import GOSSIP_MESSAGES, MessageType, parse_datagrams
 
 
 class LinkHandler:
@@ -25,6 +26,7 @@ class LinkHandler:
         identity = link.authenticated
         if not first:
             components.gossip.neighbour_down(identity.peer)
+            components.tunnels.link_changed(identity.peer, now)
         components.local_state.link_up(identity.peer, first=first)
         was_reachable = components.neighbours.reaches(identity.peer)
         components.gossip.neighbour_up(identity.peer, was_reachable=was_reachable)
@@ -53,6 +55,7 @@ class LinkHandler:
         components.membership.links_changed()
         components.gossip.neighbour_down(peer)
         components.link_costs.forget(peer)
+        components.tunnels.link_changed(peer, now)
         if goodbye:
             components.records.starting.discard(peer)
         if goodbye or components.is_stopping:
@@ -67,6 +70,18 @@ class LinkHandler:
             self._links_changed(now)
             # Reroute immediately, because traffic over this link is lost until then.
             components.route_updates.step(now)
+
+    def tunnel_up(self, link: Link, now: float) -> None:
+        components = self._components
+        if not components.config.tcp_fallback:
+            components.links.close(link, CloseCode.UNNEEDED_LINK, "TCP fallback is off", now)
+            return
+        components.tunnels.add(link, now)
+        components.router.tunnels_changed(now)
+
+    def tunnel_down(self, link: Link, reason: str, now: float) -> None:
+        self._components.tunnels.remove(link, reason, now)
+        self._components.router.tunnels_changed(now)
 
     def link_keepalive_due(self, peer: PeerName, now: float) -> None:
         components = self._components
@@ -84,7 +99,10 @@ class LinkHandler:
     def message_received(self, link: Link, kind: MessageType, body: bytes, now: float) -> None:
         components = self._components
         assert link.peer is not None, "only authenticated peers can send messages"
-        if kind is MessageType.RELAYED:
+        if link.is_tunnel:
+            datagrams = parse_datagrams(body) if kind is MessageType.DATAGRAMS else []
+            components.data_path.receiver.receive_tunnelled(datagrams, link.peer, now)
+        elif kind is MessageType.RELAYED:
             components.router.receive(link.peer, body, now)
         elif kind is MessageType.UNNEEDED:
             components.pruner.receive_unneeded(link.peer, now)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from meshnet.core.links.manager import LINK_LOSSY_S, LINK_ROAMED_S, LINK_SUSPECT_S, LinkManager
+from meshnet.core.links.tunnels import Tunnels
 from meshnet.core.local_health import SUSPEND_THRESHOLD_S
 from meshnet.core.sessions.manager import SessionManager
 from meshnet.core.timers import earliest
@@ -20,8 +21,11 @@ RECURRING_STALL_S = 30.0
 class LivenessCoordinator:
     """Cross-checks the liveness of links and sessions, and updates link costs from both."""
 
-    def __init__(self, links: LinkManager, sessions: SessionManager, link_costs: LinkCosts) -> None:
+    def __init__(
+        self, links: LinkManager, tunnels: Tunnels, sessions: SessionManager, link_costs: LinkCosts
+    ) -> None:
         self._links = links
+        self._tunnels = tunnels
         self._sessions = sessions
         self._signals = sessions.signals
         self._link_costs = link_costs
@@ -57,8 +61,22 @@ class LivenessCoordinator:
             self._links.suspect(peer, now, wait_s=LINK_LOSSY_S if has_loss else LINK_SUSPECT_S)
         for peer in timed_out:
             self._links.close_if_unresponsive(peer, now)
+            if (tunnel := self._tunnels.by_peer.get(peer)) is not None:
+                self._links.check_liveness(tunnel.link, now, LINK_LOSSY_S)
         udp_blocked, self._signals.udp_blocked = self._signals.udp_blocked, []
-        return bool([peer for peer in (*timed_out, *udp_blocked) if self._mark_without_udp(peer)])
+        marked = [peer for peer in (*timed_out, *udp_blocked) if self._mark_without_udp(peer)]
+        if marked and timed_out and len(self._link_costs.without_udp) > 1:
+            self._check_all_sessions(now)
+        return bool(marked)
+
+    def _check_all_sessions(self, now: float) -> None:
+        """Probe all neighbours, as UDP may be blocked for this whole host.
+
+        Otherwise the routes would try each neighbour as a relay in turn, for a second each.
+        """
+        if not self._sessions.local_health.get_overload_backoff_s(now):
+            for peer in sorted(filter(self._is_direct, self._links.by_peer)):
+                self._sessions.check_liveness(peer, now)
 
     def _handle_udp_recovery(self) -> bool:
         """Clear the no-UDP mark of peers whose direct path recovered; return True if any did."""
@@ -95,9 +113,10 @@ class LivenessCoordinator:
         return now - previous_at > RECURRING_STALL_S or now - due_at >= SUSPEND_THRESHOLD_S
 
     def link_up(self, peer: PeerName) -> None:
-        """Keep relaying datagrams to a newly linked peer until its direct path works."""
+        """Keep relaying or tunnelling to a newly linked peer until its direct path works."""
         state = self._sessions.get_state(peer)
-        if state is not None and state.path == "relay":
+        path = state.path if state is not None else ""
+        if path == "relay" or (not path and self._tunnels.was_needed(peer)):
             self._link_costs.without_udp.add(peer)
 
     def link_keepalive_due(self, peer: PeerName, now: float) -> bool:

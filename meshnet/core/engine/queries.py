@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Literal
 
 from meshnet.core.engine.components import Components
+from meshnet.core.topology.records import TCP_FALLBACK
 from meshnet.ids import Address, ChannelId, Endpoint, PeerName, mac_of
 
 
@@ -64,9 +65,12 @@ class Queries:
         return {peer: record.nickname for peer, record in self._components.records.items()}
 
     def get_capabilities(self) -> dict[PeerName, int]:
-        """Return the capability bits of every peer whose gossiped peer record is known."""
+        """Return the capability bits that each known peer has set, without the engine's own."""
         records = self._components.records
-        return {peer: record.description.capabilities for peer, record in records.items()}
+        return {
+            peer: record.description.capabilities & ~TCP_FALLBACK
+            for peer, record in records.items()
+        }
 
     def has_channel(self, channel: ChannelId) -> bool:
         """Return True if this node holds any peer's state for the replicated ``channel``."""

@@ -8,6 +8,7 @@ from meshnet import report
 from meshnet.core.discovery.target import LEFT_TEXT, DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.explain import explain_peer, explain_target, list_attempts
+from meshnet.core.engine.explain_nat import list_checks, report_nat
 from meshnet.core.engine.queries import Queries
 from meshnet.core.links.link import Link
 from meshnet.core.sessions.peer_state import PeerState
@@ -106,6 +107,7 @@ class Reporter:
                 "hops": route.hops,
                 "cost": route.cost % NO_UDP_COST,
                 "udp": route.cost < NO_UDP_COST,
+                "tcp": self._router.is_tunnelled(peer),
             }
             for peer, route in sorted(self._router.routes.items())
         ]
@@ -150,6 +152,7 @@ class Reporter:
         record = self._records.get(peer)
         rows = [row for row in self.connections() if row["peer"] == str(peer)]
         routes = [row for row in self.route_list() if row["peer"] == str(peer)]
+        attempts = list_attempts(self._targets.find_by_peer(peer), self._sessions.get_state(peer))
         return {
             "peer": str(peer),
             "nickname": record.nickname if record is not None else "",
@@ -157,9 +160,9 @@ class Reporter:
             "link": "up" if peer in self._linked else "down",
             "connection": rows[0] if rows else None,
             "route": routes[0] if routes else None,
-            "attempts": list_attempts(
-                self._targets.find_by_peer(peer), self._sessions.get_state(peer)
-            ),
+            "attempts": attempts + list_checks(self._components, peer, attempts),
+            "local_nat": report_nat(self._components, self._name),
+            "remote_nat": report_nat(self._components, peer),
         }
 
     def explain_address(self, host: str, port: int, now: float) -> report.Explanation | None:
@@ -224,7 +227,9 @@ class Reporter:
         is_fast = self._fast_paths is not None and self._fast_paths.is_up(peer)
         return ESP_CIPHER_NAME if is_fast and not session.is_clear else session.cipher_name
 
-    def _path(self, state: PeerState) -> Literal["direct", "relay", "fastpath", ""]:
+    def _path(self, state: PeerState) -> report.ConnectionPath:
+        if state.path == "relay" and self._router.is_tunnelled(state.peer):
+            return "tcp"
         is_fast = self._fast_paths is not None and self._fast_paths.is_up(state.peer)
         return "fastpath" if is_fast else state.path
 

@@ -7,13 +7,14 @@ hops are set here. `RouteUpdates` schedules recomputation and distributes its re
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.datapath.tx import RelayBuckets
 from meshnet.core.discovery.neighbours import Neighbours
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.links.manager import LinkManager
+from meshnet.core.links.tunnels import Tunnels
 from meshnet.core.membership.mac_table import MacTable
 from meshnet.core.membership.manager import Membership
 from meshnet.core.sessions.known_peers import KnownPeers
@@ -57,6 +58,7 @@ class Router:
         our_name: PeerName,
         records: Mapping[PeerName, PeerRecord],
         links: LinkManager,
+        tunnels: Tunnels,
         link_costs: LinkCosts,
         sessions: SessionManager,
         data_path: DataPath,
@@ -66,6 +68,7 @@ class Router:
         self._our_name = our_name
         self._records = records
         self._links = links
+        self._tunnels = tunnels
         self._link_costs = link_costs
         self._sessions = sessions
         self._data_path = data_path
@@ -82,6 +85,8 @@ class Router:
         self._committed: deque[PeerName] = deque()
         # Peers that have changed since the sessions were last reconciled.
         self._changed: dict[PeerName, None] = {}
+        # Peers whose best route includes a link without UDP.
+        self._without_udp: set[PeerName] = set()
         self._is_computing = self._exceeds_degree = False
         self.changed_routes: dict[PeerName, None] = {}
         """Peers whose routes have changed; `RouteUpdates` reports and clears them."""
@@ -89,6 +94,10 @@ class Router:
     @property
     def routes(self) -> Mapping[PeerName, Route]:
         return self._table.routes
+
+    def is_tunnelled(self, peer: PeerName) -> bool:
+        """Return True if relayed datagrams for ``peer`` cross at least one TCP tunnel."""
+        return peer in self._without_udp and peer in self._data_path.transmitter.next_hops
 
     def tree_children(self, source: PeerName, now: float) -> tuple[PeerName, ...] | None:
         """Return the neighbours that we relay a broadcast from ``source`` to; None means flood.
@@ -168,13 +177,8 @@ class Router:
 
     def _reconcile(self, now: float) -> None:
         """Apply the changed routes to next hops, neighbour selection and sessions."""
-        next_hops = self._data_path.transmitter.next_hops
-        for peer in self._table.changed:
-            route = self.routes.get(peer)
-            if route is not None and route.cost < NO_UDP_COST:
-                next_hops[peer] = route.via
-            else:
-                next_hops.pop(peer, None)
+        self._set_next_hops(sorted({*self._table.changed, *self._without_udp}), now)
+        self._tunnels.set_needed(set(filter(self._needs_tunnel, self._without_udp)), now)
         self._session_table.epoch.number += bool(self._table.changed)
         self.changed_routes |= dict.fromkeys(self._table.changed)
         changed, self._changed = self._changed | dict.fromkeys(self._table.changed), {}
@@ -201,6 +205,45 @@ class Router:
                 self._set_relayed(peer, now)
             else:
                 self._sessions.peer_unreachable(peer, gone=False, reason="no route", now=now)
+
+    def tunnels_changed(self, now: float) -> None:
+        """Update the next hops after a TCP tunnel came up or went down."""
+        self._set_next_hops(sorted(self._without_udp), now)
+
+    def _set_next_hops(self, peers: Iterable[PeerName], now: float) -> None:
+        next_hops = self._data_path.transmitter.next_hops
+        for peer in peers:
+            route, former = self.routes.get(peer), next_hops.pop(peer, None)
+            if route is None or route.cost < NO_UDP_COST:
+                self._without_udp.discard(peer)
+                if route is not None:
+                    next_hops[peer] = route.via
+                continue
+            self._without_udp.add(peer)
+            if self._can_send_to(route.via) and self._have_fallback(peer, route.via):
+                next_hops[peer] = route.via
+                if former != route.via:
+                    self._sessions.fallback_ready(peer, now)
+
+    def _can_send_to(self, neighbour: PeerName) -> bool:
+        state = self._sessions.get_state(neighbour)
+        return neighbour in self._tunnels.by_peer or (state is not None and state.path == "direct")
+
+    def _have_fallback(self, *peers: PeerName) -> bool:
+        """Return True if this peer and all of ``peers`` support the TCP fallback."""
+        records = map(self._records.get, (self._our_name, *peers))
+        return all(record is not None and record.has_tcp_fallback for record in records)
+
+    def _needs_tunnel(self, peer: PeerName) -> bool:
+        """Return True if the route to ``peer`` is its link, on which UDP is known to fail.
+
+        Each link of a shortest path is the shortest path between its ends, so this also finds the
+        links that other peers' routes need.
+        """
+        if self.routes[peer].via != peer or not self._have_fallback(peer):
+            return False
+        their_cost = self._records[peer].costs.get(self._our_name, 0)
+        return peer in self._link_costs.without_udp or their_cost >= NO_UDP_COST
 
     def _has_partial_sessions(self) -> bool:
         """Return True if this node has sessions with only some of the peers.

@@ -15,6 +15,7 @@ from meshnet.core.gossip.state.events import (
 from meshnet.core.links.link import Link
 from meshnet.core.membership.peer_records import KnownRecords
 from meshnet.core.switch.mac_owners import MACS
+from meshnet.core.topology.cost import NO_UDP_COST
 from meshnet.core.topology.records import TOPOLOGY, PeerRecord
 from meshnet.errors import AuthenticationError, CloseCode, DropReason
 from meshnet.events import (
@@ -118,6 +119,10 @@ class StateHandler:
                 # The writer reports our link as lost. If it does not need the link it will not
                 # redial, and nothing else would reveal the loss soon.
                 components.links.suspect(writer, now)
+            us = components.name
+            if record.costs.get(us, 0) >= NO_UDP_COST > known.costs.get(us, 0):
+                # UDP has failed at the writer's end, which an idle session would notice late.
+                components.sessions.check_liveness(writer, now)
         if known != record:
             components.router.record_changed(writer)
             components.route_updates.schedule(now)

@@ -13,6 +13,11 @@ from meshnet.wire.link import LinkAuthenticated, LinkProtocol
 LinkId = int
 
 
+def is_tunnel_dial(dial_id: int) -> bool:
+    """Return True if a dial opens a tunnel, and False if its id is that of a dial target."""
+    return dial_id < 0
+
+
 @attrs.define(eq=False, repr=False)
 class Link:
     """One TCP connection to a peer, identified by the number that the driver assigned."""
@@ -33,6 +38,8 @@ class Link:
     """The RTT that the duration of the handshake suggests, including the load at both ends."""
     suspected_at: float | None = None
     """The start of the pending liveness check, if any."""
+    is_tunnel: bool = False
+    """True if the connection carries datagrams instead of gossip (see `tunnels`)."""
 
     @property
     def peer(self) -> PeerName | None:

@@ -16,7 +16,7 @@ from typing import Protocol
 from meshnet.core.counters import Counters
 from meshnet.core.discovery.target import DialFailure, Target
 from meshnet.core.discovery.targets import Targets
-from meshnet.core.links.link import Link, LinkId, LinkOutput, select_duplicate
+from meshnet.core.links.link import Link, LinkId, LinkOutput, is_tunnel_dial, select_duplicate
 from meshnet.core.timers import STALL_THRESHOLD_S, TimerKey, Timers, floor_to_second
 from meshnet.core.token_buckets import TokenBuckets, compute_source_key
 from meshnet.errors import CloseCode, DropReason, RemoteProtocolError
@@ -26,6 +26,7 @@ from meshnet.ports import Rng
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.link import (
     KEYS_EXPIRED,
+    TUNNEL,
     LinkAuthenticated,
     LinkClosed,
     LinkConfig,
@@ -111,6 +112,12 @@ class LinkOwner(Protocol):
         closed the link or was notified that we did.
         """
 
+    def tunnel_up(self, link: Link, now: float) -> None:
+        """Handle a newly authenticated tunnel connection."""
+
+    def tunnel_down(self, link: Link, reason: str, now: float) -> None:
+        """Handle the end of a tunnel connection, or the failure of its handshake."""
+
     def link_keepalive_due(self, peer: PeerName, now: float) -> None:
         """Send ``peer`` a keepalive, which carries our state digest for anti-entropy."""
 
@@ -180,7 +187,8 @@ class LinkManager:
     def opened(self, link_id: LinkId, remote: Endpoint, target_id: int | None, now: float) -> None:
         """Register a TCP connection, dialled for ``target_id`` or inbound if that is None."""
         outbound = target_id is not None
-        if target_id is not None and self._targets.get(target_id) is None:
+        is_tunnel = target_id is not None and is_tunnel_dial(target_id)
+        if target_id is not None and not is_tunnel and self._targets.get(target_id) is None:
             self._ended.append(LinkOutput(link_id, b"", close=True))
             return  # The target was removed during the dial.
         if not outbound and not self._admission.admits(remote, self._links.values(), now):
@@ -190,10 +198,12 @@ class LinkManager:
         if not outbound and (idle := self._admission.select_eviction(self._links.values())):
             self.close(idle, CloseCode.TIMEOUT, "evicted: too many half-open connections", now)
         serial = next(self._serials) if outbound else 0
-        protocol = LinkProtocol(self._config, dialler=outbound, rng=self._rng, serial=serial)
+        config = self._config.replaced(capabilities=TUNNEL) if is_tunnel else self._config
+        protocol = LinkProtocol(config, dialler=outbound, rng=self._rng, serial=serial)
         link = Link(
             link_id, protocol, remote, outbound, target_id, opened_at=now, last_received_at=now
         )
+        link.is_tunnel = is_tunnel
         self._links[link_id] = self._dirty[link_id] = link
         self._timers.set((_Task.HANDSHAKE_TIMEOUT, link_id), now + HANDSHAKE_TIMEOUT_S)
 
@@ -233,7 +243,7 @@ class LinkManager:
         link = self._by_peer.get(peer)
         if link is None:
             return False
-        self._send(link, kind, body)
+        self.send_on(link, kind, body)
         return True
 
     def close(self, link: Link, code: CloseCode, reason: str, now: float) -> None:
@@ -284,7 +294,7 @@ class LinkManager:
         try:
             kind, body = parse_message(plaintext)
             if kind is MessageType.PING:
-                self._send(link, MessageType.PONG, body)
+                self.send_on(link, MessageType.PONG, body)
             elif kind is MessageType.PONG:
                 self._receive_pong(link, body, now)
             elif kind is not None:
@@ -304,6 +314,11 @@ class LinkManager:
         round_trips = 3 if link.outbound else 2  # The dialler also awaits the first record.
         link.handshake_rtt_s = min((now - link.opened_at) / round_trips, MAX_HANDSHAKE_RTT_S)
         self._timers.cancel((_Task.HANDSHAKE_TIMEOUT, link.id))
+        link.is_tunnel |= not link.outbound and bool(identity.capabilities & TUNNEL)
+        if link.is_tunnel:
+            self._schedule_check(link, floor_to_second(now + LINK_KEEPALIVE_S))
+            self.owner.tunnel_up(link, now)
+            return
         known = self._by_peer.get(identity.peer)
         # The peer may already have rejected us at its own limit; then no eviction is needed.
         is_closed = link.protocol.state is LinkState.CLOSED
@@ -314,7 +329,7 @@ class LinkManager:
         self._targets.linked(identity.peer, link.target_id, now)
         if known is not None and select_duplicate(self._config.identity.name, known, link) is link:
             # A peer that redials may have lost the link we hold, so check that it is alive.
-            self._suspect(known, now)
+            self.check_liveness(known, now)
             self.close(link, CloseCode.DUPLICATE_LINK, CloseCode.DUPLICATE_LINK.text, now)
             return
         self._by_peer[identity.peer] = link
@@ -366,7 +381,7 @@ class LinkManager:
             is_overloaded = stalled or now < suspected_at + self.get_min_timeout_s(now)
             if is_overloaded and now < silent_since + LINK_HARD_TIMEOUT_S:
                 # As in `sessions.failure_detector`: the reply may be waiting in the socket.
-                self._suspect(link, now)
+                self.check_liveness(link, now)
             else:
                 self.close(link, code, "no response to a liveness check", now)
         elif now >= silent_since + (LINK_HARD_TIMEOUT_S if stalled else LINK_TIMEOUT_S):
@@ -375,10 +390,12 @@ class LinkManager:
             self._teardown(link, KEYS_EXPIRED, now, code=None, by_peer=False)
         elif now >= silent_since + LINK_TIMEOUT_S:
             # This process was stalled, so data may be waiting in the socket.
-            self._suspect(link, now)
+            self.check_liveness(link, now)
             self._schedule_check(link, now + LINK_SUSPECT_S)
         else:
-            if link.peer is not None:
+            if link.is_tunnel:
+                self.send_on(link, MessageType.DATAGRAMS, b"")
+            elif link.peer is not None:
                 self.owner.link_keepalive_due(link.peer, now)
             keepalive_at = floor_to_second(now + LINK_KEEPALIVE_S)
             self._schedule_check(link, min(keepalive_at, silent_since + LINK_TIMEOUT_S))
@@ -387,7 +404,7 @@ class LinkManager:
         """Ping ``peer`` over its TCP link; a callback reports the RTT to the link's owner."""
         if (link := self._by_peer.get(peer)) is not None:
             link.ping = (self._rng(TOKEN_BYTES), now)
-            self._send(link, MessageType.PING, link.ping[0])
+            self.send_on(link, MessageType.PING, link.ping[0])
 
     def _schedule_check(self, link: Link, deadline: float) -> None:
         """Schedule the next check of ``link`` for ``deadline``, or earlier if a rekey is due."""
@@ -397,7 +414,7 @@ class LinkManager:
     def suspect(self, peer: PeerName, now: float, *, wait_s: float = LINK_SUSPECT_S) -> None:
         """Start a liveness check of the link to a peer that is unresponsive over UDP or roamed."""
         if (link := self._by_peer.get(peer)) is not None:
-            self._suspect(link, now, wait_s)
+            self.check_liveness(link, now, wait_s)
 
     def close_if_unresponsive(self, peer: PeerName, now: float) -> None:
         """Close the link to a peer lost over UDP, if its liveness check is also unanswered."""
@@ -407,7 +424,7 @@ class LinkManager:
         silent_s = now - link.last_received_at
         self.close(link, CloseCode.TIMEOUT, f"nothing received for {silent_s:.1f} s", now)
 
-    def _suspect(self, link: Link, now: float, wait_s: float = LINK_SUSPECT_S) -> None:
+    def check_liveness(self, link: Link, now: float, wait_s: float = LINK_SUSPECT_S) -> None:
         """Ping ``link``, and close it unless data arrives within ``wait_s``."""
         key = _Task.SUSPICION, link.id
         if wait_s >= LINK_SUSPECT_S and now < link.opened_at + LINK_HARD_TIMEOUT_S:
@@ -417,7 +434,7 @@ class LinkManager:
         if link.suspected_at is None or link.last_received_at > link.suspected_at:
             link.suspected_at = now
             # The RTT of this ping is not a sample, because checks coincide with stalls.
-            self._send(link, MessageType.PING, self._rng(TOKEN_BYTES))
+            self.send_on(link, MessageType.PING, self._rng(TOKEN_BYTES))
             # This is separate from the `CHECK` timer, which may need to rekey earlier.
             self._timers.set(key, deadline)
         elif deadline < (self._timers.get_deadline(key) or deadline):
@@ -427,13 +444,16 @@ class LinkManager:
         self, link: Link, reason: str, now: float, *, code: CloseCode | None, by_peer: bool
     ) -> None:
         """Tear down a link. ``code`` is the close code we sent, or received if ``by_peer``."""
-        del self._links[link.id]
+        if self._links.pop(link.id, None) is None:
+            return  # A tunnel that was closed together with its link.
         self._dirty.pop(link.id, None)
         for task in _Task:
             self._timers.cancel((task, link.id))
         self._ended.append(LinkOutput(link.id, link.protocol.data_to_send(), close=True))
         peer = link.peer
-        if peer is not None and self._by_peer.get(peer) is link:
+        if link.is_tunnel:
+            self.owner.tunnel_down(link, reason, now)
+        elif peer is not None and self._by_peer.get(peer) is link:
             del self._by_peer[peer]
             rejected = by_peer and code is CloseCode.TOO_MANY_LINKS
             failure = DialFailure.PEER_FULL if rejected else DialFailure.LINK_LOST
@@ -458,7 +478,8 @@ class LinkManager:
             )
         self._events.append(LinkRefused(link.remote, link.outbound, reason, code, by_peer))
 
-    def _send(self, link: Link, kind: MessageType, body: bytes) -> None:
+    def send_on(self, link: Link, kind: MessageType, body: bytes) -> None:
+        """Send one message on a link or tunnel, unless that has been closed."""
         if link.protocol.state is LinkState.ESTABLISHED:
             link.protocol.send_record(pack_message(kind, body))
             self._dirty[link.id] = link

@@ -36,6 +36,8 @@ PATH_CHECK_S = 0.7
 # Backoff between attempts to upgrade a relayed session to a direct one.
 MIN_UPGRADE_BACKOFF_S = 1.0
 MAX_UPGRADE_BACKOFF_S = 20.0
+# TCP is a much worse path than a relay, so the attempts to leave a tunnel are more frequent.
+MAX_TUNNEL_UPGRADE_BACKOFF_S = 10.0
 # Minimum interval between handshakes triggered by traffic from a peer whose session we abandoned.
 # That peer may still be unable to receive from us.
 REINITIATE_INTERVAL_S = 1.0
@@ -222,6 +224,8 @@ class SessionEstablisher:
         next_hops, paths = self._data_path.transmitter.next_hops, state.candidates
         if state.relay and state.peer not in next_hops:
             paths = paths[1:]  # Links could relay the handshake, but no datagrams after it.
+        if not state.relay and state.peer in self._data_path.sessions.tunnels:
+            return (state.peer, *paths)
         if not state.relay and (state.attempts >= DIRECT_ATTEMPTS or state.has_lost_path):
             # The link is up but UDP is blocked. Other peers may be able to relay.
             if state.attempts == DIRECT_ATTEMPTS:
@@ -235,19 +239,21 @@ class SessionEstablisher:
         """Try to upgrade a relayed session with a handshake to one of the peer's addresses.
 
         Attempts back off from a short delay, as a lost path may soon recover. Every second attempt
-        goes to the peer's last observed address.
+        goes to the likeliest address: the last observed one, or else that of a tunnel.
         """
         if state.path != "relay":
             return
-        wait_s = compute_backoff_s(
-            state.path_index + 1, min_s=MIN_UPGRADE_BACKOFF_S, max_s=MAX_UPGRADE_BACKOFF_S
-        )
+        likeliest, max_s = state.last_seen_address, MAX_UPGRADE_BACKOFF_S
+        if state.peer in self._data_path.sessions.tunnels:
+            max_s = MAX_TUNNEL_UPGRADE_BACKOFF_S
+            likeliest = likeliest or next(iter(state.direct), None)
+        wait_s = compute_backoff_s(state.path_index + 1, min_s=MIN_UPGRADE_BACKOFF_S, max_s=max_s)
         self._tasks.set((Task.TRY_DIRECT, state.peer), now + wait_s)
         if state.pending is not None and not isinstance(state.pending.remote, Endpoint):
             return  # A rekey is in progress.
         self._handshakes.abandon(state)
-        if state.last_seen_address is not None and state.path_index % 2 == 0:
-            self._handshakes.start(state, state.last_seen_address, now)
+        if likeliest is not None and state.path_index % 2 == 0:
+            self._handshakes.start(state, likeliest, now)
             state.path_index += 1
         elif state.direct:
             remote = state.direct[state.path_index // 2 % len(state.direct)]
@@ -255,6 +261,15 @@ class SessionEstablisher:
             state.path_index += 1
         else:
             state.reason = "relayed: the peer announces no address"
+
+    def upgrade(self, state: PeerState, remote: Endpoint, now: float) -> None:
+        """Initiate a handshake on a direct path that NAT traversal has found."""
+        if state.path == "relay":
+            self._handshakes.abandon(state, overdue=False)
+            # A blind attempt would void this handshake.
+            wait_s = max(MIN_UPGRADE_BACKOFF_S, self._handshakes.compute_timeout_s(state, now))
+            self._tasks.set((Task.TRY_DIRECT, state.peer), now + wait_s)
+            self._handshakes.start(state, remote, now)
 
     def activate(self, state: PeerState, session: Session, now: float) -> None:
         """Make a newly established session the current one; previous ones still receive.
@@ -279,6 +294,7 @@ class SessionEstablisher:
             state.is_answered = False
         if replaced is None or replaced.remote != session.remote:
             state.path_outcome_count, state.path_since = 0, now
+            self._signals.path_changed.append(state.peer)
         self._teardown.schedule_expiry(state)
         self._data_path.use_session(session)
         state.attempts = 0

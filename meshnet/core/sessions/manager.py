@@ -84,7 +84,7 @@ class SessionManager:
             rng=rng,
             key_life=key_life,
         )
-        self._peer_table = peer_table = PeerTable(path, known_peers, handshakes, detector)
+        self._peer_table = peer_table = PeerTable(path, known_peers, handshakes, detector, signals)
         self._states, self._tasks = peer_table.states, peer_table.tasks
         self._prober = prober = Prober(
             us, path.transmitter, link_costs, local_health, peer_table, signals
@@ -183,6 +183,18 @@ class SessionManager:
         if (state := self._states.get(peer)) is not None:
             self._establisher.set_direct(state, direct, now)
 
+    def fallback_ready(self, peer: PeerName, now: float) -> None:
+        """Cut short the handshake backoff of a peer that has become reachable over TCP."""
+        state, key = self._states.get(peer), (Task.HANDSHAKE, peer)
+        if state is not None and state.current is None and self._tasks.is_set(key):
+            state.attempts = state.path_index = 0
+            self._tasks.set(key, now)
+
+    def upgrade(self, peer: PeerName, remote: Endpoint, now: float) -> None:
+        """Replace a relayed session with a direct one to ``remote``, which has just responded."""
+        if (state := self._states.get(peer)) is not None:
+            self._establisher.upgrade(state, remote, now)
+
     def check_liveness(self, peer: PeerName, now: float) -> None:
         """Probe ``peer``, unless a datagram from it has just arrived."""
         if (state := self._states.get(peer)) is not None:
@@ -277,6 +289,7 @@ class SessionManager:
         if now - state.roamed_at >= ROAM_INTERVAL_S:
             state.roamed_at = now
             self.signals.roamed.append(state.peer)
+            self.signals.path_changed.append(state.peer)
             self._events.append(SessionMoved(state.peer, session.remote))
 
     # The `HandshakeListener` interface.

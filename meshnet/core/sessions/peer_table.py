@@ -33,6 +33,10 @@ class SessionSignals:
     """Peers whose links may be lost, because they roamed or reported the loss."""
     measured: list[Sample] = attrs.field(factory=list)
     """RTT and loss samples from periodic probes on direct paths."""
+    path_changed: list[PeerName] = attrs.field(factory=list)
+    """Peers whose session is new, or has moved to another path."""
+    forgotten: list[PeerName] = attrs.field(factory=list)
+    """Peers whose state was removed."""
 
 
 # A peer that was added on demand is removed after this time if it has no session.
@@ -64,6 +68,7 @@ class PeerTable:
         known_peers: KnownPeers,
         handshakes: Handshakes,
         detector: FailureDetector,
+        signals: SessionSignals,
     ) -> None:
         self.states: dict[PeerName, PeerState] = {}
         self.tasks: Timers[tuple[Task, PeerName]] = Timers()
@@ -72,6 +77,7 @@ class PeerTable:
         self._known_peers = known_peers
         self._handshakes = handshakes
         self._detector = detector
+        self._signals = signals
 
     @property
     def on_demand(self) -> bool:
@@ -125,6 +131,7 @@ class PeerTable:
         for task in Task:
             self.tasks.cancel((task, state.peer))
         self._detector.forget(state.peer)
+        self._signals.forgotten.append(state.peer)
         del self.states[state.peer]
         if self._by_static.get(state.static) is state:
             del self._by_static[state.static]

@@ -26,8 +26,8 @@ MAX_COST = 0xFFFF
 NO_UDP_COST = 1 << 20
 """Penalty for a link on which TCP works but UDP is blocked.
 
-It exceeds the sum of all other costs on a route, so a cheaper route has UDP end to end, and TCP
-traffic uses such a link as a last resort.
+It exceeds the sum of all other costs on a route, so a cheaper route has UDP end to end. Such a
+link is a last resort, on which datagrams need a TCP tunnel.
 """
 _COST_BYTES = 2
 _NO_UDP_FLAG = 1

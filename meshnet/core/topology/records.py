@@ -23,6 +23,9 @@ MAX_VERSION_BYTES = 32
 MAX_RECORD_ENTRIES = 4096
 """Maximum entries in a peer record, mostly links. A larger record is ignored."""
 
+TCP_FALLBACK = 1 << 3
+"""The capability of a peer that accepts tunnels, and routes datagrams over links without UDP."""
+
 _DESCRIPTION_KEY = b"\0"
 _LINK_PREFIX = b"\1"
 _LIMITED_BROADCAST = ipaddress.IPv4Address("255.255.255.255")
@@ -70,6 +73,10 @@ class PeerRecord(Value):
     def endpoints(self) -> tuple[Endpoint, ...]:
         return self.description.endpoints
 
+    @property
+    def has_tcp_fallback(self) -> bool:
+        return bool(self.description.capabilities & TCP_FALLBACK)
+
 
 def build_record_entries(
     description: Description, costs: Mapping[PeerName, int]
@@ -84,7 +91,7 @@ def build_record_entries(
         + description.capabilities.to_bytes(4, "big")
         + description.life.to_bytes(8, "big")
         + bytes((len(description.endpoints),))
-        + b"".join(_pack_endpoint(endpoint) for endpoint in description.endpoints)
+        + b"".join(pack_endpoint(endpoint) for endpoint in description.endpoints)
         + (pack_text(description.version, MAX_VERSION_BYTES) if description.version else b"")
     )
     try:
@@ -151,7 +158,7 @@ def _parse_description(packed: bytes) -> Description:
     life = cursor.read_u64()
     if (count := cursor.read_u8()) > MAX_ENDPOINTS:
         raise MalformedError(f"too many endpoints: {count}")
-    endpoints = tuple(_read_endpoint(cursor) for _ in range(count))
+    endpoints = tuple(read_endpoint(cursor) for _ in range(count))
     try:
         version = cursor.read_text(MAX_VERSION_BYTES)
     except MalformedError:
@@ -159,12 +166,14 @@ def _parse_description(packed: bytes) -> Description:
     return Description(nickname, overlay_mtu, capabilities, life, endpoints, version)
 
 
-def _pack_endpoint(endpoint: Endpoint) -> bytes:
+def pack_endpoint(endpoint: Endpoint) -> bytes:
+    """Encode an address family, an IP address and a port."""
     address = ipaddress.ip_address(endpoint.host)
     return bytes((address.version,)) + address.packed + endpoint.port.to_bytes(2, "big")
 
 
-def _read_endpoint(cursor: Cursor) -> Endpoint:
+def read_endpoint(cursor: Cursor) -> Endpoint:
+    """Read an encoded endpoint. Raises MalformedError unless it can be a peer's address."""
     version = cursor.read_u8()
     if version not in (4, 6):
         raise MalformedError(f"unknown address family {version}")

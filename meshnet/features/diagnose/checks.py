@@ -179,6 +179,8 @@ def _judge_path(near: Workload, far: Workload, path: PathState) -> Finding:
         detail = f"{path.lost / path.sent:.0%} packet loss between {between}"
         detail += f" ({path.lost} of {path.sent} probes)"
         return Finding("degraded", detail, "loss", f"Check the underlay network between {between}.")
+    if over_tcp := path.causes.get(ExplainCause.TCP_FALLBACK):
+        return Finding("degraded", f"between {between}, {over_tcp}", "tcp-fallback", _UDP_REMEDY)
     if relayed := path.causes.get(ExplainCause.RELAYED):
         return Finding("degraded", f"between {between}, {relayed}", "relayed", _UDP_REMEDY)
     return Finding("ok", f"{near.host} to {far.host} is direct, RTT {path.rtt_ms:.1f} ms")

@@ -19,7 +19,16 @@ from meshnet.troubles import Trouble
 HOLD_DOWN_S = 2.0
 CONNECTIVITY_HOLD_DOWN_S = 60.0
 _CONNECTIVITY_TROUBLES = frozenset(
-    ("cut-off", "link-refused", "no-answer", "no-frames", "packets-lost", "peer-lost", "relayed")
+    (
+        "cut-off",
+        "link-refused",
+        "no-answer",
+        "no-frames",
+        "packets-lost",
+        "peer-lost",
+        "relayed",
+        "tcp-fallback",
+    )
 )
 # A restarted node detects a trouble again within this time, plus the trouble's own delay.
 REDETECTION_S = 30.0

@@ -35,7 +35,7 @@ def _count_connections(report: Report) -> Samples:
 
 def _count_sessions(report: Report) -> Samples:
     counts = Counter(row["path"] for row in report["connections"])
-    return [((path,), counts[path]) for path in ("direct", "relay", "fastpath")]
+    return [((path,), counts[path]) for path in ("direct", "relay", "tcp", "fastpath")]
 
 
 def _count_refused_links(report: Report) -> Samples:
@@ -313,6 +313,12 @@ METRICS = (
         "counter",
         "Datagrams relayed for other peers.",
         _read_data_counter("datagrams_relayed"),
+    ),
+    Metric(
+        "meshnet_datagrams_tunnelled",
+        "counter",
+        "Datagrams sent over TCP because UDP is blocked.",
+        _read_data_counter("datagrams_tunnelled"),
     ),
     Metric(
         "meshnet_broadcasts_sent",

@@ -37,7 +37,8 @@ class NodeProbe:
     def list_reachable_peers(self) -> set[str]:
         """Return the names of the peers to which the node can send frames."""
         with contextlib.suppress(ApiError):
-            return {route["peer"] for route in self._client.report()["routes"] if route["udp"]}
+            routes = self._client.report()["routes"]
+            return {route["peer"] for route in routes if route["udp"] or route.get("tcp")}
         return set()
 
     def _look_up_host_addresses(self) -> object:

@@ -22,6 +22,7 @@ from typing import Any
 
 from attrs import define, field
 
+from meshnet.core.nat.spare_ports import bind_endpoint
 from meshnet.ids import Endpoint
 from meshnet.testing.clock import Clock
 from meshnet.testing.emulator import Conditions, Fate, Network, Transport
@@ -211,7 +212,7 @@ class Cluster:
     def carry_datagram(self, host: Host, data: bytes, to: Endpoint) -> None:
         host.sent_on_wire.datagram(len(data))
         source = self._addresses.translate_source(host, to, Transport.UDP)
-        target = self._addresses.find_receiver(host, to, source, Transport.UDP)
+        target, bound = self._addresses.find_receiver(host, to, source, Transport.UDP)
         name = target.nickname if target is not None else str(to)
         self.watch.datagram_sent(host.life, str(target.address if target is not None else to), data)
         if target is None:
@@ -230,8 +231,10 @@ class Cluster:
                 self._trace_packet(host, name, Transport.UDP, data, "cut on its way")
             elif not target.up or not target.reachable or target.address != address:
                 self._trace_packet(host, name, Transport.UDP, data, "nobody there any more")
-            else:
+            elif bound == address:
                 target.receive_datagram(data, source)
+            else:
+                target.receive_datagram(data, bind_endpoint(source, bound.port))
 
         for at in fate.arrivals:
             self.clock.call_at(at, arrive)

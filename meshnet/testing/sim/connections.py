@@ -77,7 +77,7 @@ class Connections:
         """Start an emulated TCP connect from ``host``; report the result to its engine later."""
         to, engine = Endpoint(dial.host, dial.port), host.engine
         source = self._addresses.translate_source(host, to, Transport.TCP)
-        target = self._addresses.find_receiver(host, to, source, Transport.TCP)
+        target, _ = self._addresses.find_receiver(host, to, source, Transport.TCP)
         address = target.address if target is not None else to
         forward = self._network.way(host.address, address)
         reverse = self._network.way(address, host.address)

@@ -102,7 +102,7 @@ def _iter_problems(cluster: Cluster) -> Iterator[str]:
         relayed = {
             PeerName.parse(row["peer"])
             for row in host.engine.reports.connections()
-            if row["path"] == "relay"
+            if row["path"] in ("relay", "tcp")
         }
         for peer in sorted(relayed & set(host.engine.links.by_peer)):
             yield f"{host.nickname} uses a relay to its neighbour {names.get(peer, peer)}"

@@ -133,6 +133,7 @@ class Host:
         )
         config = config.replaced(**{**self._config, **changes})
         self.engine = Engine(config, rng.stream("engine"), self.cluster.now)
+        self.engine.nat.observations.is_local_host = lambda host: host == self.address.host
         self.up = self.reachable = True
         self.events.clear()
         self.frames.clear()
@@ -318,6 +319,9 @@ class Host:
             self._drain_timer = None
         for output in engine.links_to_send():
             cluster.connections.write(self, output)
+        while engine.tunnels.ready:
+            for output in engine.tunnels_to_send(cluster.now):
+                cluster.connections.write(self, output)
         for dial in engine.dials_to_make():
             cluster.connections.dial(self, dial)
         for data, to in engine.datagrams_to_send():

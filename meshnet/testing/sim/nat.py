@@ -45,13 +45,14 @@ class Nat:
     """An emulated NAT device with the external IP address ``host``.
 
     UDP mappings expire after ``expires_s``, or never if it is None. TCP mappings, whose real
-    timeouts are hours, last until `rebind`.
+    timeouts are hours, last until `rebind`. ``hops`` counts the routers up to the NAT, inclusive.
     """
 
     host: str
     mapping: NatRule = NatRule.ENDPOINT_INDEPENDENT
     filtering: NatRule = NatRule.ADDRESS_AND_PORT_DEPENDENT
     expires_s: float | None = 30.0
+    hops: int = 1
 
     def __attrs_post_init__(self) -> None:
         self.times_rebound = 0
@@ -96,3 +97,50 @@ class Nat:
         if self.expires_s is None or transport is Transport.TCP:
             return False
         return now - mapping.last_used_at > self.expires_s
+
+
+class Masquerade(Nat):
+    """Linux's masquerade on a gateway whose firewall does not drop unsolicited UDP packets.
+
+    It preserves ports and is port-restricted. However, conntrack records an unsolicited packet as a
+    flow to the gateway itself, and an outbound flow with the same tuple then gets another port.
+    Later flows reuse the newest port of their source (find_appropriate_src in nf_nat_core.c).
+    """
+
+    def __attrs_post_init__(self) -> None:
+        super().__attrs_post_init__()
+        self._flows: dict[tuple[int, Endpoint], tuple[Endpoint | None, float]] = {}
+        """Maps an external port and a remote endpoint to the internal one and the last use."""
+
+    def outbound(
+        self, inside: Endpoint, to: Endpoint, now: float, transport: Transport = Transport.UDP
+    ) -> Endpoint:
+        if transport is Transport.TCP:
+            return super().outbound(inside, to, now, transport)
+        self._expire_flows(now)
+        ports = {key[1]: key[0] for key, (owner, _) in self._flows.items() if owner == inside}
+        if (port := ports.get(to)) is None:
+            port = next(reversed(ports.values()), inside.port)
+            while (port, to) in self._flows:
+                port, self._next_port = self._next_port, self._next_port + 1
+        self._flows[port, to] = inside, now
+        return Endpoint(self.host, port)
+
+    def inbound(
+        self, outside: Endpoint, source: Endpoint, now: float, transport: Transport = Transport.UDP
+    ) -> Endpoint | None:
+        if transport is Transport.TCP:
+            return super().inbound(outside, source, now, transport)
+        self._expire_flows(now)
+        inside, _ = self._flows.get((outside.port, source), (None, now))
+        self._flows[outside.port, source] = inside, now
+        return inside
+
+    def rebind(self, host: str | None = None) -> None:
+        super().rebind(host)
+        self._flows.clear()
+
+    def _expire_flows(self, now: float) -> None:
+        if self.expires_s is not None:
+            flows = self._flows.items()
+            self._flows = {key: flow for key, flow in flows if now - flow[1] <= self.expires_s}

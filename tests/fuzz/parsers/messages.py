@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from meshnet.wire.cursor import MalformedError
-from meshnet.wire.messages import TOKEN_BYTES, MessageType, pack_message, parse_message
+from meshnet.wire.messages import (
+    TOKEN_BYTES,
+    MessageType,
+    pack_datagrams,
+    pack_message,
+    parse_datagrams,
+    parse_message,
+)
 
 COVERS = ("meshnet.wire.messages",)
 
@@ -13,6 +20,8 @@ COVERS = ("meshnet.wire.messages",)
 def check(data: bytes) -> None:
     try:
         kind, body = parse_message(data)
+        if kind is MessageType.DATAGRAMS:
+            assert pack_datagrams(parse_datagrams(body)) == body
     except MalformedError:
         return
     if kind is None:
@@ -25,4 +34,5 @@ def check(data: bytes) -> None:
 def seeds() -> Iterator[bytes]:
     yield from (bytes((kind,)) + bytes(TOKEN_BYTES) for kind in range(9))
     yield from (pack_message(kind, b"") for kind in MessageType)
-    yield b""
+    tunnelled = pack_message(MessageType.DATAGRAMS, pack_datagrams([bytes(92), b"", bytes(200)]))
+    yield from (tunnelled, tunnelled[:-1], b"")

@@ -20,7 +20,7 @@ from support.samples import ALICE, BOB, CAROL
 COVERS = (
     "meshnet.core.topology.records:read_record",
     "meshnet.core.topology.records:_parse_description",
-    "meshnet.core.topology.records:_read_endpoint",
+    "meshnet.core.topology.records:read_endpoint",
     "meshnet.core.topology.records:is_dialable",
 )
 

@@ -338,7 +338,7 @@ class MeshState:
 
 
 def _rank_severity(link: LinkFact) -> tuple[bool, bool, float]:
-    return link.state != "established", link.path == "relay", link.loss or 0.0
+    return link.state != "established", link.path in ("relay", "tcp"), link.loss or 0.0
 
 
 def build_endpoint_item(endpoint: EndpointFact) -> Item:

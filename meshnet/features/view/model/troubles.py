@@ -25,6 +25,7 @@ RANKS = {"bad": 10, "warn": 20, "note": 30}
 # Severity by trouble id. All other troubles are "bad".
 _LEVELS = {
     "relayed": "note",
+    "tcp-fallback": "note",
     "conntrack-unread": "note",
     **dict.fromkeys(
         (
@@ -40,7 +41,7 @@ _LEVELS = {
 # Loss is measured over 20 probes, so a lower figure stands for a single lost one.
 _MIN_REPEATED_LOSS = 0.08
 # Both ends of a link report these troubles about each other.
-_PAIR_TROUBLES = frozenset({"relayed", "no-frames", "packets-lost", "mtu-differs"})
+_PAIR_TROUBLES = frozenset({"relayed", "tcp-fallback", "no-frames", "packets-lost", "mtu-differs"})
 # Any number of hosts may report these troubles about the same subject.
 _SHARED_TROUBLES = frozenset(
     {

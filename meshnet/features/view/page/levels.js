@@ -57,5 +57,5 @@ export function assessEndpoint({ state, health, hostItem }, finding) {
 function getLinkLevel(link, troubleLevel) {
   if (link.state !== "established") return troubleLevel ? "bad" : "";
   if (link.loss > LOSS_THRESHOLD) return troubleLevel === "note" ? "note" : "warn";
-  return link.path === "relay" ? "note" : "";
+  return link.path === "relay" || link.path === "tcp" ? "note" : "";
 }

@@ -84,7 +84,8 @@ function buildFlowLines(scene, flows) {
 /** Build the line of an unhealthy link. It joins the hosts' headers and names them, as it concerns no container. */
 function buildLinkLine(scene, { id, a, b, via, level, link }) {
   const stops = [a, ...via, b].filter((each) => scene.blocks.has(each)).map((each) => scene.blocks.get(each));
-  const degradation = link.loss > LOSS_THRESHOLD ? `${formatPercent(link.loss)} loss` : "relayed";
+  const detour = link.path === "tcp" ? "over TCP" : "relayed";
+  const degradation = link.loss > LOSS_THRESHOLD ? `${formatPercent(link.loss)} loss` : detour;
   const problem = link.state === "established" ? degradation : "link down";
   const words = [problem, `${stops[0].group.name} – ${stops.at(-1).group.name}`];
   return { key: id, ids: [id], stops: stops.map(getHeaderStop), level, words, isDirected: false };

@@ -62,12 +62,13 @@ export function table({ expanded }, title, items, allColumns) {
 
 export function formatPath(mesh, link) {
   if (link.state !== "established") return link.state;
+  if (link.path === "tcp") return "over TCP";
   if (link.path !== "relay") return link.path || "–";
   return link.via.length > 0 ? `via ${link.via.map((id) => mesh.name(id)).join(", ")}` : "relayed";
 }
 
 export function renderPath(mesh, link) {
-  return [link.path === "relay" && [icon("note", 11), " "], formatPath(mesh, link)];
+  return [["relay", "tcp"].includes(link.path) && [icon("note", 11), " "], formatPath(mesh, link)];
 }
 
 export function formatCipher(link) {

@@ -49,7 +49,7 @@ def test_hub_rules_do_not_depend_on_partition_order() -> None:
 
 
 def test_nat_preserves_ports_then_changes_range_on_each_rebind() -> None:
-    rules = [build_gateway_rules(rebind_count) for rebind_count in range(42)]
+    rules = [build_gateway_rules(1, "port-restricted", count) for count in range(42)]
     assert " to :" not in rules[0]
     assert "masquerade to :20000-20999" in rules[1]
     assert "masquerade to :21000-21999" in rules[2]

@@ -151,11 +151,12 @@ def test_blocked_udp_with_a_relay_reports_relayed(cluster: Cluster) -> None:
     assert not watcher.after(600)
 
 
-def test_blocked_udp_without_a_relay_reports_no_frames(cluster: Cluster) -> None:
-    first, last = meshed(cluster)
+@pytest.mark.parametrize(("fallback", "expected"), [(True, "tcp-fallback"), (False, "no-frames")])
+def test_blocked_udp_without_a_relay_is_reported(cluster: Cluster, fallback, expected) -> None:
+    first, last = meshed(cluster, tcp_fallback=fallback)
     block_udp(cluster, first, last)
     trouble = Watcher(first).only(120)
-    assert (trouble.id, trouble.about) == ("no-frames", str(last.name))
+    assert (trouble.id, trouble.about) == (expected, str(last.name))
 
 
 def test_mtu_mismatch_is_reported_with_both_values(cluster: Cluster) -> None:

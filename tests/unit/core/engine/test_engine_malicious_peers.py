@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from fuzz.parsers import traversal
 from meshnet.core.datapath.broadcast import MAX_UNVERIFIED
 from meshnet.core.engine.engine import Engine
 from meshnet.core.gossip.state.codec import (
@@ -81,6 +82,7 @@ MESSAGES: dict[MessageType, list[bytes]] = {
     MessageType.HAVE: [pack_have(Have(tuple((bytes((n,)) * 8, 2**64 - 1) for n in range(256))))],
     MessageType.FEED: [pack_feed(Feed(True, (bytes(8),) * 256)), pack_feed(Feed(False, ()))],
     MessageType.UNNEEDED: [b""],
+    MessageType.DATAGRAMS: [b"", b"\0\x40" + bytes(64)],
     MessageType.REMOVAL: [
         pack_removal(sign_removal(BOB, NETWORK_ID, UNKNOWN, CAROLS_HEAD)),
         pack_removal(sign_removal(BOB, NETWORK_ID, TOPOLOGY, CAROLS_HEAD)),
@@ -91,6 +93,7 @@ PARTS: dict[PartType, list[bytes]] = {
     PartType.SEGMENT: [super_frame(bytes(100)) + bytes(100), FRAME],
     PartType.PROBE: [bytes(8)],
     PartType.PROBE_ACK: [bytes(8)],
+    PartType.TRAVERSAL: list(traversal.seeds()),
     PartType.ACK_DELAY: [bytes(4), b"\xff" * 4],
     PartType.RELAY: [
         RELAYED + HEADER.pack(DatagramType.DATA, 0, 0, 1, 1) + bytes(32),

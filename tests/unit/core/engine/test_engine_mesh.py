@@ -142,7 +142,7 @@ def test_peer_rejoins_quickly_after_an_undetected_crash(seed: int) -> None:
 
 
 def test_black_holed_path_is_not_reported_as_established() -> None:
-    cluster = Cluster(seed=1)
+    cluster = Cluster(seed=1, config={"tcp_fallback": False})
     one, other = cluster.add_many(2)
     one.engine.connect(other.address.host, other.address.port, cluster.now)
     one.drain()

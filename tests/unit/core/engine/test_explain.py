@@ -13,7 +13,7 @@ from meshnet.core.fastpath.manager import FastPaths
 from meshnet.core.sessions.failure_detector import LOST_IDLE_S
 from meshnet.core.sessions.prober import KEEPALIVE_LATE_FALLBACK_S, KEEPALIVE_S
 from meshnet.report import CauseReport, ExplainCause, Explanation, RouteNote
-from meshnet.testing import Cluster, Host
+from meshnet.testing import Cluster, Host, Nat, NatRule
 from meshnet.testing.sim.connections import DIAL_TIMEOUT_S
 from support.samples import OTHER_PSK
 
@@ -67,6 +67,22 @@ def block_udp(cluster: Cluster) -> None:
 
 def direct(cluster: Cluster) -> Explanation:
     return explain(*meshed_pair(cluster))
+
+
+def over_tcp(cluster: Cluster, **config: Any) -> Explanation:
+    block_udp(cluster)
+    hosts = pair(cluster, **config)
+    cluster.run_for(10)
+    return explain(*hosts)
+
+
+def behind_nats(cluster: Cluster, mapping=NatRule.ENDPOINT_INDEPENDENT, **config) -> Explanation:
+    hub, *hosts = cluster.add("hub"), cluster.add("a"), cluster.add("b", **config)
+    for number, host in enumerate(hosts, start=1):
+        cluster.put_behind(Nat(f"203.0.113.{number}", mapping), host)
+        host.connect(hub)
+    cluster.run_for(5)
+    return explain(*hosts)
 
 
 def relayed(cluster: Cluster) -> Explanation:
@@ -301,6 +317,14 @@ CASES: list[tuple[ExplainCause, Case]] = [
     (ExplainCause.PROBE_LOSS, probe_loss),
     (ExplainCause.FASTPATH, not_offloaded),
     (ExplainCause.ROUTE, routed_over_the_overlay),
+    (ExplainCause.TCP_FALLBACK, over_tcp),
+    (ExplainCause.NO_TCP_FALLBACK, lambda cluster: over_tcp(cluster, tcp_fallback=False)),
+    (ExplainCause.NAT_TRAVERSED, behind_nats),
+    (
+        ExplainCause.NAT_INCOMPATIBLE,
+        lambda cluster: behind_nats(cluster, NatRule.ADDRESS_AND_PORT_DEPENDENT),
+    ),
+    (ExplainCause.NAT_NOT_TRAVERSED, lambda cluster: behind_nats(cluster, nat_traversal=False)),
     (ExplainCause.MTU_MISMATCH, mtu_mismatch),
 ]
 

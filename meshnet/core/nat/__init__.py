@@ -1,0 +1,1 @@
+"""NAT traversal: discovers public endpoints, classifies NATs and punches direct paths."""

@@ -1,0 +1,218 @@
+"""Schedules rounds of hole punching for relayed sessions, and uses the paths that they find.
+
+The peer with the lesser name leads: it starts each round, and initiates the handshake on the first
+path that responds. The relayed session carries all traffic until that handshake completes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import attrs
+
+from meshnet.backoff import compute_backoff_s
+from meshnet.core.nat.messages import Offer, Response
+from meshnet.core.nat.observations import Observations
+from meshnet.core.nat.punch_round import PunchRound, uses_spare_port
+from meshnet.core.nat.spare_ports import SparePorts
+from meshnet.core.nat.transport import TraversalTransport
+from meshnet.core.sessions.manager import SessionManager
+from meshnet.core.timers import Timers
+from meshnet.core.token_buckets import TokenBuckets
+from meshnet.core.topology.records import PeerRecord
+from meshnet.ids import Endpoint, PeerName
+from meshnet.report import NatKind
+from meshnet.wire.session import Session
+
+# The first four attempts differ from each other, so they follow closely.
+PROMPT_ATTEMPTS = 4
+PROMPT_GAP_S = 0.1
+MIN_BACKOFF_S = 2.0
+MAX_BACKOFF_S = 12.0
+# For pairs that are unlikely to succeed: incompatible NATs, or no NAT at all.
+MAX_UNLIKELY_BACKOFF_S = 60.0
+UNLIKELY_BACKOFF_FACTOR = 4.0
+# Without NAT, the session's own handshake to the peer's first address usually succeeds by then.
+NO_NAT_DELAY_S = 1.5
+# Limits the rounds that one peer can start here, each of which may open a socket.
+ROUNDS_PER_S = 0.5
+ROUNDS_BURST = 10.0
+
+
+def are_incompatible(one: NatKind, other: NatKind) -> bool:
+    """Return True if a direct path between two NATs would require guessing ports."""
+    kinds = {one, other}
+    return NatKind.SYMMETRIC in kinds and kinds <= {NatKind.SYMMETRIC, NatKind.PORT_RESTRICTED}
+
+
+@attrs.define(eq=False, repr=False)
+class PunchState:
+    """The progress of hole punching with one peer."""
+
+    attempts: int = 0
+    has_nat: bool = False
+    """True if either end was known to be behind NAT when the attempts started."""
+    active: PunchRound | None = None
+    last_round_id: int = 0
+    nominated_at: float = float("-inf")
+    candidates: tuple[Endpoint, ...] = ()
+    """The peer's reflexive candidates in the last round that got that far."""
+    checked: dict[Endpoint, bool] = attrs.field(factory=dict)
+    """The addresses checked in that round, and whether each has responded."""
+
+
+class HolePuncher:
+    """Runs at most one `PunchRound` at a time with each peer."""
+
+    def __init__(
+        self,
+        our_name: PeerName,
+        records: Mapping[PeerName, PeerRecord],
+        sessions: SessionManager,
+        observations: Observations,
+        transport: TraversalTransport,
+        ports: SparePorts,
+    ) -> None:
+        self.states: dict[PeerName, PunchState] = {}
+        self._our_name = our_name
+        self._records = records
+        self._sessions = sessions
+        self._observations = observations
+        self._transport = transport
+        self._ports = ports
+        self._round_rate = TokenBuckets[PeerName](ROUNDS_PER_S, ROUNDS_BURST)
+        self._timers: Timers[PeerName] = Timers()
+
+    def restart(self, peer: PeerName, now: float) -> None:
+        """Start over after the path to ``peer`` has changed, which may also end the attempts."""
+        state = self.states.get(peer)
+        if self._get_relayed_session(peer) is None:
+            if state is not None:
+                self._end_round(state)
+                self._timers.cancel(peer)
+            return
+        has_nat = self._has_nat(peer)
+        has_choice = any(len(self._list_announced(each)) > 1 for each in (self._our_name, peer))
+        if self._our_name < peer and (has_nat or has_choice):
+            state = self.states.setdefault(peer, PunchState())
+            self._end_round(state)
+            state.attempts, state.has_nat = 0, has_nat
+            self._timers.set(peer, now if has_nat else now + NO_NAT_DELAY_S)
+
+    def nat_detected(self, peer: PeerName, now: float) -> None:
+        """Start the attempts with ``peer`` if they do not yet assume a NAT that is now known."""
+        state = self.states.get(peer)
+        if (state is None or not state.has_nat) and self._has_nat(peer):
+            self.restart(peer, now)
+
+    def forget(self, peer: PeerName) -> None:
+        self.states.pop(peer, None)
+        self._timers.cancel(peer)
+
+    def receive_offer(self, session: Session, offer: Offer, now: float) -> None:
+        peer = session.peer
+        state = self.states.setdefault(peer, PunchState())
+        is_new = peer < self._our_name and offer.round_id > state.last_round_id
+        if is_new and self._round_rate.take(peer, 1.0, now):
+            self._start_round(state, session, offer.round_id, offer.attempt, now)
+        if state.active is not None and state.active.id == offer.round_id:
+            state.active.receive_offer(offer, now)
+
+    def receive_request(self, peer: PeerName, source: Endpoint, now: float) -> None:
+        """Handle a check from ``peer``, which proves that ``source`` reaches this host."""
+        state = self.states.get(peer)
+        if state is not None and state.active is not None:
+            state.active.receive_check(source, now)
+
+    def receive_response(
+        self, peer: PeerName, response: Response, source: Endpoint, now: float
+    ) -> None:
+        state = self.states.get(peer)
+        if state and state.active and state.active.check_transaction == response.transaction:
+            if source in state.active.checked or source in state.active.theirs:
+                state.active.checked[source] = True
+            # A second handshake would void the first, so it only serves as a retransmission.
+            if self._our_name < peer and now - state.nominated_at >= state.active.retransmit_s:
+                state.nominated_at = now
+                self._sessions.upgrade(peer, source, now)
+            return
+        for each in self.states.values():
+            if each.active is not None and each.active.gather_transaction == response.transaction:
+                each.active.add_candidate(peer, response.observed, now)
+
+    def next_deadline(self) -> float | None:
+        return self._timers.next_deadline()
+
+    def handle_timer(self, now: float) -> None:
+        for peer in self._timers.pop_due(now):
+            state = self.states[peer]
+            if state.active is None:
+                if (session := self._get_relayed_session(peer)) is not None:
+                    round_id = self._transport.create_transaction()
+                    self._start_round(state, session, round_id, state.attempts % 256, now)
+            elif state.active.retransmit(now):
+                self._schedule_retransmission(state.active, now)
+            else:
+                self._end_round(state)
+                state.attempts += 1
+                if self._our_name < peer:
+                    self._timers.set(peer, now + self._compute_backoff_s(peer, state, now))
+
+    def _start_round(
+        self, state: PunchState, session: Session, round_id: int, attempt: int, now: float
+    ) -> None:
+        self._end_round(state)
+        observers = self._observations.select_observers()
+        state.last_round_id = round_id
+        state.active = PunchRound(
+            self._transport,
+            session,
+            round_id=round_id,
+            attempt=attempt,
+            is_leader=self._our_name < session.peer,
+            port=self._ports.lease(now) if observers and uses_spare_port(attempt) else 0,
+            observers=observers,
+            announced=self._list_announced(session.peer),
+        )
+        state.active.transmit(now)
+        self._schedule_retransmission(state.active, now)
+
+    def _schedule_retransmission(self, active: PunchRound, now: float) -> None:
+        if active.port:
+            self._ports.lease(now, active.port)
+        response_s = self._sessions.local_health.estimate_response_s(now)
+        self._timers.set(active.session.peer, now + max(active.retransmit_s, response_s))
+
+    def _end_round(self, state: PunchState) -> None:
+        ended, state.active = state.active, None
+        if ended is not None and ended.checked:
+            state.candidates, state.checked = ended.theirs, ended.checked
+
+    def _compute_backoff_s(self, peer: PeerName, state: PunchState, now: float) -> float:
+        observations = self._observations
+        retries = state.attempts - (PROMPT_ATTEMPTS if state.has_nat else 0)
+        if retries < 0:
+            wait_s = PROMPT_GAP_S
+        elif state.has_nat and not are_incompatible(
+            observations.our_kind, observations.get_kind(peer)
+        ):
+            wait_s = compute_backoff_s(retries, min_s=MIN_BACKOFF_S, max_s=MAX_BACKOFF_S)
+        else:
+            wait_s = compute_backoff_s(
+                retries,
+                min_s=MIN_BACKOFF_S,
+                max_s=MAX_UNLIKELY_BACKOFF_S,
+                factor=UNLIKELY_BACKOFF_FACTOR,
+            )
+        return wait_s + self._sessions.local_health.get_overload_backoff_s(now)
+
+    def _has_nat(self, peer: PeerName) -> bool:
+        return {self._observations.our_kind, self._observations.get_kind(peer)} != {NatKind.NONE}
+
+    def _get_relayed_session(self, peer: PeerName) -> Session | None:
+        session = self._observations.get_session(peer)
+        return None if session is None or isinstance(session.remote, Endpoint) else session
+
+    def _list_announced(self, peer: PeerName) -> tuple[Endpoint, ...]:
+        record = self._records.get(peer)
+        return record.endpoints if record is not None else ()

@@ -1,0 +1,233 @@
+"""Hole punching and NAT classification (wire.md section 4.5)."""
+
+from __future__ import annotations
+
+import itertools
+from functools import partial
+
+import pytest
+
+from meshnet.core.nat.messages import Offer, Reflect, pack_message
+from meshnet.errors import DropReason
+from meshnet.events import SessionLost, SessionMoved
+from meshnet.ids import Endpoint
+from meshnet.testing import Cluster, Masquerade, Nat, NatRule, Transport
+from meshnet.wire.datagram import DatagramType, PartType, pack_part
+from support.matrix import sample
+from support.traffic import Conversation, explain, get_path, list_causes
+
+NATS = {
+    "full-cone": partial(Nat, filtering=NatRule.ENDPOINT_INDEPENDENT),
+    "restricted": partial(Nat, filtering=NatRule.ADDRESS_DEPENDENT),
+    "port-restricted": Nat,
+    "masquerade": Masquerade,
+    "symmetric": partial(Nat, mapping=NatRule.ADDRESS_AND_PORT_DEPENDENT),
+}
+PAIRS = list(itertools.product(NATS, repeat=2))
+IMPOSSIBLE = [p for p in PAIRS if "symmetric" in p and not {"full-cone", "restricted"} & set(p)]
+POSSIBLE = [pair for pair in PAIRS if pair not in IMPOSSIBLE]
+
+
+def create_nats(*kinds: str) -> list[Nat]:
+    return [NATS[kind](f"203.0.113.{number}") for number, kind in enumerate(kinds, start=1)]
+
+
+def build_mesh(nats, seed: int = 1, delay_s: float = 0.01, **options):
+    """Return a public hub, and a host behind each NAT that dials the hub."""
+    cluster = Cluster(seed=seed, delay_s=delay_s, **options)
+    hub, *hosts = cluster.add_many(1 + len(nats))
+    for host, nat in zip(hosts, nats, strict=True):
+        cluster.put_behind(nat, host)
+        host.connect(hub)
+    return hub, *hosts
+
+
+def assert_kinds(one, other, kinds) -> None:
+    expected = [kind.replace("masquerade", "port-restricted") for kind in kinds]
+    for near, far, order in ((one, other, 1), (other, one, -1)):
+        explained = explain(near, far)
+        assert [explained["local_nat"]["kind"], explained["remote_nat"]["kind"]] == expected[
+            ::order
+        ]
+
+
+def list_checks(cluster):
+    packets = (each for each in cluster.trace if each.transport is Transport.UDP)
+    return [each for each in packets if each.data[0] == DatagramType.CHECK]
+
+
+@pytest.mark.parametrize("seed", sample(range(6), 1))
+@pytest.mark.parametrize("kinds", POSSIBLE, ids="/".join)
+def test_path_becomes_direct_and_again_after_each_nat_forgets(kinds, seed) -> None:
+    hub, one, other = build_mesh(nats := create_nats(*kinds), seed, jitter_s=0.002 * seed)
+    conversation = Conversation(one, other)
+    conversation.wait_for_path("direct", within_s=5.0)
+    hub.cluster.run_for(6.0)
+    assert_kinds(one, other, kinds)
+    assert list_causes(one, other)[0] == "nat_traversed"
+    for forgetting in (nats[:1], nats[1:], nats):
+        conversation.run_for(1.0)
+        for nat in forgetting:
+            nat.rebind()
+        conversation.wait_for_path("direct", within_s=10.0)
+        hub.cluster.run_for(15.0)
+    relayed = hub.engine.counters.datagrams_relayed
+    conversation.count_lost()
+    conversation.run_for(1.0)
+    assert (conversation.count_lost(), hub.engine.counters.datagrams_relayed) == (0, relayed)
+
+
+@pytest.mark.parametrize("kinds", IMPOSSIBLE, ids="/".join)
+def test_incompatible_nats_stay_relayed_with_the_reason(kinds) -> None:
+    hub, one, other = build_mesh(create_nats(*kinds))
+    hub.cluster.run_for(5.0)
+    assert_kinds(one, other, kinds)
+    for near, far, public in ((one, other, "203.0.113.2:"), (other, one, "203.0.113.1:")):
+        assert list_causes(near, far)[:2] == ["relayed", "nat_incompatible"]
+        assert any(row["address"].startswith(public) for row in explain(near, far)["attempts"])
+    hub.cluster.run_for(55.0)
+    before = len(list_checks(hub.cluster))
+    hub.cluster.run_for(120.0)
+    assert len(list_checks(hub.cluster)) - before < 100
+    Conversation(one, other).wait_for_path("relay", within_s=1.0)
+    assert hub.events_of(SessionMoved) == one.events_of(SessionLost) == []
+
+
+@pytest.mark.parametrize("delay_s", [0.01, 0.1])
+def test_traffic_moves_from_the_relay_without_loss(delay_s) -> None:
+    hub, one, other = build_mesh(create_nats("masquerade", "masquerade"), delay_s=delay_s)
+    conversation = Conversation(one, other)
+    hub.cluster.run_until(lambda: conversation.paths == {"relay"}, within_s=5.0)
+    conversation.wait_for_path("direct", within_s=5.0)
+    assert conversation.count_lost() == 0
+
+
+def test_masquerade_defeats_checks_with_the_default_ttl(monkeypatch) -> None:
+    """This shows that the emulated masquerade has the behaviour that the TTL steps work around."""
+    monkeypatch.setattr("meshnet.core.nat.punch_round.STEP_TTLS", (0,) * 6)
+    hub, one, other = build_mesh(create_nats("masquerade", "masquerade"))
+    hub.cluster.run_for(20.0)
+    assert list_causes(one, other)[:2] == ["relayed", "nat_not_traversed"]
+
+
+@pytest.mark.parametrize("hops", [(2, 2), (3, 3), (1, 2), (2, 1)])
+def test_masquerade_beyond_the_first_hop_is_traversed(hops) -> None:
+    nats = [Masquerade(f"203.0.113.{n}", hops=count) for n, count in enumerate(hops, start=1)]
+    Conversation(*build_mesh(nats)[1:]).wait_for_path("direct", within_s=5.0)
+
+
+@pytest.mark.parametrize("seed", sample(range(30), 2))
+def test_punching_tolerates_loss(seed) -> None:
+    nats = create_nats("masquerade", "masquerade")
+    _, one, other = build_mesh(nats, seed, loss=0.1, jitter_s=0.02)
+    Conversation(one, other).wait_for_path("direct", within_s=15.0)
+
+
+@pytest.mark.parametrize("discovery", [True, False])
+def test_hosts_behind_one_nat_use_their_lan_addresses(discovery) -> None:
+    hub, one, other = build_mesh(create_nats("full-cone") * 2, config={"discovery": discovery})
+    Conversation(one, other).wait_for_path("direct", within_s=5.0)
+    hub.cluster.run_for(10.0)
+    assert one.connection(other)["path"] == other.connection(one)["path"] == "direct"
+
+
+def test_idle_path_on_a_spare_port_survives_rekeys_and_releases_the_port() -> None:
+    hub, one, other = build_mesh(nats := create_nats("masquerade", "masquerade"))
+    conversation = Conversation(one, other)
+    conversation.wait_for_path("direct", within_s=5.0)
+    nats[1].rebind()
+    conversation.wait_for_path("direct", within_s=10.0)
+    hub.cluster.run_for(30.0)
+    one.events.clear()
+    hub.cluster.run_for(400.0)
+    assert (conversation.paths, one.events_of(SessionLost)) == ({"direct"}, [])
+    assert [len(host.engine.nat.ports.open) for host in (hub, one, other)] == [0, 1, 1]
+    other.stop()
+    hub.cluster.run_for(30.0)
+    assert not one.engine.nat.ports.open
+    assert not one.engine.nat.puncher.states
+
+
+@pytest.mark.parametrize("restarting", [0, 1, 2])
+def test_path_is_direct_again_after_a_restart(restarting) -> None:
+    hosts = build_mesh(create_nats("masquerade", "masquerade"))
+    conversation = Conversation(*hosts[1:])
+    conversation.wait_for_path("direct", within_s=5.0)
+    hosts[restarting].restart()
+    conversation.wait_for_path("direct", within_s=10.0)
+
+
+def test_two_sites_with_several_hosts_connect_directly() -> None:
+    hub, *hosts = build_mesh(create_nats("masquerade", "masquerade") * 5)
+    hub.cluster.run_for(5.0)
+    assert {get_path(*pair) for pair in itertools.permutations(hosts, 2)} == {"direct"}
+
+
+def test_path_returns_from_tcp_to_a_punched_one() -> None:
+    hub, one, other = build_mesh(create_nats("masquerade", "masquerade"))
+    conversation = Conversation(one, other)
+    for host in (hub, other):
+        hub.cluster.cut(one, host, only=Transport.UDP)
+    conversation.wait_for_path("tcp", within_s=10.0)
+    hub.cluster.run_for(60.0)
+    assert explain(other, one)["remote_nat"]["kind"] == "unknown"
+    hub.cluster.mend()
+    conversation.wait_for_path("direct", within_s=30.0)
+
+
+def test_working_address_is_found_among_many_announced_ones() -> None:
+    cluster = Cluster(config={"discovery": False})
+    hub, one, other = (
+        cluster.add(f"h{k}", private=tuple(Endpoint(f"172.17.{n}.{k}", 6783) for n in range(8)))
+        for k in (1, 2, 3)
+    )
+    one.connect(hub)
+    other.connect(hub)
+    Conversation(one, other).wait_for_path("direct", within_s=5.0)
+
+
+def test_peer_without_traversal_stays_relayed_and_gets_no_checks() -> None:
+    hub, one, other = build_mesh(create_nats("full-cone", "full-cone"))
+    other.crash()
+    other.start(nat_traversal=False)
+    hub.cluster.run_for(30.0)
+    assert list_causes(one, other)[:2] == ["relayed", "nat_not_traversed"]
+    assert explain(one, other)["local_nat"]["kind"] == "full-cone-or-restricted"
+    assert all(other.nickname not in (each.source, each.to) for each in list_checks(hub.cluster))
+
+
+def test_mesh_without_nat_sends_no_checks() -> None:
+    hub, one, other = build_mesh([None, None])
+    hub.cluster.run_for(30.0)
+    assert_kinds(one, other, ["none", "none"])
+    assert list_checks(hub.cluster) == []
+
+
+@pytest.mark.parametrize(
+    ("reason", "kind"), [(DropReason.CHECK_RATE, kind) for kind in (Offer, Reflect)]
+)
+def test_member_cannot_use_a_peer_to_flood_an_address(reason, kind) -> None:
+    member, peer = sorted(build_mesh([None]), key=lambda host: host.name)
+    cluster = peer.cluster
+    cluster.run_for(1.0)
+    for number in range(1, 1001):
+        victims = tuple(Endpoint("198.51.100.1", 3 * number + each) for each in range(3))
+        message = Offer(number, 0, 6, victims) if kind is Offer else Reflect(number, victims[0])
+        part = pack_part(PartType.TRAVERSAL, pack_message(message))
+        member.engine.data_path.transmitter.send_part(peer.name, part, cluster.now)
+        member.drain()
+        cluster.run_for(0.02)
+    assert 0 < sum(each.to.startswith("198.51.100.1:") for each in cluster.trace) < 100
+    assert peer.engine.counters.drops[reason] > 0
+
+
+def test_replayed_or_modified_check_gets_no_response() -> None:
+    hub, _ = build_mesh(create_nats("symmetric"))
+    hub.cluster.run_for(5.0)
+    checks = list_checks(hub.cluster)
+    request, stranger = checks[0].data, Endpoint("198.51.100.1", 9)
+    for datagram in (request, request[:-1], bytes((DatagramType.DATA,)) + request[1:]):
+        hub.receive_datagram(datagram, stranger)
+    drops = hub.engine.counters.drops
+    assert (drops[DropReason.REPLAYED], drops[DropReason.BAD_TAG]) == (1, 2)
+    assert list_checks(hub.cluster) == checks
