@@ -22,12 +22,12 @@ class TokenBuckets(Generic[K]):
         self._burst = burst
         self._buckets: dict[K, tuple[float, float]] = {}
 
-    def take(self, key: K, amount: float, now: float) -> bool:
-        """Take ``amount`` tokens from the key's bucket; return False, taking none, if too few."""
+    def take(self, key: K, amount: float, now: float, reserve: float = 0.0) -> bool:
+        """Take ``amount`` of the key's tokens if that leaves ``reserve``, or else return False."""
         tokens, filled_at = self._buckets.pop(key, (self._burst, now))
         # A clock that steps backwards neither adds nor removes tokens.
         tokens = min(self._burst, tokens + max(0.0, now - filled_at) * self._per_s)
-        allowed = tokens >= amount
+        allowed = tokens >= amount + reserve
         if len(self._buckets) >= MAX_BUCKETS:
             del self._buckets[next(iter(self._buckets))]
         self._buckets[key] = (tokens - amount if allowed else tokens, now)

@@ -31,11 +31,16 @@ class FakeDataPath:
         self.sent.append((peer, PartType(kind), body))
         return peer in self.neighbours
 
-    def may_relay(self, previous_hop: PeerName, size_bytes: int, now: float) -> bool:
+    def may_relay(self, previous_hop: PeerName, size_bytes: int, now: float, load: float) -> bool:
         return self.within_rate_limit
 
-    def may_flood(self, ingress: PeerName | None, copies: int, size_bytes: int, now: float) -> bool:
+    def may_flood(
+        self, ingress: PeerName | None, copies: int, size_bytes: int, now: float, headers: bytes
+    ) -> bool:
         return self.within_rate_limit
+
+    def get_flood_load(self, peer: PeerName, headers: bytes) -> float:
+        return 0.0
 
     def deliver(self, frame: bytes, source: PeerName, now: float) -> None:
         self.delivered.append((source, frame))

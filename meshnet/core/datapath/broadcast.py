@@ -25,6 +25,7 @@ from meshnet.core.datapath.sender_keys import (
 )
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import Transmitter
+from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.core.timers import Timers
 from meshnet.core.token_buckets import TokenBuckets
 from meshnet.core.topology.records import PeerRecord
@@ -39,6 +40,7 @@ from meshnet.wire.datagram import (
     BROADCAST_HEADER,
     HEADER,
     HEADER_BYTES,
+    PART_HEADER_BYTES,
     DatagramType,
     PartType,
     pack_part,
@@ -70,6 +72,8 @@ UNVERIFIED_BURST = 1000.0
 # Size of the deduplication cache for those datagrams.
 MAX_UNVERIFIED = 4096
 SWEEP_INTERVAL_S = 60.0
+# The addresses of the first frame in a broadcast. All of its frames have the same sender.
+_FIRST_MACS = slice(PART_HEADER_BYTES, PART_HEADER_BYTES + 2 * MAC_BYTES)
 
 TreeChildren = Callable[[PeerName, float], Collection[PeerName] | None]
 """Returns the peers to relay a source's broadcasts to, or None while its tree is unknown."""
@@ -144,7 +148,7 @@ class TreeBroadcaster:
         children = self.get_next_hops(self._our_name, None, now)
         if not children:
             return DropReason.NO_SESSION
-        if not self._forwarder.may_flood(None, len(children), size_bytes, now):
+        if not self._forwarder.may_flood(None, len(children), size_bytes, now, frames[0]):
             return DropReason.STORM
         parts = b"".join([pack_part(PartType.FRAME, frame) for frame in frames])
         datagram = self._get_local_key(now).seal(parts)
@@ -198,7 +202,8 @@ class TreeBroadcaster:
         payload = self._open(key, counter, datagram, now)
         if isinstance(payload, DropReason):
             return payload
-        drop = self._relay(source, hops_left, datagram, previous_hop, now)
+        load = self._forwarder.get_flood_load(source, payload[_FIRST_MACS])
+        drop = self._relay(source, hops_left, datagram, previous_hop, now, load)
         return self._deliver(source, payload, now) or drop
 
     def _open(
@@ -214,7 +219,9 @@ class TreeBroadcaster:
         if not key.window.accept(counter):
             return DropReason.REPLAYED
         # Charge the source's flood budget before other peers have to relay the frame.
-        if not self._forwarder.may_flood(key.signed.source, 1, len(payload), now):
+        if not self._forwarder.may_flood(
+            key.signed.source, 1, len(payload), now, payload[_FIRST_MACS]
+        ):
             return DropReason.STORM
         return payload
 
@@ -246,14 +253,20 @@ class TreeBroadcaster:
         return self._queue_for_key(name, datagram, previous_hop, now) or drop
 
     def _relay(
-        self, source: PeerName, hops_left: int, datagram: bytes, previous_hop: PeerName, now: float
+        self,
+        source: PeerName,
+        hops_left: int,
+        datagram: bytes,
+        previous_hop: PeerName,
+        now: float,
+        load: float = 0.0,
     ) -> DropReason | None:
         children = self.get_next_hops(source, previous_hop, now)
         if not children:
             return None
         if hops_left == 0:
             return DropReason.HOP_LIMIT
-        if not self._transmitter.may_relay(previous_hop, len(children) * len(datagram), now):
+        if not self._transmitter.may_relay(previous_hop, len(children) * len(datagram), now, load):
             return DropReason.RELAY_RATE
         self._send_to(children, source, hops_left - 1, datagram, now)
         self._counters.broadcasts_passed_on += 1

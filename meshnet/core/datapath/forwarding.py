@@ -171,7 +171,7 @@ class Forwarder:
                 drops[drop] += len(frames)
         elif not sessions:
             return  # A flood without recipients loses nothing, as on the first host of a mesh.
-        elif self.may_flood(None, len(sessions), sum(map(len, frames)), now):
+        elif self.may_flood(None, len(sessions), sum(map(len, frames)), now, frames[0]):
             for frame in frames:
                 self._transmitter.send_frame(sessions, frame, now)
         else:
@@ -264,7 +264,7 @@ class Forwarder:
             elif frame.startswith(self.conflicts.probe_mac):
                 self.conflicts.handle_reply(frame)
                 return
-            if not self.may_flood(peer, 1, len(frame), now):
+            if not self.may_flood(peer, 1, len(frame), now, frame):
                 counters.drops[DropReason.STORM] += 1
                 return
         elif verdict is Verdict.GUARDED:
@@ -314,7 +314,8 @@ class Forwarder:
         if verdict is Verdict.LOCAL:
             self._cache_local_flow(run.headers, peer, now)
         elif verdict is Verdict.FLOOD:
-            if not self.may_flood(peer, count, run.payload_bytes, now):
+            frame_bytes = len(run.headers) + run.payload_bytes // count
+            if not self.may_flood(peer, count, frame_bytes, now, run.headers):
                 counters.drops[DropReason.STORM] += count
                 return False
         elif verdict is Verdict.GUARDED:
@@ -368,13 +369,19 @@ class Forwarder:
 
     # Both directions.
 
-    def may_flood(self, ingress: PeerName | None, copies: int, size_bytes: int, now: float) -> bool:
+    def may_flood(
+        self, ingress: PeerName | None, copies: int, size_bytes: int, now: float, headers: bytes
+    ) -> bool:
         """Return True if storm control admits this flood from a peer, or from None (local)."""
-        if self._storm.take(ingress, copies, size_bytes, now):
+        if self._storm.take(ingress, copies, size_bytes, now, headers[MAC_BYTES:_MACS_BYTES]):
             return True
         if self._storm.should_report(ingress, now):
             self._events.append(FloodLimited(ingress))
         return False
+
+    def get_flood_load(self, peer: PeerName, headers: bytes) -> float:
+        """Return the load, from 0 to 1, of the sender of a frame that `may_flood` just admitted."""
+        return self._storm.get_load(peer, headers[MAC_BYTES:_MACS_BYTES])
 
     def _snoop(self, frame: bytes, ingress: PeerName | None, now: float) -> None:
         dispute = self.claims.observe(frame, ingress, now) if self.is_snooping else None

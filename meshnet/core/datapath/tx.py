@@ -187,9 +187,14 @@ class Transmitter:
         """Send a datagram that is encrypted for ``peer`` via the next hop towards it."""
         self.relay(self._our_name, peer, MAX_HOPS, datagram, now)
 
-    def may_relay(self, previous_hop: PeerName, size_bytes: int, now: float) -> bool:
-        """Return True if the relay rate limit admits ``size_bytes`` from this neighbour."""
-        return self._relay_buckets.take(previous_hop, size_bytes, now)
+    def may_relay(
+        self, previous_hop: PeerName, size_bytes: int, now: float, load: float = 0.0
+    ) -> bool:
+        """Return True if the relay rate limit admits ``size_bytes`` from this neighbour.
+
+        A broadcast whose sender has a ``load`` of 1 leaves half of the burst to lighter senders.
+        """
+        return self._relay_buckets.take(previous_hop, size_bytes, now, load * RELAY_BURST_BYTES / 2)
 
     def relay(
         self, src: PeerName, dst: PeerName, hops_left: int, datagram: bytes, now: float

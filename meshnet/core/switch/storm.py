@@ -2,9 +2,15 @@
 
 The limit covers broadcast, multicast and unknown unicast frames. The local port is charged for each
 copy sent, and a peer for each frame received from it.
+
+The senders behind a port share its token bucket, with priority for the lightest. A sender may
+overdraw the bucket, and the less it has recently offered, the further. Heavier senders then wait
+until the debt is repaid, so the port's rate holds however many source addresses appear.
 """
 
 from __future__ import annotations
+
+import math
 
 import attrs
 
@@ -19,6 +25,15 @@ FLOOD_BYTES_PER_S = 6.25e6
 # A two-second burst, because 100 containers that start together all resolve each other.
 FLOOD_BURST_COPIES = 10_000.0
 FLOOD_BURST_BYTES = 12.5e6
+# The overdraft of an otherwise idle sender, as a fraction of the burst.
+MAX_OVERDRAFT = 0.25
+# The time constant of the moving average of a sender's offered load.
+LOAD_WINDOW_S = 1.0
+# A new address ranks below known light senders, so random source addresses cannot starve them.
+_UNKNOWN_LOAD = 0.5
+# A Linux bridge has at most this many ports. Further senders count as new addresses.
+MAX_SENDERS_PER_PORT = 1024
+_SENDER_IDLE_S = 30.0
 # Interval between reports of an ongoing storm.
 REPORT_INTERVAL_S = 60.0
 # Ports are the local one and authenticated peers. This limits the state kept for departed peers.
@@ -31,6 +46,23 @@ class _Bucket:
     copies: float = FLOOD_BURST_COPIES
     size_bytes: float = FLOOD_BURST_BYTES
     reported_at: float | None = None
+    loads: dict[bytes, tuple[float, float]] = attrs.field(factory=dict)
+    """Each sender's offered load, as a fraction of the port's limit, and when it last sent."""
+    swept_at: float = 0.0
+
+    def record_offer(self, sender: bytes, cost_s: float, now: float) -> float:
+        """Add an offer worth ``cost_s`` of the port's rate, and return the sender's load."""
+        if now - self.swept_at > _SENDER_IDLE_S:
+            self.loads = {mac: row for mac, row in self.loads.items() if row[1] > self.swept_at}
+            self.swept_at = now
+        load = cost_s / LOAD_WINDOW_S
+        if (known := self.loads.get(sender)) is None:
+            if len(self.loads) < MAX_SENDERS_PER_PORT:
+                self.loads[sender] = load, now
+            return _UNKNOWN_LOAD
+        load += known[0] * math.exp(min(0.0, known[1] - now) / LOAD_WINDOW_S)
+        self.loads[sender] = load, now
+        return min(1.0, load)
 
 
 class StormControl:
@@ -39,8 +71,18 @@ class StormControl:
     def __init__(self) -> None:
         self._buckets: dict[PeerName | None, _Bucket] = {}
 
-    def take(self, ingress: PeerName | None, copies: int, frame_bytes: int, now: float) -> bool:
-        """Consume tokens for flooding ``copies`` of a frame. Return False if over the limit."""
+    def take(
+        self,
+        ingress: PeerName | None,
+        copies: int,
+        frame_bytes: int,
+        now: float,
+        sender: bytes = b"",
+    ) -> bool:
+        """Consume tokens for flooding ``copies`` of a frame. Return False if over the limit.
+
+        ``sender`` is the frame's source MAC address. Without it, no overdraft is allowed.
+        """
         bucket = self._buckets.get(ingress)
         if bucket is None:
             if len(self._buckets) >= _MAX_PORTS:
@@ -53,11 +95,22 @@ class StormControl:
             FLOOD_BURST_BYTES, bucket.size_bytes + elapsed_s * FLOOD_BYTES_PER_S
         )
         size_bytes = copies * frame_bytes
-        if bucket.copies < copies or bucket.size_bytes < size_bytes:
+        cost_s = max(copies / FLOOD_COPIES_PER_S, size_bytes / FLOOD_BYTES_PER_S)
+        load = bucket.record_offer(sender, cost_s, now) if sender else 1.0
+        overdraft = MAX_OVERDRAFT * (1.0 - load)
+        if (
+            bucket.copies + overdraft * FLOOD_BURST_COPIES < copies
+            or bucket.size_bytes + overdraft * FLOOD_BURST_BYTES < size_bytes
+        ):
             return False
         bucket.copies -= copies
         bucket.size_bytes -= size_bytes
         return True
+
+    def get_load(self, ingress: PeerName | None, sender: bytes) -> float:
+        """Return the load, from 0 to 1, of the sender that was last passed to `take`."""
+        known = self._buckets[ingress].loads.get(sender)
+        return min(1.0, known[0]) if known is not None else _UNKNOWN_LOAD
 
     def should_report(self, ingress: PeerName | None, now: float) -> bool:
         """Return True if a flood-limited switch port should be reported, once per interval."""

@@ -76,3 +76,24 @@ def test_storm_is_reported_at_its_start_and_once_a_minute() -> None:
             pass
         reports += limit.should_report(None, float(step))
     assert reports == 5
+
+
+@pytest.mark.parametrize("addresses", [1, 20, 10**6], ids=["one", "several", "random"])
+def test_storm_is_bounded_and_does_not_starve_a_light_sender(addresses: int) -> None:
+    limit, copies, per_s, duration_s = StormControl(), 10, 2500, 5
+    sent = 0
+    for step in range(duration_s * per_s):
+        now = 100.0 + step / per_s
+        sent += copies * limit.take(None, copies, SMALL, now, (step % addresses).to_bytes(6))
+        if step % (per_s // 10) == 0:
+            assert limit.take(None, copies, SMALL, now, b"beacon")
+    burst = FLOOD_BURST_COPIES * (1 + storm.MAX_OVERDRAFT)
+    assert 0 < sent - duration_s * FLOOD_COPIES_PER_S <= burst
+    assert len(limit._buckets[None].loads) <= storm.MAX_SENDERS_PER_PORT
+
+
+def test_first_frame_of_a_new_sender_passes_during_a_storm() -> None:
+    limit = StormControl()
+    while limit.take(None, 100, SMALL, 0.0, b"camera"):
+        pass
+    assert limit.take(None, 100, SMALL, 0.0, b"beacon")
