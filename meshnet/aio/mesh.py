@@ -25,7 +25,7 @@ from meshnet.aio.persistence.journal import read_journal
 from meshnet.aio.persistence.state import PersistedState, connect_persisted
 from meshnet.aio.pings import PendingPings
 from meshnet.aio.removal_hooks import RemovalHooks
-from meshnet.aio.reports import build_control_report, build_data_path_report, build_fast_path_report
+from meshnet.aio.reports import build_data_path_report, build_fast_path_report, build_report
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.state_waits import StateWaits
 from meshnet.aio.troubles import Troubles
@@ -49,7 +49,6 @@ from meshnet.events import (
 from meshnet.ids import Address, ChannelId, Endpoint, PeerName, join_host_port
 from meshnet.ports import FastPath, FramePort, Offload, StatePort
 from meshnet.troubles import Trouble
-from meshnet.version import __version__
 
 if TYPE_CHECKING:
     import socket
@@ -721,32 +720,11 @@ class Mesh:
     def report(self) -> Report:
         """Return this peer's full status report, as printed by `meshnet report`."""
         engine = self._running_engine
-        return {
-            "ready": self.is_ready,
-            "name": str(engine.name),
-            "nickname": self.config.nickname,
-            "network": self.config.network,
-            "version": __version__,
-            "troubles": self.troubles.report(),
-            "open": self.config.is_open,
-            "secrets": sum(secret is not None for secret in self.config.secrets),
-            "listen": self.address,
-            "addresses": [str(endpoint) for endpoint in self.advertised],
-            "tap": self._port.name if self._port is not None else "",
-            "interface": self._interface,
-            "overlay_addresses": [str(address) for address in self._own_addresses],
-            "route_notes": self.route_notes,
-            "mtu": self.config.mtu,
-            "peers": engine.reports.peers(clock.now()),
-            "connections": engine.reports.connections(),
-            "routes": engine.reports.route_list(),
-            "channels": engine.reports.channels(),
-            "control": build_control_report(engine, self._counts),
-            "data_path": build_data_path_report(
-                engine, self._driver, self._udp, self._port, self._workers
-            ),
-            "fastpath": build_fast_path_report(self._driver, self.no_fast_path),
-        }
+        data_path = build_data_path_report(
+            engine, self._driver, self._udp, self._port, self._workers
+        )
+        fast_path = build_fast_path_report(self._driver, self.no_fast_path)
+        return build_report(self, engine, self._own_addresses, self._counts, data_path, fast_path)
 
     def _unpersist_target(self, address: tuple[str, int]) -> None:
         if self._persisted is not None:

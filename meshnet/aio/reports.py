@@ -1,19 +1,77 @@
-"""Builds the control, data-path and fast-path sections of `Mesh.report`."""
+"""Builds the status report of `Mesh.report`."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Protocol
 
+from meshnet.aio import clock
+from meshnet.aio.config import MeshConfig
 from meshnet.aio.driver.driver import Driver
 from meshnet.aio.net.udp import UdpSocket
+from meshnet.aio.troubles import Troubles
 from meshnet.core.engine.engine import Engine
 from meshnet.core.engine.event_counters import EventCounts
 from meshnet.errors import DropReason
+from meshnet.ids import Address
 from meshnet.ports import FramePort, OffloadPort
+from meshnet.version import __version__
 
 if TYPE_CHECKING:
     from meshnet.aio.workers.pool import WorkerPool
-    from meshnet.report import ControlReport, DataPathReport, FastPathReport
+    from meshnet.report import ControlReport, DataPathReport, FastPathReport, Report, RouteNote
+
+
+class ReportedMesh(Protocol):
+    """The attributes of a `Mesh` that its report includes."""
+
+    config: MeshConfig
+    troubles: Troubles
+    route_notes: list[RouteNote]
+
+    @property
+    def is_ready(self) -> bool: ...
+    @property
+    def address(self) -> str: ...
+    @property
+    def port(self) -> FramePort | None: ...
+    @property
+    def interface(self) -> str: ...
+
+
+def build_report(
+    mesh: ReportedMesh,
+    engine: Engine,
+    own_addresses: Iterable[Address],
+    counts: EventCounts,
+    data_path: DataPathReport,
+    fast_path: FastPathReport,
+) -> Report:
+    """Assemble the full status report of a running mesh."""
+    return {
+        "ready": mesh.is_ready,
+        "name": str(engine.name),
+        "nickname": mesh.config.nickname,
+        "network": mesh.config.network,
+        "version": __version__,
+        "troubles": mesh.troubles.report(),
+        "open": mesh.config.is_open,
+        "secrets": sum(secret is not None for secret in mesh.config.secrets),
+        "listen": mesh.address,
+        "addresses": [str(endpoint) for endpoint in engine.own_state.endpoints],
+        "tap": mesh.port.name if mesh.port is not None else "",
+        "interface": mesh.interface,
+        "overlay_addresses": [str(address) for address in own_addresses],
+        "route_notes": mesh.route_notes,
+        "mtu": mesh.config.mtu,
+        "peers": engine.reports.peers(clock.now()),
+        "connections": engine.reports.connections(),
+        "routes": engine.reports.route_list(),
+        "channels": engine.reports.channels(),
+        "control": build_control_report(engine, counts),
+        "data_path": data_path,
+        "fastpath": fast_path,
+    }
 
 
 def build_control_report(engine: Engine, counts: EventCounts) -> ControlReport:
