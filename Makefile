@@ -42,7 +42,7 @@ deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPA
 	  DEEP=1 HYPOTHESIS_PROFILE=ci .venv/bin/pytest -n auto --dist worksteal --timeout 600 tests/sim tests/property && \
 	  tools/deps.sh system && tools/engines.sh system && \
 	  DEEP=1 .venv/bin/pytest tests/netns/test_netns_bulk.py tests/netns/test_netns_mixed_burst.py tests/netns/test_netns_path_mtu.py \
-	    tests/netns/test_netns_fastpath.py tests/netns/test_netns_firewall_matrix.py \
+	    tests/netns/test_netns_fastpath.py tests/netns/test_netns_firewall_matrix.py tests/netns/test_netns_multicast.py \
 	    tests/netns/test_netns_compose.py tests/netns/test_netns_policy_{oracle,churn,tables,firewalls}.py \
 	    tests/netns/test_netns_balancer{,_failures,_firewalls}.py tests/netns/test_netns_view_usage.py && \
 	  DEEP=1 .venv/bin/pytest tests/uml && \

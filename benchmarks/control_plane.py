@@ -96,6 +96,7 @@ def _simulate(options: argparse.Namespace, results: Results) -> int:
             peers=options.peers,
             entries=entries,
             degree=options.degree,
+            snooping=options.snooping,
             seed=options.seed,
             idle_s=options.idle_s,
             budget_s=options.budget_s,
@@ -159,6 +160,7 @@ def _parse_args() -> argparse.Namespace:
     sim.add_argument("--idle-s", type=float, default=60.0)
     sim.add_argument("--changes", type=int, default=5, help="number of updates to time")
     sim.add_argument("--budget-s", type=float, default=3600.0, help="wall-clock time limit")
+    sim.add_argument("--snooping", action="store_true", help="enable multicast snooping")
     sim.add_argument("--alone", action="store_true", help="do not share computation between peers")
     sim.add_argument(
         "--phases",

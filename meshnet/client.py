@@ -24,6 +24,7 @@ from meshnet.backoff import compute_backoff_s
 from meshnet.errors import ApiError
 from meshnet.report import (
     Explanation,
+    MulticastReport,
     Pong,
     Reloaded,
     RemovedReport,
@@ -128,6 +129,10 @@ class Client:
     def targets(self) -> list[TargetReport]:
         """Return the addresses and peers that the node dials."""
         return cast(list[TargetReport], self._call_json("GET", "/v1/targets"))
+
+    def multicast_groups(self) -> MulticastReport:
+        """Return the mesh's multicast groups with their subscribers, and its multicast routers."""
+        return cast(MulticastReport, self._call_json("GET", "/v1/multicast"))
 
     def connect(self, addresses: Sequence[str]) -> list[str]:
         """Add ``HOST[:PORT]`` addresses for the node to stay linked to; return them normalised."""

@@ -252,6 +252,33 @@ class DataPathReport(TypedDict):
     counters: dict[str, int]
     drops: dict[str, int]
     workers: list[WorkerReport]
+    multicast_groups: NotRequired[int]
+    """The number of snooped groups with a subscriber on this host."""
+
+
+class MulticastPeer(TypedDict):
+    name: str
+    nickname: str
+
+
+class MulticastGroup(TypedDict):
+    """A group, the peers with subscribers, and the MAC addresses of this host's subscribers."""
+
+    group: str
+    peers: list[MulticastPeer]
+    local_macs: list[str]
+
+
+class MulticastReport(TypedDict):
+    """The multicast subscriptions of the reachable peers, including this one.
+
+    ``routers`` have a multicast router or querier, and so subscribe to every group. The
+    subscriptions of ``flooded`` are unknown, so they receive every group within the flood limit.
+    """
+
+    groups: list[MulticastGroup]
+    routers: list[MulticastPeer]
+    flooded: list[MulticastPeer]
 
 
 class FastPathReport(TypedDict):

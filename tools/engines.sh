@@ -2,7 +2,7 @@
 # Unpacks the large programs that a test suite needs into .venv/engines: tools/engines.sh test|system|bench
 #   test    Open vSwitch, promtool, systemd-analyze
 #   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
-#           keepalived, and the Kubernetes test cluster (tools/kubernetes.sh)
+#           keepalived, Avahi, and the Kubernetes test cluster (tools/kubernetes.sh)
 #   bench   also HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
@@ -95,6 +95,7 @@ get podman podman conmon netavark
 get cni-portmap containernetworking-plugins
 get busybox-static busybox-static
 get keepalived keepalived
+get avahi-daemon avahi-daemon
 get dockerd docker.io containerd runc iptables
 # Since Debian 13 the client has a package of its own.
 if [ -n "$(apt-cache --names-only search '^docker-cli$' 2>/dev/null)" ]; then get docker docker-cli; fi

@@ -25,7 +25,7 @@ from meshnet.core.topology.cost import (
     step_to_cost,
 )
 from meshnet.core.topology.records import TOPOLOGY, link_key
-from meshnet.ids import PeerName, network_id
+from meshnet.ids import ChannelId, PeerName, network_id
 from meshnet.testing import Host
 from meshnet.testing.sim.cluster import NETWORK
 from meshnet.wire.messages import MessageType
@@ -49,6 +49,10 @@ def seed_journals(hosts: Sequence[Host], degree: int, rtt_s: float) -> None:
         for host in hosts
     }
     for host in hosts:
+        if host.engine.config.multicast_snooping:  # Persist the group list for the restart.
+            host.engine.handle_timer(host.cluster.now)
+            host.engine.save(host.cluster.now)
+            host.drain()
         host.crash()
         host.disk.journal.append([record for name, record in records.items() if name != host.name])
 
@@ -74,17 +78,17 @@ def suppress_gossip() -> Iterator[None]:
         yield
 
 
-def inject_records(hosts: Sequence[Host], now: float) -> None:
-    """Deliver every host's peer record to every other host, as if a neighbour had relayed it."""
+def inject_records(hosts: Sequence[Host], now: float, channel: ChannelId = TOPOLOGY) -> None:
+    """Deliver every host's fragment to every other host, as if a neighbour had relayed it."""
     records = {}
     for host in hosts:
-        own = host.engine.gossip.replica.get(TOPOLOGY, host.name)
+        own = host.engine.gossip.replica.get(channel, host.name)
         assert own is not None, "a peer publishes its record at startup"
-        records[host.name] = own.head, pack_delta(TOPOLOGY, own, EMPTY)
+        records[host.name] = own.head, pack_delta(channel, own, EMPTY)
     for host in hosts:
         link = next(iter(host.engine.links.by_peer.values()))
         for name, (head, record) in records.items():
-            stored = host.engine.gossip.replica.get(TOPOLOGY, name)
+            stored = host.engine.gossip.replica.get(channel, name)
             if stored is None or stored.head.raw != head.raw:
                 host.engine.links.owner.message_received(link, MessageType.DELTA, record, now)
         host.drain()

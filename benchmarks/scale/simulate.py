@@ -14,6 +14,7 @@ from typing import Any, TypedDict
 
 from attrs import define
 
+from meshnet.core.switch.mac_owners import MACS
 from meshnet.core.topology.records import TOPOLOGY, read_record
 from meshnet.crdt import LwwMap
 from meshnet.ids import ChannelId, PeerName
@@ -77,6 +78,7 @@ class Options:
     idle_s: float = 60.0
     partition_s: float = 60.0
     budget_s: float = 3600.0
+    snooping: bool = False
 
 
 class Simulation:
@@ -128,6 +130,8 @@ class Simulation:
             self._start_with_journals()
             self._run_for(SETTLED_S)
             inject_records(self.cluster.hosts, self.cluster.now)
+            if self.options.snooping:
+                inject_records(self.cluster.hosts, self.cluster.now, MACS)
             self._run_for(BATCHES_FLUSHED_S)
         self._measure_forming("stand")
 
@@ -264,7 +268,11 @@ class Simulation:
 
     def _add_hosts(self) -> None:
         for number in range(1, self.options.peers + 1):
-            self.cluster.add(f"host{number}", degree=self.options.degree)
+            self.cluster.add(
+                f"host{number}",
+                degree=self.options.degree,
+                multicast_snooping=self.options.snooping,
+            )
 
     def _start_with_journals(self) -> None:
         self._add_hosts()

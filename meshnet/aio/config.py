@@ -46,6 +46,7 @@ _FIXED_SETTINGS = (
     "peer_lease_s",
     "offloads",
     "relay_mbps",
+    "multicast_snooping",
 )
 
 T = TypeVar("T")
@@ -86,6 +87,8 @@ class MeshConfig:
       provided that the other end also trusts this peer's address.
     - ``offloads``: the offloads to use if the kernel supports them; all by default.
     - ``relay_mbps``: the most traffic that this peer relays for one neighbour, in Mb/s.
+    - ``multicast_snooping``: send IGMP and MLD queries to the frame port, and receive only the
+      groups that it reports. By default, the port receives every group.
     """
 
     nickname: str = ""
@@ -106,6 +109,7 @@ class MeshConfig:
     trusted_subnets: tuple[str, ...] = field(default=(), converter=_to_strings)
     offloads: tuple[Offload, ...] | None = None
     relay_mbps: int = DEFAULT_RELAY_MBPS
+    multicast_snooping: bool = False
 
     def __attrs_post_init__(self) -> None:
         self._check_types()
@@ -190,7 +194,8 @@ class MeshConfig:
             self._check_list_type(name, "address strings", str)
         for name in ("mtu", "conn_limit", "degree", "relay_mbps"):
             self._check_type(name, "an integer", int)
-        self._check_type("discovery", "True or False", bool)
+        for name in ("discovery", "multicast_snooping"):
+            self._check_type(name, "True or False", bool)
         self._check_type("rekey_after_s", "a number", int, float)
         self._check_type("peer_lease_s", "a number or None", int, float, NoneType)
         if self.ciphers is not None:

@@ -74,6 +74,7 @@ def build_engine_config(
         conn_limit=config.conn_limit,
         degree=config.degree,
         relay_mbps=config.relay_mbps,
+        multicast_snooping=config.multicast_snooping,
         peer_lease_s=config.peer_lease_s,
         absent_s={PeerName.parse(name): gone_s for name, gone_s in absent_s.items()},
         trusted_subnets=config.subnets(),

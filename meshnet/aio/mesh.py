@@ -59,7 +59,14 @@ if TYPE_CHECKING:
     from meshnet.core.discovery.target import TargetHistory
     from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
     from meshnet.core.switch.arp_proxy import Neighbours
-    from meshnet.report import ConnectionReport, Explanation, Report, RouteNote, TargetReport
+    from meshnet.report import (
+        ConnectionReport,
+        Explanation,
+        MulticastReport,
+        Report,
+        RouteNote,
+        TargetReport,
+    )
 
 EventT = TypeVar("EventT", bound=MeshEvent)
 
@@ -317,7 +324,16 @@ class Mesh:
             return start(number, channel, udp)
 
         engine, drain = self._running_engine, self._drain
-        self._workers = WorkerPool(engine, self._listen, count, start_marked, drain, self.ping)
+        assert self._driver is not None, "a running mesh has a driver"
+        self._workers = WorkerPool(
+            engine,
+            self._listen,
+            count,
+            start_marked,
+            drain,
+            self.ping,
+            self._driver.frame_io.send_punted,
+        )
         self._workers.start()
         self.troubles.follow("mesh.workers", self._workers.troubles)
 
@@ -542,6 +558,16 @@ class Mesh:
         for an invalid MAC address.
         """
         self._running_engine.set_neighbours(neighbours)
+
+    def multicast_groups(self) -> MulticastReport:
+        """Return the mesh's multicast groups with their subscribers, and its multicast routers."""
+        return self._running_engine.reports.multicast_groups()
+
+    def refresh_multicast_groups(self, mac: bytes, groups: Iterable[Address]) -> None:
+        """Subscribe the local ``mac`` to ``groups`` for 90 s, as an IGMP or MLD report would."""
+        if (snooper := self._running_engine.data_path.forwarder.multicast.snooper) is not None:
+            snooper.join(mac, [group.packed for group in groups], clock.now())
+            self._drain()
 
     def local_addresses(self) -> dict[Address, bytes]:
         """Return the IP-to-MAC bindings learned from local ARP/ND traffic, even stale ones."""

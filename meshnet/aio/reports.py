@@ -105,6 +105,7 @@ def build_data_path_report(
         udp.count_overflow(engine.data_path)
     if port is not None and (overflowed := port.overflowed):
         counters.drops[DropReason.TAP_QUEUE_FULL] = overflowed
+    snooper = engine.data_path.forwarder.multicast.snooper
     return {
         "on_demand": engine.parts.neighbours.exceeds_degree,
         "offloads": _describe_offloads(driver, udp, port),
@@ -120,11 +121,14 @@ def build_data_path_report(
             "broadcasts_sent": counters.broadcasts_sent,
             "broadcasts_passed_on": counters.broadcasts_passed_on,
             "broadcasts_repeated": counters.broadcasts_repeated,
+            "multicast_forwarded": counters.multicast_forwarded,
+            "multicast_filtered": counters.multicast_filtered,
             "offload_fallbacks": counters.offload_fallbacks,
             "mac_moves": engine.data_path.switch.moves,
         },
         "drops": {reason.value: count for reason, count in counters.drops.items()},
         "workers": workers.report() if workers is not None else [],
+        "multicast_groups": len(snooper.members) if snooper is not None else 0,
     }
 
 

@@ -87,6 +87,19 @@ def targets(client: Client, as_json: bool, watch_s: float | None) -> None:
 
 
 @cli.command()
+@watch_option
+@reading_options
+def multicast(client: Client, as_json: bool, watch_s: float | None) -> None:
+    """List multicast groups and their subscribers."""
+
+    def fetch() -> object:
+        groups = client.multicast_groups()
+        return groups if as_json else render.render_multicast(groups)
+
+    show(fetch, as_json, watch_s)
+
+
+@cli.command()
 @reading_options
 def report(client: Client, as_json: bool) -> None:  # noqa: ARG001  # Always JSON.
     """Print the node's full report as JSON."""

@@ -16,6 +16,7 @@ from meshnet.report import (
     ConnectionReport,
     Explanation,
     GoneReport,
+    MulticastReport,
     Pong,
     RemovedReport,
     Report,
@@ -283,6 +284,19 @@ def _format_fast_path(report: Report) -> str:
     reason = fast["reason"] or ("see `meshnet explain`" if count < len(rows) else "")
     text = f"{fast['driver']}{where}, UDP port {fast['port']}, to {count} of {len(rows)} peers"
     return f"{text}; {reason}" if reason else text
+
+
+def render_multicast(report: MulticastReport) -> Listing:
+    """Render the `meshnet multicast` table of groups and their subscribers."""
+    table = Listing("GROUP", "LOCAL", "PEERS")
+    rows = [(row["group"], row["local_macs"], row["peers"]) for row in report["groups"]]
+    rows += [("all (router)", [], report["routers"]), ("all (flooded)", [], report["flooded"])]
+    for group, macs, peers in rows:
+        if peers:
+            local = f"{macs[0]} +{len(macs) - 1}" if len(macs) > 1 else "".join(macs)
+            names = ", ".join(peer["nickname"] or peer["name"][:8] for peer in peers)
+            add_row(table, group, local or "-", names)
+    return table
 
 
 def render_targets(rows: Sequence[TargetReport]) -> Listing:

@@ -24,6 +24,8 @@ class Counters:
     broadcasts_sent: int = 0
     broadcasts_passed_on: int = 0
     broadcasts_repeated: int = 0
+    multicast_forwarded: int = 0
+    multicast_filtered: int = 0
     offload_fallbacks: int = 0
     handshakes_started: int = 0
     handshakes_answered: int = 0

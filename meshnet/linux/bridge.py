@@ -26,6 +26,7 @@ from meshnet.linux.links import (
     generate_port_mac,
     list_links,
     set_link,
+    set_multicast_router,
 )
 
 _ALIAS_PREFIX = "meshnet:"
@@ -123,6 +124,8 @@ class Bridge:
         disable_link_local(tap.index)
         set_link(tap.index, mac=generate_port_mac(is_tap=True))
         set_link(tap.index, master=self._index, alias=self._alias)
+        # An external bridge may snoop, and does not see the reports of other hosts' subscribers.
+        set_multicast_router(tap.index)
         set_link(tap.index, up=True)
 
 

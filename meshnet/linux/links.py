@@ -65,6 +65,8 @@ _VXLAN_DF_SET = 1
 _IFLA_BRPORT_MODE = 4
 _IFLA_BRPORT_LEARNING = 8
 _IFLA_BRPORT_UNICAST_FLOOD = 9
+_IFLA_BRPORT_MULTICAST_ROUTER = 25
+_MDB_RTR_TYPE_PERM = 2
 _IFLA_BRPORT_MCAST_FLOOD = 27
 _IFLA_BRPORT_BCAST_FLOOD = 30
 _IFLA_BRPORT_GROUP_FWD_MASK = 31
@@ -301,6 +303,11 @@ def set_bridge_port(
         _IFLA_BRPORT_BCAST_FLOOD: flood,
     }
     _set_port_flags(index, options)
+
+
+def set_multicast_router(index: int) -> None:
+    """Make a snooping bridge send all multicast traffic and reports to a port. Raises OSError."""
+    _set_port_options(index, pack_attr(_IFLA_BRPORT_MULTICAST_ROUTER, bytes((_MDB_RTR_TYPE_PERM,))))
 
 
 def enable_hairpin(index: int) -> None:

@@ -141,6 +141,12 @@ RELAY_RATE = Setting(
     metavar="MBPS",
     is_live=False,
 )
+NO_MULTICAST_SNOOPING = Setting(
+    "no-multicast-snooping",
+    False,
+    "send no IGMP or MLD queries, and receive every multicast group, within the flood limit",
+    is_live=False,
+)
 DEGREE = Setting(
     "degree",
     DEFAULT_DEGREE,

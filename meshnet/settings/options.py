@@ -111,6 +111,7 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         discovery=not settings[core.NO_DISCOVERY],
         conn_limit=settings[core.CONN_LIMIT],
         relay_mbps=settings[core.RELAY_RATE],
+        multicast_snooping=not settings[core.NO_MULTICAST_SNOOPING] and _kernel_sends_igmp(),
         degree=settings[core.DEGREE],
         peer_lease_s=settings[core.PEER_LEASE],
         offloads=settings[core.OFFLOAD],
@@ -181,3 +182,8 @@ def fail(message: str, status: int = EXIT_FAILURE, *, program: str = "meshnet.no
     """Write a one-line error message to stderr, and exit the node process with ``status``."""
     sys.stderr.write(f"{program}: {shorten(message)}\n")
     raise SystemExit(status)
+
+
+def _kernel_sends_igmp() -> bool:
+    """Return False for a kernel without CONFIG_IP_MULTICAST, whose subscribers never report."""
+    return Path("/proc/sys/net/ipv4/igmp_qrv").exists()

@@ -39,6 +39,7 @@ from meshnet.wire.fast_path import compute_heartbeat_mac
 from meshnet.wire.messages import MessageType
 from support.broadcasts import get_broadcaster
 from support.inner_frames import TO, super_frame
+from support.multicast import GROUPS, build_data
 from support.node_process import LOCAL, get, node
 from support.samples import BROADCAST, ethernet, mac
 
@@ -338,6 +339,18 @@ async def exceed_flood_limit() -> BeforeAfter:
             return before, await scrape_samples(nodes[0])
 
 
+async def send_multicast() -> BeforeAfter:
+    async with meshes(LOCAL, LOCAL, multicast_snooping=True) as (nodes, ports):
+        before = await scrape_samples(nodes[0])
+        nodes[1].refresh_multicast_groups(mac(2), [IPv4Address(GROUPS[0])])
+        await until(lambda: bool(nodes[0].multicast_groups()["groups"]))
+        assert total(await scrape_samples(nodes[1]), "meshnet_multicast_groups") == 1
+        for group in GROUPS:
+            ports[0].send(build_data(mac(1), group))
+        await until(lambda: nodes[0].report()["data_path"]["counters"]["multicast_filtered"] == 1)
+        return before, await scrape_samples(nodes[0])
+
+
 async def cause_bridging_loop() -> BeforeAfter:
     async with meshes(LOCAL, LOCAL) as (nodes, ports):
         before = await scrape_samples(nodes[0])
@@ -435,6 +448,7 @@ SCENARIOS: list[tuple[Callable[[], Awaitable[BeforeAfter]], set[str]]] = [
     (cause_identity_conflict, {"meshnet_identity_conflicts_total"}),
     (cause_address_conflict, {"meshnet_address_conflicts_total"}),
     (exceed_flood_limit, {"meshnet_floods_limited_total"}),
+    (send_multicast, {"meshnet_multicast_forwarded_total", "meshnet_multicast_filtered_total"}),
     (cause_bridging_loop, {"meshnet_mac_moves_total", "meshnet_loops_suspected_total"}),
     (remove_unreachable_peer, {"meshnet_removals_total"}),
     (drop_garbage, {"meshnet_drops_total"}),

@@ -275,6 +275,7 @@ def test_settings_that_need_a_restart_are_listed_by_option_name() -> None:
         "MTU": "1400",
         "NO_DISCOVERY": "1",
         "CONN_LIMIT": "9",
+        "NO_MULTICAST_SNOOPING": "1",
         "DEGREE": "9",
         "PEER_LEASE": "7d",
         "OFFLOAD": "off",

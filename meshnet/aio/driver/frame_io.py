@@ -35,6 +35,10 @@ class PortIO:
         """
         return False
 
+    def send_punted(self, frames: list[bytes], now: float) -> None:
+        """Forward frames that a worker has read from its queue of the device."""
+        self._engine.receive_frames(frames, now)
+
     def deliver(self, frames: Sequence[Delivery]) -> None:
         """Write Ethernet frames received from peers to the host's network device."""
 

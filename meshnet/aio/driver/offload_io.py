@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from meshnet.aio import clock
 from meshnet.aio.driver.frame_io import IDLE_GAP_S, MAX_BURST_FRAMES, PortIO
 from meshnet.aio.net.udp import UdpSocket
+from meshnet.core.multicast.packets import find_group
 from meshnet.errors import DropReason
 from meshnet.ports import Offload, OffloadPort
 from meshnet.wire.offload.bundles import SEGMENT_HEADERS, Bundle
@@ -79,6 +80,12 @@ class OffloadIO(PortIO):
                 self._send_plain(packets, now)
         return flows.deadlines_changed or self._udp.has_errors
 
+    def send_punted(self, frames: list[bytes], now: float) -> None:
+        if any(map(find_group, frames)):  # Workers punt whole multicast streams.
+            self._send_plain([NO_OFFLOAD_HEADER + frame for frame in frames], now)
+        else:
+            self._send_singly(frames, now)
+
     def _read_scattered(self) -> Iterator[bytes | SuperFrame | None]:
         """Read packets one by one, so that super-frames land where they will be encrypted."""
         buffer, read_pieces, budget = self._tx_buffer, self._port.read_pieces, MAX_BURST_FRAMES
@@ -120,8 +127,18 @@ class OffloadIO(PortIO):
     def _send(self, super_frame: SuperFrame, now: float) -> None:
         """Send a TSO/USO super-frame to its peer now, because its buffer is about to be reused."""
         if (burst := self._flows.send(super_frame, now)) is None:
-            self._send_singly(super_frame.frames(), now)
+            self._send_multicast_or_singly(super_frame, now)
         elif failed := self._udp.send_burst(burst):
+            self._engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
+
+    def _send_multicast_or_singly(self, super_frame: SuperFrame, now: float) -> None:
+        if (bursts := self._flows.send_multicast(super_frame, now)) is None:
+            self._send_singly(super_frame.frames(), now)
+            return
+        failed = sum(map(self._udp.send_burst, bursts))
+        if datagrams := self._engine.datagrams_to_send():
+            failed += self._udp.send(datagrams)
+        if failed:
             self._engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
 
     def _send_bundles(self, packets: list[bytes], now: float) -> None:

@@ -62,12 +62,14 @@ class WorkerPool:
         start: StartWorker,
         drain: Callable[[], None],
         ping: Callable[[PeerName], Awaitable[object]],
+        send_punted: Callable[[list[bytes], float], None],
     ) -> None:
         self._engine = engine
         self._listen = listen
         self._start = start
         self._drain = drain
         self._ping = ping
+        self._send_punted = send_punted
         self._loop = asyncio.get_running_loop()
         self._workers = [self._create_worker(number) for number in range(1, count)]
         self._lanes = engine.data_path.receiver.lanes = LaneManager(
@@ -172,7 +174,7 @@ class WorkerPool:
         engine, now = self._engine, clock.now()
         worker.last_seen_at = now
         if call == "carry":
-            engine.receive_frames(arguments[0], now)
+            self._send_punted(arguments[0], now)
         elif call == "see":
             engine.data_path.switch.learn_locations(arguments[0], now)
         elif call == "silent":

@@ -10,6 +10,7 @@ from typing import cast
 from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.interfaces import Broadcaster
+from meshnet.core.datapath.multicast import MulticastTable, Recipients
 from meshnet.core.datapath.pending_frames import PendingFrames
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import Transmitter
@@ -71,6 +72,7 @@ class Forwarder:
         self.local_health = LocalHealth()
         self.pending = PendingFrames()
         """Frames waiting for an on-demand session."""
+        self.multicast = MulticastTable(switch, sessions)
         self._transmitter = transmitter
         self._sessions = sessions
         self._by_peer = sessions.by_peer
@@ -146,9 +148,14 @@ class Forwarder:
         self.switch.arrived.clear()
 
     def _flood(self, frame: bytes, now: float) -> None:
-        """Flood a local frame to every peer, unless the ARP/ND proxy can answer it."""
+        """Flood a local frame to every peer that needs it, unless the ARP/ND proxy answers it."""
         if frame[0] & 1:
-            self._snoop(frame, None, now)
+            if (recipients := self.multicast.find_recipients(frame, now)) is not None:
+                flooded = self.admit_multicast(recipients, frame, 1, len(frame), now)
+                self.send_copies(recipients.subscribed + flooded, (frame,), now)
+                return
+            if not self._snoop(frame, None, now):
+                return
             if (
                 self._arp_proxy is not None
                 and (reply := self._arp_proxy.build_reply(frame, now)) is not None
@@ -163,6 +170,30 @@ class Forwarder:
                 self._frames.append(reply)
             return  # No peer has this address.
         self._send_to_all((frame,), now)
+
+    def admit_multicast(
+        self, recipients: Recipients, headers: bytes, count: int, frame_bytes: int, now: float
+    ) -> tuple[PeerName, ...]:
+        """Count local multicast frames; return the flooded peers if storm control admits them."""
+        subscribed, flooded = recipients
+        if subscribed:
+            self.counters.multicast_forwarded += count
+        elif not flooded:
+            self.counters.multicast_filtered += count
+        if flooded and not self.may_flood(None, count * len(flooded), frame_bytes, now, headers):
+            self.counters.drops[DropReason.STORM] += count
+            return ()
+        return flooded
+
+    def send_copies(self, peers: Iterable[PeerName], frames: Sequence[bytes], now: float) -> None:
+        """Send multicast frames to each peer, or queue them for its on-demand session."""
+        for peer in peers:
+            session = self._by_peer.get(peer)
+            for frame in frames:
+                if session is not None:
+                    self._transmitter.send_frame((session,), frame, now)
+                else:
+                    self._queue_for_session(peer, frame, now)
 
     def _send_to_all(self, frames: Sequence[bytes], now: float) -> None:
         drops, sessions = self.counters.drops, self._by_peer.values()
@@ -194,7 +225,10 @@ class Forwarder:
         """Flood the frames queued for an unreachable peer, whose hosts may have moved."""
         self.switch.forget_peer(peer)
         for frame in self.pending.take(peer):
-            self._flood(frame, now)
+            if frame[0] & 1:  # The other subscribers already have their copies.
+                self.counters.drops[DropReason.NO_SESSION] += 1
+            else:
+                self._flood(frame, now)
 
     # Frames from peers.
 
@@ -241,6 +275,8 @@ class Forwarder:
 
     def _renew_local_flow(self, frame: bytes, peer: PeerName, now: float) -> bool:
         """Cache a flow and return True if it is local, and the switch has nothing new to learn."""
+        if frame[0] & 1:
+            return self._is_known_stream(frame, peer, now)
         switch = self.switch
         if (
             not switch.has_learned(frame[MAC_BYTES:_MACS_BYTES], peer)
@@ -249,6 +285,17 @@ class Forwarder:
             return False
         self._cache_local_flow(frame, peer, now)
         return True
+
+    def _is_known_stream(self, frame: bytes, peer: PeerName, now: float) -> bool:
+        """Return True for subscribed multicast from which the switch has nothing new to learn.
+
+        The result is not cached, because other groups and reports share the MAC addresses.
+        """
+        return (
+            self.multicast.is_subscribed(frame, now)
+            and self.switch.has_learned(frame[MAC_BYTES:_MACS_BYTES], peer)
+            and self.switch.from_peer(frame, peer, now) is Verdict.FLOOD
+        )
 
     def queue_for_delivery(self, *frames: Delivery) -> None:
         """Queue frames that are known to be local for delivery to the TAP device."""
@@ -260,11 +307,12 @@ class Forwarder:
         verdict = self.switch.from_peer(frame, peer, now)
         if verdict is Verdict.FLOOD:
             if frame[0] & 1:
-                self._snoop(frame, peer, now)
+                if not self._snoop(frame, peer, now):
+                    return
             elif frame.startswith(self.conflicts.probe_mac):
                 self.conflicts.handle_reply(frame)
                 return
-            if not self.may_flood(peer, 1, len(frame), now, frame):
+            if not self._may_deliver(peer, 1, len(frame), now, frame):
                 counters.drops[DropReason.STORM] += 1
                 return
         elif verdict is Verdict.GUARDED:
@@ -278,6 +326,13 @@ class Forwarder:
         self._frames.append(frame)
         counters.frames_received += 1
         counters.frame_bytes_received += len(frame)
+
+    def _may_deliver(
+        self, peer: PeerName, count: int, frame_bytes: int, now: float, headers: bytes
+    ) -> bool:
+        """Return True if a peer's flooded frames have a local subscriber, or pass storm control."""
+        is_subscribed = self.multicast.is_subscribed(headers, now)
+        return is_subscribed or self.may_flood(peer, count, frame_bytes, now, headers)
 
     def _cache_local_flow(self, frame: bytes, peer: PeerName, now: float) -> None:
         if len(local_flows := self._get_local_flows(now)) >= MAX_CACHED_FLOWS:
@@ -297,6 +352,7 @@ class Forwarder:
         headers, _, _, payload_bytes, segment_bytes = run
         count = -(-payload_bytes // segment_bytes)
         is_cached = self._get_local_flows(now).get(headers[:_MACS_BYTES]) == peer
+        is_cached = is_cached or self._is_known_stream(headers, peer, now)
         if len(headers) + min(segment_bytes, payload_bytes) > self._max_frame_bytes:
             counters.drops[DropReason.OVERSIZED_FRAME] += count
             return False
@@ -315,7 +371,7 @@ class Forwarder:
             self._cache_local_flow(run.headers, peer, now)
         elif verdict is Verdict.FLOOD:
             frame_bytes = len(run.headers) + run.payload_bytes // count
-            if not self.may_flood(peer, count, frame_bytes, now, run.headers):
+            if not self._may_deliver(peer, count, frame_bytes, now, run.headers):
                 counters.drops[DropReason.STORM] += count
                 return False
         elif verdict is Verdict.GUARDED:
@@ -337,8 +393,8 @@ class Forwarder:
         if (drop := _DROP_REASONS.get(verdict)) is not None:
             counters.drops[drop] += 1
             return
-        if frame[0] & 1:
-            self._snoop(frame, source, now)
+        if frame[0] & 1 and not self._snoop(frame, source, now):
+            return
         self._frames.append(frame)
         counters.frames_received += 1
         counters.frame_bytes_received += len(frame)
@@ -383,7 +439,14 @@ class Forwarder:
         """Return the load, from 0 to 1, of the sender of a frame that `may_flood` just admitted."""
         return self._storm.get_load(peer, headers[MAC_BYTES:_MACS_BYTES])
 
-    def _snoop(self, frame: bytes, ingress: PeerName | None, now: float) -> None:
+    def _snoop(self, frame: bytes, ingress: PeerName | None, now: float) -> bool:
+        """Learn from a broadcast or multicast frame; return False if it must not be forwarded."""
+        self._observe_claims(frame, ingress, now)
+        if (snooper := self.multicast.snooper) is None:
+            return True
+        return (snooper.handle_local if ingress is None else snooper.handle_remote)(frame, now)
+
+    def _observe_claims(self, frame: bytes, ingress: PeerName | None, now: float) -> None:
         dispute = self.claims.observe(frame, ingress, now) if self.is_snooping else None
         if dispute is None:
             return
@@ -443,7 +506,9 @@ class Forwarder:
     # Timers and events.
 
     def next_deadline(self) -> float | None:
+        snooper = self.multicast.snooper
         return earliest(
+            snooper.next_deadline() if snooper is not None else None,
             self._announcer.next_deadline(),
             self.pending.next_deadline(),
             self._quarantine.next_deadline(),
@@ -462,6 +527,8 @@ class Forwarder:
                     self._transmitter.send_frame([self._by_peer[peer]], frame, now)
         if self.conflicts.deadline is not None and now >= self.conflicts.deadline:
             self._probe_claimants(now)
+        if self.multicast.snooper is not None:
+            self._frames += self.multicast.snooper.handle_timer(now)
         if overdue := self.pending.drop_expired(now):
             self.counters.drops[DropReason.NO_SESSION] += overdue
         if overdue := self._quarantine.drop_expired(now):

@@ -3,20 +3,23 @@
 An entry records the peer, session and datagram size. It expires quickly, or when the `CacheEpoch`
 advances. Each super-frame is encrypted in place and sent before the next is read: batches of four
 were no faster, because they do not fit in a core's cache. `Forwarder` handles the frames that
-cannot be cached: floods, and frames without a session.
+cannot be cached: floods, and frames without a session. All multicast frames for one peer
+share a flow, which has the name of that peer in place of the MAC addresses.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.datapath.forwarding import Forwarder
+from meshnet.core.datapath.multicast import Recipients
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import RELAYED_BUNDLE_BYTES, SealedBurst, Transmitter
 from meshnet.core.switch.ethernet import MAC_BYTES
+from meshnet.core.switch.switch import Verdict
 from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER, PART_HEADER_BYTES, PartType
 from meshnet.wire.offload.bundles import (
@@ -86,6 +89,15 @@ class _Flow:
         self.largest_sent_bytes = 0
         """The size of the largest bundle sent so far."""
 
+    def is_stale(self, epoch: int, now: float) -> bool:
+        """Return True if the entry must be looked up again. The unicast paths inline this."""
+        return (
+            now >= self.expires_at
+            or self.epoch != epoch
+            or self.session.send_counter >= self.counter_limit
+            or (self.hop is not None and self.hop.spent(now))
+        )
+
 
 class _SuperFlow(_Flow):
     """A transmit flow cache entry for TCP super-frames with one MAC pair and segment layout."""
@@ -152,6 +164,9 @@ class TxFlowCache:
                     or flow.session.send_counter >= flow.counter_limit
                     or (flow.hop is not None and flow.hop.spent(now))
                 ):
+                    if self._bundle_multicast(packet, bundles, now):
+                        prefix = None  # The next packet may be for another group.
+                        continue
                     flow = self._create_flow(packet, now)
             size = len(packet) - VIRTIO_HEADER_BYTES
             if flow is None or size > flow.max_frame_bytes:
@@ -171,6 +186,39 @@ class TxFlowCache:
         for flow, parts in bundles.values():
             output += self._seal_bundle(flow, parts, now)
         return output
+
+    def _bundle_multicast(
+        self, packet: bytes, bundles: dict[Session, tuple[_Flow, list[bytes]]], now: float
+    ) -> bool:
+        """Add a packet to the bundle of each subscriber. Return False if it needs the slow path."""
+        frame = packet[VIRTIO_HEADER_BYTES:]
+        if (recipients := self._find_recipients(frame, now)) is None:
+            return False
+        flows = []
+        for peer in recipients.subscribed:
+            flow = self._flows.get(peer)
+            if flow is None or flow.is_stale(self._epoch.number, now):
+                flow = self._create_flow(packet, now, peer)
+            if flow is None or len(frame) > flow.max_frame_bytes:
+                return False
+            flows.append(flow)
+        flooded = self._forwarder.admit_multicast(recipients, frame, 1, len(frame), now)
+        if flows or flooded:
+            frame = complete_packet(packet)
+            part = _pack_part_header(_FRAME, len(frame)) + frame
+            for flow in flows:
+                bundles.setdefault(flow.session, (flow, []))[1].append(part)
+            self._forwarder.send_copies(flooded, (frame,), now)
+        return True
+
+    def _find_recipients(self, headers: bytes, now: float) -> Recipients | None:
+        """Return the recipients of a valid multicast frame, and let the switch learn its source."""
+        recipients = self._forwarder.multicast.find_recipients(headers, now)
+        switch = self._forwarder.switch
+        if recipients is None or switch.from_local(headers, now) is not Verdict.FLOOD:
+            return None
+        self.deadlines_changed |= bool(switch.unannounced or recipients.flooded)
+        return recipients
 
     def _seal_bundle(self, flow: _Flow, parts: list[bytes], now: float) -> list[SealedBurst]:
         session, counters, joined = flow.session, self._counters, b"".join(parts)
@@ -205,8 +253,10 @@ class TxFlowCache:
         counters.datagrams_sent += len(plaintexts)
         return [SealedBurst(data, stride, remote) for data, stride in bursts]
 
-    def _create_flow(self, packet: bytes, now: float) -> _Flow | None:
-        peer = self._forwarder.lookup_destination(packet[VIRTIO_HEADER_BYTES:], now)
+    def _create_flow(
+        self, packet: bytes, now: float, subscriber: PeerName | None = None
+    ) -> _Flow | None:
+        peer = subscriber or self._forwarder.lookup_destination(packet[VIRTIO_HEADER_BYTES:], now)
         session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
         if session is None or session.spent(now):
             return None
@@ -217,7 +267,7 @@ class TxFlowCache:
         flow = _Flow(session, hop, self._epoch.number, now)
         flow.keeps_partial = session.accepts_bundles and is_segment(packet)
         flow.max_frame_bytes = min(flow.max_frame_bytes, self._max_frame_bytes)
-        self._insert(self._flows, packet[:PREFIX_BYTES], flow)
+        self._insert(self._flows, subscriber or packet[:PREFIX_BYTES], flow)
         return flow
 
     def _find_hop(self, session: Session) -> Session | None:
@@ -239,10 +289,39 @@ class TxFlowCache:
             flows.clear()
         flows[key] = flow
 
-    def send(self, super_frame: SuperFrame, now: float) -> SealedBurst | None:
+    def send_multicast(self, super_frame: SuperFrame, now: float) -> Iterator[SealedBurst] | None:
+        """Return a super-frame's burst for each subscriber, or None if it needs the slow path.
+
+        Send each burst before taking the next, and finally the datagrams of `Transmitter`.
+        """
+        headers, _, payload_bytes, segment_bytes = super_frame[:4]
+        frame_bytes, recipients = len(headers) + segment_bytes, self._find_recipients(headers, now)
+        if recipients is None or frame_bytes > self._max_frame_bytes:
+            return None
+        count = -(-payload_bytes // segment_bytes)
+        if flooded := self._forwarder.admit_multicast(recipients, headers, count, frame_bytes, now):
+            # Older releases charge a flooded run to storm control many times over.
+            self._forwarder.send_copies(flooded, super_frame.frames(), now)
+        return self._replicate(super_frame, recipients.subscribed, now)
+
+    def _replicate(
+        self, super_frame: SuperFrame, peers: tuple[PeerName, ...], now: float
+    ) -> Iterator[SealedBurst]:
+        payload = super_frame.payload if len(peers) > 1 else b""
+        for number, peer in enumerate(peers):
+            copy = super_frame.buffer.restore(super_frame, payload) if number else super_frame
+            if (burst := self.send(copy, now, peer)) is not None:
+                yield burst
+            else:
+                self._forwarder.send_copies((peer,), copy.frames(), now)
+                self.deadlines_changed = True
+
+    def send(
+        self, super_frame: SuperFrame, now: float, subscriber: PeerName | None = None
+    ) -> SealedBurst | None:
         """Encrypt a TCP super-frame in place. Return None if it must be sent frame by frame."""
         headers, views, payload_bytes, segment_bytes = super_frame[:4]
-        flow = self._super_flows.get((headers[:_MACS_BYTES], views, segment_bytes))
+        flow = self._super_flows.get((subscriber or headers[:_MACS_BYTES], views, segment_bytes))
         if (
             flow is None
             or now >= flow.expires_at
@@ -250,7 +329,7 @@ class TxFlowCache:
             or flow.session.send_counter >= flow.counter_limit
             or (flow.hop is not None and flow.hop.spent(now))
         ):
-            if (flow := self._create_super_flow(super_frame, now)) is None:
+            if (flow := self._create_super_flow(super_frame, now, subscriber)) is None:
                 return None
             views = flow.views
         session, run_bytes = flow.session, flow.run_bytes
@@ -275,10 +354,12 @@ class TxFlowCache:
         counters.datagrams_sent += count
         return SealedBurst(views.wire.view[:size_bytes], views.stride, session.remote)
 
-    def _create_super_flow(self, super_frame: SuperFrame, now: float) -> _SuperFlow | None:
+    def _create_super_flow(
+        self, super_frame: SuperFrame, now: float, subscriber: PeerName | None
+    ) -> _SuperFlow | None:
         """Choose a TCP super-frame's session and datagram layout, or None if it is unbatchable."""
         headers = super_frame.headers
-        peer = self._forwarder.lookup_destination(headers, now)
+        peer = subscriber or self._forwarder.lookup_destination(headers, now)
         session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
         if session is None:
             return None
@@ -289,7 +370,7 @@ class TxFlowCache:
         views = super_frame.lay_out_for(limits)
         self._transmitter.expect_response(session, now)
         flow = _SuperFlow(session, hop, views, self._epoch.number, now)
-        key = headers[:_MACS_BYTES], views, super_frame.segment_bytes
+        key = subscriber or headers[:_MACS_BYTES], views, super_frame.segment_bytes
         self._insert(self._super_flows, key, flow)
         return flow
 

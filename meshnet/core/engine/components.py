@@ -23,6 +23,7 @@ from meshnet.core.membership.local_state import LocalState
 from meshnet.core.membership.mac_table import MacTable
 from meshnet.core.membership.manager import BUILTIN_CHANNELS, Membership
 from meshnet.core.membership.peer_records import KnownRecords
+from meshnet.core.multicast.snooper import Snooper
 from meshnet.core.sessions.known_peers import KnownPeers
 from meshnet.core.sessions.manager import SessionManager
 from meshnet.core.sessions.trusted_subnets import TrustedSubnets
@@ -54,6 +55,9 @@ class Components:
         mac_owners = MacOwners(self.name)
         switch = Switch(config.overlay_mtu, mac_owners)
         self.data_path = DataPath(self.name, switch, self.counters, config.relay_mbps)
+        if config.multicast_snooping:
+            snooper = Snooper(now, is_restart=config.generation > 1)
+            self.data_path.forwarder.multicast.snooper = snooper
         self._network_id = config.network_id
         first_sequence = config.generation * HANDSHAKE_COUNTERS_PER_GENERATION
         self.records = KnownRecords()

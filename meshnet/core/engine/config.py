@@ -52,6 +52,7 @@ class EngineConfig(Value, secret=("psk", "other_psks")):
     absent_s: Mapping[PeerName, float] = {}
     version: str = ""
     relay_mbps: int = DEFAULT_RELAY_MBPS
+    multicast_snooping: bool = False
 
     @property
     def network_id(self) -> bytes:

@@ -81,7 +81,7 @@ class Engine:
 
     def load(self, records: Iterable[bytes], now: float) -> None:
         """Restore state from journal records, before any other input. Raises StateError."""
-        self.channels.load(records, self.config.network_id)
+        self.channels.load(records, self.config.network_id, BUILTIN_CHANNELS)
         self.parts.is_loading = True
         self._state_handler.process_events(now)
         self.parts.is_loading = False

@@ -8,6 +8,7 @@ from meshnet import report
 from meshnet.core.discovery.target import LEFT_TEXT, DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.explain import explain_peer, explain_target, list_attempts
+from meshnet.core.engine.multicast_report import build_multicast_report
 from meshnet.core.engine.queries import Queries
 from meshnet.core.links.link import Link
 from meshnet.core.sessions.peer_state import PeerState
@@ -55,6 +56,10 @@ class Reporter:
                 seen.add(target.peer)
             rows.append(self._target_report(target))
         return rows
+
+    def multicast_groups(self) -> report.MulticastReport:
+        """Return the multicast groups with their subscribers."""
+        return build_multicast_report(self._components)
 
     def peers(self, now: float) -> list[report.PeerReport]:
         """Return all known peers with their links, which are established if both ends list them."""

@@ -14,6 +14,7 @@ from meshnet.core.gossip.state.events import (
 )
 from meshnet.core.links.link import Link
 from meshnet.core.membership.peer_records import KnownRecords
+from meshnet.core.multicast.directory import GROUP_LIST_KEY
 from meshnet.core.switch.mac_owners import MACS
 from meshnet.core.topology.records import TOPOLOGY, PeerRecord
 from meshnet.errors import AuthenticationError, CloseCode, DropReason
@@ -48,7 +49,7 @@ class StateHandler:
                     # Our own routes also use the link costs that we have published.
                     components.route_updates.schedule(now)
                 elif event.channel == MACS:
-                    components.macs.apply_change(event)
+                    self._macs_changed(event)
                 if event.channel in components.awaited_channels:
                     components.awaited_channels.remove(event.channel)
                     components.events.append(ChannelFound(event.channel))
@@ -65,6 +66,13 @@ class StateHandler:
                 components.events.append(IdentityConflict(event.writer))
             elif isinstance(event, WrittenElsewhere):
                 components.local_state.written_elsewhere(event, now)
+
+    def _macs_changed(self, event: Changed) -> None:
+        components = self._components
+        components.macs.apply_change(event)
+        is_ours = event.writer == components.name
+        if is_ours and event.now.get(GROUP_LIST_KEY) != event.before.get(GROUP_LIST_KEY):
+            components.channels.persist_own(MACS)  # The next process inherits the group list.
 
     def _apply_removal(self, event: Removed, now: float) -> None:
         components = self._components

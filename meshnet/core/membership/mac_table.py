@@ -1,6 +1,7 @@
 """Announces local MAC addresses, and loads other peers' announcements into the switch.
 
-A locally learned address is signed and published within 100 ms, and withdrawn when it ages out.
+A locally learned address is signed and published within 100 ms, and withdrawn when it ages out. The
+same fragment contains the peer's multicast group list.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.gossip.state.events import Changed, Removed
 from meshnet.core.gossip.state.merkle import EMPTY
 from meshnet.core.gossip.sync.exchange import Gossip
+from meshnet.core.membership.group_lists import GroupLists
 from meshnet.core.membership.remote_macs import MAX_MACS_PER_PEER, MacLists
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.core.switch.mac_owners import MACS, MacOwners, pack_moves
@@ -44,8 +46,9 @@ class MacTable:
         self._switch = forwarder.switch
         self._gossip = gossip
         self._remote = MacLists(owners, self._on_malformed)
+        self._groups = GroupLists(forwarder.multicast)
         self._tree = EMPTY
-        """The addresses that we announce."""
+        """The addresses and the group list that we announce."""
         self._lost: dict[bytes, None] = {}
         """Announced addresses that are no longer local and must be withdrawn."""
         self._events: deque[ContentIgnored] = deque()
@@ -59,14 +62,20 @@ class MacTable:
 
     def apply_change(self, change: Changed) -> None:
         """Apply a change to a peer's MAC announcements."""
-        if change.writer != self._our_name:
-            self._remote.changed(change.writer, change.now)
-        elif change.now is not self._tree:
-            self._is_superseded = True  # From an earlier incarnation, so it must be superseded.
+        try:
+            if change.writer != self._our_name:
+                self._remote.changed(change.writer, change.now)
+                self._groups.read_entry(change.writer, change.before, change.now)
+            elif change.now is not self._tree:
+                self._is_superseded = True  # From an earlier incarnation, so it must be superseded.
+                self._groups.inherit(change.now)
+        except MalformedError as error:
+            self._ignore(change.writer, f"multicast group list: {error}")
 
     def apply_removal(self, removed: Removed) -> None:
         """Withdraw all MAC announcements of a removed peer."""
         self._remote.changed(removed.writer, EMPTY)
+        self._groups.remove_peer(removed.writer)
 
     def update_reachable(self, reachable: Collection[PeerName]) -> None:
         """Set the reachable peers, which are the only ones whose announcements take effect."""
@@ -78,7 +87,8 @@ class MacTable:
 
     def sweep(self, now: float) -> None:
         """Withdraw the announcements of aged-out local MACs; call after sweeping the switch."""
-        self._lost |= {mac: None for mac, _ in self._tree if not self._switch.is_local(mac, now)}
+        macs = (key for key, _ in self._tree if len(key) == MAC_BYTES)
+        self._lost |= {mac: None for mac in macs if not self._switch.is_local(mac, now)}
 
     def handle_timer(self, now: float) -> None:
         if self._remote.is_behind:
@@ -87,7 +97,7 @@ class MacTable:
             self._forwarder.release_quarantined(now)
         if now >= self._reclaim_at:
             self._reclaim(now)
-        if self._has_changes and now >= self._published_at + PUBLISH_INTERVAL_S:
+        if now >= self._publish_at:
             self._publish(now)
 
     def next_event(self) -> ContentIgnored | None:
@@ -96,17 +106,21 @@ class MacTable:
     def next_deadline(self, now: float) -> float | None:
         if self._remote.is_behind:
             return now
-        publish_at = self._published_at + PUBLISH_INTERVAL_S if self._has_changes else math.inf
-        deadline = min(publish_at, self._reclaim_at)
+        deadline = min(self._publish_at, self._reclaim_at)
         return deadline if deadline < math.inf else None
 
     @property
-    def _has_changes(self) -> bool:
-        return bool(self._switch.unannounced or self._lost or self._is_superseded)
+    def _publish_at(self) -> float:
+        allowed_at = self._published_at + PUBLISH_INTERVAL_S
+        if self._switch.unannounced or self._lost or self._is_superseded:
+            return allowed_at
+        return max(allowed_at, self._groups.due_at)
 
     def _on_malformed(self, writer: PeerName, mac: bytes, error: MalformedError) -> None:
+        self._ignore(writer, f"MAC address {mac[:MAC_BYTES].hex(':')}: {error}")
+
+    def _ignore(self, writer: PeerName, text: str) -> None:
         self._forwarder.counters.drops[DropReason.BAD_ENTRY] += 1
-        text = f"MAC address {mac[:MAC_BYTES].hex(':')}: {error}"
         self._events.append(ContentIgnored(writer, DropReason.BAD_ENTRY, text))
 
     def _resolve_conflict(self, mac: bytes) -> None:
@@ -138,20 +152,23 @@ class MacTable:
 
     def _publish(self, now: float) -> None:
         self._published_at = now
+        tree = self._groups.write_entry(self._tree, now)
         changes: dict[bytes, bytes | None] = {}
         for mac in list(islice(self._lost, PUBLISH_BATCH_SIZE)):
             changes[mac] = None
             self._owners.announce(mac, self._our_name, None)
             del self._lost[mac]
-        unannounced, capacity = self._switch.unannounced, MAX_MACS_PER_PEER - len(self._tree)
+        unannounced, capacity = self._switch.unannounced, MAX_MACS_PER_PEER - len(tree)
         for mac in list(islice(unannounced, min(capacity, PUBLISH_BATCH_SIZE - len(changes)))):
             moves = self._owners.next_move_count(mac)
             changes[mac] = pack_moves(moves)
             self._owners.announce(mac, self._our_name, moves)
             del unannounced[mac]
+            if moves and (snooper := self._forwarder.multicast.snooper) is not None:
+                snooper.query_soon(now)  # A migrated VM does not report its groups unprompted.
         if not capacity:
             unannounced.clear()  # Peers learn these from frames instead.
-        tree = self._tree.updated(changes.items())
+        tree = tree.updated(changes.items())
         if tree is not self._tree or self._is_superseded:
             self._is_superseded = False
             self._tree = tree

@@ -141,6 +141,11 @@ class Switch:
         found = self._table.get(mac)
         return found is not None and found[0] == peer
 
+    def has_moved_repeatedly(self, mac: bytes, now: float) -> bool:
+        """Return True if ``mac`` has recently moved more often than one migration explains."""
+        found = self._move_history.get(mac)
+        return found is not None and found[0] > 1 and now - found[1] <= FLAPPING_WINDOW_S
+
     def learn_locations(self, locations: Mapping[bytes, PeerName | None], now: float) -> None:
         """Learn the MAC address locations observed by workers or the kernel fast path."""
         for mac, location in locations.items():

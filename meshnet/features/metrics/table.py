@@ -333,6 +333,24 @@ METRICS = (
         _read_data_counter("broadcasts_repeated"),
     ),
     Metric(
+        "meshnet_multicast_groups",
+        "gauge",
+        "Snooped multicast groups with a subscriber on this host.",
+        lambda report: report["data_path"].get("multicast_groups", 0),
+    ),
+    Metric(
+        "meshnet_multicast_forwarded",
+        "counter",
+        "Local multicast frames for groups to which other peers subscribe.",
+        _read_data_counter("multicast_forwarded"),
+    ),
+    Metric(
+        "meshnet_multicast_filtered",
+        "counter",
+        "Local multicast frames that stayed on this host, because no other peer needs them.",
+        _read_data_counter("multicast_filtered"),
+    ),
+    Metric(
         "meshnet_offload_fallbacks",
         "counter",
         "Batches that the kernel rejected, which were then sent packet by packet.",

@@ -76,6 +76,9 @@ class ApiHandlers:
     async def _targets(self, _request: Request) -> object:
         return self._mesh.targets()
 
+    async def _multicast(self, _request: Request) -> object:
+        return self._mesh.multicast_groups()
+
     async def _events(self, request: Request) -> object:
         return await self._subscribe(request)
 
@@ -189,6 +192,7 @@ class ApiHandlers:
 CORE_ROUTES: Mapping[tuple[str, str], Callable[[ApiHandlers, Request], Awaitable[object]]] = {
     ("GET", "/v1/report"): ApiHandlers._report,
     ("GET", "/v1/targets"): ApiHandlers._targets,
+    ("GET", "/v1/multicast"): ApiHandlers._multicast,
     ("GET", "/v1/explain"): ApiHandlers._explain,
     ("GET", "/v1/events"): ApiHandlers._events,
     ("POST", "/v1/connect"): ApiHandlers._connect,

@@ -37,6 +37,7 @@ from meshnet.linux.watcher import ChangeWatcher, poll
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.cleanup import abbreviate_names
 from meshnet.node.host.drift import find_drift
+from meshnet.node.host.multicast_groups import refresh_host_groups
 from meshnet.node.host.route_pinner import RoutePinner
 from meshnet.ports import FramePort, Offload
 from meshnet.settings.options import NodeConfig
@@ -145,10 +146,12 @@ class HostDevices:
     async def watch_addresses(self, mesh: Mesh) -> NoReturn:
         """Report the host's overlay addresses to the mesh, and restore those that Linux drops.
 
-        Also maintains the pinned routes. Raises TapError if the overlay interface is deleted.
+        Also maintains the pinned routes and the host's multicast memberships. Raises TapError if
+        the overlay interface is deleted.
         """
-        tasks = Tasks("pinned routes")
+        tasks = Tasks("host devices")
         tasks.spawn(self._pinner.run(mesh))
+        tasks.spawn(refresh_host_groups(mesh, self._index))
         try:
             await self._watch_interface(mesh)
         finally:

@@ -218,6 +218,11 @@ class TxBuffer:
         views = self._lay_out(payload, offset, len(first) - offset)
         return SuperFrame(bytes(headers), views, len(payload), len(first) - offset, layout, self)
 
+    def restore(self, super_frame: SuperFrame, payload: bytes) -> SuperFrame:
+        """Write a super-frame's payload again after in-place encryption, for another recipient."""
+        views = self._lay_out(payload, len(super_frame.headers), super_frame.segment_bytes)
+        return super_frame._replace(views=views)
+
     def relayout(self, super_frame: SuperFrame, limits: DatagramLimits) -> DatagramViews:
         """Move a GSO payload into the buffer layout for other datagram limits."""
         self.laid_out_for = limits

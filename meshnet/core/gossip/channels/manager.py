@@ -13,7 +13,7 @@ channel accepts updates as soon as this peer's own earlier entries have been loa
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -215,9 +215,12 @@ class ChannelManager:
         if not self._durable:
             self._acknowledge()
 
-    def load(self, records: Iterable[bytes], network_id: bytes) -> None:
+    def load(
+        self, records: Iterable[bytes], network_id: bytes, ephemeral: Container[ChannelId] = ()
+    ) -> None:
         """Restore replicated state from the journal, before any other call. Raises StateError."""
-        for channel, fragment in self._persister.load(records, network_id, self._origin.peer):
+        fragments = self._persister.load(records, network_id, self._origin.peer, ephemeral)
+        for channel, fragment in fragments:
             self._gossip.publish(channel, fragment)
 
     def records_to_write(self) -> list[bytes]:
@@ -333,6 +336,10 @@ class ChannelManager:
         opened = self._open.get(event.channel)
         if opened is not None:
             opened.changed(event.writer, event.now)
+
+    def persist_own(self, channel: ChannelId) -> None:
+        """Persist our fragment of a built-in channel together with the next remote changes."""
+        self._dirty[channel, self._origin.peer] = None
 
     def handle_removal(self, event: Removed) -> None:
         """Drop another peer's removed state fragment from the CRDT value and the journal."""

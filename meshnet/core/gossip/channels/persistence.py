@@ -7,7 +7,7 @@ restores the fragments.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import islice
 
 from meshnet.core.gossip.state.codec import (
@@ -127,12 +127,17 @@ class ReplicaPersister:
         ]
 
     def load(
-        self, records: Iterable[bytes], network_id: bytes, our_name: PeerName
+        self,
+        records: Iterable[bytes],
+        network_id: bytes,
+        our_name: PeerName,
+        ephemeral: Container[ChannelId] = (),
     ) -> Iterator[tuple[ChannelId, Fragment]]:
         """Replay journal records and yield the resulting per-writer state fragments.
 
         Raises StateError for invalid records, and for local fragments signed for another network,
-        which would be overwritten. Other peers' fragments from another network are skipped.
+        which would be overwritten. Other peers' fragments from another network are skipped, as are
+        local ones in ``ephemeral`` channels.
         """
         for record in records:
             try:
@@ -153,7 +158,7 @@ class ReplicaPersister:
             try:
                 verify_head(fragment.head, network_id, channel)
             except AuthenticationError:
-                if writer == our_name:
+                if writer == our_name and channel not in ephemeral:
                     raise StateError(
                         f"the state directory contains channel {channel.name!r} of another "
                         "network; use a different --state-dir, or select it with --network"

@@ -76,6 +76,7 @@ chain to_guarded {{
   ether type ip6 oifname . ip6 daddr @own6 accept
   ether type ip6 icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
   ether type ip6 ip6 hoplimit 1 icmpv6 type {MLD_TYPES} accept
+  ether type ip ip protocol 2 ip saddr 0.0.0.0 ip daddr 224.0.0.1 accept
   ether type arp accept
   drop
 }}

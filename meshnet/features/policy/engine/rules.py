@@ -68,6 +68,7 @@ SETS = {
 # `host_egress` lead to the groups of the host itself.
 #
 # Neighbour discovery needs MLD wherever a bridge or a switch snoops on multicast (RFC 4541).
+# Without IGMP (protocol 2), an egress policy would also stop a container's inbound multicast.
 #
 # A container's interface on its runtime's bridge could inject packets with another's overlay
 # address, which a reverse path check prevents. Linux before 5.18 supports it only in prerouting.
@@ -84,6 +85,7 @@ chain always {{
   icmp type echo-request accept
   icmpv6 type {{ echo-request, nd-neighbor-solicit, nd-neighbor-advert }} accept
   ip6 hoplimit 1 icmpv6 type {mld} accept
+  ip protocol 2 ip ttl 1 ip daddr 224.0.0.0/4 accept
   {ip} saddr . {ip} daddr @itself{v} accept
 }}
 chain always_to_host {{
