@@ -48,6 +48,7 @@ _FIXED_SETTINGS = (
     "relay_mbps",
     "tcp_fallback",
     "nat_traversal",
+    "multicast_snooping",
 )
 
 T = TypeVar("T")
@@ -90,6 +91,8 @@ class MeshConfig:
     - ``relay_mbps``: the most traffic that this peer relays for one neighbour, in Mb/s.
     - ``tcp_fallback``: whether frames may travel over TCP if no route has UDP on every hop.
     - ``nat_traversal``: whether this peer punches holes through NATs, and helps others to do so.
+    - ``multicast_snooping``: send IGMP and MLD queries to the frame port, and receive only the
+      groups that it reports. By default, the port receives every group.
     """
 
     nickname: str = ""
@@ -112,6 +115,7 @@ class MeshConfig:
     relay_mbps: int = DEFAULT_RELAY_MBPS
     tcp_fallback: bool = True
     nat_traversal: bool = True
+    multicast_snooping: bool = False
 
     def __attrs_post_init__(self) -> None:
         self._check_types()
@@ -196,7 +200,7 @@ class MeshConfig:
             self._check_list_type(name, "address strings", str)
         for name in ("mtu", "conn_limit", "degree", "relay_mbps"):
             self._check_type(name, "an integer", int)
-        for name in ("discovery", "tcp_fallback", "nat_traversal"):
+        for name in ("discovery", "tcp_fallback", "nat_traversal", "multicast_snooping"):
             self._check_type(name, "True or False", bool)
         self._check_type("rekey_after_s", "a number", int, float)
         self._check_type("peer_lease_s", "a number or None", int, float, NoneType)

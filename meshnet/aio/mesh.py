@@ -25,7 +25,7 @@ from meshnet.aio.persistence.journal import read_journal
 from meshnet.aio.persistence.state import PersistedState, connect_persisted
 from meshnet.aio.pings import PendingPings
 from meshnet.aio.removal_hooks import RemovalHooks
-from meshnet.aio.reports import build_control_report, build_data_path_report, build_fast_path_report
+from meshnet.aio.reports import build_data_path_report, build_fast_path_report, build_report
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.state_waits import StateWaits
 from meshnet.aio.troubles import Troubles
@@ -49,7 +49,6 @@ from meshnet.events import (
 from meshnet.ids import Address, ChannelId, Endpoint, PeerName, join_host_port
 from meshnet.ports import FastPath, FramePort, Offload, StatePort
 from meshnet.troubles import Trouble
-from meshnet.version import __version__
 
 if TYPE_CHECKING:
     import socket
@@ -60,7 +59,14 @@ if TYPE_CHECKING:
     from meshnet.core.discovery.target import TargetHistory
     from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
     from meshnet.core.switch.arp_proxy import Neighbours
-    from meshnet.report import ConnectionReport, Explanation, Report, RouteNote, TargetReport
+    from meshnet.report import (
+        ConnectionReport,
+        Explanation,
+        MulticastReport,
+        Report,
+        RouteNote,
+        TargetReport,
+    )
 
 EventT = TypeVar("EventT", bound=MeshEvent)
 
@@ -318,7 +324,16 @@ class Mesh:
             return start(number, channel, udp)
 
         engine, drain = self._running_engine, self._drain
-        self._workers = WorkerPool(engine, self._listen, count, start_marked, drain, self.ping)
+        assert self._driver is not None, "a running mesh has a driver"
+        self._workers = WorkerPool(
+            engine,
+            self._listen,
+            count,
+            start_marked,
+            drain,
+            self.ping,
+            self._driver.frame_io.send_punted,
+        )
         self._workers.start()
         self.troubles.follow("mesh.workers", self._workers.troubles)
 
@@ -544,6 +559,16 @@ class Mesh:
         """
         self._running_engine.set_neighbours(neighbours)
 
+    def multicast_groups(self) -> MulticastReport:
+        """Return the mesh's multicast groups with their subscribers, and its multicast routers."""
+        return self._running_engine.reports.multicast_groups()
+
+    def refresh_multicast_groups(self, mac: bytes, groups: Iterable[Address]) -> None:
+        """Subscribe the local ``mac`` to ``groups`` for 90 s, as an IGMP or MLD report would."""
+        if (snooper := self._running_engine.data_path.forwarder.multicast.snooper) is not None:
+            snooper.join(mac, [group.packed for group in groups], clock.now())
+            self._drain()
+
     def local_addresses(self) -> dict[Address, bytes]:
         """Return the IP-to-MAC bindings learned from local ARP/ND traffic, even stale ones."""
         return self._running_engine.views.local_addresses()
@@ -721,32 +746,11 @@ class Mesh:
     def report(self) -> Report:
         """Return this peer's full status report, as printed by `meshnet report`."""
         engine = self._running_engine
-        return {
-            "ready": self.is_ready,
-            "name": str(engine.name),
-            "nickname": self.config.nickname,
-            "network": self.config.network,
-            "version": __version__,
-            "troubles": self.troubles.report(),
-            "open": self.config.is_open,
-            "secrets": sum(secret is not None for secret in self.config.secrets),
-            "listen": self.address,
-            "addresses": [str(endpoint) for endpoint in self.advertised],
-            "tap": self._port.name if self._port is not None else "",
-            "interface": self._interface,
-            "overlay_addresses": [str(address) for address in self._own_addresses],
-            "route_notes": self.route_notes,
-            "mtu": self.config.mtu,
-            "peers": engine.reports.peers(clock.now()),
-            "connections": engine.reports.connections(),
-            "routes": engine.reports.route_list(),
-            "channels": engine.reports.channels(),
-            "control": build_control_report(engine, self._counts),
-            "data_path": build_data_path_report(
-                engine, self._driver, self._udp, self._port, self._workers
-            ),
-            "fastpath": build_fast_path_report(self._driver, self.no_fast_path),
-        }
+        data_path = build_data_path_report(
+            engine, self._driver, self._udp, self._port, self._workers
+        )
+        fast_path = build_fast_path_report(self._driver, self.no_fast_path)
+        return build_report(self, engine, self._own_addresses, self._counts, data_path, fast_path)
 
     def _unpersist_target(self, address: tuple[str, int]) -> None:
         if self._persisted is not None:

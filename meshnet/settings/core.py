@@ -153,6 +153,12 @@ NO_TCP_FALLBACK = Setting(
     "never carry frames over TCP, even if UDP is blocked on every route",
     is_live=False,
 )
+NO_MULTICAST_SNOOPING = Setting(
+    "no-multicast-snooping",
+    False,
+    "send no IGMP or MLD queries, and receive every multicast group, within the flood limit",
+    is_live=False,
+)
 DEGREE = Setting(
     "degree",
     DEFAULT_DEGREE,

@@ -54,6 +54,7 @@ class EngineConfig(Value, secret=("psk", "other_psks")):
     relay_mbps: int = DEFAULT_RELAY_MBPS
     tcp_fallback: bool = True
     nat_traversal: bool = True
+    multicast_snooping: bool = False
 
     @property
     def network_id(self) -> bytes:
