@@ -157,6 +157,24 @@ def test_path_is_direct_again_after_a_restart(restarting) -> None:
     conversation.wait_for_path("direct", within_s=10.0)
 
 
+@pytest.mark.parametrize("is_graceful", [True, False])
+def test_punched_path_outlives_the_only_public_host(is_graceful) -> None:
+    hub, one, other = build_mesh(create_nats("masquerade", "masquerade"))
+    conversation = Conversation(one, other)
+    conversation.wait_for_path("direct", within_s=5.0)
+    hub.stop() if is_graceful else hub.crash(silent=True)
+    hub.cluster.run_for(300.0)
+    conversation.wait_for_path("direct", within_s=1.0)
+    hub.start()
+    hub.cluster.run_until(hub.cluster.meshed, within_s=120.0)
+    conversation.wait_for_path("direct", within_s=1.0)
+    assert all(event.peer == hub.name for event in one.events_of(SessionLost))
+    hub.crash()
+    other.crash()
+    hub.cluster.run_for(40.0)
+    assert list(one.engine.parts.sessions) == []
+
+
 def test_two_sites_with_several_hosts_connect_directly() -> None:
     hub, *hosts = build_mesh(create_nats("masquerade", "masquerade") * 5)
     hub.cluster.run_for(5.0)

@@ -28,6 +28,10 @@ class KnownPeers:
         self._by_static: dict[bytes, PeerName] = {}
         self._indexed: set[PeerName] = set()
 
+    def has_record(self, peer: PeerName) -> bool:
+        """Return True if ``peer`` is a member of the mesh, reachable or not."""
+        return peer in self._records
+
     def find_by_name(self, peer: PeerName) -> KnownPeer | None:
         """Return the handshake data of ``peer``, or None if it is unknown or unreachable."""
         record = self._records.get(peer)

@@ -353,7 +353,7 @@ class SessionManager:
         elif task is Task.CLEANUP:
             self._peer_table.forget_if_unused(state)
         else:
-            self._teardown.drop(state, "the link was not restored in time")
+            self._teardown.end_grace(state, now)
 
     def next_deadline(self) -> float | None:
         return earliest(self._tasks.next_deadline(), self._detector.next_deadline())

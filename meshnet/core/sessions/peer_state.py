@@ -107,6 +107,14 @@ class PeerState:
         return "direct" if isinstance(self.current.remote, Endpoint) else "relay"
 
     @property
+    def is_punched(self) -> bool:
+        """True if the peer is unlinked, and reached directly at an address that a NAT assigned."""
+        session = self.current
+        if session is None or not (self.relay and session.accepts_checks):
+            return False
+        return isinstance(session.remote, Endpoint) and session.remote not in self.direct
+
+    @property
     def expected_rtt_s(self) -> float:
         """How long the peer takes to respond, including its load; 0 if that is unknown."""
         return self.link_rtt_s if self.rtt_s is None else self.rtt_s

@@ -78,6 +78,7 @@ class PeerTable:
         self._handshakes = handshakes
         self._detector = detector
         self._signals = signals
+        self.has_record = known_peers.has_record
 
     @property
     def on_demand(self) -> bool:

@@ -146,6 +146,17 @@ class SessionTeardown:
         # Detect a dead peer within a second; until then it is reported as reachable.
         self._prober.probe(state, session, now)
 
+    def end_grace(self, state: PeerState, now: float) -> None:
+        """Remove a peer that still has no route, unless a path through NATs keeps working.
+
+        Such peers cannot link, so their route fails whenever the host between them is down.
+        """
+        if state.is_punched and self._peer_table.has_record(state.peer):
+            self._tasks.set((Task.END_OF_GRACE, state.peer), now + GRACE_S)
+            state.reason = "no route for gossip; frames still take the direct path"
+        else:
+            self.drop(state, "the link was not restored in time")
+
     def cancel_drop(self, state: PeerState) -> bool:
         """Cancel the pending session teardown of a reachable peer; return True if there was one."""
         was_unreachable = self._tasks.is_set((Task.END_OF_GRACE, state.peer))
