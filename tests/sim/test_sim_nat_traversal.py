@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from meshnet.core.nat.messages import Offer, Reflect, pack_message
+from meshnet.core.nat.punch_round import LAST_STEP
 from meshnet.errors import DropReason
 from meshnet.events import SessionLost, SessionMoved
 from meshnet.ids import Endpoint
@@ -102,15 +103,37 @@ def test_traffic_moves_from_the_relay_without_loss(delay_s) -> None:
     assert conversation.count_lost() == 0
 
 
+@pytest.mark.parametrize("idle_s", sample(range(30, 52), 1))
+@pytest.mark.parametrize("kind", ["port-restricted", "masquerade"])
+def test_idle_host_is_reached_directly_soon_after_its_nat_forgets(kind, idle_s) -> None:
+    hub, one, other = build_mesh(nats := create_nats(kind, kind))
+    conversation = Conversation(one, other)
+    conversation.wait_for_path("direct", within_s=5.0)
+    hub.cluster.run_for(idle_s)
+    nats[1].rebind()
+    conversation.wait_for_path("direct", within_s=10.0)
+
+
+def test_failing_attempts_pause_while_idle_and_resume_with_traffic() -> None:
+    hub, one, other = build_mesh(create_nats("port-restricted", "port-restricted"))
+    hub.cluster.cut(one, other)
+    hub.cluster.run_for(60.0)
+    checks = list_checks(hub.cluster)
+    hub.cluster.run_for(120.0)
+    assert list_checks(hub.cluster) == checks
+    hub.cluster.mend()
+    Conversation(one, other).wait_for_path("direct", within_s=30.0)
+
+
 def test_masquerade_defeats_checks_with_the_default_ttl(monkeypatch) -> None:
     """This shows that the emulated masquerade has the behaviour that the TTL steps work around."""
-    monkeypatch.setattr("meshnet.core.nat.punch_round.STEP_TTLS", (0,) * 6)
+    monkeypatch.setattr("meshnet.core.nat.punch_round.STEP_TTLS", (0,) * LAST_STEP)
     hub, one, other = build_mesh(create_nats("masquerade", "masquerade"))
     hub.cluster.run_for(20.0)
     assert list_causes(one, other)[:2] == ["relayed", "nat_not_traversed"]
 
 
-@pytest.mark.parametrize("hops", [(2, 2), (3, 3), (1, 2), (2, 1)])
+@pytest.mark.parametrize("hops", [(2, 2), (3, 3), (4, 4), (1, 2), (2, 1)])
 def test_masquerade_beyond_the_first_hop_is_traversed(hops) -> None:
     nats = [Masquerade(f"203.0.113.{n}", hops=count) for n, count in enumerate(hops, start=1)]
     Conversation(*build_mesh(nats)[1:]).wait_for_path("direct", within_s=5.0)
@@ -128,7 +151,8 @@ def test_hosts_behind_one_nat_use_their_lan_addresses(discovery) -> None:
     hub, one, other = build_mesh(create_nats("full-cone") * 2, config={"discovery": discovery})
     Conversation(one, other).wait_for_path("direct", within_s=5.0)
     hub.cluster.run_for(10.0)
-    assert one.connection(other)["path"] == other.connection(one)["path"] == "direct"
+    for near, far in ((one, other), (other, one)):
+        assert explain(near, far)["connection"]["address"] == str(far.address)
 
 
 def test_idle_path_on_a_spare_port_survives_rekeys_and_releases_the_port() -> None:
@@ -230,7 +254,9 @@ def test_member_cannot_use_a_peer_to_flood_an_address(reason, kind) -> None:
     cluster.run_for(1.0)
     for number in range(1, 1001):
         victims = tuple(Endpoint("198.51.100.1", 3 * number + each) for each in range(3))
-        message = Offer(number, 0, 6, victims) if kind is Offer else Reflect(number, victims[0])
+        message = (
+            Offer(number, 0, LAST_STEP, victims) if kind is Offer else Reflect(number, victims[0])
+        )
         part = pack_part(PartType.TRAVERSAL, pack_message(message))
         member.engine.data_path.transmitter.send_part(peer.name, part, cluster.now)
         member.drain()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from meshnet.errors import DropReason
@@ -99,7 +101,7 @@ def test_relay_is_preferred_to_tcp() -> None:
 
 
 @pytest.mark.parametrize("blocked_count", [1, 2])
-def test_hosts_behind_nat_tunnel_through_a_third_host(blocked_count) -> None:
+def test_hosts_behind_nat_tunnel_through_a_third_host(blocked_count, monkeypatch) -> None:
     hub, *hosts = build_star(3)
     for number, host in enumerate(hosts, start=1):
         hub.cluster.put_behind(Nat(f"203.0.113.{number}"), host)
@@ -107,10 +109,28 @@ def test_hosts_behind_nat_tunnel_through_a_third_host(blocked_count) -> None:
         block_udp(host)
     conversation = Conversation(*hosts)
     conversation.wait_for_path("tcp", within_s=10.0)
+    receiver = hub.engine.data_path.receiver
+    monkeypatch.setattr(
+        receiver, "receive_tunnelled", spy := Mock(wraps=receiver.receive_tunnelled)
+    )
     hosts[0].send(secret := conversation.build_request(b"confidential"))
     hub.cluster.run_for(1.0)
     assert secret in hosts[1].frames
-    assert secret not in hub.frames
+    seen_by_hub = b"".join(each for call in spy.call_args_list for each in call.args[0])
+    assert len(seen_by_hub) > len(secret)
+    assert b"confidential" not in seen_by_hub
+
+
+def test_route_avoids_a_nearer_peer_that_lacks_the_fallback() -> None:
+    cluster = Cluster(delay_s=0.002)
+    old, blocked, far = cluster.add("old", tcp_fallback=False), *cluster.add_many(2)
+    cluster.impair(blocked, far, delay_s=0.05)
+    for host in (blocked, far):
+        host.connect(old)
+    cluster.run_for(120.0)
+    assert blocked.engine.routes()[far.name].via == old.name
+    block_udp(blocked)
+    Conversation(blocked, far).wait_for_path("tcp", within_s=10.0)
 
 
 def test_idle_tunnel_survives_rekeys_and_causes_no_overload() -> None:

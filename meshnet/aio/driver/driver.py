@@ -254,6 +254,8 @@ class Driver:
         if failed:
             engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
         self._reading.sync(engine.data_path)
+        if self._reading is not self._udp:
+            self._udp.sync(engine.data_path)
         while engine.tunnels.ready:
             self._write_links(engine.tunnels_to_send(clock.now()))
         if frames := engine.data_path.runs_to_deliver():

@@ -120,6 +120,7 @@ class Components:
             config.link_config, self.targets, self.counters, limit=config.conn_limit, rng=rng
         )
         self.linked = self.data_path.sessions.neighbours = self.links.by_peer
+        self.nat.observations.ping_link = self.links.ping
         self.tunnels = Tunnels(self.links, self.counters)
         self.data_path.sessions.tunnels = self.tunnels.by_peer
         self.data_path.transmitter.send_tunnelled = self.tunnels.send

@@ -70,6 +70,7 @@ class Router:
         self._links = links
         self._tunnels = tunnels
         self._link_costs = link_costs
+        link_costs.can_tunnel = self._have_fallback
         self._sessions = sessions
         self._data_path = data_path
         self._session_table = data_path.sessions

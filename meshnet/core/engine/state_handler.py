@@ -127,6 +127,8 @@ class StateHandler:
                 # The writer reports our link as lost. If it does not need the link it will not
                 # redial, and nothing else would reveal the loss soon.
                 components.links.suspect(writer, now)
+            if linked is not None and record.has_tcp_fallback != known.has_tcp_fallback:
+                components.local_state.costs_changed(now)
             us = components.name
             if record.costs.get(us, 0) >= NO_UDP_COST > known.costs.get(us, 0):
                 # UDP has failed at the writer's end, which an idle session would notice late.

@@ -25,6 +25,8 @@ MAX_REFLECTORS = 3
 # An inconclusive test is repeated with backoff, and a conclusive one at the longest interval.
 MIN_RETEST_S = 2.0
 MAX_RETEST_S = 600.0
+# A change among the peers cuts the backoff short, but not for ever.
+MAX_PROMPT_RETESTS = 12
 
 _INCONCLUSIVE = (NatKind.UNCLASSIFIED, NatKind.CONE)
 
@@ -93,7 +95,8 @@ class NatClassifier:
         if hosts.isdisjoint(former):
             self._retests = 0
             observations.set_our_kind(NatKind.UNCLASSIFIED, now)
-        if self._test is None and observations.our_kind in _INCONCLUSIVE:
+        is_recent = self._retests <= MAX_PROMPT_RETESTS
+        if self._test is None and is_recent and observations.our_kind in _INCONCLUSIVE:
             self.deadline = max(now, self._finished_at + MIN_RETEST_S)
 
     def handle_timer(self, now: float) -> None:

@@ -7,6 +7,7 @@ TRAVERSAL parts, over the session's current path.
 from __future__ import annotations
 
 import enum
+import ipaddress
 
 from meshnet.core.topology.records import pack_endpoint, read_endpoint
 from meshnet.ids import Endpoint
@@ -110,10 +111,19 @@ def parse_message(data: bytes) -> Message | None:
             return Status(kind, observed[0] if observed else None)
         case _Type.OFFER:
             round_id, attempt, step = cursor.read_u32(), cursor.read_u8(), cursor.read_u8()
-            return Offer(round_id, attempt, step, _read_endpoints(cursor))
+            candidates = tuple(map(_check_reflexive, _read_endpoints(cursor)))
+            return Offer(round_id, attempt, step, candidates)
         case _Type.REFLECT:
-            return Reflect(cursor.read_u32(), read_endpoint(cursor))
+            return Reflect(cursor.read_u32(), _check_reflexive(read_endpoint(cursor)))
     return None
+
+
+def _check_reflexive(endpoint: Endpoint) -> Endpoint:
+    """Reject an address that no NAT has, and with which a peer could reach local services."""
+    address = ipaddress.ip_address(endpoint.host)
+    if address.is_loopback or address.is_link_local:
+        raise MalformedError(f"{address} is not a reflexive address")
+    return endpoint
 
 
 def _pack_endpoints(endpoints: tuple[Endpoint, ...]) -> bytes:

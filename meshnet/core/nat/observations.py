@@ -13,7 +13,7 @@ from meshnet.backoff import compute_backoff_s
 from meshnet.core.nat.messages import MAX_CANDIDATES, Status
 from meshnet.core.nat.transport import TraversalTransport
 from meshnet.core.sessions.manager import SessionManager
-from meshnet.core.timers import Timers
+from meshnet.core.timers import Timers, earliest, floor_to_second
 from meshnet.core.topology.records import PeerRecord
 from meshnet.ids import Endpoint, PeerName
 from meshnet.ports import Rng
@@ -25,6 +25,9 @@ MAX_STATUS_BACKOFF_S = 60.0
 STATUS_BACKOFF_FACTOR = 3.0
 # A status that reports no NAT is sent only to withdraw another, and only this many times.
 WITHDRAWALS = 4
+# A host whose NAT has lost its mappings is unreachable until it sends, so one observer gets a
+# status and a ping on its link this often. If it reports another address, all sessions are probed.
+NAT_KEEPALIVE_S = 4.0
 
 _NO_NAT = Status(NatKind.NONE, None)
 
@@ -41,6 +44,8 @@ class Observations:
     ) -> None:
         self.is_local_host: Callable[[str], bool] = lambda _host: False
         """Set by the driver. Returns True for an address of this host, announced or not."""
+        self.ping_link: Callable[[PeerName, float], None] = lambda _peer, _now: None
+        """Set by the engine. Pings the TCP link to a peer, if there is one."""
         self.our_kind = NatKind.NONE
         self._records = records
         self._sessions = sessions
@@ -49,6 +54,8 @@ class Observations:
         self._received: dict[PeerName, Status] = {}
         self._sent: dict[PeerName, tuple[Status, int]] = {}
         """The last status sent to each peer, and how often it was sent."""
+        self._keepalive_at: float | None = None
+        self._probed_at = float("-inf")
         self._timers: Timers[PeerName] = Timers()
 
     def get_session(self, peer: PeerName) -> Session | None:
@@ -96,11 +103,18 @@ class Observations:
         state = self._sessions.get_state(peer)
         return self.get_kind(peer) is not NatKind.NONE, state is None or state.relay
 
-    def receive(self, peer: PeerName, status: Status) -> bool:
+    def receive(self, peer: PeerName, status: Status, now: float) -> bool:
         """Store the status of ``peer``, and return True if it has changed."""
         if status.observed is not None and self.is_local_host(status.observed.host):
             status = Status(status.kind, None)
         former, self._received[peer] = self._received.get(peer, _NO_NAT), status
+        if status.observed is not None:
+            self._keepalive_at = self._keepalive_at or now + NAT_KEEPALIVE_S
+            is_rebound = former.observed not in (None, status.observed)
+            if is_rebound and now - self._probed_at >= NAT_KEEPALIVE_S:
+                self._probed_at = now
+                for state in self._sessions:
+                    self._sessions.check_liveness(state.peer, now)
         return status != former
 
     def forget(self, peer: PeerName) -> bool:
@@ -122,9 +136,15 @@ class Observations:
         self._send_status(peer, now)
 
     def next_deadline(self) -> float | None:
-        return self._timers.next_deadline()
+        return earliest(self._timers.next_deadline(), self._keepalive_at)
 
     def handle_timer(self, now: float) -> None:
+        if self._keepalive_at is not None and now >= self._keepalive_at:
+            is_translated = self.our_kind is not NatKind.NONE
+            self._keepalive_at = floor_to_second(now + NAT_KEEPALIVE_S) if is_translated else None
+            for session, _ in self.select_observers()[:1]:
+                self.ping_link(session.peer, now)
+                self._timers.set(session.peer, now)
         for peer in self._timers.pop_due(now):
             self._send_status(peer, now)
 

@@ -17,7 +17,7 @@ from meshnet.wire.session import Session
 
 # The TTL of each step, where 0 is the host's default. A TTL of 2 crosses a NAT on the first hop,
 # and carrier-grade NATs are a few hops further.
-STEP_TTLS = (2, 3, 4, 6, 8, 0)
+STEP_TTLS = (2, 3, 4, 5, 6, 8, 0)
 LAST_STEP = len(STEP_TTLS)
 MIN_RETRANSMIT_S = 0.2
 RETRANSMIT_RTTS = 1.5

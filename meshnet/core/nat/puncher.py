@@ -17,7 +17,7 @@ from meshnet.core.nat.punch_round import PunchRound, uses_spare_port
 from meshnet.core.nat.spare_ports import SparePorts
 from meshnet.core.nat.transport import TraversalTransport
 from meshnet.core.sessions.manager import SessionManager
-from meshnet.core.timers import Timers
+from meshnet.core.timers import Timers, floor_to_second
 from meshnet.core.token_buckets import TokenBuckets
 from meshnet.core.topology.records import PeerRecord
 from meshnet.ids import Endpoint, PeerName
@@ -32,6 +32,10 @@ MAX_BACKOFF_S = 12.0
 # For pairs that are unlikely to succeed: incompatible NATs, or no NAT at all.
 MAX_UNLIKELY_BACKOFF_S = 60.0
 UNLIKELY_BACKOFF_FACTOR = 4.0
+# After this many attempts, a session with less traffic than this rate waits much longer.
+MAX_IDLE_ATTEMPTS = 6
+MIN_BUSY_DATAGRAMS_PER_S = 0.5
+IDLE_BACKOFF_S = 600.0
 # Without NAT, the session's own handshake to the peer's first address usually succeeds by then.
 NO_NAT_DELAY_S = 1.5
 # Limits the rounds that one peer can start here, each of which may open a socket.
@@ -55,6 +59,9 @@ class PunchState:
     active: PunchRound | None = None
     last_round_id: int = 0
     nominated_at: float = float("-inf")
+    failed_at: float = 0.0
+    traffic_sample: tuple[float, int] = (0.0, 0)
+    """A time since the last round, and the session's send counter at that time."""
     candidates: tuple[Endpoint, ...] = ()
     """The peer's reflexive candidates in the last round that got that far."""
     checked: dict[Endpoint, bool] = attrs.field(factory=dict)
@@ -96,7 +103,8 @@ class HolePuncher:
         if self._our_name < peer and (has_nat or has_choice):
             state = self.states.setdefault(peer, PunchState())
             self._end_round(state)
-            state.attempts, state.has_nat = 0, has_nat
+            # The traffic of a failed path has spoilt its port, so skip to a spare one.
+            state.attempts, state.has_nat = int(self._has_lost_punched_path(peer)), has_nat
             self._timers.set(peer, now if has_nat else now + NO_NAT_DELAY_S)
 
     def nat_detected(self, peer: PeerName, now: float) -> None:
@@ -148,15 +156,32 @@ class HolePuncher:
             state = self.states[peer]
             if state.active is None:
                 if (session := self._get_relayed_session(peer)) is not None:
-                    round_id = self._transport.create_transaction()
-                    self._start_round(state, session, round_id, state.attempts % 256, now)
+                    self._lead_round(state, session, now)
             elif state.active.retransmit(now):
                 self._schedule_retransmission(state.active, now)
             else:
+                state.failed_at, state.traffic_sample = (
+                    now,
+                    (now, state.active.session.send_counter),
+                )
                 self._end_round(state)
                 state.attempts += 1
                 if self._our_name < peer:
                     self._timers.set(peer, now + self._compute_backoff_s(peer, state, now))
+
+    def _lead_round(self, state: PunchState, session: Session, now: float) -> None:
+        """Start the next round, unless many have failed and no traffic would benefit."""
+        (since, counter), state.traffic_sample = state.traffic_sample, (now, session.send_counter)
+        is_idle = session.send_counter - counter < MIN_BUSY_DATAGRAMS_PER_S * (now - since)
+        if (
+            is_idle
+            and state.attempts >= MAX_IDLE_ATTEMPTS
+            and now < state.failed_at + IDLE_BACKOFF_S
+        ):
+            self._timers.set(session.peer, floor_to_second(now + MAX_BACKOFF_S))
+        else:
+            round_id = self._transport.create_transaction()
+            self._start_round(state, session, round_id, state.attempts % 256, now)
 
     def _start_round(
         self, state: PunchState, session: Session, round_id: int, attempt: int, now: float
@@ -205,6 +230,10 @@ class HolePuncher:
                 factor=UNLIKELY_BACKOFF_FACTOR,
             )
         return wait_s + self._sessions.local_health.get_overload_backoff_s(now)
+
+    def _has_lost_punched_path(self, peer: PeerName) -> bool:
+        state = self._sessions.get_state(peer)
+        return state is not None and state.last_seen_address not in (None, *state.direct)
 
     def _has_nat(self, peer: PeerName) -> bool:
         return {self._observations.our_kind, self._observations.get_kind(peer)} != {NatKind.NONE}

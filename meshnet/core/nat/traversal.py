@@ -93,7 +93,7 @@ class NatTraversal:
 
     def _receive_status(self, peer: PeerName, status: Status, now: float) -> None:
         observations, former_kind = self.observations, self.observations.our_kind
-        if not observations.receive(peer, status):
+        if not observations.receive(peer, status, now):
             return
         self._classifier.update(now)
         self.puncher.nat_detected(peer, now)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from meshnet.core.token_buckets import TokenBuckets
 from meshnet.ids import PeerName
@@ -29,6 +29,8 @@ NO_UDP_COST = 1 << 20
 It exceeds the sum of all other costs on a route, so a cheaper route has UDP end to end. Such a
 link is a last resort, on which datagrams need a TCP tunnel.
 """
+NO_FRAMES_COST = NO_UDP_COST + MAX_COST
+"""The cost of a link that has neither UDP nor the TCP fallback, so that routes prefer a tunnel."""
 _COST_BYTES = 2
 _NO_UDP_FLAG = 1
 
@@ -179,6 +181,8 @@ class LinkCosts:
         self._meters: dict[PeerName, CostMeter] = {}
         self.without_udp: set[PeerName] = set()
         """The linked peers to which UDP is blocked. The owner of this object maintains the set."""
+        self.can_tunnel: Callable[[PeerName], bool] = lambda _peer: True
+        """Returns True if both ends of the link to a peer have the TCP fallback."""
         # Buckets outlive their links, so that a flapping link cannot bypass the rate limit.
         self._rate_limiter: TokenBuckets[PeerName] = TokenBuckets(CHANGES_PER_S, CHANGES_BURST)
 
@@ -186,7 +190,9 @@ class LinkCosts:
         """Return the routing cost to announce for the link to ``peer``."""
         meter = self._meters.get(peer)
         cost = meter.cost if meter is not None else HOP_COST
-        return cost + NO_UDP_COST if peer in self.without_udp else cost
+        if peer not in self.without_udp:
+            return cost
+        return cost + NO_UDP_COST if self.can_tunnel(peer) else NO_FRAMES_COST
 
     def choose_sample_s(self, peer: PeerName, min_rtt_s: float, max_rtt_s: float) -> float:
         """Return the RTT within these bounds that is closest to the link's average.
@@ -201,7 +207,7 @@ class LinkCosts:
         """Seed a new link's routing cost with the one the peer still announces for the old link."""
         if cost >= NO_UDP_COST:
             self.without_udp.add(peer)
-        self._meters[peer] = CostMeter(cost % NO_UDP_COST)
+        self._meters[peer] = CostMeter(cost % NO_UDP_COST if cost < NO_FRAMES_COST else HOP_COST)
 
     def is_stable(self, peer: PeerName) -> bool:
         """Return True if the link to ``peer`` needs no more probes than an idle link."""

@@ -29,6 +29,7 @@ def seeds() -> Iterator[bytes]:
         messages.Offer(3, 1, 6, (four, six)),
         messages.Offer(3, 1, 6, (four,) * 4),
         messages.Reflect(4, four),
+        messages.Reflect(4, Endpoint("127.0.0.1", 1)),
         messages.Reflect(4, Endpoint("224.0.0.1", 1)),
     ):
         yield messages.pack_message(message)
