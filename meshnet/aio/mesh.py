@@ -325,15 +325,8 @@ class Mesh:
 
         engine, drain = self._running_engine, self._drain
         assert self._driver is not None, "a running mesh has a driver"
-        self._workers = WorkerPool(
-            engine,
-            self._listen,
-            count,
-            start_marked,
-            drain,
-            self.ping,
-            self._driver.frame_io.send_punted,
-        )
+        send, at = self._driver.frame_io.send_punted, self._listen
+        self._workers = WorkerPool(engine, at, count, start_marked, drain, self.ping, send)
         self._workers.start()
         self.troubles.follow("mesh.workers", self._workers.troubles)
 

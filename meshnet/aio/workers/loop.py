@@ -20,7 +20,8 @@ from meshnet.ports import OffloadPort
 _MAX_BURSTS = 16
 # The interval for checking for exhausted lanes, and for reporting counters to the node.
 REPORT_INTERVAL_S = 1.0
-_MAX_FRAMES_PER_MESSAGE = 16
+# This many jumbo frames fit in `MAX_MESSAGE_BYTES`.
+_MAX_FRAMES_PER_MESSAGE = 28
 
 
 def run_worker(

@@ -9,7 +9,7 @@ frames from new or moved addresses are punted to the node, which then updates th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.datapath import Datagram, DataPath
@@ -192,8 +192,12 @@ class Worker:
 
     # Input from the driver, with the same interface as the engine.
 
-    def receive_frames(self, frames: Iterable[bytes], now: float) -> None:
-        self.data_path.receive_frames(frames, now)
+    def receive_frames(self, frames: Sequence[bytes], now: float) -> None:
+        max_bytes = self.switch.max_frame_bytes
+        if all(MAC_BYTES < len(frame) <= max_bytes and frame[0] & 1 for frame in frames):
+            self.punted += frames  # A multicast stream needs no lookups, as the node repeats them.
+        else:
+            self.data_path.receive_frames(frames, now)
 
     def finish_burst(self, now: float) -> None:
         """Handle the session events of a worker's datagram burst; call it before the next burst."""
