@@ -16,7 +16,7 @@ import pytest
 from meshnet.cli.lab.mesh import LabMesh
 from netns.containers import BRIDGE, container
 from netns.multicast import PORT, drain, open_sender, subscribe, wait_for_delivery, wait_for_peers
-from netns.tools import udp_socket
+from netns.tools import get_drops, udp_socket
 from processes import cpu_with_children_s, list_process_tree
 
 ROUNDS = 3
@@ -88,6 +88,7 @@ def test_multicast_against_unicast(topology, burst, workers):
         rounds = [
             run_round(mesh, pair, heartbeats, burst) for pair in (unicast, multicast) * ROUNDS
         ]
+        drops = [get_drops(host) for host in mesh.hosts]
     (unicast_share, unicast_s, _), (share, cpu_s, _) = (
         map(statistics.median, zip(*rounds[first::2], strict=True)) for first in (0, 1)
     )
@@ -97,5 +98,5 @@ def test_multicast_against_unicast(topology, burst, workers):
         f"CPU: {cpu_s:.2f} s, {cpu_s / unicast_s:.2f} times that of unicast"
     )
     assert share >= 0.999 * unicast_share
-    assert lost == 0
+    assert lost == 0, drops
     assert cpu_s <= MAX_CPU_RATIO * unicast_s

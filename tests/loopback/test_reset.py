@@ -73,7 +73,8 @@ def test_running_node_leaves_permanently_and_removes_its_state(tmp_path: Path) -
             assert leaving.wait(10) == 0
             assert list(other.iterdir()) == []
             until(lambda: len(client.report()["peers"]) == 1)
-            assert client.report()["control"]["counters"]["removals"] == 1
+            # The peer record, and the MAC table with the multicast group list.
+            assert client.report()["control"]["counters"]["removals"] == 2
         assert staying.poll() is None
 
 

@@ -95,6 +95,7 @@ def test_json_output_matches_the_report(here: LabHost) -> None:
         "counters",
         "drops",
         "workers",
+        "multicast_groups",
     }
     status = json.loads(run_cli(here, "status", "--json"))
     assert set(status) == set(report)

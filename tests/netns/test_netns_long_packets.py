@@ -25,6 +25,7 @@ from meshnet.wire.offload.segmentation import read_nested_layout
 from meshnet.wire.offload.virtio import build_virtio_header
 from netns.containers import BRIDGE, OVERLAY_MTU, Container, container
 from netns.fast_path import VNI, VXLAN_PORT, KernelHost
+from netns.multicast import open_sender, subscribe, wait_for_delivery
 from netns.tools import (
     PASSWORD,
     Capture,
@@ -146,6 +147,12 @@ def assert_udp_arrives(
         if to == GROUP:
             membership = struct.pack("=4s4si", socket.inet_aton(to), bytes(4), index)
             incoming.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
+            # The join must reach the sender's host before the only attempt.
+            with (
+                subscribe(receiver.namespace, "eth0", to) as member,
+                open_sender(sender.namespace, "eth0", to) as probe,
+            ):
+                wait_for_delivery(probe, member)
         elif to == GROUP6:
             membership = struct.pack("=16si", socket.inet_pton(socket.AF_INET6, to), index)
             incoming.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, membership)

@@ -195,6 +195,8 @@ def test_another_querier_stays_elected_and_gets_reports_and_every_group(stack):
     with Capture(router, "eth0") as capture, open_sender(one.namespace, BRIDGE, "239.9.9.9") as udp:
         udp.send(b"no subscriber")
         wait_until(lambda: capture.has(b"no subscriber"), TIMEOUT_S, "the datagram")
+    member = stack.enter_context(subscribe(one.namespace, BRIDGE, "239.8.8.8"))
+    wait_for_delivery(stack.enter_context(open_sender(box, "eth0", "239.8.8.8")), member)
     with raw_socket(two.namespace, BRIDGE) as raw:
         for query in build_queries():  # A node sends these until it knows of the querier.
             raw.send(query)
