@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.core.datapath import multicast, tx
 from meshnet.core.gossip.state.merkle import MerkleTree
-from meshnet.core.multicast.directory import GROUP_LIST_KEY
+from meshnet.core.multicast.directory import SHARD_KEYS
 from meshnet.core.switch import storm
 from meshnet.core.switch.mac_owners import MACS
 from meshnet.errors import DropReason
@@ -151,7 +151,7 @@ def test_a_peer_with_a_malformed_list_is_flooded():
     cluster, stations = build_mesh(3)
     gossip = stations[1].host.engine.gossip
     stations[1].host.engine.parts.macs.apply_change = lambda _change: None
-    gossip.publish(MACS, gossip.sign(MACS, MerkleTree.from_entries([(GROUP_LIST_KEY, b"\1\0\1")])))
+    gossip.publish(MACS, gossip.sign(MACS, MerkleTree.from_entries([(SHARD_KEYS[0], b"\1\0\1")])))
     stations[1].host.drain()
     cluster.run_for(1)
     assert list_receivers(stations) == [1]
@@ -217,3 +217,25 @@ def test_a_persisted_group_list_does_not_bind_the_state_to_its_network():
     for network, count in (("test", 1), ("another", 0)):
         restart(station, network=network)
         assert len(station.host.engine.reports.multicast_groups()["groups"]) == count
+
+
+@pytest.mark.usefixtures("low_limits")
+def test_partial_mesh_of_mostly_older_peers_keeps_its_broadcast_tree():
+    cluster, stations = build_mesh(14, degree=3, multicast_snooping=False)
+    for station in stations[:2]:
+        restart(station, multicast_snooping=True)
+    cluster.run_for(140)
+    for _ in range(80):
+        assert set(list_receivers(stations, wait_s=0.05)) >= set(range(2, 14))
+
+
+def test_join_gossips_only_a_part_of_a_long_group_list():
+    cluster, stations = build_mesh(2)
+    for number in range(400):
+        stations[1].join(f"ff15::1:{number:x}")
+    cluster.run_for(3)
+    first = len(cluster.trace)
+    stations[1].join(GROUP)
+    cluster.run_for(0.5)
+    assert sum(len(packet.data) for packet in list(cluster.trace)[first:]) < 2000
+    assert list_receivers(stations) == [1]

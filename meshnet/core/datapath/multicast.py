@@ -85,7 +85,9 @@ class MulticastTable:
             return None
         everyone = subscribed | self._incomplete
         if sessions.on_demand:
-            if len(everyone) > MAX_ON_DEMAND_RECIPIENTS:
+            # Storm control charges each flooded copy, and a broadcast at most one per neighbour.
+            floods_more = len(everyone) - len(subscribed) > len(sessions.neighbours)
+            if floods_more or len(everyone) > MAX_ON_DEMAND_RECIPIENTS:
                 return None
         elif not everyone <= sessions.by_peer.keys():
             return None  # The mesh is becoming a full one, and still lacks sessions.

@@ -13,8 +13,8 @@ from meshnet.core.gossip.state.events import (
     WrittenElsewhere,
 )
 from meshnet.core.links.link import Link
+from meshnet.core.membership.group_lists import read_shards
 from meshnet.core.membership.peer_records import KnownRecords
-from meshnet.core.multicast.directory import GROUP_LIST_KEY
 from meshnet.core.switch.mac_owners import MACS
 from meshnet.core.topology.cost import NO_UDP_COST
 from meshnet.core.topology.records import TOPOLOGY, PeerRecord
@@ -72,7 +72,7 @@ class StateHandler:
         components = self._components
         components.macs.apply_change(event)
         is_ours = event.writer == components.name
-        if is_ours and event.now.get(GROUP_LIST_KEY) != event.before.get(GROUP_LIST_KEY):
+        if is_ours and read_shards(event.now) != read_shards(event.before):
             components.channels.persist_own(MACS)  # The next process inherits the group list.
 
     def _apply_removal(self, event: Removed, now: float) -> None:

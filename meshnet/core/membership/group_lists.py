@@ -1,4 +1,4 @@
-"""Replicates multicast group lists, each of which is one entry of its peer's MAC table fragment."""
+"""Replicates multicast group lists, each of which is part of its peer's MAC table fragment."""
 
 from __future__ import annotations
 
@@ -7,15 +7,20 @@ import math
 from meshnet.core.datapath.multicast import MulticastTable
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.multicast.directory import (
-    GROUP_LIST_KEY,
+    SHARD_KEYS,
     GroupList,
     pack_group_list,
     parse_group_list,
 )
 from meshnet.ids import PeerName
 
-# Every update contains the whole list, so churn is batched. The first change is not delayed.
+# Churn is batched, but the first change is not delayed.
 GROUP_PUBLISH_INTERVAL_S = 0.25
+
+
+def read_shards(tree: MerkleTree) -> list[bytes | None]:
+    """Return the shards of the group list in a fragment, or none if it lacks the first."""
+    return list(map(tree.get, SHARD_KEYS)) if tree.get(SHARD_KEYS[0]) is not None else []
 
 
 class GroupLists:
@@ -37,18 +42,18 @@ class GroupLists:
         if (snooper := self._table.snooper) is None or now < self.due_at:
             return tree
         snooper.has_changed, self._published_at = False, now
-        return tree.updated([(GROUP_LIST_KEY, pack_group_list(snooper.group_list))])
+        return tree.updated(zip(SHARD_KEYS, pack_group_list(snooper.group_list), strict=True))
 
     def inherit(self, tree: MerkleTree) -> None:
         """Adopt the list in our persisted fragment at start-up. Raises MalformedError."""
         if self._table.snooper is not None and self._published_at == -math.inf:
-            self._table.snooper.inherit(parse_group_list(tree.get(GROUP_LIST_KEY)))
+            self._table.snooper.inherit(parse_group_list(read_shards(tree)))
 
     def read_entry(self, peer: PeerName, before: MerkleTree, tree: MerkleTree) -> None:
         """Apply a peer's changed fragment. Raises MalformedError, and then floods to the peer."""
-        if (value := tree.get(GROUP_LIST_KEY)) != before.get(GROUP_LIST_KEY):
+        if (shards := read_shards(tree)) != read_shards(before):
             self.remove_peer(peer)
-            self._table.directory.update(peer, parse_group_list(value))
+            self._table.directory.update(peer, parse_group_list(shards))
 
     def remove_peer(self, peer: PeerName) -> None:
         """Discard the group list of ``peer``."""

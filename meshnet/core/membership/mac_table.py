@@ -15,7 +15,7 @@ from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.gossip.state.events import Changed, Removed
 from meshnet.core.gossip.state.merkle import EMPTY
 from meshnet.core.gossip.sync.exchange import Gossip
-from meshnet.core.membership.group_lists import GroupLists
+from meshnet.core.membership.group_lists import GroupLists, read_shards
 from meshnet.core.membership.remote_macs import MAX_MACS_PER_PEER, MacLists
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.core.switch.mac_owners import MACS, MacOwners, pack_moves
@@ -158,7 +158,8 @@ class MacTable:
             changes[mac] = None
             self._owners.announce(mac, self._our_name, None)
             del self._lost[mac]
-        unannounced, capacity = self._switch.unannounced, MAX_MACS_PER_PEER - len(tree)
+        unannounced = self._switch.unannounced
+        capacity = MAX_MACS_PER_PEER - len(tree) - read_shards(tree).count(None)
         for mac in list(islice(unannounced, min(capacity, PUBLISH_BATCH_SIZE - len(changes)))):
             moves = self._owners.next_move_count(mac)
             changes[mac] = pack_moves(moves)

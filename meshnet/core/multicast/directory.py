@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from meshnet.core.multicast.packets import is_snooped
 from meshnet.ids import PeerName
 from meshnet.wire.cursor import Cursor, MalformedError
 
-# From wire.md section 6.15. A full list of IPv6 groups takes 8.5 KiB.
-GROUP_LIST_KEY = b"\x01"
+# From wire.md section 6.15. A full list of IPv6 groups takes 8.5 KiB, so it is split into shards,
+# and a join or a leave gossips only one of them.
+SHARD_KEYS = tuple(bytes((1, number)) for number in range(32))
 MAX_GROUPS = 512
 _IS_COMPLETE, _HAS_ROUTER = 1, 2
 
@@ -24,23 +26,29 @@ class GroupList(NamedTuple):
     """True if a multicast router or querier at the peer subscribes to every group."""
 
 
-def pack_group_list(announced: GroupList) -> bytes:
-    """Encode the value of a peer's group list entry."""
+def pack_group_list(announced: GroupList) -> list[bytes | None]:
+    """Encode a group list as the value for each of `SHARD_KEYS`, which is None if it is empty."""
+    shards: list[list[bytes]] = [[] for _ in SHARD_KEYS]
+    for group in announced.groups:
+        shards[sum(group) % len(shards)].append(bytes((len(group),)) + group)
     flags = _IS_COMPLETE * announced.is_complete | _HAS_ROUTER * announced.has_router
-    groups = b"".join(bytes((len(group),)) + group for group in announced.groups)
-    return bytes((flags,)) + len(announced.groups).to_bytes(2) + groups
+    others = [_pack_shard(0, shard) if shard else None for shard in shards[1:]]
+    return [_pack_shard(flags, shards[0]), *others]
 
 
-def parse_group_list(value: bytes | None) -> GroupList:
-    """Parse a peer's group list entry, which is None if it has none. Raises MalformedError."""
-    if value is None:
-        return GroupList()
-    cursor = Cursor(value)
-    flags, count = cursor.read_u8(), cursor.read_u16()
-    if count > MAX_GROUPS:
-        raise MalformedError(f"too many groups: {count}")
-    groups = {cursor.read_bytes(cursor.read_u8()) for _ in range(count)}
-    known = tuple(sorted(filter(is_snooped, groups)))
+def _pack_shard(flags: int, groups: list[bytes]) -> bytes:
+    return bytes((flags,)) + len(groups).to_bytes(2) + b"".join(groups)
+
+
+def parse_group_list(shards: Iterable[bytes | None]) -> GroupList:
+    """Parse the shards of a peer's group list, where None is absent. Raises MalformedError."""
+    flags, groups = 0, list[bytes]()
+    for cursor in (Cursor(shard) for shard in shards if shard is not None):
+        flags |= cursor.read_u8()
+        if len(groups) + (count := cursor.read_u16()) > MAX_GROUPS:
+            raise MalformedError(f"more than {MAX_GROUPS} groups")
+        groups += [cursor.read_bytes(cursor.read_u8()) for _ in range(count)]
+    known = tuple(sorted(filter(is_snooped, set(groups))))
     return GroupList(known, bool(flags & _IS_COMPLETE), bool(flags & _HAS_ROUTER))
 
 

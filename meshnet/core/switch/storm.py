@@ -29,8 +29,8 @@ FLOOD_BURST_BYTES = 12.5e6
 MAX_OVERDRAFT = 0.25
 # The time constant of the moving average of a sender's offered load.
 LOAD_WINDOW_S = 1.0
-# A new address ranks below known light senders, so random source addresses cannot starve them.
-_UNKNOWN_LOAD = 0.5
+# The first frames of all new addresses count as one sender, which random addresses make heavy.
+_NEW_SENDERS = b""
 # A Linux bridge has at most this many ports. Further senders count as new addresses.
 MAX_SENDERS_PER_PORT = 1024
 _SENDER_IDLE_S = 30.0
@@ -57,9 +57,10 @@ class _Bucket:
             self.swept_at = now
         load = cost_s / LOAD_WINDOW_S
         if (known := self.loads.get(sender)) is None:
+            known = self.loads.setdefault(_NEW_SENDERS, (0.0, now))
             if len(self.loads) < MAX_SENDERS_PER_PORT:
                 self.loads[sender] = load, now
-            return _UNKNOWN_LOAD
+            sender = _NEW_SENDERS
         load += known[0] * math.exp(min(0.0, known[1] - now) / LOAD_WINDOW_S)
         self.loads[sender] = load, now
         return min(1.0, load)
@@ -110,7 +111,7 @@ class StormControl:
     def get_load(self, ingress: PeerName | None, sender: bytes) -> float:
         """Return the load, from 0 to 1, of the sender that was last passed to `take`."""
         known = self._buckets[ingress].loads.get(sender)
-        return min(1.0, known[0]) if known is not None else _UNKNOWN_LOAD
+        return min(1.0, known[0]) if known is not None else 1.0
 
     def should_report(self, ingress: PeerName | None, now: float) -> bool:
         """Return True if a flood-limited switch port should be reported, once per interval."""

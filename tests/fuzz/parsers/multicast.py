@@ -32,14 +32,16 @@ def check(data: bytes) -> None:
     snooper.handle_timer(0.0)
     lists = [snooper.group_list]
     with contextlib.suppress(MalformedError):
-        lists.append(parse_group_list(data or None))
+        lists.append(parse_group_list([data or None]))
     for each in lists:
         assert parse_group_list(pack_group_list(each)) == each
 
 
 def seeds() -> Iterator[bytes]:
     yield b""
-    yield pack_group_list(GroupList(tuple(map(multicast.pack, GROUPS)), True, True))
+    yield from filter(
+        None, pack_group_list(GroupList(tuple(map(multicast.pack, GROUPS)), True, True))
+    )
     for group, headers_bytes in zip(GROUPS, (34, 62), strict=True):
         yield multicast.build_data(mac(1), group)
         yield build_frame(mac(1), group, PIM, b"\x20\0\0\0")

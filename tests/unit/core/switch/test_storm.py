@@ -97,3 +97,12 @@ def test_first_frame_of_a_new_sender_passes_during_a_storm() -> None:
     while limit.take(None, 100, SMALL, 0.0, b"camera"):
         pass
     assert limit.take(None, 100, SMALL, 0.0, b"beacon")
+
+
+def test_first_frames_pass_while_several_senders_share_a_storm() -> None:
+    limit = StormControl()
+    for step in range(1000):
+        for sender in (b"a", b"b", b"c", b"d"):
+            limit.take(None, 20, SMALL, step / 100, sender)
+        if step % 10 == 0:
+            assert limit.take(None, 20, SMALL, step / 100, step.to_bytes(6))
