@@ -114,6 +114,18 @@ def test_idle_host_is_reached_directly_soon_after_its_nat_forgets(kind, idle_s) 
     conversation.wait_for_path("direct", within_s=10.0)
 
 
+@pytest.mark.parametrize("seed", sample(range(6), 1))
+def test_distant_hosts_are_relayed_soon_after_their_route_returns(seed) -> None:
+    hub, one, other = build_mesh(create_nats("symmetric", "symmetric"), seed, delay_s=0.1)
+    conversation = Conversation(one, other)
+    conversation.wait_for_path("relay", within_s=3.0)
+    hub.cluster.partition([other])
+    conversation.run_for(20.0)
+    hub.cluster.mend()
+    hub.cluster.run_until(lambda: other.name in one.engine.routes(), within_s=30.0)
+    conversation.wait_for_path("relay", within_s=2.0)
+
+
 def test_failing_attempts_pause_while_idle_and_resume_with_traffic() -> None:
     hub, one, other = build_mesh(create_nats("port-restricted", "port-restricted"))
     hub.cluster.cut(one, other)

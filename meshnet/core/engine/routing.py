@@ -39,6 +39,8 @@ ROUTES_DELAY_S = 0.02
 # Under heavy churn, routes wait this multiple of the gossip batching delay: in a mesh of a thousand
 # peers, one route computation takes 40 ms.
 ROUTES_DELAY_FACTOR = 4.0
+# A link's handshake may have been slowed by load that has long ended.
+MAX_RELAYED_RTT_ESTIMATE_S = 0.5
 
 
 def compute_routes_delay_s(batch_delay_s: float) -> float:
@@ -219,12 +221,14 @@ class Router:
                 self._without_udp.discard(peer)
                 if route is not None:
                     next_hops[peer] = route.via
+                    if former is None and peer not in self._links.by_peer:
+                        self._sessions.next_hop_ready(peer, now)
                 continue
             self._without_udp.add(peer)
             if self._can_send_to(route.via) and self._have_fallback(peer, route.via):
                 next_hops[peer] = route.via
                 if former != route.via:
-                    self._sessions.fallback_ready(peer, now)
+                    self._sessions.next_hop_ready(peer, now)
 
     def _can_send_to(self, neighbour: PeerName) -> bool:
         state = self._sessions.get_state(neighbour)
@@ -264,6 +268,10 @@ class Router:
         if self._session_table.on_demand and self._sessions.get_state(peer) is None:
             return  # Its session is established on demand.
         if record is not None:
+            # A handshake that is retransmitted within one RTT fails, so it needs an estimate.
+            route = self.routes[peer]
+            first_link = self._links.by_peer.get(route.via)
+            rtt_s = route.hops * first_link.handshake_rtt_s if first_link is not None else 0.0
             self._sessions.peer_reachable(
                 peer,
                 convert_public_to_x25519(record.public_key),
@@ -272,6 +280,7 @@ class Router:
                 relay=True,
                 lead=self._our_name < peer,
                 now=now,
+                link_rtt_s=min(rtt_s, MAX_RELAYED_RTT_ESTIMATE_S),
             )
 
     def send(self, datagram: bytes, peer: PeerName) -> None:

@@ -154,7 +154,7 @@ class SessionManager:
 
         ``direct`` lists its addresses, best first. With ``lead`` we initiate the handshake
         immediately; otherwise the peer gets time to do so. ``link_rtt_s`` is the RTT that the
-        handshake of its new link suggests.
+        handshake of its new link, or of the first link on its route, suggests.
         """
         state = self._states.get(peer)
         if state is not None and state.life != life:
@@ -183,8 +183,8 @@ class SessionManager:
         if (state := self._states.get(peer)) is not None:
             self._establisher.set_direct(state, direct, now)
 
-    def fallback_ready(self, peer: PeerName, now: float) -> None:
-        """Cut short the handshake backoff of a peer that has become reachable over TCP."""
+    def next_hop_ready(self, peer: PeerName, now: float) -> None:
+        """Cut short the handshake backoff of a peer for which a relay or tunnel now works."""
         state, key = self._states.get(peer), (Task.HANDSHAKE, peer)
         if state is not None and state.current is None and self._tasks.is_set(key):
             state.attempts = state.path_index = 0
