@@ -124,7 +124,7 @@ class Bridge:
         disable_link_local(tap.index)
         set_link(tap.index, mac=generate_port_mac(is_tap=True))
         set_link(tap.index, master=self._index, alias=self._alias)
-        # An external bridge may snoop, and does not see the reports of other hosts' subscribers.
+        # An external bridge may snoop, but only the node knows which groups other hosts need.
         set_multicast_router(tap.index)
         set_link(tap.index, up=True)
 

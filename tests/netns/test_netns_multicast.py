@@ -188,6 +188,7 @@ def test_another_querier_stays_elected_and_gets_reports_and_every_group(stack):
         "link set br0 up",
     )
     wait_for_peers(one, "routers", two)
+    assert "mcast_router 2" in three.namespace.run("ip", "-d", "link", "show", "mesh0").stdout
     for group in GROUPS:
         stack.enter_context(subscribe(box, "eth0", group))
         wait_for_peers(one, group, three)
