@@ -19,9 +19,9 @@ from netns.multicast import PORT, drain, open_sender, subscribe, wait_for_delive
 from netns.tools import get_drops, udp_socket
 from processes import cpu_with_children_s, list_process_tree
 
-ROUNDS = 3
+ROUNDS = 5
 DURATION_S = 1.5
-PAYLOAD = bytes(1200)  # A relayed datagram of this size needs no fragmentation.
+PAYLOAD = bytes(1316)  # Seven MPEG-TS packets, which a relayed path must fragment.
 # The kernel hashes each flow to one worker, so the stream changes its source port regularly.
 FLOWS = 16
 PER_S = 200e6 / 8 / len(PAYLOAD)

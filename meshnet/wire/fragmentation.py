@@ -21,6 +21,7 @@ MAX_INCOMPLETE = 16
 REASSEMBLY_TIMEOUT_S = 1.0
 MAX_FRAGMENTS = 256
 """Fragments per plaintext: more than the largest plaintext needs at the minimum MTU."""
+_ALIGNMENT_BYTES = 8
 
 
 def fragment_plaintext(plaintext: bytes, number: int, max_part_bytes: int) -> Iterator[bytes]:
@@ -29,6 +30,17 @@ def fragment_plaintext(plaintext: bytes, number: int, max_part_bytes: int) -> It
     for offset in range(0, len(plaintext), step):
         header = FRAGMENT_HEADER.pack(number & 0xFFFF, offset, len(plaintext))
         yield pack_part(PartType.PIECE, header + plaintext[offset : offset + step])
+
+
+def fragment_evenly(plaintext: bytes, number: int, max_part_bytes: int) -> Iterator[bytes]:
+    """Pad and split a plaintext into fragments of one aligned size, which can form a burst."""
+    max_step = max_part_bytes - max_part_bytes % _ALIGNMENT_BYTES - OVERHEAD_BYTES
+    min_bytes = len(plaintext) + PART_HEADER_BYTES
+    count = -(-min_bytes // max_step)
+    step = -(-min_bytes // count)
+    step += -(step + OVERHEAD_BYTES) % _ALIGNMENT_BYTES
+    padded = plaintext + pack_part(PartType.PAD, bytes(count * step - min_bytes))
+    return fragment_plaintext(padded, number, step + OVERHEAD_BYTES)
 
 
 class _PartialPlaintext:

@@ -11,6 +11,7 @@ from meshnet.errors import DropReason
 from meshnet.events import SessionEstablished
 from meshnet.ids import Endpoint
 from meshnet.testing import Cluster, Host, Transport
+from meshnet.wire.datagram import DatagramType
 from support.matrix import sample
 from support.samples import ethernet, mac
 
@@ -175,3 +176,21 @@ def test_direct_path_resumes_soon_after_udp_outage() -> None:
     assert get_paths_to(other, [one]) == {"relay"}
     cluster.mend(one, other)
     cluster.run_until(lambda: get_paths_to(other, [one]) == {"direct"}, within_s=4.0)
+
+
+@pytest.mark.parametrize("size_bytes", [1316, 1343, 1376])
+def test_relay_forwards_a_full_size_frame_without_reassembly(size_bytes: int) -> None:
+    first, second, last = build_line()
+    cluster, frame = first.cluster, ethernet(mac(4), mac(1), bytes(size_bytes))
+    cluster.datagram_filter = lambda _source, _to, data: len(data) <= 1400
+    cluster.run_for(5.0)
+    last.send(ethernet(b"\xff" * 6, mac(4)))
+    for _ in range(50):
+        cluster.run_for(0.1)
+        sent = len(cluster.trace)
+        first.send(frame)
+    one, other = (packet.data for packet in list(cluster.trace)[sent:])
+    assert (one[0], len(one), len(one) % 8) == (DatagramType.RELAYED, len(other), 0)
+    cluster.run_for(0.1)
+    assert last.frames.count(frame) == 50
+    assert frame not in second.frames

@@ -13,9 +13,14 @@ from meshnet.core.topology.routes import MAX_HOPS
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.datagram import PROBE_BYTES, RELAY_HEADER, PartType, pack_part
-from meshnet.wire.fragmentation import fragment_plaintext
+from meshnet.wire.fragmentation import fragment_evenly, fragment_plaintext
 from meshnet.wire.offload.bundles import fill_datagrams
-from meshnet.wire.offload.relayed import HOP_HEADER_BYTES, HopHeader, seal_relayed
+from meshnet.wire.offload.relayed import (
+    HOP_HEADER_BYTES,
+    HopHeader,
+    compute_relayed_room,
+    seal_relayed,
+)
 from meshnet.wire.offload.rx_buffer import MAX_BURST_BYTES
 from meshnet.wire.session import Session
 
@@ -155,11 +160,18 @@ class Transmitter:
         if expects_response:
             self.expect_response(session, now)
         self.pmtud.on_sent(session, len(parts), now)
-        if len(parts) <= session.room_bytes:
+        room_bytes, split = session.room_bytes, fragment_plaintext
+        if session.accepts_bundles and not isinstance(session.remote, Endpoint):
+            hop = self.get_next_hop(session.peer)
+            if hop is not None and hop.accepts_relayed:
+                # Relays forward end-to-end fragments in bursts, instead of reassembling each.
+                self.pmtud.on_sent(hop, len(parts), now)
+                room_bytes, split = compute_relayed_room(session, hop), fragment_evenly
+        if len(parts) <= room_bytes:
             self._seal_and_send(session, parts, now)
             return True
         session.texts_cut += 1
-        for fragment in fragment_plaintext(parts, session.texts_cut, session.room_bytes):
+        for fragment in split(parts, session.texts_cut, room_bytes):
             self._seal_and_send(session, fragment, now)
         return True
 

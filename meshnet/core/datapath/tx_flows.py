@@ -28,7 +28,7 @@ from meshnet.wire.offload.bundles import (
     fill_datagrams,
     is_segment,
 )
-from meshnet.wire.offload.relayed import compute_prefix_bytes
+from meshnet.wire.offload.relayed import compute_prefix_bytes, compute_relayed_room
 from meshnet.wire.offload.runs import (
     MAX_BATCHED_HEADERS_BYTES,
     MAX_RUN_HEADER_BYTES,
@@ -48,13 +48,6 @@ _FRAME, _SEGMENT = int(PartType.FRAME), int(PartType.SEGMENT)
 _pack_part_header = PART_HEADER.pack
 KeyT = TypeVar("KeyT")
 FlowT = TypeVar("FlowT", bound="_Flow")
-
-
-def _compute_relayed_room(session: Session, hop: Session) -> int:
-    """Return the largest plaintext of ``session`` that fits in one datagram to the next hop."""
-    assert hop.path_mtu is not None, "a next hop is reached directly"
-    inner_bytes = hop.path_mtu.size_bytes - compute_prefix_bytes(hop)
-    return inner_bytes - HEADER_BYTES - session.cipher.tag_bytes
 
 
 class _Flow:
@@ -80,7 +73,7 @@ class _Flow:
         self.is_clear = session.is_clear
         self.keeps_partial = False
         """True if the frames travel as SEGMENT parts, with a partial checksum."""
-        room_bytes = session.room_bytes if hop is None else _compute_relayed_room(session, hop)
+        room_bytes = session.room_bytes if hop is None else compute_relayed_room(session, hop)
         self.capacity_bytes = compute_bundle_capacity(room_bytes)
         self.max_frame_bytes = self.capacity_bytes - PART_HEADER_BYTES
         self.counter_limit = session.cipher.max_datagrams

@@ -45,6 +45,13 @@ def compute_prefix_bytes(hop: Session) -> int:
     return HEADER_BYTES + HOP_HEADER_BYTES + hop.cipher.tag_bytes
 
 
+def compute_relayed_room(session: Session, hop: Session) -> int:
+    """Return the largest plaintext of ``session`` that fits in one datagram to the next hop."""
+    assert hop.path_mtu is not None, "a next hop is reached directly"
+    inner_bytes = hop.path_mtu.size_bytes - compute_prefix_bytes(hop)
+    return inner_bytes - HEADER_BYTES - session.cipher.tag_bytes
+
+
 @functools.lru_cache(256)
 def parse_hop_header(data: bytes) -> HopHeader:
     """Parse `HOP_HEADER_BYTES` decrypted bytes."""
