@@ -127,7 +127,7 @@ class ExplainCause(enum.StrEnum):
     """A cause of a peer's connectivity state. The values are stable; their messages are not."""
 
     DIRECT = "direct"
-    """There is a link, and frames take the direct path."""
+    """Frames take the direct path."""
     RELAYED = "relayed"
     """Frames are relayed through other peers."""
     TCP_FALLBACK = "tcp_fallback"

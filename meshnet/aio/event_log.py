@@ -94,7 +94,7 @@ class EventLog:
                 fields = {"peer": peer.short, "reason": reason}
                 self._warn_rate_limited("overlay MTU differs", fields)
             case SessionEstablished(peer, remote, cipher):
-                addr = str(remote) if isinstance(remote, Endpoint) else "through other peers"
+                addr = str(remote) if isinstance(remote, Endpoint) else "a relay or tunnel"
                 fields = {"peer": peer.short, "addr": addr, "cipher": cipher}
                 _log.info("session established", extra=fields)
             case SessionRenewed(peer, cipher):

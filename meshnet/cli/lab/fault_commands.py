@@ -132,7 +132,10 @@ def describe_heal(named: Sequence[str], before: list[HostStatus], after: list[Ho
 
 def _list_faults(row: HostStatus) -> list[str]:
     """Return the hosts that a host cannot reach at all, or over UDP."""
-    return [*row["cut_off_from"], *(f"{host} (UDP)" for host in row.get("udp_blocked_to", ()))]
+    return [
+        *row["cut_off_from"],
+        *(f"{host} (outbound UDP)" for host in row.get("udp_blocked_to", ())),
+    ]
 
 
 def _print_result(response: LabStatus, as_json: bool, line: str) -> None:

@@ -13,6 +13,7 @@ from shlex import quote
 
 from meshnet.core.discovery.target import DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
+from meshnet.core.engine.explain import describe_udp_failure
 from meshnet.core.engine.explain_nat import explain_nat
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.sessions.peer_state import PeerState
@@ -181,6 +182,8 @@ class _TroubleFinder:
                 continue
             why, advice = self._diagnose_indirect(state)
             if state.path == "relay" and self._components.router.is_tunnelled(state.peer):
+                why = describe_udp_failure(self._components, state.peer)
+                advice = "Allow UDP on the mesh's port between those two hosts, in both directions."
                 text = f"frames to {name} travel over TCP, which is slower, because {why}"
                 yield Trouble("tcp-fallback", text, peer, advice, "", _LINK_GRACE_S)
             elif state.path == "relay":
@@ -192,9 +195,8 @@ class _TroubleFinder:
                 yield Trouble("no-frames", text, peer, advice, "", _LINK_GRACE_S)
 
     def _diagnose_indirect(self, state: PeerState) -> tuple[str, str]:
-        if (cause := explain_nat(self._components, state)) is not None:
-            advice = "Allow outbound UDP at both hosts, or forward the mesh's port to one of them "
-            return cause[1], advice + "and set --advertise there."
+        if (finding := explain_nat(self._components, state)) is not None:
+            return finding.text, finding.advice
         if not state.direct:
             why = "it announces no address"
             return why, "Set --advertise on that host to an address that other peers can reach."

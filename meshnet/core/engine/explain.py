@@ -98,7 +98,9 @@ def explain_routes(explained: Explanation, notes: Iterable[RouteNote]) -> list[C
     return [{"cause": ExplainCause.ROUTE, "text": "; ".join(texts)}] if texts else []
 
 
-def list_attempts(targets: list[Target], state: PeerState | None) -> list[AttemptReport]:
+def list_attempts(
+    targets: list[Target], state: PeerState | None, *, is_tunnelled: bool = False
+) -> list[AttemptReport]:
     """Return each attempted TCP and UDP address with the result of its last attempt."""
     dialled: dict[tuple[str, int], str] = {}
     for target in targets:  # If several targets share an address, the first one's result wins.
@@ -116,6 +118,8 @@ def list_attempts(targets: list[Target], state: PeerState | None) -> list[Attemp
     ]
     current = state.current.remote if state is not None and state.current is not None else None
     for remote, result in state.handshake_results.items() if state is not None else ():
+        if is_tunnelled and not isinstance(remote, Endpoint):
+            continue
         if result == ANSWERED and remote != current:
             result = "answered before"  # That path may no longer work.
         rows.append({"address": _format_remote(remote), "transport": "udp", "result": result})
@@ -130,13 +134,15 @@ def _explain_session(components: Components, state: PeerState | None) -> Iterato
         yield ExplainCause.PROBES_LOST, state.reason or "the session timed out"
     if state.path == "direct":
         if (traversed := explain_nat(components, state)) is not None:
-            yield traversed
+            yield traversed.cause, traversed.text
+        elif state.peer not in components.linked and state.peer in components.router.routes:
+            yield ExplainCause.DIRECT, "frames take the direct path, and need no link"
         if state.loss:
             lost = f"{state.loss:.0%} of the last {len(state.loss_samples)} probes were lost"
             yield ExplainCause.PROBE_LOSS, lost
         return
     if state.path == "relay" and components.router.is_tunnelled(state.peer):
-        text = "frames travel over TCP, because UDP fails on every route"
+        text = f"frames travel over TCP, because {describe_udp_failure(components, state.peer)}"
         if components.router.routes[state.peer].hops > 1:
             text += f"; they are relayed via {_describe_next_hop(components, state.peer)}"
         yield ExplainCause.TCP_FALLBACK, text
@@ -144,7 +150,7 @@ def _explain_session(components: Components, state: PeerState | None) -> Iterato
         via = _describe_next_hop(components, state.peer)
         yield ExplainCause.RELAYED, f"frames are relayed via {via}"
     if (not_traversed := explain_nat(components, state)) is not None:
-        yield not_traversed
+        yield not_traversed.cause, not_traversed.text
     elif not state.direct:
         text = "the peer announces no address, so it must start the handshake"
         yield ExplainCause.NO_ADDRESS, text
@@ -216,9 +222,20 @@ def _describe_next_hop(components: Components, peer: PeerName) -> str:
     route = components.router.routes.get(peer)
     if route is None:
         return "a peer that has just become unreachable"
-    via = components.records.get(route.via)
-    name = (via.nickname if via is not None else "") or str(route.via)
-    return f"{name}, {route.hops} hops in total"
+    return f"{_get_name(components, route.via)}, {route.hops} hops in total"
+
+
+def describe_udp_failure(components: Components, peer: PeerName) -> str:
+    """Name the part of the route to a tunnelled peer on which UDP fails."""
+    via = components.data_path.transmitter.next_hops[peer]
+    if via == peer or via not in components.data_path.sessions.direct_peers:
+        return f"UDP fails between this host and {_get_name(components, via)}"
+    return f"UDP fails between {_get_name(components, via)} and {_get_name(components, peer)}"
+
+
+def _get_name(components: Components, peer: PeerName) -> str:
+    record = components.records.get(peer)
+    return (record.nickname if record is not None else "") or str(peer)
 
 
 def _format_remote(remote: Remote) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from meshnet.core.engine.components import Components
 from meshnet.core.nat.messages import MAX_CANDIDATES
 from meshnet.core.nat.puncher import are_incompatible
@@ -11,6 +13,15 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.report import AttemptReport, ExplainCause, NatKind, NatReport
 
 _UNDETECTED = {NatKind.NONE, NatKind.UNKNOWN}
+_ENABLE = "or remove its --no-nat-traversal."
+
+
+class NatFinding(NamedTuple):
+    """The effect of NAT on a path, and what an operator can do if the path is relayed."""
+
+    cause: ExplainCause
+    text: str
+    advice: str = "Forward the mesh's port to one of the two hosts, and set its --advertise."
 
 
 def report_nat(components: Components, peer: PeerName) -> NatReport:
@@ -40,35 +51,38 @@ def _get_kind(components: Components, peer: PeerName) -> NatKind:
     return kind if is_seen or kind is not NatKind.NONE else NatKind.UNKNOWN
 
 
-def explain_nat(components: Components, state: PeerState) -> tuple[ExplainCause, str] | None:
+def explain_nat(components: Components, state: PeerState) -> NatFinding | None:
     """Return how NAT affects the path of a session, or None if it plays no known part."""
-    ours, theirs = _get_kind(components, components.name), _get_kind(components, state.peer)
-    if state.current is None or {ours, theirs} <= _UNDETECTED:
+    peer, router = state.peer, components.router
+    if state.current is None or peer not in router.routes:
         return None
-    if state.peer not in components.router.routes:
+    if state.is_punched:
+        text = "frames take a direct path through NAT, and need no link"
+        return NatFinding(ExplainCause.NAT_TRAVERSED, text)
+    if state.path == "direct" or router.is_tunnelled(peer):
         return None
-    if state.path == "direct":
-        if state.peer in components.linked or _UNDETECTED & {ours, theirs}:
-            return None
-        if components.nat.observations.get_translated(state.peer) is None:
-            return None  # The peer is on the same LAN, or has a port forward.
-        text = "frames take a direct path through both NATs, and need no link"
-        return ExplainCause.NAT_TRAVERSED, text
-    if components.router.is_tunnelled(state.peer):
-        return None  # UDP also fails where no NAT is in the way.
+    ours, theirs = _get_kind(components, components.name), _get_kind(components, peer)
     if are_incompatible(ours, theirs):
         text = f"a direct path between a {ours} NAT here and a {theirs} NAT there "
-        return ExplainCause.NAT_INCOMPATIBLE, text + "would require guessing ports"
-    punching = components.nat.puncher.states.get(state.peer)
+        return NatFinding(ExplainCause.NAT_INCOMPATIBLE, text + "would require guessing ports")
+    cause, punching = ExplainCause.NAT_NOT_TRAVERSED, components.nat.puncher.states.get(peer)
+    if ours is NatKind.UNKNOWN and state.current.accepts_checks and state.relay:
+        text = "the peer's addresses do not respond, and no neighbour can help to traverse a NAT"
+        return NatFinding(
+            cause, text, f"Open the UDP port. Behind NAT, upgrade the relay, {_ENABLE}"
+        )
+    if {ours, theirs} <= _UNDETECTED:
+        return None
     if not state.current.accepts_checks:
-        text = "the peer cannot traverse NAT: it runs an older release, or has --no-nat-traversal"
-    elif punching is None or not punching.checked:
-        text = "hole punching is in progress"
-    elif NatKind.UNCLASSIFIED in (ours, theirs):
-        text = "hole punching gets no response, and the unclassified NAT may be symmetric"
-    else:
-        text = "hole punching gets no response, probably due to a firewall"
-    return ExplainCause.NAT_NOT_TRAVERSED, text
+        text = "the peer does not take part in NAT traversal"
+        return NatFinding(cause, text, f"Upgrade that host, {_ENABLE}")
+    if punching is None or not punching.checked:
+        return NatFinding(cause, "hole punching is in progress")
+    text = "hole punching gets no response, "
+    if NatKind.UNCLASSIFIED in (ours, theirs):
+        return NatFinding(cause, text + "and the unclassified NAT may be symmetric")
+    advice = "Allow outbound UDP to any port at both hosts, or forward the mesh's port to one."
+    return NatFinding(cause, text + "probably due to a firewall", advice)
 
 
 def list_checks(

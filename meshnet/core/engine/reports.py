@@ -8,7 +8,7 @@ from meshnet import report
 from meshnet.core.discovery.target import LEFT_TEXT, DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.explain import explain_peer, explain_target, list_attempts
-from meshnet.core.engine.explain_nat import list_checks, report_nat
+from meshnet.core.engine.explain_nat import explain_nat, list_checks, report_nat
 from meshnet.core.engine.multicast_report import build_multicast_report
 from meshnet.core.engine.queries import Queries
 from meshnet.core.links.link import Link
@@ -157,7 +157,11 @@ class Reporter:
         record = self._records.get(peer)
         rows = [row for row in self.connections() if row["peer"] == str(peer)]
         routes = [row for row in self.route_list() if row["peer"] == str(peer)]
-        attempts = list_attempts(self._targets.find_by_peer(peer), self._sessions.get_state(peer))
+        attempts = list_attempts(
+            self._targets.find_by_peer(peer),
+            self._sessions.get_state(peer),
+            is_tunnelled=self._router.is_tunnelled(peer),
+        )
         return {
             "peer": str(peer),
             "nickname": record.nickname if record is not None else "",
@@ -203,6 +207,9 @@ class Reporter:
         session = state.current if state is not None else None
         mtu = record.overlay_mtu if record is not None else None
         reason = state.reason if state is not None else ""
+        if state is not None and state.path == "relay":
+            finding = explain_nat(self._components, state)
+            reason = finding.text if finding is not None else reason
         if not reason and mtu is not None and mtu != self._overlay_mtu:
             reason = f"overlay MTU differs: {self._overlay_mtu} here, {mtu} there"
         direct = session is not None and isinstance(session.remote, Endpoint)

@@ -100,7 +100,8 @@ class Router:
 
     def is_tunnelled(self, peer: PeerName) -> bool:
         """Return True if relayed datagrams for ``peer`` cross at least one TCP tunnel."""
-        return peer in self._without_udp and peer in self._data_path.transmitter.next_hops
+        has_next_hop = peer in self._data_path.transmitter.next_hops
+        return peer in self._without_udp and has_next_hop and peer in self.routes
 
     def tree_children(self, source: PeerName, now: float) -> tuple[PeerName, ...] | None:
         """Return the neighbours that we relay a broadcast from ``source`` to; None means flood.
