@@ -202,7 +202,7 @@ def receive_only_host_survives_nat_rebinding() -> None:
 
 def keepalives_refresh_nat_mapping() -> None:
     nat = Nat(OUTER, mapping=SYMMETRIC, expires_s=45.0)
-    hosts = build_mesh(3, {0: nat})
+    hosts = build_mesh(3, {0: nat}, nat_traversal=False)  # That has its own keepalives.
     hosts[0].cluster.run_for(100.0)
     assert [host.events_of(SessionMoved) for host in hosts] == [[]] * 3
     hosts[2].send(ethernet(mac(0), mac(2), b"still there?"))

@@ -75,6 +75,8 @@ DRIVER_REASONS = {
     DropReason.RECEIVE_BUFFER_FULL,
     DropReason.TAP_QUEUE_FULL,
 }
+# These need several peers; `meta/test_error_coverage.py` names the simulations that provoke them.
+SIMULATED_REASONS = {DropReason.CHECK_RATE, DropReason.TUNNEL_CONGESTED}
 
 
 def header(kind: int, index: int = 0) -> bytes:
@@ -635,7 +637,7 @@ def test_invalid_input_is_counted_under_its_reason(
 
 
 def test_every_core_drop_reason_has_a_case() -> None:
-    assert {reason for reason, _ in CASES} == set(DropReason) - DRIVER_REASONS
+    assert {reason for reason, _ in CASES} == set(DropReason) - DRIVER_REASONS - SIMULATED_REASONS
 
 
 @pytest.mark.parametrize(("provoke", "source"), CHANNEL_CASES)

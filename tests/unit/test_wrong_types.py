@@ -31,7 +31,11 @@ A = Origin(ALICE.name, 1)
         *(("also_accept", value, "list of passwords") for value in ("a", b"a", 5, [None])),
         *(("mtu", value, "integer") for value in ("big", None, 1400.0, True)),
         *(("discovery", value, "True or False") for value in ("no", 1, None)),
-        *(("multicast_snooping", value, "True or False") for value in ("no", 1, None)),
+        *(
+            (name, value, "True or False")
+            for name in ("tcp_fallback", "nat_traversal", "multicast_snooping")
+            for value in ("no", 1, None)
+        ),
         *(("conn_limit", value, "integer") for value in ("3", True)),
         *(("degree", value, "integer") for value in ("32", False)),
         *(("ciphers", value, "CipherId") for value in ("a", ["a"], 5)),
