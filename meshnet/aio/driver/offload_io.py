@@ -127,13 +127,13 @@ class OffloadIO(PortIO):
     def _send(self, super_frame: SuperFrame, now: float) -> None:
         """Send a TSO/USO super-frame to its peer now, because its buffer is about to be reused."""
         if (burst := self._flows.send(super_frame, now)) is None:
-            self._send_multicast_or_singly(super_frame, now)
+            self._send_multicast_or_split(super_frame, now)
         elif failed := self._udp.send_burst(burst):
             self._engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
 
-    def _send_multicast_or_singly(self, super_frame: SuperFrame, now: float) -> None:
+    def _send_multicast_or_split(self, super_frame: SuperFrame, now: float) -> None:
         if (bursts := self._flows.send_multicast(super_frame, now)) is None:
-            self._send_singly(super_frame.frames(), now)
+            self._send_bundles([NO_OFFLOAD_HEADER + frame for frame in super_frame.frames()], now)
             return
         failed = sum(map(self._udp.send_burst, bursts))
         if datagrams := self._engine.datagrams_to_send():

@@ -22,6 +22,7 @@ from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.core.switch.switch import Verdict
 from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER, PART_HEADER_BYTES, PartType
+from meshnet.wire.fragmentation import fragment_evenly
 from meshnet.wire.offload.bundles import (
     BundleBuffer,
     compute_bundle_capacity,
@@ -37,7 +38,12 @@ from meshnet.wire.offload.runs import (
     DatagramViews,
 )
 from meshnet.wire.offload.segmentation import TCP
-from meshnet.wire.offload.virtio import PREFIX_BYTES, VIRTIO_HEADER_BYTES, complete_packet
+from meshnet.wire.offload.virtio import (
+    NO_OFFLOAD_HEADER,
+    PREFIX_BYTES,
+    VIRTIO_HEADER_BYTES,
+    complete_packet,
+)
 from meshnet.wire.session import Session
 
 if TYPE_CHECKING:
@@ -48,6 +54,16 @@ _FRAME, _SEGMENT = int(PartType.FRAME), int(PartType.SEGMENT)
 _pack_part_header = PART_HEADER.pack
 KeyT = TypeVar("KeyT")
 FlowT = TypeVar("FlowT", bound="_Flow")
+
+
+def _fragment_oversized(session: Session, parts: list[bytes], max_bytes: int) -> Iterator[bytes]:
+    """Yield the parts, with end-to-end fragments in place of those that exceed ``max_bytes``."""
+    for part in parts:
+        if len(part) <= max_bytes:
+            yield part
+        else:
+            session.texts_cut += 1
+            yield from fragment_evenly(part, session.texts_cut, max_bytes)
 
 
 class _Flow:
@@ -189,10 +205,7 @@ class TxFlowCache:
             return False
         flows = []
         for peer in recipients.subscribed:
-            flow = self._flows.get(peer)
-            if flow is None or flow.is_stale(self._epoch.number, now):
-                flow = self._create_flow(packet, now, peer)
-            if flow is None or len(frame) > flow.max_frame_bytes:
+            if (flow := self._get_subscriber_flow(peer, packet, now)) is None:
                 return False
             flows.append(flow)
         flooded = self._forwarder.admit_multicast(recipients, frame, 1, len(frame), now)
@@ -203,6 +216,14 @@ class TxFlowCache:
                 bundles.setdefault(flow.session, (flow, []))[1].append(part)
             self._forwarder.send_copies(flooded, (frame,), now)
         return True
+
+    def _get_subscriber_flow(self, peer: PeerName, packet: bytes, now: float) -> _Flow | None:
+        """Return the multicast flow to ``peer``, or None if it cannot carry this packet."""
+        flow = self._flows.get(peer)
+        if flow is None or flow.is_stale(self._epoch.number, now):
+            flow = self._create_flow(packet, now, peer)
+        fits = flow is not None and len(packet) - VIRTIO_HEADER_BYTES <= flow.max_frame_bytes
+        return flow if fits else None
 
     def _find_recipients(self, headers: bytes, now: float) -> Recipients | None:
         """Return the recipients of a valid multicast frame, and let the switch learn its source."""
@@ -233,6 +254,8 @@ class TxFlowCache:
             return [SealedBurst(datagram := seal(joined), len(datagram), remote)]
         # A later hop may have a smaller MTU than the first, and would have to fragment.
         fill_bytes = capacity_bytes if hop is None else min(capacity_bytes, RELAYED_BUNDLE_BYTES)
+        if hop is not None and max(map(len, parts)) > capacity_bytes:
+            parts = list(_fragment_oversized(session, parts, capacity_bytes))
         plaintexts = fill_datagrams(parts, fill_bytes)
         if session.accepts_bundles and len(plaintexts) > 1:
             bursts = self._bundle_buffer.seal(
@@ -259,7 +282,9 @@ class TxFlowCache:
         self._transmitter.expect_response(session, now)
         flow = _Flow(session, hop, self._epoch.number, now)
         flow.keeps_partial = session.accepts_bundles and is_segment(packet)
-        flow.max_frame_bytes = min(flow.max_frame_bytes, self._max_frame_bytes)
+        can_fragment = hop is not None and hop.accepts_relayed and session.accepts_bundles
+        if can_fragment or flow.max_frame_bytes > self._max_frame_bytes:
+            flow.max_frame_bytes = self._max_frame_bytes
         self._insert(self._flows, subscriber or packet[:PREFIX_BYTES], flow)
         return flow
 
@@ -305,8 +330,13 @@ class TxFlowCache:
             copy = super_frame.buffer.restore(super_frame, payload) if number else super_frame
             if (burst := self.send(copy, now, peer)) is not None:
                 yield burst
+                continue
+            frames = copy.frames()
+            if flow := self._get_subscriber_flow(peer, NO_OFFLOAD_HEADER + frames[0], now):
+                parts = [_pack_part_header(_FRAME, len(frame)) + frame for frame in frames]
+                yield from self._seal_bundle(flow, parts, now)
             else:
-                self._forwarder.send_copies((peer,), copy.frames(), now)
+                self._forwarder.send_copies((peer,), frames, now)
                 self.deadlines_changed = True
 
     def send(
