@@ -57,9 +57,10 @@ class Kind(enum.Enum):
 
 
 _IGMP_QUERY, _MLD_QUERY = 0x11, 130
+_IGMPV1_REPORT = 0x12
 _IGMP_KINDS = {
     _IGMP_QUERY: Kind.QUERY,
-    0x12: Kind.OLD_REPORT,
+    _IGMPV1_REPORT: Kind.OLD_REPORT,
     0x13: Kind.ROUTER,
     0x16: Kind.OLD_REPORT,
     0x17: Kind.LEAVE,
@@ -81,6 +82,7 @@ class ControlMessage(NamedTuple):
     kind: Kind
     joined: tuple[bytes, ...] = ()
     left: tuple[bytes, ...] = ()
+    is_igmpv1: bool = False
 
 
 def is_snooped(group: bytes) -> bool:
@@ -155,7 +157,7 @@ def _parse_body(body: bytes, kinds: dict[int, Kind], address_bytes: int) -> Cont
     groups = (cursor.read_bytes(address_bytes),)
     if kind is Kind.LEAVE:
         return ControlMessage(Kind.LEAVE, left=groups)
-    return ControlMessage(Kind.OLD_REPORT, joined=groups)
+    return ControlMessage(Kind.OLD_REPORT, joined=groups, is_igmpv1=body[0] == _IGMPV1_REPORT)
 
 
 def _read_records(cursor: Cursor, address_bytes: int) -> ControlMessage:

@@ -57,7 +57,7 @@ class Snooper:
         """The queries that remain for each (group, member) that may have left."""
         self._started_at = self._periodic_at = now
         self._extra_query_at = now + LEAVE_QUERY_INTERVAL_S  # The first query may be lost.
-        self._queried_at = self._foreign_query_at = -math.inf
+        self._queried_at = self._foreign_query_at = self._igmpv1_until = -math.inf
         self._router_until = math.inf
         # A router that received traffic before the restart shows itself only with its next query.
         self._complete_at = (
@@ -99,9 +99,15 @@ class Snooper:
             self._foreign_query_at = now
             return True
         is_new = self.join(sender, message.joined, now)
+        if message.is_igmpv1:
+            self._igmpv1_until = now + _MEMBERSHIP_TIMEOUT_S
+        # In IGMPv2 and MLDv1 only the last reporter sends a leave, so all members must confirm.
+        # IGMPv1 hosts would respond too late (RFC 2236 section 5).
+        doubts_all = message.kind is Kind.LEAVE and now > self._igmpv1_until and not self.has_router
         for group in message.left:
-            if sender in self.members.get(group, ()):
-                self._leaving.setdefault((group, sender), LEAVE_QUERIES)
+            members = self.members.get(group, {})
+            for member in members if doubts_all else members.keys() & {sender}:
+                self._leaving.setdefault((group, member), LEAVE_QUERIES)
                 self.query_soon(now)
         is_only_for_us = (
             message.kind in (Kind.OLD_REPORT, Kind.CURRENT_STATE)
@@ -138,6 +144,8 @@ class Snooper:
             members[member] = 0
             self.members[group] = members
             self._leaving.pop((group, member), None)
+            if INHERITED not in members:
+                self._leaving.pop((group, INHERITED), None)
         self.has_changed |= is_new
         return is_new
 

@@ -4,7 +4,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from meshnet.core.multicast.directory import MAX_GROUPS
+from meshnet.core.multicast.directory import MAX_GROUPS, GroupList
 from meshnet.core.multicast.snooper import MAX_MEMBERSHIPS, ROUTER_TIMEOUT_S, Snooper
 from support.multicast import (
     GROUPS,
@@ -94,3 +94,27 @@ def test_a_full_table_requests_flooding_until_it_has_room(snooper, groups, membe
     run_until(snooper, 130)
     assert snooper.join(mac(1), [pack(GROUPS[1])], 130)
     assert snooper.group_list.is_complete
+
+
+@both_families
+def test_leave_of_the_last_reporter_also_removes_a_member_that_left_silently(snooper, group):
+    run_until(snooper, 5, build_old_message(mac(1), group), build_old_message(mac(2), group))
+    snooper.handle_local(build_leave(mac(2), group), 5)
+    run_until(snooper, 8)
+    assert not snooper.members
+
+
+def test_leave_does_not_remove_a_slow_igmpv1_member(snooper):
+    group = GROUPS[0]
+    run_until(snooper, 5, build_old_message(mac(1), group, 0x12), build_old_message(mac(2), group))
+    snooper.handle_local(build_leave(mac(2), group), 5)
+    run_until(snooper, 16)
+    assert list(snooper.members[pack(group)]) == [mac(1)]
+
+
+@both_families
+def test_inherited_group_survives_a_leave_if_another_member_responds(snooper, group):
+    snooper.inherit(GroupList((pack(group),)))
+    snooper.handle_local(build_leave(mac(2), group), 0)
+    run_until(snooper, 8, build_old_message(mac(1), group))
+    assert list(snooper.members[pack(group)]) == [mac(1)]
