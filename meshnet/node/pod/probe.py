@@ -35,10 +35,12 @@ class NodeProbe:
         return True
 
     def list_reachable_peers(self) -> set[str]:
-        """Return the names of the peers to which the node can send frames."""
+        """Return the names of the peers to which the node can send frames over UDP.
+
+        The TCP fallback does not count, so that an update which breaks UDP stalls.
+        """
         with contextlib.suppress(ApiError):
-            routes = self._client.report()["routes"]
-            return {route["peer"] for route in routes if route["udp"] or route.get("tcp")}
+            return {route["peer"] for route in self._client.report()["routes"] if route["udp"]}
         return set()
 
     def _look_up_host_addresses(self) -> object:
