@@ -491,11 +491,15 @@ INVALID_DATAGRAMS = {
     "shorter than a header": ("truncated", [random.randbytes(n) for n in range(1, 16)]),
     "unknown type": (
         "unknown_type",
-        [data_header(kind=kind) + random.randbytes(kind) for kind in (0, 6, *range(8, 256))],
+        [data_header(kind=kind) + random.randbytes(kind) for kind in (0, 6, *range(9, 256))],
     ),
     "relayed for an unknown session": (
         "unknown_session",
         [data_header(random_index(), kind=7) + random.randbytes(n) for n in range(0, 1450, 10)],
+    ),
+    "connectivity check for an unknown session": (
+        "unknown_session",
+        [data_header(random_index(), kind=8) + random.randbytes(n) for n in range(0, 100, 5)],
     ),
     "data for an unknown session": (
         "unknown_session",

@@ -30,6 +30,7 @@ from netns.policies import attach_labelled, post_policy
 from netns.routing import set_sysctls
 from netns.tools import (
     Capture,
+    Datagram,
     get_drops,
     mac_address,
     meshnet,
@@ -79,8 +80,11 @@ def add_box(stack, host, igmp_version=3):
 
 
 def count_large_packets(capture):
-    """Count the UDP packets that could contain a datagram of `check_stream`."""
-    return sum(len(frame) > 1200 and frame[23] == 17 for frame in capture.frames())
+    """Count the UDP packets that could contain a datagram of `check_stream`.
+
+    The underlay is dual-stack, and a session may use either IP version.
+    """
+    return sum(len(frame) > 1200 and bool(Datagram.from_frame(frame)) for frame in capture.frames())
 
 
 @pytest.mark.timed
@@ -95,9 +99,11 @@ def test_of_ten_hosts_only_the_subscriber_receives_the_stream(stack):
         wait_for_delivery(sender, receiver)
         report_measurement(f"join of {group} in seconds", time.monotonic() - started, 1.0)
         check_stream(sender, receiver, count=12_000)  # More than the flood limit's burst.
-    at_viewer, *at_others = map(count_large_packets, captures)
-    assert at_viewer > 0
-    assert at_others == [0] * 8
+    assert [count_large_packets(capture) for capture in captures[1:]] == [0] * 8
+    # The volume also reveals a stream that travels in fragments or over TCP.
+    at_viewer, *at_others = (sum(map(len, capture.frames())) for capture in captures)
+    assert at_viewer > len(GROUPS) * 12_000 * 1200
+    assert max(at_others) < at_viewer / 50
     assert not any(get_drops(host).get("storm") for host in (source, viewer))
     rows = parse_json_output(
         meshnet("multicast", "--json", "--api", source.api, "--host", viewer.nickname)
