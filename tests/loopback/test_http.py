@@ -309,3 +309,25 @@ def test_request_sent_byte_by_byte_is_served() -> None:
             writer.close()
 
     run(test)
+
+
+def test_evicting_and_stopping_leave_no_cancelled_task_for_asyncio_to_log(monkeypatch, caplog):
+    monkeypatch.setattr(http, "MAX_CONNECTIONS", 1)
+
+    def list_connection_tasks():
+        return {task for task in asyncio.all_tasks() if task.get_coro().__name__ == "accept"}
+
+    async def test() -> None:
+        async with serving() as port:
+            evicted, first = await asyncio.open_connection("127.0.0.1", port)
+            while not (tasks := list_connection_tasks()):
+                await asyncio.sleep(0.01)
+            _, second = await asyncio.open_connection("127.0.0.1", port)
+            assert await evicted.read() == b""
+            tasks |= list_connection_tasks()
+        first.close()
+        second.close()
+        assert [task.exception() for task in tasks] == [None, None]
+
+    run(test)
+    assert not caplog.records
