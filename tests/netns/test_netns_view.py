@@ -341,6 +341,23 @@ def test_sampling_rules_return_after_a_flush_and_never_outlive_their_use(tmp_pat
         wait_until(lambda: not has_sampling_rules(host), 20, "the removal of the rules")
 
 
+def test_host_reports_for_as_long_as_it_cannot_restore_its_sampling_rules(tmp_path):
+    table = "table bridge meshnet_samples_meshbr0"
+    with Site(tmp_path, 1) as site:
+        host = site.host(1, *AUTO)
+        host.attach(site.box())
+        wait_until(lambda: has_sampling_rules(host), 20, "the rules")
+        site.enter_context(run_view(host.api))
+        assert not host.report()["view"]["blind"]
+        # Only its owner can change a table with this flag, and the table ends with the owner.
+        command = host.namespace.command("nft", "--interactive")
+        with subprocess.Popen(command, stdin=subprocess.PIPE, text=True) as owner:
+            print(f"delete {table}; add {table} {{ flags owner; }}", file=owner.stdin, flush=True)
+            wait_until(lambda: host.report()["view"]["blind"], 30, "the failure to be reported")
+        wait_until(lambda: not host.report()["view"]["blind"], 30, "the report to end")
+        assert has_sampling_rules(host)
+
+
 def test_bridge_is_sampled_in_promiscuous_mode_if_nflog_is_unavailable(tmp_path):
     with Site(tmp_path, 1) as site:
         namespace = site.underlay.hosts[0]

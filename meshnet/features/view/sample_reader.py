@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import wait_readable
-from meshnet.errors import MeshError
+from meshnet.errors import MeshError, reason_of
 from meshnet.features.view.failures.attempts import AttemptReporter
 from meshnet.features.view.flow_meter import FlowMeter
 from meshnet.features.view.packets import filters
@@ -97,6 +97,8 @@ class SampleReader:
         reporter: AttemptReporter,
         is_watched: Callable[[], bool],
     ) -> None:
+        self.restore_error = ""
+        """Why the sampling rules could not be restored after their loss, or an empty string."""
         self._source = source
         self._meter = meter
         self._reporter = reporter
@@ -158,7 +160,12 @@ class SampleReader:
     async def _maintain_rules(self, source: RuleSource, *, is_thorough: bool) -> None:
         # Without the rules, every pending request would seem unanswered.
         if (is_thorough or self._detector.is_waiting) and not source.is_intact():
-            await asyncio.to_thread(source.restore)
+            try:
+                await asyncio.to_thread(source.restore)
+            except (OSError, MeshError) as error:
+                self.restore_error = reason_of(error)
+                raise
+            self.restore_error = ""
             for channel in self._channels:  # Another table has selected these at unknown rates.
                 await channel.drain(lambda *_: [])
             self._detector.discard_pending()

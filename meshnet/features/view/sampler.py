@@ -46,7 +46,7 @@ class Sampler:
         self.overlay: tuple[Address, ...] = ()
         self.since: float | None = None
         """When sampling started. While it is None, `inactive_reason` explains why."""
-        self.inactive_reason = "" if is_enabled else _DISABLED_HINT
+        self._inactive_reason = "" if is_enabled else _DISABLED_HINT
         self._mesh = mesh
         self._is_enabled = is_enabled
         self._node = node
@@ -59,6 +59,16 @@ class Sampler:
         self._tasks = Tasks("view")
         self._device_states: dict[str, _DeviceState] = {}
         self._cluster_ip_ranges = self._catalog.cluster_ip_ranges
+
+    @property
+    def inactive_reason(self) -> str:
+        """Why this host takes no samples, or an empty string."""
+        if self._reader is not None and (error := self._reader.restore_error):
+            return (
+                f"Its node cannot restore the sampling rules ({error}): "
+                "check which program manages the host's nftables ruleset."
+            )
+        return self._inactive_reason
 
     @property
     def watchers(self) -> int:
@@ -138,14 +148,14 @@ class Sampler:
             source = await self._open_source(device)
         except OSError as error:
             self.promiscuous_reason = ""
-            self.inactive_reason = (
+            self._inactive_reason = (
                 f"Its node cannot sample packets on {device.name} ({error.strerror}): "
                 "grant it CAP_NET_RAW and AF_PACKET, as the `meshnet install` unit does."
             )
             return
         reporter = AttemptReporter(self._node, self._failures)
         self._reader = SampleReader(source, self.meter, reporter, lambda: self.watchers > 0)
-        self._index, self.since, self.inactive_reason = device.index, clock.now(), ""
+        self._index, self.since, self._inactive_reason = device.index, clock.now(), ""
         self._tasks.spawn(self._reader.run())
 
     async def _open_source(self, device: Link) -> Source:
