@@ -299,6 +299,8 @@ class Driver:
             if (budget_bytes := budget_bytes - burst.size_bytes) <= 0:
                 break
             was_idle, now = False, clock.now()
+        if now >= udp.queue_check_at and (dropped := udp.drop_standing_queue(now)):
+            self._engine.counters.drops[DropReason.RECEIVE_BUFFER_FULL] += dropped
         if udp.has_buffered:
             # The socket may not become readable again for datagrams that are already buffered.
             self._read_handles[udp] = self._loop.call_soon(self._read_buffered, udp)

@@ -61,6 +61,12 @@ _MAX_SEND_BYTES = 65507
 
 # At 1 Gb/s, 4 MiB buffers 33 ms of datagrams while Python is busy.
 _SOCKET_BUFFER_BYTES = 4 * 1024 * 1024
+# A receive queue is stale if it exceeds both limits. Probes and handshakes alone stay below the
+# size, and are worth answering late.
+_MAX_QUEUE_BYTES, _MAX_QUEUE_DELAY_S = 1024 * 1024, 1.0
+_QUEUE_CHECK_INTERVAL_S = 0.5
+# The kernel charges at least this much of the receive buffer for a datagram (its truesize).
+_MIN_CHARGED_BYTES = 512
 _MAX_CACHED_ADDRESSES = 4096
 _MAX_CACHED_CALLS = 1024
 # A shorter datagram (an ACK, a ping) is usually alone, and polling for more doubles its cost.
@@ -129,6 +135,9 @@ class UdpSocket:
         self._was_coalesced = False
         """True if GRO coalesced any part of the last burst."""
         self._overflowed = 0
+        self._was_queue_stale = False
+        self.queue_check_at = 0.0
+        """When the reader must next call `drop_standing_queue`."""
         self._rx_buffer = RxBuffer()
         self._rx_iovec = (self._rx_buffer.view,)
         self._recv_cache: dict[tuple[object, ...], tuple[int, bytes, Endpoint]] = {}
@@ -211,14 +220,39 @@ class UdpSocket:
         """Add the kernel's receive-buffer drops since the last call to the drop counters."""
         for spare in self.spares.values():
             spare.count_overflow(data_path)
-        try:
-            memory = self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size)
-        except OSError:
-            return  # This kernel lacks SO_MEMINFO.
-        *_, overflowed = _MEMORY.unpack(memory)
+        _, overflowed = self._read_memory()
         new_drops, self._overflowed = overflowed - self._overflowed, overflowed
         if new_drops:
             data_path.counters.drops[DropReason.RECEIVE_BUFFER_FULL] += new_drops
+
+    def _read_memory(self) -> tuple[int, int]:
+        """Return the bytes in the kernel's receive queue, and its total number of drops."""
+        try:
+            memory = self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size)
+        except OSError:
+            return 0, self._overflowed  # This kernel lacks SO_MEMINFO.
+        queued_bytes, *_, overflowed = _MEMORY.unpack(memory)
+        return queued_bytes, overflowed
+
+    def drop_standing_queue(self, now: float) -> int:
+        """Drop the receive queue if it is stale twice in a row; return the number of drops.
+
+        A CPU-starved node would need minutes to reach the probes and handshakes behind a full
+        buffer. As in CoDel (RFC 8289), the delay must persist, so a single stall loses nothing.
+        Call this directly after `receive`, whose datagram gives the delay.
+        """
+        self.queue_check_at = now + _QUEUE_CHECK_INTERVAL_S
+        queued_bytes, _ = self._read_memory()
+        is_long = queued_bytes > _MAX_QUEUE_BYTES
+        is_stale = is_long and now - self.get_arrival_time(now) > _MAX_QUEUE_DELAY_S
+        was_stale, self._was_queue_stale = self._was_queue_stale, is_stale
+        dropped = 0
+        if was_stale and is_stale:
+            with contextlib.suppress(OSError):  # The queue is empty.
+                while dropped < queued_bytes // _MIN_CHARGED_BYTES:  # A flood may refill it.
+                    self._socket.recv(1)
+                    dropped += 1
+        return dropped
 
     def get_arrival_time(self, now: float) -> float:
         """Return when the kernel received the datagram that was read last, but at most ``now``.
