@@ -44,6 +44,13 @@ class Shared:
         await self.tasks.update(OrMap.put, f"of {nickname}", b"to stay")
         await self.starts.update(Counter.add, 1)
 
+    def has_converged(self) -> bool:
+        """Check each collection, because channels replicate independently of each other."""
+        values = self.read()
+        return all(len(values[name]) == 2 for name in ("names", "members", "tasks")) and (
+            "left behind" not in values["names"]
+        )
+
     def read(self) -> dict[str, object]:
         motto = self.motto.value.value
         return {
@@ -103,7 +110,7 @@ async def main(nickname: str, directory: str, *peers: str) -> None:
                 changes = shared.starts.changes()
                 while shared.starts.value.value < 2:
                     await anext(changes)
-                while len(shared.read()["tasks"]) < 2:
+                while not shared.has_converged():
                     await asyncio.sleep(0.01)
             report = mesh.report()
             print_json(
