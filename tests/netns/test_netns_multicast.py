@@ -30,7 +30,6 @@ from netns.policies import attach_labelled, post_policy
 from netns.routing import set_sysctls
 from netns.tools import (
     Capture,
-    Datagram,
     get_drops,
     mac_address,
     meshnet,
@@ -84,7 +83,9 @@ def count_large_packets(capture):
 
     The underlay is dual-stack, and a session may use either IP version.
     """
-    return sum(len(frame) > 1200 and bool(Datagram.from_frame(frame)) for frame in capture.frames())
+    large = (frame for frame in capture.frames() if len(frame) > 1200)
+    protocols = [frame[20 if frame[12:14] == b"\x86\xdd" else 23] for frame in large]
+    return protocols.count(socket.IPPROTO_UDP)
 
 
 @pytest.mark.timed
@@ -99,7 +100,9 @@ def test_of_ten_hosts_only_the_subscriber_receives_the_stream(stack):
         wait_for_delivery(sender, receiver)
         report_measurement(f"join of {group} in seconds", time.monotonic() - started, 1.0)
         check_stream(sender, receiver, count=12_000)  # More than the flood limit's burst.
-    assert [count_large_packets(capture) for capture in captures[1:]] == [0] * 8
+    at_viewer, *at_others = map(count_large_packets, captures)
+    assert at_viewer > 0
+    assert at_others == [0] * 8
     # The volume also reveals a stream that travels in fragments or over TCP.
     at_viewer, *at_others = (sum(map(len, capture.frames())) for capture in captures)
     assert at_viewer > len(GROUPS) * 12_000 * 1200
