@@ -187,17 +187,29 @@ def test_ingress_filter_for_tunnelled_frames(
     assert switch.passes(arriving(source, sender, vni)) == passes
 
 
+def leaving(to: bytes) -> str:
+    return f"in_port=LOCAL,dl_dst={to.hex(':')}"
+
+
+def test_egress_flow_outlasts_a_fallback_and_ends_with_the_tunnel(switch, tunnels):
+    """The switch would otherwise cache a drop, and lose frames when the tunnel recovers."""
+    used, unused, closed = FLOWS[IPV4_PEER_MAC], Flow(IPV4_PEER, None), Flow(None, None)
+    for old, new, has_flow in ((used, unused, True), (unused, closed, False)):
+        change = FlowChange(IPV4_PEER_MAC, old, new)
+        tunnels.prepare(FlowDiff((), {IPV4_PEER_MAC: new}, ()), [change])
+        tunnels.finish([change])
+        assert (f"output:{TUNNEL_PORT}" in switch.trace(leaving(IPV4_PEER_MAC))) == has_flow
+        check(tunnels)
+
+
 def test_egress_flows_select_the_tunnel_and_follow_changes(
     switch: DummySwitch, tunnels: SwitchTunnels
 ) -> None:
-    def leaving(to: bytes) -> str:
-        return f"in_port=LOCAL,dl_dst={to.hex(':')}"
-
     traced = switch.trace(leaving(IPV4_PEER_MAC))
     assert f"set_field:{VNI:#x}->tun_id" in traced
     assert f"set_field:{IPV4_PEER.host}->tun_dst" in traced
     assert f"output:{TUNNEL_PORT}" in traced
-    assert not any(switch.passes(leaving(to)) for to in (IPV6_PEER_MAC, UNKNOWN_MAC, LOCAL_MAC))
+    assert not any(switch.passes(leaving(to)) for to in (UNKNOWN_MAC, LOCAL_MAC))
     change = FlowChange(IPV4_PEER_MAC, FLOWS[IPV4_PEER_MAC], Flow(IPV6_PEER, IPV6_PEER))
     tunnels.prepare(FlowDiff((), {IPV4_PEER_MAC: change.new}, ()), [change])
     tunnels.finish([change])

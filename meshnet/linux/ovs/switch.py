@@ -183,7 +183,8 @@ class SwitchTunnels:
         stale = [
             self._build_tx_flow(change.mac, tunnel)
             for change in changes
-            if (tunnel := change.old_tunnel) is not None and change.new_tunnel is None
+            if (tunnel := _get_open_tunnel(change.old)) is not None
+            and _get_open_tunnel(change.new) is None
         ]
         self._require_switch().update_flows(remove=stale)
 
@@ -192,8 +193,8 @@ class SwitchTunnels:
             yield FlowKind.SOURCE_GUARD, Match(in_port=TUNNEL_PORT, eth_src=mac), _REJECT
             if flow.comes_by is not None:
                 yield FlowKind.PASS, self._build_match(flow.comes_by.host, mac), _TO_HOST
-            if flow.goes_by is not None:
-                yield self._build_tx_flow(mac, flow.goes_by)
+            if (tunnel := _get_open_tunnel(flow)) is not None:
+                yield self._build_tx_flow(mac, tunnel)
 
     def _build_tx_flow(self, mac: bytes, tunnel: Endpoint) -> SwitchFlow:
         instructions = pack_output(TUNNEL_PORT, TunnelTarget(self._vni, tunnel.host))
@@ -247,6 +248,15 @@ class SwitchTunnels:
             self._is_created = False
             with contextlib.suppress(FastPathError):  # The next start removes it instead.
                 self._remove_bridge()
+
+
+def _get_open_tunnel(flow: Flow | None) -> Endpoint | None:
+    """Return the tunnel that needs a transmit flow, even while the bridge's FDB bypasses it.
+
+    The switch revalidates its datapath flows asynchronously. After the removal of a transmit flow
+    it caches a drop, which would still discard frames when the tunnel returns to use.
+    """
+    return flow.goes_by or flow.comes_by if flow is not None else None
 
 
 def remove_stale_bridges(peer: PeerName, rundir: Path | None = None) -> list[str]:
