@@ -6,6 +6,7 @@ import os
 import re
 from pathlib import Path
 
+from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from netns.takeover import TakeoverContract
 from netns.tools import MARKER_BYTES, Capture, marker_stream
@@ -16,7 +17,11 @@ _REMOVAL_TEST = "test_successor_without_a_fast_path_leaves_no_tunnel"
 
 
 def list_outbound_spis(host: LabHost) -> list[str]:
-    listed = host.namespace.run("ip", "xfrm", "state", "list", "src", host.underlay_ipv4).stdout
+    """A tunnel follows its session, which may use either IP version."""
+    listed = "".join(
+        host.namespace.run("ip", "xfrm", "state", "list", "src", source).stdout
+        for source in (host.underlay_ipv4, Underlay.ipv6(host.number))
+    )
     return re.findall(r"spi (\w+)", listed)
 
 

@@ -456,8 +456,10 @@ class FastPaths:
             self._fall_back(peer, path, reason, was_healthy)
             if was_healthy and peer in self._holds:
                 self._release(peer)
-            if path.host != path.session_host and peer not in self._holds:
-                self._remove(peer, now, reason)  # The next tunnel uses the session's address.
+            # The next tunnel uses the session's address. Moving it removes the keys that the
+            # peer's kernel still uses, so one timeout, which a stall can cause, is not enough.
+            if not was_healthy and path.host != path.session_host and peer not in self._holds:
+                self._remove(peer, now, reason)
                 return
         number = path.health.next_heartbeat(now, busy_s)
         if number is not None:

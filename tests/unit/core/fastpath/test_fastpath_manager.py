@@ -558,3 +558,18 @@ def test_unencrypted_tunnel_is_not_held_once_the_session_requires_encryption(two
     request_hold(two)
     two.run_for(0.0)
     assert not two.a.kernel.send(ethernet(BOB_MAC, mac(1)))
+
+
+@pytest.mark.parametrize(("outage_s", "is_kept"), [(0.8, True), (6.0, False)])
+def test_tunnel_leaves_its_held_address_only_after_a_failed_retry(two, outage_s, is_kept):
+    two.run_for(2.0)
+    request_hold(two)
+    session = two.a.data_path.sessions.by_peer[BOB.name] = copy.copy(two.sessions[0])
+    session.remote = session.clear_with = endpoint(99)
+    two.run_for(HOLD_S)
+    assert two.a.paths.is_up(BOB.name)
+    two.b.kernel.is_cut, end = True, two.now + outage_s
+    while two.now < end or two.a.paths.is_up(BOB.name):
+        two.a.kernel.send(ethernet(BOB_MAC, mac(1)))
+        two.run_for(0.01)
+    assert (two.a.kernel.flows[BOB_MAC].comes_by == two.get_address(two.b)) == is_kept
