@@ -188,6 +188,21 @@ def test_pipelined_tcp_queries_are_answered_after_a_half_close():
     asyncio.run(test())
 
 
+def test_shutdown_leaves_no_cancelled_connection_task_for_asyncio_to_log():
+    async def test():
+        async with server() as dns_server:
+            reader, writer = await asyncio.open_connection(*dns_server.address)
+            writer.write(frame_message(dns.message.make_query("web", "A").to_wire()))
+            await read_message(reader)
+            tasks = {task.get_coro().__name__: task for task in asyncio.all_tasks()}
+            tasks["_serve_connection"].cancel()
+            assert await reader.read() == b""
+            assert not tasks["_serve_connection"].cancelled()
+            writer.close()
+
+    asyncio.run(test())
+
+
 def test_idle_tcp_connections_are_evicted_and_time_out(monkeypatch):
     monkeypatch.setattr(listener, "MAX_TCP_CLIENTS", 4)
     monkeypatch.setattr(listener, "TCP_IDLE_S", 1.0)
