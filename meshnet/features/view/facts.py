@@ -12,7 +12,7 @@ MACHINE = "machine"
 
 
 class HostFact(Value):
-    """A node's live view entry. It samples since ``measures_since``, or ``blind`` says why not."""
+    """A node's live view entry. It samples since ``measures_since``, unless it is ``blind``."""
 
     since: float
     version: str

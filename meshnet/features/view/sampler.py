@@ -66,7 +66,7 @@ class Sampler:
         if self._reader is not None and (error := self._reader.restore_error):
             return (
                 f"Its node cannot restore the sampling rules ({error}): "
-                "check which program manages the host's nftables ruleset."
+                "check that nft works, and that no other program owns the node's tables."
             )
         return self._inactive_reason
 
