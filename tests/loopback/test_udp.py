@@ -4,7 +4,6 @@ offloads."""
 from __future__ import annotations
 
 import asyncio
-import itertools
 import random
 import socket
 import time
@@ -17,7 +16,6 @@ from meshnet.aio import clock
 from meshnet.aio.driver.driver import _MAX_BURSTS
 from meshnet.aio.net.sockets import listen_udp
 from meshnet.aio.net.udp import UdpSocket
-from meshnet.errors import DropReason
 from meshnet.ids import Endpoint
 from meshnet.ports import Offload
 
@@ -66,7 +64,7 @@ def test_bursts_of_mixed_sizes_are_received_unchanged(sockets: list[UdpSocket]) 
 
 def test_arrival_time_excludes_the_wait_in_the_socket(sockets: list[UdpSocket]) -> None:
     sender, _, receiver = sockets
-    assert receiver.get_arrival_time(5.0) == 5.0, "nothing has arrived yet"
+    assert receiver.queue.get_arrival_time(5.0) == 5.0, "nothing has arrived yet"
     # The kernel enables timestamps asynchronously, and a preemption can skew one reading.
     for _ in range(200):
         before = clock.now()
@@ -74,40 +72,9 @@ def test_arrival_time_excludes_the_wait_in_the_socket(sockets: list[UdpSocket]) 
         after = clock.now()
         time.sleep(0.02)
         receive_datagrams(receiver, 1)
-        if before - 0.002 < receiver.get_arrival_time(clock.now()) < after + 0.002:
+        if before - 0.002 < receiver.queue.get_arrival_time(clock.now()) < after + 0.002:
             return
     pytest.fail("no arrival time matches the time of sending")
-
-
-@pytest.mark.parametrize(
-    ("count", "delays_s", "is_dropped"),
-    [
-        pytest.param(80, [2.0], True, id="standing queue"),
-        pytest.param(80, [2.0, 0.0], False, id="single stalls"),
-        pytest.param(80, [0.2], False, id="short delay"),
-        pytest.param(10, [2.0], False, id="short queue"),
-    ],
-)
-def test_starved_node_drops_only_a_long_standing_queue(monkeypatch, count, delays_s, is_dropped):
-    delays = itertools.cycle(delays_s)
-    monkeypatch.setattr(UdpSocket, "get_arrival_time", lambda _, now: now - next(delays))
-    monkeypatch.setattr("meshnet.aio.driver.driver._UNCACHED_BUDGET_S", 0.0)
-    monkeypatch.setattr("meshnet.aio.net.udp._QUEUE_CHECK_INTERVAL_S", 0.0)
-    # An unprivileged process gets a smaller buffer than the real limit.
-    monkeypatch.setattr("meshnet.aio.net.udp._MAX_QUEUE_BYTES", 32 * 1024)
-
-    async def test() -> None:
-        async with Mesh(MeshConfig(listen="127.0.0.1:0")) as mesh, asyncio.timeout(30.0):
-            host, _, port = mesh.address.rpartition(":")
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-                for _ in range(count):
-                    client.sendto(bytes(400), (host, int(port)))
-            counters, reason = mesh._running_engine.counters, DropReason.RECEIVE_BUFFER_FULL
-            while counters.datagrams_received + counters.drops[reason] < count:
-                await asyncio.sleep(0.01)
-            assert counters.datagrams_received == (2 if is_dropped else count)
-
-    asyncio.run(test())
 
 
 def test_empty_datagram_is_counted_and_does_not_block_the_next(sockets: list[UdpSocket]) -> None:

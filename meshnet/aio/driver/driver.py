@@ -121,7 +121,8 @@ class Driver:
         self.fast_path_io: FastPathIO | None = None
         self._loop_guard = LoopGuard(listener)
         udp.routes_via_overlay = self._loop_guard.routes_via_overlay
-        engine.data_path.receiver.get_arrival_time = lambda now: self._reading.get_arrival_time(now)
+        receiver = engine.data_path.receiver
+        receiver.get_arrival_time = lambda now: self._reading.queue.get_arrival_time(now)
         engine.nat.observations.is_local_host = is_local_host
 
     @property
@@ -299,8 +300,8 @@ class Driver:
             if (budget_bytes := budget_bytes - burst.size_bytes) <= 0:
                 break
             was_idle, now = False, clock.now()
-        if now >= udp.queue_check_at and (dropped := udp.drop_standing_queue(now)):
-            self._engine.counters.drops[DropReason.RECEIVE_BUFFER_FULL] += dropped
+        if now >= udp.queue.check_at:
+            udp.queue.limit_delay(now)
         if udp.has_buffered:
             # The socket may not become readable again for datagrams that are already buffered.
             self._read_handles[udp] = self._loop.call_soon(self._read_buffered, udp)

@@ -14,10 +14,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import socket
 import struct
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
@@ -25,6 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from meshnet.aio import clock
 from meshnet.aio.net.gro import GroMonitor
 from meshnet.aio.net.pktinfo import Control, SourceSelector, TaggedEndpoint
+from meshnet.aio.net.receive_queue import BUFFER_BYTES, ReceiveQueue, set_buffer_size
 from meshnet.aio.net.recv_batch import ANCILLARY_BYTES, SOL_UDP, Received, parse_ancillary
 from meshnet.aio.net.route_lookup import get_fwmark, set_fwmark
 from meshnet.aio.net.sockaddr import SocketAddress, from_sockaddr, to_sockaddr
@@ -41,32 +40,18 @@ if TYPE_CHECKING:
     from meshnet.aio.net.recvmmsg import BatchReader
     from meshnet.core.datapath.datapath import DataPath
 
-# Missing from the socket module: linux/in.h, linux/in6.h, linux/udp.h, asm-generic/socket.h.
+# Missing from the socket module: linux/in.h, linux/in6.h, linux/udp.h.
 _IP_MTU_DISCOVER = 10
 _IPV6_MTU_DISCOVER = 23
 _PMTUDISC_PROBE = 3
-_SO_SNDBUFFORCE = 32
-_SO_RCVBUFFORCE = 33
 _UDP_SEGMENT = 103
 _UDP_GRO = 104
-_SO_MEMINFO = 55
-_SIOCGSTAMPNS = 0x8907  # asm-generic/sockios.h
-_TIMESPEC = struct.Struct("@ll")
-_MEMORY = struct.Struct("=9I")
 _SEGMENT_SIZE = struct.Struct("=H")
 _TTL = struct.Struct("=i")
 _MAX_SEGMENTS = 64
 # The maximum UDP payload over IPv4.
 _MAX_SEND_BYTES = 65507
 
-# At 1 Gb/s, 4 MiB buffers 33 ms of datagrams while Python is busy.
-_SOCKET_BUFFER_BYTES = 4 * 1024 * 1024
-# A receive queue is stale if it exceeds both limits. Probes and handshakes alone stay below the
-# size, and are worth answering late.
-_MAX_QUEUE_BYTES, _MAX_QUEUE_DELAY_S = 1024 * 1024, 1.0
-_QUEUE_CHECK_INTERVAL_S = 0.5
-# The kernel charges at least this much of the receive buffer for a datagram (its truesize).
-_MIN_CHARGED_BYTES = 512
 _MAX_CACHED_ADDRESSES = 4096
 _MAX_CACHED_CALLS = 1024
 # A shorter datagram (an ACK, a ping) is usually alone, and polling for more doubles its cost.
@@ -134,10 +119,7 @@ class UdpSocket:
         self._gro = GroMonitor()
         self._was_coalesced = False
         """True if GRO coalesced any part of the last burst."""
-        self._overflowed = 0
-        self._was_queue_stale = False
-        self.queue_check_at = 0.0
-        """When the reader must next call `drop_standing_queue`."""
+        self.queue = ReceiveQueue(bound)
         self._rx_buffer = RxBuffer()
         self._rx_iovec = (self._rx_buffer.view,)
         self._recv_cache: dict[tuple[object, ...], tuple[int, bytes, Endpoint]] = {}
@@ -153,14 +135,7 @@ class UdpSocket:
             bound.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)
         if self._mapped:
             bound.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE)
-        for force, plain in (
-            (_SO_RCVBUFFORCE, socket.SO_RCVBUF),
-            (_SO_SNDBUFFORCE, socket.SO_SNDBUF),
-        ):
-            try:
-                bound.setsockopt(socket.SOL_SOCKET, force, _SOCKET_BUFFER_BYTES)
-            except PermissionError:
-                bound.setsockopt(socket.SOL_SOCKET, plain, _SOCKET_BUFFER_BYTES)
+        set_buffer_size(bound, socket.SO_SNDBUF, BUFFER_BYTES)
 
     def use_offloads(
         self, wanted: Iterable[Offload], tested: dict[Offload, str] | None = None
@@ -217,56 +192,11 @@ class UdpSocket:
             self.fallbacks = 0
 
     def count_overflow(self, data_path: DataPath) -> None:
-        """Add the kernel's receive-buffer drops since the last call to the drop counters."""
+        """Add the receive queue's drops since the last call to the drop counters."""
         for spare in self.spares.values():
             spare.count_overflow(data_path)
-        _, overflowed = self._read_memory()
-        new_drops, self._overflowed = overflowed - self._overflowed, overflowed
-        if new_drops:
-            data_path.counters.drops[DropReason.RECEIVE_BUFFER_FULL] += new_drops
-
-    def _read_memory(self) -> tuple[int, int]:
-        """Return the bytes in the kernel's receive queue, and its total number of drops."""
-        try:
-            memory = self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size)
-        except OSError:
-            return 0, self._overflowed  # This kernel lacks SO_MEMINFO.
-        queued_bytes, *_, overflowed = _MEMORY.unpack(memory)
-        return queued_bytes, overflowed
-
-    def drop_standing_queue(self, now: float) -> int:
-        """Drop the receive queue if it is stale twice in a row; return the number of drops.
-
-        A CPU-starved node would need minutes to reach the probes and handshakes behind a full
-        buffer. As in CoDel (RFC 8289), the delay must persist, so a single stall loses nothing.
-        Call this directly after `receive`, whose datagram gives the delay.
-        """
-        self.queue_check_at = now + _QUEUE_CHECK_INTERVAL_S
-        queued_bytes, _ = self._read_memory()
-        is_long = queued_bytes > _MAX_QUEUE_BYTES
-        is_stale = is_long and now - self.get_arrival_time(now) > _MAX_QUEUE_DELAY_S
-        was_stale, self._was_queue_stale = self._was_queue_stale, is_stale
-        dropped = 0
-        if was_stale and is_stale:
-            with contextlib.suppress(OSError):  # The queue is empty.
-                while dropped < queued_bytes // _MIN_CHARGED_BYTES:  # A flood may refill it.
-                    self._socket.recv(1)
-                    dropped += 1
-        return dropped
-
-    def get_arrival_time(self, now: float) -> float:
-        """Return when the kernel received the datagram that was read last, but at most ``now``.
-
-        Unlike SO_TIMESTAMPNS, the ioctl adds no control message to every read. Its first call
-        enables the timestamps. If the socket has read ahead, the result is too late, never early.
-        """
-        try:
-            stamp = fcntl.ioctl(self._socket, _SIOCGSTAMPNS, bytes(_TIMESPEC.size))
-        except OSError:
-            return now  # No datagram has a timestamp yet, or the kernel lacks the ioctl.
-        seconds, nanoseconds = _TIMESPEC.unpack(stamp)
-        age_s = time.time() - seconds - nanoseconds / 1e9
-        return min(now, clock.now() - age_s)
+        if drops := self.queue.take_drops():
+            data_path.counters.drops[DropReason.RECEIVE_BUFFER_FULL] += drops
 
     def _update_gro(self, verified: bool) -> None:
         gro, now = self._gro, clock.now()
@@ -285,7 +215,7 @@ class UdpSocket:
     def _buffer_queued(self) -> None:
         """Read queued datagrams before disabling GRO, as their segment size is lost afterwards."""
         with contextlib.suppress(OSError):
-            for _ in range(_SOCKET_BUFFER_BYTES // MAX_READ_BYTES):
+            for _ in range(BUFFER_BYTES // MAX_READ_BYTES):
                 data, ancillary, _, address = self._socket.recvmsg(MAX_READ_BYTES, ANCILLARY_BYTES)
                 segment_bytes, local_ip = parse_ancillary(ancillary, len(data))
                 self._buffered.append(Received(data, segment_bytes, address, local_ip))

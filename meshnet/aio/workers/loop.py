@@ -46,6 +46,8 @@ def run_worker(
                     if (burst := udp.receive()) is None:
                         break
                     now = clock.now()
+                    if now >= udp.queue.check_at:
+                        udp.queue.limit_delay(now)
                     if (frames := receive(burst, now)) is not None:
                         frame_io.deliver(frames)
                         continue

@@ -1,0 +1,132 @@
+"""A starved reader drops its backlog once and shrinks its buffer; a stalled one loses nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import struct
+
+import pytest
+
+from meshnet import Mesh, MeshConfig
+from meshnet.aio.net import receive_queue
+from meshnet.aio.net.receive_queue import DROP_BATCH_SIZE, RECOVERY_S, ReceiveQueue
+from meshnet.errors import DropReason
+
+DATAGRAM = struct.Struct("d392x")
+BACKLOG = 80
+
+
+class StampedSocket(socket.socket):
+    """A real socket whose datagrams carry their virtual arrival time."""
+
+    def __init__(self):
+        super().__init__(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self.bind(("127.0.0.1", 0))
+        self.queue = ReceiveQueue(self)
+        self.queue.get_arrival_time = lambda _now: self.arrived_at
+        self.after_read = lambda: None
+
+    def recv(self, _size):
+        [self.arrived_at] = DATAGRAM.unpack(super().recv(DATAGRAM.size))
+        self.after_read()
+
+    def enqueue(self, count, now):
+        for _ in range(count):
+            self.sendto(DATAGRAM.pack(now), self.getsockname())
+
+    def read_at(self, *times):
+        for now in times:
+            self.recv(1)
+            self.queue.limit_delay(now)
+
+    def drain(self):
+        count = 0
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                self.recv(1)
+                count += 1
+        return count
+
+    @property
+    def buffer_bytes(self):
+        return self.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+
+
+@pytest.fixture(autouse=True)
+def _fit_the_limits_into_an_unprivileged_buffer(monkeypatch):
+    monkeypatch.setattr(receive_queue, "MAX_QUEUE_BYTES", 32 * 1024)
+    monkeypatch.setattr(receive_queue, "STARVED_BUFFER_BYTES", 8 * 1024)
+
+
+@pytest.fixture
+def udp():
+    with StampedSocket() as stamped:
+        yield stamped
+
+
+@pytest.mark.parametrize(("count", "times"), [(BACKLOG, (0.2, 0.8)), (10, (2.0, 3.0))])
+def test_short_delay_or_short_queue_loses_nothing(udp, count, times):
+    udp.enqueue(count, 0.0)
+    udp.read_at(*times)
+    assert udp.drain() == count - len(times)
+
+
+def test_repeated_stalls_lose_nothing_if_the_reader_catches_up(udp):
+    for now in (0.0, 2.1, 4.2):
+        udp.enqueue(BACKLOG, now)
+        udp.read_at(now + 2.0)
+        assert udp.drain() == BACKLOG - 1
+
+
+def test_fresh_datagrams_behind_a_backlog_survive(udp):
+    udp.enqueue(BACKLOG, 0.0)
+    udp.enqueue(50, 2.9)
+    udp.read_at(2.0, 3.0)
+    kept = udp.drain()
+    assert 50 - DROP_BATCH_SIZE <= kept < 50
+    assert udp.queue.take_drops() == BACKLOG + 50 - 2 - kept
+    assert udp.queue.take_drops() == 0
+
+
+def test_flood_neither_prolongs_nor_repeats_the_drop(udp):
+    reads = []
+    udp.enqueue(BACKLOG, 0.0)
+    udp.after_read = lambda: reads.append(udp.enqueue(3, 3.0))
+    udp.read_at(2.0, 3.0)
+    assert BACKLOG <= len(reads) <= BACKLOG + DROP_BATCH_SIZE
+    reads.clear()
+    udp.read_at(5.0, 6.0, 7.0)
+    assert len(reads) == 3
+
+
+def test_buffer_regains_its_size_once_the_delay_stays_low(udp):
+    full_bytes = udp.buffer_bytes
+    udp.enqueue(BACKLOG, 0.0)
+    udp.read_at(2.0, 3.0)
+    for now, delay_s in ((100.0, 0.5), (99.0 + RECOVERY_S, 0.0), (101.0 + RECOVERY_S, 0.0)):
+        assert udp.buffer_bytes < full_bytes
+        udp.enqueue(1, now - delay_s)
+        udp.read_at(now)
+    assert udp.buffer_bytes == full_bytes
+
+
+def test_starved_node_drops_and_reports_its_backlog(monkeypatch):
+    monkeypatch.setattr(ReceiveQueue, "get_arrival_time", lambda _, now: now - 60.0)
+    monkeypatch.setattr(receive_queue, "CHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr("meshnet.aio.driver.driver._UNCACHED_BUDGET_S", 0.0)
+
+    async def test():
+        async with Mesh(MeshConfig(listen="127.0.0.1:0")) as mesh, asyncio.timeout(30.0):
+            host, _, port = mesh.address.rpartition(":")
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+                for _ in range(BACKLOG):
+                    client.sendto(bytes(400), (host, int(port)))
+            counters, reason = mesh._running_engine.counters, DropReason.RECEIVE_BUFFER_FULL
+            while counters.datagrams_received + counters.drops[reason] < BACKLOG:
+                await asyncio.sleep(0.01)
+                mesh.report()
+            assert counters.datagrams_received == 2
+
+    asyncio.run(test())
