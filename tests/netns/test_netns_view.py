@@ -153,7 +153,7 @@ def test_burst_after_idle_is_not_attributed_to_other_flows(lab):
     def counted_bytes(name):
         return sum(lab.view.get("/v1/live/series", of=f"service:{name}")["values"]) * 5 / 8
 
-    packets, to = {"weak": 100, "strong": 5000}, (lab.one.address(), 9)
+    packets, to = {"weak": 100, "strong": 5000, "late": 20}, (lab.one.address(), 9)
     with contextlib.ExitStack() as stack:
         stack.enter_context(udp_socket(lab.one.namespace, *to))
         senders = {}
@@ -171,6 +171,8 @@ def test_burst_after_idle_is_not_attributed_to_other_flows(lab):
             for _ in range(count):
                 senders[name].sendto(bytes(1000), to)
     wait_until(lambda: counted_bytes("strong") > 4.5e6, 30, "the burst")
+    # The full queue may have dropped any of these packets.
+    assert counted_bytes("late") < 1.02 * 1000 * packets.pop("late")
     for name, count in packets.items():
         assert counted_bytes(name) == pytest.approx(1000 * count, rel=0.02)
 

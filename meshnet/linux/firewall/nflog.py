@@ -98,9 +98,13 @@ class LogSocket:
         return -(-samples // self._batch_size) * (self._buffer_bytes + 2 * _BATCH_BYTES)
 
     def read_counts(self) -> tuple[int, int]:
-        """Return how many packets were sampled since the last read, and how many were queued."""
+        """Return how many packets were sampled since the last read, and how many were queued.
+
+        After an overflow, the last frames to be read are those that directly preceded it.
+        """
         before = len(self._messages)
         self._receive()
+        complete = len(self._messages)
         if self._batch_size > 1:
             # Only unbinding delivers a partial batch (__instance_destroy in nfnetlink_log.c).
             unbind = _pack_config(self.group, pack_attr(_COMMAND, bytes((_UNBIND,))))
@@ -108,6 +112,8 @@ class LogSocket:
             self._receive()
         _, dropped = self._read_memory()
         lost, self._dropped = (dropped - self._dropped) * self._batch_size, dropped
+        if lost:  # The partial batch is newer than the overflow, and may be unrelated traffic.
+            self._messages.rotate(len(self._messages) - complete)
         return len(self._messages) - before + lost, len(self._messages) - before
 
     def _receive(self) -> None:
