@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import ipaddress
 import select
@@ -24,6 +23,7 @@ from meshnet.linux.links import (
 )
 from meshnet.linux.netlink import NETLINK_ROUTE, parse_attrs, parse_messages
 from meshnet.linux.routing.routes import RTA_DST, RTN_UNICAST, parse_route_devices
+from meshnet.socket_buffers import set_buffer_size
 from meshnet.values import Value
 
 # linux/rtnetlink.h
@@ -53,8 +53,6 @@ _RECEIVE_BYTES = 65536
 # Limit per event-loop iteration; any remaining data keeps the socket readable.
 _MAX_READS = 16
 _LINK_INDEX = struct.Struct("=4xi")
-# asm-generic/socket.h
-_SO_RCVBUFFORCE = 33
 # The notifications about some fifty containers. The kernel allocates only what is queued.
 _LINK_BACKLOG_BYTES = 1024 * 1024
 
@@ -212,8 +210,7 @@ class LinkCache:
     def _subscribe(self) -> None:
         self.close()
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_ROUTE)
-        with contextlib.suppress(PermissionError):  # A smaller buffer only causes more dumps.
-            self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _LINK_BACKLOG_BYTES)
+        set_buffer_size(self._socket, socket.SO_RCVBUF, _LINK_BACKLOG_BYTES)
         self._socket.bind((0, _RTMGRP_LINK))
 
     def _read_changed_indexes(self) -> set[int] | None:

@@ -14,6 +14,8 @@ import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
 
+from meshnet.socket_buffers import set_buffer_size
+
 # linux/netlink.h
 NETLINK_ROUTE = 0
 NETLINK_NETFILTER = 12
@@ -34,9 +36,7 @@ _BATCH_BYTES = 128 * 1024
 _ERROR_RESPONSE_BYTES = 1024
 # Attempts at a consistent dump. On a host that changes constantly, the last dump is used.
 _MAX_DUMP_ATTEMPTS = 5
-# asm-generic/socket.h, linux/netlink.h
-_SO_SNDBUFFORCE = 32
-_SO_RCVBUFFORCE = 33
+# linux/netlink.h
 _SOL_NETLINK = 270
 _NETLINK_CAP_ACK = 10
 _NETLINK_GET_STRICT_CHK = 12
@@ -193,14 +193,8 @@ def open_batch_socket(protocol: int) -> socket.socket:
 
 def _resize_buffers(s: socket.socket, size_bytes: int) -> None:
     """Size a socket's buffers for a batch and its error responses."""
-    for force, plain, buffer_bytes in (
-        (_SO_SNDBUFFORCE, socket.SO_SNDBUF, 2 * size_bytes + _RECEIVE_BYTES),
-        (_SO_RCVBUFFORCE, socket.SO_RCVBUF, 8 * size_bytes + _RECEIVE_BYTES),
-    ):
-        try:
-            s.setsockopt(socket.SOL_SOCKET, force, buffer_bytes)
-        except PermissionError:  # In a user namespace, the unprivileged limit applies.
-            s.setsockopt(socket.SOL_SOCKET, plain, buffer_bytes)
+    set_buffer_size(s, socket.SO_SNDBUF, 2 * size_bytes + _RECEIVE_BYTES)
+    set_buffer_size(s, socket.SO_RCVBUF, 8 * size_bytes + _RECEIVE_BYTES)
 
 
 def pack_request(message_type: int, body: bytes) -> bytes:

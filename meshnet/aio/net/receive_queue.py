@@ -15,13 +15,11 @@ import struct
 import time
 
 from meshnet.aio import clock
+from meshnet.socket_buffers import read_queue_state, set_buffer_size
 
-# Missing from the socket module: asm-generic/socket.h, asm-generic/sockios.h.
-_FORCE_OPTIONS = {socket.SO_SNDBUF: 32, socket.SO_RCVBUF: 33}
-_SO_MEMINFO = 55
+# Missing from the socket module: asm-generic/sockios.h.
 _SIOCGSTAMPNS = 0x8907
 _TIMESPEC = struct.Struct("@ll")
-_MEMORY = struct.Struct("=9I")
 
 # At 1 Gb/s, 4 MiB buffers 33 ms of datagrams while Python is busy.
 BUFFER_BYTES = 4 * 1024 * 1024
@@ -35,14 +33,6 @@ RECOVERY_S, RECOVERY_DELAY_S = 30.0, 0.1
 CHECK_INTERVAL_S = 0.5
 # Reading a timestamp costs as much as dropping a datagram.
 DROP_BATCH_SIZE = 16
-
-
-def set_buffer_size(bound: socket.socket, option: int, size_bytes: int) -> None:
-    """Set SO_RCVBUF or SO_SNDBUF, beyond the system's limit if the process has CAP_NET_ADMIN."""
-    try:
-        bound.setsockopt(socket.SOL_SOCKET, _FORCE_OPTIONS[option], size_bytes)
-    except PermissionError:
-        bound.setsockopt(socket.SOL_SOCKET, option, size_bytes)
 
 
 class ReceiveQueue:
@@ -114,8 +104,6 @@ class ReceiveQueue:
     def _read_memory(self) -> tuple[int, int]:
         """Return the bytes charged to the queue, which the kernel releases late, and its drops."""
         try:
-            memory = self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size)
+            return read_queue_state(self._socket)
         except OSError:
             return 0, self._kernel_drops  # This kernel lacks SO_MEMINFO.
-        queued_bytes, *_, drops = _MEMORY.unpack(memory)
-        return queued_bytes, drops

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from meshnet.aio import clock
 from meshnet.aio.net.gro import GroMonitor
 from meshnet.aio.net.pktinfo import Control, SourceSelector, TaggedEndpoint
-from meshnet.aio.net.receive_queue import BUFFER_BYTES, ReceiveQueue, set_buffer_size
+from meshnet.aio.net.receive_queue import BUFFER_BYTES, ReceiveQueue
 from meshnet.aio.net.recv_batch import ANCILLARY_BYTES, SOL_UDP, Received, parse_ancillary
 from meshnet.aio.net.route_lookup import get_fwmark, set_fwmark
 from meshnet.aio.net.sockaddr import SocketAddress, from_sockaddr, to_sockaddr
@@ -32,6 +32,7 @@ from meshnet.core.nat.spare_ports import BoundEndpoint, get_local_port
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint
 from meshnet.ports import Offload
+from meshnet.socket_buffers import set_buffer_size
 from meshnet.wire.datagram import DatagramType
 from meshnet.wire.offload.runs import WORD_BYTES
 from meshnet.wire.offload.rx_buffer import MAX_READ_BYTES, Burst, RxBuffer

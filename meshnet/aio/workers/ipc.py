@@ -12,6 +12,8 @@ import socket
 from collections.abc import Iterator
 from typing import Any
 
+from meshnet.socket_buffers import set_buffer_size
+
 Message = tuple[str, tuple[Any, ...]]
 """The name of a call, and its arguments."""
 
@@ -20,7 +22,6 @@ MAX_MESSAGE_BYTES = 256 * 1024
 MAX_MACS_PER_MESSAGE = 1000
 # Reads per loop iteration. Remaining messages keep the socket readable.
 _MAX_READS = 64
-_SO_SNDBUFFORCE = 32
 # A node whose files were upgraded while it runs starts workers of the new release, and sends them
 # classes under the paths of 3f6db9c.
 _MOVED_CLASSES = {
@@ -40,10 +41,7 @@ class WorkerChannel:
     def __init__(self, end: socket.socket) -> None:
         self._socket = end
         end.setblocking(False)
-        try:
-            end.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BUFFER_BYTES)
-        except PermissionError:
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+        set_buffer_size(end, socket.SO_SNDBUF, _BUFFER_BYTES)
 
     @staticmethod
     def pair() -> tuple[socket.socket, socket.socket]:

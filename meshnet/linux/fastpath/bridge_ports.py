@@ -29,13 +29,13 @@ from meshnet.linux.links import (
 from meshnet.linux.monitor import Changes, ChangeSocket
 from meshnet.linux.netlink import RequestMessage, apply_batch
 from meshnet.ports import Flow
+from meshnet.socket_buffers import set_buffer_size
 from meshnet.wire.fast_path import ETHERTYPE, compute_heartbeat_mac
 
 _MAX_FRAME_BYTES = 65536
 _MAX_FRAMES = 256
 # A thousand peers may reply to heartbeats simultaneously.
 _RECEIVE_BUFFER_BYTES = 4 * 1024 * 1024
-_SO_RCVBUFFORCE = 33
 _NONBLOCK = socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
 # Longer than the polling interval, and shorter than the bridge's ageing time.
 _IN_USE_S = 120.0
@@ -97,10 +97,7 @@ class BridgePorts:
             self._stack.callback(self._changes.close)
             self._heartbeats = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | _NONBLOCK, 0)
             self._stack.callback(self._heartbeats.close)
-            with contextlib.suppress(PermissionError):
-                self._heartbeats.setsockopt(
-                    socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES
-                )
+            set_buffer_size(self._heartbeats, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
             self._heartbeats.bind((bridge.name, int.from_bytes(ETHERTYPE, "big")))
             self._poll = select.epoll()
             self._stack.callback(self._poll.close)

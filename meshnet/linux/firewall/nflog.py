@@ -15,21 +15,19 @@ from meshnet.linux.netlink import (
     parse_attrs,
     parse_messages,
 )
+from meshnet.socket_buffers import read_queue_state, set_buffer_size
 
 # linux/netfilter/nfnetlink_log.h
 _PACKET, _CONFIG = 4 << 8 | 0, 4 << 8 | 1
 _COMMAND, _MODE, _BUFFER_SIZE, _TIMEOUT, _THRESHOLD = 1, 2, 3, 4, 5
 _BIND, _UNBIND, _COPY_PACKET = 1, 2, 2
 _INPUT, _OUTPUT, _INPUT_PORT, _OUTPUT_PORT, _PAYLOAD, _ETHERNET_HEADER = 4, 5, 6, 7, 9, 21
-# linux/netlink.h, asm-generic/socket.h
+# linux/netlink.h
 _NLMSG_ERROR = 2
 _SOL_NETLINK, _NETLINK_NO_ENOBUFS = 270, 5
-_SO_RCVBUFFORCE, _SO_MEMINFO = 33, 55
 
 # family, version, group
 _HEADER = struct.Struct(">BBH")
-# struct sk_meminfo: the queued bytes and the dropped buffers.
-_MEMORY = struct.Struct("=I28xI")
 _ETHERNET_BYTES, _IPV6_HEADER_BYTES = 14, 40
 # Other programs use small group numbers. A socket takes the first of these that is free.
 _GROUPS = range(0x6D00, 0x6D20)
@@ -68,10 +66,7 @@ class LogSocket:
         try:
             self._socket.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
             size_bytes = self._estimate_bytes(capacity) // 2  # The kernel doubles it.
-            try:
-                self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, size_bytes)
-            except PermissionError:  # In a user namespace, the unprivileged limit applies.
-                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size_bytes)
+            set_buffer_size(self._socket, socket.SO_RCVBUF, size_bytes)
             self.group = self._bind_free_group()
         except OSError:
             self._socket.close()
@@ -110,7 +105,7 @@ class LogSocket:
             unbind = _pack_config(self.group, pack_attr(_COMMAND, bytes((_UNBIND,))))
             self._socket.send(unbind + _pack_config(self.group, self._settings))
             self._receive()
-        _, dropped = self._read_memory()
+        _, dropped = read_queue_state(self._socket)
         lost, self._dropped = (dropped - self._dropped) * self._batch_size, dropped
         if lost:  # The partial batch is newer than the overflow, and may be unrelated traffic.
             self._messages.rotate(len(self._messages) - complete)
@@ -118,19 +113,16 @@ class LogSocket:
 
     def _receive(self) -> None:
         """Receive about what is queued now, because a flood could keep the socket readable."""
-        queued_bytes, _ = self._read_memory()
+        queued_bytes, _ = read_queue_state(self._socket)
         with contextlib.suppress(BlockingIOError):
             while queued_bytes > 0:
                 batch = self._socket.recv(_RECEIVE_BYTES)
                 queued_bytes -= len(batch) + _BATCH_BYTES
                 self._messages += (body for kind, body in parse_messages(batch) if kind == _PACKET)
 
-    def _read_memory(self) -> tuple[int, int]:
-        return _MEMORY.unpack(self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size))
-
     def has_queued(self, count: int) -> bool:
         """Return True if about ``count`` or more samples are queued, in complete batches."""
-        return self._read_memory()[0] > self._estimate_bytes(count - 1)
+        return read_queue_state(self._socket)[0] > self._estimate_bytes(count - 1)
 
     def read(self, limit: int) -> list[tuple[bytes, int]]:
         """Return the oldest counted frames, each as (leading bytes, full length).
