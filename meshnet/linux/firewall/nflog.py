@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import errno
 import socket
@@ -19,9 +20,10 @@ from meshnet.socket_buffers import read_queue_state, set_buffer_size
 
 # linux/netfilter/nfnetlink_log.h
 _PACKET, _CONFIG = 4 << 8 | 0, 4 << 8 | 1
-_COMMAND, _MODE, _BUFFER_SIZE, _TIMEOUT, _THRESHOLD = 1, 2, 3, 4, 5
+_COMMAND, _MODE, _BUFFER_SIZE, _TIMEOUT, _THRESHOLD, _FLAGS = 1, 2, 3, 4, 5, 6
 _BIND, _UNBIND, _COPY_PACKET = 1, 2, 2
 _INPUT, _OUTPUT, _INPUT_PORT, _OUTPUT_PORT, _PAYLOAD, _ETHERNET_HEADER = 4, 5, 6, 7, 9, 21
+_SEQUENCE, _SEQUENCE_FLAG = 12, 1
 # linux/netlink.h
 _NLMSG_ERROR = 2
 _SOL_NETLINK, _NETLINK_NO_ENOBUFS = 270, 5
@@ -59,6 +61,7 @@ class LogSocket:
                 pack_attr(_BUFFER_SIZE, self._buffer_bytes.to_bytes(4)),
                 pack_attr(_TIMEOUT, _BATCH_TIMEOUT_CENTISECONDS.to_bytes(4)),
                 pack_attr(_THRESHOLD, batch_size.to_bytes(4)),
+                pack_attr(_FLAGS, _SEQUENCE_FLAG.to_bytes(2)),
             )
         )
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
@@ -95,11 +98,10 @@ class LogSocket:
     def read_counts(self) -> tuple[int, int]:
         """Return how many packets were sampled since the last read, and how many were queued.
 
-        After an overflow, the last frames to be read are those that directly preceded it.
+        After an overflow of batches, the last frames to be read are those that preceded it.
         """
         before = len(self._messages)
         self._receive()
-        complete = len(self._messages)
         if self._batch_size > 1:
             # Only unbinding delivers a partial batch (__instance_destroy in nfnetlink_log.c).
             unbind = _pack_config(self.group, pack_attr(_COMMAND, bytes((_UNBIND,))))
@@ -107,9 +109,21 @@ class LogSocket:
             self._receive()
         _, dropped = read_queue_state(self._socket)
         lost, self._dropped = (dropped - self._dropped) * self._batch_size, dropped
-        if lost:  # The partial batch is newer than the overflow, and may be unrelated traffic.
-            self._messages.rotate(len(self._messages) - complete)
+        if lost and self._messages and self._batch_size > 1:
+            self._messages.rotate(-self._find_overflow())
         return len(self._messages) - before + lost, len(self._messages) - before
+
+    def _find_overflow(self) -> int:
+        """Return the index of the first message after the gap in the sequence numbers."""
+
+        def compute_offset(index: int) -> int:
+            values = dict(parse_attrs(self._messages[index][_HEADER.size :]))
+            return int.from_bytes(values.get(_SEQUENCE, b"")) - index
+
+        # A full queue precedes the gap. A message that raced with the binding has no number.
+        indexes, middle = range(len(self._messages)), len(self._messages) // 2
+        offset = compute_offset(middle)
+        return bisect.bisect(indexes, False, middle, key=lambda at: compute_offset(at) != offset)
 
     def _receive(self) -> None:
         """Receive about what is queued now, because a flood could keep the socket readable."""
