@@ -254,9 +254,10 @@ def _get_open_tunnel(flow: Flow | None) -> Endpoint | None:
     """Return the tunnel that needs a transmit flow, even while the bridge's FDB bypasses it.
 
     The switch revalidates its datapath flows asynchronously. After the removal of a transmit flow
-    it caches a drop, which would still discard frames when the tunnel returns to use.
+    it caches a drop, which would still discard frames when the tunnel returns to use. Meanwhile,
+    no frame reaches the flow, because the bridge neither floods to this port nor learns on it.
     """
-    return flow.goes_by or flow.comes_by if flow is not None else None
+    return (flow.goes_by or flow.comes_by) if flow is not None else None
 
 
 def remove_stale_bridges(peer: PeerName, rundir: Path | None = None) -> list[str]:
