@@ -269,6 +269,7 @@ class Driver:
             if (handle := self._read_handles.pop(spare, None)) is not None:
                 handle.cancel()
             self._loop.remove_reader(spare.fileno())
+            spare.count_overflow(self._engine.data_path)
             spare.close()
         for port in ports - self._spare_ports:
             with contextlib.suppress(OSError):  # The engine's next attempt draws another port.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import logging
 import math
 import socket
 import struct
@@ -28,11 +29,13 @@ STARVED_BUFFER_BYTES = 208 * 1024
 # A backlog exceeds both limits. The kernel doubles a buffer size (socket(7)), so a shrunk buffer
 # stays below the first.
 MAX_QUEUE_BYTES, MAX_DELAY_S = 1024 * 1024, 1.0
-# The buffer regains its size once the delay has stayed below the limit for this long.
+# The buffer regains its size once no two consecutive checks have exceeded the delay for this long.
 RECOVERY_S, RECOVERY_DELAY_S = 30.0, 0.1
 CHECK_INTERVAL_S = 0.5
-# Reading a timestamp costs as much as dropping a datagram.
-DROP_BATCH_SIZE = 16
+# The kernel charges at least this much of the buffer for a datagram (its truesize).
+_MIN_CHARGED_BYTES = 512
+
+_log = logging.getLogger("meshnet")
 
 
 class ReceiveQueue:
@@ -45,6 +48,7 @@ class ReceiveQueue:
         self._backlog_seen_at = -math.inf
         self._restore_at: float | None = None
         """When the buffer regains its size, or None if it is not shrunk."""
+        self._was_delayed = False
         self._kernel_drops = self._backlog_drops = 0
         set_buffer_size(bound, socket.SO_RCVBUF, BUFFER_BYTES)
 
@@ -77,29 +81,33 @@ class ReceiveQueue:
         """
         self.check_at = now + CHECK_INTERVAL_S
         if self._restore_at is not None:
-            if now - self.get_arrival_time(now) > RECOVERY_DELAY_S:
+            is_delayed = now - self.get_arrival_time(now) > RECOVERY_DELAY_S
+            if is_delayed and self._was_delayed:
                 self._restore_at = now + RECOVERY_S
             elif now >= self._restore_at:
                 self._restore_at = None
                 set_buffer_size(self._socket, socket.SO_RCVBUF, BUFFER_BYTES)
+                _log.info("receive buffer restored")
+            self._was_delayed = is_delayed
             return
         queued_bytes, _ = self._read_memory()
-        if queued_bytes > MAX_QUEUE_BYTES and self._is_stale(now):
-            if self.get_arrival_time(now) < self._backlog_seen_at:
+        if queued_bytes <= MAX_QUEUE_BYTES:
+            return
+        if (arrived_at := self.get_arrival_time(now)) < now - MAX_DELAY_S:
+            if arrived_at < self._backlog_seen_at:
                 self._drop_backlog(now)
             self._backlog_seen_at = now
 
-    def _is_stale(self, now: float) -> bool:
-        return now - self.get_arrival_time(now) > MAX_DELAY_S
-
     def _drop_backlog(self, now: float) -> None:
+        """Drop even fresh datagrams: the kernel admits none while the queue exceeds the buffer."""
         self._restore_at = now + RECOVERY_S
         set_buffer_size(self._socket, socket.SO_RCVBUF, STARVED_BUFFER_BYTES)
+        queued_bytes, _ = self._read_memory()
         with contextlib.suppress(OSError):  # The queue is empty.
-            while self._is_stale(now):
-                for _ in range(DROP_BATCH_SIZE):
-                    self._socket.recv(1)
-                    self._backlog_drops += 1
+            for _ in range(queued_bytes // _MIN_CHARGED_BYTES):  # A flood may keep refilling it.
+                self._socket.recv(1)
+                self._backlog_drops += 1
+        _log.warning("receive buffer shrunk: the node lacks CPU time")
 
     def _read_memory(self) -> tuple[int, int]:
         """Return the bytes charged to the queue, which the kernel releases late, and its drops."""
