@@ -14,9 +14,7 @@ from kubernetes.hosts import wait_until
 from kubernetes.images import MESHNET_IMAGE, build_meshnet_image
 from kubernetes.traffic import Stream
 from kubernetes.workloads import ensure_standard_pods
-from support.engines import add_unpacked_to_environment
 
-add_unpacked_to_environment()
 SKIP_REASON = find_skip_reason()
 pytestmark = [
     pytest.mark.skipif(bool(SKIP_REASON), reason=f"not on this machine: {SKIP_REASON}"),

@@ -31,7 +31,6 @@ from netns.firewalls import set_br_netfilter
 from netns.policies import attach_labelled, start_hosts
 from netns.probes import TIMEOUT_S
 from netns.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
-from support.engines import add_unpacked_to_environment
 
 pytestmark = [
     pytest.mark.skipif(
@@ -163,7 +162,6 @@ def has_rules(host):
 @pytest.mark.parametrize("path", ["local", "vxlan", "user"])
 def test_a_vip_serves_most_of_the_direct_request_rate(site, path):
     """The baseline has no service and no br_netfilter. The proxy runs beside the client."""
-    add_unpacked_to_environment()
     if not (shutil.which("haproxy") and shutil.which("wrk")):
         pytest.skip("not on this machine: haproxy or wrk; run tools/engines.sh bench")
     for namespace in site.underlay.hosts:  # As the systemd unit leaves it.

@@ -14,7 +14,6 @@ from collections import defaultdict
 import pytest
 
 from kubernetes.cluster import Cluster, find_skip_reason
-from support.engines import add_unpacked_to_environment
 from support.limits import PREFIX
 from support.tree import ROOT
 
@@ -42,7 +41,6 @@ def test_each_path_through_nat_and_over_tcp_comes_up_within_its_limit(monkeypatc
 
 @pytest.mark.timeout(7200)
 def test_the_page_shows_each_fault_on_kubernetes_within_its_limit(monkeypatch):
-    add_unpacked_to_environment()
     if reason := find_skip_reason():
         pytest.skip(f"not on this machine: {reason}")
     monkeypatch.setenv("DEEP", "1")
