@@ -13,6 +13,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from meshnet.socket_buffers import set_buffer_size
 
@@ -36,6 +37,7 @@ _BATCH_BYTES = 128 * 1024
 _ERROR_RESPONSE_BYTES = 1024
 # Attempts at a consistent dump. On a host that changes constantly, the last dump is used.
 _MAX_DUMP_ATTEMPTS = 5
+_MAX_LAYOUTS_PER_SIZE = 8
 # linux/netlink.h
 _SOL_NETLINK = 270
 _NETLINK_CAP_ACK = 10
@@ -248,6 +250,47 @@ def _split_messages(data: bytes) -> Iterator[tuple[int, int, bytes]]:
 def request(message_type: int, flags: Flags, body: bytes) -> None:
     """Send one rtnetlink request and wait for its ACK. Raises OSError with the kernel's errno."""
     exchange(message_type, flags, body)
+
+
+class AttrSelector:
+    """Extracts a few attributes from many similar messages, much faster than `parse_attrs`.
+
+    It compiles each layout, which is a sequence of attribute headers, into two structs.
+    """
+
+    def __init__(self, *kinds: int) -> None:
+        self._kinds = kinds
+        self._layouts: dict[int, list[_Layout]] = {}
+        """The latest layouts, by message size."""
+
+    def select(self, data: bytes) -> dict[int, bytes]:
+        """Return the values of the selected attributes in ``data``, which must be well-formed."""
+        layouts = self._layouts.setdefault(len(data), [])
+        for layout in layouts:
+            if layout.headers.unpack_from(data) == layout.signature:
+                break
+        else:
+            layouts.insert(0, layout := self._compile(data))
+            del layouts[_MAX_LAYOUTS_PER_SIZE:]
+        return dict(zip(layout.kinds, layout.values.unpack_from(data), strict=True))
+
+    def _compile(self, data: bytes) -> _Layout:
+        headers, values, kinds, padding = "=", "=", [], 0
+        for kind, value in parse_attrs(data):
+            headers += f"{padding}xI{len(value)}x"
+            values += f"{padding}x4x{len(value)}{'s' if kind in self._kinds else 'x'}"
+            padding = _align(len(value)) - len(value)
+            if kind in self._kinds:
+                kinds.append(kind)
+        compiled = struct.Struct(headers)
+        return _Layout(compiled, compiled.unpack_from(data), struct.Struct(values), kinds)
+
+
+class _Layout(NamedTuple):
+    headers: struct.Struct
+    signature: tuple[int, ...]
+    values: struct.Struct
+    kinds: list[int]
 
 
 def parse_attrs(data: bytes) -> Iterator[tuple[int, bytes]]:

@@ -11,9 +11,9 @@ from collections import deque
 
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
+    AttrSelector,
     pack_attr,
     pack_request,
-    parse_attrs,
     parse_messages,
 )
 from meshnet.socket_buffers import read_queue_state, set_buffer_size
@@ -54,6 +54,9 @@ class LogSocket:
         self._buffer_bytes = batch_size * _MESSAGE_BYTES
         self._messages: deque[bytes] = deque()
         self._dropped = 0
+        self._selector = AttrSelector(
+            _INPUT, _OUTPUT, _INPUT_PORT, _OUTPUT_PORT, _PAYLOAD, _ETHERNET_HEADER, _SEQUENCE
+        )
         self._settings = b"".join(
             (
                 pack_attr(_COMMAND, bytes((_BIND,))),
@@ -117,7 +120,7 @@ class LogSocket:
         """Return the index of the first message after the gap in the sequence numbers."""
 
         def compute_offset(index: int) -> int:
-            values = dict(parse_attrs(self._messages[index][_HEADER.size :]))
+            values = self._selector.select(self._messages[index][_HEADER.size :])
             return int.from_bytes(values.get(_SEQUENCE, b"")) - index
 
         # A full queue precedes the gap. A message that raced with the binding has no number.
@@ -148,7 +151,7 @@ class LogSocket:
         ]
 
     def _parse(self, message: bytes) -> tuple[bytes, int]:
-        values = dict(parse_attrs(message[_HEADER.size :]))
+        values = self._selector.select(message[_HEADER.size :])
         # A kernel without CONFIG_BRIDGE_NETFILTER reports only the port, so all frames count.
         port = values.get(_INPUT_PORT) or values.get(_OUTPUT_PORT)
         if port and (values.get(_INPUT) or values.get(_OUTPUT)) != self._bridge:
