@@ -14,7 +14,7 @@ import pytest
 
 from meshnet import Mesh, MeshConfig
 from meshnet.aio.net import receive_queue
-from meshnet.aio.net.receive_queue import RECOVERY_S, ReceiveQueue
+from meshnet.aio.net.receive_queue import DROP_BATCH_SIZE, RECOVERY_S, ReceiveQueue
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.aio.workers.ipc import WorkerChannel
 from meshnet.aio.workers.loop import run_worker
@@ -97,12 +97,12 @@ def test_shrunk_buffer_has_room_although_the_backlog_ended_with_fresh_datagrams(
     assert udp.queue.take_drops() == 0
 
 
-def test_drop_ends_under_a_flood_and_does_not_repeat(udp):
+def test_flood_neither_prolongs_nor_repeats_the_drop(udp):
     reads = []
     udp.enqueue(BACKLOG, 0.0)
     udp.after_read = lambda: reads.append(udp.enqueue(3, 3.0))
     udp.read_at(2.0, 3.0)
-    assert BACKLOG <= len(reads) <= 3 * BACKLOG
+    assert BACKLOG <= len(reads) <= BACKLOG + DROP_BATCH_SIZE
     reads.clear()
     udp.read_at(5.0, 6.0, 7.0)
     assert len(reads) == 3

@@ -32,8 +32,8 @@ MAX_QUEUE_BYTES, MAX_DELAY_S = 1024 * 1024, 1.0
 # The buffer regains its size once no two consecutive checks have exceeded the delay for this long.
 RECOVERY_S, RECOVERY_DELAY_S = 30.0, 0.1
 CHECK_INTERVAL_S = 0.5
-# The kernel charges at least this much of the buffer for a datagram (its truesize).
-_MIN_CHARGED_BYTES = 512
+# Reading the size of the queue costs as much as dropping a datagram.
+DROP_BATCH_SIZE = 16
 
 _log = logging.getLogger("meshnet")
 
@@ -101,12 +101,13 @@ class ReceiveQueue:
     def _drop_backlog(self, now: float) -> None:
         """Drop even fresh datagrams: the kernel admits none while the queue exceeds the buffer."""
         self._restore_at = now + RECOVERY_S
-        set_buffer_size(self._socket, socket.SO_RCVBUF, STARVED_BUFFER_BYTES)
-        queued_bytes, _ = self._read_memory()
+        set_buffer_size(self._socket, socket.SO_RCVBUF, 0)  # A flood must not refill the queue.
         with contextlib.suppress(OSError):  # The queue is empty.
-            for _ in range(queued_bytes // _MIN_CHARGED_BYTES):  # A flood may keep refilling it.
-                self._socket.recv(1)
-                self._backlog_drops += 1
+            while self._read_memory()[0] > STARVED_BUFFER_BYTES:  # Half of the doubled size.
+                for _ in range(DROP_BATCH_SIZE):
+                    self._socket.recv(1)
+                    self._backlog_drops += 1
+        set_buffer_size(self._socket, socket.SO_RCVBUF, STARVED_BUFFER_BYTES)
         _log.warning("receive buffer shrunk: the node lacks CPU time")
 
     def _read_memory(self) -> tuple[int, int]:
