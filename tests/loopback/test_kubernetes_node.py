@@ -271,12 +271,15 @@ def test_missing_permissions_and_a_rejected_token_are_named(server, tmp_path):
 
     async def test():
         async with run_node(server, tmp_path) as running:
-            await until(lambda: len(running.find_troubles("kubernetes-forbidden")) == 3)
-            texts = " ".join(running.find_troubles("kubernetes-forbidden"))
-            assert all(resource in texts for resource in ("pods", "nodes/status", "events"))
-            await until(
-                lambda: "networkpolicies" in str(running.find_troubles("kubernetes-forbidden"))
-            )
+
+            def names_all_resources():
+                texts = " ".join(running.find_troubles("kubernetes-forbidden"))
+                resources = "pods", "nodes/status", "events", "networkpolicies"
+                return all(resource in texts for resource in resources)
+
+            await until(names_all_resources)
+            # The two watches share a trouble, and are denied in either order.
+            assert len(running.find_troubles("kubernetes-forbidden")) == 3
             server.faults.clear()
             await until(lambda: not running.find_troubles("kubernetes-forbidden"))
             server.token = "another"
