@@ -151,7 +151,7 @@ def request_batch(
             is_full = size_bytes > _BATCH_BYTES or number - first + 1 >= max_batch_size
             if is_full or number == len(requests) - 1:
                 s.send(_pack_batch(requests[first : number + 1], first, number))
-                errors |= _read_errors(s, number)
+                errors.update(_read_errors(s, number))
                 first, size_bytes = number + 1, 0
     return errors
 
@@ -177,8 +177,9 @@ def request_transaction(
         while s.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT):
             pass
     s.send(data)
-    for number in _read_errors(s, len(requests)).values():
-        raise OSError(number, os.strerror(number))
+    # If the kernel rejects ``begin``, it responds to nothing else (nfnetlink_rcv in Linux).
+    for _, error in _read_errors(s, len(requests)):
+        raise OSError(error, os.strerror(error))
 
 
 def open_batch_socket(protocol: int) -> socket.socket:
@@ -215,18 +216,17 @@ def _pack_batch(requests: Sequence[RequestMessage], first: int, acknowledged: in
     return b"".join(packed)
 
 
-def _read_errors(s: socket.socket, last: int) -> dict[int, int]:
-    """Read netlink responses up to sequence number ``last``; return each failed request's errno."""
-    errors: dict[int, int] = {}
+def _read_errors(s: socket.socket, last: int) -> Iterator[tuple[int, int]]:
+    """Yield the sequence number and errno of each failed netlink request, up to number ``last``."""
     while True:
         data, offset = s.recv(_RECEIVE_BYTES), 0
         while offset + _MESSAGE.size + _ERROR.size <= len(data):
             size, response_type, _flags, number, _port = _MESSAGE.unpack_from(data, offset)
             if response_type == _NLMSG_ERROR:
                 if error := -_ERROR.unpack_from(data, offset + _MESSAGE.size)[0]:
-                    errors[number] = error
+                    yield number, error
                 if number == last:
-                    return errors
+                    return
             offset += _align(size)
 
 
