@@ -204,6 +204,19 @@ def load(rules: str) -> None:
         raise FastPathError("nft is missing: install nftables") from None
 
 
+def lacks_family(family: str) -> bool:
+    """Return True if the kernel lacks an nftables family, or nftables as a whole.
+
+    The probe is a table without a name. nf_tables_newtable in Linux rejects it with EINVAL, but
+    first checks the family (since commit f1082dd31fe4).
+    """
+    try:
+        run_transaction([(_NEWTABLE, int(Flags.ACK), _HEADER.pack(FAMILIES[family], 0, 0))])
+    except OSError as error:
+        return error.errno == errno.EOPNOTSUPP
+    return False
+
+
 def get_table_name(peer: PeerName) -> str:
     """Return the name of the nftables tables that this peer's node owns."""
     return f"meshnet_{peer.short}"

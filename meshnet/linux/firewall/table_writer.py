@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from meshnet.errors import MeshError, reason_of
 from meshnet.linux.firewall import nftables
@@ -21,6 +21,9 @@ from meshnet.linux.firewall.tables import (
 # Forgetting an ignored generation costs only one unnecessary check of the tables.
 _MAX_IGNORED_GENERATIONS = 4096
 _GRACE_POLL_S = 0.005
+# A probe takes an RCU grace period, so a write begins with one only for the families that some
+# writer of this process has found missing.
+_missing_families: set[str] = set()
 
 
 class TableWriter:
@@ -88,15 +91,20 @@ class TableWriter:
         If the kernel rejects the transaction, the tables are written one by one, so that a missing
         kernel module disables only the table that needs it. Raises OSError.
         """
-        self.errors = {}
-        changed = {id_: table for id_, table in desired.items() if table != self._written.get(id_)}
+        self.errors = _find_unsupported([id_ for id_ in desired if id_.family in _missing_families])
+        changed = {
+            id_: table
+            for id_, table in desired.items()
+            if table != self._written.get(id_) and id_ not in self.errors
+        }
         removed = self._written.keys() - desired.keys()
         if not (changed or removed) or (not removed and self._change_elements(changed)):
             return set()
         try:
             self._replace(changed.values(), removed)
         except MeshError:
-            for id_ in (*changed, *removed):
+            self.errors |= _find_unsupported(changed)
+            for id_ in [each for each in (*changed, *removed) if each not in self.errors]:
                 try:
                     self._replace([changed[id_]] if id_ in changed else [], removed & {id_})
                 except MeshError as error:
@@ -155,3 +163,20 @@ class TableWriter:
                     for each in table.sets
                 )
         return False
+
+
+def _find_unsupported(tables: Collection[TableId]) -> dict[TableId, str]:
+    """Return an error for each table that `nft` cannot load, because the kernel lacks its family.
+
+    Futile retries would stall the event loop even from another thread, because early releases of
+    Python 3.11 hold the GIL until a child process has called exec (CPython issue 104372).
+    """
+    families = {id_.family for id_ in tables}
+    missing = set(filter(nftables.lacks_family, families))
+    _missing_families.update(missing)
+    _missing_families.difference_update(families - missing)  # nf_tables was loaded meanwhile.
+    return {
+        id_: f"the kernel lacks the nftables family {id_.family}"
+        for id_ in tables
+        if id_.family in missing
+    }

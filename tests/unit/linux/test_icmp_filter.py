@@ -49,6 +49,7 @@ def kernel(monkeypatch):
     kernel = FakeKernel()
     monkeypatch.setattr(nftables, "load", kernel.load)
     monkeypatch.setattr(nftables, "read_rules", kernel.read_rules)
+    monkeypatch.setattr(nftables, "lacks_family", lambda _: False)
     monkeypatch.setattr(nftables, "is_dormant", lambda _: False)
     monkeypatch.setattr(nftables, "read_generation", itertools.count(100, 100).__next__)
     monkeypatch.setattr(time, "monotonic", lambda: kernel.now)
