@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -37,7 +40,8 @@ def test_every_module_can_be_imported_first() -> None:
         name for path in sources("meshnet") if not (name := module_name(path)).endswith("__main__")
     ]
     assert "meshnet.core.engine.engine" in names
-    done = subprocess.run(
-        [sys.executable, "-c", _TRY_EACH, *names], capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
+    cores = len(os.sched_getaffinity(0))
+    commands = [[sys.executable, "-c", _TRY_EACH, *names[at::cores]] for at in range(cores)]
+    with ThreadPoolExecutor(cores) as pool:
+        for done in pool.map(partial(subprocess.run, capture_output=True, text=True), commands):
+            assert done.returncode == 0, done.stdout + done.stderr
