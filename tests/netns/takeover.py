@@ -38,8 +38,6 @@ from netns.tools import (
 )
 
 TIMEOUT_S = 60.0
-# When a fast path resumes, its datagrams overtake those that still wait in a node's queues.
-_REORDER_WINDOW_S = 2.0
 _SO_RCVBUFFORCE = 33
 
 
@@ -86,11 +84,8 @@ class NumberedStream(contextlib.ExitStack):
         wait_until(
             lambda: max(self._arrived.copy(), default=0) > count + 20, TIMEOUT_S, "datagrams"
         )
-        deadline = time.monotonic() + _REORDER_WINDOW_S
-        while (missing := set(range(count)) - self._arrived.copy()) and time.monotonic() < deadline:
-            time.sleep(0.1)
         assert not self._errors, self._errors
-        return sorted(missing)
+        return sorted(set(range(count)) - self._arrived.copy())
 
     def measure_pause_s(self) -> float:
         """Return the longest time during which every datagram that was sent got lost."""
