@@ -18,6 +18,7 @@ from meshnet.core.engine.diagnostics import find_troubles
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.events import Event, LoopSuspected
 from meshnet.ids import format_mac
+from meshnet.ticks import compute_poll_delay
 from meshnet.troubles import Trouble, TroubleTable
 
 if TYPE_CHECKING:
@@ -223,7 +224,8 @@ class Troubles:
         return found
 
     def _schedule_poll(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._poll)
+        delay_s = compute_poll_delay(POLL_INTERVAL_S)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._poll)
 
     def _poll(self) -> None:
         self._schedule_poll()

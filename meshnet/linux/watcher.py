@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Self, TypeVar
 
 from meshnet.linux.monitor import Changes, ChangeSocket
+from meshnet.ticks import compute_poll_delay
 
 T = TypeVar("T")
 
@@ -54,11 +55,12 @@ class ChangeWatcher:
     async def wait(self, timeout_s: float | None = None) -> None:
         """Wait for a relevant host network change plus the debounce delay, or for the timeout."""
         if timeout_s is None:
-            timeout_s = FALLBACK_POLL_INTERVAL_S if self._socket is None else POLL_INTERVAL_S
+            interval_s = FALLBACK_POLL_INTERVAL_S if self._socket is None else POLL_INTERVAL_S
+            timeout_s = compute_poll_delay(interval_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
-                await asyncio.sleep(DEBOUNCE_S)
+            await asyncio.sleep(DEBOUNCE_S)
         self._changed.clear()
 
     def wake(self) -> None:

@@ -20,6 +20,7 @@ from meshnet.core.discovery.target import TargetHistory
 from meshnet.ids import join_host_port
 from meshnet.settings.options import NodeConfig
 from meshnet.store.target_notes import TargetNotes, read_target_notes, write_target_notes
+from meshnet.ticks import compute_poll_delay
 
 # Far below the 30 s after which a removal reaches the journal, and is thus not received again.
 _SAVE_INTERVAL_S = 2.0
@@ -86,5 +87,5 @@ class ConfiguredTargets:
     async def save_periodically(self, mesh: Mesh) -> NoReturn:
         """Keep the notes on disk current, retrying after a failed write."""
         while True:
-            await asyncio.sleep(_SAVE_INTERVAL_S)
+            await asyncio.sleep(compute_poll_delay(_SAVE_INTERVAL_S))
             await self.save(mesh)

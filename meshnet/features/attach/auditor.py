@@ -28,6 +28,7 @@ from meshnet.linux.containers.interfaces import (
     find_port_name,
     read_container_interface,
 )
+from meshnet.ticks import compute_poll_delay
 from meshnet.troubles import Trouble
 
 POLL_INTERVAL_S = 2.0
@@ -61,7 +62,7 @@ class AddressAuditor:
         self._ports.mesh.troubles.follow("attach.addresses", self._troubles)
         polled_at = clock.now()
         while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(compute_poll_delay(POLL_INTERVAL_S))
             since, polled_at = polled_at, clock.now()
             with contextlib.suppress(OSError):  # The next poll retries.
                 await self._poll(since, polled_at)

@@ -39,6 +39,7 @@ from meshnet.settings.core import STATE_DIR
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.pod import POD_DIR
 from meshnet.store.damage import list_damaged
+from meshnet.ticks import compute_poll_delay
 from meshnet.troubles import Trouble
 
 # Between polls, allocating an observed address is unlikely, because the range is large.
@@ -53,7 +54,7 @@ async def claim_observed_addresses(addresses: Addresses) -> NoReturn:
     """Periodically reserve in IPAM the static IPs seen on the local bridge, until cancelled."""
     claimants = set(addresses.ids(OBSERVED_PREFIX))
     while True:
-        await asyncio.sleep(_POLL_INTERVAL_S)
+        await asyncio.sleep(compute_poll_delay(_POLL_INTERVAL_S))
         with contextlib.suppress(OSError):  # The next poll retries.
             await _sync_claims(addresses, claimants)
 

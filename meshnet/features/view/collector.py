@@ -21,9 +21,9 @@ from meshnet.features.view.codec import (
     RecordEncoder,
 )
 from meshnet.features.view.recorder import POLL_INTERVAL_S, Recorder
-from meshnet.features.view.series import compute_tick_delay
 from meshnet.http.streams import pack_event
 from meshnet.ids import PeerName
+from meshnet.ticks import compute_tick_delay
 
 if TYPE_CHECKING:
     from meshnet.aio.rpc import Question

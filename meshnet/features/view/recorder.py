@@ -20,8 +20,9 @@ from meshnet.features.view.inventory import Inventory
 from meshnet.features.view.links import DIRECT_PATHS, LinkTracker
 from meshnet.features.view.record import Rates, Record
 from meshnet.features.view.sampler import Sampler
-from meshnet.features.view.series import STEP_S, compute_step, compute_tick_delay
+from meshnet.features.view.series import STEP_S, compute_step
 from meshnet.ids import PeerName
+from meshnet.ticks import compute_tick_delay
 from meshnet.version import __version__
 
 POLL_INTERVAL_S = 0.4

@@ -17,9 +17,9 @@ from meshnet.features.view.packets import filters
 from meshnet.features.view.packets.detector import FailureDetector
 from meshnet.features.view.packets.rates import Budget, Plan, RatePlanner
 from meshnet.features.view.sample_sources import DATA_CAPACITY, RuleSource, Source
-from meshnet.features.view.series import compute_tick_delay
 from meshnet.linux.firewall.nflog import LogSocket
 from meshnet.linux.packet_sampler import SampleSocket
+from meshnet.ticks import compute_tick_delay
 
 # Read samples in batches, because a wakeup costs as much as processing 20 samples.
 _BATCH_DELAY_S = 1.0

@@ -14,21 +14,11 @@ STEP_S = 5.0
 STEPS = int(RETENTION_S / STEP_S) + 1
 MAX_VALUE = 1e15
 _VALUE_BYTES = 4
-_TIMER_SLACK_S = 0.01
 
 
 def compute_step(time: float) -> int:
     """Return the number of the last measurement interval that is complete at ``time``."""
     return int(time // STEP_S)
-
-
-def compute_tick_delay(interval_s: float, time: float) -> float:
-    """Return the time until the next multiple of ``interval_s``.
-
-    Periodic tasks that sleep for this long share their wakeups, which cost more than most of their
-    work. A multiple that is imminent counts as past, because a timer may fire slightly early.
-    """
-    return interval_s - (time + _TIMER_SLACK_S) % interval_s + _TIMER_SLACK_S
 
 
 class Series(NamedTuple):

@@ -12,7 +12,8 @@ from meshnet.feature import Node
 from meshnet.features.services import provide_balancer
 from meshnet.features.view.failure_log import NO_BACKEND, Failure, FailureLog
 from meshnet.features.view.flow_meter import OUTSIDE
-from meshnet.features.view.series import STEP_S, compute_tick_delay
+from meshnet.features.view.series import STEP_S
+from meshnet.ticks import compute_tick_delay
 
 _WATCHED_INTERVAL_S = 1.0
 

@@ -12,9 +12,9 @@ from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.view.facts import MACHINE
 from meshnet.features.view.record import Record
-from meshnet.features.view.series import compute_tick_delay
 from meshnet.features.view.usage.host import HostMeter
 from meshnet.features.view.usage_log import HOST_KEY
+from meshnet.ticks import compute_tick_delay
 
 # The unwatched interval stays below `usage_log.MAX_SAMPLE_INTERVAL_S`, even if a timer is late.
 _UNWATCHED_INTERVAL_S, _WATCHED_INTERVAL_S = 28.0, 1.9
