@@ -111,6 +111,7 @@ class Troubles:
         self._symptoms = Symptoms()
         self._duplicate_macs: frozenset[str] = frozenset()
         self._timer: asyncio.TimerHandle | None = None
+        self._checked_since_poll = False
 
     def tell(self, source: str, troubles: Iterable[Trouble]) -> None:
         """Replace the health warnings reported by ``source``; an empty iterable clears them.
@@ -207,6 +208,7 @@ class Troubles:
 
     def look(self) -> None:
         """Run every health check that does not need a thread."""
+        self._checked_since_poll = True
         for source, find in list(self._checks.items()):
             if (found := self._run_check(source, find)) is not None:
                 self.tell(source, found)
@@ -229,7 +231,9 @@ class Troubles:
 
     def _poll(self) -> None:
         self._schedule_poll()
-        self.look()
+        if not self._checked_since_poll:  # The live view requests a report just as often.
+            self.look()
+        self._checked_since_poll = False
         for check in self._slow_checks.values():
             check.schedule_if_due()
 

@@ -142,6 +142,8 @@ class PeerState:
     def loss_samples(self) -> list[bool]:
         """The recent probe outcomes on the current path, without past outages, which skew loss."""
         recent = list(self.outcomes)[-self.path_outcome_count :] if self.path_outcome_count else []
+        if False not in recent:
+            return recent
         if len(recent) == LOSS_WINDOW_PROBES and True in recent:
             # Leading losses may be the tail of an outage.
             recent = recent[recent.index(True) :]
