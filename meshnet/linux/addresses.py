@@ -8,6 +8,7 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Collection, Iterable, Sequence
+from functools import lru_cache
 
 from meshnet.errors import TapError
 from meshnet.ids import Address as Address
@@ -48,13 +49,24 @@ class HostAddress(Value):
     ours: bool
 
     @property
+    def cidr(self) -> Interface:
+        """The address with its prefix length."""
+        return _build_cidr(self.address, self.prefix)
+
+    @property
     def network(self) -> Network:
-        return ipaddress.ip_network((self.address, self.prefix), strict=False)
+        return self.cidr.network
 
     @property
     def is_usable(self) -> bool:
         """True if other hosts can dial the address: it is neither loopback nor link-local."""
         return not (self.address.is_loopback or self.address.is_link_local)
+
+
+# Several polls read the same addresses, and `ipaddress` formats and parses each one again.
+@lru_cache(maxsize=256)
+def _build_cidr(address: Address, prefix: int) -> Interface:
+    return ipaddress.ip_interface((address, prefix))
 
 
 def add_address(interface: str, address: Interface) -> bool:
@@ -95,7 +107,7 @@ def remove_our_addresses(
     preserved, known = set(keep), set(given)
     selected = None if only is None else set(only)
     for entry in host_addresses():
-        address = ipaddress.ip_interface((entry.address, entry.prefix))
+        address = entry.cidr
         is_ours = entry.ours or address in known
         if entry.interface != interface or not is_ours or address in preserved:
             continue
@@ -126,9 +138,7 @@ def given_to(device: str) -> list[Interface]:
     """Return the addresses that a node added to the device, or none if they cannot be read."""
     with contextlib.suppress(OSError):
         return [
-            ipaddress.ip_interface((entry.address, entry.prefix))
-            for entry in host_addresses()
-            if entry.ours and entry.interface == device
+            entry.cidr for entry in host_addresses() if entry.ours and entry.interface == device
         ]
     return []
 
@@ -165,7 +175,8 @@ def most_useful(
         is_private = any(entry.address in network for network in _PRIVATE)
         is_inner, is_uplink = entry.interface in inner, entry.interface in ways_out
         ranks.setdefault(address, (is_inner, counts[key], not is_uplink, is_private))
-        if any(peer in entry.network for peer in peers):
+        subnet = entry.network
+        if any(peer in subnet for peer in peers):
             on_peer_subnet.add(address)
     best = sorted(ranks, key=ranks.__getitem__)
     selected = sorted(best, key=lambda address: address not in on_peer_subnet)[:at_most]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Collection, Iterable, Sequence
 
 from meshnet.ids import Interface, PeerName
@@ -53,7 +52,7 @@ def plan_cleanup(
     assigned: dict[str, set[Interface]] = {}
     for entry in addresses:
         if entry.ours:
-            address = ipaddress.ip_interface((entry.address, entry.prefix))
+            address = entry.cidr
             assigned.setdefault(entry.interface, set()).add(address)
     found = []
     for bridge in links:

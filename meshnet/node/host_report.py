@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -88,9 +87,5 @@ def _find_route_conflicts(mesh: Mesh) -> list[str]:
 
 def _list_addresses(interface: str) -> list[Interface]:
     with contextlib.suppress(OSError):  # The rest of the report is still useful.
-        return [
-            ipaddress.ip_interface((entry.address, entry.prefix))
-            for entry in host_addresses()
-            if entry.interface == interface
-        ]
+        return [entry.cidr for entry in host_addresses() if entry.interface == interface]
     return []

@@ -175,7 +175,7 @@ class VethPair:
     def addresses(self) -> list[Interface]:
         with self._inside.entered():
             usable = (e for e in host_addresses() if e.interface == self._interface and e.is_usable)
-            return [ip_interface((entry.address, entry.prefix)) for entry in usable]
+            return [entry.cidr for entry in usable]
 
     def has_other_network(self) -> bool:
         """Return True if the container has an address that is not on a mesh interface."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from ipaddress import ip_interface
 
 from meshnet.ids import Interface, Network
 from meshnet.linux.addresses import host_addresses
@@ -77,7 +76,7 @@ def read_interfaces(
     entries = host_addresses()
     usable = [entry for entry in entries if entry.is_usable]
     is_dedicated = link.kind != "bridge" or is_node_device(link)
-    own = {ip_interface((e.address, e.prefix)): e.ours for e in usable if e.interface == name}
+    own = {e.cidr: e.ours for e in usable if e.interface == name}
     addresses = tuple(
         a for a, is_added in own.items() if is_dedicated or is_added or a in configured
     )

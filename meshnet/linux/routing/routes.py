@@ -7,6 +7,7 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import lru_cache
 
 from meshnet.ids import Address, Network
 from meshnet.linux.netlink import (
@@ -127,7 +128,7 @@ def list_host_routes(
             if error.errno not in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
                 raise
         else:
-            found += (route for body in bodies for route in parse_route(body))
+            found += filter(None, map(parse_route, bodies))
     return found
 
 
@@ -145,19 +146,20 @@ def lookup_route(host: str, mark: int) -> tuple[bytes | None, ...]:
     return tuple(map(values.get, (RTA_OIF, _RTA_GATEWAY, _RTA_VIA, _RTA_PREFSRC)))
 
 
-def parse_route(body: bytes) -> Iterator[Route]:
-    """Yield the route in an rtnetlink message body, or nothing if its kind is ignored."""
+@lru_cache(maxsize=128)  # Each poll dumps the same routes.
+def parse_route(body: bytes) -> Route | None:
+    """Return the route in an rtnetlink message body, or None if its kind is ignored."""
     if len(body) < _ROUTE.size:
-        return
+        return None
     family, prefix, source, tos, table, protocol, scope, kind, flags = _ROUTE.unpack_from(body)
     if source or tos or kind not in _KINDS or flags & (_RTM_F_CLONED | _RTNH_F_DEAD):
-        return
+        return None
     values = dict(parse_attrs(body[_ROUTE.size :]))
     packed = values.get(RTA_DST, bytes(4 if family == socket.AF_INET else 16))
     network = ipaddress.ip_network((packed, prefix), strict=False)
     table = parse_u32(values.get(RTA_TABLE, b"")) or table
     if table == LOCAL or network.is_link_local or network.is_multicast:
-        return
+        return None
     next_hop = []
     if kind == RTN_UNICAST:
         hops = values.get(_RTA_MULTIPATH, b"")
@@ -168,7 +170,7 @@ def parse_route(body: bytes) -> Iterator[Route]:
         if hops:
             next_hop = [(each, value) for each, value in next_hop if each != _RTA_MULTIPATH]
             next_hop.append((_RTA_MULTIPATH, _set_hop_flags(hops, 0)))
-    yield Route(
+    return Route(
         network,
         kind,
         table,

@@ -8,6 +8,7 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 
 from meshnet.ids import Network
 from meshnet.linux.netlink import (
@@ -99,6 +100,7 @@ def list_rules(family: int) -> list[Rule]:
     return [_parse_rule(body) for body in bodies]
 
 
+@lru_cache(maxsize=64)  # Each poll dumps the same rules several times.
 def _parse_rule(body: bytes) -> Rule:
     _, prefix, source_prefix, _, table, _, _, action, flags = _RULE.unpack_from(body)
     values = dict(parse_attrs(body[_RULE.size :]))

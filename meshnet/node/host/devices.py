@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -184,7 +183,7 @@ class HostDevices:
             device, entries = self._read()
             tap = find_link_by_index(self._tap)
             if device is not None and tap is not None:  # Otherwise the node is stopping.
-                present = [ipaddress.ip_interface((e.address, e.prefix)) for e in entries]
+                present = [e.cidr for e in entries]
                 desired = [*self._configured, *self._allocated]
                 return list(find_drift(device, tap, desired, present, self._restore_error))
         return []
@@ -193,7 +192,7 @@ class HostDevices:
         addresses = [entry.address for entry in entries]
         router = _forwards_ipv6(link.name)
         mesh.set_own_addresses(link.mac, addresses, router=router, interface=link.name)
-        self.networks = [ipaddress.ip_interface((e.address, e.prefix)) for e in entries]
+        self.networks = [e.cidr for e in entries]
 
     def _is_relevant(self, changes: Changes) -> bool:
         if changes.missed or self._interface in changes.devices:
@@ -245,7 +244,7 @@ class HostDevices:
 
     def _restore_addresses(self, link: Link, entries: Iterable[HostAddress]) -> None:
         """Restore the IPv6 addresses that Linux removed; the resulting event announces them."""
-        present = {ipaddress.ip_interface((e.address, e.prefix)): e.ours for e in entries}
+        present = {e.cidr: e.ours for e in entries}
         ours = {address for address, ours in present.items() if ours or address in self._configured}
         lost = self._restorer.update(ours, has_changed=self._has_changed, is_up=link.is_up)
         self._has_changed = False

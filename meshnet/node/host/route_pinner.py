@@ -15,7 +15,6 @@ import socket
 import time
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from ipaddress import ip_interface
 from pathlib import Path
 from typing import NoReturn
 
@@ -138,8 +137,7 @@ class RoutePinner:
         self._networks = {
             entry.network
             for entry in entries
-            if entry.interface == name
-            and (entry.ours or ip_interface((entry.address, entry.prefix)) in self._addresses)
+            if entry.interface == name and (entry.ours or entry.cidr in self._addresses)
         }
 
     def _select_candidates(self) -> dict[Address, Role]:

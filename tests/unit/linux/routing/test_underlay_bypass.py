@@ -172,13 +172,13 @@ def message(
 
 def test_route_survives_parsing_and_encoding() -> None:
     next_hop = pack_attr(4, pack_u32(ETH0)) + pack_attr(GATEWAY, bytes((10, 0, 0, 1)))
-    [read] = parse_route(
+    read = parse_route(
         message(extra=pack_attr(15, pack_u32(TABLE)) + next_hop + pack_attr(6, pack_u32(100)))
     )
     assert (str(read.network), read.devices, read.priority) == ("10.0.0.0/8", (ETH0,), 100)
     assert read.table == TABLE
     _, _, body = build_replace_request(read)
-    [again] = parse_route(body)
+    again = parse_route(body)
     assert (again.next_hop, again.table, again.network) == (read.next_hop, read.table, read.network)
 
 
@@ -187,7 +187,7 @@ def test_multipath_route_keeps_every_next_hop() -> None:
         (8 + len(gateway)).to_bytes(2, "little") + bytes((16, 0)) + pack_u32(device) + gateway
         for device, gateway in ((ETH0, pack_attr(GATEWAY, bytes(4))), (MESH0, b""))
     )
-    [read] = parse_route(message(extra=pack_attr(9, hops)))
+    read = parse_route(message(extra=pack_attr(9, hops)))
     assert read.devices == (ETH0, MESH0)
     # The kernel's link-down flag must not be sent back to it.
     assert dict(read.next_hop)[9][2] == 0
@@ -197,7 +197,7 @@ def test_multipath_route_keeps_every_next_hop() -> None:
 
 
 def test_nexthop_object_id_is_preserved() -> None:
-    [read] = parse_route(message(extra=pack_attr(30, pack_u32(7))))
+    read = parse_route(message(extra=pack_attr(30, pack_u32(7))))
     [entry] = compute_bypass_routes([OVERLAY], [read])
     _, _, body = build_replace_request(entry)
     assert dict(parse_attrs(body[12:]))[30] == pack_u32(7)
@@ -214,7 +214,7 @@ def test_nexthop_object_id_is_preserved() -> None:
     ],
 )
 def test_routes_that_cannot_lead_to_a_peer_are_ignored(body: bytes) -> None:
-    assert list(parse_route(body)) == []
+    assert parse_route(body) is None
 
 
 def record_requests(monkeypatch: pytest.MonkeyPatch, error: int = 0) -> list[Route]:
@@ -222,7 +222,7 @@ def record_requests(monkeypatch: pytest.MonkeyPatch, error: int = 0) -> list[Rou
     routes: list[Route] = []
 
     def fake_request_batch(requests: list[tuple[int, int, bytes]]) -> dict[int, int]:
-        routes.extend(route for _, _, body in requests for route in parse_route(body))
+        routes.extend(filter(None, (parse_route(body) for _, _, body in requests)))
         return {0: error} if error else {}
 
     monkeypatch.setattr("meshnet.linux.routing.route_sync.request_batch", fake_request_batch)
