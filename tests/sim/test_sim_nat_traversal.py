@@ -94,6 +94,19 @@ def test_incompatible_nats_stay_relayed_with_the_reason(kinds) -> None:
     assert hub.events_of(SessionMoved) == one.events_of(SessionLost) == []
 
 
+@pytest.mark.parametrize("seed", sample(range(1, 9), 2))
+def test_host_with_two_observers_classifies_its_nat_again_after_a_move(seed) -> None:
+    hub, one, other = build_mesh(create_nats("port-restricted", "port-restricted"), seed)
+    conversation = Conversation(one, other)
+    conversation.wait_for_path("direct", within_s=5.0)
+    hub.cluster.run_for(30.0)
+    hub.cluster.put_behind(NATS["symmetric"]("203.0.113.77"), one)
+    hub.cluster.move(one, Endpoint("10.9.9.9", 6783), noticed=True)
+    conversation.run_for(20.0)
+    assert_kinds(one, other, ("symmetric", "port-restricted"))
+    assert list_causes(one, other)[:2] == ["relayed", "nat_incompatible"]
+
+
 @pytest.mark.parametrize("delay_s", [0.01, 0.1])
 def test_traffic_moves_from_the_relay_without_loss(delay_s) -> None:
     hub, one, other = build_mesh(create_nats("masquerade", "masquerade"), delay_s=delay_s)

@@ -80,6 +80,8 @@ class NatClassifier:
         self._ports = ports
         self._test: _Test | None = None
         self._public_hosts: set[str] = set()
+        self._classified_hosts: set[str] = set()
+        """The public addresses to which the current kind applies."""
         self._retests = 0
         self._finished_at = float("-inf")
 
@@ -87,13 +89,15 @@ class NatClassifier:
         """Schedule a test if the public address has changed, or a new peer may be of help."""
         observations = self._observations
         hosts = {endpoint.host for endpoint in observations.public_endpoints}
-        former, self._public_hosts = self._public_hosts, hosts
+        self._public_hosts = hosts
+        # After a move, the observers report the new address one at a time.
+        self._classified_hosts &= hosts
         if not hosts:
             self._test = self.deadline = None
             observations.set_our_kind(NatKind.NONE, now)
             return
-        if hosts.isdisjoint(former):
-            self._retests = 0
+        if not self._classified_hosts:
+            self._classified_hosts, self._retests = set(hosts), 0
             observations.set_our_kind(NatKind.UNCLASSIFIED, now)
         is_recent = self._retests <= MAX_PROMPT_RETESTS
         if self._test is None and is_recent and observations.our_kind in _INCONCLUSIVE:
