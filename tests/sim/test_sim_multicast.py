@@ -12,7 +12,7 @@ from meshnet.core.multicast.directory import SHARD_KEYS
 from meshnet.core.switch import storm
 from meshnet.core.switch.mac_owners import MACS
 from meshnet.errors import DropReason
-from meshnet.testing import Cluster
+from meshnet.testing import Cluster, Masquerade
 from support.matrix import sample
 from support.multicast import GROUPS, Station, build_data, build_query
 from support.samples import mac
@@ -238,4 +238,20 @@ def test_join_gossips_only_a_part_of_a_long_group_list():
     stations[1].join(GROUP)
     cluster.run_for(0.5)
     assert sum(len(packet.data) for packet in list(cluster.trace)[first:]) < 2000
+    assert list_receivers(stations) == [1]
+
+
+def test_a_join_takes_effect_on_a_punched_path_while_the_only_public_host_is_down():
+    cluster = Cluster(seed=1, config={"multicast_snooping": True})
+    hub, *hosts = cluster.add_many(3)
+    for number, host in enumerate(hosts, start=1):
+        cluster.put_behind(Masquerade(f"203.0.113.{number}"), host)
+        host.connect(hub)
+    stations = [Station(host, mac(number + 1)) for number, host in enumerate(hosts)]
+    cluster.run_for(10)
+    assert list_receivers(stations) == []
+    hub.stop()
+    cluster.run_for(30)
+    stations[1].join(GROUP)
+    cluster.run_for(1)
     assert list_receivers(stations) == [1]

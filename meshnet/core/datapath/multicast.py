@@ -56,9 +56,11 @@ class MulticastTable:
         ):
             self._versions, self._expires_at = versions, now + FLOW_CACHE_TTL_S
             self._cache.clear()
-            routed = self._switch.owners.reachable if self._sessions.is_partial_mesh else ()
+            reachable = self._switch.owners.reachable
+            routed = reachable if self._sessions.is_partial_mesh else ()
             self._peers = self._sessions.by_peer.keys() | routed
-            self._incomplete = self._peers - self.directory.complete
+            # A punched session outlives its peer's route, but no gossip updates that peer's list.
+            self._incomplete = self._peers - self.directory.complete.intersection(reachable)
         if group not in self._cache:
             self._cache[group] = self._compute_recipients(group)
         return self._cache[group]
