@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from meshnet.aio.workers.pool import Process, StartWorker, WorkerPool
     from meshnet.core.discovery.target import TargetHistory
     from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
+    from meshnet.core.multicast.snooper import MembershipSource
     from meshnet.core.switch.arp_proxy import Neighbours
     from meshnet.report import (
         ConnectionReport,
@@ -556,10 +557,10 @@ class Mesh:
         """Return the mesh's multicast groups with their subscribers, and its multicast routers."""
         return self._running_engine.reports.multicast_groups()
 
-    def refresh_multicast_groups(self, mac: bytes, groups: Iterable[Address]) -> None:
-        """Subscribe the local ``mac`` to ``groups`` for 90 s, as an IGMP or MLD report would."""
+    def set_multicast_memberships(self, read: MembershipSource) -> None:
+        """Call ``read`` at each IGMP and MLD query for local MACs' groups. It must not raise."""
         if (snooper := self._running_engine.data_path.forwarder.multicast.snooper) is not None:
-            snooper.join(mac, [group.packed for group in groups], clock.now())
+            snooper.set_source(read, clock.now())
             self._drain()
 
     def local_addresses(self) -> dict[Address, bytes]:

@@ -358,7 +358,7 @@ async def exceed_flood_limit() -> BeforeAfter:
 async def send_multicast() -> BeforeAfter:
     async with meshes(LOCAL, LOCAL, multicast_snooping=True) as (nodes, ports):
         before = await scrape_samples(nodes[0])
-        nodes[1].refresh_multicast_groups(mac(2), [IPv4Address(GROUPS[0])])
+        nodes[1].set_multicast_memberships(lambda: {mac(2): [IPv4Address(GROUPS[0])]})
         await until(lambda: bool(nodes[0].multicast_groups()["groups"]))
         assert total(await scrape_samples(nodes[1]), "meshnet_multicast_groups") == 1
         for group in GROUPS:

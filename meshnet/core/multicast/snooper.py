@@ -7,7 +7,7 @@ membership expires after unanswered queries, not after a time, so a suspended ho
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from meshnet.core.multicast.directory import MAX_GROUPS, GroupList
 from meshnet.core.multicast.packets import (
@@ -19,6 +19,7 @@ from meshnet.core.multicast.packets import (
     parse_control,
 )
 from meshnet.core.switch.ethernet import MAC_BYTES
+from meshnet.ids import Address
 
 # A killed container sends no leave. Its groups expire after 90 to 120 s.
 QUERY_INTERVAL_S = 30.0
@@ -41,6 +42,9 @@ _MEMBERSHIP_TIMEOUT_S = (MAX_MISSED_QUERIES + 1) * QUERY_INTERVAL_S
 INHERITED = b""
 """Stands for the unknown members of a group that the previous process announced."""
 
+MembershipSource = Callable[[], Mapping[bytes, Iterable[Address]]]
+"""Returns the current groups of local MAC addresses that may not receive queries."""
+
 
 class Snooper:
     """The IGMP and MLD snooper and querier of one peer's local segment."""
@@ -52,6 +56,7 @@ class Snooper:
         """True if `group_list` may have changed. Reset by its publisher."""
         self.looped_until = -math.inf
         """Until this time, another node is known to be attached to the local segment."""
+        self._source: MembershipSource = dict
         self._membership_count = 0
         self._leaving: dict[tuple[bytes, bytes], int] = {}
         """The queries that remain for each (group, member) that may have left."""
@@ -84,6 +89,11 @@ class Snooper:
         if previous.has_router:
             self._router_until = now + ROUTER_TIMEOUT_S
         self.join(INHERITED, previous.groups, now)
+
+    def set_source(self, source: MembershipSource, now: float) -> None:
+        """Let ``source`` respond to each query, the first of which is sent soon."""
+        self._source = source
+        self.query_soon(now)
 
     def handle_local(self, frame: bytes, now: float) -> bool:
         """Learn from a flooded local frame. Return False if it must not leave this host."""
@@ -167,6 +177,8 @@ class Snooper:
             self._complete_at, self.has_changed = math.inf, True
         if now < min(self._periodic_at, self._extra_query_at):
             return ()
+        for member, groups in self._source().items():
+            self.join(member, (group.packed for group in groups), now)
         if now >= self._periodic_at:
             self._age_members()
             self._periodic_at = now + (

@@ -36,7 +36,7 @@ from meshnet.linux.watcher import ChangeWatcher, poll
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.cleanup import abbreviate_names
 from meshnet.node.host.drift import find_drift
-from meshnet.node.host.multicast_groups import refresh_host_groups
+from meshnet.node.host.multicast_groups import read_host_groups
 from meshnet.node.host.route_pinner import RoutePinner
 from meshnet.ports import FramePort, Offload
 from meshnet.settings.options import NodeConfig
@@ -148,9 +148,9 @@ class HostDevices:
         Also maintains the pinned routes and the host's multicast memberships. Raises TapError if
         the overlay interface is deleted.
         """
+        mesh.set_multicast_memberships(lambda: read_host_groups(self._index))
         tasks = Tasks("host devices")
         tasks.spawn(self._pinner.run(mesh))
-        tasks.spawn(refresh_host_groups(mesh, self._index))
         try:
             await self._watch_interface(mesh)
         finally:

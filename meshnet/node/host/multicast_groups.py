@@ -1,31 +1,26 @@
-"""Passes the host's own multicast memberships from the kernel to the mesh.
+"""Reads the host's own multicast memberships from the kernel.
 
 A host firewall such as ufw drops IGMP queries, so these memberships would otherwise expire.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import sys
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
-from typing import NoReturn
 
-from meshnet.aio.mesh import Mesh
-from meshnet.core.multicast.snooper import QUERY_INTERVAL_S
 from meshnet.ids import Address
 from meshnet.linux.links import find_link_by_index
 
 
-async def refresh_host_groups(mesh: Mesh, index: int) -> NoReturn:
-    """Periodically refresh the memberships of the interface with this index."""
-    while True:
-        with contextlib.suppress(OSError):  # The next round retries.
-            if (link := find_link_by_index(index)) is not None:
-                mesh.refresh_multicast_groups(link.mac, _read_groups(str(index)))
-        await asyncio.sleep(QUERY_INTERVAL_S)
+def read_host_groups(index: int) -> dict[bytes, list[Address]]:
+    """Return the groups of the interface with this index, under its MAC address."""
+    with contextlib.suppress(OSError):  # The next query retries.
+        if (link := find_link_by_index(index)) is not None:
+            return {link.mac: list(_read_groups(str(index)))}
+    return {}
 
 
 def _read_groups(index: str) -> Iterator[Address]:

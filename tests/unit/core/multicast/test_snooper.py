@@ -7,6 +7,7 @@ import pytest
 from meshnet.core.multicast.directory import MAX_GROUPS, GroupList
 from meshnet.core.multicast.snooper import MAX_MEMBERSHIPS, ROUTER_TIMEOUT_S, Snooper
 from support.multicast import (
+    BLOCK,
     GROUPS,
     IS_EXCLUDE,
     build_leave,
@@ -46,6 +47,24 @@ def test_a_leave_does_not_cut_off_a_member_whose_report_was_suppressed(snooper, 
     assert not snooper.has_changed
     snooper.handle_local(build_leave(mac(2), group), 10)
     run_until(snooper, 12)
+    assert not snooper.members
+
+
+@both_families
+@pytest.mark.parametrize("leaver", [1, 2], ids=["one-of-its-sources", "another-member"])
+def test_a_leave_does_not_cut_off_a_host_whose_firewall_drops_queries(snooper, group, leaver):
+    joined = [ip_address(group)]
+    snooper.set_source(lambda: {mac(1): joined}, 0)
+    run_until(snooper, 5, build_old_message(mac(2), group))
+    snooper.has_changed = False
+    frames = {1: build_report(mac(1), group, BLOCK, 1), 2: build_leave(mac(2), group)}
+    snooper.handle_local(frames[leaver], 5)
+    run_until(snooper, 20)
+    assert mac(1) in snooper.members[pack(group)]
+    assert not snooper.has_changed
+    joined.clear()
+    snooper.handle_local(build_leave(mac(1), group), 20)
+    run_until(snooper, 23)
     assert not snooper.members
 
 
