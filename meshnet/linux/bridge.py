@@ -1,7 +1,8 @@
 """The Linux bridge that connects the node's TAP device to containers' veths.
 
-If the bridge has ports other than the node's own, it outlives the node, together with the node's
-addresses, and the next start adopts it. Otherwise the host is restored on exit.
+If the bridge has ports other than the node's own, or multicast subscribers on the host, it outlives
+the node, together with the node's addresses, and the next start adopts it. Otherwise the host is
+restored on exit.
 
 A bridge that a node creates has the alias ``meshnet:<peer>`` (`ip -details link`), which identifies
 it after the node exits. A bridge without that alias is external: the node joins it and adds only
@@ -28,6 +29,7 @@ from meshnet.linux.links import (
     set_link,
     set_multicast_router,
 )
+from meshnet.linux.routing.multicast_groups import list_application_groups
 
 _ALIAS_PREFIX = "meshnet:"
 
@@ -87,7 +89,7 @@ class Bridge:
         return self._index
 
     def close(self) -> Sequence[str]:
-        """Remove the node's bridge or addresses, or return the ports using them. Idempotent."""
+        """Remove the node's bridge or addresses, or return what is using them. Idempotent."""
         if self._closed:
             return ()
         self._closed = True
@@ -96,7 +98,7 @@ class Bridge:
             bridge = next((link for link in links if link.index == self._index), None)
             if bridge is None:
                 return ()
-            if users := list_foreign_ports(bridge, links):
+            if users := list_users(bridge, links):
                 return users if self.is_ours or self.addresses else ()
             if self.is_ours:
                 delete_link(bridge.index)
@@ -149,6 +151,16 @@ def is_node_device(link: Link) -> bool:
 def list_foreign_ports(bridge: Link, links: Iterable[Link]) -> list[str]:
     """Return the names of the bridge's ports that no node created, usually containers' veths."""
     return [link.name for link in links if link.master == bridge.index and find_owner(link) is None]
+
+
+def list_users(device: Link, links: Iterable[Link]) -> list[str]:
+    """Return the ports and multicast groups for which a bridge outlives its node. Raises OSError.
+
+    A socket loses its memberships with their device, and its program is not notified.
+    """
+    is_deletable = device.kind == "bridge" and is_node_device(device)
+    groups = list_application_groups(device.index) if is_deletable else ()
+    return [*list_foreign_ports(device, links), *map(str, groups)]
 
 
 def find_node_tap(bridge: Link, links: Iterable[Link]) -> Link | None:

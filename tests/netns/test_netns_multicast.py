@@ -186,6 +186,23 @@ def test_a_node_learns_the_groups_that_were_joined_while_it_was_down(stack):
     wait_for_peers(one, "flooded")
 
 
+@pytest.mark.parametrize("group", GROUPS)
+def test_a_subscriber_on_the_host_keeps_the_bridge_across_a_restart(stack, group):
+    mesh = start_mesh(stack, 2)
+    one, two = mesh.hosts
+    set_sysctls(two.namespace, "net.ipv6.conf.all.forwarding=1")
+    with subscribe(two.namespace, BRIDGE, group) as receiver:
+        stop_node(two)
+        assert BRIDGE in two.namespace.run("nft", "list", "ruleset").stdout
+        mesh.start_node(two)
+        mesh.wait_full_mesh(60)
+        with open_sender(one.namespace, BRIDGE, group) as sender:
+            wait_for_delivery(sender, receiver)
+    stop_node(two)
+    assert BRIDGE not in two.namespace.run("ip", "link").stdout
+    assert BRIDGE not in two.namespace.run("nft", "list", "ruleset").stdout
+
+
 def test_another_querier_stays_elected_and_gets_reports_and_every_group(stack):
     one, two, three = start_mesh(stack, 3).hosts
     router, box = add_box(stack, two), add_box(stack, three, igmp_version=2)

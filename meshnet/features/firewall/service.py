@@ -11,7 +11,7 @@ from typing import NoReturn
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.ids import Network
-from meshnet.linux.bridge import list_foreign_ports
+from meshnet.linux.bridge import list_users
 from meshnet.linux.firewall import br_netfilter, nftables
 from meshnet.linux.firewall.host_firewall import HostFirewall, Outcome, list_own_kinds
 from meshnet.linux.firewall.interfaces import Interfaces, Uplinks, read_interfaces, read_uplinks
@@ -135,7 +135,7 @@ class FirewallService:
             return
         with contextlib.suppress(MeshError, OSError):  # `meshnet reset` removes any remains.
             links, name = list_links(), self._mesh.interface
-            if not any(list_foreign_ports(link, links) for link in links if link.name == name):
+            if not any(list_users(link, links) for link in links if link.name == name):
                 self._firewall.remove(name)
 
     async def _watch_module(self, wake: Callable[[], None]) -> NoReturn:

@@ -32,11 +32,11 @@ from meshnet.linux.links import (
     set_link,
 )
 from meshnet.linux.monitor import Changes
+from meshnet.linux.routing.multicast_groups import read_host_groups
 from meshnet.linux.watcher import ChangeWatcher, poll
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.cleanup import abbreviate_names
 from meshnet.node.host.drift import find_drift
-from meshnet.node.host.multicast_groups import read_host_groups
 from meshnet.node.host.route_pinner import RoutePinner
 from meshnet.ports import FramePort, Offload
 from meshnet.settings.options import NodeConfig
@@ -322,8 +322,8 @@ def _close_bridge(bridge: Bridge, name: str, is_replaced: Callable[[], bool]) ->
         _log.info("bridge kept, as it is still in use", extra=_build_log_fields(name, users))
 
 
-def _build_log_fields(bridge: str, ports: Sequence[str]) -> dict[str, str]:
-    return {"device": bridge, "text": abbreviate_names(ports)}
+def _build_log_fields(bridge: str, users: Sequence[str]) -> dict[str, str]:
+    return {"device": bridge, "text": abbreviate_names(users)}
 
 
 def _raise_tap_mtu(tap: Link, bridge_mtu: int | None) -> None:

@@ -8,11 +8,16 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Iterator
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
 from pathlib import Path
 
 from meshnet.ids import Address
 from meshnet.linux.links import find_link_by_index
+
+_LOCAL_NETWORK_CONTROL_BLOCK = IPv4Network("224.0.0.0/24")
+_LINK_LOCAL_SCOPE = 2
+# Linux joins this group on every interface that forwards IPv6.
+_SITE_LOCAL_ROUTERS = IPv6Address("ff05::2")
 
 
 def read_host_groups(index: int) -> dict[bytes, list[Address]]:
@@ -21,6 +26,21 @@ def read_host_groups(index: int) -> dict[bytes, list[Address]]:
         if (link := find_link_by_index(index)) is not None:
             return {link.mac: list(_read_groups(str(index)))}
     return {}
+
+
+def list_application_groups(index: int) -> list[Address]:
+    """Return the groups of wider than link-local scope that programs joined on an interface.
+
+    The kernel and daemons such as Avahi join link-local groups on every interface, and again on
+    each new one. Raises OSError.
+    """
+    return list(filter(_is_application_group, _read_groups(str(index))))
+
+
+def _is_application_group(group: Address) -> bool:
+    if group.version == 4:
+        return group not in _LOCAL_NETWORK_CONTROL_BLOCK
+    return group.packed[1] & 0x0F > _LINK_LOCAL_SCOPE and group != _SITE_LOCAL_ROUTERS
 
 
 def _read_groups(index: str) -> Iterator[Address]:
