@@ -107,6 +107,17 @@ def test_host_with_two_observers_classifies_its_nat_again_after_a_move(seed) -> 
     assert list_causes(one, other)[:2] == ["relayed", "nat_incompatible"]
 
 
+def test_host_classifies_its_nat_again_after_that_is_reconfigured() -> None:
+    hub, one, other = build_mesh(nats := create_nats("port-restricted", "port-restricted"))
+    conversation = Conversation(one, other)
+    conversation.wait_for_path("direct", within_s=5.0)
+    hub.cluster.run_for(30.0)
+    nats[0].mapping = NatRule.ADDRESS_AND_PORT_DEPENDENT
+    nats[0].rebind()
+    conversation.run_for(45.0)
+    assert_kinds(one, other, ("symmetric", "port-restricted"))
+
+
 @pytest.mark.parametrize("delay_s", [0.01, 0.1])
 def test_traffic_moves_from_the_relay_without_loss(delay_s) -> None:
     hub, one, other = build_mesh(create_nats("masquerade", "masquerade"), delay_s=delay_s)

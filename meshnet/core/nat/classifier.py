@@ -15,6 +15,7 @@ from meshnet.core.nat.messages import Reflect, Request, Response
 from meshnet.core.nat.observations import Observations
 from meshnet.core.nat.spare_ports import SparePorts, bind_endpoint, get_local_port
 from meshnet.core.nat.transport import TraversalTransport
+from meshnet.core.timers import earliest
 from meshnet.ids import Endpoint
 from meshnet.report import NatKind
 from meshnet.wire.session import Session
@@ -25,6 +26,8 @@ MAX_REFLECTORS = 3
 # An inconclusive test is repeated with backoff, and a conclusive one at the longest interval.
 MIN_RETEST_S = 2.0
 MAX_RETEST_S = 600.0
+# A new mapping may mean that the NAT was replaced or reconfigured.
+REMAPPED_RETEST_S = 30.0
 # A change among the peers cuts the backoff short, but not for ever.
 MAX_PROMPT_RETESTS = 12
 
@@ -79,6 +82,7 @@ class NatClassifier:
         self._transport = transport
         self._ports = ports
         self._test: _Test | None = None
+        self._public_endpoints: set[Endpoint] = set()
         self._public_hosts: set[str] = set()
         self._classified_hosts: set[str] = set()
         """The public addresses to which the current kind applies."""
@@ -86,10 +90,10 @@ class NatClassifier:
         self._finished_at = float("-inf")
 
     def update(self, now: float) -> None:
-        """Schedule a test if the public address has changed, or a new peer may be of help."""
+        """Schedule a test if a public endpoint has changed, or a new peer may be of help."""
         observations = self._observations
-        hosts = {endpoint.host for endpoint in observations.public_endpoints}
-        self._public_hosts = hosts
+        former, self._public_endpoints = self._public_endpoints, set(observations.public_endpoints)
+        hosts = self._public_hosts = {endpoint.host for endpoint in self._public_endpoints}
         # After a move, the observers report the new address one at a time.
         self._classified_hosts &= hosts
         if not hosts:
@@ -102,6 +106,8 @@ class NatClassifier:
         is_recent = self._retests <= MAX_PROMPT_RETESTS
         if self._test is None and is_recent and observations.our_kind in _INCONCLUSIVE:
             self.deadline = max(now, self._finished_at + MIN_RETEST_S)
+        elif self._test is None and self._public_endpoints - former:
+            self.deadline = earliest(self.deadline, max(now, self._finished_at + REMAPPED_RETEST_S))
 
     def handle_timer(self, now: float) -> None:
         if self.deadline is None or now < self.deadline:
