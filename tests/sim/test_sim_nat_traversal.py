@@ -7,6 +7,8 @@ from functools import partial
 
 import pytest
 
+from meshnet.core.engine.diagnostics import find_troubles
+from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.nat.messages import Offer, Reflect, pack_message
 from meshnet.core.nat.punch_round import LAST_STEP
 from meshnet.errors import DropReason
@@ -233,6 +235,18 @@ def test_punched_path_outlives_the_only_public_host(is_graceful) -> None:
     other.crash()
     hub.cluster.run_for(40.0)
     assert list(one.engine.parts.sessions) == []
+
+
+def test_peer_with_only_a_punched_path_is_not_proposed_for_removal() -> None:
+    hub, one, other = build_mesh(create_nats("masquerade", "masquerade"))
+    conversation = Conversation(one, other)
+    conversation.wait_for_path("direct", within_s=5.0)
+    hub.kill()
+    conversation.run_for(40.0)
+    troubles = find_troubles(one.engine.parts, Symptoms(), hub.cluster.now)
+    is_removable = {each.about: bool(each.command) for each in troubles if each.id == "peer-lost"}
+    assert is_removable == {str(hub.name): True, str(other.name): False}
+    assert "peer_gone" not in list_causes(one, other)
 
 
 def test_two_sites_with_several_hosts_connect_directly() -> None:

@@ -13,7 +13,7 @@ from shlex import quote
 
 from meshnet.core.discovery.target import DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
-from meshnet.core.engine.explain import describe_udp_failure
+from meshnet.core.engine.explain import describe_udp_failure, has_only_data_path
 from meshnet.core.engine.explain_nat import explain_nat
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.sessions.peer_state import PeerState
@@ -98,7 +98,8 @@ class _TroubleFinder:
 
     def check_absent_peers(self) -> Iterator[Trouble]:
         leases = self._components.membership.leases
-        if len(self._lost) > 1 and not self._components.router.routes:
+        alive = {r.name for r in self._lost if has_only_data_path(self._components, r.name)}
+        if len(self._lost) > 1 and not (self._components.router.routes or alive):
             lasts_s = max(map(self._grace_s, self._lost))
             text = f"all {len(self._lost)} other hosts of the mesh are unreachable"
             advice = "Check that this host's network is up and that no firewall blocks TCP or UDP."
@@ -108,6 +109,11 @@ class _TroubleFinder:
             absence = leases.get(record.name)
             was_reachable = absence is not None and absence.was_reachable
             name = self._describe_peer(record.name)
+            if record.name in alive:
+                text = f"frames reach {name}, but gossip does not, so no state is replicated"
+                advice = "Start a host that both can dial, or forward the mesh's port to either."
+                yield Trouble("peer-lost", text, str(record.name), advice, "", _RESTART_GRACE_S)
+                continue
             text = f"{name} is unreachable and did not announce a shutdown"
             if not was_reachable:
                 text = f"{name} has been unreachable since this node started"

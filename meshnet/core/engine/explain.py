@@ -180,6 +180,10 @@ def _find_fallback_obstacle(components: Components, peer: PeerName) -> str:
 def _explain_missing_link(components: Components, peer: PeerName, now: float) -> Iterator[Cause]:
     record = components.records.get(peer)
     causes = [_explain_dialling(components, peer, now)]
+    if has_only_data_path(components, peer):
+        yield ExplainCause.NO_ROUTE, "frames pass, but no reachable peer relays its gossip"
+        yield from causes
+        return
     if peer not in components.router.routes and record is not None:
         unreachable = (ExplainCause.NO_ROUTE, "no reachable peer has a link to it; it may be down")
         if components.records.has_shut_down(peer):
@@ -200,7 +204,8 @@ def _explain_dialling(components: Components, peer: PeerName, now: float) -> Cau
         return _explain_dial_state(components, targets[0], now)
     if record is not None and not record.endpoints:
         return ExplainCause.NO_ADDRESS, "the peer announces no address, so it must dial this node"
-    text = "not dialled: discovery is off, so configure its address or let it dial this node"
+    why = "its addresses lead to other peers" if components.config.discovery else "discovery is off"
+    text = f"not dialled: {why}, so configure its address or let it dial this node"
     return ExplainCause.NOT_DIALLED, text
 
 
@@ -223,6 +228,12 @@ def _describe_next_hop(components: Components, peer: PeerName) -> str:
     if route is None:
         return "a peer that has just become unreachable"
     return f"{_get_name(components, route.via)}, {route.hops} hops in total"
+
+
+def has_only_data_path(components: Components, peer: PeerName) -> bool:
+    """Return True if a hole-punched path to ``peer`` has outlived the route for its gossip."""
+    state = components.sessions.get_state(peer)
+    return state is not None and state.path == "direct" and peer not in components.router.routes
 
 
 def describe_udp_failure(components: Components, peer: PeerName) -> str:
