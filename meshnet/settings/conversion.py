@@ -37,7 +37,8 @@ def convert_value(setting: Setting[Any], text: str, where: str) -> Any:
             number = setting.kind(text)
             if abs(number) < float("inf"):  # Also rejects NaN, which would pass every range check.
                 return number
-        raise ConfigError(f"{where}: not a number")
+        expected = "; expected an integer" if setting.kind is int else ""
+        raise ConfigError(f"{where}: not a number{expected}")
     if setting.kind is not Path:
         return text
     if not text:  # Probably an unset shell variable. `Path("")` would be the working directory.

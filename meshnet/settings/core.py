@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from meshnet.aio.config import DEFAULT_PORT
-from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS
+from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS, MAX_RELAY_MBPS
 from meshnet.core.discovery.neighbours import DEFAULT_DEGREE
 from meshnet.core.links.manager import DEFAULT_CONN_LIMIT
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
@@ -137,7 +137,7 @@ CONN_LIMIT = Setting(
 RELAY_RATE = Setting(
     "relay-rate",
     DEFAULT_RELAY_MBPS,
-    "maximum rate, in Mb/s, at which this node relays the traffic of one neighbour",
+    f"maximum rate at which this node relays one neighbour's traffic: 1 to {MAX_RELAY_MBPS} Mb/s",
     metavar="MBPS",
     is_live=False,
 )
