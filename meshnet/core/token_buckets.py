@@ -15,12 +15,14 @@ MAX_BUCKETS = 4096
 class TokenBuckets(Generic[K]):
     """One token bucket per key, refilled at ``per_s`` up to ``burst``, with LRU eviction."""
 
-    __slots__ = ("_buckets", "_burst", "_per_s")
+    __slots__ = ("_buckets", "_burst", "_per_s", "refused_at")
 
     def __init__(self, per_s: float, burst: float) -> None:
         self._per_s = per_s
         self._burst = burst
         self._buckets: dict[K, tuple[float, float]] = {}
+        self.refused_at = float("-inf")
+        """When any key last lacked tokens."""
 
     def take(self, key: K, amount: float, now: float, reserve: float = 0.0) -> bool:
         """Take ``amount`` of the key's tokens if that leaves ``reserve``, or else return False."""
@@ -28,6 +30,8 @@ class TokenBuckets(Generic[K]):
         # A clock that steps backwards neither adds nor removes tokens.
         tokens = min(self._burst, tokens + max(0.0, now - filled_at) * self._per_s)
         allowed = tokens >= amount + reserve
+        if not allowed:
+            self.refused_at = now
         if len(self._buckets) >= MAX_BUCKETS:
             del self._buckets[next(iter(self._buckets))]
         self._buckets[key] = (tokens - amount if allowed else tokens, now)

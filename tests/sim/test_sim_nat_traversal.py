@@ -17,6 +17,7 @@ from meshnet.ids import Endpoint
 from meshnet.testing import Cluster, Masquerade, Nat, NatRule, Transport
 from meshnet.wire.datagram import DatagramType, PartType, pack_part
 from support.matrix import sample
+from support.samples import ethernet, mac
 from support.traffic import Conversation, explain, get_path, list_causes
 
 NATS = {
@@ -241,12 +242,25 @@ def test_peer_with_only_a_punched_path_is_not_proposed_for_removal() -> None:
     hub, one, other = build_mesh(create_nats("masquerade", "masquerade"))
     conversation = Conversation(one, other)
     conversation.wait_for_path("direct", within_s=5.0)
-    hub.kill()
+    hub.crash()
     conversation.run_for(40.0)
     troubles = find_troubles(one.engine.parts, Symptoms(), hub.cluster.now)
     is_removable = {each.about: bool(each.command) for each in troubles if each.id == "peer-lost"}
     assert is_removable == {str(hub.name): True, str(other.name): False}
     assert "peer_gone" not in list_causes(one, other)
+
+
+@pytest.mark.parametrize(("relay_mbps", "expected"), [(1, ["relay-limited"]), (100, [])])
+def test_relay_reports_its_rate_limit_while_it_drops(relay_mbps, expected) -> None:
+    nats = create_nats("symmetric", "symmetric")
+    hub, one, other = build_mesh(nats, config={"relay_mbps": relay_mbps})
+    Conversation(one, other).wait_for_path("relay", within_s=5.0)
+    for _ in range(20):
+        one.send(*[ethernet(mac(3), mac(2), bytes(1000))] * 50)
+        hub.cluster.run_for(0.05)
+    for wait_s, ids in ((1.0, expected), (60.0, [])):
+        hub.cluster.run_for(wait_s)
+        assert [t.id for t in find_troubles(hub.engine.parts, Symptoms(), hub.cluster.now)] == ids
 
 
 def test_two_sites_with_several_hosts_connect_directly() -> None:

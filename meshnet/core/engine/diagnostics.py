@@ -45,6 +45,8 @@ _LOSS_THRESHOLD = 0.1
 # A shorter overload backoff, or one that ends with the formation of a mesh, is barely noticeable.
 _MIN_REPORTED_BACKOFF_S = 5.0
 _OVERLOAD_GRACE_S = 30.0
+# Long enough for an operator who has noticed loss to run `meshnet status` on the relay.
+_RELAY_LIMIT_HOLD_S = 60.0
 
 # The age of a symptom is shown only from this age on.
 _SHOW_AGE_AFTER_S = 60.0
@@ -73,6 +75,7 @@ def find_troubles(components: Components, symptoms: Symptoms, now: float) -> lis
         *finder.check_mtus(),
         *finder.check_disk(),
         *finder.check_overload(now),
+        *finder.check_relay_rate(now),
     ]
 
 
@@ -230,6 +233,13 @@ class _TroubleFinder:
             )
             advice = "Raise the node's CPU limit or weight, or reduce the load on this host."
             yield Trouble("cpu-starved", text, "", advice, lasts_s=_OVERLOAD_GRACE_S)
+
+    def check_relay_rate(self, now: float) -> Iterator[Trouble]:
+        if now - self._components.data_path.transmitter.relay_rate.refused_at < _RELAY_LIMIT_HOLD_S:
+            limit = f"{self._components.config.relay_mbps} Mb/s"
+            text = f"this host drops relayed traffic, because a neighbour sends more than {limit}"
+            advice = "Raise --relay-rate, or give the hosts a direct path."
+            yield Trouble("relay-limited", text, "", advice)
 
     def check_disk(self) -> Iterator[Trouble]:
         if reason := self._components.channels.write_error:

@@ -178,7 +178,11 @@ def _judge_path(near: Workload, far: Workload, path: PathState) -> Finding:
     if path.lost >= _MIN_LOST_PROBES:
         detail = f"{path.lost / path.sent:.0%} packet loss between {between}"
         detail += f" ({path.lost} of {path.sent} probes)"
-        return Finding("degraded", detail, "loss", f"Check the underlay network between {between}.")
+        remedy = f"Check the underlay network between {between}."
+        if relayed := path.causes.get(ExplainCause.RELAYED):
+            detail += f"; {relayed}"
+            remedy += " Run `meshnet status` on the relay, which may be at its --relay-rate."
+        return Finding("degraded", detail, "loss", remedy)
     if over_tcp := path.causes.get(ExplainCause.TCP_FALLBACK):
         return Finding("degraded", f"between {between}, {over_tcp}", "tcp-fallback", _UDP_REMEDY)
     if relayed := path.causes.get(ExplainCause.RELAYED):

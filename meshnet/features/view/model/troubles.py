@@ -29,7 +29,7 @@ _LEVELS = {
     "conntrack-unread": "note",
     **dict.fromkeys(
         (
-            "cpu-starved",
+            *("cpu-starved", "relay-limited"),
             *("packets-lost", "too-slow", "mtu-differs", "long-packets", "fast-path-deleted"),
             *("flood", "content-ignored", "open-network", "password-doubt", "ignored-variables"),
             *("too-many-links", "docker-unread", "dns-loop", "dns-not-on-host", "more-troubles"),
