@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import json
 import socket
 import sys
-import time
 from contextlib import ExitStack, asynccontextmanager
 from ipaddress import ip_address
 
@@ -22,6 +20,7 @@ from meshnet.http.routing import respond
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.core import API
 from meshnet.settings.setting import Settings
+from support.line_counter import LineCounter
 from support.names import free_port
 
 ADDRESS, LOCAL = ip_address("192.168.1.5"), ip_address("127.0.0.1")
@@ -137,17 +136,16 @@ def test_listing_many_names_does_not_block_the_loop():
         async with build_mesh() as mesh, run_dns_feature(mesh, {}) as features:
             assert b"".join(await listed(features.routes)) == b"[]"
             await add_many(mesh, 10_000)
-            listing, iterations_s = asyncio.create_task(listed(features.routes)), []
+            listing, iteration_lines = asyncio.create_task(listed(features.routes)), []
             while not listing.done():
-                started_at = time.thread_time()
-                await asyncio.sleep(0)
-                iterations_s.append(time.thread_time() - started_at)
-            names = [row["name"] for row in json.loads(b"".join(listing.result()))]
+                with LineCounter() as lines:
+                    await asyncio.sleep(0)
+                iteration_lines.append(lines.count)
+            body = b"".join(listing.result())
+            names = [row["name"] for row in json.loads(body)]
             assert names == sorted(f"web-{number}" for number in range(10_000))
-            assert max(iterations_s) < sum(iterations_s) / 15
+            assert max(iteration_lines) < sum(iteration_lines) / 15
+            # The JSON encoder is written in C, so only the size of its output shows its work.
+            assert max(map(len, listing.result())) < len(body) / 15
 
-    gc.disable()
-    try:
-        asyncio.run(test())
-    finally:
-        gc.enable()
+    asyncio.run(test())

@@ -5,10 +5,8 @@ from __future__ import annotations
 
 import functools
 import gc
-import sys
 import tracemalloc
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
 import pytest
@@ -19,6 +17,7 @@ from meshnet.crdt.dots import Origin
 from meshnet.crdt.lww import LwwMap
 from meshnet.crdt.orset import MAX_DOTS_PER_REMOVAL, MAX_DOTS_PER_WRITER, OrMap, OrSet
 from meshnet.ids import PeerName
+from support.line_counter import count_lines
 from support.samples import ALICE, BOB
 
 SMALL, LARGE = 100, 10_000
@@ -56,25 +55,6 @@ CHANGES: dict[str, tuple[type[Lattice[Any]], Callable[[Any], Any]]] = {
     "put in an or-map": (OrMap, lambda state: state.put(B, "000050", b"y")),
     "count": (Counter, lambda state: state.add(A, 1)),
 }
-
-
-def count_lines(action: Callable[[], object]) -> int:
-    count = 0
-
-    def trace(frame: FrameType, event: str, argument: object) -> Any:
-        nonlocal count
-        count += event == "line"
-        return trace
-
-    before = sys.gettrace()
-    gc.disable()  # Garbage-collection callbacks would add to the line count.
-    sys.settrace(trace)
-    try:
-        action()
-    finally:
-        sys.settrace(before)
-        gc.enable()
-    return count
 
 
 def measure_peak_bytes(action: Callable[[], object]) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-import time
 from collections import Counter
 
 import dns.edns
@@ -15,6 +14,7 @@ from dns.rcode import BADVERS, FORMERR, NOERROR, NOTIMP, NXDOMAIN, REFUSED
 
 from meshnet.features.dns.server import zone as zones
 from meshnet.features.dns.server.messages import Query, parse_query, relay_response
+from support.line_counter import LineCounter
 from support.names import build_entry, build_owner_record, build_response, build_zone
 
 ENTRIES = (
@@ -169,13 +169,13 @@ def test_tcp_response_is_limited_to_65535_bytes():
 
 
 def test_removing_many_names_of_one_address_is_not_quadratic():
-    started_at = time.thread_time()
-    _, index = build_zone(*(build_entry(f"web-{number}", "10.32.0.7") for number in range(10_000)))
-    added_at = time.thread_time()
-    for last in range(10_000, 0, -50):
-        index.apply("listed", ["one", dict.fromkeys(map(str, range(last - 50, last)))])
+    with LineCounter() as adding:
+        _, index = build_zone(*(build_entry(f"web-{n}", "10.32.0.7") for n in range(10_000)))
+    with LineCounter() as removing:
+        for last in range(10_000, 0, -50):
+            index.apply("listed", ["one", dict.fromkeys(map(str, range(last - 50, last)))])
     assert len(index) == 0
-    assert time.thread_time() - added_at < 8 * (added_at - started_at)
+    assert removing.count < 2 * adding.count
 
 
 def test_edns_version_and_flags_are_negotiated(zone):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import random
-import sys
-from types import FrameType
 from typing import Any
 
 import pytest
@@ -24,6 +22,7 @@ from support.channels import (
     get_visible_state,
     replay,
 )
+from support.line_counter import count_lines
 from support.samples import ALICE, BOB, CAROL, NETWORK_ID
 
 LATER = 1000.0
@@ -62,22 +61,9 @@ def build_reader(
 
 def measure_max_lines_per_call(member: Member, opened: OpenChannel[Any]) -> int:
     """Run `work` to completion and return the most lines that one call executed."""
-    peak = count = 0
-
-    def trace(frame: FrameType, event: str, argument: object) -> Any:
-        nonlocal count
-        count += event == "line"
-        return trace
-
-    before = sys.gettrace()
+    peak = 0
     while (at := member.channels.next_work_at(LATER)) is not None and at <= LATER:
-        count = 0
-        sys.settrace(trace)
-        try:
-            member.channels.work(LATER)
-        finally:
-            sys.settrace(before)
-        peak = max(peak, count)
+        peak = max(peak, count_lines(member.channels.work, LATER))
     return peak
 
 
