@@ -9,7 +9,7 @@ import pytest
 
 from meshnet.core.engine.diagnostics import find_troubles
 from meshnet.core.engine.symptoms import Symptoms
-from meshnet.core.nat.messages import Offer, Reflect, pack_message
+from meshnet.core.nat.messages import Offer, Reflect, Request, pack_message
 from meshnet.core.nat.punch_round import LAST_STEP
 from meshnet.errors import DropReason
 from meshnet.events import SessionLost, SessionMoved
@@ -327,6 +327,21 @@ def test_member_cannot_use_a_peer_to_flood_an_address(reason, kind) -> None:
         cluster.run_for(0.02)
     assert 0 < sum(each.to.startswith("198.51.100.1:") for each in cluster.trace) < 100
     assert peer.engine.counters.drops[reason] > 0
+
+
+@pytest.mark.parametrize("is_spoofed", [True, False])
+def test_responses_to_checks_are_limited_unless_they_go_to_the_sessions_host(is_spoofed) -> None:
+    peer, member = build_mesh([None])
+    cluster = peer.cluster
+    cluster.run_for(1.0)
+    session = member.engine.nat.observations.get_session(peer.name)
+    own_host = peer.engine.nat.observations.get_session(member.name).remote.host
+    for number in range(1, 1001):
+        source = Endpoint("198.51.100.1" if is_spoofed else own_host, number)
+        peer.receive_datagram(session.seal_check(pack_message(Request(number))), source)
+        cluster.run_for(0.02)
+    responses = len(list_checks(cluster))
+    assert 0 < responses < 100 if is_spoofed else responses == 1000
 
 
 def test_replayed_or_modified_check_gets_no_response() -> None:

@@ -62,6 +62,14 @@ class TraversalTransport:
         else:
             self._drops[DropReason.CHECK_RATE] += 1
 
+    def send_response(self, session: Session, response: Response, now: float) -> None:
+        """Answer a request. A source other than the session's host may be spoofed."""
+        remote, to = session.remote, response.observed
+        if isinstance(remote, Endpoint) and remote.host == to.host:
+            self.send_check(session, response, to, now)
+        else:
+            self.send_limited_check(session, response, to, now)
+
     def open_check(self, datagram: bytes, now: float) -> tuple[Session, bytes] | None:
         """Return the session and plaintext of a CHECK datagram, or count a drop and return None."""
         _type, _flags, _reserved, index, counter = HEADER.unpack_from(datagram)

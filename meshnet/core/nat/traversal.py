@@ -111,8 +111,9 @@ class NatTraversal:
                 other_port = 0
                 if wants_other_port:
                     other_port = self._mapping_port = self.ports.lease(now, self._mapping_port)
-                response = Response(transaction, source, other_port)
-                self._transport.send_check(session, response, source, now)
+                self._transport.send_response(
+                    session, Response(transaction, source, other_port), now
+                )
                 self.puncher.receive_request(session.peer, source, now)
             case Response() as response:
                 self._classifier.receive(response, source, now)
