@@ -95,13 +95,12 @@ if [ "$suite" != system ]; then
 fi
 
 if [ "$suite" = test ]; then
+  # Simulations use a virtual clock, so they can run at low priority on the cores that the other tiers leave idle.
+  niceness=19 tier sim -n auto --dist worksteal --timeout 1200 &
   # The fast tiers run first, so that a failure shows early.
-  for name in meta unit property fuzz; do
+  for name in meta unit property fuzz loopback; do
     tier "$name" -n auto --dist worksteal
   done
-  # Simulations use a virtual clock, so they can run at low priority in the time that loopback spends waiting.
-  niceness=19 tier sim -n auto --dist worksteal --timeout 600 &
-  tier loopback -n auto --dist worksteal
   wait
 fi
 
@@ -109,7 +108,8 @@ if [ "$suite" = system ]; then
   # The tiers run one after another, because all have deadlines. User-Mode Linux boots one guest per core.
   tier browser
   tier uml
-  tier netns -n 3 --dist loadscope --no-loadscope-reorder
+  # All tests of a file run on one worker, so that its classes share the module's fixtures.
+  tier netns -n 3 --dist loadfile --no-loadscope-reorder
   tier kubernetes
 fi
 

@@ -17,15 +17,26 @@ from netns.tools import PASSWORD, find_skip_reason, running_mesh
 _HERE = Path(__file__).parent
 # Modules with few but slow tests. Scheduled last, each would leave the other xdist workers idle.
 _SLOW_MODULES = (
+    "compose",
     "install",
-    "path_mtu",
+    "uninstall",
+    "engines",
+    "view_page",
+    "policy_oracle",
+    "services_docker",
+    "attach_metadata",
+    "address_misuse",
+    "service_backends",
+    "host_resolver",
+    "upgrade",
+    "compare",
     "workers",
     "attach_engines",
-    "leaves_nothing",
-    "switch",
-    "compare",
-    "roaming",
     "bulk",
+    "service",
+    "policy_churn",
+    "names_restart",
+    "path_mtu",
 )
 
 

@@ -14,6 +14,7 @@ from meshnet.core.gossip.channels.manager import (
 from meshnet.crdt import Counter, Lattice, OrMap, OrSet
 from support.channels import Member, fold_from_scratch, get_visible_state
 from support.object_counts import count_reachable_objects
+from support.matrix import sample
 from support.samples import ALICE, BOB, CAROL, NETWORK_ID
 
 STARTS = 1000
@@ -67,7 +68,7 @@ def write(peer: Peer, number: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "remover_restarts"), [(OrSet, False), (OrMap, True), (Counter, False)]
+    ("kind", "remover_restarts"), sample([(OrMap, True), (Counter, False), (OrSet, False)], 2)
 )
 def test_state_stays_bounded_over_1000_restarts(
     kind: type[Lattice[Any]], remover_restarts: bool

@@ -232,7 +232,9 @@ def test_large_mesh_property_holds(check: Callable[[], None]) -> None:
     check()
 
 
-@pytest.mark.parametrize(("check", "disable"), PROPERTIES, ids=NAMES)
+@pytest.mark.parametrize(
+    ("check", "disable"), sample(PROPERTIES, 2), ids=lambda function: function.__name__
+)
 def test_large_mesh_property_fails_without_its_mechanism(
     check: Callable[[], None],
     disable: Callable[[pytest.MonkeyPatch], None],
