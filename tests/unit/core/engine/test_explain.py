@@ -343,6 +343,19 @@ def test_each_cause_is_reported_when_it_applies(cause: ExplainCause, case: Case)
     assert all(row["text"] and "\n" not in row["text"] for row in causes)
 
 
+def test_discovery_is_not_blamed_if_another_peer_has_the_announced_address() -> None:
+    def get_text(explained: Explanation) -> str:
+        [row] = [row for row in explained["causes"] if row["cause"] is ExplainCause.NOT_DIALLED]
+        return row["text"]
+
+    cluster = Cluster(seed=7)
+    a, b, c = build_line(cluster)
+    c.engine.set_endpoints((b.address,))
+    cluster.run_for(10)
+    assert "discovery" not in get_text(explain(a, c))
+    assert "discovery" in get_text(not_dialled(Cluster(seed=7)))
+
+
 def test_every_cause_has_a_case() -> None:
     assert {cause for cause, _ in CASES} == set(ExplainCause)
 

@@ -83,6 +83,16 @@ def test_the_first_of_the_most_severe_findings_decides(fault, expected):
     assert diagnose(**fault) == expected
 
 
+@pytest.mark.parametrize("is_relayed", [True, False])
+def test_loss_points_to_the_relay_only_on_a_relayed_path(is_relayed):
+    path = PathState(50, 10, {"relayed": "via host3"} if is_relayed else {})
+    hosts = {WEB.peer: HostState(1376, {}, {str(DB.peer): path}), DB.peer: HostState(1376, {}, {})}
+    evidence = checks.Evidence([WEB], [Target(DB, DB.entry.addresses, 5432)], hosts)
+    finding = next(each for each in checks.check_paths(evidence) if each.status == "degraded")
+    assert finding.cause == "loss"
+    assert ("host3" in finding.detail, "--relay-rate" in finding.remedy) == (is_relayed,) * 2
+
+
 def test_destination_syntax():
     assert parse_destination("dns:53/udp") == ("dns", "udp", 53)
     assert parse_destination("[fd00::7]:80") == ("[fd00::7]", "tcp", 80)
