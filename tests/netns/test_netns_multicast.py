@@ -198,9 +198,18 @@ def test_a_subscriber_on_the_host_keeps_the_bridge_across_a_restart(stack, group
         mesh.wait_full_mesh(60)
         with open_sender(one.namespace, BRIDGE, group) as sender:
             wait_for_delivery(sender, receiver)
-    stop_node(two)
+    with subscribe(two.namespace, BRIDGE, "ff05::c" if ":" in group else "239.255.255.250"):
+        stop_node(two)  # SSDP daemons join on every interface.
     assert BRIDGE not in two.namespace.run("ip", "link").stdout
     assert BRIDGE not in two.namespace.run("nft", "list", "ruleset").stdout
+
+
+def test_reset_names_the_bridge_that_only_a_subscriber_uses(stack):
+    host = start_mesh(stack, 2).hosts[1]
+    with subscribe(host.namespace, BRIDGE, GROUPS[0]):
+        assert BRIDGE in meshnet("reset", "--force", "--api", host.api).stdout
+        host.node.wait(30)
+        assert BRIDGE not in host.namespace.run("ip", "link").stdout
 
 
 def test_another_querier_stays_elected_and_gets_reports_and_every_group(stack):

@@ -16,8 +16,8 @@ from meshnet.linux.links import find_link_by_index
 
 _LOCAL_NETWORK_CONTROL_BLOCK = IPv4Network("224.0.0.0/24")
 _LINK_LOCAL_SCOPE = 2
-# Linux joins this group on every interface that forwards IPv6.
-_SITE_LOCAL_ROUTERS = IPv6Address("ff05::2")
+# Linux joins the first on every interface that forwards IPv6, and SSDP daemons the others on all.
+_AUTOMATIC_GROUPS = IPv6Address("ff05::2"), IPv6Address("ff05::c"), IPv4Address("239.255.255.250")
 
 
 def read_host_groups(index: int) -> dict[bytes, list[Address]]:
@@ -38,9 +38,11 @@ def list_application_groups(index: int) -> list[Address]:
 
 
 def _is_application_group(group: Address) -> bool:
+    if group in _AUTOMATIC_GROUPS:
+        return False
     if group.version == 4:
         return group not in _LOCAL_NETWORK_CONTROL_BLOCK
-    return group.packed[1] & 0x0F > _LINK_LOCAL_SCOPE and group != _SITE_LOCAL_ROUTERS
+    return group.packed[1] & 0x0F > _LINK_LOCAL_SCOPE
 
 
 def _read_groups(index: str) -> Iterator[Address]:

@@ -22,7 +22,7 @@ from meshnet.linux.addresses import (
     host_addresses,
     remove_our_addresses,
 )
-from meshnet.linux.bridge import Bridge, is_node_device, list_foreign_ports
+from meshnet.linux.bridge import Bridge, is_node_device, list_foreign_ports, list_users
 from meshnet.linux.links import (
     Link,
     disable_accept_ra,
@@ -130,15 +130,13 @@ class HostDevices:
             self._bridge.added += self._allocated
 
     def shared_devices(self) -> list[str]:
-        """Return the bridge's name in a list if a node created it and it has foreign ports."""
+        """Return the bridge's name in a list if a node created it and others use it."""
         with contextlib.suppress(OSError):
             links = list_links()
             return [
                 link.name
                 for link in links
-                if link.index == self._index
-                and is_node_device(link)
-                and list_foreign_ports(link, links)
+                if link.index == self._index and is_node_device(link) and list_users(link, links)
             ]
         return []
 
