@@ -50,6 +50,16 @@ def test_uncached_lookup(benchmark, count):
     benchmark.pedantic(look_up, setup=build_queries, rounds=300)
 
 
+def test_removing_many_names_of_one_address_against_adding_them():
+    """The unit test counts lines, which omit quadratic work inside a built-in function."""
+    started_at = time.thread_time()
+    _, index = build_zone(*(build_entry(f"web-{number}", "10.32.0.7") for number in range(10_000)))
+    added_at = time.thread_time()
+    for last in range(10_000, 0, -50):
+        index.apply("listed", ["one", dict.fromkeys(map(str, range(last - 50, last)))])
+    assert time.thread_time() - added_at < 8 * (added_at - started_at)
+
+
 @pytest.mark.parametrize("count", [100, 100_000])
 @pytest.mark.parametrize("name", ["db", "db.shop-{}"], ids=["short", "qualified"])
 def test_uncached_scoped_lookup(benchmark, name, count):

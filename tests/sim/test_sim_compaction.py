@@ -13,8 +13,8 @@ from meshnet.core.gossip.channels.manager import (
 )
 from meshnet.crdt import Counter, Lattice, OrMap, OrSet
 from support.channels import Member, fold_from_scratch, get_visible_state
-from support.object_counts import count_reachable_objects
 from support.matrix import sample
+from support.object_counts import count_reachable_objects
 from support.samples import ALICE, BOB, CAROL, NETWORK_ID
 
 STARTS = 1000
