@@ -7,7 +7,9 @@ from functools import partial
 
 import pytest
 
+from meshnet.core.datapath.tx import RELAY_BURST_BYTES
 from meshnet.core.engine.diagnostics import find_troubles
+from meshnet.core.engine.explain import has_only_data_path
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.nat.messages import Offer, Reflect, Request, pack_message
 from meshnet.core.nat.punch_round import LAST_STEP
@@ -119,6 +121,34 @@ def test_host_classifies_its_nat_again_after_that_is_reconfigured() -> None:
     nats[0].rebind()
     conversation.run_for(45.0)
     assert_kinds(one, other, ("symmetric", "port-restricted"))
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.3, 0.7, 1.0, 1.3])
+def test_remapping_during_a_classification_causes_another(delay_s) -> None:
+    hub, one, other = build_mesh(nats := create_nats("port-restricted", "port-restricted"))
+    conversation, classifier = Conversation(one, other), one.engine.nat._classifier
+    conversation.wait_for_path("direct", within_s=5.0)
+    hub.cluster.run_for(40.0)
+    nats[0].rebind()
+    deadline = hub.cluster.now + 60.0
+    while classifier._test is None:
+        assert hub.cluster.now < deadline
+        conversation.step()
+    conversation.run_for(delay_s)
+    nats[0].mapping = NatRule.ADDRESS_AND_PORT_DEPENDENT
+    nats[0].rebind()
+    conversation.run_for(50.0)
+    assert_kinds(one, other, ("symmetric", "port-restricted"))
+
+
+def test_inconclusive_classification_replaces_a_kind_that_it_contradicts() -> None:
+    hub, one = build_mesh(nats := create_nats("symmetric"))
+    hub.cluster.run_for(40.0)
+    assert explain(one, hub)["local_nat"]["kind"] == "symmetric"
+    nats[0].mapping = nats[0].filtering = NatRule.ENDPOINT_INDEPENDENT
+    nats[0].rebind()
+    hub.cluster.run_for(60.0)
+    assert explain(one, hub)["local_nat"]["kind"] == "full-cone-or-restricted"
 
 
 @pytest.mark.parametrize("delay_s", [0.01, 0.1])
@@ -263,6 +293,24 @@ def test_relay_reports_its_rate_limit_while_it_drops(relay_mbps, expected) -> No
         assert [t.id for t in find_troubles(hub.engine.parts, Symptoms(), hub.cluster.now)] == ids
 
 
+def test_relay_reports_the_fixed_limit_of_individual_datagrams() -> None:
+    hub, one, _ = build_mesh([None, None])
+    hub.cluster.run_for(5.0)
+    transmitter, now = hub.engine.data_path.transmitter, hub.cluster.now
+    for is_admitted, ids in ((True, []), (False, ["relay-limited"])):
+        assert transmitter.may_relay(one.name, int(RELAY_BURST_BYTES), now) == is_admitted
+        assert [each.id for each in find_troubles(hub.engine.parts, Symptoms(), now)] == ids
+
+
+def test_crashed_peer_without_nat_is_never_said_to_exchange_frames() -> None:
+    hub, one, other = build_mesh([None, None])
+    hub.cluster.run_for(30.0)
+    other.crash()
+    for _ in range(20):
+        hub.cluster.run_for(0.1)
+        assert not has_only_data_path(one.engine.parts, other.name)
+
+
 def test_two_sites_with_several_hosts_connect_directly() -> None:
     hub, *hosts = build_mesh(create_nats("masquerade", "masquerade") * 5)
     hub.cluster.run_for(5.0)
@@ -342,6 +390,22 @@ def test_responses_to_checks_are_limited_unless_they_go_to_the_sessions_host(is_
         cluster.run_for(0.02)
     responses = len(list_checks(cluster))
     assert 0 < responses < 100 if is_spoofed else responses == 1000
+
+
+def test_exhausted_limit_of_checks_does_not_suppress_responses() -> None:
+    peer, member = build_mesh([None])
+    cluster, site = peer.cluster, Endpoint("198.51.100.1", 9)
+    cluster.run_for(1.0)
+    for number in range(1, 101):
+        part = pack_part(PartType.TRAVERSAL, pack_message(Reflect(number, site)))
+        member.engine.data_path.transmitter.send_part(peer.name, part, cluster.now)
+    member.drain()
+    cluster.run_for(0.05)
+    assert peer.engine.counters.drops[DropReason.CHECK_RATE] > 0
+    sent = len(list_checks(cluster))
+    session = member.engine.nat.observations.get_session(peer.name)
+    peer.receive_datagram(session.seal_check(pack_message(Request(1))), site)
+    assert len(list_checks(cluster)) == sent + 1
 
 
 def test_replayed_or_modified_check_gets_no_response() -> None:

@@ -69,6 +69,8 @@ class Transmitter:
         bytes_per_s = relay_mbps * 1e6 / 8
         self.relay_rate = TokenBuckets[PeerName](bytes_per_s, max(bytes_per_s / 2, MAX_BURST_BYTES))
         """The configured limit of the bytes that are relayed for each neighbour."""
+        self.unbatched_relay_rate = RelayBuckets()
+        """The fixed limit of the broadcasts and individual datagrams relayed for a neighbour."""
         self.next_hops: dict[PeerName, PeerName] = {}
         """The next hop towards each relayed peer, maintained by the router."""
         self.send_tunnelled: Callable[[PeerName, bytes, float], bool] = lambda *_: False
@@ -79,7 +81,6 @@ class Transmitter:
         self._our_name = our_name
         self._sessions = sessions
         self._by_peer = sessions.by_peer
-        self._relay_buckets = RelayBuckets()
         self._datagrams: list[Datagram] = []
 
     def datagrams_to_send(self) -> Sequence[Datagram]:
@@ -213,7 +214,8 @@ class Transmitter:
 
         A broadcast whose sender has a ``load`` of 1 leaves half of the burst to lighter senders.
         """
-        return self._relay_buckets.take(previous_hop, size_bytes, now, load * RELAY_BURST_BYTES / 2)
+        reserve_bytes = load * RELAY_BURST_BYTES / 2
+        return self.unbatched_relay_rate.take(previous_hop, size_bytes, now, reserve_bytes)
 
     def relay(
         self, src: PeerName, dst: PeerName, hops_left: int, datagram: bytes, now: float

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from functools import cached_property
 from shlex import quote
 
+from meshnet.core.datapath.tx import RELAY_BYTES_PER_S
 from meshnet.core.discovery.target import DialFailure, Target, TargetState
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.explain import describe_udp_failure, has_only_data_path
@@ -235,10 +236,18 @@ class _TroubleFinder:
             yield Trouble("cpu-starved", text, "", advice, lasts_s=_OVERLOAD_GRACE_S)
 
     def check_relay_rate(self, now: float) -> Iterator[Trouble]:
-        if now - self._components.data_path.transmitter.relay_rate.refused_at < _RELAY_LIMIT_HOLD_S:
+        transmitter = self._components.data_path.transmitter
+        if now - transmitter.relay_rate.refused_at < _RELAY_LIMIT_HOLD_S:
             limit = f"{self._components.config.relay_mbps} Mb/s"
             text = f"this host drops relayed traffic, because a neighbour sends more than {limit}"
             advice = "Raise --relay-rate, or give the hosts a direct path."
+            yield Trouble("relay-limited", text, "", advice)
+        elif now - transmitter.unbatched_relay_rate.refused_at < _RELAY_LIMIT_HOLD_S:
+            text = (
+                "this host drops relayed traffic, because a neighbour sends more than "
+                f"{RELAY_BYTES_PER_S * 8 / 1e6:.0f} Mb/s that cannot be forwarded in batches"
+            )
+            advice = "Give the hosts a direct UDP path, or reduce their broadcast traffic."
             yield Trouble("relay-limited", text, "", advice)
 
     def check_disk(self) -> Iterator[Trouble]:

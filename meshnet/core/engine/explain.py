@@ -233,7 +233,7 @@ def _describe_next_hop(components: Components, peer: PeerName) -> str:
 def has_only_data_path(components: Components, peer: PeerName) -> bool:
     """Return True if a hole-punched path to ``peer`` has outlived the route for its gossip."""
     state = components.sessions.get_state(peer)
-    return state is not None and state.path == "direct" and peer not in components.router.routes
+    return state is not None and state.is_punched and peer not in components.router.routes
 
 
 def describe_udp_failure(components: Components, peer: PeerName) -> str:

@@ -32,6 +32,7 @@ REMAPPED_RETEST_S = 30.0
 MAX_PROMPT_RETESTS = 12
 
 _INCONCLUSIVE = (NatKind.UNCLASSIFIED, NatKind.CONE)
+_CONTRADICTED_BY_CONE = (NatKind.PORT_RESTRICTED, NatKind.SYMMETRIC)
 
 
 class _Phase(enum.IntEnum):
@@ -56,6 +57,8 @@ class _Test:
     has_third_party: bool = False
     admitted_hosts: set[str] = attrs.field(factory=set)
     is_mapping_stable: bool | None = None
+    is_outdated: bool = False
+    """True if a public endpoint has changed since the test began."""
 
     def classify(self) -> NatKind:
         if self.binding is None:
@@ -104,9 +107,12 @@ class NatClassifier:
             self._classified_hosts, self._retests = set(hosts), 0
             observations.set_our_kind(NatKind.UNCLASSIFIED, now)
         is_recent = self._retests <= MAX_PROMPT_RETESTS
-        if self._test is None and is_recent and observations.our_kind in _INCONCLUSIVE:
+        is_remapped = not self._public_endpoints <= former
+        if self._test is not None:
+            self._test.is_outdated |= is_remapped
+        elif is_recent and observations.our_kind in _INCONCLUSIVE:
             self.deadline = max(now, self._finished_at + MIN_RETEST_S)
-        elif self._test is None and self._public_endpoints - former:
+        elif is_remapped:
             self.deadline = earliest(self.deadline, max(now, self._finished_at + REMAPPED_RETEST_S))
 
     def handle_timer(self, now: float) -> None:
@@ -179,10 +185,13 @@ class NatClassifier:
             test.is_mapping_stable = is_same and test.is_mapping_stable is not False
 
     def _finish(self, kind: NatKind, now: float) -> None:
-        self._test, self._finished_at, wait_s = None, now, MAX_RETEST_S
+        is_outdated = self._test is not None and self._test.is_outdated
+        wait_s = REMAPPED_RETEST_S if is_outdated else MAX_RETEST_S
+        self._test, self._finished_at, former = None, now, self._observations.our_kind
         if kind in _INCONCLUSIVE:
-            wait_s = compute_backoff_s(self._retests, min_s=MIN_RETEST_S, max_s=MAX_RETEST_S)
+            wait_s = compute_backoff_s(self._retests, min_s=MIN_RETEST_S, max_s=wait_s)
             self._retests += 1
-        if kind not in _INCONCLUSIVE or self._observations.our_kind in _INCONCLUSIVE:
+        is_contradicted = kind is NatKind.CONE and former in _CONTRADICTED_BY_CONE
+        if kind not in _INCONCLUSIVE or former in _INCONCLUSIVE or is_contradicted:
             self._observations.set_our_kind(kind, now)
         self.deadline = now + wait_s

@@ -20,6 +20,23 @@ PER_PEER = (8.0, 192.0)
 PER_ADDRESS = (20.0, 400.0)
 
 
+class _RateLimiter:
+    """Limits the datagrams that peers can cause this one to send to unverified addresses."""
+
+    def __init__(self) -> None:
+        self._per_pair = TokenBuckets[tuple[PeerName, bytes]](*PER_PEER_AND_ADDRESS)
+        self._per_peer = TokenBuckets[PeerName](*PER_PEER)
+        self._per_address = TokenBuckets[bytes](*PER_ADDRESS)
+
+    def admit(self, peer: PeerName, to: Endpoint, now: float) -> bool:
+        address = compute_source_key(to.host)
+        return (
+            self._per_pair.take((peer, address), 1.0, now)
+            and self._per_peer.take(peer, 1.0, now)
+            and self._per_address.take(address, 1.0, now)
+        )
+
+
 class TraversalTransport:
     """Carries traversal messages under the keys of existing sessions."""
 
@@ -27,9 +44,8 @@ class TraversalTransport:
         self._transmitter = data_path.transmitter
         self._receiver = data_path.receiver
         self._drops = data_path.counters.drops
-        self._per_pair = TokenBuckets[tuple[PeerName, bytes]](*PER_PEER_AND_ADDRESS)
-        self._per_peer = TokenBuckets[PeerName](*PER_PEER)
-        self._per_address = TokenBuckets[bytes](*PER_ADDRESS)
+        # Checks to the many peers of one NAT must not starve the responses to their checks.
+        self._check_limiter, self._response_limiter = _RateLimiter(), _RateLimiter()
         self._transactions = itertools.count(1)
 
     def create_transaction(self) -> int:
@@ -52,12 +68,7 @@ class TraversalTransport:
         self, session: Session, message: Request | Response, to: Endpoint, now: float
     ) -> None:
         """Send a CHECK datagram to an address that the peer merely claims, within the limits."""
-        peer, address = session.peer, compute_source_key(to.host)
-        if (
-            self._per_pair.take((peer, address), 1.0, now)
-            and self._per_peer.take(peer, 1.0, now)
-            and self._per_address.take(address, 1.0, now)
-        ):
+        if self._check_limiter.admit(session.peer, to, now):
             self.send_check(session, message, to, now)
         else:
             self._drops[DropReason.CHECK_RATE] += 1
@@ -65,10 +76,11 @@ class TraversalTransport:
     def send_response(self, session: Session, response: Response, now: float) -> None:
         """Answer a request. A source other than the session's host may be spoofed."""
         remote, to = session.remote, response.observed
-        if isinstance(remote, Endpoint) and remote.host == to.host:
+        is_known = isinstance(remote, Endpoint) and remote.host == to.host
+        if is_known or self._response_limiter.admit(session.peer, to, now):
             self.send_check(session, response, to, now)
         else:
-            self.send_limited_check(session, response, to, now)
+            self._drops[DropReason.CHECK_RATE] += 1
 
     def open_check(self, datagram: bytes, now: float) -> tuple[Session, bytes] | None:
         """Return the session and plaintext of a CHECK datagram, or count a drop and return None."""
