@@ -96,7 +96,7 @@ fi
 
 if [ "$suite" = test ]; then
   # Simulations use a virtual clock, so they can run at low priority on the cores that the other tiers leave idle.
-  niceness=19 tier sim -n auto --dist worksteal --timeout 1200 &
+  niceness=19 tier sim -n auto --dist worksteal --timeout 600 &
   # The fast tiers run first, so that a failure shows early.
   for name in meta unit property fuzz loopback; do
     tier "$name" -n auto --dist worksteal

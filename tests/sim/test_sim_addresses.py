@@ -49,7 +49,7 @@ RARE_SCHEDULES = {
 }
 
 
-@pytest.mark.timeout(3600 if IS_DEEP else 1200)
+@pytest.mark.timeout(3600 if IS_DEEP else 600)
 @pytest.mark.parametrize("part", range(SHARDS))
 def test_no_address_has_two_owners_and_mesh_converges(part: int) -> None:
     seeds = range(part, RUNS, SHARDS)

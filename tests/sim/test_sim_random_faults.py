@@ -14,7 +14,7 @@ from support.matrix import sample
 RUNS = sample([*((12, seed) for seed in range(1, 17)), (50, 1)], 3)
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("peers", "seed"), RUNS)
 def test_mesh_converges_after_random_faults(peers: int, seed: int) -> None:
     assert run_seed(seed, peers).packets > 1000

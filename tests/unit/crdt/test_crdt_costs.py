@@ -59,7 +59,7 @@ CHANGES: dict[str, tuple[type[Lattice[Any]], Callable[[Any], Any]]] = {
 
 def measure_peak_bytes(action: Callable[[], object]) -> int:
     """Return the peak allocation of ``action``, which includes short-lived copies."""
-    gc.collect(1)  # Resets the thresholds, so that no collection runs during the action.
+    gc.collect()
     tracemalloc.start()
     try:
         action()
