@@ -1,4 +1,4 @@
-"""A TAP device that implements `OffloadPort`, using python-pytun.
+"""A TAP device that implements `OffloadPort`.
 
 The device is not persistent: the kernel removes it with its last descriptor, even after kill -9.
 """
@@ -10,13 +10,12 @@ import enum
 import errno
 import fcntl
 import os
+import socket
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import repeat
 from pathlib import Path
 from typing import Self
-
-import pytun
 
 from meshnet.errors import TapError
 from meshnet.ids import PeerName, mac_of
@@ -26,14 +25,28 @@ from meshnet.wire.offload.runs import MAX_SUPER_FRAME_BYTES
 from meshnet.wire.offload.tx_buffer import TxBuffer
 from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER, VIRTIO_HEADER_BYTES, complete_packet
 
-# linux/if_tun.h, linux/if.h
+try:
+    import pytun
+except ImportError:  # It is a dependency only where it has a wheel; see pyproject.toml.
+    pytun = None
+
+# linux/if_tun.h, linux/if.h, linux/if_arp.h, linux/sockios.h
 _TUNSETIFF = 0x400454CA
 _TUNGETIFF = 0x800454D2
 _TUNSETOFFLOAD = 0x400454D0
 _TUNSETQUEUE = 0x400454D9
+_SIOCGIFFLAGS, _SIOCSIFFLAGS, _SIOCSIFMTU, _SIOCSIFHWADDR = 0x8913, 0x8914, 0x8922, 0x8924
+_IFF_UP = 0x0001
+_IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR, _IFF_TUN_EXCL = 0x0002, 0x1000, 0x4000, 0x8000
+_IFF_MULTI_QUEUE = 0x0100
 _IFF_ATTACH_QUEUE = 0x0200
 _IFF_DETACH_QUEUE = 0x0400
+_QUEUE_FLAGS = _IFF_TAP | _IFF_NO_PI | _IFF_VNET_HDR
+_ARPHRD_ETHER = 1
+# struct ifreq with ifr_flags, with ifr_mtu and with ifr_hwaddr.
 _IFREQ = struct.Struct("16sH22x")
+_IFREQ_MTU = struct.Struct("16si20x")
+_IFREQ_HWADDR = struct.Struct("16sH6s16x")
 _TUN = Path("/dev/net/tun")
 _COUNTERS = Path("/proc/self/net/dev")
 _SEND_DROPS = 11
@@ -184,14 +197,12 @@ class Tap(TapQueue):
         """Create the TAP device, multi-queue if ``queues`` is set. Raises TapError."""
         if not 0 < len(name.encode()) <= _MAX_NAME_BYTES:
             raise TapError(f"invalid TAP name {name!r}: use 1 to {_MAX_NAME_BYTES} bytes (--tap)")
-        with contextlib.closing(_open(name, pytun.IFF_MULTI_QUEUE if queues else 0)) as device:
-            try:
-                device.hwaddr = mac_of(peer)
-                device.mtu = overlay_mtu
-                device.up()
-                super().__init__(os.dup(device.fileno()), name, overlay_mtu)
-            except (pytun.Error, OSError) as error:
-                raise TapError(f"cannot set up TAP {name}: {_describe_error(error)}") from error
+        super().__init__(_create(name, _IFF_MULTI_QUEUE if queues else 0), name, overlay_mtu)
+        try:
+            _bring_up(self.name, mac_of(peer), overlay_mtu)
+        except OSError as error:
+            self.close()
+            raise TapError(f"cannot set up TAP {name}: {error.strerror}") from error
         os.set_blocking(self._fd, False)
         self.offloads = dict.fromkeys(_FLAGS, NOT_ASKED_FOR)
         self._enable_offloads(offloads)
@@ -210,11 +221,9 @@ class Tap(TapQueue):
         The queue stays detached until `TapQueue.attach`, because a worker takes over a second to
         start and the queue's flows would stall meanwhile. Raises TapError.
         """
-        flags = pytun.IFF_TAP | pytun.IFF_NO_PI | pytun.IFF_VNET_HDR | pytun.IFF_MULTI_QUEUE
         fd = -1
         try:
-            fd = os.open(_TUN, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-            fcntl.ioctl(fd, _TUNSETIFF, _IFREQ.pack(self.name.encode(), flags))
+            fd = _open_by_ioctl(self.name, _QUEUE_FLAGS | _IFF_MULTI_QUEUE)
             fcntl.ioctl(fd, _TUNSETQUEUE, _IFREQ.pack(b"", _IFF_DETACH_QUEUE))
         except OSError as error:
             if fd >= 0:
@@ -251,23 +260,48 @@ _LOAD_MODULE = (
 )
 
 
-def _open(name: str, extra_flags: int) -> pytun.TunTapDevice:
+def _create(name: str, extra_flags: int) -> int:
+    """Create a TAP device, and return its descriptor. Raises TapError."""
     # IFF_TUN_EXCL: never attach to a device that another process created.
-    flags = pytun.IFF_TAP | pytun.IFF_NO_PI | pytun.IFF_VNET_HDR | pytun.IFF_TUN_EXCL | extra_flags
+    flags = _QUEUE_FLAGS | _IFF_TUN_EXCL | extra_flags
     if not _TUN.exists():
         raise TapError(f"no {_TUN}: {_LOAD_MODULE}")
     try:
-        return pytun.TunTapDevice(name=name, flags=flags)
-    except pytun.Error as error:
+        return _open_by_pytun(name, flags) if pytun else _open_by_ioctl(name, flags)
+    except OSError as error:
         advice = {
             errno.EPERM: "no permission: run as root (CAP_NET_ADMIN), or with --no-tap",
             errno.EACCES: f"no permission for {_TUN}: run as root, or with --no-tap",
             errno.EBUSY: "the interface exists: choose another name with --tap",
             errno.EINVAL: "the interface exists or the name is not allowed: choose another (--tap)",
             errno.ENODEV: f"the kernel has no TUN/TAP: {_LOAD_MODULE}",
-        }.get(error.args[0], _describe_error(error))
+        }.get(error.args[0], error.args[-1])
         raise TapError(f"cannot open TAP {name}: {advice}") from error
 
 
-def _describe_error(error: Exception) -> str:
-    return str(error.args[-1])
+def _open_by_pytun(name: str, flags: int) -> int:
+    try:
+        with contextlib.closing(pytun.TunTapDevice(name=name, flags=flags)) as device:
+            return os.dup(device.fileno())
+    except pytun.Error as error:
+        raise OSError(*error.args) from error
+
+
+def _open_by_ioctl(name: str, flags: int) -> int:
+    fd = os.open(_TUN, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        fcntl.ioctl(fd, _TUNSETIFF, _IFREQ.pack(name.encode(), flags))
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
+
+
+def _bring_up(name: str, mac: bytes, overlay_mtu: int) -> None:
+    """Set a device's MAC address and MTU, and bring it up (netdevice(7)). Raises OSError."""
+    device = name.encode()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
+        fcntl.ioctl(control, _SIOCSIFHWADDR, _IFREQ_HWADDR.pack(device, _ARPHRD_ETHER, mac))
+        fcntl.ioctl(control, _SIOCSIFMTU, _IFREQ_MTU.pack(device, overlay_mtu))
+        _, flags = _IFREQ.unpack(fcntl.ioctl(control, _SIOCGIFFLAGS, _IFREQ.pack(device, 0)))
+        fcntl.ioctl(control, _SIOCSIFFLAGS, _IFREQ.pack(device, flags | _IFF_UP))

@@ -16,6 +16,7 @@ import pytest
 from meshnet.node.install import paths
 from meshnet.settings.options import EXIT_USAGE
 from meshnet.settings.paths import default_api_path
+from support.requirements import list_requirements
 from support.settings import parse_options
 from support.tree import ROOT
 
@@ -155,3 +156,21 @@ def test_containerfile_copies_all_build_inputs() -> None:
     assert readme is not None
     assert readme[1] in copied
     assert "pyproject.toml" in copied
+
+
+@pytest.mark.parametrize(
+    ("machine", "python_version", "has_wheel"),
+    [
+        ("x86_64", "3.11", True),
+        ("x86_64", "3.15", True),
+        ("x86_64", "3.16", False),
+        ("aarch64", "3.11", False),
+        ("armv7l", "3.11", False),
+    ],
+)
+def test_pytun_is_required_only_where_it_has_a_wheel(
+    machine: str, python_version: str, has_wheel: bool
+) -> None:
+    """Neither the image's build nor the README's installation has a compiler."""
+    requirements = list_requirements(machine, python_version)
+    assert any(each.startswith("python-pytun") for each in requirements) == has_wheel

@@ -1,12 +1,16 @@
-"""A real TAP device probes its offloads before it uses them, and counts queue overflows."""
+"""A real TAP device opens with and without python-pytun, probes its offloads and counts drops."""
 
 from __future__ import annotations
 
 import json
 import sys
 from contextlib import closing
+from importlib.util import find_spec
+
+import pytest
 
 from meshnet.cli.lab.hosts import Namespace
+from meshnet.ids import PeerName, mac_of
 
 SCRIPT = """
 import json, socket
@@ -51,3 +55,53 @@ def test_offload_that_corrupts_frames_is_not_used() -> None:
     assert set(offloads) == {"tso", "uso"}
     for reason in offloads.values():
         assert "from the host" in reason
+
+
+# Each way of opening the device makes the other one unusable.
+OPENERS = {
+    "ioctl": "import sys; sys.modules['pytun'] = None",
+    "pytun": "import meshnet.tap.device; del meshnet.tap.device._open_by_ioctl",
+}
+OPEN_TWICE = """
+import json, os, subprocess
+from meshnet.errors import TapError
+from meshnet.ids import PeerName
+from meshnet.ports import Offload
+from meshnet.tap.device import Tap
+
+def list_taps():
+    return json.loads(subprocess.check_output("ip -d -j link show type tun".split()))
+
+def find_error(name, mtu):
+    before = os.listdir("/proc/self/fd")
+    try:
+        Tap(name, PeerName(bytes(16)), mtu, queues=True)
+    except TapError as error:
+        assert os.listdir("/proc/self/fd") == before
+        return str(error)
+
+tap = Tap("tap0", PeerName(bytes(range(16))), 1234, Offload, queues=True)
+assert not os.get_inheritable(tap.fileno()) and not os.get_blocking(tap.fileno())
+errors = find_error("tap0", 1234), find_error("tap1", 1)
+opened = list_taps()
+tap.close()
+print(json.dumps([opened, list(tap.offloads.values()), errors, list_taps()]))
+"""
+
+
+@pytest.mark.parametrize("opener", OPENERS)
+def test_device_is_configured_exclusive_and_removed_at_close(opener: str) -> None:
+    if opener == "pytun" and find_spec("pytun") is None:
+        pytest.skip("not on this machine: python-pytun has no wheel for it")
+    with closing(Namespace()) as host:
+        result = host.run(sys.executable, "-c", OPENERS[opener] + OPEN_TWICE)
+    assert result.returncode == 0, result.stderr
+    [link], offload_errors, (name_in_use, invalid_mtu), after_close = json.loads(result.stdout)
+    assert (link["ifname"], link["mtu"]) == ("tap0", 1234)
+    assert link["address"] == mac_of(PeerName(bytes(range(16)))).hex(":")
+    assert {"UP", "BROADCAST", "MULTICAST"} <= set(link["flags"])
+    assert link["linkinfo"]["info_data"]["multi_queue"]
+    assert offload_errors == ["", ""]
+    assert "--tap" in name_in_use
+    assert "tap1" in invalid_mtu
+    assert after_close == []
