@@ -32,6 +32,8 @@ _ATTRIBUTE = struct.Struct("=HH")
 _ERROR = struct.Struct("=i")
 _U32 = struct.Struct("=I")
 _RECEIVE_BYTES = 65536
+# NLMSG_GOODSIZE at most. Each read makes the kernel build another chunk of the buffer's size.
+_FIRST_CHUNK_BYTES = 8192
 _BATCH_BYTES = 128 * 1024
 # Receive buffer space that the kernel charges for one error response: 768 bytes (SKB_TRUESIZE).
 _ERROR_RESPONSE_BYTES = 1024
@@ -124,6 +126,19 @@ def _exchange(
                 if len(bodies) == limit:
                     raise OSError(errno.E2BIG, os.strerror(errno.E2BIG))
                 bodies.append(payload)
+
+
+def read_first(message_type: int, body: bytes) -> bytes:
+    """Return the first response of an rtnetlink dump, whose rest the kernel then never builds.
+
+    Raises OSError, with ENOENT if the dump is empty or fails.
+    """
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_ROUTE) as s:
+        s.send(_MESSAGE.pack(_MESSAGE.size + len(body), message_type, Flags.DUMP, 1, 0) + body)
+        response_type, _, payload = next(_split_messages(s.recv(_FIRST_CHUNK_BYTES)))
+    if response_type in (_NLMSG_DONE, _NLMSG_ERROR):
+        raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
+    return payload
 
 
 def _may_be_last(chunk: bytes) -> bool:

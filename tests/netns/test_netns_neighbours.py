@@ -11,8 +11,9 @@ from contextlib import closing
 import pytest
 
 from meshnet.cli.lab.hosts import Namespace, terminate
+from meshnet.linux.routing.neighbours import read_neighbour_table
 from netns.containers import BRIDGE, container
-from netns.tools import wait_until
+from netns.tools import in_namespace, wait_until
 
 UNASSIGNED_IPS = {4: "10.32.0.77", 6: "fd32::77"}
 REMOTE_IPS = {4: "10.32.0.2", 6: "fd32::2"}
@@ -125,3 +126,12 @@ def test_proxy_does_not_answer_duplicate_address_detection(near: Namespace) -> N
         assert "dadfailed" not in wait_until(flags, 10, "duplicate address detection finishes")
     finally:
         near.ip(f"addr del {UNASSIGNED_IPS[6]}/64 dev near")
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_the_machines_neighbour_table_is_readable_in_a_namespace(version: int) -> None:
+    with closing(Namespace()) as host:
+        table = in_namespace(host, lambda: read_neighbour_table(version))
+        shown = host.run("ip", f"-{version}", "-statistics", "ntable").stdout
+    assert f"thresh3 {table.limit} " in shown
+    assert f"table_fulls {table.overflows} " in shown

@@ -37,6 +37,7 @@ from meshnet.linux.watcher import ChangeWatcher, poll
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.cleanup import abbreviate_names
 from meshnet.node.host.drift import find_drift
+from meshnet.node.host.neighbour_overflow import NeighbourOverflowDetector
 from meshnet.node.host.route_pinner import RoutePinner
 from meshnet.ports import FramePort, Offload
 from meshnet.settings.options import NodeConfig
@@ -113,6 +114,7 @@ class HostDevices:
         self._restore_error = ""
         self._may_reattach_at = 0.0
         """The earliest time to re-attach the TAP device, which avoids fighting another process."""
+        self._overflows = NeighbourOverflowDetector()
 
     def set_allocated_addresses(self, addresses: Iterable[Interface]) -> None:
         """Replace the host's IPAM addresses, even an earlier run's. Raises TapError or OSError."""
@@ -176,15 +178,16 @@ class HostDevices:
                 self._announce(mesh, link, entries)
 
     def troubles(self) -> list[Trouble]:
-        """Return health warnings for external changes to the node's devices and addresses."""
+        """Return health warnings for the node's devices, their addresses and their neighbours."""
+        troubles = self._overflows.find_troubles(time.monotonic())
         with contextlib.suppress(OSError):  # The next check retries.
             device, entries = self._read()
             tap = find_link_by_index(self._tap)
             if device is not None and tap is not None:  # Otherwise the node is stopping.
                 present = [e.cidr for e in entries]
                 desired = [*self._configured, *self._allocated]
-                return list(find_drift(device, tap, desired, present, self._restore_error))
-        return []
+                troubles += find_drift(device, tap, desired, present, self._restore_error)
+        return troubles
 
     def _announce(self, mesh: Mesh, link: Link, entries: Sequence[HostAddress]) -> None:
         addresses = [entry.address for entry in entries]
