@@ -17,6 +17,7 @@ from meshnet.features.view.facts import (
     ServiceFact,
     ServicePort,
 )
+from meshnet.features.view.usage_log import Usage
 from support import sample_meshes
 from support.browser import (
     PHONE_WIDTH,
@@ -49,6 +50,8 @@ def shop() -> Iterator[View]:
     mesh.inventory.now["service/other"] = ServiceFact(
         "ns/other", f"service{MARKUP}", "ns", True, ("10.96.0.9",), ports, backends
     )
+    mesh.usage["cedar", "web-3"] = Usage(0, None, 0)
+    mesh.change_container("web-3", labels={"board": "pi"})
     mesh.fail("denied", "agent", "cache", 11211, f"policy{MARKUP}")
     mesh.fail("lookup", "agent", f"name{MARKUP}", detail="SERVFAIL")
     # Without a change log, all of the above is the initial state.
@@ -141,6 +144,17 @@ def test_container_and_host_show_usage_contents_and_labels(show: Show, shop: Vie
     expect(page.locator("#panel .usage polyline")).to_have_count(3)
     expect(page.locator("#panel .reason")).to_contain_text(f"error{MARKUP}")
     expect_no_markup(page)
+
+
+def test_unknown_memory_is_omitted_and_the_cpu_shown(show: Show, shop: View) -> None:
+    page = show(shop, "view=list")
+    find_row(page, "web-3").click()
+    expect(get_chart(page, "CPU")).to_contain_text("0 %")
+    expect(get_chart(page, "Memory")).to_have_count(0)
+    get_table(page, "Labels").get_by_role("button", name="pi").click()
+    expect_details(page, "Label board", "pi")
+    expect_properties(page, {"CPU": "0 %"})
+    expect(get_property(page, "Memory")).to_have_count(0)
 
 
 def test_items_have_the_level_of_their_headline_entry(show: Show, shop: View) -> None:

@@ -12,17 +12,20 @@ HOST_KEY = ""
 MAX_SERIES = 1024
 MAX_SAMPLE_INTERVAL_S = 30.0
 """A sample describes the time since the previous one, unless that is longer ago than this."""
+UNKNOWN = 2.0**-100
+"""Stands for None in a series, in which zeros are a gap. Earlier releases round it to 0."""
 
 
 class Usage(NamedTuple):
     """One sample. ``cpu`` is in cores, and ``memory`` is the working set in bytes.
 
     For a container, ``pressure`` is the fraction of CFS periods in which its CPU limit throttled
-    it. For a host, it is the load average of one minute.
+    it. For a host, it is the load average of one minute. A figure is None if the cgroup controller
+    that accounts for it is missing.
     """
 
-    cpu: float
-    memory: float
+    cpu: float | None
+    memory: float | None
     pressure: float
 
 
@@ -37,4 +40,5 @@ class UsageLog(SeriesTable[str]):
         previous, steps = self.rows.get(key), 1
         if previous and now - previous.updated_at <= MAX_SAMPLE_INTERVAL_S:
             steps = max(1, compute_step(now) - compute_step(previous.updated_at))
-        self.merge(key, Series.build(usage, now, steps))
+        values = [UNKNOWN if value is None else value for value in usage]
+        self.merge(key, Series.build(values, now, steps))

@@ -11,7 +11,7 @@ import glob
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -60,30 +60,35 @@ class Directory(NamedTuple):
 class CpuCounters(NamedTuple):
     """The CPU time, and the numbers of all and of throttled CFS periods by cgroup directory."""
 
-    usage_s: float
+    usage_s: float | None
     periods: dict[str, tuple[int, int]]
 
 
 class ContainerCgroups(NamedTuple):
-    """The cgroups of a container or pod. Its methods raise OSError."""
+    """The cgroups of a container or pod. Its methods raise OSError.
 
-    cpuacct: Directory
-    cpu: Directory
-    memory: Directory
+    A directory is None if the container has no cgroup of its own for that controller.
+    """
+
+    cpuacct: Directory | None
+    cpu: Directory | None
+    memory: Directory | None
     children: tuple[str, ...] = ()
     """The directories of a pod's containers below ``cpu``, which have CPU limits of their own."""
     read_file: Callable[[str], bytes] = read_file
 
     def read_cpu(self) -> CpuCounters:
         stats, periods = {}, {}
-        for path in (self.cpu.path, *self.children):
+        for path in (self.cpu.path, *self.children) if self.cpu else ():
             try:
                 stat = stats[path] = self.read_file(f"{path}/cpu.stat")
             except FileNotFoundError:  # A child has exited, or CFS bandwidth control is missing.
                 continue
             if found := _PERIODS.search(stat):
                 periods[path] = int(found[1]), int(found[2])
-        if self.cpuacct.is_v2:
+        if self.cpuacct is None:
+            usage_s = None
+        elif self.cpuacct.is_v2:
             stat = stats.get(self.cpuacct.path) or self._read(self.cpuacct, "cpu.stat")
             usage_s = find_number(stat, b"usage_usec") / 1e6
         else:
@@ -92,6 +97,8 @@ class ContainerCgroups(NamedTuple):
 
     def read_cpu_limit(self) -> float:
         """Return the CFS quota in cores, or 0 if there is none."""
+        if self.cpu is None:
+            return 0.0
         with contextlib.suppress(FileNotFoundError):  # The controller is not enabled.
             if self.cpu.is_v2:
                 quota, period = self._read(self.cpu, "cpu.max").split()
@@ -100,9 +107,17 @@ class ContainerCgroups(NamedTuple):
                 return quota_us / int(self._read(self.cpu, "cpu.cfs_period_us"))
         return 0.0
 
-    def read_memory(self) -> tuple[int, int]:
-        """Return the working set, as the kubelet defines it, and the limit or 0, in bytes."""
-        stat = self._read(self.memory, "memory.stat")
+    def read_memory(self) -> tuple[int | None, int]:
+        """Return the working set, as the kubelet defines it, and the limit or 0, in bytes.
+
+        The working set is None without the memory controller.
+        """
+        if self.memory is None:
+            return None, 0
+        try:
+            stat = self._read(self.memory, "memory.stat")
+        except FileNotFoundError:
+            return None, 0
         if self.memory.is_v2:
             used = int(self._read(self.memory, "memory.current")) - find_number(
                 stat, b"inactive_file"
@@ -146,27 +161,39 @@ class CgroupLocator:
             raise CgroupError(_NOT_VISIBLE)
         memberships = [_parse_membership(each, self._mounted) for each in dict.fromkeys(members)]
         by_controller = list(zip(*memberships, strict=True))
-        cgroups = []
-        for candidates in by_controller:
-            cgroup = _find_named(candidates, runtime_id)
-            if cgroup is None:
-                common = os.path.commonpath(["/".join(each.path) for each in candidates])
-                cgroup = candidates[0]._replace(path=_split(common))
-                if not cgroup.path or self._count(cgroup, host_sizes) > len(members):
-                    raise CgroupError(
-                        "its usage is unknown, as it shares its cgroup with other processes: "
-                        "run it in a container, or with `systemd-run --scope -p CPUWeight=100`"
-                    )
-            cgroups.append(cgroup)
-        cpuacct, cpu, memory = map(self._find_directory, cgroups)
-        parent = cgroups[1].path
-        names = {
-            each.path[len(parent)]
-            for each in by_controller[1]
-            if each.path[: len(parent)] == parent and each.path != parent
-        }
-        children = tuple(f"{cpu.path}/{name}" for name in sorted(names)[:_MAX_CHILDREN])
+        directories: list[Directory | None] = []
+        errors = []
+        children: tuple[str, ...] = ()
+        for controller, candidates in zip(_CONTROLLERS, by_controller, strict=True):
+            try:
+                cgroup = _find_named(candidates, runtime_id)
+                cgroup = cgroup or self._find_exclusive(candidates, len(members), host_sizes)
+                directory = self._find_directory(cgroup)
+            except CgroupError as error:
+                errors.append(error)
+                directories.append(None)
+                continue
+            directories.append(directory)
+            if controller == "cpu":
+                names = _list_children(cgroup, candidates)
+                children = tuple(f"{directory.path}/{name}" for name in names)
+        cpuacct, cpu, memory = directories
+        if cpuacct is None and memory is None:
+            raise errors[0]
         return ContainerCgroups(cpuacct, cpu, memory, children, self._read)
+
+    def _find_exclusive(
+        self, cgroups: Sequence[_Cgroup], processes: int, host_sizes: Mapping[bytes, int]
+    ) -> _Cgroup:
+        """Return the common ancestor of ``cgroups``. Raises CgroupError if others are in it."""
+        common = os.path.commonpath(["/".join(each.path) for each in cgroups])
+        cgroup = cgroups[0]._replace(path=_split(common))
+        if not cgroup.path or self._count(cgroup, host_sizes) > processes:
+            raise CgroupError(
+                "its usage is unknown, as it shares its cgroup with other processes: "
+                "run it in a container, or with `systemd-run --scope -p CPUWeight=100`"
+            )
+        return cgroup
 
     def _count(self, cgroup: _Cgroup, host_sizes: Mapping[bytes, int]) -> int:
         """Return the number of processes in a cgroup and its descendants."""
@@ -219,6 +246,13 @@ def _find_named(cgroups: Collection[_Cgroup], runtime_id: str) -> _Cgroup | None
                 is_infra = is_infra and bool(_PODMAN_POD.fullmatch(cgroup.path[depth - 1]))
                 return cgroup._replace(path=cgroup.path[: depth if is_infra else depth + 1])
     return None
+
+
+def _list_children(parent: _Cgroup, cgroups: Collection[_Cgroup]) -> list[str]:
+    """Return the names of the children of ``parent`` that are, or contain, one of ``cgroups``."""
+    depth = len(parent.path)
+    below = (each.path[depth:] for each in cgroups if each.path[:depth] == parent.path)
+    return sorted({path[0] for path in below if path})[:_MAX_CHILDREN]
 
 
 @functools.lru_cache(2048)

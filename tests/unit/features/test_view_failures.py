@@ -420,12 +420,19 @@ class TestContainers:
         cluster.now += 60
         assert not cluster.build_page_state().usage
 
+    @pytest.mark.parametrize("usage", [Usage(0, None, 0), Usage(None, 1e6, 0)])
+    def test_unknown_figure_is_neither_zero_nor_a_gap(self, cluster, usage):
+        cluster.records["birch"].usage.add("db", usage, cluster.now)
+        page = cluster.build_page_state()
+        assert page.usage == {page.named("things")["db"]["id"]: usage}
+
     @pytest.mark.parametrize(
         ("usage", "levels"),
         [
             (Usage(0.1, 5e7, 0.05), []),
             (Usage(0.1, 5e7, 0.9), ["warn"]),
             (Usage(0, 99e6, 0), ["warn"]),
+            (Usage(0.1, None, 0), []),
         ],
     )
     def test_container_at_a_limit_is_reported(self, cluster, usage, levels):

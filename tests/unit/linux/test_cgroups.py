@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 
 import pytest
 
-from meshnet.linux.containers.cgroups import CgroupError, CgroupLocator
+from meshnet.linux.containers.cgroups import CgroupError
+from support.cgroup_mounts import build_locator
 
 ID, OTHER, POD = "ab" * 32, "cd" * 32, "ef" * 32
 UID = "0a1b2c3d-1111-2222-3333-444455556666"
@@ -37,17 +37,6 @@ VERSIONS = {
     "hybrid": (["cpu,cpuacct", "memory", ""], "cpu,cpuacct", "memory"),
     "v2": ([""], "", ""),
 }
-
-
-def build_locator(directory, hierarchies, paths, root="/"):
-    device = f"{os.major(directory.stat().st_dev)}:{os.minor(directory.stat().st_dev)}"
-    lines = ["1 0 0:1 / /proc rw - proc proc rw"]
-    for name in hierarchies:
-        for path in paths:
-            (directory / f"fs{name}" / path).mkdir(parents=True, exist_ok=True)
-        filesystem = f"cgroup cgroup rw,{name}" if name else "cgroup2 cgroup2 rw"
-        lines.append(f"2 1 {device} {root} {directory}/fs{name} ro shared:9 - {filesystem}")
-    return CgroupLocator("\n".join([*lines, ""]))
 
 
 def format_membership(hierarchies, path):

@@ -223,11 +223,12 @@ class Findings:
             if not self._state.is_up(endpoint["host"]):
                 continue
             _, memory, throttled = usage.get(id_, (0, 0, 0))
+            limit = endpoint.get("memory_limit", 0)
             conditions = {
                 "unhealthy": endpoint["health"] == "unhealthy",
                 "restarted": id_ in restarted,
                 "cpu-limit": throttled >= _MIN_THROTTLED_FRACTION,
-                "memory-limit": 0 < endpoint.get("memory_limit", 0) < memory / _MIN_MEMORY_FRACTION,
+                "memory-limit": 0 < limit < (memory or 0) / _MIN_MEMORY_FRACTION,
             }
             for kind in filter(conditions.get, conditions):
                 groups[kind][endpoint["service"]].append(endpoint)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.features.view.facts import ContainerFact
 from meshnet.features.view.model.entities import Item, MeshState, compute_id
 from meshnet.features.view.series import STEP_S, STEPS, Series, compute_step
-from meshnet.features.view.usage_log import HOST_KEY, MAX_SAMPLE_INTERVAL_S, Usage
+from meshnet.features.view.usage_log import HOST_KEY, MAX_SAMPLE_INTERVAL_S, UNKNOWN, Usage
 
 
 def build_usage(state: MeshState) -> dict[str, Usage]:
@@ -65,4 +65,8 @@ def _get_usage(series: Series, time: float) -> Usage | None:
     if values is None or not any(values):  # Zeros fill a gap.
         return None
     cpu, memory, pressure = values
-    return Usage(round(float(f"{cpu:.2g}"), 3), round(float(f"{memory:.3g}")), round(pressure, 2))
+    return Usage(
+        None if cpu == UNKNOWN else round(float(f"{cpu:.2g}"), 3),
+        None if memory == UNKNOWN else round(float(f"{memory:.3g}")),
+        round(pressure, 2),
+    )

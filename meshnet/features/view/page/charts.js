@@ -50,10 +50,11 @@ function renderUsage(context, { id, usage }, metrics) {
   const { series, playbackTime } = context;
   let details = series.getDetails(id, null);
   // The live state has no history of a container that has since been removed.
-  if (playbackTime !== null && details?.cpu.every((value) => value === null)) {
+  if (playbackTime !== null && details?.pressure.every((value) => value === null)) {
     details = series.getDetails(id, playbackTime);
   }
-  const figures = metrics.filter(Boolean).map(({ key, title, format, limit, note, isHigh }) => {
+  const known = metrics.filter((metric) => metric && usage[metric.key] !== null);
+  const figures = known.map(({ key, title, format, limit, note, isHigh }) => {
     const values = details && { ...details, values: details[key] };
     return html`<figure><figcaption><span class="metric">${title}</span>
       <b>${isHigh && [icon("warn"), " "]}${format(usage[key])}</b><span>${note}</span></figcaption>

@@ -50,8 +50,8 @@ function listTotals(endpoints) {
   const usages = endpoints.map(({ usage }) => usage).filter(Boolean);
   const restarts = sum(endpoints, (endpoint) => endpoint.restarts);
   return [
-    ["CPU", usages.length > 0 && formatCores(sum(usages, ({ cpu }) => cpu))],
-    ["Memory", usages.length > 0 && formatBytes(sum(usages, ({ memory }) => memory))],
+    ["CPU", usages.some(({ cpu }) => cpu !== null) && formatCores(sum(usages, ({ cpu }) => cpu))],
+    ["Memory", usages.some(({ memory }) => memory !== null) && formatBytes(sum(usages, ({ memory }) => memory))],
     ["Restarts", restarts > 0 && formatNumber(restarts)],
   ];
 }

@@ -43,7 +43,7 @@ export class Mesh {
   /** Incremented on every change, to invalidate derived caches. */
   version = 0;
   #linksByEnds = new Map();
-  /** {cpu, memory, pressure} by the id of an endpoint or host. */
+  /** {cpu, memory, pressure} by the id of an endpoint or host. An unknown cpu or memory is null. */
   #usage = new Map();
 
   constructor(snapshot) {

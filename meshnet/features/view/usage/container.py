@@ -34,6 +34,15 @@ _START_GRACE_S = 5.0
 _LISTENERS_TTL_S, _REFUSING_LISTENERS_TTL_S = 300.0, 10.0
 # The shorter time applies for this long after a refusal, so that the repair shows too.
 _SUSPECT_S = 60.0
+# Raspberry Pi OS disables the memory controller by default.
+_NO_MEMORY = (
+    "its memory usage is unknown, as it has no cgroup of its own with the memory controller: "
+    "enable the controller, on Raspberry Pi OS with the kernel parameter cgroup_enable=memory"
+)
+_NO_CPUACCT = (
+    "its CPU usage is unknown, as it has no cgroup of its own with the cpuacct controller: "
+    "mount the controller (CONFIG_CGROUP_CPUACCT), or boot with cgroup v2"
+)
 
 
 class ContainerMeter:
@@ -59,7 +68,8 @@ class ContainerMeter:
         self._cgroup_sizes: Counter[bytes] | None = None
         self._counters: CpuCounters | None = None
         self._sampled_at = self._memory_read_at = -math.inf
-        self._cpu_limit, self._memory, self._memory_limit = 0.0, 0, 0
+        self._cpu_limit, self._memory_limit = 0.0, 0
+        self._memory: int | None = None
         self._contents = ContentsDamper(now)
         self._usage_error = self._contents_error = ""
         self._fact: ContainerFact | None = None
@@ -126,8 +136,11 @@ class ContainerMeter:
                 self._usage_error = f"{reason}; run the node as root"
             return None
         elapsed_s, self._sampled_at, self._counters = now - self._sampled_at, now, counters
-        # A restart recreates the cgroup, which resets its counters.
-        if previous is None or counters.usage_s < previous.usage_s or elapsed_s <= 0:
+        if previous is None or elapsed_s <= 0:
+            return None
+        if counters.usage_s is None or previous.usage_s is None:
+            return Usage(None, self._memory, pressure)
+        if counters.usage_s < previous.usage_s:  # A restart has recreated the cgroup.
             return None
         return Usage((counters.usage_s - previous.usage_s) / elapsed_s, self._memory, pressure)
 
@@ -175,15 +188,11 @@ class ContainerMeter:
         return self._listeners
 
     def _read_memory(self, cgroups: ContainerCgroups, now: float) -> None:
-        self._memory_read_at, self._usage_error = now, ""
-        try:
-            self._memory, self._memory_limit = cgroups.read_memory()
-        except FileNotFoundError:
-            self._memory = self._memory_limit = 0
-            self._usage_error = (
-                "its memory is unknown, as its cgroup lacks the memory controller: "
-                "enable it, for example with the kernel parameter cgroup_enable=memory"
-            )
+        self._memory_read_at = now
+        self._memory, self._memory_limit = cgroups.read_memory()
+        self._usage_error = (
+            _NO_MEMORY if self._memory is None else _NO_CPUACCT if cgroups.cpuacct is None else ""
+        )
 
 
 def _compute_throttling(previous: CpuCounters, current: CpuCounters) -> float:
