@@ -2,7 +2,7 @@
 # Installs the Debian packages that a purpose lacks: tools/deps.sh demo|test|system
 #   demo    the tools that `make demo` needs
 #   test    also the small tools that tests use; tools/engines.sh unpacks the large ones
-#   system  also a browser, and mmdebstrap for tools/kubernetes.sh
+#   system  also a browser, QEMU, mmdebstrap for tools/kubernetes.sh, and cpio for tools/vm.sh
 # It removes nothing and starts no daemon. Without root or apt-get, it names the packages to install.
 
 # shellcheck source=tools/lib.sh
@@ -28,6 +28,7 @@ is_there() {
     iputils-arping) command -v arping ;;
     kmod) command -v modprobe ;;
     nftables) command -v nft ;;
+    qemu-system-x86) command -v qemu-system-x86_64 ;;
     procps) command -v sysctl ;;
     *) command -v "$1" ;;
   esac >/dev/null 2>&1
@@ -45,7 +46,7 @@ lacking() {
 case ${1:-} in
   demo) wanted=$demo_tools ;;
   test) wanted="$demo_tools $test_tools" ;;
-  system) wanted="$demo_tools $test_tools $browser mmdebstrap" ;;
+  system) wanted="$demo_tools $test_tools $browser cpio mmdebstrap qemu-system-x86" ;;
   *) die 'usage: tools/deps.sh demo|test|system' ;;
 esac
 

@@ -2,7 +2,7 @@
 # Unpacks the large programs that a test suite needs into .venv/engines: tools/engines.sh test|system|bench
 #   test    Open vSwitch, promtool, systemd-analyze
 #   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
-#           keepalived, Avahi, and the Kubernetes test cluster (tools/kubernetes.sh)
+#           keepalived, Avahi, the Kubernetes test cluster (tools/kubernetes.sh), and Debian's kernel and nft (tools/vm.sh)
 #   bench   also HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
@@ -135,5 +135,6 @@ if is_root; then
   for part in programs host-root image-base; do
     tools/kubernetes.sh "$part" || say "could not prepare $part for Kubernetes; the tier kubernetes is skipped" >&2 &
   done
+  tools/vm.sh kernel-bookworm nft-{bookworm,trixie} || say "could not prepare Debian's kernel and nft; their tests are skipped" >&2
   wait
 fi

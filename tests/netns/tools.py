@@ -30,6 +30,7 @@ from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.report import ConnectionReport, Report
+from support.guests import IS_GUEST
 from support.limits import report_measurement
 
 T = TypeVar("T")
@@ -54,10 +55,11 @@ _NETLINK_NETFILTER = 12
 _NFNL_SUBSYS_CTNETLINK = 1
 _IPCTNL_MSG_CT_DELETE = 2
 _CAPTURE_BUFFER_BYTES = 64 * 1024 * 1024
-_POLL_S = 0.02
 _IS_UML = "User Mode Linux" in Path("/proc/cpuinfo").read_text()
-# Under User-Mode Linux, a node takes several seconds to start, and all hosts share one CPU.
-TIMEOUT_SCALE = 4 if _IS_UML else 1
+# An idle emulated guest costs nothing, whereas each poll does.
+_POLL_S = 0.2 if IS_GUEST and not _IS_UML else 0.02
+# In a guest, a node takes several seconds to start, and all hosts share one CPU.
+TIMEOUT_SCALE = 4 if IS_GUEST else 1
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -555,8 +557,8 @@ class marker_stream(contextlib.ExitStack):  # noqa: N801 (used as a function)
                 continue  # No device, no route, or an ICMP error for an earlier datagram.
 
 
-# User-Mode Linux is one slow process, in which an unpaced transfer would starve the pings.
-_TRANSFER_BYTES_S = 4_000_000 if _IS_UML else None
+# A guest has one slow CPU, on which an unpaced transfer would starve the pings.
+_TRANSFER_BYTES_S = 4_000_000 if IS_GUEST else None
 _SO_MAX_PACING_RATE = 47
 
 

@@ -17,16 +17,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from support.guests import SHARE_VARIABLE, Guest, stream_console
 from support.precedence import set_priority
 
 KERNEL = "linux.uml"
-SHARE_VARIABLE = "UML_SHARE"
-"""The environment variable, set only in the guest, that names the directory shared with the
-host."""
 _MEMORY = "1536M"
 _NICE = -10
 
@@ -77,13 +74,10 @@ def find_skip_reason() -> str:
 
 
 @contextlib.contextmanager
-def run_in_guest(
-    command: Sequence[str], core: int
-) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
+def run_in_guest(command: Sequence[str], core: int) -> Iterator[Guest]:
     """Boot a guest on ``core`` that runs ``command`` as root in the current directory.
 
-    Yields the kernel process and the shared directory, in which ``console`` receives the output and
-    ``status`` the command's exit status. The guest is killed when the block exits.
+    The guest is killed when the block exits.
     """
     with tempfile.TemporaryDirectory(prefix="meshnet-uml-") as name:
         share = Path(name)
@@ -118,7 +112,7 @@ def run_in_guest(
             )
         try:
             set_priority(process.pid, _NICE)
-            yield process, share
+            yield Guest(process, share)
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -130,15 +124,8 @@ def main() -> int:
     if len(sys.argv) < 2 or (reason := find_skip_reason()):
         sys.stderr.write(f"{reason if len(sys.argv) > 1 else __doc__}\n")
         return 2
-    with run_in_guest(sys.argv[1:], max(os.sched_getaffinity(0))) as (process, share):
-        with (share / "console").open("rb") as console:
-            while process.poll() is None:
-                sys.stdout.buffer.write(console.read())
-                sys.stdout.flush()
-                time.sleep(0.1)
-            sys.stdout.buffer.write(console.read())
-        status = share / "status"
-        return int(status.read_text(encoding="ascii")) if status.exists() else 1
+    with run_in_guest(sys.argv[1:], max(os.sched_getaffinity(0))) as guest:
+        return stream_console(guest)
 
 
 if __name__ == "__main__":

@@ -17,8 +17,8 @@ from netns.test_netns_view_usage import (  # noqa: F401
     wait_for_container,
     wait_for_contents,
 )
+from support.guests import SHARE_VARIABLE
 from support.matrix import deep_only
-from uml.machine import SHARE_VARIABLE
 
 pytestmark = deep_only
 
