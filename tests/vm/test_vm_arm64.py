@@ -1,0 +1,67 @@
+"""The README's installation works on arm64 without a compiler, and two nodes pass traffic."""
+
+from __future__ import annotations
+
+import compileall
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.guests import stream_console
+from support.matrix import deep_only
+from support.requirements import list_requirements
+from support.tree import ROOT
+from vm.machine import PARTS, Machine, run_in_guest
+
+pytestmark = deep_only
+
+BASE = PARTS / "root-arm64"
+CLONE = Path("/root/meshnet")
+# Those of Debian 12, which tools/vm-root.sh unpacks.
+PYTHON_VERSION, GLIBC_MINOR = "3.11", 36
+
+
+def download_wheels(directory: Path) -> None:
+    """Download the dependencies for the guest, and fail if one of them has no wheel."""
+    tags = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, GLIBC_MINOR + 1))]
+    command = [sys.executable, "-m", "pip", "download", "--quiet", f"--dest={directory}"]
+    command += ["--only-binary=:all:", f"--python-version={PYTHON_VERSION}"]
+    command += [f"--platform={tag}_aarch64" for tag in tags]
+    # pip would evaluate the markers for this host. The guest's pip evaluates them again.
+    subprocess.run([*command, *list_requirements("aarch64", PYTHON_VERSION)], check=True)
+
+
+def copy_work_tree(clone: Path) -> None:
+    listing = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True)
+    for name in listing.split("\0"):
+        if (ROOT / name).is_file():
+            (clone / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(ROOT / name, clone / name)
+    # This saves minutes of emulation if the host has the guest's version of Python.
+    compileall.compile_dir(clone / "meshnet", ddir=CLONE / "meshnet", quiet=1)
+
+
+def read_installation() -> tuple[str, str]:
+    """Return the README's commands for every host, and its command for the first host."""
+    block = re.findall(r"^```sh\n(.*?)\n```", (ROOT / "README.md").read_text(), re.M | re.S)[1]
+    setup, _, install = block.rpartition("\n")
+    return setup, install
+
+
+@pytest.mark.timeout(3600)
+def test_readme_installation_passes_traffic_with_a_policy_and_a_service(tmp_path: Path) -> None:
+    machine = Machine("bookworm", "arm64", tmp_path / "root")
+    if reason := machine.find_skip_reason():
+        pytest.skip(reason)
+    if not BASE.exists():
+        pytest.skip("the guest's root file system is missing: run tools/vm-root.sh arm64")
+    subprocess.run(["cp", "-a", BASE, machine.root], check=True)
+    download_wheels(machine.root / "wheels")
+    copy_work_tree(machine.root / CLONE.relative_to("/"))
+    command = ["tests/vm/arm64_guest.sh", *read_installation()]
+    with run_in_guest(command, machine, CLONE) as guest:
+        assert stream_console(guest) == 0
