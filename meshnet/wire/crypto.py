@@ -104,8 +104,20 @@ def has_aes_instructions() -> bool:
         # AEGIS-128L implementation (`sodium_runtime_has_aesni`, `sodium_runtime_has_armcrypto`).
         bindings.crypto_aead_aes256gcm_encrypt(b"", None, bytes(12), bytes(32))
     except exceptions.UnavailableError:
-        return False
+        return _has_arm_aes_instructions()
     return True
+
+
+def _has_arm_aes_instructions() -> bool:
+    """Ask libsodium directly: PyNaCl's arm64 wheels accelerate AEGIS-128L, but lack AES-256-GCM."""
+    import ctypes
+
+    import nacl._sodium as sodium
+
+    try:
+        return bool(ctypes.CDLL(sodium.__file__).sodium_runtime_has_armcrypto())
+    except (OSError, AttributeError):  # Another build may not export the function.
+        return False
 
 
 def aegis128l_seal(key: bytes, nonce: bytes, ad: bytes, plaintext: bytes) -> bytes:

@@ -95,7 +95,8 @@ on 2 meshnet policy refused | grep '^guest .*80/tcp.* refused '
 step 'the user-space path, through the TAP devices'
 on 2 meshnet install --quiet --fastpath off
 check_traffic direct
-on 2 meshnet connections
+# The emulated CPU has AES instructions.
+on 2 meshnet connections | grep AEGIS-128L
 
 for host in 1 2; do
   on "$host" meshnet status | tee /tmp/status
