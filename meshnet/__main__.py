@@ -17,7 +17,7 @@ from meshnet.cli.lab.commands import lab
 from meshnet.errors import ConfigError, MeshError, reason_of, shorten
 from meshnet.feature import Feature
 from meshnet.features import load, load_custom
-from meshnet.node.install.commands import check_config, install, join_command, uninstall
+from meshnet.node.install.commands import check_config, check_host, install, join_command, uninstall
 from meshnet.settings.parsing import split_values
 
 cli.add_command(lab)
@@ -25,6 +25,7 @@ cli.add_command(install)
 cli.add_command(join_command)
 cli.add_command(uninstall)
 cli.add_command(check_config)
+cli.add_command(check_host)
 
 
 def _add_commands(features: Iterable[Feature]) -> None:

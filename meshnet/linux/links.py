@@ -34,6 +34,8 @@ _IFLA_IFNAME = 3
 _IFLA_MTU = 4
 _IFLA_LINK = 5
 _IFLA_MASTER = 10
+_IFLA_OPERSTATE, _IF_OPER_DORMANT, _IF_OPER_UP = 16, 5, 6
+_IFLA_LINKMODE = 17
 _IFLA_LINKINFO = 18
 _IFLA_IFALIAS = 20
 _IFLA_AF_SPEC = 26
@@ -132,6 +134,8 @@ class Link(Value):
     """For a bridge port, the link-local group addresses that it forwards like other multicast."""
     peer_netns_id: int | None = None
     """For a veth, this namespace's id for the other network namespace that has its peer."""
+    is_dormant: bool = False
+    """True after `set_dormant`, even while the device is down."""
 
     @property
     def is_open_tap(self) -> bool:
@@ -360,6 +364,19 @@ def set_link(
     request(_RTM_SETLINK, Flags.ACK, _LINK.pack(0, 0, index, flags, mask) + changes)
 
 
+def set_dormant(index: int, *, is_dormant: bool) -> None:
+    """Keep a device from becoming operational, as 802.1X does, or release it. Raises OSError.
+
+    A bridge disables a dormant port, and the mode survives changes of the carrier and of the
+    administrative state (networking/operstates.rst in Linux's documentation).
+    """
+    state = _IF_OPER_DORMANT if is_dormant else _IF_OPER_UP
+    # The kernel would apply the state first, and a carrier change in between would undo it.
+    for kind, value in ((_IFLA_LINKMODE, is_dormant), (_IFLA_OPERSTATE, state)):
+        attribute = pack_attr(kind, bytes((value,)))
+        request(_RTM_SETLINK, Flags.ACK, _LINK.pack(0, 0, index, 0, 0) + attribute)
+
+
 def disable_link_local(index: int) -> None:
     """Give a device no IPv6 link-local address when it next comes up. Raises OSError."""
     mode = pack_attr(_IFLA_INET6_ADDR_GEN_MODE, bytes((_IN6_ADDR_GEN_MODE_NONE,)))
@@ -460,6 +477,7 @@ def _parse_link(body: bytes) -> Link:
         parse_u32(values[_IFLA_LINK_NETNSID])
         if kind == VETH and _IFLA_LINK_NETNSID in values
         else None,
+        any(values.get(_IFLA_LINKMODE, b"")),
     )
 
 

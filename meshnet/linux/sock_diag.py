@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshnet.ids import Address
+from meshnet.linux import kernel
 from meshnet.linux.netlink import Flags, exchange, parse_attrs
 from meshnet.wire.cursor import sanitise
 
@@ -73,10 +74,20 @@ def describe_owner(listener: Listener) -> str:
 def list_listeners(protocol: str) -> Iterator[Listener]:
     """Yield the IPv4 and IPv6 listeners of this namespace for ``tcp``, ``udp`` or ``sctp``."""
     for family in (socket.AF_INET, socket.AF_INET6):
-        request, responses = _REQUEST.pack(family, *_PROTOCOLS[protocol]), []
-        with contextlib.suppress(OSError):  # The kernel may lack the diag module.
-            responses = exchange(_SOCK_DIAG_BY_FAMILY, Flags.DUMP, request, _NETLINK_SOCK_DIAG)
+        try:
+            responses = dump(family, protocol)
+        except OSError as error:
+            # A kernel without SCTP has no such listeners.
+            if isinstance(error, FileNotFoundError) and protocol != "sctp":
+                kernel.worked_around.add(kernel.SOCK_DIAG)
+            continue
         yield from map(_parse_listener, responses)
+
+
+def dump(family: int, protocol: str) -> list[bytes]:
+    """Dump a protocol's listening sockets. Raises OSError, ENOENT without its diag module."""
+    request = _REQUEST.pack(family, *_PROTOCOLS[protocol])
+    return exchange(_SOCK_DIAG_BY_FAMILY, Flags.DUMP, request, _NETLINK_SOCK_DIAG)
 
 
 def _parse_listener(response: bytes) -> Listener:

@@ -113,7 +113,7 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         relay_mbps=settings[core.RELAY_RATE],
         tcp_fallback=not settings[core.NO_TCP_FALLBACK],
         nat_traversal=not settings[core.NO_NAT_TRAVERSAL],
-        multicast_snooping=not settings[core.NO_MULTICAST_SNOOPING] and _kernel_sends_igmp(),
+        multicast_snooping=not settings[core.NO_MULTICAST_SNOOPING] and kernel_sends_igmp(),
         degree=settings[core.DEGREE],
         peer_lease_s=settings[core.PEER_LEASE],
         offloads=settings[core.OFFLOAD],
@@ -186,6 +186,6 @@ def fail(message: str, status: int = EXIT_FAILURE, *, program: str = "meshnet.no
     raise SystemExit(status)
 
 
-def _kernel_sends_igmp() -> bool:
+def kernel_sends_igmp() -> bool:
     """Return False for a kernel without CONFIG_IP_MULTICAST, whose subscribers never report."""
     return Path("/proc/sys/net/ipv4/igmp_qrv").exists()

@@ -38,7 +38,7 @@ chain from_containers {{
   type nat hook prerouting priority dstnat;
   ip daddr {address} meta iifkind "bridge" {not_from_uplink} goto translate
   ip daddr {address} meta iifkind "bridge" iifname "{interface}" ip saddr {network} goto translate
-  ip daddr {address} meta iifkind "veth" {not_from_lan} fib saddr . iif oif exists goto translate
+  ip daddr {address} meta iifkind "veth" {not_from_lan} fib saddr . iif oif exists goto translate  # else: continue
 }}
 chain from_host {{
   type nat hook output priority -100;
@@ -49,7 +49,7 @@ chain untranslated {{
   ip daddr {address} meta l4proto {{ tcp, udp }} th dport {port} counter name {counter}
   ip daddr {address} drop
 }}
-"""
+"""  # noqa: E501  # An nftables rule is one line.
 # The IP hooks cannot tell the bridge's ports apart. The priority precedes that of br_netfilter.
 _FROM_OTHER_HOSTS = """
 chain from_other_hosts {{

@@ -15,6 +15,7 @@ from meshnet.feature import Node
 from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT
 from meshnet.features.workers import WORKERS
 from meshnet.ids import PeerName, split_host_port
+from meshnet.linux import kernel
 from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 # other kernel datapaths when it starts or gets its first bridge (open_dpif_backer in Open vSwitch's
 # ofproto/ofproto-dpif.c).
 _DRIVERS = ("ovs", "odp", "vxlan")
+# Every driver needs these. Without Open vSwitch, the driver vxlan does the same.
+_FEATURES = {kernel.ESP, kernel.VXLAN}
 # How long `fast-path-deleted` is reported: enough for an operator to notice it.
 _DELETED_TROUBLE_S = 3600.0
 
@@ -51,9 +54,15 @@ async def _open_fast_path(node: Node) -> None:
     port = settings[FASTPATH_PORT] or own_port + settings[WORKERS]
     # This may block for several seconds if a switch does not respond.
     found = await asyncio.to_thread(_try_drivers, settings[FASTPATH], mesh, mesh.port.name, port)
+    kernel.worked_around.difference_update(_FEATURES)
     if isinstance(found, str):
         mesh.no_fast_path = found
+        # `auto` asks only for what the kernel offers, which is final unless it loads modules.
+        if kernel.MODULES.exists():
+            kernel.worked_around.update(_FEATURES.intersection(kernel.find_named(found)))
     else:
+        if found.in_kernel and not (found.can_seal or mesh.config.trusted_subnets):
+            kernel.worked_around.add(kernel.ESP)
         # Close last: peers keep sending to the tunnel until the mesh announces its shutdown.
         node.at_end(found.close)
         mesh.troubles.follow("fastpath", partial(_find_troubles, found))
@@ -72,7 +81,7 @@ def _try_drivers(requested: str, mesh: Mesh, tap: str, port: int) -> KernelPath 
     remove = partial(remove_tunnels, mesh.name, tap=tap)
     inherited = Inheritance(handover, remove) if handover is not None else None
     if is_auto and not (inherited or mesh.config.trusted_subnets or Ipsec.open(mesh.name, 0)):
-        return "the kernel lacks ESP with AES-GCM, and no --trusted-subnets allow plaintext"
+        return f"{kernel.ESP.absence}, and no --trusted-subnets allow plaintext"
     drivers = _DRIVERS if is_auto else (requested,)
     try:
         path = KernelPath(
@@ -112,8 +121,9 @@ def _find_troubles(path: KernelPath) -> list[Trouble]:
         found.append(Trouble("long-packets", text, "", advice))
     if path.icmp_error:
         text = f"ICMP errors could quote decrypted frames, as no rule drops them: {path.icmp_error}"
-        advice = "Install nftables and restart the node, or set --fastpath off."
-        found.append(Trouble("rules-rejected", text, path.driver, advice))
+        advice, command = kernel.find_remedy(path.icmp_error)
+        advice += " Alternatively, set --fastpath off."
+        found.append(Trouble("rules-rejected", text, path.driver, advice, command))
     is_recent = time.monotonic() - path.deleted_at < _DELETED_TROUBLE_S
     # A stopping switch deletes its own device.
     if path.deleted and is_recent and path.driver != "ovs":

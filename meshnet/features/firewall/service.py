@@ -11,6 +11,7 @@ from typing import NoReturn
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.ids import Network
+from meshnet.linux import kernel
 from meshnet.linux.bridge import list_users
 from meshnet.linux.firewall import br_netfilter, nftables
 from meshnet.linux.firewall.host_firewall import HostFirewall, Outcome, list_own_kinds
@@ -30,7 +31,6 @@ RulesetBuilder = Callable[[Interfaces, Sequence[Network]], Ruleset]
 _START_GRACE_S = 10.0
 # The kernel sends no rtnetlink notification when a module is loaded or unloaded.
 _MODULE_POLL_INTERVAL_S = 0.4
-_NFTABLES_ADVICE = "Install nftables, and run the node with CAP_NET_ADMIN. The node keeps retrying."
 
 
 class FirewallService:
@@ -185,6 +185,7 @@ class FirewallService:
         return self._has_new_uplinks or changes.addresses or self._mesh.interface in changes.devices
 
     def _find_troubles(self) -> Iterator[Trouble]:
+        yield from kernel.iter_troubles()
         outcome, interface = self.outcome, self._mesh.interface
         errors = outcome.table_errors if outcome is not None else {}
         nat = {build_table_id(family, NAT, interface) for family in IP_FAMILIES.values()}
@@ -195,7 +196,7 @@ class FirewallService:
             isolation = set()  # Forwarding stays closed if these tables fail.
         if reason := self._error or next((errors[id_] for id_ in errors if id_ in isolation), ""):
             text = f"machines outside the mesh can route into the overlay on this host: {reason}"
-            yield Trouble("overlay-exposed", text, "", _NFTABLES_ADVICE)
+            yield Trouble("overlay-exposed", text, "", *kernel.find_remedy(reason))
         elif self._is_isolation_delayed:
             late = ", ".join(name for name, build in self._builders.items() if build is None)
             text = f"the overlay is not isolated on this host until the feature {late} has started"
@@ -204,7 +205,8 @@ class FirewallService:
         if outcome is None:
             return
         if reason := next((errors[id_] for id_ in errors if id_ in nat), outcome.error):
-            yield Trouble("no-way-out", f"containers may have no egress: {reason}")
+            remedy = kernel.find_remedy(reason) if nat & errors.keys() else ("", "")
+            yield Trouble("no-way-out", f"containers may have no egress: {reason}", "", *remedy)
         elif names := outcome.not_forwarding:
             text = f"containers have no egress, as IPv4 forwarding is off on {', '.join(names)}"
             sysctls = [f"net/ipv4/conf/{name}/forwarding=1" for name in names]
@@ -212,9 +214,8 @@ class FirewallService:
             yield Trouble("no-way-out", text, "", advice, shlex.join(["sysctl", "-w", *sysctls]))
         if others := {id_: errors[id_] for id_ in errors.keys() - nat - isolation}:
             text = "; ".join(f"{' '.join(id_)}: {reason}" for id_, reason in sorted(others.items()))
-            yield Trouble(
-                "rules-rejected", f"cannot write nftables tables: {text}", "", _NFTABLES_ADVICE
-            )
+            text = f"cannot write nftables tables: {text}"
+            yield Trouble("rules-rejected", text, "", *kernel.find_remedy(text))
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from meshnet.feature import Node
 from meshnet.features.cni.conflist import PROGRAM, get_conflist_name, list_configurations
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.kubernetes import CNI_CONF_DIR, FEATURE
-from meshnet.linux import sock_diag
+from meshnet.linux import kernel, sock_diag
 from meshnet.linux.bridge import is_node_device
 from meshnet.linux.firewall.service_rules import build_service_ruleset
 from meshnet.linux.links import find_link, list_links
@@ -42,8 +42,7 @@ async def prepare_host(node: Node) -> None:
     def find_module_troubles() -> Iterator[Trouble]:
         if reason := firewall.br_netfilter_error:
             text = f"pods cannot reach Services, and no pod can start, as {reason}"
-            advice = "Load the module on the host, and list it in /etc/modules-load.d."
-            yield Trouble("kubernetes-br-netfilter", text, "", advice, "modprobe br_netfilter")
+            yield Trouble("kubernetes-br-netfilter", text, "", *kernel.BR_NETFILTER.remedy)
 
     conf_dir, troubles = node.settings[CNI_CONF_DIR], node.mesh.troubles
     troubles.follow("kubernetes.host.module", find_module_troubles)

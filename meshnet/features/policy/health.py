@@ -11,6 +11,7 @@ from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.model import DIRECTIONS
 from meshnet.features.policy.native.hosts import list_older_hosts
 from meshnet.features.policy.service import PolicyService
+from meshnet.linux import kernel
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.tables import POLICY, build_table_id
 from meshnet.troubles import Trouble, join_names
@@ -47,8 +48,7 @@ def iter_troubles(service: PolicyService, mesh: Mesh) -> Iterator[Trouble]:
     yield from enforcer.helper.troubles()
     if status.error:
         text = f"{nickname} cannot write its policy rules, and attaches nothing: {status.error}"
-        advice = "Install nftables 1.0.6 or later, on a kernel with nftables' bridge family."
-        yield Trouble("policy-not-enforced", text, "", advice)
+        yield Trouble("policy-not-enforced", text, "", *kernel.find_remedy(status.error))
     elif service.waiting_for:
         text = f"{nickname} keeps its earlier policy rules, as it waits for {service.waiting_for}"
         advice = "Resolve the other troubles. No container can be attached until then."
@@ -57,10 +57,14 @@ def iter_troubles(service: PolicyService, mesh: Mesh) -> Iterator[Trouble]:
         text = f"{nickname} blocks all containers that a policy selects ({status.isolated} now), "
         text += f"as it cannot filter their traffic: {status.blocking_error}"
         if "br_netfilter" in status.blocking_error:
-            remedy = "Load the module, and list it in /etc/modules-load.d.", "modprobe br_netfilter"
+            remedy = kernel.BR_NETFILTER.remedy
         else:
-            remedy = "Use a kernel with nftables' inet family, conntrack and fib.", ""
+            remedy = kernel.find_remedy(status.blocking_error)
         yield Trouble("policy-containers-blocked", text, "", *remedy)
+    if reason := status.guards_error:
+        text = f"{nickname} has no port guards, so its containers can forge addresses, and "
+        text += f"multicast and VLAN-tagged frames bypass their policies: {reason}"
+        yield Trouble("policy-guards-missing", text, "", *kernel.find_remedy(reason))
     if status.pending:
         text = f"a policy may select {join_names(status.pending)}, whose labels are unknown, and "
         text += "isolates them meanwhile"

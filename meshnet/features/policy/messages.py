@@ -118,7 +118,8 @@ class Status(NamedTuple):
     ``isolated`` counts the local workloads that an enforced policy selects. They are cut off
     altogether if there is a ``blocking_error``. ``error`` says why the rules are not in force.
     ``pending`` names the local workloads that are isolated for lack of their labels, and
-    ``invalid`` the policies that this release cannot fully interpret.
+    ``invalid`` the policies that this release cannot fully interpret. ``guards_error`` names what
+    the host lacks for the port guards; the other rules are in force without them.
     """
 
     policies: int = 0
@@ -128,6 +129,7 @@ class Status(NamedTuple):
     error: str = ""
     pending: tuple[str, ...] = ()
     invalid: tuple[str, ...] = ()
+    guards_error: str = ""
 
 
 class Refusal(NamedTuple):

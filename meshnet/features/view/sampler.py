@@ -20,6 +20,7 @@ from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.flow_meter import FlowMeter
 from meshnet.features.view.packets.segment import Segment
 from meshnet.ids import Address, Network
+from meshnet.linux import kernel
 from meshnet.linux.addresses import host_addresses
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.tables import SAMPLES, build_table_id
@@ -169,6 +170,9 @@ class Sampler:
                 self._rules = await asyncio.shield(opening)
             except (OSError, MeshError) as error:
                 self.promiscuous_reason = reason_of(error)
+                # Without nftables, the troubles of the firewall name the cause where it matters.
+                named = kernel.find_named(self.promiscuous_reason)
+                kernel.worked_around.update(each for each in named if each.family)
                 await asyncio.to_thread(_remove_stale_rules, device)
             except asyncio.CancelledError:
                 # The rules must not outlive the node.

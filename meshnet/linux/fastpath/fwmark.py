@@ -40,7 +40,7 @@ class TunnelMarker:
         self._table = _get_table_id(peer)
         self._writer = TableWriter()
         self._hosts = set(hosts)
-        self._is_active = any(map(_needs_mark, self._hosts))
+        self._is_active = any(map(needs_mark, self._hosts))
         names = ", ".join(f'"{name}"' for name in devices)
         self._chains = _RULES.format(devices=names, mark=MARK)
         self._write()
@@ -49,7 +49,7 @@ class TunnelMarker:
         """Track opened and closed tunnels; set the fwmark if needed. Raises FastPathError."""
         opened = set(opened)
         self._hosts = (self._hosts | opened) - set(closed)
-        if not self._is_active and any(map(_needs_mark, opened)):
+        if not self._is_active and any(map(needs_mark, opened)):
             self._is_active = True
             self._write()
 
@@ -75,7 +75,7 @@ class TunnelMarker:
                 for host in hosts
                 if any(ipaddress.ip_address(host) in network for network in changes.routes)
             )
-        return any(map(_needs_mark, hosts))
+        return any(map(needs_mark, hosts))
 
 
 def remove_mark_rules(peer: PeerName) -> None:
@@ -87,6 +87,6 @@ def _get_table_id(peer: PeerName) -> TableId:
     return TableId("netdev", nftables.get_table_name(peer))
 
 
-def _needs_mark(host: str) -> bool:
+def needs_mark(host: str) -> bool:
     """Return True if the node's fwmark changes the route to ``host``."""
     return lookup_route(host, MARK) != lookup_route(host, 0)

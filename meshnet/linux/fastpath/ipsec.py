@@ -24,6 +24,7 @@ from typing import NamedTuple, Self
 
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
+from meshnet.linux import kernel
 from meshnet.linux.links import MIN_UNPRIVILEGED_PORT
 from meshnet.linux.netlink import (
     Flags,
@@ -185,8 +186,11 @@ class Ipsec:
             state.policies |= missing  # Record first, so that a partial failure is cleaned up.
             self._policy_count = _UNKNOWN
             _send_batch([self._build_policy_update(host, policy) for policy in missing])
-        with contextlib.suppress(OSError):
+        try:
             self._install_keys(host, state, seal)
+        except OSError as error:
+            if ":" in host and error.errno == errno.EPROTONOSUPPORT:
+                kernel.worked_around.add(kernel.ESP6)
 
     def _install_keys(self, host: str, state: _HostState, seal: Seal) -> None:
         source = _find_source_address(host)
@@ -271,6 +275,12 @@ class Ipsec:
         return _PUT_POLICY, Flags.REPLACE, body + pack_attr(_XFRMA_TMPL, template)
 
 
+def probe(loopback: str) -> None:
+    """Raise OSError unless the kernel supports ESP for the IP version of a loopback address."""
+    with _install_loopback_sa(1, loopback):
+        pass
+
+
 def remove_keys(peer: PeerName) -> None:
     """Remove a killed node's IPsec SAs; call before removing its tunnels. Raises OSError."""
     reqid = _reqid(peer)
@@ -341,14 +351,14 @@ def _open_esp_probe(reqid: int) -> Iterator[socket.socket]:
 
 
 @contextlib.contextmanager
-def _install_loopback_sa(reqid: int) -> Iterator[None]:
+def _install_loopback_sa(reqid: int, address: str = _LOOPBACK) -> Iterator[None]:
     """Install a temporary loopback SA with a random key. Raises OSError."""
     key = EspKey(int.from_bytes(os.urandom(4), "big") | 0x100, os.urandom(36))
-    _send_batch([_build_sa_add(_LOOPBACK, _LOOPBACK, key, reqid)])
+    _send_batch([_build_sa_add(address, address, key, reqid)])
     try:
         yield
     finally:
-        _send_batch([_build_sa_delete((_LOOPBACK, key.spi))])
+        _send_batch([_build_sa_delete((address, key.spi))])
 
 
 def _list_policy_ids(reqid: int) -> Iterator[bytes]:
@@ -378,8 +388,9 @@ def _dump(command: int) -> Iterator[bytes]:
 
 def _send_batch(requests: list[RequestMessage]) -> None:
     """Send XFRM requests; raise OSError for any failure except an already deleted object."""
-    for error in request_batch(requests, NETLINK_XFRM).values() if requests else ():
-        if error not in (errno.ENOENT, errno.ESRCH):
+    for index, error in request_batch(requests, NETLINK_XFRM).items() if requests else ():
+        # For a new SA, ENOENT means that the kernel lacks a part of the cipher.
+        if requests[index][0] == _NEW_SA or error not in (errno.ENOENT, errno.ESRCH):
             raise OSError(error, "the kernel rejected an IPsec SA or policy")
 
 

@@ -20,8 +20,9 @@ from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU, MAC_BYTES
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
+from meshnet.linux import kernel
 from meshnet.linux.fastpath.bridge_ports import BridgePorts, find_blocker, restore_tap
-from meshnet.linux.fastpath.fwmark import TunnelMarker, remove_mark_rules
+from meshnet.linux.fastpath.fwmark import TunnelMarker, needs_mark, remove_mark_rules
 from meshnet.linux.fastpath.icmp_filter import IcmpFilter
 from meshnet.linux.fastpath.ipsec import Ipsec
 from meshnet.linux.fastpath.oversize_filter import add_oversize_filter, remove_oversize_filter
@@ -210,9 +211,9 @@ class KernelPath:
             except OSError as error:
                 if error.errno in (errno.EPERM, errno.ENODEV):
                     raise
-                self.oversize_error = (
-                    f"no tc filter: {error.strerror}: load cls_bpf, act_mirred and sch_ingress"
-                )
+                is_missing = error.errno in (errno.ENOENT, errno.EOPNOTSUPP)
+                cause = kernel.TC.absence if is_missing else error.strerror
+                self.oversize_error = f"no tc filter: {cause}"
 
     def _adopt_oversize_filter(self, *, is_needed: bool) -> None:
         """Update the tc filter for oversized packets, but never remove it. Raises OSError.
@@ -307,6 +308,8 @@ class KernelPath:
         try:
             if self._marker is not None:
                 self._marker.update_hosts(diff.opened, diff.closed)
+            elif any(map(needs_mark, diff.opened)):
+                kernel.worked_around.update(kernel.find_named(self.fwmark_error))
             self._install_keys(diff)
             self._tunnels.prepare(diff, changes)
             self._ports.update_fdb(changes)

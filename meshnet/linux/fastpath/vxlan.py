@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from meshnet.errors import FastPathError
 from meshnet.ids import Endpoint, PeerName
+from meshnet.linux import kernel
 from meshnet.linux.bridge import build_alias
 from meshnet.linux.fastpath import fdb
 from meshnet.linux.fastpath.ingress_filter import IngressFilter, remove_rules
@@ -133,7 +134,7 @@ class VxlanTunnels:
     def _describe_error(self, error: OSError) -> str:
         reason = {
             errno.EPERM: "no permission: run as root (CAP_NET_ADMIN)",
-            errno.EOPNOTSUPP: "the kernel does not support it: modprobe vxlan",
+            errno.EOPNOTSUPP: kernel.VXLAN.absence,
             errno.EEXIST: f"another device, perhaps of another network, uses VNI {self._vni} on "
             f"UDP port {self.port}: choose another --fastpath-port",
             errno.EADDRINUSE: f"UDP port {self.port} is in use: choose another --fastpath-port",

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 import socket
 import time
 from collections.abc import Collection
@@ -101,6 +102,14 @@ class BridgeNetfilter:
 def is_loaded() -> bool:
     """Return True if br_netfilter is loaded, or built into the kernel."""
     return _SYSCTL.exists()
+
+
+def is_loadable() -> bool:
+    """Return True if modprobe would load the module. Loading it would affect all bridges."""
+    with contextlib.suppress(TapError, OSError):
+        steps = run_program("modprobe", "--dry-run", "--verbose", _MODULE)
+        return not re.search(r"^install \S*(false|true)\b", steps, re.MULTILINE)
+    return False
 
 
 def load_module(*, is_kubernetes: bool) -> str:

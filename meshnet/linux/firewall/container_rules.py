@@ -40,7 +40,7 @@ chain keep_source {{
 chain from_near {{
   jump keep_source
   iifname "{bridge}" masquerade
-  fib saddr type local masquerade
+  fib saddr type local masquerade  # else: continue
 }}
 chain no_leak {{
   type filter hook postrouting priority srcnat + 20;
@@ -62,11 +62,11 @@ chain published {{
 }}
 chain from_network {{
   type nat hook prerouting priority dstnat;
-  ip daddr != 127.0.0.0/8 fib daddr type local jump published
+  ip daddr != 127.0.0.0/8 fib daddr type local jump published  # else: continue
 }}
 chain from_host {{
   type nat hook output priority -100;
-  fib daddr type local jump published
+  fib daddr type local jump published  # else: continue
 }}
 """  # noqa: E501  # An nftables rule is one line.
 # To publish a port on 127.0.0.1, the node and CNI's portmap set route_localnet on the bridge.

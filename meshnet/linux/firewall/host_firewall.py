@@ -11,6 +11,7 @@ from functools import reduce
 
 from meshnet.errors import MeshError, TapError, reason_of
 from meshnet.ids import Network
+from meshnet.linux import kernel
 from meshnet.linux.firewall import (
     br_netfilter,
     conntrack,
@@ -284,8 +285,13 @@ class HostFirewall:
         if nat != self._nat or is_rewritten:
             overlay = host.list_networks(4)
             stale = StaleFlows(self._nat, nat, host.local, overlay, is_rewritten=is_rewritten)
-            if stale.hints:
-                conntrack.delete_flows(stale, stale.hints)
+            try:
+                if stale.hints:
+                    conntrack.delete_flows(stale, stale.hints)
+            except OSError as error:
+                if error.errno not in nftables.NO_SUBSYSTEM:
+                    raise
+                kernel.worked_around.add(kernel.CTNETLINK)  # The entries expire.
             self._nat = nat
 
 

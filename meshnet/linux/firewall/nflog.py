@@ -9,6 +9,7 @@ import socket
 import struct
 from collections import deque
 
+from meshnet.linux import kernel
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
     AttrSelector,
@@ -93,6 +94,8 @@ class LogSocket:
             self._socket.recv(_RECEIVE_BYTES)
             if (number := -struct.unpack_from("=i", body)[0]) not in (errno.EPERM, errno.EBUSY):
                 break
+        if number == errno.EINVAL:
+            raise OSError(number, kernel.NFLOG.absence)
         raise OSError(number, f"cannot bind an NFLOG group ({errno.errorcode[number]})")
 
     def _estimate_bytes(self, samples: int) -> int:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
+import re
 import select
 import socket
 import struct
@@ -19,6 +21,7 @@ from typing import NamedTuple
 
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
+from meshnet.linux import kernel
 from meshnet.linux.commands import run_program
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
@@ -66,6 +69,9 @@ _VERDICT_CODE, _VERDICT_CHAIN, _GOTO = 1, 2, -4
 _OBJ_TABLE, _OBJ_NAME, _OBJ_DATA = 1, 2, 4
 _COUNTER_PACKETS = 2
 
+NO_SUBSYSTEM = (errno.EINVAL, errno.EPROTONOSUPPORT)
+"""The errors of a valid request if the kernel lacks its nfnetlink subsystem, or nfnetlink."""
+
 # family, version, resource
 _HEADER = struct.Struct(">BBH")
 # A netlink attribute holds at most 64 KiB.
@@ -82,6 +88,10 @@ _CHAIN_ATTRIBUTES = {
     _SUBSYSTEM << 8 | 6: 2,
     _SUBSYSTEM << 8 | 8: 2,
 }
+# Writers retry a rejected table every few seconds, and each probe runs `nft`.
+_ABSENCE_TTL_S = 60.0
+_probed: dict[kernel.KernelFeature, tuple[bool, float]] = {}
+"""Whether each probed feature is missing, and until when that result is valid."""
 
 
 class TableId(NamedTuple):
@@ -197,11 +207,86 @@ def _is_ignorable(kind: int, body: bytes) -> bool:
 
 
 def load(rules: str) -> None:
-    """Apply an nftables script atomically by running `nft`. Raises FastPathError."""
+    """Apply an nftables script atomically by running `nft`.
+
+    Rules that need a missing kernel feature are replaced by its fallback. Raises FastPathError,
+    which names the missing features that have none.
+    """
     try:
-        run_program("nft", "-f", "-", stdin=rules, raises=FastPathError)
+        _run_nft(rules)
+    except FastPathError as error:
+        missing = _find_missing(rules) if _is_rejection(error) else []
+        if not missing:
+            raise
+        for feature in missing:
+            rules = re.sub(*feature.fallback, rules) if feature.fallback else rules
+        if needed := [each.absence for each in missing if each.is_needed_by(rules)]:
+            raise FastPathError("; ".join(needed)) from error
+        _run_nft(rules)
+        kernel.worked_around.update(missing)
+
+
+def _run_nft(script: str, *options: str) -> None:
+    try:
+        run_program("nft", *options, "-f", "-", stdin=script, raises=FastPathError)
     except FileNotFoundError:
-        raise FastPathError("nft is missing: install nftables") from None
+        raise FastPathError(kernel.NFT.absence) from None
+
+
+def _is_rejection(error: FastPathError) -> bool:
+    """Return True if `nft` has exited with an error, unlike after a timeout or a crash."""
+    return str(error).startswith("nft failed")
+
+
+def _find_missing(script: str) -> list[kernel.KernelFeature]:
+    """Return the missing kernel features that a script needs. Raises FastPathError."""
+    if lacks_nftables():
+        raise FastPathError(kernel.NFTABLES.absence)
+    for group in (kernel.FAMILIES.values(), kernel.EXPRESSIONS):
+        if missing := [each for each in group if each.is_needed_by(script) and _lacks(each)]:
+            return missing
+    return []
+
+
+def _lacks(feature: kernel.KernelFeature) -> bool:
+    """Like `lacks_feature`, but cached, and False if the probe is inconclusive."""
+    is_missing, expiry = _probed.get(feature, (False, -math.inf))
+    if time.monotonic() >= expiry:
+        try:
+            is_missing = lacks_feature(feature)
+        except (FastPathError, OSError):
+            return False
+        _probed[feature] = is_missing, time.monotonic() + _ABSENCE_TTL_S if is_missing else math.inf
+    return is_missing
+
+
+def lacks_feature(feature: kernel.KernelFeature) -> bool:
+    """Return True if the kernel rejects the probe of a part of nftables, which is not committed.
+
+    Raises FastPathError or OSError if the probe cannot tell.
+    """
+    is_family = feature in kernel.FAMILIES.values()
+    objects = "counter probe { }\n" * ("counter name" in feature.probe)
+    script = f"table {feature.family} meshnet {{\n{objects}chain c {{\n{feature.probe}\n}}\n}}\n"
+    try:
+        _run_nft(script, "--check")
+    except FastPathError as error:
+        if not _is_rejection(error):
+            raise
+        # The control experiment: all but the feature must work.
+        read_generation()
+        _run_nft("" if is_family else f"table {feature.family} meshnet {{ }}\n", "--check")
+        return True
+    return False
+
+
+def lacks_nftables() -> bool:
+    """Return True if the kernel lacks nftables as a whole, or even nfnetlink."""
+    try:
+        read_generation()
+    except OSError as error:
+        return error.errno in NO_SUBSYSTEM
+    return False
 
 
 def lacks_family(family: str) -> bool:
@@ -213,7 +298,7 @@ def lacks_family(family: str) -> bool:
     try:
         run_transaction([(_NEWTABLE, int(Flags.ACK), _HEADER.pack(FAMILIES[family], 0, 0))])
     except OSError as error:
-        return error.errno == errno.EOPNOTSUPP
+        return error.errno in (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
     return False
 
 
@@ -225,7 +310,7 @@ def get_table_name(peer: PeerName) -> str:
 def remove_table(table: TableId) -> None:
     """Delete an nftables table if it exists."""
     with contextlib.suppress(FastPathError):
-        load(f"delete table {table.family} {table.name}\n")
+        _run_nft(f"delete table {table.family} {table.name}\n")
 
 
 def change_elements(changes: Iterable[ElementChange]) -> None:

@@ -25,7 +25,7 @@ chain remote_backends {{
   {from_overlay} accept
   ip daddr @masqueraded accept
   ct status dnat {to_overlay} masquerade
-  fib saddr type local {to_overlay} masquerade
+  fib saddr type local {to_overlay} masquerade  # else: continue
 }}
 """
 # `container_rules` masquerades the host's and its neighbours' connections to a container that

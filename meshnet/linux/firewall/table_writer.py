@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 
 from meshnet.errors import MeshError, reason_of
+from meshnet.linux import kernel
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.tables import (
@@ -175,8 +176,9 @@ def _find_unsupported(tables: Collection[TableId]) -> dict[TableId, str]:
     missing = set(filter(nftables.lacks_family, families))
     _missing_families.update(missing)
     _missing_families.difference_update(families - missing)  # nf_tables was loaded meanwhile.
+    lacks_all = bool(missing) and nftables.lacks_nftables()
     return {
-        id_: f"the kernel lacks the nftables family {id_.family}"
+        id_: (kernel.NFTABLES if lacks_all else kernel.FAMILIES[id_.family]).absence
         for id_ in tables
         if id_.family in missing
     }

@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from meshnet.core.switch.ethernet import is_group
 from meshnet.errors import FastPathError
 from meshnet.ids import Endpoint, PeerName
-from meshnet.linux import genetlink
+from meshnet.linux import genetlink, kernel
 from meshnet.linux.bridge import build_alias
 from meshnet.linux.fastpath.tunnels import (
     MAX_DEVICE_MTU,
@@ -352,7 +352,8 @@ class OdpTunnels:
     def _describe_error(self, error: OSError) -> str:
         reason = {
             errno.EPERM: "no permission: run as root (CAP_NET_ADMIN)",
-            errno.ENOENT: "the kernel has no openvswitch module: use another --fastpath",
+            errno.ENOENT: f"{kernel.OPENVSWITCH.absence}: use another --fastpath",
+            errno.EOPNOTSUPP: kernel.VXLAN.absence,
             errno.EADDRINUSE: f"UDP port {self.port} is in use: choose another --fastpath-port",
             errno.EEXIST: f"another device uses UDP port {self.port} or the same name: choose "
             "another --fastpath-port",

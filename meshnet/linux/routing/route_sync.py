@@ -6,6 +6,7 @@ import errno
 import os
 from collections.abc import Iterable, Mapping, Sequence
 
+from meshnet.linux import kernel
 from meshnet.linux.netlink import RequestMessage, request_batch
 from meshnet.linux.routing.routes import (
     RTN_UNICAST,
@@ -47,4 +48,6 @@ def describe_error(error: OSError) -> str:
     """Explain why the node could not change a policy rule or one of its tables."""
     if error.errno == errno.EPERM:
         return "policy rules require CAP_NET_ADMIN"
+    if error.errno in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
+        return kernel.POLICY_ROUTING.absence
     return f"the kernel rejected the policy rule: {error.strerror}"

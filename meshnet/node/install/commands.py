@@ -1,4 +1,4 @@
-"""The click commands `meshnet install`, `join-command`, `uninstall` and `check-config`."""
+"""The click commands `meshnet install`, `join-command`, `uninstall`, and the two checks."""
 
 from __future__ import annotations
 
@@ -154,6 +154,26 @@ def check_config(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     for warning in checked["warnings"]:
         click.echo(f"Warning: {warning}.")
     click.echo("The configuration is valid.")
+
+
+@click.command()
+@click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
+def check_host(as_json: bool) -> None:
+    """Report which kernel features this host has, and which data path a node will get.
+
+    It needs no node, and leaves no device, rule, file or sysctl behind. The exit status is 1 if a
+    node could not start.
+    """
+    from meshnet.node.install.check_host import check_host as check
+    from meshnet.node.install.check_host import print_report
+
+    report = check()
+    if as_json:
+        click.echo(json.dumps(report, indent=2))
+    else:
+        print_report(report)
+    if report["errors"]:
+        raise ConfigError(f"a node cannot start on this host: {'; '.join(report['errors'])}")
 
 
 def _format_value(value: str | int | bool | list[str] | None) -> str:

@@ -12,7 +12,7 @@ from meshnet.features.policy.enforcer.secondary_ports import SecondaryPortFinder
 from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.messages import Refusal, Status
 from meshnet.features.policy.model import Direction, Verdict
-from meshnet.linux import links
+from meshnet.linux import kernel, links
 from meshnet.linux.addresses import host_addresses
 from meshnet.linux.firewall import conntrack
 from meshnet.linux.firewall.incremental.writer import ModelWriter
@@ -35,6 +35,10 @@ class Enforcer:
         self._refusals = refusals
         self._finder = finder
         self._retry_at = 0.0
+        self._dormant: set[int] = set()
+        """The indexes of the ports that `_block_ports` has made dormant."""
+        self._found_dormant = {link.index for link in links.list_links() if link.is_dormant}
+        """The devices that an earlier run, or another program, has made dormant."""
 
     def commit(self) -> Status:
         """Put the engine's facts in force, or block the subjects if that is not possible."""
@@ -42,12 +46,17 @@ class Enforcer:
         self._finder.update(engine.inventory, engine.networks)
         engine.compile()
         writer.write()
-        if (error := writer.errors.get(engine.compiler.filter.id, "")) != engine.table_error:
-            engine.table_error = error
+        table_error = writer.errors.get(engine.compiler.filter.id, "")
+        error = writer.errors.get(engine.compiler.guards.id, "")
+        # Any other failure may be transient, and new containers then wait for their guards.
+        guards_error = error if kernel.find_named(error) else ""
+        if (table_error, guards_error) != (engine.table_error, engine.guards_error):
+            engine.table_error, engine.guards_error = table_error, guards_error
             engine.compile()
             writer.write()
         self._refusals.restart_counting(writer.replacements - replacements)
-        errors = [writer.errors.get(engine.compiler.guards.id, ""), self._set_masks()]
+        error = writer.errors.get(engine.compiler.guards.id, "")
+        errors = ["" if guards_error else error, self._block_ports(), self._set_masks()]
         self._finder.set_masks(engine.compiler.subjects)
         # A new holder of an address must not inherit the connections of the previous one.
         if any(address in engine.inventory.holders for address in engine.inventory.released):
@@ -82,6 +91,29 @@ class Enforcer:
     def list_refusals(self) -> list[Refusal]:
         self._refusals.collect(self.engine, self.writer)
         return self._refusals.list_refusals()
+
+    def _block_ports(self) -> str:
+        """Block containers by their ports' state while the guards' table cannot block them.
+
+        Returns the reason for a failure, or "".
+        """
+        compiler, reason = self.engine.compiler, ""
+        is_needed = bool(self.engine.blocking_error) and compiler.guards.id in self.writer.errors
+        blocked = set()
+        for subject in compiler.subjects.values() if is_needed or self._found_dormant else ():
+            indexes = {port.interface_index for port in subject.workload.ports}
+            self._dormant |= indexes & self._found_dormant
+            self._found_dormant -= indexes
+            blocked |= indexes if is_needed and subject.is_blocked else set()
+        for index in blocked ^ self._dormant:
+            try:
+                links.set_dormant(index, is_dormant=index in blocked)
+            except OSError as error:
+                if error.errno != errno.ENODEV:
+                    reason = f"cannot set a bridge port's link mode: {error.strerror}"
+                    continue
+            self._dormant ^= {index}
+        return reason
 
     def _set_masks(self) -> str:
         """Update the ports' group_fwd_mask; return the reason for a failure, or ""."""

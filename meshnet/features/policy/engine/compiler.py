@@ -46,6 +46,7 @@ class _Conditions(NamedTuple):
     has_guards: bool = False
     exempt: tuple[AnySelector, ...] = ()
     can_filter: bool = True
+    can_guard: bool = True
 
 
 class Compiler:
@@ -99,14 +100,17 @@ class Compiler:
                     if selector.evaluate(self.subjects[local].workload) is not False:
                         self._outdated.add(local)
 
-    def compile(self, skeleton: str, settings: Guards, *, can_filter: bool) -> set[str]:
+    def compile(
+        self, skeleton: str, settings: Guards, *, can_filter: bool, can_guard: bool = True
+    ) -> set[str]:
         """Bring the tables up to date, and return the keys of the subjects that may have changed.
 
         ``skeleton`` is the result of `rules.build_skeleton`. Unless the host ``can_filter`` bridged
-        packets, isolated containers are blocked entirely.
+        packets, isolated containers are blocked entirely. Unless it ``can_guard``, no subject is
+        guarded, but the table ``guards`` keeps its content for the next attempt to write it.
         """
         has_guards = settings.is_forced or bool(self._enforced)
-        conditions = _Conditions(has_guards, settings.exempt, can_filter)
+        conditions = _Conditions(has_guards, settings.exempt, can_filter, can_guard)
         if conditions != self._conditions:
             self._conditions = conditions
             self._outdated.update(self.subjects)
@@ -175,7 +179,7 @@ class Compiler:
         for group in groups.values():
             self._chains.acquire(group)
         isolated = {direction for direction, group in groups.items() if group.is_enforced}
-        port, (has_guards, exempt, can_filter) = workload.port, self._conditions
+        port, (has_guards, exempt, can_filter, can_guard) = workload.port, self._conditions
         is_exempt = any(selector.evaluate(workload) for selector in exempt)
         is_blocked = port is not None and bool(isolated) and not can_filter
         guard_elements: list[Element] = []
@@ -200,7 +204,7 @@ class Compiler:
                 proxies.append(clients)
         subject = Subject(
             *(workload, groups, bool(isolated), is_blocked),
-            is_blocked or (port is not None and has_guards and not is_exempt),
+            can_guard and (is_blocked or (port is not None and has_guards and not is_exempt)),
             *(tuple(filter_elements), tuple(guard_elements), tuple(proxies)),
         )
         for table, element in self._list_elements(subject):

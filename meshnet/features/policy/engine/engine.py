@@ -25,6 +25,8 @@ class PolicyEngine:
         self.inventory = Inventory(peer, settings.pod_prefix)
         self.table_error = ""
         """Why the filter table cannot be written. The next `compile` then blocks its subjects."""
+        self.guards_error = ""
+        """What the host lacks for the table of the port guards, or an empty string."""
         self.former_holders: dict[bytes, Workload] = {}
         """The last holders of the addresses of removed workloads. The caller clears this map."""
         self._guards = Guards()
@@ -71,6 +73,7 @@ class PolicyEngine:
             self._skeleton,
             Guards(is_forced or settings.has_guards, exempt),
             can_filter=not self.blocking_error,
+            can_guard=not self.guards_error,
         )
         self._unchecked_ports = {k for k in self._unchecked_ports if self._has_wrong_mask(k)}
 
@@ -116,6 +119,7 @@ class PolicyEngine:
             self.blocking_error if self._policies else "",
             pending=tuple(sorted(each.workload.name for each in pending)),
             invalid=tuple(sorted(name for name, is_ok in self._policies.items() if not is_ok)),
+            guards_error=self.guards_error,
         )
 
     def _has_wrong_mask(self, key: str) -> bool:

@@ -27,6 +27,7 @@ from meshnet.features.services.balancer.inheritance import Inheritance, read_inh
 from meshnet.features.services.balancer.rejections import Rejection, RejectionReader
 from meshnet.features.services.model import ServiceId
 from meshnet.ids import Address, Interface
+from meshnet.linux import kernel
 from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.troubles import Trouble
@@ -167,11 +168,7 @@ class Balancer:
             yield Trouble("services-not-balanced", text, "", advice, command, _TROUBLE_GRACE_S)
         if reason := self._cleaner.error:
             text = f"UDP flows stay with a service's former backends, as conntrack fails: {reason}"
-            advice, command = (
-                "Load the kernel module for ctnetlink.",
-                "modprobe nf_conntrack_netlink",
-            )
-            yield Trouble("service-flows-stale", text, "", advice, command)
+            yield Trouble("service-flows-stale", text, "", *kernel.CTNETLINK.remedy)
         yield from self._conflicts.iter_troubles()
         yield from self._policy_troubles
 

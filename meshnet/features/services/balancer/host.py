@@ -11,7 +11,7 @@ from meshnet.features.attach.ports import Port, Ports
 from meshnet.features.firewall.service import FirewallService
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.ids import Interface
-from meshnet.linux import links
+from meshnet.linux import kernel, links
 from meshnet.linux.firewall import forwarding
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.service_rules import BalancerNeeds, build_balancer_ruleset
@@ -107,11 +107,10 @@ class BalancerHost:
             advice = "Resolve the trouble no-host-address, or start the node with --address."
             return Obstacle("it has no overlay address", advice)
         if table_error:
-            advice = "Install nftables 1.0.6 or later, on a kernel with its inet family and NAT."
-            return Obstacle(f"it cannot write its nftables rules ({table_error})", advice)
+            reason = f"it cannot write its nftables rules ({table_error})"
+            return Obstacle(reason, *kernel.find_remedy(table_error))
         if reason := self.firewall.br_netfilter_error:
-            advice = "Load the module br_netfilter, and list it in /etc/modules-load.d."
-            return Obstacle(reason, advice, "modprobe br_netfilter")
+            return Obstacle(reason, *kernel.BR_NETFILTER.remedy)
         if outcome is not None and interface in outcome.not_forwarding:
             advice = "Enable it, and correct the network configuration that has disabled it."
             command = f"sysctl -w net/ipv4/conf/{interface}/forwarding=1"

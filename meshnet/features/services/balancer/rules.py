@@ -163,12 +163,12 @@ chain translate {{
 chain nat_prerouting {{
   type nat hook prerouting priority -110;
   jump translate
-  ip daddr != 127.0.0.0/8 fib daddr type local goto to_this_host
+  ip daddr != 127.0.0.0/8 fib daddr type local goto to_this_host  # else: continue
 }}
 chain nat_output {{
   type nat hook output priority -110;
   jump translate
-  meta nfproto ipv4 fib daddr type local goto to_this_host
+  meta nfproto ipv4 fib daddr type local goto to_this_host  # else: continue
 }}
 chain refuse {{
   ct state invalid drop
@@ -203,7 +203,7 @@ chain translated {{
 chain mark_outsider {{
   ct original ip daddr @vips4 accept
   meta iif 0 {ip} saddr {overlay} accept
-  fib saddr type != local ip dscp set {dscp}
+  fib saddr type != local ip dscp set {dscp}  # else: ip dscp set {dscp}
 }}
 chain before_masquerading {{
   type filter hook postrouting priority srcnat - 5;

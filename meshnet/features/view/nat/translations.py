@@ -25,6 +25,7 @@ from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.view.facts import TranslationFact
 from meshnet.features.view.record import MAX_FLOWS, Record
 from meshnet.features.view.series import STEP_S, compute_step
+from meshnet.linux import kernel
 from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
@@ -207,5 +208,4 @@ def _describe_error(error: OSError) -> Trouble:
     )
     if isinstance(error, PermissionError):
         return Trouble("conntrack-unread", text, advice="Give the node CAP_NET_ADMIN.")
-    advice, command = "Load the kernel's ctnetlink module.", "modprobe nf_conntrack_netlink"
-    return Trouble("conntrack-unread", text, advice=advice, command=command)
+    return Trouble("conntrack-unread", text, "", *kernel.CTNETLINK.remedy)

@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import socket
 from collections import Counter
 from collections.abc import Collection, Sequence
 
-from meshnet.errors import MeshError, reason_of
+from meshnet.errors import MeshError, TapError, reason_of
+from meshnet.linux import kernel
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.commands import UnsupportedCommandError, pack_commands
 from meshnet.linux.firewall.incremental.model import TableModel
@@ -39,8 +41,17 @@ class ModelWriter:
         self._tables = tables
         self._skeletons: dict[TableId, str] = {}
         """The skeleton of each table that is known to match its model."""
-        self._notifications = nftables.open_notification_socket()
-        self._requests = open_batch_socket(NETLINK_NETFILTER)
+        self._has_nfnetlink = True
+        try:
+            self._notifications = nftables.open_notification_socket()
+            self._requests = open_batch_socket(NETLINK_NETFILTER)
+        except OSError as error:
+            if error.errno != errno.EPROTONOSUPPORT:
+                raise
+            # The caller must keep running to fail closed, so it gets a socket that stays idle.
+            self._has_nfnetlink = False
+            idle = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+            self._notifications = self._requests = idle
         self._marks = [nftables.build_table_mark(table.id) for table in tables]
         self._own_transactions = 0
         self._is_transaction_relevant = False
@@ -57,12 +68,14 @@ class ModelWriter:
 
         New chains, new sets and copies are committed first, and then all other changes together.
         If a step fails, the tables are replaced one by one, so that a missing kernel module
-        disables only the table that needs it.
+        disables only the table that needs it. A table that has failed is retried on its own.
         """
-        self.errors = {}
+        failed, self.errors = self.errors, {}
         changes = {table: table.take_changes() for table in self._tables}
         outdated = [t for t in self._tables if self._skeletons.get(t.id) != t.skeleton]
         changes = {t: c for t, c in changes.items() if t.skeleton and any(c) and t not in outdated}
+        separate = [table for table in outdated if table.id in failed]
+        outdated = [table for table in outdated if table.id not in failed]
         try:
             created = [command for each in changes.values() for command in each.created]
             if not self._send(created):
@@ -74,12 +87,13 @@ class ModelWriter:
                 script = [table.format_changes(each) for table, each in changes.items()]
                 self._load("".join(script), outdated)
         except (MeshError, OSError):
-            for table in (*changes, *outdated):
-                try:
-                    self._load("", [table])
-                except (MeshError, OSError) as error:
-                    self._skeletons.pop(table.id, None)
-                    self.errors[table.id] = reason_of(error)
+            separate = [*changes, *outdated, *separate]
+        for table in separate:
+            try:
+                self._load("", [table])
+            except (MeshError, OSError) as error:
+                self._skeletons.pop(table.id, None)
+                self.errors[table.id] = reason_of(error)
 
     def flush_set(self, table: TableId, name: str) -> None:
         """Empty a dynamic set that has elements. Raises MeshError or OSError."""
@@ -120,6 +134,10 @@ class ModelWriter:
 
     def _load(self, script: str, replaced: Collection[TableModel]) -> None:
         """Run ``script`` and replace tables in the same transaction, while their copies filter."""
+        if replaced and (not self._has_nfnetlink or nftables.lacks_nftables()):
+            if any(table.skeleton for table in replaced):
+                raise TapError(kernel.NFTABLES.absence)
+            return
         existing = set(nftables.list_tables() if replaced else ())
         copies = {build_copy_id(table.id): table for table in replaced}
         # An existing copy is at least as recent as its table, and may have the only intact rules.

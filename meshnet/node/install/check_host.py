@@ -1,0 +1,267 @@
+"""`meshnet check-host`: finds out which kernel features a node would have on this host.
+
+The probes create what a node creates, in a network namespace that disappears with the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import re
+import socket
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypedDict
+
+import click
+from rich.table import Table
+
+from meshnet.cli.render import Listing, add_row, show
+from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
+from meshnet.errors import ConfigError, MeshError
+from meshnet.ids import PEER_NAME_BYTES, PeerName
+from meshnet.linux import kernel, links, sock_diag
+from meshnet.linux.commands import run_program
+from meshnet.linux.fastpath import ipsec
+from meshnet.linux.fastpath.ingress_filter import IngressFilter
+from meshnet.linux.fastpath.oversize_filter import add_oversize_filter
+from meshnet.linux.firewall import br_netfilter, conntrack, nftables
+from meshnet.linux.genetlink import resolve_family
+from meshnet.linux.kernel import KernelFeature
+from meshnet.linux.ovs import get_default_rundir, has_switch
+from meshnet.linux.routing.neighbours import read_neighbour_table
+from meshnet.linux.routing.rules import reconcile_rule
+from meshnet.node.arch_check import check_architecture
+from meshnet.settings.options import kernel_sends_igmp
+from meshnet.tap.device import Tap
+from meshnet.wire.fast_path import MIN_PORT
+
+# linux/sched.h
+_CLONE_NEWUSER, _CLONE_NEWNET = 0x10000000, 0x40000000
+_LOOPBACK_INDEX = 1
+_PEER = PeerName(bytes(PEER_NAME_BYTES))
+_CGROUPS = Path("/sys/fs/cgroup")
+# A node that `meshnet install` has configured cannot start without these.
+_REQUIRED = (kernel.TUN, kernel.BRIDGE)
+
+_States = dict[KernelFeature, bool | None]
+
+
+class FeatureReport(TypedDict):
+    """A kernel feature. ``available`` is None if its probe could not run."""
+
+    id: str
+    name: str
+    available: bool | None
+    options: list[str]
+    modules: list[str]
+    needed_for: str
+    advice: str
+    command: str
+
+
+class HostReport(TypedDict):
+    """The result of `check_host`; see docs/reference/commands.md."""
+
+    kernel: str
+    architecture: str
+    nft: str
+    data_path: str | None
+    trusted_data_path: str | None
+    neighbour_limits: dict[str, int]
+    features: list[FeatureReport]
+    loaded_modules: list[str]
+    warnings: list[str]
+    errors: list[str]
+
+
+def check_host() -> HostReport:
+    """Probe the host. The process must have one thread, and loses the host's network."""
+    # Only root's PATH has nft and modprobe on Debian.
+    os.environ["PATH"] = os.environ.get("PATH", os.defpath) + ":/usr/sbin:/sbin" * bool(
+        os.geteuid()
+    )
+    system, modules, version = os.uname(), _list_modules(), _read_nft_version()
+    limits, warnings, errors = _read_neighbour_limits(), [], []
+    states: _States = dict.fromkeys(kernel.FEATURES)
+    states |= {
+        kernel.NFT: version is not None,
+        kernel.BR_NETFILTER: br_netfilter.is_loaded() or br_netfilter.is_loadable(),
+        kernel.MULTICAST: kernel_sends_igmp(),
+        kernel.CPU_CGROUP: _has_cgroup_controller("cpu"),
+        kernel.MEMORY_CGROUP: _has_cgroup_controller("memory"),
+    }
+    runs_switch = has_switch(get_default_rundir())
+    if _enter_new_namespace():
+        states |= {feature: _run_probe(probe) for feature, probe in _PROBES.items()}
+        for feature in (*kernel.FAMILIES.values(), *kernel.EXPRESSIONS):
+            with contextlib.suppress(MeshError, OSError):
+                states[feature] = not nftables.lacks_feature(feature)
+    if None in (states[each] for each in _PROBES):
+        warnings.append("some probes are not permitted: run as root, with CAP_SYS_ADMIN")
+    if version and _parse_version(version) < _parse_version(kernel.MIN_NFT_VERSION):
+        warnings.append(
+            f"nft {version} may reject rules: install {kernel.MIN_NFT_VERSION} or later"
+        )
+    try:
+        check_architecture(system.machine, sys.byteorder)
+    except ConfigError as error:
+        errors.append(str(error))
+    errors += (each.absence for each in _REQUIRED if states[each] is False)
+    driver = _choose_driver(states, runs_switch=runs_switch)
+    return {
+        "kernel": system.release,
+        "architecture": system.machine,
+        "nft": version or "",
+        "data_path": {True: driver, False: "user", None: None}[states[kernel.ESP]],
+        "trusted_data_path": driver,
+        "neighbour_limits": limits,
+        "features": [_describe_feature(*each) for each in states.items()],
+        "loaded_modules": sorted(_list_modules() - modules),
+        "warnings": warnings,
+        "errors": errors,
+    }
+
+
+def print_report(report: HostReport) -> None:
+    """Print the host's summary, its features, and the remedy for each one that is missing."""
+    summary = Table.grid(padding=(0, 2))
+    add_row(summary, "Kernel", f"{report['kernel']} ({report['architecture']})")
+    add_row(summary, "nft", report["nft"] or "missing, or unable to run")
+    add_row(summary, "Data path", _format_data_path(report))
+    for name, limit in report["neighbour_limits"].items():
+        advice = "raise it if this host's containers together talk to more addresses"
+        add_row(summary, "Neighbours", f"{name} is {limit}; {advice}")
+    if report["loaded_modules"]:
+        add_row(summary, "Autoloaded", " ".join(report["loaded_modules"]))
+    show(summary)
+    click.echo()
+    table = Listing("FEATURE", "STATE", "NEEDED FOR")
+    for row in report["features"]:
+        state = {True: "ok", False: "missing", None: "unknown"}[row["available"]]
+        add_row(table, row["id"], state, row["needed_for"])
+    show(table)
+    remedies = [
+        f"{feature.absence}. {row['advice']}" + (row["command"] and f" Try: {row['command']}")
+        for feature, row in zip(kernel.FEATURES, report["features"], strict=True)
+        if row["available"] is False
+    ]
+    for line in (*remedies, *(f"{warning}." for warning in report["warnings"])):
+        click.echo(f"Warning: {line}")
+
+
+def _format_data_path(report: HostReport) -> str:
+    path, trusted = report["data_path"], report["trusted_data_path"]
+    if path != "user":
+        return f"kernel fast path ({path}), encrypted with ESP" if path else "unknown"
+    if trusted in (None, "user"):
+        return "user space, encrypted"
+    return f"user space, encrypted; within --trusted-subnets, unencrypted fast path ({trusted})"
+
+
+def _describe_feature(feature: KernelFeature, is_available: bool | None) -> FeatureReport:
+    advice, command = feature.remedy if is_available is False else ("", "")
+    return {
+        "id": feature.id,
+        "name": feature.name,
+        "available": is_available,
+        "options": feature.options.split(),
+        "modules": feature.modules.split(),
+        "needed_for": feature.needed_for,
+        "advice": advice,
+        "command": command,
+    }
+
+
+def _choose_driver(states: _States, *, runs_switch: bool) -> str | None:
+    """Return the driver that `--fastpath auto` selects, "user" for none, or None if unknown."""
+    if None in (states[each] for each in (kernel.VXLAN, kernel.PACKET, kernel.OPENVSWITCH)):
+        return None
+    if not (states[kernel.VXLAN] and states[kernel.PACKET]):
+        return "user"
+    if states[kernel.OPENVSWITCH]:
+        return "ovs" if runs_switch else "odp"
+    return "vxlan" if _run_probe(lambda: IngressFilter(_PEER, vni=1, port=MIN_PORT)) else "user"
+
+
+def _enter_new_namespace() -> bool:
+    """Move the process to a new network namespace; return False if that is not permitted."""
+    unshare = ctypes.CDLL(None).unshare  # `os.unshare` requires Python 3.12.
+    uid = os.geteuid()
+    with contextlib.suppress(OSError):
+        if unshare(_CLONE_NEWNET) != 0:
+            if unshare(_CLONE_NEWUSER | _CLONE_NEWNET) != 0:
+                return False
+            # `nft` keeps the capabilities only as the namespace's root.
+            Path("/proc/self/uid_map").write_text(f"0 {uid} 1", encoding="ascii")
+        links.set_link(_LOOPBACK_INDEX, up=True)
+        return True
+    return False
+
+
+def _run_probe(probe: Callable[[], object]) -> bool | None:
+    """Return whether a probe succeeds, or None if it is not permitted."""
+    try:
+        probe()
+    except (MeshError, OSError) as error:
+        return None if isinstance(error.__cause__ or error, PermissionError) else False
+    return True
+
+
+_PROBES: dict[KernelFeature, Callable[[], object]] = {
+    kernel.TUN: lambda: Tap("tap", _PEER, DEFAULT_OVERLAY_MTU).close(),
+    kernel.BRIDGE: lambda: links.create_bridge(
+        "br", links.generate_port_mac(), DEFAULT_OVERLAY_MTU
+    ),
+    kernel.VETH: lambda: links.create_veth_pair("port", "inner"),
+    kernel.NFTABLES: nftables.read_generation,
+    kernel.CTNETLINK: lambda: conntrack.list_translations(1),
+    kernel.ESP: lambda: ipsec.probe("127.0.0.1"),
+    kernel.ESP6: lambda: ipsec.probe("::1"),
+    kernel.VXLAN: lambda: links.create_vxlan("vx", vni=1, port=MIN_PORT, ipv6=False),
+    kernel.OPENVSWITCH: lambda: resolve_family("ovs_datapath"),
+    kernel.TC: lambda: add_oversize_filter(
+        _LOOPBACK_INDEX, _LOOPBACK_INDEX, DEFAULT_OVERLAY_MTU, ignore_df=False
+    ),
+    kernel.PACKET: lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW).close(),
+    kernel.POLICY_ROUTING: lambda: reconcile_rule(socket.AF_INET, wanted=True),
+    kernel.SOCK_DIAG: lambda: [sock_diag.dump(socket.AF_INET, each) for each in ("tcp", "udp")],
+}
+
+
+def _read_nft_version() -> str | None:
+    """Return the version of `nft`, which is empty if it does not tell, or None without `nft`."""
+    try:
+        return "".join(re.findall(r"\d+(?:\.\d+)+", run_program("nft", "--version"))[:1])
+    except MeshError:  # It opens an nfnetlink socket first.
+        return ""
+    except OSError:
+        return None
+
+
+def _parse_version(text: str) -> list[int]:
+    return [int(number) for number in text.split(".")]
+
+
+def _has_cgroup_controller(name: str) -> bool:
+    try:
+        return name in (_CGROUPS / "cgroup.controllers").read_text(encoding="ascii").split()
+    except OSError:  # cgroup v1 has a mount for each controller.
+        return (_CGROUPS / name).is_dir()
+
+
+def _read_neighbour_limits() -> dict[str, int]:
+    limits = {}
+    for version in (4, 6):
+        with contextlib.suppress(OSError):  # The kernel may lack IPv6.
+            name = f"net.ipv{version}.neigh.default.gc_thresh3"
+            limits[name] = read_neighbour_table(version).limit
+    return limits
+
+
+def _list_modules() -> set[str]:
+    with contextlib.suppress(OSError):  # The kernel has no loadable modules.
+        return {line.split()[0] for line in kernel.MODULES.read_text(encoding="ascii").splitlines()}
+    return set()

@@ -1,0 +1,136 @@
+"""A missing part of nftables disables only what needs it, and `meshnet check-host` finds it."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+
+import pytest
+
+from netns.attaching import AUTO
+from netns.degradation import USES, RejectingNft, Scenario, check_host
+from netns.policies import post_policy
+from netns.probes import TIMEOUT_S
+from netns.tools import MESHNET, wait_until
+from support.docs_examples import COMMANDS, first_words, sections
+from support.matrix import deep_only
+
+GUARDS = "policy-guards-missing"
+NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
+
+
+def test_policy_is_enforced_and_containers_start_without_the_bridge_family(site, monkeypatch):
+    nft = RejectingNft(site.directory, monkeypatch, "table bridge ")
+    scenario = Scenario(site)
+    host = scenario.host
+
+    def read_handle():
+        listing = host.namespace.run("nft", "-a", "list table inet meshnet_policy_meshbr0").stdout
+        return re.search(r"# handle (\d+)", listing)[1]
+
+    handle = read_handle()
+    scenario.expect({"guards"})
+    assert "CONFIG_NF_TABLES_BRIDGE" in host.trouble(GUARDS)["advice"]
+    assert read_handle() == handle, "a new container must not cause a rewrite of the other table"
+    assert host.report()["policy"]["guarded"] == 0
+    assert "group_fwd_mask 0xfffd" not in host.namespace.run("ip", "-details", "link").stdout
+
+    nft.accept_all()
+    scenario.attach("web")
+    assert host.report()["policy"]["guarded"] == 6
+    wait_until(lambda: GUARDS not in host.troubles(), TIMEOUT_S, "the end of the trouble")
+
+
+@deep_only
+def test_only_selected_containers_are_blocked_without_any_table(site, monkeypatch):
+    nft = RejectingNft(site.directory, monkeypatch, "table (bridge|inet) ")
+    scenario = Scenario(site)
+    scenario.expect_policy(is_enforced=False)
+    selected = scenario.allowed + scenario.refused
+
+    scenario.host.stop(signal.SIGKILL)
+    addresses = (f"addr replace {each} dev ethmesh" for each in scenario.db.addresses)
+    scenario.db.ip("link set ethmesh down", "link set ethmesh up", *addresses)
+    scenario.prober.check(scenario.unrelated, selected)
+
+    nft.accept_all()
+    scenario.host.start()
+    scenario.prober.check(scenario.allowed, scenario.refused)
+
+
+@deep_only
+def test_removing_the_policy_releases_the_blocked_containers(site, monkeypatch):
+    RejectingNft(site.directory, monkeypatch, "table (bridge|inet) ")
+    scenario = Scenario(site)
+    scenario.prober.check(scenario.unrelated, scenario.allowed)
+    post_policy(scenario.host, "")
+    scenario.prober.expect(scenario.allowed + scenario.refused)
+
+
+@deep_only
+def test_only_selected_containers_are_blocked_without_nft(site, monkeypatch):
+    for name in ("ip", "nsenter", "unshare", "setpriv", "sleep", "cat", "sh", "sysctl"):
+        (site.directory / name).symlink_to(shutil.which(name))
+    monkeypatch.setenv("PATH", str(site.directory))
+    scenario = Scenario(site)
+    scenario.expect_policy(is_enforced=False)
+    assert "Install nftables" in scenario.host.trouble("policy-containers-blocked")["advice"]
+    assert "nft" in check_host(scenario.host.namespace)["missing"]
+
+
+@deep_only
+@pytest.mark.parametrize(
+    ("pattern", "lost", "option"),
+    [
+        ("table inet ", {"policy", "services"}, "CONFIG_NF_TABLES_INET"),
+        ("table (ip|ip6|inet) ", USES - {"guards"}, "CONFIG_NF_TABLES_IPV4"),
+        ("table ip6 ", {"isolation"}, "CONFIG_NF_TABLES_IPV6"),
+    ],
+    ids=["inet", "ip", "ip6"],
+)
+def test_a_missing_family_disables_only_its_uses(site, monkeypatch, pattern, lost, option):
+    RejectingNft(site.directory, monkeypatch, pattern)
+    Scenario(site).expect(lost, option)
+
+
+def test_check_host_finds_what_is_missing_and_changes_nothing(site, monkeypatch):
+    namespace = site.underlay.hosts[0]
+    state = "ip -d link; ip rule; nft list ruleset; ip xfrm state; sysctl net.ipv4.conf net.bridge"
+    before, whole = namespace.run("sh", "-c", state).stdout, check_host(namespace)
+    assert namespace.run("sh", "-c", state).stdout == before
+    assert not [each for each in whole["missing"] if each.startswith("nft")]
+    assert None not in [row["available"] for row in whole["features"]]
+
+    RejectingNft(site.directory, monkeypatch, "table bridge \njhash")
+    report = check_host(namespace)
+    assert report["missing"] - whole["missing"] == {"nft-bridge", "nft-hash"}
+    [row] = (each for each in report["features"] if each["id"] == "nft-hash")
+    assert row["command"] == "modprobe nft_hash"
+
+    printed = namespace.run(*MESHNET, "check-host").stdout.splitlines()
+    example = sections(COMMANDS)["check-host"].split("$ meshnet check-host\n")[1].split("```")[0]
+    assert set(first_words(example.splitlines())) - {"…"} <= set(first_words(printed))
+
+
+@deep_only
+def test_check_host_predicts_the_data_path(site):
+    report = check_host(site.underlay.hosts[0])
+    for number, path, options in (
+        (1, "data_path", ()),
+        (2, "trusted_data_path", ("--trusted-subnets", "192.0.2.0/24")),
+    ):
+        fast_path = site.host(number, *AUTO, *options).report()["fastpath"]
+        assert report[path] == (fast_path["driver"] or "user")
+
+
+@deep_only
+def test_check_host_without_root_reports_nothing_as_missing_that_root_finds(site):
+    namespace = site.underlay.hosts[0]
+    missing = check_host(namespace)["missing"]
+    assert check_host(namespace, *NOBODY, "env", "PATH=/usr/bin")["missing"] <= missing
+    # A root user namespace that may create no further one has no capability left for the probes.
+    confine = 'echo 0 >/proc/sys/user/max_user_namespaces; exec setpriv --bounding-set=-all "$@"'
+    report = check_host(namespace, "unshare", "--map-root-user", "sh", "-c", confine, "sh")
+    assert report["missing"] <= missing
+    assert (report["data_path"], len(report["warnings"])) == (None, 1)
