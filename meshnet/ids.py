@@ -14,6 +14,8 @@ ENFORCES_POLICY = 1 << 1
 """The capability of a peer whose host enforces network policy (wire.md section 6.4)."""
 SUPPORTS_SERVICES = 1 << 2
 """The capability of a peer whose node runs the feature `services` (wire.md section 6.4)."""
+PROVISIONAL_MTU = 1 << 4
+"""The capability bit of a joining node that has yet to adopt an MTU (wire.md section 7.3)."""
 
 # The characters of RFC 1123 section 2.1, plus the underscore, which is common in practice.
 _LABEL_CHARS = ascii_letters + digits + "_-"

@@ -17,7 +17,7 @@ from meshnet.aio.driver.driver import Driver
 from meshnet.aio.engine_config import PskCache, build_engine_config, compute_advertised
 from meshnet.aio.event_log import EventLog
 from meshnet.aio.event_streams import EventStreams
-from meshnet.aio.messaging import MessageRouter, Reader
+from meshnet.aio.messaging import MessageRouter, Reader, check_peer_name
 from meshnet.aio.net.route_lookup import set_fwmark
 from meshnet.aio.net.sockets import listen
 from meshnet.aio.net.udp import UdpSocket
@@ -420,6 +420,12 @@ class Mesh:
         """Return the `capabilities` of every known peer, reachable or not, including this one."""
         return self._running_engine.views.get_capabilities()
 
+    def clear_capabilities(self, bits: int) -> None:
+        """Stop announcing these bits of `capabilities`."""
+        self.capabilities &= ~bits
+        self._running_engine.own_state.clear_capabilities(bits)
+        self._drain()
+
     def forget(self, peer: str) -> bool:
         """Stop dialling an address, and close its link unless the link is otherwise needed.
 
@@ -458,7 +464,7 @@ class Mesh:
         once. Raises DeliveryError on failure, although the message may have arrived if only the
         acknowledgements were lost. Raises ValueError for an oversized message.
         """
-        _check_peer_name(peer)
+        check_peer_name(peer)
         await self._running_router.send(peer, topic, payload, timeout_s)
 
     def read(self, topic: str) -> Reader:
@@ -483,7 +489,7 @@ class Mesh:
         Await the result for the whole response, or use ``async for`` to stream it with flow
         control. Raises DeliveryError if nothing arrives for ``timeout_s`` or the handler fails.
         """
-        _check_peer_name(peer)
+        check_peer_name(peer)
         if peer == self.name:
             raise LocalProtocolError("a peer cannot send a request to itself")
         return self._running_router.rpc.request(peer, topic, question, timeout_s)
@@ -650,7 +656,7 @@ class Mesh:
         the peer returns, it joins as a new one. `before_removal` hooks run first; see `steps_done`.
         Raises LocalProtocolError if the peer is reachable, and ConfigError if it is not a PeerName.
         """
-        _check_peer_name(peer)
+        check_peer_name(peer)
         if self._removal_hooks is not None:
             entries = self._removal_hooks.remove_peer(peer, data=data)
         else:
@@ -702,7 +708,7 @@ class Mesh:
 
         A ``passive`` ping times out like a keepalive. Raises ConfigError unless given a PeerName.
         """
-        _check_peer_name(peer)
+        check_peer_name(peer)
         if (probe_id := self._running_engine.ping(peer, clock.now(), passive=passive)) is None:
             return None
         self._drain()
@@ -718,7 +724,7 @@ class Mesh:
 
     def explain(self, peer: PeerName) -> Explanation:
         """Diagnose the connectivity to ``peer``. Raises ConfigError if it is not a PeerName."""
-        _check_peer_name(peer)
+        check_peer_name(peer)
         return self._add_host_diagnostics(self._running_engine.reports.explain(peer, clock.now()))
 
     def explain_address(self, address: str) -> Explanation | None:
@@ -790,9 +796,3 @@ class Mesh:
     def _on_trouble(self, trouble: Trouble, has_begun: bool) -> None:
         if self._events is not None:
             self._events.publish(TroubleBegan(trouble) if has_begun else TroubleEnded(trouble))
-
-
-def _check_peer_name(peer: object) -> None:
-    """Raise ConfigError if a peer is given as a string, which would silently match no peer."""
-    if not isinstance(peer, PeerName):
-        raise ConfigError(f"{peer!r} is not a PeerName; use `find_peers` to look up a nickname")

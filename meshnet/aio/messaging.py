@@ -183,3 +183,9 @@ class MessageRouter:
                 sent.set_exception(DeliveryError("not delivered: the mesh stopped"))
         if self._rpc is not None:
             self._rpc.close()
+
+
+def check_peer_name(peer: object) -> None:
+    """Raise ConfigError if a peer is given as a string, which would silently match no peer."""
+    if not isinstance(peer, PeerName):
+        raise ConfigError(f"{peer!r} is not a PeerName; use `find_peers` to look up a nickname")

@@ -71,6 +71,7 @@ class Reloader:
         settings = old.settings.reloaded(new.settings)
         self.config = old.replaced(
             mesh=new.mesh,
+            has_mtu=new.has_mtu,
             secret_sources=new.secret_sources,
             log_level=new.log_level,
             settings=settings,

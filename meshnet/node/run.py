@@ -25,6 +25,7 @@ from meshnet.node.gc_tuning import limit_malloc_arenas, tune_gc
 from meshnet.node.host.cleanup import clean_up_at_start
 from meshnet.node.host.devices import open_host_devices
 from meshnet.node.host.network_state import HostNetwork
+from meshnet.node.host.overlay_mtu import MtuSelector
 from meshnet.node.host.underlay_monitor import watch_underlay
 from meshnet.node.host_report import find_host_troubles
 from meshnet.node.last_error import clear_error
@@ -57,35 +58,50 @@ async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
     loop.add_signal_handler(signal.SIGHUP, reload.set)
-    with (
-        contextlib.closing(Successor(config)) as successor,
-        contextlib.closing(Predecessor()) as predecessor,
-    ):
-        if config.settings[TAKE_OVER]:
-            await _wait_for_first(successor.take_over(), stop.wait())
-            if stop.is_set():
-                return 0
-        peer = await _serve(config, read, stop, reload, successor, predecessor)
-        if not predecessor.is_replaced:
+    selector = MtuSelector(config)
+    while True:
+        config = selector.apply(config)
+        with (
+            contextlib.closing(Successor(config)) as successor,
+            contextlib.closing(Predecessor()) as predecessor,
+        ):
+            if config.settings[TAKE_OVER]:
+                await _wait_for_first(successor.take_over(), stop.wait())
+                if stop.is_set():
+                    return 0
+            peer, restart_config = await _serve(
+                config, read, selector, stop, reload, successor, predecessor
+            )
+            if predecessor.is_replaced:
+                await _wait_for_first(predecessor.hand_over(config.state_dir, peer), stop.wait())
+                return EXIT_REPLACED
+        if restart_config is None:
             return 0
-        await _wait_for_first(predecessor.hand_over(config.state_dir, peer), stop.wait())
-        return EXIT_REPLACED
+        from meshnet.features.dns.socket_store import unstore_all_sockets
+
+        unstore_all_sockets()
+        config = restart_config
 
 
 async def _serve(
     config: NodeConfig,
     read: Callable[[], NodeConfig],
+    selector: MtuSelector,
     stop: asyncio.Event,
     reload: asyncio.Event,
     successor: Successor,
     predecessor: Predecessor,
-) -> PeerName:
-    """Acquire the node's resources, run it until it stops, and release them. Return its name."""
+) -> tuple[PeerName, NodeConfig | None]:
+    """Acquire the node's resources, run it until it stops, and release them.
+
+    Returns its name, and its current configuration if it must restart with the mesh's MTU.
+    """
     left = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         state = FileState(config.state_dir, repair=True, lock=successor.lock)
         stack.callback(state.close)
         predecessor.listen(state)
+        selector.save()
         targets = ConfiguredTargets(config.state_dir)
         config = targets.exclude_forgotten(config)
         peer = Identity.of_seed(state.identity_seed).name
@@ -105,11 +121,11 @@ async def _serve(
             host_network.refresh()
         mesh = Mesh(config.mesh, port, state)
         mesh.socket_mark, mesh.psk_cache = MARK, successor.psk_cache
-        mesh.capabilities = ENFORCES_POLICY
+        mesh.capabilities = ENFORCES_POLICY | selector.get_capabilities(config)
         if supports_services(config.settings):
             mesh.capabilities |= SUPPORTS_SERVICES
         mesh.inherited_fast_path = successor.fast_path
-        reloader = Reloader(mesh, config, lambda: targets.exclude_forgotten(read()))
+        reloader = Reloader(mesh, config, lambda: selector.apply(targets.exclude_forgotten(read())))
 
         def leave() -> ResetReport:
             mesh.leave()
@@ -197,20 +213,23 @@ async def _serve(
             reloader.reload_on_request(reload),
             targets.save_periodically(mesh),
             announce_readiness(mesh, features),
+            selector.wait_for_change(mesh),
             predecessor.wait_for_successor(mesh, lambda: reloader.config.settings),
         ]
         if host_devices is not None:
             waits.append(host_devices.watch_addresses(mesh))
         await _wait_for_first(*waits)
         features.is_replaced = predecessor.is_replaced
-        notify(STOPPING)
+        is_exiting = stop.is_set() or left.is_set() or predecessor.is_replaced
+        if is_exiting:  # Otherwise the MTU has changed, and the process continues.
+            notify(STOPPING)
         _log.info("node stopping", extra={"peer": mesh.name.short})
     if left.is_set():
         from meshnet.node.reset import clean_up_peer
 
         removed = clean_up_peer(config.state_dir)
         _log.info("peer reset", extra={"text": ", ".join(removed)})
-    return peer
+    return peer, None if is_exiting or stop.is_set() else reloader.config
 
 
 async def _wait_until_left(mesh: Mesh, left: asyncio.Event) -> None:

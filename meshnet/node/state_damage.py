@@ -36,6 +36,7 @@ _JOURNAL_LOSSES = {
         "running containers stay attached, but their published ports and static addresses may be "
         "lost until they are attached again"
     ),
+    "overlay-mtu": "the node has adopted the overlay MTU from its peers again",
     "docker-networks": "it is rebuilt from Docker's networks",
     "view": "the live view has a new token, which `meshnet view --lasting` prints",
 }

@@ -230,6 +230,7 @@ MTU = Setting(
     "mtu",
     DEFAULT_OVERLAY_MTU,
     "overlay MTU; must be the same on all hosts",
+    default_text=f"the mesh's; at most {DEFAULT_OVERLAY_MTU} in a new one",
     is_live=False,
 )
 STATE_DIR: Setting[Path] = Setting(

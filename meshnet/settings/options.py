@@ -41,6 +41,7 @@ class NodeConfig(Value):
 
     ``tap`` is None with ``--no-tap``, and ``bridge`` is None unless one is configured.
     ``has_address_of_mesh`` is True if IPAM allocates an address in addition to ``addresses``.
+    ``has_mtu`` is True if a source sets the overlay MTU, which the node otherwise selects.
     ``ignored_variables`` are environment variables that look like misspelt options. ``warnings``
     describe suspicious settings that are applied anyway. ``settings`` holds all values, including
     those of features. ``secret_sources`` name the passwords and keys, the offered one first.
@@ -52,6 +53,7 @@ class NodeConfig(Value):
     bridge: str | None
     addresses: tuple[Interface, ...]
     has_address_of_mesh: bool
+    has_mtu: bool
     state_dir: Path
     api: Path
     ignored_variables: tuple[str, ...]
@@ -129,6 +131,7 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         bridge=bridge,
         addresses=addresses,
         has_address_of_mesh=AUTO in configured,
+        has_mtu=core.MTU.name in merged.given,
         state_dir=settings[core.STATE_DIR],
         api=settings[core.API],
         ignored_variables=tuple(find_misspelt_variables(merged.table, environment)),

@@ -124,6 +124,10 @@ class Settings:
         """Return the settings whose values differ in ``others``."""
         return [setting for setting in self.table if self[setting] != others[setting]]
 
+    def replaced(self, setting: Setting[T], value: T) -> Settings:
+        """Return a copy of the settings in which ``setting`` has ``value``."""
+        return Settings(self._values | {setting.name: value}, self.table)
+
     def reloaded(self, new: Settings) -> Settings:
         """Return a copy of the settings in which only the reloadable ones take ``new``'s values."""
         live = {setting.name: new[setting] for setting in self.table if setting.is_live}

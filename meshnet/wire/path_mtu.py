@@ -43,6 +43,7 @@ class PathMtu:
         self._due_at: float | None = None
         self._raise_at = 0.0
         self._was_used = False
+        self._resolution_bytes = SEARCH_RESOLUTION_BYTES
 
     @property
     def ip_bytes(self) -> int:
@@ -58,6 +59,12 @@ class PathMtu:
         self._was_used = True
         if self._due_at is None:
             self._due_at = now
+
+    def measure(self, now: float) -> int | None:
+        """Search to the exact byte from now on. Return `ip_bytes`, or None during a search."""
+        self._resolution_bytes = 1
+        self.use(now)
+        return None if self._is_searching else self.ip_bytes
 
     def probe_due(self, now: float, *, rtt_s: float, last_received_at: float) -> int | None:
         """Return the size of the path MTU probe to send now, or None.
@@ -96,7 +103,7 @@ class PathMtu:
 
     @property
     def _is_searching(self) -> bool:
-        return self._ceiling_bytes - self.size_bytes > SEARCH_RESOLUTION_BYTES
+        return self._ceiling_bytes - self.size_bytes > self._resolution_bytes
 
     def _select_probe(self, now: float) -> bool:
         """Select the next path MTU probe size. Return False if no probe is needed."""

@@ -40,11 +40,13 @@ TRANSFER_TIMEOUT_S = 60
 UDP_DATAGRAMS = 4000
 # A burst must fit the default socket buffers, so that a busy machine cannot cause loss.
 UDP_BURST = 40
+# Full-size frames must exceed these underlays, whereas a new mesh would choose an MTU that fits.
+OVERSIZED = ("--mtu", "1376")
 UNDERLAYS: dict[str, dict[str, Any]] = {
     "ipv4": {},
     "ipv6": {"ipv6_underlay": True},
-    "ipv4-1400": {"underlay_mtu": 1400},
-    "ipv6-1400": {"ipv6_underlay": True, "underlay_mtu": 1400},
+    "ipv4-1400": {"underlay_mtu": 1400, "options": OVERSIZED},
+    "ipv6-1400": {"ipv6_underlay": True, "underlay_mtu": 1400, "options": OVERSIZED},
 }
 
 

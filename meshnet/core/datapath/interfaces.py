@@ -38,6 +38,9 @@ class KernelPaths(PartHandler, Protocol):
     def get_down_reason(self, peer: PeerName) -> str:
         """Return the reason why the fast path to ``peer`` is down."""
 
+    def get_fitting_mtus(self) -> dict[PeerName, int]:
+        """Return the largest overlay MTU that fits, for each peer whose path MTU is too small."""
+
     def schedule_check(self, now: float) -> None:
         """Schedule a fast-path check, as a change of trusted subnets may require encryption."""
 

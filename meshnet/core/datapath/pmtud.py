@@ -51,6 +51,13 @@ class PathMtuDiscovery:
             path.use(now)
             self._searches[path] = session
 
+    def measure(self, session: Session, now: float) -> int | None:
+        """Probe a session's exact path MTU, and return it if a search has already found it."""
+        if (path := session.path_mtu) is None:
+            return None
+        self._searches[path] = session
+        return path.measure(now)
+
     def on_probe_ack(self, session: Session, probe_id: int, now: float) -> None:
         if (path := session.path_mtu) is not None:
             size_bytes = path.size_bytes

@@ -18,6 +18,7 @@ from meshnet.core.engine.explain import describe_udp_failure, has_only_data_path
 from meshnet.core.engine.explain_nat import explain_nat
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.core.sessions.peer_state import PeerState
+from meshnet.core.switch.ethernet import MIN_OVERLAY_MTU
 from meshnet.core.topology.records import PeerRecord
 from meshnet.errors import CloseCode
 from meshnet.events import (
@@ -74,6 +75,7 @@ def find_troubles(components: Components, symptoms: Symptoms, now: float) -> lis
         *finder.check_targets(),
         *finder.check_paths(),
         *finder.check_mtus(),
+        *finder.check_path_mtus(),
         *finder.check_disk(),
         *finder.check_overload(now),
         *finder.check_relay_rate(now),
@@ -224,6 +226,20 @@ class _TroubleFinder:
                 text += f"but this host has {ours}: large frames may be dropped"
                 advice = "Set the same --mtu on all hosts."
                 yield Trouble("mtu-differs", text, str(record.name), advice, "", _RESTART_GRACE_S)
+
+    def check_path_mtus(self) -> Iterator[Trouble]:
+        """Yield a health warning if a lower overlay MTU would enable a fast path."""
+        fast_paths = self._components.data_path.receiver.fast_paths
+        found = fast_paths.get_fitting_mtus() if fast_paths is not None else {}
+        if fitting := [(mtu, peer) for peer, mtu in found.items() if mtu >= MIN_OVERLAY_MTU]:
+            mtu, peer = min(fitting)
+            others = f" and {len(fitting) - 1} more" if len(fitting) > 1 else ""
+            text = (
+                f"frames to {self._describe_peer(peer)}{others} stay in user space, because the "
+                f"underlay's MTU limits the fast path to an overlay MTU of {mtu}"
+            )
+            advice = f"Set --mtu {mtu} on all hosts, or raise the underlay's MTU."
+            yield Trouble("mtu-too-large", text, "", advice)
 
     def check_overload(self, now: float) -> Iterator[Trouble]:
         backoff_s = self._components.sessions.local_health.get_overload_backoff_s(now)

@@ -30,7 +30,7 @@ from meshnet.core.fastpath.health import (
     MIN_RETRY_BACKOFF_S,
     TunnelHealth,
 )
-from meshnet.core.switch.ethernet import max_frame_bytes
+from meshnet.core.switch.ethernet import MIN_OVERLAY_MTU, max_frame_bytes
 from meshnet.errors import DropReason
 from meshnet.events import FastPathChanged
 from meshnet.ids import Endpoint, PeerName
@@ -130,6 +130,8 @@ class _Path:
     """The peer's endpoint, while a tunnel to it is open."""
     is_sealed: bool = False
     reason: str = _NOT_ADVERTISED
+    path_mtu: int | None = None
+    """The underlay's path MTU, which is measured while heartbeats time out."""
     health: TunnelHealth = attrs.field(factory=TunnelHealth)
 
     @property
@@ -181,7 +183,8 @@ class FastPaths:
         self._can_seal = can_seal
         self._any_port = any_port
         self._rng = rng
-        self._frame_bytes = max_frame_bytes(data_path.switch.overlay_mtu)
+        self._overlay_mtu = data_path.switch.overlay_mtu
+        self._frame_bytes = max_frame_bytes(self._overlay_mtu)
         self._paths: dict[PeerName, _Path] = {}
         self._holds: dict[PeerName, _Hold] = {}
         self._unacknowledged: set[PeerName] = set()
@@ -207,6 +210,11 @@ class FastPaths:
         """Return why frames to ``peer`` are not offloaded, or "" if they are."""
         path = self._paths.get(peer)
         return path.reason if path is not None else self._find_blocker(peer) or _NOT_ADVERTISED
+
+    def get_fitting_mtus(self) -> dict[PeerName, int]:
+        """Return the largest overlay MTU that fits, for each peer whose path MTU is too small."""
+        found = {peer: self._compute_fitting_mtu(path) for peer, path in self._paths.items()}
+        return {peer: mtu for peer, mtu in found.items() if mtu is not None}
 
     def next_event(self) -> FastPathChanged | None:
         return self._events.popleft() if self._events else None
@@ -322,7 +330,7 @@ class FastPaths:
             if beat.kind is HeartbeatType.REQUEST:
                 self._send_heartbeat(peer, path.theirs, HeartbeatType.REPLY, beat.number)
             elif path.health.receive_reply(beat.number):
-                path.reason = ""
+                path.reason, path.path_mtu = "", None
                 self.flows.use_tunnel(peer, use=True)
                 self._events.append(FastPathChanged(peer, True, ""))
 
@@ -447,12 +455,8 @@ class FastPaths:
             # The tunnel may not be at fault, so check the session now, not only after fallback.
             self._transmitter.expect_response_since(peer, since)
         if path.health.check_timeout(now, session.rtt_s):
-            overhead_bytes = compute_overhead_bytes(path.host, is_sealed=theirs.esp is not None)
-            packet_bytes = self._frame_bytes + overhead_bytes
-            reason = (
-                f"heartbeats time out: open UDP port {theirs.port} there and {self._port} "
-                f"here, and check that the path MTU is at least {packet_bytes} bytes"
-            )
+            path.path_mtu = self._transmitter.pmtud.measure(session, now) or path.path_mtu
+            reason = f"heartbeats time out: {self._diagnose_timeout(path, theirs)}"
             self._fall_back(peer, path, reason, was_healthy)
             if was_healthy and peer in self._holds:
                 self._release(peer)
@@ -464,6 +468,34 @@ class FastPaths:
         number = path.health.next_heartbeat(now, busy_s)
         if number is not None:
             self._send_heartbeat(peer, theirs, HeartbeatType.REQUEST, number)
+
+    def _compute_packet_bytes(self, path: _Path) -> int:
+        is_sealed = path.ours.key is not None
+        return self._frame_bytes + compute_overhead_bytes(path.host, is_sealed=is_sealed)
+
+    def _compute_fitting_mtu(self, path: _Path) -> int | None:
+        """Return the largest overlay MTU that fits the path, or None unless ours is too large."""
+        if path.path_mtu is None or path.theirs is None:
+            return None
+        excess_bytes = self._compute_packet_bytes(path) - path.path_mtu
+        return self._overlay_mtu - excess_bytes if excess_bytes > 0 else None
+
+    def _diagnose_timeout(self, path: _Path, theirs: FastPathEnd) -> str:
+        """Return the cause of a tunnel's lost heartbeats, or else what the operator must check."""
+        needed = f"at least {self._compute_packet_bytes(path)} bytes"
+        if (mtu := self._compute_fitting_mtu(path)) is not None:
+            remedy = f"set --mtu {mtu} on all hosts"
+            if mtu < MIN_OVERLAY_MTU:
+                remedy = "no valid --mtu is small enough"
+            return f"the path MTU is {path.path_mtu}, but the tunnel needs {needed}; {remedy}"
+        advice = f"open UDP port {theirs.port} there and {self._port} here"
+        if theirs.esp is not None:
+            # A host's own firewall also sees the decrypted packet, but the network sees only ESP.
+            advice = (
+                "allow ESP (IP protocol 50), which does not pass NAT, between the hosts; "
+                f"in their own firewalls, also {advice}"
+            )
+        return advice if path.path_mtu else f"{advice}, and check that the path MTU is {needed}"
 
     def _compute_poll_interval_s(self) -> float:
         if any(path.health.is_waiting for path in self._paths.values()):

@@ -115,6 +115,12 @@ class LocalState:
             self._description = self._description.replaced(endpoints=endpoints)
             self._publish()
 
+    def clear_capabilities(self, bits: int) -> None:
+        """Clear announced capability bits, and publish the peer record if any of them was set."""
+        if (announced := self._description.capabilities) & bits:
+            self._description = self._description.replaced(capabilities=announced & ~bits)
+            self._publish()
+
     def link_up(self, peer: PeerName, *, first: bool) -> None:
         """Prepare our peer record for a new link; ``first`` is False for a replacement link.
 

@@ -16,19 +16,30 @@ from collections.abc import Sequence
 _FIRST_FD = 3
 _PREFIX = "dns-"
 
+_stored_keys: set[str] = set()
+
 
 def store_sockets(key: str, sockets: Sequence[socket.socket]) -> None:
     """Pass ``sockets`` to systemd, which returns them to the node's next process."""
+    _stored_keys.add(key)
     _notify(f"FDSTORE=1\nFDNAME={_PREFIX}{key}", [each.fileno() for each in sockets])
 
 
 def unstore_sockets(key: str) -> None:
     """Make systemd close its copies of the sockets that are stored under ``key``."""
+    _stored_keys.discard(key)
     _notify(f"FDSTOREREMOVE=1\nFDNAME={_PREFIX}{key}")
+
+
+def unstore_all_sockets() -> None:
+    """Free the stored sockets' ports for a restart within this process, which inherits nothing."""
+    for key in list(_stored_keys):
+        unstore_sockets(key)
 
 
 def take_inherited_sockets(key: str) -> list[socket.socket]:
     """Return the sockets that an earlier process has stored under ``key``, and keep them stored."""
+    _stored_keys.add(key)
     return _load_inherited_sockets().pop(key, [])
 
 

@@ -52,7 +52,8 @@ from meshnet.features.kubernetes.objects import (
 )
 from meshnet.features.kubernetes.policy.marker import read_marker, write_marker
 from meshnet.features.kubernetes.ranges import DEFAULT_RANGE, check_default_range, fetch_pod_range
-from meshnet.settings.core import KEY_FILE, NETWORK, SECRETS, STATE_DIR
+from meshnet.linux.fastpath.underlay_mtu import choose_overlay_mtu
+from meshnet.settings.core import KEY_FILE, MTU, NETWORK, PEERS, SECRETS, STATE_DIR
 from meshnet.settings.options import EXIT_USAGE, NodeConfig, build_config, fail
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.pod import POD_DIR
@@ -74,8 +75,14 @@ class Bootstrap:
     """Obtains the snapshot for one start of a node."""
 
     def __init__(
-        self, api: KubernetesApi, settings: Settings, own_secret: MeshSecret | None
+        self,
+        api: KubernetesApi,
+        settings: Settings,
+        own_secret: MeshSecret | None,
+        *,
+        has_mtu: bool = False,
     ) -> None:
+        self._has_mtu = has_mtu
         self._api = api
         self._namespace = api.namespace
         self._settings = settings
@@ -120,7 +127,8 @@ class Bootstrap:
         if not self._settings[NO_NETWORK_POLICY]:
             await self._update_marker()
         local = self._previous.keyring if self._previous is not None else None
-        plan = await sync_secret(self._request, self._namespace, local, proposed=self._own_secret)
+        mtu = self._choose_mtu(addresses)
+        plan = await sync_secret(self._request, self._namespace, local, "", self._own_secret, mtu)
         key_source = f"the Secret {self._namespace}/{SECRET_NAME}"
         if plan.keyring is None:
             raise ConfigError(f"{key_source} is invalid: {plan.error}")
@@ -131,6 +139,13 @@ class Bootstrap:
         elif snapshot.dissents:
             _log(f"this pod's password or key is not in effect, as {key_source} specifies another")
         return snapshot
+
+    def _choose_mtu(self, addresses: Sequence[str]) -> int:
+        """Return the overlay MTU for a new cluster's keyring, or 0 if it needs none."""
+        if self._has_mtu or self._settings[PEERS]:
+            return 0
+        mtu = choose_overlay_mtu(addresses)
+        return mtu if mtu != MTU.default else 0
 
     async def _update_marker(self) -> None:
         """Record whether policies exist, as the API server may fail before the node lists them."""
@@ -186,14 +201,19 @@ def prepare_node(arguments: Sequence[str], environment: Mapping[str, str]) -> di
     own_secret = _find_own_secret(merged, config)
     server, credentials = settings[API_SERVER], settings[CREDENTIALS]
     with KubernetesApi(server, credentials, timeout_s=_REQUEST_TIMEOUT_S) as api:
-        snapshot = asyncio.run(Bootstrap(api, settings, own_secret).obtain_snapshot())
+        bootstrap = Bootstrap(api, settings, own_secret, has_mtu=config.has_mtu)
+        snapshot = asyncio.run(bootstrap.obtain_snapshot())
     pod_dir = settings[POD_DIR] or Path(pod_layout.POD_DIR)
     pod_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_snapshot(pod_dir, snapshot)
     keys = (derive_key(secret, settings[NETWORK]) for secret in snapshot.keyring.secrets)
     write_key_files(pod_dir, tuple(keys))
     # An empty variable counts as unset, so the node reads only the keyring's files.
-    return {setting.variable: "" for setting in SECRETS} | {
+    variables = {setting.variable: "" for setting in SECRETS}
+    # A cluster that dials outside peers joins their mesh, so its nodes adopt that mesh's MTU.
+    if not config.has_mtu and (snapshot.keyring.overlay_mtu or not settings[PEERS]):
+        variables[MTU.variable] = str(snapshot.keyring.overlay_mtu or MTU.default)
+    return variables | {
         KEY_FILE.variable: ",".join(str(pod_dir / name) for name in KEY_FILES),
         POD_DIR.variable: str(pod_dir),
         RANGE.variable: str(snapshot.pod_range),

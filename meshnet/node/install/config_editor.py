@@ -48,6 +48,11 @@ def update_settings(text: str, changes: Mapping[str, TomlValue]) -> str:
     return bom + "".join([*head, *added, *sections])
 
 
+def remove_setting(text: str, name: str) -> str:
+    """Return the TOML ``text`` without the top-level key ``name``. Raises ConfigError."""
+    return "".join(each for each in _split_statements(text) if name not in parse_settings(each))
+
+
 def _pop_change(
     pending: dict[str, tuple[str, TomlValue]], section: str, key: str, old: object
 ) -> tuple[str, TomlValue] | None:

@@ -17,10 +17,17 @@ from meshnet.ids import Interface
 from meshnet.linux.bridge import is_node_device
 from meshnet.linux.links import find_link
 from meshnet.node.host.bridge_name import select_bridge
+from meshnet.node.host.overlay_mtu import read_mtu_record
 from meshnet.node.install import paths
 from meshnet.node.install.arguments import load_config, parse_node_options
 from meshnet.node.install.bundle import Bundle
-from meshnet.node.install.config_editor import TomlValue, as_list, parse_settings, update_settings
+from meshnet.node.install.config_editor import (
+    TomlValue,
+    as_list,
+    parse_settings,
+    remove_setting,
+    update_settings,
+)
 from meshnet.node.install.disk import link_command, read, replace, write
 from meshnet.node.install.file_plan import (
     PlannedFile,
@@ -44,6 +51,7 @@ from meshnet.node.install.summary import (
     get_firewall_troubles,
     get_warnings,
     wait_for_connection,
+    wait_for_final_mtu,
 )
 from meshnet.report import TroubleReport
 from meshnet.settings.options import NodeConfig
@@ -92,6 +100,8 @@ def install(
     is_new = not paths.IDENTITY.exists() or (secret is not None and not copies_secret)
     _choose_addresses(changes, current, has_settings=before is not None, echo=echo)
     text = update_settings(_CONFIG_HEADER if before is None else before, changes)
+    if "peers" in changes and "mtu" not in changes and _is_mtu_provisional(current):
+        text = remove_setting(text, "mtu")
     config = _validate(PlannedFile(paths.SETTINGS, text), secret)
     files = [secret] if secret is not None else []
     files.append(PlannedFile(paths.SETTINGS, text, 0o600))
@@ -117,10 +127,14 @@ def install(
     if config.mesh.peers or (is_replaced and before is not None):
         result = wait_for_connection(only_configured=bool(config.mesh.peers))
         is_rejected = result.is_rejected
+        if result.is_linked and not config.has_mtu:
+            wait_for_final_mtu()
         echo(result.text)
         if is_rejected and is_replaced and secret is not None:
             previous = as_list(current.get(f"{secret.path.name}-file"))
             echo(advise_on_secret_change(secret.path, previous))
+    if _pin_mtu(config, text, echo) and str(paths.SETTINGS) not in changed:
+        changed.append(str(paths.SETTINGS))
     allocated = get_allocated_addresses(wait=not is_rejected) if config.has_address_of_mesh else []
     addresses = [*config.addresses, *allocated]
     troubles = get_firewall_troubles(wait=bool(addresses) and not (was_running and is_unchanged))
@@ -170,6 +184,28 @@ def read_join_command(command: Sequence[str]) -> str:
             "key file; see `meshnet status`"
         )
     return line
+
+
+def _is_mtu_provisional(current: dict[str, Any]) -> bool:
+    """Return True if the configured MTU is one that `_pin_mtu` wrote before any peer was met."""
+    return read_mtu_record(paths.STATE_DIR) == (current.get("mtu"), False)
+
+
+def _pin_mtu(config: NodeConfig, text: str, echo: Echo) -> bool:
+    """Add the MTU that the node has selected to its configuration; return True if it was added.
+
+    An older release reads the MTU only from there, and would use the default after a rollback.
+    """
+    record = read_mtu_record(paths.STATE_DIR)
+    if config.has_mtu or record is None or record.mtu == config.mesh.mtu:
+        return False
+    if config.mesh.peers and not record.is_final:
+        return False  # The node has yet to adopt the mesh's MTU.
+    write(PlannedFile(paths.SETTINGS, update_settings(text, {"mtu": record.mtu}), 0o600))
+    with contextlib.suppress(ApiError):
+        Client(paths.API).reload()
+    echo(f"The mesh's overlay MTU is {record.mtu}.")
+    return True
 
 
 def _list_key_files(settings: str) -> list[str]:

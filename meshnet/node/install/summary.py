@@ -16,6 +16,7 @@ from meshnet.features.ipam import RANGE
 from meshnet.features.ipam.ranges import DEFAULT_RANGES
 from meshnet.features.ipam.reserved_ids import HOST
 from meshnet.ids import Interface
+from meshnet.node.host.overlay_mtu import read_mtu_record
 from meshnet.node.install import paths
 from meshnet.node.install.file_plan import pipe_password
 from meshnet.report import TroubleReport
@@ -35,6 +36,7 @@ class ConnectionSummary(Value):
 
     text: str
     is_rejected: bool = False
+    is_linked: bool = False
 
 
 def wait_for_connection(*, only_configured: bool) -> ConnectionSummary:
@@ -45,6 +47,9 @@ def wait_for_connection(*, only_configured: bool) -> ConnectionSummary:
         try:
             rows = [row for row in client.targets() if not row.get("has_left")]
         except ApiError as error:
+            if time.monotonic() - started < _CONNECT_TIMEOUT_S:
+                time.sleep(_POLL_S)  # The node restarts if it adopts the mesh's MTU.
+                continue
             return ConnectionSummary(f"Cannot query the connection state: {error}")
         # The configured peers may all have left the mesh, or have been forgotten.
         rows = [row for row in rows if row["given"] and only_configured] or rows
@@ -61,12 +66,22 @@ def wait_for_connection(*, only_configured: bool) -> ConnectionSummary:
             row["nickname"] or row["address"] for row in rows if row["state"] == "established"
         ]
         if linked:
-            return ConnectionSummary(f"Connected to {', '.join(linked)}.")
+            return ConnectionSummary(f"Connected to {', '.join(linked)}.", is_linked=True)
         is_rejected = any(row["state"] == "failed" for row in rows)
         if is_rejected or waited > _CONNECT_TIMEOUT_S:
             reasons = [f"{row['address']}: {row['reason'] or 'no response yet'}" for row in rows]
             text = f"Not connected yet; the node keeps retrying. {'; '.join(reasons)}"
             return ConnectionSummary(text, is_rejected)
+        time.sleep(_POLL_S)
+
+
+def wait_for_final_mtu() -> None:
+    """Wait briefly until a node that has joined a mesh runs with that mesh's MTU."""
+    deadline = time.monotonic() + _CONNECT_TIMEOUT_S
+    while time.monotonic() < deadline and (record := read_mtu_record(paths.STATE_DIR)):
+        with contextlib.suppress(ApiError):
+            if record.is_final and Client(paths.API).report()["mtu"] == record.mtu:
+                return
         time.sleep(_POLL_S)
 
 
@@ -147,7 +162,9 @@ def build_join_command(
     # These settings must match on all hosts.
     mesh, defaults = config.mesh, MeshConfig()
     words += [f"--network={mesh.network}"] if mesh.network != defaults.network else []
-    words += [f"--mtu={mesh.mtu}"] if mesh.mtu != defaults.mtu else []
+    record = None if config.has_mtu else read_mtu_record(paths.STATE_DIR)
+    mtu = mesh.mtu if record is None else record.mtu
+    words += [f"--mtu={mtu}"] if mtu != defaults.mtu else []
     if mesh.password is not None:
         return pipe_password(words, mesh.password)
     # The operator copies the key file.

@@ -32,6 +32,8 @@ class Keyring(Value, secret=("secrets", "target")):
     which ``serial`` counts the steps. ``revision`` names this step to other peers; it is random,
     because a hash would let a holder of the old secret guess the new password offline.
     ``is_automatic`` is True if a node, and not the operator, wrote ``target`` into the Secret.
+    ``overlay_mtu`` is the MTU that the cluster's first node chose, or 0 for the default. It is part
+    of the keyring, so that one atomic write founds a cluster, and so that the nodes restore it too.
     """
 
     secrets: tuple[MeshSecret, ...]
@@ -41,6 +43,7 @@ class Keyring(Value, secret=("secrets", "target")):
     revision: str
     pause_after: str = ""
     is_automatic: bool = False
+    overlay_mtu: int = 0
 
     @property
     def step(self) -> str:
@@ -105,7 +108,7 @@ def pack_keyring(keyring: Keyring) -> dict[str, Any]:
         "revision": keyring.revision,
         "pause_after": keyring.pause_after,
         "is_automatic": keyring.is_automatic,
-    }
+    } | ({"mtu": keyring.overlay_mtu} if keyring.overlay_mtu else {})
 
 
 def parse_keyring(content: Any) -> Keyring:
@@ -120,9 +123,18 @@ def parse_keyring(content: Any) -> Keyring:
             "pause_after": str(pause_after),
             "is_automatic": bool(is_automatic),
         } if 0 <= target < len(packed) and revision.isalnum():
+            if not isinstance(mtu := content.get("mtu", 0), int):
+                raise ValueError("invalid MTU in the keyring")
             secrets = tuple(map(unpack_secret, packed))
             return Keyring(
-                secrets, secrets[target], created_at, serial, revision, pause_after, is_automatic
+                secrets,
+                secrets[target],
+                created_at,
+                serial,
+                revision,
+                pause_after,
+                is_automatic,
+                mtu,
             )
     raise ValueError("invalid keyring")
 

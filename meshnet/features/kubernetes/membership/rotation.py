@@ -56,6 +56,7 @@ async def sync_secret(
     local: Keyring | None,
     applied_by_all: str = "",
     proposed: MeshSecret | None = None,
+    overlay_mtu: int = 0,
 ) -> SecretPlan:
     """Read the Secret, update it if necessary, and return the plan that it then matches.
 
@@ -65,7 +66,9 @@ async def sync_secret(
     while True:
         secret = await request("GET", path, None)
         data = secret.get("data") or {}
-        plan = plan_secret(data, local, applied_by_all, time.time(), os.urandom, proposed)
+        plan = plan_secret(
+            data, local, applied_by_all, time.time(), os.urandom, proposed, overlay_mtu
+        )
         if plan.data == data:
             return plan
         if secret.get("immutable"):

@@ -56,11 +56,13 @@ def plan_secret(
     wall_now: float,
     rng: Rng,
     proposed: MeshSecret | None = None,
+    overlay_mtu: int = 0,
 ) -> SecretPlan:
     """Decide what the Secret should hold, given its base64 ``data`` and this node's keyring.
 
     ``applied_by_all`` is the revision that all nodes have applied, or "" if there is none.
     ``proposed`` is a secret from the pods' options, which yields to the operator's in the Secret.
+    ``overlay_mtu`` applies only if there is no keyring yet.
     """
     stored = keyring = _read_keyring(data)
     if local is not None and (stored is None or local.supersedes(stored, wall_now)):
@@ -77,7 +79,7 @@ def plan_secret(
         return SecretPlan(_write_keyring(data, keyring), keyring, str(error))
     if keyring is None:
         first = requested[0] if requested else proposed or rng(PSK_BYTES)
-        keyring = create_keyring(first, wall_now, rng)
+        keyring = create_keyring(first, wall_now, rng).replaced(overlay_mtu=overlay_mtu)
     is_automatic = not requested or (keyring.is_automatic and requested == [keyring.target])
     target = requested[0] if requested else keyring.target
     may_advance = keyring.revision == applied_by_all

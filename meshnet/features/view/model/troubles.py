@@ -33,7 +33,7 @@ _LEVELS = {
             *("packets-lost", "too-slow", "mtu-differs", "long-packets", "fast-path-deleted"),
             *("flood", "content-ignored", "open-network", "password-doubt", "ignored-variables"),
             *("too-many-links", "docker-unread", "dns-loop", "dns-not-on-host", "more-troubles"),
-            "health-unknown",
+            *("health-unknown", "mtu-too-large"),
         ),
         "warn",
     ),

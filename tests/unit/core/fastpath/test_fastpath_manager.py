@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import os
 import random
@@ -31,6 +32,7 @@ from meshnet.wire.fast_path import (
 from support.samples import ALICE, BOB, BROADCAST, CAROL, endpoint, ethernet, mac, rng, session_pair
 
 BOB_MAC = mac(7)
+IPV4_AND_UDP_BYTES = 28
 
 
 class Peer:
@@ -69,6 +71,7 @@ class PeerPair:
         self.wire: dict[Endpoint, MemoryFastPath] = {}
         self.now = 0.0
         self.parts_sent = self.parts_to_lose = 0
+        self.path_mtu = 1500
         assert isinstance(theirs.remote, Endpoint)
         assert isinstance(ours.remote, Endpoint)
         self.a = Peer(ALICE.name, theirs.remote, self.wire, can_seal=can_seal)
@@ -112,7 +115,9 @@ class PeerPair:
                 peer.kernel.inject(frame)
             peer.paths.receive_frames(peer.kernel.misses())
             sent = [
-                (data, self.get_address(peer)) for data, _ in peer.data_path.datagrams_to_send()
+                (data, self.get_address(peer))
+                for data, _ in peer.data_path.datagrams_to_send()
+                if len(data) + IPV4_AND_UDP_BYTES <= self.path_mtu
             ]
             self.parts_sent += len(sent)
             lost = min(self.parts_to_lose, len(sent))
@@ -162,6 +167,35 @@ def test_failed_path_falls_back_within_a_second_and_recovers(two: PeerPair) -> N
         two.b.kernel.is_cut = False
         two.run_for(5.0)
         assert two.is_offloaded()
+
+
+@pytest.mark.parametrize("clear", [True, False])
+def test_advice_names_esp_only_for_an_encrypted_tunnel(clear: bool) -> None:
+    with contextlib.closing(PeerPair(clear=clear, can_seal=True)) as two:
+        two.b.kernel.is_cut = True
+        two.run_for(5.0)
+        assert ("IP protocol 50" in two.a.paths.get_down_reason(BOB.name)) is not clear
+        assert two.a.paths.get_fitting_mtus() == {}
+
+
+@pytest.mark.parametrize(
+    ("path_mtu", "fitting"), [(1500, None), (1467, None), (1460, 1369), (1450, 1359), (1300, 1209)]
+)
+def test_small_path_mtu_is_measured_exactly(path_mtu: int, fitting: int | None) -> None:
+    with contextlib.closing(PeerPair(clear=False, can_seal=True)) as two:
+        two.b.kernel.is_cut, two.path_mtu = True, path_mtu
+        for _ in range(400):
+            two.run_for(0.1)
+            two.sessions[0].last_received_at = two.now  # Other traffic rules out an outage.
+            two.a.data_path.pmtud.handle_timer(two.now)
+        assert two.a.paths.get_fitting_mtus().get(BOB.name) == fitting
+        reason = two.a.paths.get_down_reason(BOB.name)
+        assert ("IP protocol 50" in reason) is (fitting is None)
+        assert (f"--mtu {fitting}" in reason) is (fitting in (1359, 1369))
+
+        two.b.kernel.is_cut = False
+        two.run_for(10.0)
+        assert two.a.paths.get_fitting_mtus() == {}
 
 
 def test_idle_path_sends_few_heartbeats(two: PeerPair) -> None:
