@@ -134,3 +134,15 @@ def test_check_host_without_root_reports_nothing_as_missing_that_root_finds(site
     report = check_host(namespace, "unshare", "--map-root-user", "sh", "-c", confine, "sh")
     assert report["missing"] <= missing
     assert (report["data_path"], len(report["warnings"])) == (None, 1)
+
+
+@deep_only
+def test_check_host_says_whether_the_underlay_fits_the_encrypted_fast_path(site):
+    box = site.box()
+    box.ip("link add nic mtu 1450 up type veth peer name wire", "link set wire up")
+    box.ip("addr add 198.51.100.1/24 dev nic", "route add default via 198.51.100.2")
+    report = check_host(box)
+    assert (report["overlay_mtu"], report["warnings"]) == (1359, [])
+    box.ip("link set nic mtu 1280")
+    [warning] = check_host(box)["warnings"]
+    assert "nic" in warning

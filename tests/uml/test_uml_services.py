@@ -17,7 +17,7 @@ def test_dns_gives_the_backends_on_a_kernel_that_cannot_balance(tmp_path):
         host = site.host(1, *AUTO, "--fastpath", "off")
         backend = attach_labelled(host, site.box(), app="web")
         host.call_api("POST", "services/create", name="web", ports=["80"], select=["app=web"])
-        assert "inet" in host.trouble("services-not-balanced")["advice"]
+        assert "CONFIG_NF_TABLES_INET" in host.trouble("services-not-balanced")["advice"]
 
         def resolves_to_backend():
             return backend.address in host.run_cli("dns", "lookup", "web").stdout

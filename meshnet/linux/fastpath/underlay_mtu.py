@@ -20,10 +20,17 @@ def choose_overlay_mtu(hosts: Iterable[str]) -> int:
     local subnet, peers may use any interface and either IP version. The default route is no guide,
     because a cloud's private network may have a smaller MTU than its public one.
     """
+    # An interface that no valid overlay MTU fits, such as a VPN's with 1280, gains nothing.
+    valid = (mtu for _, mtu in list_fitting_mtus(hosts) if mtu >= MIN_OVERLAY_MTU)
+    return min([DEFAULT_OVERLAY_MTU, *valid])
+
+
+def list_fitting_mtus(hosts: Iterable[str]) -> list[tuple[str, int]]:
+    """Return each underlay address's interface, and the largest overlay MTU that ESP allows."""
     try:
         links, entries = list_links(), host_addresses()
     except OSError:
-        return DEFAULT_OVERLAY_MTU
+        return []
     stack, mtus = DeviceStack(links, ()), {link.name: link.mtu for link in links if link.is_up}
     underlay = _select_subnets(entries, hosts) or [
         entry
@@ -38,8 +45,8 @@ def choose_overlay_mtu(hosts: Iterable[str]) -> int:
         - compute_overhead_bytes(str(entry.address), is_sealed=True)
         for entry in underlay
     )
-    # An interface that no valid overlay MTU fits, such as a VPN's with 1280, gains nothing.
-    return min([DEFAULT_OVERLAY_MTU, *(mtu for mtu in fitting if mtu >= MIN_OVERLAY_MTU)])
+    # A device that is down has no MTU here, and so a negative result.
+    return [(entry.interface, mtu) for entry, mtu in zip(underlay, fitting, strict=True) if mtu > 0]
 
 
 def _select_subnets(entries: list[HostAddress], hosts: Iterable[str]) -> list[HostAddress]:

@@ -27,6 +27,7 @@ from meshnet.linux.commands import run_program
 from meshnet.linux.fastpath import ipsec
 from meshnet.linux.fastpath.ingress_filter import IngressFilter
 from meshnet.linux.fastpath.oversize_filter import add_oversize_filter
+from meshnet.linux.fastpath.underlay_mtu import choose_overlay_mtu, list_fitting_mtus
 from meshnet.linux.firewall import br_netfilter, conntrack, nftables
 from meshnet.linux.genetlink import resolve_family
 from meshnet.linux.kernel import KernelFeature
@@ -70,6 +71,7 @@ class HostReport(TypedDict):
     nft: str
     data_path: str | None
     trusted_data_path: str | None
+    overlay_mtu: int
     neighbour_limits: dict[str, int]
     features: list[FeatureReport]
     loaded_modules: list[str]
@@ -94,6 +96,9 @@ def check_host() -> HostReport:
         kernel.MEMORY_CGROUP: _has_cgroup_controller("memory"),
     }
     runs_switch = has_switch(get_default_rundir())
+    overlay_mtu = choose_overlay_mtu(())
+    if small := sorted({name for name, mtu in list_fitting_mtus(()) if mtu < overlay_mtu}):
+        warnings.append(f"the MTU of {', '.join(small)} is too small for the encrypted fast path")
     if _enter_new_namespace():
         states |= {feature: _run_probe(probe) for feature, probe in _PROBES.items()}
         for feature in (*kernel.FAMILIES.values(), *kernel.EXPRESSIONS):
@@ -117,6 +122,7 @@ def check_host() -> HostReport:
         "nft": version or "",
         "data_path": {True: driver, False: "user", None: None}[states[kernel.ESP]],
         "trusted_data_path": driver,
+        "overlay_mtu": overlay_mtu,
         "neighbour_limits": limits,
         "features": [_describe_feature(*each) for each in states.items()],
         "loaded_modules": sorted(_list_modules() - modules),
@@ -131,6 +137,9 @@ def print_report(report: HostReport) -> None:
     add_row(summary, "Kernel", f"{report['kernel']} ({report['architecture']})")
     add_row(summary, "nft", report["nft"] or "missing, or unable to run")
     add_row(summary, "Data path", _format_data_path(report))
+    mtu = report["overlay_mtu"]
+    advice = f"; the encrypted fast path of an existing mesh needs --mtu {mtu} or less"
+    add_row(summary, "Overlay MTU", f"{mtu} for a new mesh" + advice * (mtu < DEFAULT_OVERLAY_MTU))
     for name, limit in report["neighbour_limits"].items():
         advice = "raise it if this host's containers together talk to more addresses"
         add_row(summary, "Neighbours", f"{name} is {limit}; {advice}")
