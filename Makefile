@@ -33,20 +33,23 @@ test-system: ## Run the tests that use real kernels, container runtimes, Kuberne
 	@tools/engines.sh system
 	@tools/run-tests.sh system
 
-deep: ## Run the full matrices, about an hour: all simulation seeds, 100,000 IPAM simulations, 20 GB across rekeys, every path MTU, every host firewall, every fast path under User-Mode Linux, services on both data paths, 10,000 NetworkPolicy clusters, 100 pods (root). Or simulate seeds: make deep SEEDS=1..3000 [PEERS=50]
+deep: ## Run the full matrices, about three hours: all simulation seeds, 100,000 IPAM simulations, 20 GB across rekeys, every path MTU, every host firewall, every fast path under User-Mode Linux and on Debian's kernels, arm64, services on both data paths, 10,000 NetworkPolicy clusters, 100 pods (root). Or simulate seeds: make deep SEEDS=1..3000 [PEERS=50]
 	@tools/bootstrap.sh test
 	@if [ -n "$(SEEDS)" ]; then \
 	  cd tests && PYTHONPATH=../benchmarks ../.venv/bin/python -m support.deep $(SEEDS) \
 	    --peers $(or $(PEERS),12) --results $(abspath $(or $(RESULTS),deep-results.txt)); \
 	else \
 	  DEEP=1 HYPOTHESIS_PROFILE=ci .venv/bin/pytest -n auto --dist worksteal --timeout 600 tests/sim tests/property && \
-	  tools/deps.sh system && tools/engines.sh system && \
+	  tools/deps.sh deep && tools/engines.sh system && \
+	  tools/vm.sh kernel-{bullseye,trixie,bookworm-arm64} nft-forky && tools/vm-root.sh arm64 && \
 	  DEEP=1 .venv/bin/pytest tests/netns/test_netns_bulk.py tests/netns/test_netns_mixed_burst.py tests/netns/test_netns_path_mtu.py \
 	    tests/netns/test_netns_nat_traversal.py tests/netns/test_netns_tcp_fallback.py \
 	    tests/netns/test_netns_fastpath.py tests/netns/test_netns_firewall_matrix.py tests/netns/test_netns_multicast.py \
 	    tests/netns/test_netns_compose.py tests/netns/test_netns_policy_{oracle,churn,tables,firewalls}.py \
-	    tests/netns/test_netns_balancer{,_failures,_firewalls}.py tests/netns/test_netns_view_usage.py && \
+	    tests/netns/test_netns_balancer{,_failures,_firewalls}.py tests/netns/test_netns_view_usage.py \
+	    tests/netns/test_netns_{defaults,degradation,first_use,nft_versions,overlay_mtu}.py && \
 	  DEEP=1 .venv/bin/pytest tests/uml && \
+	  DEEP=1 .venv/bin/pytest tests/vm && \
 	  DEEP=1 .venv/bin/pytest tests/kubernetes; \
 	fi
 

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that a purpose lacks: tools/deps.sh demo|test|system
+# Installs the Debian packages that a purpose lacks: tools/deps.sh demo|test|system|deep
 #   demo    the tools that `make demo` needs
 #   test    also the small tools that tests use; tools/engines.sh unpacks the large ones
 #   system  also a browser, QEMU, mmdebstrap for tools/kubernetes.sh, and cpio for tools/vm.sh
+#   deep    also QEMU for arm64
 # It removes nothing and starts no daemon. Without root or apt-get, it names the packages to install.
 
 # shellcheck source=tools/lib.sh
@@ -12,6 +13,7 @@ demo_tools='python3-venv iproute2 iputils-ping iperf3'
 test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools nftables procps tcpdump'
 # Without a font, text has no size in the browser.
 browser='chromium-headless-shell fonts-dejavu-core'
+system_tools="$browser cpio mmdebstrap qemu-system-x86"
 
 # Check for the program, not the package, so that other installation methods count too.
 is_there() {
@@ -29,6 +31,7 @@ is_there() {
     kmod) command -v modprobe ;;
     nftables) command -v nft ;;
     qemu-system-x86) command -v qemu-system-x86_64 ;;
+    qemu-system-arm) command -v qemu-system-aarch64 ;;
     procps) command -v sysctl ;;
     *) command -v "$1" ;;
   esac >/dev/null 2>&1
@@ -46,8 +49,9 @@ lacking() {
 case ${1:-} in
   demo) wanted=$demo_tools ;;
   test) wanted="$demo_tools $test_tools" ;;
-  system) wanted="$demo_tools $test_tools $browser cpio mmdebstrap qemu-system-x86" ;;
-  *) die 'usage: tools/deps.sh demo|test|system' ;;
+  system) wanted="$demo_tools $test_tools $system_tools" ;;
+  deep) wanted="$demo_tools $test_tools $system_tools qemu-system-arm" ;;
+  *) die 'usage: tools/deps.sh demo|test|system|deep' ;;
 esac
 
 # shellcheck disable=SC2086  # word splitting is intended

@@ -80,11 +80,14 @@ class Site(contextlib.ExitStack):
         super().__init__()
         self.directory = directory
         self.underlay = self.enter_context(Underlay(hosts))
+        self.variables = {}
+        """The `Node.variables` of each host's number."""
 
     def host(self, number, *options, target=None):
         """Start a node on host ``number``, optionally with another host's number as its target."""
         options += ("--nickname", f"host-{number}", *([Underlay.ipv4(target)] if target else []))
         host = Host(self.underlay.hosts[number - 1], self.directory / str(number), *options)
+        host.variables = self.variables.get(number, ())
         self.callback(lambda: assert_no_traceback(host.log_text()))
         self.callback(host.kill)
         host.start()

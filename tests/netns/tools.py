@@ -66,7 +66,9 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 # Polling.
 
 
-def wait_until(condition: Callable[[], T], timeout_s: float, what: str) -> T:
+def wait_until(
+    condition: Callable[[], T], timeout_s: float, what: str, poll_s: float = _POLL_S
+) -> T:
     """Poll ``condition`` and return its first truthy value; on timeout, fail and name ``what``."""
     timeout_s *= TIMEOUT_SCALE
     deadline = time.monotonic() + timeout_s
@@ -74,7 +76,7 @@ def wait_until(condition: Callable[[], T], timeout_s: float, what: str) -> T:
         if value := condition():
             return value
         assert time.monotonic() < deadline, f"timed out after {timeout_s} s waiting for: {what}"
-        time.sleep(_POLL_S)
+        time.sleep(poll_s)
 
 
 # Commands.
@@ -422,6 +424,8 @@ class Node:
         self.api = directory / "api.sock"
         self.log = directory / "node.log"
         self.options = options
+        self.variables: tuple[str, ...] = ()
+        """Additional environment variables, as NAME=VALUE."""
         self.process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
@@ -434,8 +438,9 @@ class Node:
     def start(self) -> None:
         """Start or restart the node, and wait until its API reports that it is ready."""
         with self.log.open("ab") as log:
+            command = ("env", *self.variables, *NODE) if self.variables else NODE
             self.process = self.namespace.start(
-                *NODE, *node_arguments(self.directory), *self.options, stdout=log
+                *command, *node_arguments(self.directory), *self.options, stdout=log
             )
         self.wait_up()
 

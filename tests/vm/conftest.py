@@ -21,6 +21,9 @@ from support.matrix import IS_DEEP, is_deep_only
 from support.tree import PACKAGE
 from vm.machine import Machine, run_in_guest
 
+# This module holds tests, whose failed assertions would otherwise not show their values.
+pytest.register_assert_rewrite("netns.defaults")
+
 _HERE = Path(__file__).parent
 _SAMPLE_KERNEL, _FULL_KERNEL = "bookworm", "trixie"
 _KERNELS = ("bullseye", _SAMPLE_KERNEL, _FULL_KERNEL)

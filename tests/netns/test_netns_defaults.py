@@ -1,0 +1,16 @@
+"""The user-space path passes the contract to which the tier `vm` holds the fast path."""
+
+import socket
+
+from netns.defaults import DefaultsContract
+from support.matrix import deep_only
+
+
+# Other tests of this tier cover each feature on this path.
+@deep_only
+class TestUserSpace(DefaultsContract):
+    path, protocol = "direct", socket.IPPROTO_UDP
+
+    @classmethod
+    def prepare(cls, site):
+        return ("--fastpath", "off")

@@ -1,0 +1,76 @@
+"""The default configuration with each driver that `--fastpath auto` can select, all with ESP."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from meshnet.wire.key_lifetime import REJECT_AFTER_S
+from netns.defaults import DefaultsContract
+from netns.fast_path import start_private_switch
+from netns.tools import wait_until
+from support.matrix import deep_only
+
+pytestmark = pytest.mark.usefixtures("kernel")
+
+
+def list_spis(lab):
+    listings = (host.namespace.run("ip", "xfrm", "state").stdout for host in lab.hosts)
+    return {spi for listing in listings for spi in re.findall(r"spi (\w+)", listing)}
+
+
+class EspContract(DefaultsContract):
+    path, protocol = "fastpath", socket.IPPROTO_ESP
+    driver: str
+
+    def test_auto_selects_the_driver(self, lab):
+        assert [host.report()["fastpath"]["driver"] for host in lab.hosts] == [self.driver] * 2
+
+    @deep_only
+    def test_rekey_loses_no_connection(self, lab, talks):
+        before = list_spis(lab)
+        assert before
+        wait_until(lambda: list_spis(lab).isdisjoint(before), REJECT_AFTER_S, "new keys", 5)
+        assert list_spis(lab)
+
+    def test_kernel_logs_no_warning(self, lab):
+        log = subprocess.run(["dmesg"], capture_output=True, text=True, check=True).stdout
+        assert not re.search("WARNING:|BUG:|Call Trace:", log), log
+
+
+@deep_only
+class TestVxlan(EspContract):
+    """A kernel without Open vSwitch. The class comes first, as the others load that module."""
+
+    driver = "vxlan"
+
+    @classmethod
+    def prepare(cls, site):
+        assert not Path("/sys/module/openvswitch").exists()
+        (config := Path("/etc/modprobe.d/no-openvswitch.conf")).parent.mkdir(exist_ok=True)
+        config.write_text("install openvswitch /bin/false\n")
+        site.callback(config.unlink)
+        return ()
+
+
+class TestDatapath(EspContract):
+    """An ordinary host."""
+
+    driver = "odp"
+
+
+@deep_only
+class TestOpenVSwitch(EspContract):
+    """A host that runs ovs-vswitchd."""
+
+    driver = "ovs"
+
+    @classmethod
+    def prepare(cls, site):
+        for number, host in enumerate(site.underlay.hosts[:2], 1):
+            site.variables[number] = (f"OVS_RUNDIR={start_private_switch(host, site).directory}",)
+        return ()
