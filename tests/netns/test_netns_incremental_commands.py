@@ -21,6 +21,8 @@ NETWORKS = {
 }
 PORTS = ("sctp", "tcp th dport 80", "udp th dport 0-1023", "tcp th dport 65000-65535")
 PORTS += ("udp th dport { 0, 53, 443, 65535 }",)
+TYPES = {"typeof": "type", "ip daddr": "ipv4_addr", "ip6 daddr": "ipv6_addr"}
+TYPES |= {"meta l4proto": "inet_proto", "th dport": "inet_service"}
 
 
 def iter_rules():
@@ -64,7 +66,15 @@ def read_listings(apply):
             for name, value in (("ip_peers", "10.0.0.1"), ("ip6_ports", "fd00::1 . 6 . 80")):
                 namespace.nft(f"add element inet t {name} {{ {value} }}\n")
             listings += namespace.run("nft", "--debug=netlink", "list ruleset").stdout.splitlines()
-        return listings
+        # Only nft records the expressions from which it has derived a set's types.
+        return [_replace_typeof(line) for line in listings]
+
+
+def _replace_typeof(line):
+    if line.strip().startswith("typeof "):
+        for expression, type_ in TYPES.items():
+            line = line.replace(expression, type_)
+    return line
 
 
 def test_encoded_commands_have_the_same_effect_as_nft():
@@ -85,8 +95,8 @@ def test_encoded_commands_have_the_same_effect_as_nft():
         "add rule inet t c ip saddr fd00::/8 accept",
         "add rule inet t c meta l4proto tcp th dport { 80, 90-99 } accept",
         "add rule inet t c meta l4proto tcp th dport != 80 accept",
-        "table inet t { set s { type ifname; }; }",
-        "table inet t { map m { type ipv4_addr : verdict; }; }",
+        "table inet t { set s { typeof iifname; }; }",
+        "table inet t { map m { typeof ip daddr : verdict; }; }",
     ],
 )
 def test_any_other_command_is_left_to_nft(command):

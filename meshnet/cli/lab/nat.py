@@ -81,8 +81,8 @@ def _build_cone_rules(number: int, kind: str) -> str:
     """Build the rules that record each UDP mapping, and admit new inbound flows to it."""
     admits = "ip saddr . udp dport @contacted " if kind == "restricted" else ""
     return f"""\
-map ports {{ type inet_service : inet_service; flags dynamic; timeout 2m; }}
-set contacted {{ type ipv4_addr . inet_service; flags dynamic; timeout 2m; }}
+map ports {{ typeof th sport : th dport; flags dynamic; timeout 2m; }}
+set contacted {{ typeof ip saddr . th sport; flags dynamic; timeout 2m; }}
 chain record {{
 type filter hook postrouting priority srcnat + 1;
 oifname eth0 meta l4proto udp ct status snat update @ports {{ udp sport : ct original proto-src }}

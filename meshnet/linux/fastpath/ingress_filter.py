@@ -28,8 +28,8 @@ _IPV6 = Path("/proc/sys/net/ipv6")
 # through sessions. A first IP fragment may be too short to hold the source MAC address, in which
 # case no rule accepts it.
 _RULES = """
-set hosts4 {{ type ipv4_addr; }}
-set hosts6 {{ type ipv6_addr; }}
+set hosts4 {{ typeof ip saddr; }}
+set hosts6 {{ typeof ip6 saddr; }}
 set senders4 {{ typeof ip saddr . @th,176,48; }}
 set senders6 {{ typeof ip6 saddr . @th,176,48; }}
 set macs {{ typeof @th,176,48; }}
@@ -68,11 +68,13 @@ class IngressFilter:
         rules = _RULES
         if self._table.family == "ip":
             lines = rules.splitlines(keepends=True)
-            rules = "".join(each for each in lines if "ip6" not in each and "ipv6" not in each)
+            rules = "".join(each for each in lines if "ip6" not in each)
         self._writer = TableWriter()
         table = Table(self._table, rules.format(vni=vni, port=port))
         if is_adopted:
-            self._writer.rewrite_rules(table)
+            # A predecessor may have declared these sets in the way that crashes an older nft.
+            hosts = {f"hosts{v}": f"ipv{v}_addr" for v in (4, 6) if f"hosts{v}" in rules}
+            self._writer.rewrite_rules(table, hosts)
         else:
             self._writer.write({table.id: table})
         for reason in self._writer.errors.values():

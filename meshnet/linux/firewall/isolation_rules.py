@@ -72,7 +72,7 @@ chain fragments {{
 # The policy needs bridged fragments reassembled. The exception covers only the pairs of addresses
 # whose packets the bridge would then drop; the policy still judges their fragments, one by one.
 _OVERSIZED_FRAGMENTS = """
-set oversized {{ type ipv4_addr . ipv4_addr; flags dynamic, timeout; timeout 10s; size 4096; }}
+set oversized {{ typeof ip saddr . ip daddr; flags dynamic, timeout; timeout 10s; size 4096; }}
 chain bridged_fragments {{
   ip length > {mtu} update @oversized {{ ip saddr . ip daddr }}
   ip saddr . ip daddr @oversized notrack
@@ -123,7 +123,7 @@ chain exposed {{
 # With br_netfilter, other bridges' traffic also passes this hook, in and out on the same device.
 # nftables can compare two fields of a packet only through a set.
 _ONLY_OVERLAY = """
-set bridges {{ type ifname . ifname; flags dynamic; }}
+set bridges {{ typeof iifname . oifname; flags dynamic; }}
 chain only_overlay {{
   type filter hook forward priority filter; policy drop;
   iifname "{interface}" {from_overlay} accept

@@ -16,6 +16,8 @@ from meshnet.linux.firewall.tables import (
     build_script,
     count_rules,
     diff_elements,
+    format_fields,
+    format_list,
     has_same_rules,
 )
 
@@ -112,13 +114,21 @@ class TableWriter:
                     self.errors[id_] = reason_of(error)
         return changed.keys() - self.errors.keys()
 
-    def rewrite_rules(self, table: Table) -> None:
+    def rewrite_rules(self, table: Table, redeclared: Mapping[str, str]) -> None:
         """Atomically replace the rules of an existing table, whose sets keep their elements.
 
-        Raises MeshError if the table is missing or its sets differ, and OSError.
+        The kernel ignores a second declaration of a set, so the ``redeclared`` ones, each with the
+        type of its keys, are replaced. Raises MeshError or OSError if the table or a set is missing
+        or differs.
         """
         name = " ".join(table.id)
-        nftables.load(f"flush table {name}\ntable {name} {{\n{table.chains}\n}}\n")
+        lines = [f"flush table {name}", *(f"delete set {name} {each}" for each in redeclared)]
+        lines.append(f"table {name} {{\n{table.chains}\n}}")
+        for set_name, type_ in redeclared.items():
+            keys = nftables.read_elements(table.id, set_name)
+            if elements := [format_fields([type_], key) for key in keys]:
+                lines.append(f"add element {name} {set_name} {format_list(elements)}")
+        nftables.load("\n".join(lines) + "\n")
         self._own_transactions += 1
         self._written[table.id] = table
         self._rules[table.id] = nftables.read_rules(table.id)

@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
+from typing import NamedTuple
 
 from meshnet.ids import Network
 from meshnet.linux.firewall.nftables import ElementChange, TableId
@@ -33,17 +34,25 @@ _QUOTABLE_NAME = re.compile(r"[\w.:@+=,-]+", re.ASCII)
 _CHAIN_BODY = re.compile(r"^ *chain \w+ \{$(.*?)^ *\}$", re.MULTILINE | re.DOTALL)
 _IFNAMSIZ = 16
 
-# The size of each nftables data type within a concatenation, and its text form.
-_TYPES: dict[str, tuple[int, Callable[[bytes], object]]] = {
-    "ipv4_addr": (4, IPv4Address),
-    "ipv6_addr": (16, IPv6Address),
-    "ether_addr": (8, lambda field: field[:6].hex(":")),
-    "raw128": (16, lambda field: f"0x{field.hex()}"),
-    "inet_proto": (4, lambda field: field[0]),
-    "inet_service": (4, lambda field: int.from_bytes(field[:2], "big")),
+
+class _DataType(NamedTuple):
+    """An nftables data type: its size in a concatenation, an expression for it, and its decoder."""
+
+    size_bytes: int
+    expression: str
+    decode: Callable[[bytes], object]
+
+
+_TYPES = {
+    "ipv4_addr": _DataType(4, "ip daddr", IPv4Address),
+    "ipv6_addr": _DataType(16, "ip6 daddr", IPv6Address),
+    "ether_addr": _DataType(8, "ether saddr", lambda field: field[:6].hex(":")),
+    "raw128": _DataType(16, "@th,64,128", lambda field: f"0x{field.hex()}"),
+    "inet_proto": _DataType(4, "meta l4proto", lambda field: field[0]),
+    "inet_service": _DataType(4, "th dport", lambda field: int.from_bytes(field[:2], "big")),
     # The result of `numgen` or `jhash`, which is in host byte order.
-    "integer": (4, lambda field: int.from_bytes(field, sys.byteorder)),
-    "ifname": (_IFNAMSIZ, lambda field: '"' + field.rstrip(b"\0").decode() + '"'),
+    "integer": _DataType(4, "numgen random mod 1", lambda f: int.from_bytes(f, sys.byteorder)),
+    "ifname": _DataType(_IFNAMSIZ, "iifname", lambda f: '"' + f.rstrip(b"\0").decode() + '"'),
 }
 
 
@@ -201,20 +210,30 @@ def build_script(replace: Iterable[Table], remove: Iterable[TableId] = ()) -> st
 
 
 def _format_set(set_: Set) -> str:
-    types = " : ".join(" . ".join(each) for each in (set_.key, set_.data) if each)
     elements = [
         format_fields(set_.key, key) + (f" : {format_fields(set_.data, data)}" if data else "")
         for key, data in set_.elements.items()
     ]
     content = f"elements = {format_list(elements)}; " if elements else ""
-    return f"{'map' if set_.data else 'set'} {set_.name} {{ type {types}; {content}}}"
+    kind = "map" if set_.data else "set"
+    return f"{kind} {set_.name} {{ {format_typeof(set_.key, set_.data)}; {content}}}"
+
+
+def format_typeof(key: Sequence[str], data: Sequence[str] = ()) -> str:
+    """Format the clause that declares the types of a set's keys, and those of a map's data.
+
+    Every set of ours needs `typeof`. For a `type` clause, nft 1.1.2 and later store metadata in the
+    kernel that crashes each older nft on the host, kube-proxy's too (Kubernetes issue 136786).
+    """
+    fields = (" . ".join(_TYPES[name].expression for name in each) for each in (key, data) if each)
+    return f"typeof {' : '.join(fields)}"
 
 
 def format_fields(types: Sequence[str], packed: bytes) -> str:
     """Format a set element's key or data, which has these `nft` types, in `nft` syntax."""
     fields = []
     for name in types:
-        size, decode = _TYPES[name]
+        size, _, decode = _TYPES[name]
         fields.append(str(decode(packed[:size])))
         packed = packed[size:]
     return " . ".join(fields)

@@ -35,7 +35,7 @@ SETS = {
     "sources4": SetType((_PORT, "ether_addr", "ipv4_addr")),
     "own6": SetType((_PORT, "ipv6_addr")),
     # The target of a neighbour advertisement has no name before nftables 1.0.9.
-    "targets6": SetType((_PORT, "raw128"), typeof="iifname . @th,64,128"),
+    "targets6": SetType((_PORT, "raw128")),
 }
 
 # br_netfilter skips frames with VLAN 0 or with two tags, yet Linux delivers them to sockets.
@@ -45,7 +45,7 @@ SETS = {
 # The first rule of each base chain passes the most common packets with a single lookup.
 SKELETON = f"""
 counter {FORGED} {{ }}
-set {FORGED} {{ type {_PORT}; {LOG_OPTIONS} }}
+set {FORGED} {{ typeof iifname; {LOG_OPTIONS} }}
 chain forgery {{
   ether type ip6 ip6 saddr :: drop
   ether type arp arp saddr ip 0.0.0.0 drop

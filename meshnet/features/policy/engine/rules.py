@@ -171,8 +171,8 @@ chain output {{
 # no /etc/protocols.
 _LOG = """
 counter {name} {{ }}
-set {name}{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto . inet_service; {log_options} }}
-set {name}_portless{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto; {log_options} }}
+set {name}{v} {{ typeof {ip} saddr . {ip} daddr . meta l4proto . th dport; {log_options} }}
+set {name}_portless{v} {{ typeof {ip} saddr . {ip} daddr . meta l4proto; {log_options} }}
 chain {name} {{
   meta l4proto {{ 2, 58 }} {verdict}
   tcp flags & (syn | ack) != syn {verdict}

@@ -67,12 +67,11 @@ BACKEND_MAPS = tuple(f"backends{suffix}" for suffix in _FAMILIES)
 
 
 def _iter_sets() -> Iterator[tuple[str, SetType]]:
-    for suffix, (version, key, types) in _FAMILIES.items():
-        typeof = f"{key} . numgen random mod 1 : {IP_FAMILIES[version]} daddr . th dport"
+    for suffix, (version, _, types) in _FAMILIES.items():
         data = f"ipv{version}_addr", "inet_service"
         yield f"served{suffix}", SetType(types)
         yield f"frontends{suffix}", SetType(types, is_verdict_map=True)
-        yield f"backends{suffix}", SetType((*types, "integer"), typeof=typeof, data=data)
+        yield f"backends{suffix}", SetType((*types, "integer"), data=data)
     for version in IP_FAMILIES:
         address = f"ipv{version}_addr"
         yield f"vips{version}", SetType((address,))
@@ -146,7 +145,7 @@ chain to_vip{v} {{
 # A masqueraded client of a published port must not pass a remote backend's policy as this host. A
 # filter chain marks its packets, because a NAT chain does not see a retransmitted SYN.
 _SKELETON = """
-set rejected{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_proto . inet_service; {counting} }}
+set rejected{v} {{ typeof {ip} saddr . {ip} daddr . {l4}; {counting} }}
 chain to_host {{
   ip daddr . meta l4proto . th dport @taken_at return
   jump balance4

@@ -23,18 +23,18 @@ _DATA_CLASSES = "short", "long"
 _CONTROL_CLASSES = "handshake", "refusal", "icmp_error", "resolution"
 # The suffix of a map's name and the type of its keys, by their size.
 _FLOW_KEYS = {
-    8: ("hosts4", "ipv4_addr . ipv4_addr"),
-    12: ("ports4", "ipv4_addr . ipv4_addr . inet_service"),
-    32: ("hosts6", "ipv6_addr . ipv6_addr"),
-    36: ("ports6", "ipv6_addr . ipv6_addr . inet_service"),
+    8: ("hosts4", "ip saddr . ip daddr"),
+    12: ("ports4", "ip saddr . ip daddr . th dport"),
+    32: ("hosts6", "ip6 saddr . ip6 daddr"),
+    36: ("ports6", "ip6 saddr . ip6 daddr . th dport"),
 }
-_CLIENT_KEYS = {4: ("clients4", "ipv4_addr"), 16: ("clients6", "ipv6_addr")}
+_CLIENT_KEYS = {4: ("clients4", "ip saddr"), 16: ("clients6", "ip6 saddr")}
 _ETHERTYPES = b"\x08\x00", b"\x86\xdd", b"\x08\x06"
 
 # The priority follows that of br_netfilter, so that a frame has its destination after DNAT. The
 # output hook runs once for each port to which the host's broadcast is flooded.
 _HOOKS = """
-set {foreign} {{ type ifname; }}
+set {foreign} {{ typeof iifname; }}
 chain prerouting {{
   type filter hook prerouting priority 100;
   iifname != @{foreign} goto classify
@@ -130,8 +130,8 @@ def build_chains(tap: str, data_group: int, control_group: int) -> str:
 def _declare_maps() -> Iterator[str]:
     for classes, keys in (_DATA_CLASSES, _FLOW_KEYS), (_CONTROL_CLASSES, _CLIENT_KEYS):
         for name in classes:
-            for suffix, types in (*keys.values(), ("default", "ether_type")):
-                yield f"map {name}_{suffix} {{ type {types} : verdict; }}"
+            for suffix, key in (*keys.values(), ("default", "meta protocol")):
+                yield f"map {name}_{suffix} {{ typeof {key} : verdict; }}"
 
 
 def _build_ip_version(v: int, ip: str, header_bytes: int, uncounted_bytes: int) -> Iterator[str]:

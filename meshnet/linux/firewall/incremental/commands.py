@@ -1,4 +1,4 @@
-"""Encodes the most frequent `nft` commands as netlink requests, exactly as `nft` does. Sans-IO.
+"""Encodes the most frequent `nft` commands as netlink requests, as `nft` does. Sans-IO.
 
 A run of `nft` reads all chains and sets, and waits for an RCU grace period when it exits. That
 takes 15 ms or more, whereas the kernel needs about 1 ms for a few new chains.
@@ -37,8 +37,8 @@ _ADDRESSES = {
     ("ip6", "saddr"): (8, 16),
     ("ip6", "daddr"): (24, 16),
 }
-# The number by which `nft` knows each data type when it lists a set, and the type's size.
-_TYPES = {"ipv4_addr": (7, 4), "ipv6_addr": (8, 16), "inet_proto": (12, 1), "inet_service": (13, 2)}
+# The number by which `nft` knows each expression's data type when it lists a set, and its size.
+_TYPES = {"ip daddr": (7, 4), "ip6 daddr": (8, 16), "meta l4proto": (12, 1), "th dport": (13, 2)}
 _TYPE_BITS = 6
 # NFTNL_UDATA_SET_KEYBYTEORDER, its length, and BYTEORDER_BIG_ENDIAN.
 _BIG_ENDIAN_KEYS = struct.pack("=BBI", 0, 4, 2)
@@ -75,7 +75,7 @@ class _Batch:
             case ["add", "rule", "inet", table, chain, *rule]:
                 expressions = b"".join(_pack_rule(rule, partial(self._add_port_set, table)))
                 self._add(_NEWRULE, Flags.CREATE | _NLM_F_APPEND, table, chain, None, expressions)
-            case ["table", "inet", table, "{", "set", name, "{", "type", *key, "};", "}"]:
+            case ["table", "inet", table, "{", "set", name, "{", "typeof", *key, "};", "}"]:
                 self._add_set(table, name, " ".join(key).removesuffix(";").split(" . "))
             case ["delete", "set", "inet", table, name]:
                 self._add(_DELSET, Flags.ACK, table, name)
@@ -84,7 +84,7 @@ class _Batch:
 
     def _add_port_set(self, table: str, ports: list[bytes]) -> int:
         """Create an anonymous set of ports, and return its id."""
-        id_ = self._add_set(table, _ANONYMOUS_NAME, ["inet_service"], _ANONYMOUS_FLAGS, len(ports))
+        id_ = self._add_set(table, _ANONYMOUS_NAME, ["th dport"], _ANONYMOUS_FLAGS, len(ports))
         elements = b"".join(_pack_fields(_pack_fields(_pack_fields(port))) for port in ports)
         self._add(_NEWSETELEM, Flags.CREATE, table, _ANONYMOUS_NAME, elements, id_)
         return id_

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from meshnet.linux.firewall.nftables import ElementChange, TableId
-from meshnet.linux.firewall.tables import build_script, format_fields, format_list
+from meshnet.linux.firewall.tables import build_script, format_fields, format_list, format_typeof
 
 ElementValue = str | bytes
 """A verdict map's chain, another map's packed data, or "" in a set."""
@@ -18,19 +18,16 @@ _ONE_REFERENCE = ("",)
 class SetType(NamedTuple):
     """The data types of a set's keys. In a verdict map, each key leads to a chain by ``goto``.
 
-    A set with ``data`` types is a map to packed values. ``typeof`` declares the keys, and the data
-    after a colon, by expressions, for a field that has no type in `nft`.
+    A set with ``data`` types is a map to packed values.
     """
 
     key: tuple[str, ...]
     is_verdict_map: bool = False
-    typeof: str = ""
     data: tuple[str, ...] = ()
 
     def declare(self, name: str) -> str:
         """Return the set's declaration in `nft` syntax."""
-        types = " : ".join(" . ".join(each) for each in (self.key, self.data) if each)
-        declared = f"typeof {self.typeof}" if self.typeof else f"type {types}"
+        declared = format_typeof(self.key, self.data)
         kind = "map" if self.is_verdict_map or self.data else "set"
         return f"{kind} {name} {{ {declared}{' : verdict' * self.is_verdict_map}; }}"
 

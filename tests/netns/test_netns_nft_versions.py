@@ -1,0 +1,99 @@
+"""Our tables work with the `nft` of each Debian release, and crash no other release's `nft`.
+
+A node's container image brings its own `nft`, while the host and kube-proxy may have older ones.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from netns.deployment import Deployment, take_over
+from netns.policies import DATA_PATHS
+from netns.services import TIMEOUT_S, query_tcp
+from netns.tools import wait_until
+from support.former_release import THIRD_RELEASE, unpack
+from support.matrix import IS_DEEP, deep_only
+from vm.machine import PARTS
+
+pytestmark = pytest.mark.usefixtures("podman_socket")
+
+OLDEST, OF_IMAGE = "bookworm", "trixie"
+SUITES = (OLDEST, OF_IMAGE, "forky") if IS_DEEP else (OLDEST, OF_IMAGE)
+TABLES = {
+    *(
+        f"{family} meshnet_{kind}"
+        for family in ("ip", "ip6")
+        for kind in ("in", "dns", "probe", "PEER-icmp")
+    ),
+    "ip meshnet_out",
+    *(f"inet meshnet_{kind}" for kind in ("PEER", "policy", "services")),
+    *(f"bridge meshnet_{kind}" for kind in ("out", "dns", "policy", "samples")),
+    "netdev meshnet_PEER",
+}
+# After each change, every reader lists the ruleset, so that short-lived tables are read too.
+WRAPPER = """#!/bin/sh
+{writer} "$@" || exit
+for reader in {readers}; do
+  $reader list ruleset >>{directory}/listings 2>>{directory}/errors ||
+    echo "$reader exited with status $?" >>{directory}/errors
+done
+"""
+
+
+def find_nft(suite):
+    if not (program := PARTS / f"nft-{suite}/bin/nft").exists():
+        pytest.skip(f"Debian's nft is missing: run tools/vm.sh nft-{suite}")
+    return str(program)
+
+
+def list_table_kinds(listings):
+    text = re.sub(r"meshnet_[0-9a-f]{8}\b", "meshnet_PEER", listings.read_text())
+    return set(re.findall(r"^table (\w+ meshnet_[\w-]+?)(?:_meshbr0)?(?:\.copy)? ", text, re.M))
+
+
+@pytest.mark.parametrize(
+    "suite", [each if each == OF_IMAGE else pytest.param(each, marks=deep_only) for each in SUITES]
+)
+def test_each_nft_reads_the_tables_that_another_has_written(site, monkeypatch, suite):
+    directory, readers = site.directory, [find_nft(each) for each in SUITES if each != suite]
+    script = WRAPPER.format(writer=find_nft(suite), readers=" ".join(readers), directory=directory)
+    (directory / "nft").write_text(script)
+    (directory / "nft").chmod(0o755)
+    # A firewall that drops by default makes the node probe it, with a table of its own.
+    firewall = "add table ip theirs\nadd chain ip theirs c { type filter hook input priority 0; }\n"
+    site.underlay.hosts[0].nft(firewall + "add rule ip theirs c tcp dport 1 drop\n")
+    monkeypatch.setenv("PATH", str(directory), prepend=os.pathsep)
+    lab = Deployment(site, "fastpath", *DATA_PATHS["vxlan"])
+    lab.start_workloads()
+    assert query_tcp(lab.api, lab.db_vips[0]).name == "db"
+    lab.hosts[0].call_api("POST", "firewall/check")
+    assert (directory / "errors").read_text() == ""
+    assert list_table_kinds(directory / "listings") == TABLES
+    for reader in readers:
+        change = "add set ip theirs s { typeof ip saddr; }; add element ip theirs s { 10.0.0.1 }"
+        assert lab.hosts[0].namespace.run(reader, change).returncode == 0
+    assert [line for line in lab.list_warnings() if "trusted subnets" not in line] == []
+
+
+@deep_only
+def test_upgrade_replaces_the_tables_that_crash_an_older_nft(site, monkeypatch):
+    def can_list():
+        return all(not each.namespace.run(oldest, "list ruleset").returncode for each in lab.hosts)
+
+    oldest = find_nft(OLDEST)
+    monkeypatch.setenv("PATH", str(Path(find_nft(OF_IMAGE)).parent), prepend=os.pathsep)
+    with monkeypatch.context() as former:
+        former.setenv("PYTHONPATH", str(unpack(THIRD_RELEASE, site.directory)))
+        former.setenv("PYTHONSAFEPATH", "1")
+        lab = Deployment(site, "fastpath", *DATA_PATHS["vxlan"])
+        lab.start_workloads()
+    assert not can_list()
+    for host in lab.hosts:
+        take_over(host)
+    wait_until(can_list, TIMEOUT_S, "the older nft lists the ruleset")
+    lab.wait_for_path()
+    assert query_tcp(lab.api, lab.db_vips[0]).name == "db"
