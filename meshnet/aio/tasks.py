@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
+from importlib import import_module
 from typing import Any, TypeVar
 
 from meshnet.aio.mesh import Mesh
@@ -18,6 +19,7 @@ T = TypeVar("T")
 _BATCH_ITEMS = 50
 
 _log = logging.getLogger("meshnet")
+_preloaded: set[str] = set()
 
 
 class Tasks:
@@ -64,6 +66,17 @@ async def iter_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
         yield item
         if number % _BATCH_ITEMS == 0:
             await asyncio.sleep(0)
+
+
+async def preload_module(name: str) -> None:
+    """Import a module in a thread, so that a following import statement costs the loop nothing.
+
+    A feature's first use imports dozens of modules. On a slow disk, that would stop frames and
+    heartbeats for long enough that peers declare this node dead.
+    """
+    if name not in _preloaded:
+        await asyncio.to_thread(import_module, name)
+        _preloaded.add(name)
 
 
 async def wait_first(*waits: Awaitable[object]) -> None:

@@ -24,12 +24,16 @@ TOPIC = "meshnet.diagnose"
 
 @asynccontextmanager
 async def _run(node: Node) -> AsyncIterator[Parts]:
+    from meshnet.aio.tasks import preload_module
+
     async def handle(request: Request) -> object:
+        await preload_module("meshnet.features.diagnose.api")
         from meshnet.features.diagnose.api import handle_request
 
         return await handle_request(node, request)
 
     async def answer(question: Question) -> bytes:
+        await preload_module("meshnet.features.diagnose.responder")
         from meshnet.features.diagnose.responder import serve_request
 
         return await serve_request(node, question.payload)

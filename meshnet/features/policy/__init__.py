@@ -7,8 +7,8 @@ them into nftables rules.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from meshnet.errors import ConfigError
@@ -33,11 +33,16 @@ PORT_GUARDS = Setting(
 )
 
 
-def provide_policy(node: Node) -> AbstractAsyncContextManager[PolicyService]:
+@asynccontextmanager
+async def provide_policy(node: Node) -> AsyncIterator[PolicyService]:
     """Open the node's policy service, as a resource shared between features (`Node.shared`)."""
+    from meshnet.aio.tasks import preload_module
+
+    await preload_module("meshnet.features.policy.service")
     from meshnet.features.policy.service import open_service
 
-    return open_service(node)
+    async with open_service(node) as service:
+        yield service
 
 
 def _check_settings(settings: Settings) -> None:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from meshnet.aio.mesh import Mesh
-from meshnet.aio.tasks import wait_first
+from meshnet.aio.tasks import preload_module, wait_first
 from meshnet.errors import TapError
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_admission
@@ -43,11 +43,13 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         await shared.start()  # The runtimes' watchers need the label keys from their start.
 
     async def handle(request: Request) -> object:
+        await preload_module("meshnet.features.policy.api")
         from meshnet.features.policy.api import handle_request
 
         return await handle_request(node, request)
 
     async def answer(question: Question) -> bytes:
+        await preload_module("meshnet.features.policy.responder")
         from meshnet.features.policy.responder import handle_rpc
 
         return await handle_rpc(node, question)
@@ -87,6 +89,7 @@ async def _work(node: Node, sources: Sources) -> None:
         await wait_first(node.mesh.wait_for_channel(*CHANNEL), wait_for_source(), shared.started())
     finally:
         sources.on_change.remove(changed.set)
+    await preload_module("meshnet.features.policy.health")
     from meshnet.features.policy.health import iter_troubles
 
     service = await shared.start()

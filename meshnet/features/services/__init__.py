@@ -69,6 +69,9 @@ def supports_services(settings: Settings) -> bool:
 @asynccontextmanager
 async def provide_services(node: Node) -> AsyncIterator[Services]:
     """Open the mesh's services, as a resource shared between features (`Node.shared`)."""
+    from meshnet.aio.tasks import preload_module
+
+    await preload_module("meshnet.features.services.library")
     from meshnet.features.endpoints.catalog import get_catalog
     from meshnet.features.services.balancer import has_tables
     from meshnet.features.services.library import Services
@@ -94,6 +97,9 @@ async def provide_services(node: Node) -> AsyncIterator[Services]:
 @asynccontextmanager
 async def provide_balancer(node: Node) -> AsyncIterator[Balancer]:
     """Open this host's balancer, as a shared resource. The feature's task runs it."""
+    from meshnet.aio.tasks import preload_module
+
+    await preload_module("meshnet.features.services.balancer.balancer")
     from meshnet.features.services.balancer.balancer import Balancer
     from meshnet.features.services.dns_fallback import report_balancing
 

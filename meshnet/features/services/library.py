@@ -16,7 +16,7 @@ from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import DECLARATION_PREFIX
 from meshnet.features.endpoints.service_lookup import match_services
 from meshnet.features.services import syntax
-from meshnet.features.services.backends import LocalBackends
+from meshnet.features.services.backends.local import LocalBackends
 from meshnet.features.services.definitions.registry import Registry
 from meshnet.features.services.follower import Follower
 from meshnet.features.services.model import Backend, Definition, Service, ServiceId

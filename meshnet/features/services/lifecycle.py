@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from meshnet.aio.tasks import wait_first
+from meshnet.aio.tasks import preload_module, wait_first
 from meshnet.errors import MeshError
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_admission
@@ -47,11 +47,13 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
                 await balancer.start()
 
     async def handle(request: Request) -> object:
+        await preload_module("meshnet.features.services.api")
         from meshnet.features.services.api import handle_request
 
         return await handle_request(node, request)
 
     async def answer(question: Question) -> bytes:
+        await preload_module("meshnet.features.services.hosts")
         from meshnet.features.services.hosts import serve_request
 
         return await serve_request(node, question.payload)
@@ -95,6 +97,7 @@ async def _work(node: Node) -> None:
     shared = node.shared(provide_services)
     waits = node.mesh.wait_for_channel(*SERVICES), _wait_for_declaration(node), shared.started()
     await wait_first(*waits)
+    await preload_module("meshnet.features.services.health")
     from meshnet.features.services.health import iter_troubles
 
     services, balancer = await shared.start(), await node.shared(provide_balancer).start()

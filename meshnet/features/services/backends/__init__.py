@@ -3,7 +3,3 @@
 `local` is the entry point. `labels`, `matcher`, `readiness` and `planner` decide, and are sans-IO;
 `probes`, `drain` and `declarer` are their drivers.
 """
-
-from meshnet.features.services.backends.local import LocalBackends
-
-__all__ = ["LocalBackends"]

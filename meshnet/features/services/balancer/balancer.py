@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import wait_readable, watch_events
-from meshnet.errors import MeshError, reason_of
+from meshnet.errors import MeshError, TapError, reason_of
 from meshnet.events import ChannelChanged, PeerRemoved
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
@@ -235,9 +235,11 @@ class Balancer:
         while True:
             is_relevant = policy.has_policies and self._compiler.table.list_elements("hosts")
             publications = self._list_publications() if is_relevant else []
-            self._policy_troubles = await published.find_policy_troubles(
-                policy, publications, self._host.list_local_addresses()
-            )
+            # The policy reports a slow enforcer itself, and the balancer must go on meanwhile.
+            with contextlib.suppress(TapError):
+                self._policy_troubles = await published.find_policy_troubles(
+                    policy, publications, self._host.list_local_addresses()
+                )
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _list_publications(self) -> list[Publication]:
