@@ -19,6 +19,7 @@ from meshnet.errors import TapError
 from meshnet.ids import Interface, PeerName, mac_of
 from meshnet.linux.addresses import given_to, remove_our_addresses
 from meshnet.linux.links import (
+    VETH,
     Link,
     create_bridge,
     delete_link,
@@ -179,3 +180,10 @@ def _check_usable(found: Link, links: Iterable[Link]) -> None:
             f"bridge {found.name} is used by another running node (TAP device {port.name}): "
             "stop that node, or choose another name with --bridge"
         )
+
+
+def has_dormant_ports(bridge: str) -> bool:
+    """Return True if a container's port on ``bridge`` is dormant, as a policy may have left it."""
+    links = list_links() if bridge else []
+    indexes = [link.index for link in links if link.name == bridge]
+    return any(link.is_dormant and link.kind == VETH and link.master in indexes for link in links)

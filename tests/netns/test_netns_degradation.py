@@ -146,3 +146,28 @@ def test_check_host_says_whether_the_underlay_fits_the_encrypted_fast_path(site)
     box.ip("link set nic mtu 1280")
     [warning] = check_host(box)["warnings"]
     assert "nic" in warning
+
+
+@deep_only
+def test_transient_failure_of_nft_leaves_the_earlier_rules_in_force(site, monkeypatch):
+    scenario = Scenario(site)
+    scenario.host.stop()
+    (site.directory / "nft").write_text("#!/bin/sh\nkill -9 $$\n")
+    (site.directory / "nft").chmod(0o755)
+    monkeypatch.setenv("PATH", str(site.directory), prepend=":")
+    scenario.host.start()
+    scenario.host.trouble("policy-not-enforced")
+    scenario.prober.check(scenario.allowed, scenario.refused)
+
+
+@deep_only
+def test_node_that_starts_without_policies_releases_the_blocked_containers(site, monkeypatch):
+    RejectingNft(site.directory, monkeypatch, "table (bridge|inet) ")
+    scenario = Scenario(site)
+    scenario.prober.check(scenario.unrelated, scenario.allowed)
+    scenario.host.stop()
+    for name in ("journal", "snapshot"):
+        (scenario.host.directory / "state" / name).unlink(missing_ok=True)
+    scenario.host.start()
+    # A host without targets waits a minute for peers that may have the policies.
+    scenario.prober.expect(scenario.allowed + scenario.refused, timeout_s=100)

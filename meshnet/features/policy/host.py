@@ -15,11 +15,10 @@ from meshnet.features.policy import CHANNEL, FEATURE, PORT_GUARDS
 from meshnet.features.policy.messages import SettingsFact
 from meshnet.features.policy.sources import Sources
 from meshnet.linux.attachments import list_bridge_attachments
-from meshnet.linux.bridge import is_node_device
+from meshnet.linux.bridge import has_dormant_ports, is_node_device
 from meshnet.linux.firewall.host_firewall import has_policy_tables
 from meshnet.linux.firewall.inspection import has_policy_rules
 from meshnet.linux.firewall.tables import Ruleset
-from meshnet.linux.links import VETH, list_links
 
 # A host without targets cannot know whether it has peers. They redial it within this time.
 _SYNC_TIMEOUT_S = 60.0
@@ -31,17 +30,12 @@ async def open_host(node: Node, sources: Sources) -> PolicyHost:
     return PolicyHost(node, sources, firewall)
 
 
-def _has_dormant_ports(node: Node) -> bool:
-    links = list_links() if node.mesh.interface else []
-    bridges = [link.index for link in links if link.name == node.mesh.interface]
-    return any(link.is_dormant and link.kind == VETH and link.master in bridges for link in links)
-
-
 class PolicyHost:
     """Has bridged packets filtered while there are policies, and describes the host."""
 
     def __init__(self, node: Node, sources: Sources, firewall: FirewallService | None) -> None:
-        self.has_rules = has_policy_tables(node.mesh.interface) or _has_dormant_ports(node)
+        interface = node.mesh.interface
+        self.has_rules = has_policy_tables(interface) or has_dormant_ports(interface)
         """True if the kernel may have policy tables or blocked ports for this node."""
         self.on_change: Callable[[], None] = lambda: None
         self._node = node

@@ -15,6 +15,7 @@ from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_admission
 from meshnet.features.policy import CHANNEL, PORT_GUARDS, TOPIC, provide_policy
 from meshnet.features.policy.sources import Sources, provide_sources
+from meshnet.linux.bridge import has_dormant_ports
 from meshnet.linux.firewall.host_firewall import has_policy_tables
 
 if TYPE_CHECKING:
@@ -39,7 +40,8 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Run the policy feature in a node, providing its API routes, RPC topic, report and task."""
     shared, sources = node.shared(provide_policy), await node.shared(provide_sources).start()
     await node.shared(_install_gate).start()
-    if _is_used(node, sources) or has_policy_tables(node.mesh.interface):
+    interface = node.mesh.interface
+    if _is_used(node, sources) or has_policy_tables(interface) or has_dormant_ports(interface):
         await shared.start()  # The runtimes' watchers need the label keys from their start.
 
     async def handle(request: Request) -> object:

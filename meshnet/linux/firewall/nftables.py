@@ -268,14 +268,21 @@ def lacks_feature(feature: kernel.KernelFeature) -> bool:
     is_family = feature in kernel.FAMILIES.values()
     objects = "counter probe { }\n" * ("counter name" in feature.probe)
     script = f"table {feature.family} meshnet {{\n{objects}chain c {{\n{feature.probe}\n}}\n}}\n"
+    if not _is_rejected(script):
+        return False
+    # The control experiment: all but the feature must work. The probe is then repeated, because a
+    # transient failure, such as ENOMEM, would otherwise disable the feature.
+    read_generation()
+    _run_nft("" if is_family else f"table {feature.family} meshnet {{ }}\n", "--check")
+    return _is_rejected(script)
+
+
+def _is_rejected(script: str) -> bool:
     try:
         _run_nft(script, "--check")
     except FastPathError as error:
         if not _is_rejection(error):
             raise
-        # The control experiment: all but the feature must work.
-        read_generation()
-        _run_nft("" if is_family else f"table {feature.family} meshnet {{ }}\n", "--check")
         return True
     return False
 

@@ -14,7 +14,7 @@ from meshnet.features.policy.messages import Refusal, Status
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.linux import kernel, links
 from meshnet.linux.addresses import host_addresses
-from meshnet.linux.firewall import conntrack
+from meshnet.linux.firewall import conntrack, nftables
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 
 MAINTENANCE_INTERVAL_S = 2.0
@@ -99,6 +99,11 @@ class Enforcer:
         """
         compiler, reason = self.engine.compiler, ""
         is_needed = bool(self.engine.blocking_error) and compiler.guards.id in self.writer.errors
+        # After a failure that may be transient, the last rules stay in force if there are any.
+        if is_needed and not self.engine.guards_error:
+            with contextlib.suppress(OSError):
+                if compiler.filter.id in nftables.list_tables():
+                    return ""
         blocked = set()
         for subject in compiler.subjects.values() if is_needed or self._found_dormant else ():
             indexes = {port.interface_index for port in subject.workload.ports}
