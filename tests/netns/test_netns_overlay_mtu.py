@@ -134,6 +134,13 @@ def test_former_release_joins_a_new_mesh_with_the_option(scratch):
 
 
 @deep_only
+def test_new_host_follows_a_lone_host_of_the_former_release_that_dials_it(scratch):
+    with Site(scratch, 1450, 1450) as site:
+        former = site.start(2, dials=[1], release=site.unpack_former_release())
+        wait_for_mtu(1376, site.start(1), former)
+
+
+@deep_only
 def test_hosts_that_dial_each_other_agree_once(scratch):
     with Site(scratch, 1500, 1460, 1450) as site:
         nodes = [site.start(1, dials=[2]), site.start(2, dials=[1])]
