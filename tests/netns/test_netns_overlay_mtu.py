@@ -134,10 +134,11 @@ def test_former_release_joins_a_new_mesh_with_the_option(scratch):
 
 
 @deep_only
-def test_new_host_follows_a_lone_host_of_the_former_release_that_dials_it(scratch):
-    with Site(scratch, 1450, 1450) as site:
-        former = site.start(2, dials=[1], release=site.unpack_former_release())
-        wait_for_mtu(1376, site.start(1), former)
+def test_lone_hosts_do_not_swap_their_mtus_when_one_connects(scratch):
+    with Site(scratch, 1450, 1500) as site:
+        first, second = site.start(1), site.start(2)
+        Client(second.api).connect([Underlay.ipv4(1)])
+        wait_for_mtu(FITTING, first, second)
 
 
 @deep_only

@@ -116,13 +116,11 @@ async def _agree_on_mtu(mesh: Mesh) -> int:
     while True:
         capabilities = mesh.get_capabilities()
         final = {str(peer) for peer, bits in capabilities.items() if not bits & PROVISIONAL_MTU}
+        # A founder keeps its MTU, unless the peers that have dialled it are a mesh already.
+        if len(final - {str(mesh.name)}) < 2 and not any(row["given"] for row in mesh.targets()):
+            return mesh.config.mtu
         rows = [row for row in mesh.connections() if row["peer"] != str(mesh.name)]
         mtus = {row["peer"]: mtu for row in rows if (mtu := row["mtu"] or 0) in _VALID_MTUS}
-        # A founder keeps its MTU, unless the peers that have dialled it are a mesh already. It does
-        # follow a single peer with the default, such as a library peer or one of an older release.
-        if len(final - {str(mesh.name)}) < 2 and not any(row["given"] for row in mesh.targets()):
-            has_default = any(mtus.get(peer) == DEFAULT_OVERLAY_MTU for peer in final)
-            return DEFAULT_OVERLAY_MTU if has_default else mesh.config.mtu
         if votes := Counter(mtu for peer, mtu in mtus.items() if peer in final):
             return min(votes, key=lambda mtu: (-votes[mtu], mtu))
         if mtus and clock.now() >= deadline:
