@@ -98,7 +98,10 @@ def check_host() -> HostReport:
     runs_switch = has_switch(get_default_rundir())
     overlay_mtu = choose_overlay_mtu(())
     if small := sorted({name for name, mtu in list_fitting_mtus(()) if mtu < overlay_mtu}):
-        warnings.append(f"the MTU of {', '.join(small)} is too small for the encrypted fast path")
+        warnings.append(
+            f"the MTU of {', '.join(small)} is too small for the encrypted fast path: raise it, or "
+            "peers that are reached there stay in user space"
+        )
     if _enter_new_namespace():
         states |= {feature: _run_probe(probe) for feature, probe in _PROBES.items()}
         for feature in (*kernel.FAMILIES.values(), *kernel.EXPRESSIONS):
