@@ -52,6 +52,8 @@ def create_table(id_=TABLE):
 def read_table(host, id_=TABLE):
     """Return the lines of the table's listing, whose order depends on its history."""
     text = host.run("nft", "list", "table", *id_).stdout.partition("\n")[2]
+    # A set that was created through netlink has the same type, which nft then lists by its name.
+    text = text.replace("type ipv4_addr", "typeof ip daddr")
     return sorted(
         word.strip() for line in text.replace("elements = {", "").splitlines()
         for word in line.replace("}", "").split(",") if word.strip()
