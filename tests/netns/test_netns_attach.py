@@ -213,6 +213,16 @@ def test_mac_and_address_set_by_the_container_are_preserved(two):
     assert {"10.36.0.1/13", "192.168.9.9/24"} <= set(one.attach(web, "auto").get_addresses())
 
 
+def test_concurrent_updates_of_one_port_wait_for_each_other(site):
+    host = site.host(1, *AUTO)
+    web = host.attach(site.box())
+    [port] = list_ports(host)
+    request = {"port": port, "addresses": ["10.47.0.9"]}  # The container does not have it.
+    with ThreadPoolExecutor(4) as pool:
+        results = list(pool.map(lambda _: host.call_api("POST", "detach", **request), range(8)))
+    assert [each["addresses"] for each in results] == [web.addresses] * 8
+
+
 def test_node_without_cap_sys_admin_repairs_ports_and_suggests_a_reattach(site, monkeypatch):
     monkeypatch.setattr(tools, "NODE", ("setpriv", "--bounding-set=-sys_admin", *tools.NODE))
     host = site.host(1, *AUTO)

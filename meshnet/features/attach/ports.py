@@ -50,6 +50,8 @@ NO_BRIDGE = "this node has no bridge: start the node with --address auto or --br
 
 # Longer than a mesh takes to initialise its range.
 _HOST_ADDRESS_TIMEOUT_S = 5.0
+# Longer than any update of a port that does not wait for IPAM, such as the node's own repairs.
+_BUSY_PORT_TIMEOUT_S = 5.0
 # Matches a podman container id as shortened by `plugin_common.InterfaceKey.id`. The ids of ctr,
 # nerdctl and Nomad have another form.
 _PODMAN_ID = re.compile(r"/([0-9a-f]{12})-[0-9a-f]+/[^/]+$")
@@ -126,7 +128,8 @@ class Ports:
         """By attachment id. A preview is obsolete once its container is described."""
         self.run_states = RunStates(lambda id_: endpoints.notify(PORT_ID_PREFIX + id_))
         endpoints.get_status = self._get_status
-        self._lock = asyncio.Lock()
+        self._lock = asyncio.Condition()
+        """Serialises the syncs, and signals the end of each update."""
         self._updating: dict[str, str] = {}
         """Maps ports being updated to their ids. They may have addresses not yet in the alias."""
         # These indexes keep the cost of one attachment independent of the number of ports.
@@ -271,9 +274,13 @@ class Ports:
         """Reserve a container's port for an update; yield its state, or ``new`` with a unique id.
 
         Addresses allocated to the id within the block are released afterwards, unless `write` has
-        recorded them. Raises ConfigError if the port is busy or belongs to another bridge.
+        recorded them. Raises ConfigError if the port stays busy or belongs to another bridge.
         """
         await self.sync([name, *self.find_names(new.id)])
+        if name in self._updating:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_BUSY_PORT_TIMEOUT_S), self._lock:
+                    await self._lock.wait_for(lambda: name not in self._updating)
         if name in self._updating:
             raise ConfigError("an earlier command is still waiting for an address: try again")
         if name in self.attached:
@@ -308,6 +315,7 @@ class Ports:
             finished = {self._updating.pop(done)} if done in self._updating else set()
             for id_ in finished:
                 self._uncount(id_)
+                self._lock.notify_all()
             if names or self.needs_full_sync:
                 try:
                     await self._sync(names, finished)
