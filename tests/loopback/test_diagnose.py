@@ -196,7 +196,8 @@ def test_older_and_dead_hosts(with_site, monkeypatch):
         await site.add("h1", "web")
         older, entry = await site.start_mesh("older", 0), site.build_entry("db")
         await older.channel("endpoints", EndpointTable).update(EndpointTable.put, entry)
-        await site.wait_for("ps", until=lambda rows: len(rows) > 1 and "db" in str(rows))
+        await site.wait_for("ps", until=lambda rows: "db" in {row["id"] for row in rows})
+        await wait_for_faults(site, "web", "db:80", {})  # A record may precede its host's route.
         rows = await read_checks(site, "web", "db:80")
         assert {rows[check]["cause"] for check in ("endpoint", "mtu", "listener")} == {
             "older-release"
