@@ -278,7 +278,7 @@ def _format_fast_path(report: Report) -> str:
     fast = report["fastpath"]
     if not fast["driver"]:
         return f"none: {fast['reason']}"
-    rows = report["connections"]
+    rows = [row for row in report["connections"] if row["state"] == "established"]
     count = sum(row["path"] == "fastpath" for row in rows)
     where = "" if fast["in_kernel"] else " in user space"
     reason = fast["reason"] or ("see `meshnet explain`" if count < len(rows) else "")

@@ -213,7 +213,7 @@ async def _serve(
             reloader.reload_on_request(reload),
             targets.save_periodically(mesh),
             announce_readiness(mesh, features),
-            selector.wait_for_change(mesh),
+            selector.wait_for_change(mesh, lambda: reloader.config),
             predecessor.wait_for_successor(mesh, lambda: reloader.config.settings),
         ]
         if host_devices is not None:

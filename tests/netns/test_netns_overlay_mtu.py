@@ -75,6 +75,11 @@ def find_trouble(node, id_):
     return next((each for each in node.report()["troubles"] if each["id"] == id_), None)
 
 
+def explain_fast_path(node, number):
+    causes = node.run_json("explain", Underlay.ipv4(number))["causes"]
+    return "".join(each["text"] for each in causes if each["cause"] == "fastpath")
+
+
 def test_joining_host_adopts_the_mtu_and_both_keep_it(scratch):
     with Site(scratch, 1450, 1500) as site:
         second = site.start(2, dials=[1])  # Its peer is still down.
@@ -82,6 +87,7 @@ def test_joining_host_adopts_the_mtu_and_both_keep_it(scratch):
         wait_for_mtu(FITTING, first, second)
         assert [get_mtu(node.namespace, "mesh0") for node in (first, second)] == [FITTING] * 2
         assert Client(second.api).reload()["unchanged"] == []
+        assert not any(" warning overlay MTU" in node.log_text() for node in (first, second))
 
         assert (first.stop(), second.stop()) == (0, 0)
         first.namespace.ip("link set eth0 mtu 1500")
@@ -99,17 +105,15 @@ def test_existing_mesh_keeps_its_mtu_and_names_the_one_that_fits(scratch):
         wait_for_mtu(1376, first, second)
         trouble = wait_until(lambda: find_trouble(first, "mtu-too-large"), 30, "the trouble")
         assert "--mtu 1366" in trouble["advice"]
-        [cause] = [
-            each["text"]
-            for each in first.run_json("explain", Underlay.ipv4(2))["causes"]
-            if each["cause"] == "fastpath"
-        ]
+        cause = explain_fast_path(first, 2)
         assert "--mtu 1366" in cause
         assert "6784" not in cause
 
-        for node in (first, second):
-            node.options += ("--mtu", "1366")
-            node.switch_release(())
+        first.options += ("--mtu", "1366")
+        first.switch_release(())
+        wait_until(lambda: "MTU differs" in explain_fast_path(first, 2), 30, "the mismatch")
+        second.options += ("--mtu", "1366")
+        second.switch_release(())
         first.connection(lambda row: row["path"] == "fastpath")
         assert find_trouble(first, "mtu-too-large") is None
 

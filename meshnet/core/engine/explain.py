@@ -48,16 +48,20 @@ def explain_peer(components: Components, peer: PeerName, now: float) -> list[Cau
         first, then = (causes, missing) if peer in components.router.routes else (missing, causes)
         known = {cause for cause, _ in first}
         causes = first + [row for row in then if row[0] not in known]
+    blocker = ""
     if record is not None and record.overlay_mtu != components.config.overlay_mtu:
+        # The heartbeats of a fast path have the full size, so they time out too.
+        blocker = "the overlay MTU differs"
         theirs = f"{components.config.overlay_mtu} here, {record.overlay_mtu} there"
-        mismatch = f"the overlay MTU differs: {theirs}; set the same --mtu on both hosts"
+        mismatch = f"{blocker}: {theirs}; set the same --mtu on both hosts"
         causes.append((ExplainCause.MTU_MISMATCH, mismatch))
     is_direct = state is not None and state.path == "direct"
     fast_paths = components.data_path.receiver.fast_paths if is_direct else None
     if not causes and (fast_paths is None or not fast_paths.is_up(peer)):
         causes.append((ExplainCause.DIRECT, _describe_direct(components, state)))
     if fast_paths is not None:
-        by_node = f"frames are not offloaded to the kernel: {fast_paths.get_down_reason(peer)}"
+        reason = blocker or fast_paths.get_down_reason(peer)
+        by_node = f"frames are not offloaded to the kernel: {reason}"
         by_kernel = "linked, and frames are offloaded to the kernel"
         summary = by_kernel if fast_paths.is_up(peer) else by_node
         causes.append((ExplainCause.FASTPATH, summary))

@@ -103,8 +103,8 @@ class StateHandler:
             components.membership.links_changed()
         if known is None:
             components.events.append(PeerDiscovered(writer, record.nickname, components.is_loading))
-        ours, theirs = components.config.overlay_mtu, record.overlay_mtu
-        if theirs != ours and (known is None or known.overlay_mtu != theirs):
+        ours, theirs = components.records.get(components.name, record).final_mtu, record.final_mtu
+        if ours and theirs and theirs != ours and (known is None or known.final_mtu != theirs):
             components.events.append(MtuDiffered(writer, ours, theirs))
         if components.config.discovery and not components.is_loading:
             self._report_new_peers(record, is_new=known is None, now=now)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from meshnet.core.topology.cost import pack_cost, parse_cost
-from meshnet.ids import PEER_NAME_BYTES, ChannelId, Endpoint, PeerName
+from meshnet.ids import PEER_NAME_BYTES, PROVISIONAL_MTU, ChannelId, Endpoint, PeerName
 from meshnet.values import Value
 from meshnet.wire.cursor import Cursor, MalformedError, pack_text
 
@@ -76,6 +76,11 @@ class PeerRecord(Value):
     @property
     def has_tcp_fallback(self) -> bool:
         return bool(self.description.capabilities & TCP_FALLBACK)
+
+    @property
+    def final_mtu(self) -> int | None:
+        """The overlay MTU, or None while the peer is about to adopt the mesh's."""
+        return None if self.description.capabilities & PROVISIONAL_MTU else self.overlay_mtu
 
 
 def build_record_entries(

@@ -11,6 +11,7 @@ import contextlib
 import json
 import logging
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -58,7 +59,6 @@ class MtuSelector:
     def __init__(self, config: NodeConfig) -> None:
         directory = config.state_dir
         self._path = directory / MTU_FILE
-        self._is_configured = config.has_mtu
         self._stored = read_mtu_record(directory)
         # The identity is no sign of an earlier run, because the installer may have created it.
         has_run = (directory / "journal").exists() and not self._path.exists()
@@ -73,7 +73,6 @@ class MtuSelector:
 
     def apply(self, config: NodeConfig) -> NodeConfig:
         """Return ``config`` with the selected MTU, unless it sets one itself."""
-        self._is_configured = config.has_mtu
         if config.has_mtu:
             return config
         mesh = attrs.evolve(config.mesh, mtu=self._record.mtu)
@@ -81,7 +80,7 @@ class MtuSelector:
 
     def get_capabilities(self, config: NodeConfig) -> int:
         """Return `PROVISIONAL_MTU` if the node is about to adopt its peers' MTU, or else 0."""
-        is_joining = config.mesh.peers and not (self._record.is_final or self._is_configured)
+        is_joining = config.mesh.peers and not (self._record.is_final or config.has_mtu)
         return PROVISIONAL_MTU if is_joining else 0
 
     def save(self) -> None:
@@ -95,16 +94,16 @@ class MtuSelector:
             except OSError as error:
                 _log.warning("overlay MTU cannot be saved", extra={"reason": str(error)})
 
-    async def wait_for_change(self, mesh: Mesh) -> None:
+    async def wait_for_change(self, mesh: Mesh, get_config: Callable[[], NodeConfig]) -> None:
         """Make the MTU final at the first contact. Return only if the node must restart for it."""
         if not self._record.is_final:
             await mesh.wait_synced()
             mtu = await _agree_on_mtu(mesh)
-            is_changed = mtu != mesh.config.mtu and not self._is_configured
+            is_changed = mtu != mesh.config.mtu and not get_config().has_mtu
             self._record = MtuRecord(mtu if is_changed else mesh.config.mtu, is_final=True)
             await asyncio.to_thread(self.save)
             if is_changed:
-                _log.info("restarting with the mesh's overlay MTU", extra={"text": str(mtu)})
+                _log.info("restarting with the mesh's overlay MTU", extra={"mtu": mtu})
                 return
             mesh.clear_capabilities(PROVISIONAL_MTU)
         await asyncio.Event().wait()

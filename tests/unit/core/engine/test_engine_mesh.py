@@ -16,6 +16,7 @@ from meshnet.events import (
     SessionEstablished,
     SessionLost,
 )
+from meshnet.ids import PROVISIONAL_MTU
 from meshnet.testing import Cluster, Host
 from meshnet.testing.emulator import Transport
 from support.samples import BROADCAST, ethernet, mac
@@ -343,6 +344,19 @@ def test_losing_all_links_is_not_mistaken_for_a_shutdown() -> None:
     cluster.mend(a, b)
     cluster.run_for(5)
     assert c.events_of(SessionLost) == [], "the UDP session continues"
+
+
+def test_provisional_mtu_is_no_mismatch_until_it_is_final() -> None:
+    cluster = Cluster()
+    one = cluster.add("one")
+    joining = cluster.add("joining", overlay_mtu=1400, capabilities=PROVISIONAL_MTU)
+    joining.connect(one)
+    cluster.run_until(cluster.meshed, within_s=10)
+    cluster.run_for(5)
+    assert one.events_of(MtuDiffered) == joining.events_of(MtuDiffered) == []
+    joining.engine.own_state.clear_capabilities(PROVISIONAL_MTU)
+    cluster.run_for(30)
+    assert one.events_of(MtuDiffered) == [MtuDiffered(joining.name, 1376, 1400)]
 
 
 def test_overlay_mtu_mismatch_is_reported_once_at_both_ends() -> None:
