@@ -106,14 +106,14 @@ fi
 
 if [ "$suite" = system ]; then
   # The guest of the tier vm has a virtual clock, so it can run at low priority on the cores that the other tiers leave
-  # idle.
+  # idle. The tier kubernetes leaves the most, so it runs first.
   niceness=19 tier vm &
   # The other tiers run one after another, because all have deadlines. User-Mode Linux boots one guest per core.
+  tier kubernetes
   tier browser
-  tier uml
   # All tests of a file run on one worker, so that its classes share the module's fixtures.
   tier netns -n 3 --dist loadfile --no-loadscope-reorder
-  tier kubernetes
+  tier uml
   wait
 fi
 

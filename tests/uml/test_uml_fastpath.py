@@ -98,7 +98,7 @@ class OdpContract(FastPathContract):
         assert result.returncode == 0, result.stderr
 
 
-# TestEsp runs these with the same driver, and the netns tier runs them without ESP.
+# The netns tier runs these with other drivers, and TestEsp runs the last two with this one.
 @deep_only(
     *_SLOW_CONTRACT_TESTS,
     "test_deleted_kernel_state_is_recreated",
@@ -236,6 +236,8 @@ class SlowClosingTunnels(OdpTunnels):
         time.sleep(0.3)
 
 
+# The netns tier runs these without ESP.
+@deep_only(*_SLOW_CONTRACT_TESTS)
 class TestEsp(OdpContract):
     """On an untrusted underlay, the kernel encrypts the fast path with ESP."""
 
@@ -551,8 +553,8 @@ def udp_frame(sender: LabHost, receiver: LabHost, payload: bytes) -> bytes:
     return b"".join(macs) + b"\x08\x00" + ip + udp
 
 
-# The netns tier runs these with the same driver, on Open vSwitch's userspace datapath.
-@deep_only(*_SLOW_CONTRACT_TESTS, "test_ipv6_tunnel_reaches_a_host_without_open_vswitch")
+# The netns tier runs the same driver on Open vSwitch's userspace datapath, and TestAuto on this one.
+@deep_only
 class TestOpenVSwitch(OpenVSwitchContract):
     foreign_devices = {"ovs-system"}  # noqa: RUF012  (a ClassVar of the base)
 

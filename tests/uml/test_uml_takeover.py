@@ -12,9 +12,6 @@ from netns.takeover import TakeoverContract
 from netns.tools import MARKER_BYTES, Capture, marker_stream
 from support.matrix import deep_only
 
-# TestEsp checks the removal of the keys, and the netns tier that of the other drivers' devices.
-_REMOVAL_TEST = "test_successor_without_a_fast_path_leaves_no_tunnel"
-
 
 def list_outbound_spis(host: LabHost) -> list[str]:
     """A tunnel follows its session, which may use either IP version."""
@@ -46,7 +43,8 @@ class TestEsp(OneCoreContract):
             assert new != old
 
 
-@deep_only(_REMOVAL_TEST)
+# The netns tier runs the other drivers without ESP.
+@deep_only
 class TestVxlanInEsp(TestEsp):
     """The default of an encrypted mesh if the kernel lacks Open vSwitch."""
 
@@ -57,6 +55,6 @@ class TestVxlanInEsp(TestEsp):
     }
 
 
-@deep_only(_REMOVAL_TEST)
+@deep_only
 class TestOpenVSwitchInEsp(OneCoreContract):
     settings = {"fastpath": "ovs", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
