@@ -26,7 +26,7 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.linux.fastpath.kernel_path import KernelPath
 from meshnet.linux.fastpath.tunnels import Tunnels
 from meshnet.linux.fastpath.vxlan import VxlanTunnels
-from meshnet.linux.ovs.switch import SwitchTunnels
+from meshnet.ovs.switch import SwitchTunnels
 from meshnet.ports import Flow, FlowDiff
 from netns.containers import container
 from netns.fast_path import VNI, VXLAN_PORT, start_private_switch

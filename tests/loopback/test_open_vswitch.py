@@ -23,8 +23,8 @@ import pytest
 from meshnet.errors import FastPathError
 from meshnet.ids import Endpoint
 from meshnet.linux.fastpath.tunnels import FlowChange
-from meshnet.linux.ovs import ovsdb
-from meshnet.linux.ovs.switch import TUNNEL_PORT, SwitchTunnels
+from meshnet.ovs import ovsdb
+from meshnet.ovs.switch import TUNNEL_PORT, SwitchTunnels
 from meshnet.ports import Flow, FlowDiff
 from support.samples import ALICE, mac
 
@@ -296,7 +296,7 @@ def test_socket_of_another_user_is_reported_with_the_remedy(
 ) -> None:
     """Run with the service's capabilities, with and without a drop-in for `CAP_DAC_OVERRIDE`."""
     path = tmp_path / "db.sock"
-    code = f"import pathlib, meshnet.linux.ovs.ovsdb as db; db.transact(pathlib.Path('{path}'))"
+    code = f"import pathlib, meshnet.ovs.ovsdb as db; db.transact(pathlib.Path('{path}'))"
     capabilities = "-all,+net_admin,+net_raw" + ",+dac_override" * may_ignore_owners
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(path))

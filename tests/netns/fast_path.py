@@ -28,8 +28,8 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.linux.fastpath.kernel_path import KernelPath
 from meshnet.linux.fastpath.tunnels import Tunnels
 from meshnet.linux.fastpath.vxlan import VxlanTunnels
-from meshnet.linux.ovs.odp import OdpTunnels
-from meshnet.linux.ovs.switch import SwitchTunnels
+from meshnet.ovs.odp import OdpTunnels
+from meshnet.ovs.switch import SwitchTunnels
 from meshnet.ports import Flow, FlowDiff
 from meshnet.testing import check_fast_path
 from meshnet.wire.fast_path import compute_heartbeat_mac, compute_vni

@@ -22,7 +22,7 @@ from meshnet.linux.fastpath.kernel_path import KernelPath
 from meshnet.linux.fastpath.tunnels import Tunnels
 from meshnet.linux.fastpath.vxlan import VxlanTunnels
 from meshnet.linux.firewall import nftables
-from meshnet.linux.ovs.switch import SwitchTunnels
+from meshnet.ovs.switch import SwitchTunnels
 from meshnet.ports import Flow, FlowDiff
 from meshnet.testing import check_fast_path
 from meshnet.wire.fast_path import compute_heartbeat_mac

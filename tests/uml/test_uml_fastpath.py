@@ -26,7 +26,7 @@ from meshnet.ids import PeerName
 from meshnet.linux.fastpath.ipsec import Ipsec, remove_keys
 from meshnet.linux.fastpath.tunnels import Tunnels
 from meshnet.linux.netlink import RequestMessage, request_batch
-from meshnet.linux.ovs.odp import OdpTunnels
+from meshnet.ovs.odp import OdpTunnels
 from meshnet.ports import EspKey, Flow, FlowDiff, Seal
 from netns.containers import container
 from netns.fast_path import (
@@ -145,7 +145,7 @@ class TestDatapath(OdpContract):
             error_codes.update(found.values())
             return found
 
-        monkeypatch.setattr("meshnet.linux.ovs.odp.request_batch", record_errors)
+        monkeypatch.setattr("meshnet.ovs.odp.request_batch", record_errors)
         with Underlay(2) as underlay, contextlib.ExitStack() as stack:
             local, remote = underlay.hosts
             kernel_host = KernelHost(local, 1, self.create_tunnels, stack, ipv6=False)
@@ -553,7 +553,7 @@ def udp_frame(sender: LabHost, receiver: LabHost, payload: bytes) -> bytes:
     return b"".join(macs) + b"\x08\x00" + ip + udp
 
 
-# The netns tier runs the same driver on Open vSwitch's userspace datapath, and TestAuto on this one.
+# The netns tier runs this driver on Open vSwitch's userspace datapath, and TestAuto on this one.
 @deep_only
 class TestOpenVSwitch(OpenVSwitchContract):
     foreign_devices = {"ovs-system"}  # noqa: RUF012  (a ClassVar of the base)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.linux.ovs.openflow import (
+from meshnet.ovs.openflow import (
     DROP,
     LOCAL,
     Match,

@@ -146,11 +146,11 @@ def _create_driver(
 ) -> Tunnels:
     """Create the named tunnel driver, importing its module on demand."""
     if driver == "odp":
-        from meshnet.linux.ovs.odp import OdpTunnels
+        from meshnet.ovs.odp import OdpTunnels
 
         return OdpTunnels(tap, peer, vni=vni, port=port)
     if driver == "ovs":
-        from meshnet.linux.ovs.switch import SwitchTunnels
+        from meshnet.ovs.switch import SwitchTunnels
 
         return SwitchTunnels(tap, peer, vni=vni, port=port, kernel_only=is_auto)
     from meshnet.linux.fastpath.vxlan import VxlanTunnels

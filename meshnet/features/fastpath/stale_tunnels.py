@@ -9,7 +9,7 @@ from meshnet.ids import PeerName
 from meshnet.linux import bridge
 from meshnet.linux.fastpath import ipsec
 from meshnet.linux.links import list_links, set_link
-from meshnet.linux.ovs import get_default_rundir, has_switch
+from meshnet.ovs import get_default_rundir, has_switch
 
 
 def remove_tunnels(peer: PeerName, *, tap: str = "") -> list[str]:
@@ -30,14 +30,14 @@ def remove_tunnels(peer: PeerName, *, tap: str = "") -> list[str]:
     ipsec.remove_keys(peer)
     if stale:
         from meshnet.linux.fastpath import fwmark, icmp_filter, vxlan
-        from meshnet.linux.ovs import odp
+        from meshnet.ovs import odp
 
         removed = odp.remove_stale_datapaths(peer) + vxlan.remove_stale_devices(peer)
         fwmark.remove_mark_rules(peer)
         icmp_filter.remove_icmp_filter(peer)
     if has_switch(get_default_rundir()):
         # A switch restarted since then has recreated the bridge's device without its alias.
-        from meshnet.linux.ovs import switch
+        from meshnet.ovs import switch
 
         with contextlib.suppress(FastPathError):
             removed += switch.remove_stale_bridges(peer)

@@ -31,10 +31,10 @@ from meshnet.linux.fastpath.underlay_mtu import choose_overlay_mtu, list_fitting
 from meshnet.linux.firewall import br_netfilter, conntrack, nftables
 from meshnet.linux.genetlink import resolve_family
 from meshnet.linux.kernel import KernelFeature
-from meshnet.linux.ovs import get_default_rundir, has_switch
 from meshnet.linux.routing.neighbours import read_neighbour_table
 from meshnet.linux.routing.rules import reconcile_rule
 from meshnet.node.arch_check import check_architecture
+from meshnet.ovs import get_default_rundir, has_switch
 from meshnet.settings.options import kernel_sends_igmp
 from meshnet.tap.device import Tap
 from meshnet.wire.fast_path import MIN_PORT

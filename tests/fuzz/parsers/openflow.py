@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from meshnet.errors import RemoteProtocolError
-from meshnet.linux.ovs import openflow
+from meshnet.ovs import openflow
 
 # Messages as sent by Open vSwitch 3.1.0.
 _PACKET_IN = bytes.fromhex(
@@ -14,7 +14,7 @@ _PACKET_IN = bytes.fromhex(
 )
 _FLOW_REMOVED = bytes.fromhex("040b003800000000" + "00000005e2722b9f" + "0005020000" + "00" * 35)
 
-COVERS = ("meshnet.linux.ovs.openflow:pop_messages",)
+COVERS = ("meshnet.ovs.openflow:pop_messages",)
 
 
 def check(data: bytes) -> None:

@@ -40,8 +40,8 @@ from meshnet.linux.links import (
     set_link,
 )
 from meshnet.linux.netlink import Flags, RequestMessage, pack_str, parse_messages, request_batch
-from meshnet.linux.ovs import odp_messages as odp
-from meshnet.linux.ovs.odp_messages import Destinations
+from meshnet.ovs import odp_messages as odp
+from meshnet.ovs.odp_messages import Destinations
 from meshnet.ports import FlowDiff
 from meshnet.values import Value
 

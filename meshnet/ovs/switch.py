@@ -23,9 +23,9 @@ from meshnet.linux.fastpath.tunnels import (
     require_link,
 )
 from meshnet.linux.links import Link, build_aux_name, delete_link, find_link, generate_port_mac
-from meshnet.linux.ovs import get_database_path, get_default_rundir, ovsdb
-from meshnet.linux.ovs.connection import REJECT_TABLE, Connection, FlowKind, SwitchFlow
-from meshnet.linux.ovs.openflow import (
+from meshnet.ovs import get_database_path, get_default_rundir, ovsdb
+from meshnet.ovs.connection import REJECT_TABLE, Connection, FlowKind, SwitchFlow
+from meshnet.ovs.openflow import (
     DROP,
     LOCAL,
     Match,

@@ -13,9 +13,9 @@ from pathlib import Path
 import attrs
 
 from meshnet.errors import FastPathError, RemoteProtocolError
-from meshnet.linux.ovs import openflow
-from meshnet.linux.ovs.openflow import Match, Message, PacketIn
-from meshnet.linux.ovs.ovsdb import describe_access_error
+from meshnet.ovs import openflow
+from meshnet.ovs.openflow import Match, Message, PacketIn
+from meshnet.ovs.ovsdb import describe_access_error
 
 # A stalled switch keeps forwarding frames, so do not declare it dead too soon.
 _REPLY_TIMEOUT_S = 2.0
