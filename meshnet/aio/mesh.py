@@ -331,22 +331,22 @@ class Mesh:
         self._workers.start()
         self.troubles.follow("mesh.workers", self._workers.troubles)
 
-    def use_fast_path(self, port: FastPath, held: Sequence[HeldTunnel] = ()) -> None:
+    def use_fast_path(
+        self, port: FastPath, held: Sequence[HeldTunnel] = (), *, owns_port: bool = False
+    ) -> None:
         """Offload forwarding to the kernel via ``port``, unencrypted only if both ends agree.
 
         ``held`` are the tunnels that ``port`` has adopted from `inherited_fast_path`. The caller
-        closes ``port`` after the mesh has stopped.
+        closes ``port`` after the mesh has stopped, unless ``owns_port`` leaves that to the mesh.
         """
         from meshnet.aio.driver.fastpath_io import FastPathIO
-        from meshnet.wire.fast_path import compute_vni
 
         engine, driver = self._running_engine, self._driver
         assert driver is not None, "a running mesh has a driver"
         if driver.fast_path_io is not None:
             raise LocalProtocolError("the mesh already has a fast path")
-        self.no_fast_path = ""
-        vni = compute_vni(self.config.network)
-        driver.fast_path_io = FastPathIO(engine, port, vni, self._drain, held)
+        self.no_fast_path, network = "", self.config.network
+        driver.fast_path_io = FastPathIO(engine, port, network, self._drain, held, owns_port)
         self._drain()
 
     async def hand_over_fast_path(self) -> FastPathHandover | None:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
+from unittest import mock
+
+import pytest
 
 from meshnet import Mesh, MeshConfig
 from meshnet.ids import Endpoint
@@ -67,3 +70,17 @@ def test_custom_fast_path_without_abandon_is_not_handed_over() -> None:
             assert await mesh.hand_over_fast_path() is None
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("owns_port", [False, True])
+def test_mesh_closes_only_a_fast_path_that_it_owns(owns_port: bool) -> None:
+    async def scenario() -> None:
+        with closing(MemoryPort()) as port:
+            async with Mesh(MeshConfig(listen="127.0.0.1:0"), port) as mesh:
+                mesh.use_fast_path(kernel, owns_port=owns_port)
+                close.assert_not_called()
+
+    kernel = MemoryFastPath({}, Endpoint("127.0.0.1", 6784), bytes(6))
+    with closing(kernel), mock.patch.object(kernel, "close") as close:
+        asyncio.run(scenario())
+        assert close.call_count == owns_port

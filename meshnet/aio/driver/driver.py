@@ -188,6 +188,9 @@ class Driver:
                 if handle is not None:
                     handle.cancel()
             self._udp.close()
+            # Last, because peers keep sending to the tunnel until they learn of the shutdown.
+            if self.fast_path_io is not None:
+                self.fast_path_io.close()
         # The loop frees timers and readers on its next iteration. Without this yield, a program
         # that creates meshes in a tight loop would leak them.
         await asyncio.sleep(0)

@@ -19,6 +19,7 @@ from meshnet.core.switch.mac_owners import UNKNOWN_OWNER
 from meshnet.errors import FastPathError
 from meshnet.ports import FastPath, InheritableFastPath
 from meshnet.report import FastPathReport
+from meshnet.wire.fast_path import compute_vni
 
 # After a failure, retry with exponential backoff. The node forwards all frames in the meantime.
 MIN_BACKOFF_S = 0.5
@@ -37,7 +38,7 @@ _log = logging.getLogger("meshnet")
 
 
 class FastPathIO:
-    """Applies the engine's flows to a kernel fast path. The caller owns and closes the port.
+    """Applies the engine's flows to a kernel fast path, the port.
 
     One task manages the port. Updates run in a thread, because they block while other programs
     reconfigure devices; heartbeats continue meanwhile. ``drain`` is `Driver.drain`, which calls
@@ -48,18 +49,20 @@ class FastPathIO:
         self,
         engine: Engine,
         port: FastPath,
-        vni: int,
+        network: str,
         drain: Callable[[], None],
         held: Sequence[HeldTunnel] = (),
+        owns_port: bool = False,
     ) -> None:
         self._engine = engine
         self._port = port
+        self._owns_port = owns_port
         self._drain = drain
         self._loop = asyncio.get_running_loop()
         self._paths = engine.data_path.receiver.fast_paths = FastPaths(
             engine.name,
             engine.data_path,
-            vni=vni,
+            vni=compute_vni(network),
             port=port.port,
             can_seal=port.can_seal,
             any_port=port.any_port,
@@ -124,6 +127,11 @@ class FastPathIO:
         self._drain()
         self._engine.data_path.receiver.fast_paths = None
         self._engine.data_path.switch.host_mac = b""
+
+    def close(self) -> None:
+        """Close the port, unless the caller of `Mesh.use_fast_path` owns it."""
+        if self._owns_port:
+            self._port.close()
 
     async def hand_over(self) -> FastPathHandover | None:
         """Leave the working tunnels in the kernel for a successor; return them, or None."""
