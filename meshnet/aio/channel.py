@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol
 from weakref import WeakSet
 
 from meshnet.aio import clock
+from meshnet.aio.state_waits import poll_until
 from meshnet.aio.stream import Stream
 from meshnet.core.engine.engine import Engine
 from meshnet.core.gossip.channels.manager import LatticeT, OpenChannel
@@ -21,6 +23,9 @@ from meshnet.ids import PeerName
 
 P = ParamSpec("P")
 _Mutation = Callable[[LatticeT, Origin], LatticeT]
+
+# How long a channel's first update waits for received writes to be merged: about 500,000 entries.
+MAX_MERGE_WAIT_S = 5.0
 
 
 class _Source(Protocol[ChangeT]):
@@ -35,13 +40,22 @@ class Channel(Generic[LatticeT]):
     """A handle for reading, updating and watching one replicated CRDT; see `Mesh.channel`."""
 
     def __init__(
-        self, engine: Engine, opened: OpenChannel[LatticeT], drain: Callable[[], None]
+        self,
+        engine: Engine,
+        opened: OpenChannel[LatticeT],
+        drain: Callable[[], None],
+        is_sync_imminent: Callable[[], bool] = lambda: False,
     ) -> None:
         self._engine: Engine | None = engine
         self._opened = opened
         self._drain = drain
+        self._is_sync_imminent = is_sync_imminent
+        self._has_caught_up = False
+        """True once the value has included everything that the initial sync fetched."""
+        self._catching_up: asyncio.Task[None] | None = None
+        self._has_waited_for_merge = False
         self._queued: deque[tuple[_Mutation[LatticeT], asyncio.Future[None]]] = deque()
-        """Updates queued, in order, until the channel has loaded this peer's earlier writes."""
+        """Updates queued, in order, until the channel has loaded the earlier writes."""
         self._uncommitted: deque[tuple[int, asyncio.Future[None]]] = deque()
         # Weak references, so that an abandoned stream unsubscribes itself.
         self._streams: WeakSet[Stream[Any]] = WeakSet()
@@ -65,6 +79,11 @@ class Channel(Generic[LatticeT]):
     def is_consistent(self) -> bool:
         """True if `value` has neither a partly merged update nor a local one that may be undone."""
         return not self._opened.is_behind and self._opened.ticket <= self._opened.kept
+
+    @property
+    def has_updates(self) -> bool:
+        """True if this peer has updated the channel since the mesh started, or is about to."""
+        return bool(self._queued or self._opened.ticket)
 
     async def wait_consistent(self) -> None:
         """Wait until `is_consistent` is true. Raises LocalProtocolError if the mesh stops."""
@@ -115,9 +134,10 @@ class Channel(Generic[LatticeT]):
     ) -> None:
         """Apply one of the CRDT's mutators to the channel: ``update(LwwMap.put, key, value)``.
 
-        `value` changes immediately or, in a large channel that was just opened, once this peer's
-        earlier writes are loaded. On return, the update is persisted, if the mesh has a state, and
-        sent to the neighbours. If the disk write fails, all pending updates are rolled back and
+        `value` changes immediately, except that a peer which is joining first waits up to
+        `Mesh.sync_timeout_s` for the mesh's state, and a large channel first loads. On return, the
+        update is persisted, if the mesh has a state, and queued for the neighbours; see
+        `Mesh.wait_replicated`. If the disk write fails, all pending updates are rolled back and
         StateError is raised. The mutator's exceptions propagate. Raises TypeError for a mutator of
         another CRDT, and LocalProtocolError if the mesh has stopped.
         """
@@ -129,7 +149,10 @@ class Channel(Generic[LatticeT]):
         def mutate(value: LatticeT, origin: Origin) -> LatticeT:
             return mutator(value, origin, *args, **kwargs)
 
-        if self._queued or (self._opened.is_reading and not self._opened.is_undoing):
+        if self._catching_up is None and self._must_catch_up(self._engine):
+            self._catching_up = asyncio.create_task(self._catch_up(self._engine))
+        is_loading = self._opened.is_reading and not self._opened.is_undoing
+        if self._queued or self._catching_up is not None or is_loading:
             self._queued.append((mutate, committed))
         else:
             try:
@@ -137,6 +160,31 @@ class Channel(Generic[LatticeT]):
             finally:
                 self._drain()
         await committed
+
+    def _check_caught_up(self, engine: Engine) -> bool:
+        """Return True if the value includes, or has once included, the whole initial sync."""
+        self._has_caught_up = self._has_caught_up or (
+            engine.gossip.has_synced and not self.is_behind
+        )
+        return self._has_caught_up
+
+    def _must_catch_up(self, engine: Engine) -> bool:
+        """Return True if a mutator would miss earlier writes that the value is about to get."""
+        if not self._opened.kind.needs_sync or self._check_caught_up(engine):
+            return False
+        if engine.gossip.has_synced:
+            return not self._has_waited_for_merge
+        return self._is_sync_imminent()
+
+    async def _catch_up(self, engine: Engine) -> None:
+        """Wait for the initial sync and its merge, and then apply the queued updates."""
+        await poll_until(lambda: not self._is_sync_imminent())
+        if engine.gossip.has_synced:
+            self._has_waited_for_merge, deadline = True, clock.now() + MAX_MERGE_WAIT_S
+            await poll_until(lambda: self._check_caught_up(engine) or clock.now() >= deadline)
+        self._catching_up = None
+        self._write_queued(engine)
+        self._drain()
 
     def _check_mutator(self, mutator: Callable[..., Any]) -> None:
         """Reject another CRDT's mutator, which could corrupt the channel; allow user functions."""
@@ -159,6 +207,9 @@ class Channel(Generic[LatticeT]):
     ) -> None:
         """Apply a CRDT update, and resolve the ``committed`` future once it is on disk."""
         delta = mutate(self._opened.value, engine.channels.origin)
+        if not self._check_caught_up(engine):
+            # Lamport counters grow by one per write, and so stay below a clock in microseconds.
+            delta = delta.with_min_lamport(engine.name, time.time_ns() // 1000)
         ticket = engine.update(self._opened, delta, clock.now())
         if ticket > self._opened.kept:
             self._uncommitted.append((ticket, committed))
@@ -166,7 +217,7 @@ class Channel(Generic[LatticeT]):
             committed.set_result(None)
 
     def _write_queued(self, engine: Engine) -> None:
-        while self._queued and not self._opened.is_reading:
+        while self._queued and not self._opened.is_reading and self._catching_up is None:
             mutate, committed = self._queued.popleft()
             if committed.done():
                 continue  # The caller was cancelled.
@@ -175,6 +226,15 @@ class Channel(Generic[LatticeT]):
             except Exception as error:  # Pass any error, including the mutator's, to the caller.
                 committed.set_exception(error)
 
+    async def wait_committed(self) -> None:
+        """Wait until all earlier updates are signed and persisted. Raises as `update` does."""
+        if self._queued:
+            await asyncio.wait([committed for _, committed in self._queued])
+        if self._engine is not None and self._opened.ticket > self._opened.kept:
+            committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._uncommitted.append((self._opened.ticket, committed))
+            await committed
+
     async def let_go(self, peer: PeerName) -> int:
         """Delete ``peer``'s writes to this CRDT mesh-wide; return the number of entries deleted.
 
@@ -182,10 +242,7 @@ class Channel(Generic[LatticeT]):
         persisted first, so that they can replace the deleted ones. Raises LocalProtocolError if the
         peer is reachable, and StateError if the disk write fails.
         """
-        if self._opened.ticket > self._opened.kept:
-            committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._uncommitted.append((self._opened.ticket, committed))
-            await committed
+        await self.wait_committed()
         if self._engine is None:
             raise LocalProtocolError(f"channel {self.name!r}: the mesh has stopped")
         entries = self._engine.let_go(self._opened, peer, clock.now())
@@ -213,6 +270,8 @@ class Channel(Generic[LatticeT]):
 
     def receive(self, event: ChannelEvent) -> None:
         """Handle a protocol engine event for this replicated CRDT. Called by `Mesh`."""
+        if self._engine is not None:
+            self._check_caught_up(self._engine)
         if isinstance(event, ChannelChanged):
             for stream in list(self._streams):
                 stream.add(event.changes)
@@ -233,6 +292,8 @@ class Channel(Generic[LatticeT]):
     def end(self) -> None:
         """Fail pending CRDT updates and end all change streams when the mesh stops."""
         self._engine = None
+        if self._catching_up is not None:
+            self._catching_up.cancel()
         error = LocalProtocolError(f"channel {self.name!r}: the mesh stopped before the commit")
         self._fail(error)
         for _, committed in self._queued:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, overload
@@ -17,6 +17,7 @@ from meshnet.aio.driver.driver import Driver
 from meshnet.aio.engine_config import PskCache, build_engine_config, compute_advertised
 from meshnet.aio.event_log import EventLog
 from meshnet.aio.event_streams import EventStreams
+from meshnet.aio.host_interface import NOT_STARTED, HostInterface
 from meshnet.aio.messaging import MessageRouter, Reader, check_peer_name
 from meshnet.aio.net.route_lookup import set_fwmark
 from meshnet.aio.net.sockets import listen
@@ -31,7 +32,7 @@ from meshnet.aio.state_waits import StateWaits
 from meshnet.aio.troubles import Troubles
 from meshnet.core.engine.engine import Engine
 from meshnet.core.engine.event_counters import EventCounts
-from meshnet.core.gossip.channels.manager import LatticeT
+from meshnet.core.gossip.channels.manager import LatticeT, check_channel_id
 from meshnet.crdt.base import Lattice
 from meshnet.errors import ConfigError, LocalProtocolError
 from meshnet.events import (
@@ -46,7 +47,7 @@ from meshnet.events import (
     TroubleBegan,
     TroubleEnded,
 )
-from meshnet.ids import Address, ChannelId, Endpoint, PeerName, join_host_port
+from meshnet.ids import ChannelId, PeerName, join_host_port
 from meshnet.ports import FastPath, FramePort, Offload, StatePort
 from meshnet.troubles import Trouble
 
@@ -58,12 +59,9 @@ if TYPE_CHECKING:
     from meshnet.aio.workers.pool import Process, StartWorker, WorkerPool
     from meshnet.core.discovery.target import TargetHistory
     from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
-    from meshnet.core.multicast.snooper import MembershipSource
-    from meshnet.core.switch.arp_proxy import Neighbours
     from meshnet.report import (
         ConnectionReport,
         Explanation,
-        MulticastReport,
         Report,
         RouteNote,
         TargetReport,
@@ -79,10 +77,8 @@ _log.addHandler(logging.NullHandler())
 # generation must not be used twice.
 _started_generations: WeakKeyDictionary[StatePort, int] = WeakKeyDictionary()
 
-_NOT_STARTED = "the mesh is not running; use `async with Mesh(...)`"
 
-
-class Mesh:
+class Mesh(HostInterface):
     """One peer of the overlay: maintains links and sessions, and forwards the frames of ``port``.
 
     Use it as an async context manager, or call `start` and `stop`. Without ``state``, each start
@@ -107,11 +103,9 @@ class Mesh:
             raise ConfigError(f"invalid state {state!r}: expected FileState(DIRECTORY)")
         if port is not None and not hasattr(port, "read_frames"):
             raise ConfigError(f"invalid frame port {port!r}; the state is the third argument")
-        self._port = port
+        super().__init__(port)
         self._state = state
         self._persisted: PersistedState | None = None
-        self._engine: Engine | None = None
-        self._driver: Driver | None = None
         self._stopping: asyncio.Future[None] | None = None
         self._udp: UdpSocket | None = None
         self._workers: WorkerPool | None = None
@@ -127,23 +121,25 @@ class Mesh:
         """The capability bits that this peer announces in its record. Set them before starting."""
         self.route_notes: list[RouteNote] = []
         """Notes on the host's routes, included in `report` and `explain`."""
-        self.overlay_hosts: Collection[str] = ()
-        """This host's overlay addresses on devices other than the TAP; underlay traffic is never
-        sent from them. Changes take effect at the next `set_own_addresses`."""
-        self._interface = ""
-        self._own_addresses: tuple[Address, ...] = ()
         self._changed = asyncio.Event()
-        self._waits = StateWaits(lambda: self._running_engine)
         self._log = EventLog(clock.now)
         self._counts = EventCounts()
         self.troubles = Troubles(self._on_trouble)
         """The registry of health warnings, to which features add their own."""
         self._pings = PendingPings()
         self._channels: dict[ChannelId, Channel[Any]] = {}
+        self.sync_timeout_s = 5.0
+        """How long updates wait for the initial sync, and `stop` and `leave` for replication. 0
+        disables these waits. Set it before starting."""
+        self._waits = self._create_waits()
         self._router: MessageRouter | None = None
         self._events: EventStreams | None = None
         self.psk_cache = PskCache()
         """The keys derived from passwords. Replace it with a filled cache for a faster start."""
+
+    def _create_waits(self) -> StateWaits:
+        channels = self._channels.values()
+        return StateWaits(lambda: self._running_engine, self._drain, channels, self.sync_timeout_s)
 
     async def start(self) -> Self:
         """Start the peer without an ``async with`` block, as in a notebook. Call `stop` later.
@@ -153,7 +149,11 @@ class Mesh:
         return await self.__aenter__()
 
     async def stop(self) -> None:
-        """Shut the peer down gracefully. Does nothing if the peer is not running."""
+        """Shut the peer down gracefully. Does nothing if the peer is not running.
+
+        A peer that has updated a channel first waits as `wait_replicated` does, while another peer
+        is reachable and for at most `sync_timeout_s`. It logs a warning if that fails.
+        """
         await self.__aexit__(None, None, None)
 
     async def __aenter__(self) -> Self:
@@ -166,7 +166,7 @@ class Mesh:
             )
         listener, udp = listen(*config.listen_address(), mark=self.socket_mark)
         udp.use_offloads(Offload if config.offloads is None else config.offloads)
-        self._udp = udp
+        self._udp, self._waits = udp, self._create_waits()
         try:
             psks = await self.psk_cache.derive(config)
             self._listen = listener.getsockname()[:2]
@@ -206,7 +206,7 @@ class Mesh:
             return
         if self._stopping is None:
             self._stopping = asyncio.ensure_future(self._stop(self._driver))
-        await wait_shielded(self._stopping)
+        await wait_shielded(self._stopping, self._waits.abort_handover)
 
     async def _stop(self, driver: Driver) -> None:
         try:
@@ -221,6 +221,7 @@ class Mesh:
             try:
                 if self._removal_hooks is not None:
                     await self._removal_hooks.stop()
+                await self._waits.hand_over()
                 if driver.fast_path_io is not None:
                     await driver.fast_path_io.stop()
                 if workers is not None:
@@ -233,7 +234,7 @@ class Mesh:
 
     def _wake_waiters(self, driver: Driver) -> None:
         if not driver.failure.done():
-            driver.failure.set_result(LocalProtocolError(_NOT_STARTED))
+            driver.failure.set_result(LocalProtocolError(NOT_STARTED))
         self._changed.set()
         self._waits.wake()
         self.troubles.stop()
@@ -281,7 +282,7 @@ class Mesh:
         Raises TapError if the frame port disappears, and LocalProtocolError if the mesh stops.
         """
         if self._driver is None:
-            raise LocalProtocolError(_NOT_STARTED)
+            raise LocalProtocolError(NOT_STARTED)
         raise await asyncio.shield(self._driver.failure)
 
     @property
@@ -299,11 +300,6 @@ class Mesh:
         """The listening ``HOST:PORT``; other peers can dial it unless the host is a wildcard."""
         _ = self._running_engine
         return join_host_port(*self._listen)
-
-    @property
-    def port(self) -> FramePort | None:
-        """The device, such as a TAP, whose Ethernet frames this peer forwards, or None."""
-        return self._port
 
     @property
     def state(self) -> StatePort | None:
@@ -354,11 +350,6 @@ class Mesh:
         fast_path = self._driver.fast_path_io if self._driver is not None else None
         return await fast_path.hand_over() if fast_path is not None else None
 
-    @property
-    def interface(self) -> str:
-        """The TAP device or bridge that holds the host's overlay addresses; empty if unknown."""
-        return self._interface
-
     def connect(self, peer: str) -> None:
         """Maintain a link to the peer at ``HOST[:PORT]``, across restarts if there is a state.
 
@@ -380,27 +371,28 @@ class Mesh:
         ``kind`` is a class from `meshnet.crdt` or your own `Lattice`. Channels need neither a TAP
         device nor root. Raises ConfigError for an invalid channel name or type name.
         """
-        if not (isinstance(kind, type) and issubclass(kind, Lattice)):
-            raise ConfigError(f"{kind!r} is not a CRDT class; see meshnet.crdt")
-        if not hasattr(kind, "name"):
-            raise ConfigError(f"{kind.__name__} has no name; set the class attribute `name`")
+        _check_crdt_class(kind)
         engine = self._running_engine
         opened = engine.open_channel(name, kind, clock.now())
         known = self._channels.get(opened.id)
         if known is None:
             from meshnet.aio.channel import Channel
 
-            known = self._channels[opened.id] = Channel(engine, opened, self._drain)
+            known = Channel(engine, opened, self._drain, self._waits.is_sync_imminent)
+            self._channels[opened.id] = known
             self._drain()
         return known
 
-    def has_channel(self, name: str, kind: str) -> bool:
-        """Return True if any peer has written to the replicated CRDT with this name and type."""
-        return self._running_engine.views.has_channel(ChannelId(name, kind))
+    def has_channel(self, name: str, kind: type[Lattice[Any]] | str) -> bool:
+        """Return True if any peer has written to this channel, as far as this peer knows.
 
-    async def wait_for_channel(self, name: str, kind: str) -> None:
+        ``kind`` is a CRDT class, as for `channel`, or its type name. Raises ConfigError otherwise.
+        """
+        return self._running_engine.views.has_channel(_build_channel_id(name, kind))
+
+    async def wait_for_channel(self, name: str, kind: type[Lattice[Any]] | str) -> None:
         """Wait until `has_channel` is true. Raises LocalProtocolError if the mesh stops."""
-        await self._waits.wait_for_channel(ChannelId(name, kind))
+        await self._waits.wait_for_channel(_build_channel_id(name, kind))
 
     @property
     def has_synced(self) -> bool:
@@ -413,8 +405,25 @@ class Mesh:
         return bool(self._running_engine.gossip.neighbours) and not self.has_synced
 
     async def wait_synced(self) -> None:
-        """Wait until `has_synced` is true. Raises LocalProtocolError if the mesh stops."""
+        """Wait until `has_synced` is true. Raises LocalProtocolError if the mesh stops.
+
+        This needs another peer, so a peer that may be alone should use `asyncio.timeout`.
+        """
         await self._waits.wait_synced()
+
+    async def wait_replicated(self, *, timeout_s: float = 10.0) -> None:
+        """Wait until a linked peer confirms that it stores all of this peer's earlier updates.
+
+        That peer propagates them to the others. Raises TimeoutError, StateError if an update could
+        not be persisted, or LocalProtocolError if the mesh stops.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._waits.wait_replicated()
+        except TimeoutError:
+            raise TimeoutError(
+                f"no peer confirmed the updates within {timeout_s:g} s{self._format_failures()}"
+            ) from None
 
     def get_capabilities(self) -> dict[PeerName, int]:
         """Return the `capabilities` of every known peer, reachable or not, including this one."""
@@ -506,85 +515,6 @@ class Mesh:
         """
         return self._running_router.rpc.serve(topic, handler)
 
-    def set_advertised(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Replace the underlay addresses that this peer advertises to other peers."""
-        self._running_engine.set_endpoints(endpoints)
-        self._drain()
-
-    @property
-    def underlay_hosts(self) -> set[str]:
-        """The underlay hosts to which this peer currently sends link traffic or datagrams."""
-        return self._running_engine.views.underlay_hosts()
-
-    @property
-    def advertised(self) -> tuple[Endpoint, ...]:
-        """The underlay addresses that this peer advertises."""
-        return self._running_engine.own_state.endpoints
-
-    def path_changed(self, *, vanished: Collection[str] = ()) -> None:
-        """Signal a change of the host's addresses or routes, so that peers learn of it promptly.
-
-        ``vanished`` lists addresses that the host has lost. Connections from them are aborted,
-        because the kernel would not yet have noticed that they are dead.
-        """
-        _ = self._running_engine
-        assert self._driver is not None, "a running mesh has a driver"
-        self._driver.path_changed(vanished)
-
-    def set_own_addresses(
-        self, mac: bytes, addresses: Iterable[Address], *, router: bool = False, interface: str = ""
-    ) -> None:
-        """Set the host's overlay addresses, all at ``mac``, and announce them to its neighbours.
-
-        ``interface`` names their device, for the report. Set ``router`` if the host forwards IPv6.
-        A trouble is reported if another host claims one of the addresses.
-        """
-        own = tuple(addresses)
-        self._running_engine.set_own_addresses(mac, own, router=router, now=clock.now())
-        self._interface, self._own_addresses = interface, own
-        if self._driver is not None:
-            # A bridge that includes the host's NIC may also hold underlay addresses.
-            is_tap = self._port is not None and interface == self._port.name
-            tap_addresses = map(str, own) if is_tap else ()
-            self._driver.overlay_addresses = frozenset((*tap_addresses, *self.overlay_hosts))
-        self._drain()
-
-    def set_neighbours(self, neighbours: Neighbours) -> None:
-        """Replace the ARP/ND proxy table, which maps remote IP addresses to MAC addresses.
-
-        Local requests for these addresses are answered by this peer instead of being flooded. List
-        only reachable hosts. For a large table, pass a function that returns the MAC address or
-        None; it runs on the data path, so it must be fast and must not raise. Raises ConfigError
-        for an invalid MAC address.
-        """
-        self._running_engine.set_neighbours(neighbours)
-
-    def multicast_groups(self) -> MulticastReport:
-        """Return the mesh's multicast groups with their subscribers, and its multicast routers."""
-        return self._running_engine.reports.multicast_groups()
-
-    def set_multicast_memberships(self, read: MembershipSource) -> None:
-        """Call ``read`` at each IGMP and MLD query for local MACs' groups. It must not raise."""
-        if (snooper := self._running_engine.data_path.forwarder.multicast.snooper) is not None:
-            snooper.set_source(read, clock.now())
-            self._drain()
-
-    def local_addresses(self) -> dict[Address, bytes]:
-        """Return the IP-to-MAC bindings learned from local ARP/ND traffic, even stale ones."""
-        return self._running_engine.views.local_addresses()
-
-    def list_local_claims(self, within_s: float) -> list[tuple[Address, bytes]]:
-        """Return (IP address, source MAC address) of recent local ARP and ND broadcasts."""
-        return self._running_engine.views.list_local_claims(clock.now() - within_s)
-
-    def addresses_of_hosts(self) -> dict[PeerName, list[str]]:
-        """Return the last known overlay addresses of each peer's host, including this one."""
-        return self._running_engine.views.host_addresses()
-
-    def is_used_elsewhere(self, address: Address) -> bool:
-        """Return True if the IP ``address`` was last seen behind another peer, at any time."""
-        return self._running_engine.views.is_used_elsewhere(address)
-
     def nicknames(self) -> dict[PeerName, str]:
         """Return the nickname, or else the short name, of every known peer, including this one."""
         known = self._running_engine.views.nicknames() | {self.name: self.config.nickname}
@@ -614,12 +544,15 @@ class Mesh:
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            rows = self._running_engine.reports.connections()
-            reasons = [f"{row['address']}: {row['reason']}" for row in rows if row["reason"]]
             raise TimeoutError(
                 f"{len(self.connected_peers())} of {peers} peers after {timeout_s} s"
-                + "".join(f"; {reason}" for reason in reasons)
+                + self._format_failures()
             ) from None
+
+    def _format_failures(self) -> str:
+        """Format why each target has no link, as the suffix of an error message."""
+        rows = self.connections()
+        return "".join(f"; {row['address']}: {row['reason']}" for row in rows if row["reason"])
 
     @overload
     def events(self) -> AsyncIterator[MeshEvent]: ...
@@ -668,12 +601,10 @@ class Mesh:
         """Leave the mesh permanently, so that other peers do not list this one as unreachable.
 
         Stop the mesh and delete its state afterwards. Other peers retain its channel data.
-        `before_leaving` hooks run first; await `steps_done` for them.
+        `before_leaving` hooks run first, and then updates are replicated as by `stop`. Both
+        `steps_done` and `stop` wait for that.
         """
-        if self._removal_hooks is not None:
-            self._removal_hooks.leave()
-        else:
-            self._running_engine.leave(clock.now())
+        self._hooks.leave()
         self._drain()
 
     def before_removal(self, step: Callable[[PeerName], Awaitable[object]]) -> Callable[[], object]:
@@ -698,7 +629,7 @@ class Mesh:
     def _hooks(self) -> RemovalHooks:
         engine = self._running_engine
         if self._removal_hooks is None:
-            self._removal_hooks = RemovalHooks(engine, self._drain)
+            self._removal_hooks = RemovalHooks(engine, self._drain, self._waits)
         return self._removal_hooks
 
     async def ping(
@@ -759,18 +690,8 @@ class Mesh:
     @property
     def _running_router(self) -> MessageRouter:
         if self._router is None:
-            raise LocalProtocolError(_NOT_STARTED)
+            raise LocalProtocolError(NOT_STARTED)
         return self._router
-
-    @property
-    def _running_engine(self) -> Engine:
-        if self._engine is None:
-            raise LocalProtocolError(_NOT_STARTED)
-        return self._engine
-
-    def _drain(self) -> None:
-        if self._driver is not None:
-            self._driver.drain()
 
     def _on_event(self, event: Event) -> None:
         if self._events is not None:
@@ -796,3 +717,18 @@ class Mesh:
     def _on_trouble(self, trouble: Trouble, has_begun: bool) -> None:
         if self._events is not None:
             self._events.publish(TroubleBegan(trouble) if has_begun else TroubleEnded(trouble))
+
+
+def _check_crdt_class(kind: object) -> None:
+    if not (isinstance(kind, type) and issubclass(kind, Lattice)):
+        raise ConfigError(f"{kind!r} is not a CRDT class; see meshnet.crdt")
+    if not hasattr(kind, "name"):
+        raise ConfigError(f"{kind.__name__} has no name; set the class attribute `name`")
+
+
+def _build_channel_id(name: str, kind: type[Lattice[Any]] | str) -> ChannelId:
+    """Return a channel's ID. Raises ConfigError for one that no channel can have."""
+    if isinstance(kind, str):
+        return check_channel_id(ChannelId(name, kind), "type name")
+    _check_crdt_class(kind)
+    return check_channel_id(ChannelId(name, kind.name), f"{kind.__name__}.name")

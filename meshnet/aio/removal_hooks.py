@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Generic, ParamSpec
 
 from meshnet.aio import clock
+from meshnet.aio.state_waits import StateWaits
 from meshnet.core.engine.engine import Engine
 from meshnet.errors import LocalProtocolError, MeshError
 from meshnet.ids import PeerName
@@ -30,11 +31,12 @@ _log = logging.getLogger("meshnet")
 class RemovalHooks:
     """Defers peer removal, and leaving the mesh, until the registered hooks have run."""
 
-    def __init__(self, engine: Engine, drain: Callable[[], None]) -> None:
+    def __init__(self, engine: Engine, drain: Callable[[], None], waits: StateWaits) -> None:
         self.before_removal: HookList[[PeerName]] = HookList()
         self.before_leaving: HookList[[]] = HookList()
         self._engine = engine
         self._drain = drain
+        self._waits = waits
         self._to_remove: dict[PeerName, bool] = {}
         """Peers whose hooks are running, and whether to delete their channel data too."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -49,8 +51,8 @@ class RemovalHooks:
         return entries
 
     def leave(self) -> None:
-        """Leave the mesh permanently, after running the ``before_leaving`` hooks."""
-        if self.before_leaving:
+        """Leave the mesh permanently, after the ``before_leaving`` hooks and the handover."""
+        if self.before_leaving or self._waits.needs_handover:
             self._spawn(self._leave())
         else:
             self._engine.leave(clock.now())
@@ -87,6 +89,7 @@ class RemovalHooks:
 
     async def _leave(self) -> None:
         await self.before_leaving.run()
+        await self._waits.hand_over()
         self._engine.leave(clock.now())
         self._drain()
 

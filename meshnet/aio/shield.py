@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TypeVar
 
 T = TypeVar("T")
 
 
-async def wait_shielded(work: asyncio.Future[T]) -> T:
-    """Return the result of ``work``; a cancellation is re-raised only after ``work`` completes."""
+async def wait_shielded(work: asyncio.Future[T], on_cancel: Callable[[], None] | None = None) -> T:
+    """Return the result of ``work``; a cancellation is re-raised only after ``work`` completes.
+
+    ``on_cancel`` is called at each cancellation, so that ``work`` can skip its optional steps.
+    """
     cancelled: asyncio.CancelledError | None = None
     while not work.done():
         try:
             await asyncio.wait([work])
         except asyncio.CancelledError as error:
             cancelled = error
+            if on_cancel is not None:
+                on_cancel()
     if cancelled is not None:
         if not work.cancelled():
             work.exception()  # Mark the exception as retrieved.

@@ -1,23 +1,61 @@
-"""Waits for conditions of the replicated state. A waiting task runs only when one is met."""
+"""Waits for conditions of the replicated state: the initial sync, a channel, and replication."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Collection
+from itertools import count
+from typing import Protocol
 
+from meshnet.aio import clock
+from meshnet.backoff import compute_backoff_s
 from meshnet.core.engine.engine import Engine
 from meshnet.ids import ChannelId
 
+# From about the RTT of a LAN, to an interval at which waiting costs no measurable CPU time.
+_MIN_POLL_S, _MAX_POLL_S = 0.001, 0.05
+
+_log = logging.getLogger("meshnet")
+
+
+class _Channel(Protocol):
+    @property
+    def name(self) -> str: ...
+    @property
+    def has_updates(self) -> bool: ...
+    async def wait_committed(self) -> None: ...
+
+
+async def poll_until(condition: Callable[[], bool]) -> None:
+    """Poll ``condition`` with exponential backoff until it is true."""
+    for retries in count():
+        if condition():
+            return
+        await asyncio.sleep(compute_backoff_s(retries, min_s=_MIN_POLL_S, max_s=_MAX_POLL_S))
+
 
 class StateWaits:
-    """Suspends tasks until the initial sync is complete, or until a channel exists.
+    """Suspends tasks until the replicated state of one run of a mesh meets a condition.
 
-    ``get_engine`` returns the running engine, and raises once the mesh has stopped.
+    ``get_engine`` returns the running engine, and raises once the mesh has stopped. ``channels`` is
+    a live view of the open channels. ``timeout_s`` is `Mesh.sync_timeout_s`.
     """
 
-    def __init__(self, get_engine: Callable[[], Engine]) -> None:
+    def __init__(
+        self,
+        get_engine: Callable[[], Engine],
+        drain: Callable[[], None],
+        channels: Collection[_Channel],
+        timeout_s: float,
+    ) -> None:
         self._get_engine = get_engine
+        self._drain = drain
+        self._channels = channels
+        self._timeout_s = timeout_s
         self._progress = asyncio.Event()
+        self._sync_deadline: float | None = None
+        self._is_handover_aborted = False
 
     def wake(self) -> None:
         """Make every waiting task check its condition again."""
@@ -34,3 +72,66 @@ class StateWaits:
         while not (engine := self._get_engine()).views.has_channel(channel):
             engine.parts.awaited_channels.add(channel)
             await self._progress.wait()
+
+    def is_sync_imminent(self) -> bool:
+        """Return True if updates should await the initial sync. All share one timeout."""
+        engine = self._get_engine()
+        if engine.gossip.has_synced or not engine.views.has_or_expects_neighbour():
+            return False
+        if self._sync_deadline is None:
+            self._sync_deadline = clock.now() + self._timeout_s
+        return clock.now() < self._sync_deadline
+
+    async def wait_replicated(self) -> None:
+        """Wait until one neighbour confirms that it stores all earlier local updates."""
+        for channel in list(self._channels):
+            await channel.wait_committed()
+        sequences = self._get_engine().gossip.get_own_sequences()
+
+        def confirm() -> bool:
+            is_confirmed = self._get_engine().gossip.confirm(sequences)
+            self._drain()
+            return is_confirmed
+
+        await poll_until(confirm)
+
+    @property
+    def needs_handover(self) -> bool:
+        """True if this run has updated a channel, and is to replicate that before it ends."""
+        has_updates = any(channel.has_updates for channel in self._channels)
+        return has_updates and self._timeout_s > 0 and not self._get_engine().parts.is_stopping
+
+    async def hand_over(self) -> None:
+        """Replicate local updates before the links close, or log a warning if that fails."""
+        if not self.needs_handover:
+            return
+        engine = self._get_engine()
+        if not engine.gossip.neighbours:
+            if not (engine.gossip.has_synced or any(engine.parts.targets)):
+                return  # This peer has always been the whole mesh.
+            engine.redial(clock.now())
+            self._drain()
+        if reason := await self._try_handover(engine):
+            names = ", ".join(channel.name for channel in self._channels if channel.has_updates)
+            _log.warning("writes not replicated", extra={"channel": names, "reason": reason})
+
+    def abort_handover(self) -> None:
+        """Make a running or later `hand_over` give up."""
+        self._is_handover_aborted = True
+
+    async def _try_handover(self, engine: Engine) -> str:
+        """Wait for replication while it can succeed; return the reason for a failure, or ""."""
+        deadline = clock.now() + self._timeout_s
+        replicated = asyncio.ensure_future(self.wait_replicated())
+        try:
+            while not replicated.done():
+                if self._is_handover_aborted:
+                    return "the shutdown was cancelled"
+                if not engine.views.has_or_expects_neighbour():
+                    return "no peer is reachable"
+                if clock.now() >= deadline:
+                    return f"no peer confirmed them within {self._timeout_s:g} s"
+                await asyncio.wait([replicated], timeout=_MAX_POLL_S)
+            return str(replicated.exception() or "")
+        finally:
+            replicated.cancel()

@@ -79,6 +79,8 @@ class Lattice(ABC, Generic[ChangeT]):
 
     name: ClassVar[str]
     """The type's identifier in channels. It must denote the same entry encoding on all peers."""
+    needs_sync: ClassVar[bool] = True
+    """True if a mutator must see other peers' writes, so that updates await the initial sync."""
 
     @abstractmethod
     def apply(self, delta: Self) -> list[ChangeT]:
@@ -178,6 +180,14 @@ class Lattice(ABC, Generic[ChangeT]):
         It has no user-visible effect. The default suits types that do not grow with restarts.
         """
         return type(self)()
+
+    def with_min_lamport(self, writer: PeerName, lamport: int) -> Self:  # noqa: ARG002
+        """Return this delta with the Lamport counters of ``writer`` raised to at least ``lamport``.
+
+        A peer that has not synced passes its wall clock, so that its write wins over the earlier
+        ones that it has not seen. The default suits types without such counters.
+        """
+        return self
 
 
 class KeyedLattice(Lattice[ChangeT]):

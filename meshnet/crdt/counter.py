@@ -60,6 +60,7 @@ class Counter(Lattice[ValueChange[int]]):
 
     __slots__ = ("_incarnations", "_retired", "_totals", "_value")
     name = "counter"
+    needs_sync = False
 
     def __init__(self) -> None:
         self._totals: dict[Origin, _Totals] = {}

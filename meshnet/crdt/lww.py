@@ -1,7 +1,7 @@
 """Last-writer-wins register and map, ordered by Lamport counter rather than by clock.
 
 A write wins over all writes that its writer had seen. Among concurrent writes, the higher counter
-wins, and then the higher writer name.
+wins, and then the higher writer name. Only a peer that has not synced uses its clock, as a minimum.
 """
 
 from __future__ import annotations
@@ -47,6 +47,10 @@ class Write(NamedTuple):
         """Return True if this CRDT write beats ``other``, in a total order even if equivocated."""
         return other is None or self._order > other._order
 
+    def with_min_lamport(self, writer: PeerName, lamport: int) -> Write:
+        """Return this write with a counter of at least ``lamport``, if ``writer`` made it."""
+        return self._replace(lamport=max(self.lamport, lamport)) if self.writer == writer else self
+
     @property
     def _order(self) -> tuple[int, bytes, bool, bytes]:
         return (self.lamport, self.writer, self.value is not None, self.value or b"")
@@ -70,6 +74,12 @@ class LwwRegister(Lattice[ValueChange[bytes | None]]):
         delta = type(self)()
         lamport = self._write.lamport if self._write is not None else 0
         delta._write = _write_after(lamport, origin.peer, value)
+        return delta
+
+    def with_min_lamport(self, writer: PeerName, lamport: int) -> Self:
+        delta = self.copy()
+        if self._write is not None:
+            delta._write = self._write.with_min_lamport(writer, lamport)
         return delta
 
     def apply(self, delta: Self) -> list[ValueChange[bytes | None]]:
@@ -174,6 +184,12 @@ class LwwMap(KeyedLattice[KeyChange]):
         lamport = max(self._clock, known.lamport if known is not None else 0)
         delta = type(self)()
         delta._store(key, _write_after(lamport, writer, value))
+        return delta
+
+    def with_min_lamport(self, writer: PeerName, lamport: int) -> Self:
+        delta = self.copy()
+        for key, write in self._writes.items():
+            delta._store(key, write.with_min_lamport(writer, lamport))
         return delta
 
     def _store(self, key: str, write: Write) -> None:

@@ -523,6 +523,13 @@ class OrMap(_ObservedRemove[KeyChange]):
         lamport = min(1 + (seen.lamport if seen is not None else 0), MAX_COUNTER - 1)
         return self._put(origin, _Put(key, lamport, check_value(value)))
 
+    def with_min_lamport(self, writer: PeerName, lamport: int) -> Self:
+        delta = self.copy()
+        for dot, put in self._live.items():
+            if dot.peer == writer and put.lamport < lamport:
+                delta._join_live(dot, put._replace(lamport=lamport))
+        return delta
+
     @staticmethod
     def key_of(change: KeyChange) -> str:
         return change.key

@@ -45,6 +45,7 @@ class RecordMap(KeyedLattice[KeyChange]):
 
     __slots__ = ("_changed_at", "_versions", "records", "revision")
     name = RECORD_MAP
+    needs_sync = False  # Its users await the sync themselves, unless a write is forced.
 
     def __init__(self) -> None:
         self._versions: dict[str, dict[PeerName, _Version]] = {}

@@ -124,6 +124,7 @@ async def _serve(
         mesh.capabilities = ENFORCES_POLICY | selector.get_capabilities(config)
         if supports_services(config.settings):
             mesh.capabilities |= SUPPORTS_SERVICES
+        mesh.sync_timeout_s = 0.0  # The state is persistent, and a restart must not wait for peers.
         mesh.inherited_fast_path = successor.fast_path
         reloader = Reloader(mesh, config, lambda: selector.apply(targets.exclude_forgotten(read())))
 

@@ -313,6 +313,10 @@ class Engine:
             return
         self._now = now
         self.parts.liveness.path_changed(now)
+        self.redial(now)
+
+    def redial(self, now: float) -> None:
+        """Dial the unlinked targets now, regardless of their backoff."""
         self.parts.targets.retry_waiting(now)
         self._dial_due(now)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Literal
 
+from meshnet.core.discovery.target import TargetState
 from meshnet.core.engine.components import Components
 from meshnet.core.topology.records import TCP_FALLBACK
 from meshnet.ids import Address, ChannelId, Endpoint, PeerName, mac_of
@@ -52,6 +53,17 @@ class Queries:
         """Return True if frames flow both ways with at least ``peers`` peers."""
         connected = filter(self.is_connected, self.reachable_peers())
         return peers <= 0 or next(islice(connected, peers - 1, None), None) is not None
+
+    def has_or_expects_neighbour(self) -> bool:
+        """Return True if this peer has a link, or a dial that is in progress or about to start."""
+        components = self._components
+        if components.is_stopping:
+            return False
+        return bool(components.gossip.neighbours) or any(
+            target.state is TargetState.CONNECTING
+            or (target.state is TargetState.WAITING and target.configured and not target.failures)
+            for target in components.targets
+        )
 
     def underlay_hosts(self) -> set[str]:
         """Return the underlay IP addresses of all current links and sessions."""

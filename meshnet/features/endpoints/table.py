@@ -42,6 +42,7 @@ class EndpointTable(Lattice[HostChanged]):
 
     __slots__ = ("_hosts", "_indexes")
     name = "endpoint-table"
+    needs_sync = False
 
     def __init__(self, hosts: dict[PeerName, _Slots] | None = None) -> None:
         self._hosts = hosts or {}

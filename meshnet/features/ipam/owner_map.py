@@ -38,6 +38,7 @@ class OwnerMap(Lattice[Moved]):
 
     __slots__ = ("_ranges",)
     name = BOOK.type
+    needs_sync = False
 
     def __init__(self, ranges: dict[Network, RangeMap] | None = None) -> None:
         self._ranges = ranges if ranges is not None else {}

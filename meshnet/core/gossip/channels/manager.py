@@ -47,7 +47,14 @@ from meshnet.wire.cursor import MalformedError, pack_text
 if TYPE_CHECKING:
     from meshnet.core.gossip.channels.validation import UpdateValidator
 
-__all__ = ["BadEntry", "ChannelManager", "LatticeT", "ManagerEvent", "OpenChannel"]
+__all__ = [
+    "BadEntry",
+    "ChannelManager",
+    "LatticeT",
+    "ManagerEvent",
+    "OpenChannel",
+    "check_channel_id",
+]
 
 # About a millisecond of work.
 BATCH_ENTRIES = 100
@@ -68,6 +75,21 @@ class BadEntry(Value):
 
 
 ManagerEvent = ChannelEvent | BadEntry
+
+
+def check_channel_id(channel: ChannelId, type_label: str) -> ChannelId:
+    """Return ``channel``, or raise ConfigError, which calls an invalid type name ``type_label``."""
+    for label, text, max_bytes in (
+        ("channel name", channel.name, MAX_CHANNEL_NAME_BYTES),
+        (type_label, channel.type, MAX_TYPE_NAME_BYTES),
+    ):
+        try:
+            pack_text(text, max_bytes)
+        except (ValueError, TypeError) as error:
+            raise ConfigError(f"{label}: {error}") from None
+        if not text:
+            raise ConfigError(f"{label} is empty")
+    return channel
 
 
 class ChannelManager:
@@ -107,17 +129,7 @@ class ChannelManager:
 
         Raises ConfigError if the name is invalid or the channel is open with a different class.
         """
-        channel = ChannelId(name, kind.name)
-        for label, text, max_bytes in (
-            ("channel name", name, MAX_CHANNEL_NAME_BYTES),
-            (f"{kind.__name__}.name", kind.name, MAX_TYPE_NAME_BYTES),
-        ):
-            try:
-                pack_text(text, max_bytes)
-            except (ValueError, TypeError) as error:
-                raise ConfigError(f"{label}: {error}") from None
-            if not text:
-                raise ConfigError(f"{label} is empty")
+        channel = check_channel_id(ChannelId(name, kind.name), f"{kind.__name__}.name")
         opened = self._open.get(channel)
         if opened is None:
 

@@ -9,6 +9,7 @@ Each module calls only those below it in this list:
 
 sender        selects the next message for a neighbour
 responses     processes received nodes of fragments and of the index
+confirmations tracks which versions of the local fragments a neighbour stores
 initial_sync  detects the first complete exchange with a neighbour
 receiver      validates announced heads and decides whether they are new
 fetcher       selects the neighbour from which to fetch a fragment
@@ -21,7 +22,7 @@ signer        signs local heads
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from operator import attrgetter
 
 from meshnet.core.gossip.state.codec import (
@@ -37,6 +38,7 @@ from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.gossip.state.removals import parse_removal
 from meshnet.core.gossip.state.signer import HeadSigner
 from meshnet.core.gossip.sync.applier import Applier
+from meshnet.core.gossip.sync.confirmations import Confirmations
 from meshnet.core.gossip.sync.context import SyncContext
 from meshnet.core.gossip.sync.debounce import SyncDebouncer
 from meshnet.core.gossip.sync.fetcher import Fetcher
@@ -112,6 +114,7 @@ class Gossip:
             plumtree=self._plumtree,
             debouncer=self._debouncer,
         )
+        self._confirmations = Confirmations(context, signer)
         self._initial_sync = InitialSync(context)
         self._response_reader = ResponseReader(
             context, self._fetcher, self._receiver, self._initial_sync
@@ -147,6 +150,18 @@ class Gossip:
     def advance_sequence(self, channel: ChannelId, sequence: int) -> None:
         """Ensure that this peer signs its next state in ``channel`` above this sequence number."""
         self._signer.advance_sequence(channel, sequence)
+
+    def get_own_sequences(self) -> dict[ChannelId, int]:
+        """Return the current version of each local fragment of an application, for `confirm`."""
+        return self._confirmations.get_own_sequences()
+
+    def confirm(self, sequences: Mapping[ChannelId, int]) -> bool:
+        """Return True if a current neighbour stores these versions of the local fragments.
+
+        Otherwise query the neighbours. Repeat the call, because they may still be fetching.
+        """
+        self._may_have_output = True
+        return self._confirmations.confirm(sequences)
 
     # Removal of departed peers' fragments.
 
@@ -210,7 +225,10 @@ class Gossip:
         self._now = now
         if kind is MessageType.DELTA:
             if not self._receiver.handle_if_duplicate(neighbour, body, now):
-                self._receiver.receive_delta(neighbour, parse_delta(body), now)
+                delta = parse_delta(body)
+                if delta.is_response:
+                    self._confirmations.receive_response(neighbour, delta)
+                self._receiver.receive_delta(neighbour, delta, now)
         elif kind is MessageType.DIGEST:
             self._initial_sync.handle_digest(neighbour, matches=body == self.replica.index.digest)
             self._receiver.receive_digest(neighbour, body, now)

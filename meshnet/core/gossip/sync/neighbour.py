@@ -18,7 +18,7 @@ from meshnet.core.gossip.state.codec import (
 from meshnet.core.gossip.state.fragments import Fragment, Head
 from meshnet.core.gossip.state.merkle import EMPTY_DIGEST, FANOUT, Path
 from meshnet.core.gossip.state.replica import FragmentId
-from meshnet.ids import PeerName
+from meshnet.ids import ChannelId, PeerName
 
 # Half a millisecond of work.
 BATCH_ENTRIES = 50
@@ -197,6 +197,10 @@ class Neighbour:
     to_announce: dict[FragmentId, None] = attrs.field(factory=dict)
     missing: dict[bytes, tuple[int, float]] = attrs.field(factory=dict)
     """Announced fragments that are missing locally: short ID -> (sequence, time of arrival)."""
+    to_confirm: dict[FragmentId, None] = attrs.field(factory=dict)
+    """Local fragments whose stored version must be queried (`Confirmations`)."""
+    confirmed: dict[ChannelId, int] = attrs.field(factory=dict)
+    """The sequence number at which the neighbour has confirmed each local fragment."""
 
     @property
     def has_work(self) -> bool:
@@ -212,7 +216,7 @@ class Neighbour:
             or self.feed_due
             or self.to_announce
             or (self.walk and not self.walk_requested)
-            or (self.to_request and self.may_request)
+            or ((self.to_request or self.to_confirm) and self.may_request)
         )
 
     @property

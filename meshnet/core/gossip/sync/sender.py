@@ -29,6 +29,8 @@ from meshnet.wire.messages import MessageType
 
 # A fragment up to this size is sent in full to a neighbour with no known base version.
 MAX_FULL_PUSH_BYTES = 16 * 1024
+# No tree has this digest, so a neighbour answers a request for it with the head that it stores.
+_UNKNOWN_ROOT = b"\xff" * len(EMPTY_DIGEST)
 
 
 class Sender:
@@ -80,7 +82,11 @@ class Sender:
         if neighbour.to_request and neighbour.may_request:
             want = self._fetcher.build_request(neighbour, now)
             return (MessageType.WANT, pack_want(want)) if want is not None else None
-        return self._build_delta(neighbour) if neighbour.due else self._build_have(neighbour)
+        if neighbour.due:
+            return self._build_delta(neighbour)
+        if neighbour.to_confirm and neighbour.may_request:
+            return _build_head_query(neighbour)
+        return self._build_have(neighbour)
 
     def _build_delta(self, neighbour: Neighbour) -> tuple[MessageType, bytes] | None:
         """Build the delta from the neighbour's known version of the next due state fragment."""
@@ -134,3 +140,12 @@ class Sender:
             tree = fragment.tree
         nodes = [(path, tree.node_at(path)) for path in want.paths]
         return MessageType.NODES, pack_nodes(want.tree, want.root, nodes)
+
+
+def _build_head_query(neighbour: Neighbour) -> tuple[MessageType, bytes] | None:
+    """Request the neighbour's head of the next local fragment, unless a request is outstanding."""
+    key = pop_first(neighbour.to_confirm)
+    if key in neighbour.pending or key in neighbour.unread or key in neighbour.to_request:
+        return None
+    neighbour.pending.add(key)
+    return MessageType.WANT, pack_want(Want(key, _UNKNOWN_ROOT, ("",)))
