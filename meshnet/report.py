@@ -332,12 +332,14 @@ class FastPathReport(TypedDict):
     space, which is slower than the node. ``reason`` explains why it is not forwarding. ``port`` is
     the VXLAN UDP port. ``flows`` is the number of known MAC addresses. ``refused`` is the last
     sender whose tunnel packets were rejected, or empty if there was none or it is unknown.
+    ``skipped`` names the driver that ``--fastpath auto`` would have preferred, and why it failed.
     """
 
     driver: str
     in_kernel: bool
     reason: str
     refused: str
+    skipped: NotRequired[str]
     port: int
     flows: int
     counters: dict[str, int]

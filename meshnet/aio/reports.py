@@ -142,6 +142,7 @@ def build_fast_path_report(driver: Driver | None, disabled_reason: str) -> FastP
         "reason": disabled_reason,
         "in_kernel": False,
         "refused": "",
+        "skipped": "",
         "port": 0,
         "flows": 0,
         "counters": {},

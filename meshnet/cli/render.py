@@ -106,6 +106,8 @@ def render_status(report: Report) -> Table:
         more = len(reasons) - _MAX_LINES
         add_row(table, "", f"{more} more: see `meshnet connections`")
     add_row(table, "Fast path", _format_fast_path(report))
+    if skipped := report["fastpath"].get("skipped"):
+        add_row(table, "", f"skipped {skipped}")
     if refused := report["fastpath"]["refused"]:
         add_row(table, "", f"rejected frames from {refused}")
     drops = ", ".join(f"{count} {reason}" for reason, count in report["data_path"]["drops"].items())

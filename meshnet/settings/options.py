@@ -10,6 +10,7 @@ from typing import NoReturn
 from meshnet.aio.config import MeshConfig
 from meshnet.errors import ConfigError, reason_of, shorten
 from meshnet.ids import Interface
+from meshnet.linux.kernel.probes import has_multicast
 from meshnet.linux.links import MAX_NAME_BYTES
 from meshnet.settings import core
 from meshnet.settings.command_line import UsageError
@@ -115,7 +116,7 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         relay_mbps=settings[core.RELAY_RATE],
         tcp_fallback=not settings[core.NO_TCP_FALLBACK],
         nat_traversal=not settings[core.NO_NAT_TRAVERSAL],
-        multicast_snooping=not settings[core.NO_MULTICAST_SNOOPING] and kernel_sends_igmp(),
+        multicast_snooping=not settings[core.NO_MULTICAST_SNOOPING] and has_multicast(),
         degree=settings[core.DEGREE],
         peer_lease_s=settings[core.PEER_LEASE],
         offloads=settings[core.OFFLOAD],
@@ -187,8 +188,3 @@ def fail(message: str, status: int = EXIT_FAILURE, *, program: str = "meshnet.no
     """Write a one-line error message to stderr, and exit the node process with ``status``."""
     sys.stderr.write(f"{program}: {shorten(message)}\n")
     raise SystemExit(status)
-
-
-def kernel_sends_igmp() -> bool:
-    """Return False for a kernel without CONFIG_IP_MULTICAST, whose subscribers never report."""
-    return Path("/proc/sys/net/ipv4/igmp_qrv").exists()

@@ -14,6 +14,7 @@ from kubernetes.hosts import CommandError, Host, run, wait_until
 from meshnet.client import Client
 from meshnet.errors import MeshError
 from support.tree import ROOT
+from support.troubles import list_own_troubles
 
 MANIFEST = ROOT / "deploy/kubernetes/meshnet.yaml"
 DAEMON_SET = ("--namespace=meshnet", "daemonset/meshnet")
@@ -118,7 +119,7 @@ class AddOn:
             raise CommandError(f"{method} {path} failed on {node}: {error}") from error
 
     def list_troubles(self, node: str) -> set[str]:
-        return {trouble["id"] for trouble in self.call(node, "/v1/report")["troubles"]}
+        return {trouble["id"] for trouble in list_own_troubles(self.call(node, "/v1/report"))}
 
     def list_direct_peers(self, node: str) -> set[str]:
         """Return the nicknames of the peers to which the node has a direct path."""

@@ -10,6 +10,7 @@ from meshnet.cli.lab.hosts import Namespace, Underlay
 from meshnet.client import Client
 from meshnet.features.attach.operations import attach
 from netns.tools import MESHNET, Node, assert_no_traceback, wait_until
+from support.troubles import list_own_troubles
 
 AUTO = ("--address", "auto")
 
@@ -63,7 +64,8 @@ class Host(Node):
         return wait_until(list_ipv4_addresses, 10, "an IPv4 overlay address on the host")[0]
 
     def troubles(self):
-        return {row["id"]: row for row in self.report()["troubles"] if row["id"] != "open-network"}
+        rows = list_own_troubles(self.report())
+        return {row["id"]: row for row in rows if row["id"] != "open-network"}
 
     def trouble(self, id_):
         return wait_until(lambda: self.troubles().get(id_), 15, f"the trouble {id_}")

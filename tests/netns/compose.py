@@ -172,10 +172,11 @@ class Visitor(threading.Thread):
         self.join()
 
 
-def deploy_shop(site, command_prefix=""):
+def deploy_shop(site, command_prefix="", options=""):
     """Start the example on the first three hosts of ``site``; the fourth is the visitors' machine.
 
-    ``command_prefix`` precedes `meshnet install`, and may select another release.
+    ``command_prefix`` precedes `meshnet install`, and may select another release; ``options``
+    follow it.
     """
     *networks, client = site.underlay.hosts
     hosts = [
@@ -184,9 +185,9 @@ def deploy_shop(site, command_prefix=""):
     ]
     (password := site.directory / "password").write_text("a password for the shop\n")
     for number, host in enumerate(hosts, 1):
-        options = f"--docker --password-file {password} --nickname host-{number}"
+        own = f"--docker --password-file {password} --nickname host-{number}"
         peer = ADDRESSES[0] if number > 1 else ""
-        host.check_output(f"{command_prefix} {COMMAND} install {options} {peer}")
+        host.check_output(f"{command_prefix} {COMMAND} install {own} {options} {peer}")
     map_concurrently(_start_docker, hosts)
     hosts[0].compose("--profile data up -d")
     map_concurrently(lambda host: host.compose("up -d"), hosts[1:])

@@ -18,6 +18,7 @@ from support.browser import expect_healthy
 from support.engines import add_unpacked_to_environment
 from support.graph_geometry import find_graph_defects
 from support.symptoms import expect_symptom, set_options
+from support.troubles import MAY_LACK_ESP
 
 # The edges of one fault leave the graph after this time, and so miss the next one's screenshot.
 _WINDOW_S = 15
@@ -56,7 +57,7 @@ def capture(shop, directory, names):
 def deploy_and_capture(directory, names):
     add_unpacked_to_environment()
     with tempfile.TemporaryDirectory(prefix="shop-") as scratch, Site(Path(scratch), 4) as site:
-        shop = deploy_shop(site)
+        shop = deploy_shop(site, options="--fastpath off" * MAY_LACK_ESP)
         wait_until_serving(shop)
         capture(shop, directory, names)
 

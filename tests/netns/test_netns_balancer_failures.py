@@ -191,7 +191,7 @@ def test_a_host_balances_once_br_netfilter_is_loaded_and_reports_a_failed_drain(
     [host] = start_hosts(site, 1, "user", "--feature", str(feature))
     backend = start_backend(site, host, site.box(), "one")
     vip, _ = create_service([host], "web", "role=one")
-    assert host.trouble("services-not-balanced")["command"] == "modprobe br_netfilter"
+    assert "CONFIG_BRIDGE_NETFILTER" in host.trouble("services-not-balanced")["advice"]
     assert backend.address in host.run_cli("dns", "lookup", "web").stdout.split()
     sysctl.touch()
     wait_until(lambda: vip in host.run_cli("dns", "lookup", "web").stdout, TIMEOUT_S, "the VIP")

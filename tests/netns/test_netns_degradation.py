@@ -8,6 +8,7 @@ import signal
 
 import pytest
 
+from meshnet.linux import kernel
 from netns.attaching import AUTO
 from netns.degradation import USES, RejectingNft, Scenario, check_host
 from netns.policies import post_policy
@@ -18,6 +19,23 @@ from support.matrix import deep_only
 
 GUARDS = "policy-guards-missing"
 NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
+TRUSTED = ("--trusted-subnets", "192.0.2.0/24")
+# These parts of a kernel cannot be removed at run time, so the node probes a directory instead.
+SMALL_KERNEL = """
+import contextlib
+from pathlib import Path
+from meshnet.feature import Feature, Parts
+from meshnet.linux.kernel import probes
+
+probes._PROC = root = Path(__file__).parent
+probes._CGROUP_ROOTS = (root,)
+(root / "cgroup.controllers").write_text("cpu io")
+FEATURE = Feature("small", lambda node: contextlib.nullcontext(Parts()))
+"""
+
+
+def list_missing(host):
+    return {row["about"] for row in host.report()["troubles"] if "kernel-feature" in row["id"]}
 
 
 def test_policy_is_enforced_and_containers_start_without_the_bridge_family(site, monkeypatch):
@@ -106,22 +124,47 @@ def test_check_host_finds_what_is_missing_and_changes_nothing(site, monkeypatch)
     report = check_host(namespace)
     assert report["missing"] - whole["missing"] == {"nft-bridge", "nft-hash"}
     [row] = (each for each in report["features"] if each["id"] == "nft-hash")
-    assert row["command"] == "modprobe nft_hash"
+    assert row["command"] == ("modprobe nft_hash" if kernel.MODULES.exists() else "")
 
     printed = namespace.run(*MESHNET, "check-host").stdout.splitlines()
     example = sections(COMMANDS)["check-host"].split("$ meshnet check-host\n")[1].split("```")[0]
     assert set(first_words(example.splitlines())) - {"…"} <= set(first_words(printed))
 
 
-@deep_only
-def test_check_host_predicts_the_data_path(site):
+def test_node_gets_the_predicted_data_path_and_names_what_a_better_one_needs(site):
     report = check_host(site.underlay.hosts[0])
-    for number, path, options in (
-        (1, "data_path", ()),
-        (2, "trusted_data_path", ("--trusted-subnets", "192.0.2.0/24")),
-    ):
-        fast_path = site.host(number, *AUTO, *options).report()["fastpath"]
-        assert report[path] == (fast_path["driver"] or "user")
+    default, trusting = site.host(1, *AUTO), site.host(2, *AUTO, *TRUSTED)
+    for host, path in ((default, "data_path"), (trusting, "trusted_data_path")):
+        assert report[path] == (host.report()["fastpath"]["driver"] or "user")
+    assert ("CONFIG_INET_ESP" in str(default.report()["troubles"])) == ("esp" in report["missing"])
+    assert list_missing(trusting) == set()
+    if "openvswitch" in report["missing"]:
+        assert "CONFIG_OPENVSWITCH" in trusting.run_cli("status").stdout
+        [row] = (each for each in report["features"] if each["id"] == "openvswitch")
+        assert ("vxlan" in row["advice"], row["command"]) == (True, "")
+
+
+@deep_only
+def test_missing_esp_is_a_trouble_while_a_peer_is_not_trusted(site):
+    if "esp" not in check_host(site.underlay.hosts[0])["missing"]:
+        pytest.skip("not on this machine: a kernel without ESP")
+    host = site.host(1, *AUTO, *TRUSTED)
+    peer = site.host(2, *AUTO, target=1)
+    wait_until(lambda: list_missing(host) == {"esp"}, 30, "the trouble")
+    peer.stop()
+    wait_until(lambda: not list_missing(host), 30, "the end of the trouble")
+
+
+@deep_only  # An unwatched node looks for containers every 28 s.
+def test_features_that_fail_silently_are_troubles_where_they_are_needed(site):
+    (feature := site.directory / "small_kernel.py").write_text(SMALL_KERNEL)
+    options = *AUTO, "--fastpath", "off", "--feature", str(feature)
+    assert list_missing(site.host(2, *options, "--no-multicast-snooping")) == {"packet"}
+    host = site.host(1, *options)
+    assert list_missing(host) == {"packet", "multicast"}
+    host.attach(site.box())
+    expected = {"packet", "multicast", "cgroup-memory"}
+    wait_until(lambda: list_missing(host) == expected, 60, "the cgroup's trouble")
 
 
 @deep_only

@@ -6,6 +6,7 @@ from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
 from netns.attaching import Host, Site
 from netns.tools import wait_until
+from support.troubles import list_own_troubles
 
 SILENT = f"{Underlay.ipv4(1)}:7000"
 
@@ -35,7 +36,7 @@ def test_host_that_has_left_raises_no_alarm(site: Site) -> None:
         wait_until(lambda host=host: "no-answer" in host.troubles(), 60, "the control is reported")
     for host in (online, offline):
         report = host.report()
-        assert [row["about"] for row in report["troubles"] if row["about"]] == [SILENT]
+        assert [row["about"] for row in list_own_troubles(report) if row["about"]] == [SILENT]
         assert {row["address"] for row in report["connections"] if row["reason"]} == {SILENT}
     # A host that is reinstalled at the address is a member like any other.
     first.start()

@@ -18,6 +18,7 @@ from netns.engines import CNI_PLUGINS, CTR, IMAGE, RuntimeHost, find_skip_reason
 from netns.test_netns_install import COMMAND, parse_join_commands
 from netns.tools import get_error_line, wait_until
 from support.former_release import unpack
+from support.troubles import list_own_troubles
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -115,7 +116,7 @@ def check_connectivity(two):
 
 def test_all_runtimes_connect_by_address_and_name_and_publish_ports(two):
     check_connectivity(two)
-    assert [host.call_api("report")["troubles"] for host in two.hosts] == [[], []]
+    assert [list_own_troubles(host.call_api("report")) for host in two.hosts] == [[], []]
     assert "portmap" in two.one.check_output("cat /etc/cni/net.d/10-meshnet.conflist")
     assert two.other.get_endpoints("docker-1")[0]["image"] == IMAGE
     devices = two.one.check_output("docker exec docker-1 busybox ip -o link")

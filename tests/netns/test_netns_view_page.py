@@ -53,7 +53,9 @@ def lab(tmp_path_factory):
     """Provide a lab that starts with one host."""
     with Site(tmp_path_factory.mktemp("p")) as site, browser.launch_chromium() as chromium:
         made = SimpleNamespace(site=site, chromium=chromium)
-        made.hosts = [site.host(1, *AUTO, "--password", "correct horse battery staple")]
+        # On a kernel without ESP, the default `--fastpath auto` is a trouble.
+        options = *AUTO, "--password", "correct horse battery staple", "--fastpath", "off"
+        made.hosts = [site.host(1, *options)]
         with run_view(made.hosts[0].api) as made.view:
             yield made
 
@@ -67,7 +69,7 @@ def page(lab):
 def test_single_host_shows_join_command_and_then_new_hosts(lab, page):
     page.get_by_role("button", name="Copy").click()
     assert wait_for_js(page, "navigator.clipboard.readText()").endswith(f" {Underlay.ipv4(1)}")
-    options = lab.hosts[0].options[:4]
+    options = lab.hosts[0].options[:6]
     lab.hosts += [lab.site.host(n, *options, "--view", ":4040", target=1) for n in (2, 3)]
     lab.boxes = {name: attach_container(lab, name, *how) for name, how in CONTAINERS.items()}
     browser.expect_healthy(page, hosts=3, containers=6)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from playwright.sync_api import Page, expect
 
 from support.browser import TIMEOUT_S, troubles, wait_for_js
+from support.troubles import MAY_LACK_ESP
 
 # The graph draws on a canvas, so this reads the model from which it draws.
 _LIST_MARKS = """() => {
@@ -59,9 +60,12 @@ def set_options(page: Page, **options: object) -> None:
 
 
 def expect_quiet(page: Page) -> None:
-    """Assert that no trouble is active. Resolved troubles may still be listed."""
-    expect(troubles(page)).to_have_text([])
-    expect(page.locator("#troubles")).to_contain_text(re.compile(r"^\s*Healthy|Resolved"))
+    """Assert that no trouble is active, except the kernel's. Resolved ones may still be listed."""
+    active, shown = troubles(page), r"^\s*Healthy|Resolved"
+    if MAY_LACK_ESP:
+        active, shown = active.filter(has_not_text="CONFIG_INET_ESP"), f"{shown}|CONFIG_INET_ESP"
+    expect(active).to_have_text([])
+    expect(page.locator("#troubles")).to_contain_text(re.compile(shown))
 
 
 def watch_symptom(page: Page, symptom: Symptom) -> Callable[[], float]:

@@ -118,6 +118,8 @@ def test_missing_modules_disable_only_their_uses(kernel, block, site, case):
     scenario = Scenario(site)
     scenario.expect(lost, *(OPTIONS[each] for each in named.split()))
     assert (scenario.host.report()["fastpath"]["driver"] or "user") == data_path
+    names_openvswitch = OPTIONS["openvswitch"] in scenario.host.run_cli("status").stdout
+    assert names_openvswitch == ("openvswitch" in missing)
 
 
 def test_rules_work_without_references_to_named_counters(kernel, block, site):

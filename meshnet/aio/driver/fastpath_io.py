@@ -115,6 +115,7 @@ class FastPathIO:
             "in_kernel": self._port.in_kernel,
             "reason": self._failure,
             "refused": self._port.refused,
+            "skipped": getattr(self._port, "skipped", ""),  # The public protocol lacks it.
             "port": self._port.port,
             "flows": len(self._paths.flows),
             "counters": self._counters,

@@ -16,6 +16,7 @@ from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT
 from meshnet.features.workers import WORKERS
 from meshnet.ids import PeerName, split_host_port
 from meshnet.linux import kernel
+from meshnet.linux.kernel.probes import has_openvswitch
 from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
@@ -26,10 +27,11 @@ if TYPE_CHECKING:
 # other kernel datapaths when it starts or gets its first bridge (open_dpif_backer in Open vSwitch's
 # ofproto/ofproto-dpif.c).
 _DRIVERS = ("ovs", "odp", "vxlan")
-# Every driver needs these. Without Open vSwitch, the driver vxlan does the same.
-_FEATURES = {kernel.ESP, kernel.VXLAN}
 # How long `fast-path-deleted` is reported: enough for an operator to notice it.
 _DELETED_TROUBLE_S = 3600.0
+_OPT_OUT = "To forward in user space without this trouble, set --fastpath off."
+# A session with a trusted peer is encrypted until both ends have agreed on plaintext.
+_ENCRYPTED_PEER_S = 5.0
 
 _log = logging.getLogger("meshnet")
 
@@ -54,18 +56,14 @@ async def _open_fast_path(node: Node) -> None:
     port = settings[FASTPATH_PORT] or own_port + settings[WORKERS]
     # This may block for several seconds if a switch does not respond.
     found = await asyncio.to_thread(_try_drivers, settings[FASTPATH], mesh, mesh.port.name, port)
-    kernel.worked_around.difference_update(_FEATURES)
+    missing = _list_missing_features(found)
+    mesh.troubles.tell("fastpath.kernel", [each.build_trouble(_OPT_OUT) for each in missing])
     if isinstance(found, str):
         mesh.no_fast_path = found
-        # `auto` asks only for what the kernel offers, which is final unless it loads modules.
-        if kernel.MODULES.exists():
-            kernel.worked_around.update(_FEATURES.intersection(kernel.find_named(found)))
     else:
-        if found.in_kernel and not (found.can_seal or mesh.config.trusted_subnets):
-            kernel.worked_around.add(kernel.ESP)
         # Close last: peers keep sending to the tunnel until the mesh announces its shutdown.
         node.at_end(found.close)
-        mesh.troubles.follow("fastpath", partial(_find_troubles, found))
+        mesh.troubles.follow("fastpath", partial(_find_troubles, found, mesh))
         mesh.use_fast_path(found, found.held)
 
 
@@ -97,8 +95,19 @@ def _try_drivers(requested: str, mesh: Mesh, tap: str, port: int) -> KernelPath 
             raise
         _log.warning("no fast path", extra={"reason": str(error)})
         return str(error)
+    # An adopted path has tried no other driver.
+    if is_auto and path.driver == "vxlan" and not has_openvswitch():
+        path.driver_errors.setdefault("odp", kernel.OPENVSWITCH.absence)
     _log_limitations(path)
     return path
+
+
+def _list_missing_features(found: KernelPath | str) -> list[kernel.KernelFeature]:
+    """Return the missing kernel features that keep all frames in user space."""
+    if isinstance(found, str):
+        # The driver vxlan needs no Open vSwitch, so its own failure is the one to remedy.
+        return [each for each in kernel.find_named(found) if each is not kernel.OPENVSWITCH]
+    return [] if found.in_kernel or has_openvswitch() else [kernel.OPENVSWITCH]
 
 
 def _log_limitations(path: KernelPath) -> None:
@@ -113,8 +122,14 @@ def _log_limitations(path: KernelPath) -> None:
         )
 
 
-def _find_troubles(path: KernelPath) -> list[Trouble]:
+def _find_troubles(path: KernelPath, mesh: Mesh) -> list[Trouble]:
     found = []
+    if path.in_kernel and not path.can_seal:
+        trouble = kernel.ESP.build_trouble(_OPT_OUT)
+        if not mesh.config.trusted_subnets:
+            found.append(trouble)
+        elif any(row["path"] == "direct" and row["encrypted"] for row in mesh.connections()):
+            found.append(trouble.replaced(lasts_s=_ENCRYPTED_PEER_S))
     if path.oversize_error:
         text = f"packets that exceed the overlay MTU may be lost: {path.oversize_error}"
         advice = "Set the containers' MTU to the overlay MTU, or load the missing kernel modules."

@@ -268,6 +268,14 @@ class KernelPath:
         return self._tunnels.driver
 
     @property
+    def skipped(self) -> str:
+        """Which driver VXLAN replaces, and why. A host rarely runs the switch of the driver ovs."""
+        if not (reason := self.driver_errors.get("odp")):
+            return ""
+        absence = kernel.OPENVSWITCH.absence
+        return f"odp: {absence if absence in reason else reason}"
+
+    @property
     def port(self) -> int:
         return self._tunnels.port
 

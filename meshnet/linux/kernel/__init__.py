@@ -49,10 +49,18 @@ class KernelFeature(NamedTuple):
         kernel = f"a kernel with {' and '.join(self.options.split())}"
         if self is MEMORY_CGROUP:
             return f"Add cgroup_enable=memory to the kernel's command line, or use {kernel}.", ""
-        if not self.modules:
+        if self is CPUACCT_CGROUP:
+            return f"Boot with cgroup v2, or mount the controller on {kernel}.", ""
+        if not (self.modules and MODULES.exists()):
             return f"Use {kernel}.", ""
         command = f"modprobe {'-a ' * (' ' in self.modules)}{self.modules}"
         return f"Install or unblock the kernel module, or use {kernel}.", command
+
+    def build_trouble(self, alternative: str = "") -> Trouble:
+        """Build the trouble of a node that does without the feature."""
+        text, (advice, command) = f"{self.absence}, needed for {self.needed_for}", self.remedy
+        advice = f"{advice} Then restart the node. {alternative}".rstrip()
+        return Trouble("kernel-feature-missing", text, self.id, advice, command)
 
     def is_needed_by(self, script: str) -> bool:
         """Return True if an `nft` script uses this part of nftables."""
@@ -179,13 +187,16 @@ SOCK_DIAG = KernelFeature(
 CPU_CGROUP = KernelFeature(
     "cgroup-cpu", "the cpu cgroup controller", "CONFIG_CGROUP_SCHED CONFIG_CFS_BANDWIDTH", "",
     "containers' CPU limits and throttling in the live view")
+CPUACCT_CGROUP = KernelFeature(
+    "cgroup-cpuacct", "the cpuacct cgroup controller", "CONFIG_CGROUP_CPUACCT", "",
+    "containers' CPU usage in the live view, on cgroup v1")
 MEMORY_CGROUP = KernelFeature(
     "cgroup-memory", "the memory cgroup controller", "CONFIG_MEMCG", "",
     "containers' memory in the live view")
 FEATURES = (
     TUN, BRIDGE, VETH, BR_NETFILTER, NFT, NFTABLES, *FAMILIES.values(), *EXPRESSIONS, CTNETLINK,
     ESP, ESP6, VXLAN, OPENVSWITCH, TC, PACKET, POLICY_ROUTING, MULTICAST, SOCK_DIAG,
-    CPU_CGROUP, MEMORY_CGROUP,
+    CPU_CGROUP, CPUACCT_CGROUP, MEMORY_CGROUP,
 )
 # fmt: on
 
@@ -209,6 +220,4 @@ def find_remedy(reason: str) -> tuple[str, str]:
 def iter_troubles() -> Iterator[Trouble]:
     """Yield a trouble for each feature in `worked_around`."""
     for each in filter(worked_around.__contains__, FEATURES):
-        text, (advice, command) = f"{each.absence}, needed for {each.needed_for}", each.remedy
-        advice += " Then restart the node."
-        yield Trouble("kernel-feature-missing", text, each.id, advice, command)
+        yield each.build_trouble()

@@ -15,7 +15,7 @@ HOLD_S = 300.0
 # remedy clears it immediately.
 INTERVAL_S = 20.0
 # Enough for 250 containers with 60 peers each. An entry takes about 500 bytes.
-_MIN_SUGGESTED_LIMIT = 16384
+MIN_SUGGESTED_LIMIT = 16384
 _ADVICE = (
     "All containers of a machine share this limit. Raise it on the machine itself, not in a "
     "container, and add the settings to a file in /etc/sysctl.d."
@@ -55,7 +55,7 @@ def _build_trouble(version: int, limit: int) -> Trouble:
         f"the kernel's IPv{version} neighbour table has overflowed its limit of {limit} entries, "
         "so this host and its containers drop packets to new neighbours"
     )
+    sysctl, suggested = f"net.ipv{version}.neigh.default", max(MIN_SUGGESTED_LIMIT, 4 * limit)
     # Above gc_thresh2, the kernel evicts entries that are only 5 s old.
-    sysctl, suggested = f"net.ipv{version}.neigh.default", max(_MIN_SUGGESTED_LIMIT, 4 * limit)
     command = f"sysctl -w {sysctl}.gc_thresh2={suggested // 2} {sysctl}.gc_thresh3={suggested}"
     return Trouble("neighbour-table-full", text, f"IPv{version}", _ADVICE, command)

@@ -29,13 +29,12 @@ from meshnet.linux.fastpath.ingress_filter import IngressFilter
 from meshnet.linux.fastpath.oversize_filter import add_oversize_filter
 from meshnet.linux.fastpath.underlay_mtu import choose_overlay_mtu, list_fitting_mtus
 from meshnet.linux.firewall import br_netfilter, conntrack, nftables
-from meshnet.linux.genetlink import resolve_family
-from meshnet.linux.kernel import KernelFeature
+from meshnet.linux.kernel import KernelFeature, probes
 from meshnet.linux.routing.neighbours import read_neighbour_table
 from meshnet.linux.routing.rules import reconcile_rule
 from meshnet.node.arch_check import check_architecture
+from meshnet.node.host.neighbour_overflow import MIN_SUGGESTED_LIMIT
 from meshnet.ovs import get_default_rundir, has_switch
-from meshnet.settings.options import kernel_sends_igmp
 from meshnet.tap.device import Tap
 from meshnet.wire.fast_path import MIN_PORT
 
@@ -43,9 +42,9 @@ from meshnet.wire.fast_path import MIN_PORT
 _CLONE_NEWUSER, _CLONE_NEWNET = 0x10000000, 0x40000000
 _LOOPBACK_INDEX = 1
 _PEER = PeerName(bytes(PEER_NAME_BYTES))
-_CGROUPS = Path("/sys/fs/cgroup")
 # A node that `meshnet install` has configured cannot start without these.
 _REQUIRED = (kernel.TUN, kernel.BRIDGE)
+_VXLAN_REPLACES = "The driver vxlan replaces it, so no action is needed."
 
 _States = dict[KernelFeature, bool | None]
 
@@ -81,19 +80,18 @@ class HostReport(TypedDict):
 
 def check_host() -> HostReport:
     """Probe the host. The process must have one thread, and loses the host's network."""
-    # Only root's PATH has nft and modprobe on Debian.
-    os.environ["PATH"] = os.environ.get("PATH", os.defpath) + ":/usr/sbin:/sbin" * bool(
-        os.geteuid()
-    )
+    if os.geteuid() != 0:  # Only root's PATH has nft and modprobe on Debian.
+        os.environ["PATH"] = os.environ.get("PATH", os.defpath) + ":/usr/sbin:/sbin"
     system, modules, version = os.uname(), _list_modules(), _read_nft_version()
     limits, warnings, errors = _read_neighbour_limits(), [], []
     states: _States = dict.fromkeys(kernel.FEATURES)
     states |= {
         kernel.NFT: version is not None,
         kernel.BR_NETFILTER: br_netfilter.is_loaded() or br_netfilter.is_loadable(),
-        kernel.MULTICAST: kernel_sends_igmp(),
-        kernel.CPU_CGROUP: _has_cgroup_controller("cpu"),
-        kernel.MEMORY_CGROUP: _has_cgroup_controller("memory"),
+        kernel.MULTICAST: probes.has_multicast(),
+        kernel.PACKET: probes.has_packet_sockets(),
+        kernel.OPENVSWITCH: probes.has_openvswitch(),
+        **probes.probe_cgroup_controllers(),
     }
     runs_switch = has_switch(get_default_rundir())
     overlay_mtu = choose_overlay_mtu(())
@@ -119,6 +117,7 @@ def check_host() -> HostReport:
         errors.append(str(error))
     errors += (each.absence for each in _REQUIRED if states[each] is False)
     driver = _choose_driver(states, runs_switch=runs_switch)
+    features = [_describe_feature(*each, driver) for each in states.items()]
     return {
         "kernel": system.release,
         "architecture": system.machine,
@@ -127,7 +126,7 @@ def check_host() -> HostReport:
         "trusted_data_path": driver,
         "overlay_mtu": overlay_mtu,
         "neighbour_limits": limits,
-        "features": [_describe_feature(*each) for each in states.items()],
+        "features": features,
         "loaded_modules": sorted(_list_modules() - modules),
         "warnings": warnings,
         "errors": errors,
@@ -144,8 +143,10 @@ def print_report(report: HostReport) -> None:
     advice = f"; the encrypted fast path of an existing mesh needs --mtu {mtu} or less"
     add_row(summary, "Overlay MTU", f"{mtu} for a new mesh" + advice * (mtu < DEFAULT_OVERLAY_MTU))
     for name, limit in report["neighbour_limits"].items():
-        advice = "raise it if this host's containers together talk to more addresses"
-        add_row(summary, "Neighbours", f"{name} is {limit}; {advice}")
+        advice = "; raise it if this host's containers together talk to more addresses"
+        add_row(
+            summary, "Neighbours", f"{name} is {limit}" + advice * (limit < MIN_SUGGESTED_LIMIT)
+        )
     if report["loaded_modules"]:
         add_row(summary, "Autoloaded", " ".join(report["loaded_modules"]))
     show(summary)
@@ -155,13 +156,13 @@ def print_report(report: HostReport) -> None:
         state = {True: "ok", False: "missing", None: "unknown"}[row["available"]]
         add_row(table, row["id"], state, row["needed_for"])
     show(table)
-    remedies = [
-        f"{feature.absence}. {row['advice']}" + (row["command"] and f" Try: {row['command']}")
-        for feature, row in zip(kernel.FEATURES, report["features"], strict=True)
-        if row["available"] is False
-    ]
-    for line in (*remedies, *(f"{warning}." for warning in report["warnings"])):
-        click.echo(f"Warning: {line}")
+    for feature, row in zip(kernel.FEATURES, report["features"], strict=True):
+        if row["available"] is False:
+            level = "Note" if row["advice"] == _VXLAN_REPLACES else "Warning"
+            command = row["command"] and f" Try: {row['command']}"
+            click.echo(f"{level}: {feature.absence}. {row['advice']}{command}")
+    for warning in report["warnings"]:
+        click.echo(f"Warning: {warning}.")
 
 
 def _format_data_path(report: HostReport) -> str:
@@ -173,8 +174,12 @@ def _format_data_path(report: HostReport) -> str:
     return f"user space, encrypted; within --trusted-subnets, unencrypted fast path ({trusted})"
 
 
-def _describe_feature(feature: KernelFeature, is_available: bool | None) -> FeatureReport:
+def _describe_feature(
+    feature: KernelFeature, is_available: bool | None, driver: str | None
+) -> FeatureReport:
     advice, command = feature.remedy if is_available is False else ("", "")
+    if feature is kernel.OPENVSWITCH and driver == "vxlan":
+        advice, command = _VXLAN_REPLACES, ""
     return {
         "id": feature.id,
         "name": feature.name,
@@ -189,7 +194,7 @@ def _describe_feature(feature: KernelFeature, is_available: bool | None) -> Feat
 
 def _choose_driver(states: _States, *, runs_switch: bool) -> str | None:
     """Return the driver that `--fastpath auto` selects, "user" for none, or None if unknown."""
-    if None in (states[each] for each in (kernel.VXLAN, kernel.PACKET, kernel.OPENVSWITCH)):
+    if states[kernel.VXLAN] is None:
         return None
     if not (states[kernel.VXLAN] and states[kernel.PACKET]):
         return "user"
@@ -233,11 +238,9 @@ _PROBES: dict[KernelFeature, Callable[[], object]] = {
     kernel.ESP: lambda: ipsec.probe("127.0.0.1"),
     kernel.ESP6: lambda: ipsec.probe("::1"),
     kernel.VXLAN: lambda: links.create_vxlan("vx", vni=1, port=MIN_PORT, ipv6=False),
-    kernel.OPENVSWITCH: lambda: resolve_family("ovs_datapath"),
     kernel.TC: lambda: add_oversize_filter(
         _LOOPBACK_INDEX, _LOOPBACK_INDEX, DEFAULT_OVERLAY_MTU, ignore_df=False
     ),
-    kernel.PACKET: lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW).close(),
     kernel.POLICY_ROUTING: lambda: reconcile_rule(socket.AF_INET, wanted=True),
     kernel.SOCK_DIAG: lambda: [sock_diag.dump(socket.AF_INET, each) for each in ("tcp", "udp")],
 }
@@ -255,13 +258,6 @@ def _read_nft_version() -> str | None:
 
 def _parse_version(text: str) -> list[int]:
     return [int(number) for number in text.split(".")]
-
-
-def _has_cgroup_controller(name: str) -> bool:
-    try:
-        return name in (_CGROUPS / "cgroup.controllers").read_text(encoding="ascii").split()
-    except OSError:  # cgroup v1 has a mount for each controller.
-        return (_CGROUPS / name).is_dir()
 
 
 def _read_neighbour_limits() -> dict[str, int]:

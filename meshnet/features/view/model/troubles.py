@@ -21,12 +21,15 @@ from meshnet.features.view.model.entities import (
 )
 
 RANKS = {"bad": 10, "warn": 20, "note": 30}
-"""The position in the list, by level. A lost host comes first, as it explains much of the rest."""
+"""The position in the list, by level."""
+# A lost host explains much of the rest. A kernel's lack is permanent, and must not hide any news.
+_FIXED_RANKS = {"peer-lost": 0, "kernel-feature-missing": 40}
 # Severity by trouble id. All other troubles are "bad".
 _LEVELS = {
     "relayed": "note",
     "tcp-fallback": "note",
     "conntrack-unread": "note",
+    "kernel-feature-missing": "note",
     **dict.fromkeys(
         (
             *("cpu-starved", "relay-limited"),
@@ -163,7 +166,7 @@ class _TroubleFormatter:
         text = escape_braces(trouble.text.rstrip("."))
         item: Item = {
             "level": get_severity(trouble),
-            "rank": 0 if trouble.id == "peer-lost" else RANKS[get_severity(trouble)],
+            "rank": _FIXED_RANKS.get(trouble.id, RANKS[get_severity(trouble)]),
             "since": round(report.since),
             "about": [report.peer, *others],
             "text": f"{{0}}: {text}.",

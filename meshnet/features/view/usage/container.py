@@ -37,7 +37,8 @@ _SUSPECT_S = 60.0
 # Raspberry Pi OS disables the memory controller by default.
 _NO_MEMORY = (
     "its memory usage is unknown, as it has no cgroup of its own with the memory controller: "
-    "enable the controller, on Raspberry Pi OS with the kernel parameter cgroup_enable=memory"
+    "enable the controller (CONFIG_MEMCG), on Raspberry Pi OS with the kernel parameter "
+    "cgroup_enable=memory"
 )
 _NO_CPUACCT = (
     "its CPU usage is unknown, as it has no cgroup of its own with the cpuacct controller: "
@@ -105,7 +106,8 @@ class ContainerMeter:
             self._cgroups, self._usage_error = None, str(error)
             self._cpu_limit, self._memory_limit = 0.0, 0
         else:
-            if self._cgroups is None or cgroups.cpuacct != self._cgroups.cpuacct:
+            old = self._cgroups
+            if old is None or (old.cpuacct, old.memory) != (cgroups.cpuacct, cgroups.memory):
                 self._counters, self._memory_read_at = None, -math.inf
             self._cgroups = cgroups
         if self._processes != previous:  # A new server may have as many sockets as the old one.

@@ -22,9 +22,11 @@ from meshnet.features.view.record import Record
 from meshnet.features.view.usage.container import ContainerMeter
 from meshnet.features.view.usage.damping import TokenBucket
 from meshnet.features.view.usage_log import Usage
+from meshnet.linux import kernel
 from meshnet.linux.containers.cgroups import CgroupLocator
 from meshnet.linux.containers.file_cache import FileCache
 from meshnet.linux.containers.processes import ProcessTable
+from meshnet.linux.kernel.probes import probe_cgroup_controllers
 
 # The fractions of a core for scanning procfs, and for reading processes and listeners.
 _UNWATCHED_BUDGET, _WATCHED_BUDGET = 0.0004, 0.005
@@ -60,6 +62,11 @@ class ContainerMonitor:
         self._updated_at = self._scanned_at = self._swept_at = -math.inf
         self._budget = TokenBucket(_BURST_S, clock.now())
         ports.endpoints.on_local_change.append(self._changed.add)
+        # Without the cpu controller no container has a CPU limit, so the view loses nothing.
+        missing = {
+            each for each, is_enabled in probe_cgroup_controllers().items() if not is_enabled
+        }
+        kernel.worked_around.update(missing - {kernel.CPU_CGROUP})
 
     def close(self) -> None:
         self._ports.endpoints.on_local_change.remove(self._changed.add)
