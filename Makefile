@@ -60,10 +60,10 @@ fuzz: ## Fuzz one parser, or each in turn: make fuzz [PARSER=link] [MINUTES=5]
 check-fresh: ## Run the README's commands on the committed tree in a bare Debian 12 (root; SUITE=trixie for Debian 13)
 	@tools/check-fresh.sh
 
-bench: ## Run the benchmarks
+bench: ## Run all benchmarks, including the long ones, and fail if one misses a target (root; takes hours)
 	@tools/bootstrap.sh system
 	@tools/engines.sh bench
-	@.venv/bin/pytest benchmarks/
+	@.venv/bin/pytest benchmarks/ -m 'long or not long' --runxfail
 
 lint: ## Run only the linters: ruff, mypy and the import contracts
 	@tools/bootstrap.sh test

@@ -1,8 +1,7 @@
 """Benchmarks a 16 MiB RPC response between two peers in one process.
 
 Its CPU time is compared with sending the same bytes as messages, and the session's RTT during the
-transfer with the idle RTT. Results are printed, not asserted: `pytest benchmarks/test_asking.py
--s`.
+transfer with the idle RTT.
 """
 
 from __future__ import annotations

@@ -14,9 +14,12 @@ from netns.attaching import AUTO, Site
 from netns.tools import find_skip_reason, in_namespace
 from processes import cpu_with_children_s
 
-pytestmark = pytest.mark.skipif(
-    bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(
+        bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
+    ),
+]
 
 FEW, MANY = 20, 960
 SAMPLES = 40

@@ -19,9 +19,12 @@ from netns.attaching import AUTO, Box, Host, Site
 from netns.tools import NODE, find_skip_reason, in_namespace, node_arguments, wait_until
 from processes import rss_mib
 
-pytestmark = pytest.mark.skipif(
-    bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(
+        bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
+    ),
+]
 
 HOSTS = 10
 ROUNDS = 5

@@ -1,8 +1,7 @@
 """Benchmarks the kernel fast path against manual configuration with the system's tools.
 
 Measures the time to program 5,000 MAC addresses, the first packet between two new containers, and
-the node's CPU time while the kernel forwards 10 GB. Results are printed, not asserted: `pytest
-benchmarks/test_fast_path.py -s` (needs root).
+the node's CPU time while the kernel forwards 10 GB. It needs root.
 
 The budget for the first two is 3 times what the system's tools take. The budget for the CPU time is
 the node's idle CPU time plus 0.05 s.
@@ -20,6 +19,8 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import pytest
+
 from meshnet.cli.lab.hosts import Namespace, Underlay
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.ids import Endpoint, PeerName
@@ -33,6 +34,9 @@ from netns.fast_path import VNI, VXLAN_PORT, start_private_switch
 from netns.tools import in_namespace, pings
 from processes import cpu_s
 from support.samples import mac
+from targets import check_target
+
+pytestmark = pytest.mark.long
 
 ADDRESSES = [mac(number) for number in range(5000)]
 BATCH_SIZE = 100
@@ -109,7 +113,7 @@ def test_program_5000_addresses_with_vxlan(tmp_path: Path) -> None:
             time_programming(host, VxlanTunnels("mesh0", PEER, vni=VNI, port=VXLAN_PORT))
             for _ in range(ROUNDS)
         ]
-        print_ratio(
+        check_ratio(
             "5,000 addresses, vxlan / bridge -batch",
             ours,
             [time_bridge_batch(host, tmp_path) for _ in range(ROUNDS)],
@@ -140,7 +144,7 @@ def test_program_5000_addresses_with_open_vswitch(tmp_path: Path) -> None:
         theirs = [
             time_batch_command(host, tmp_path, lines, *to_bridge, control) for _ in range(ROUNDS)
         ]
-        print_ratio("5,000 addresses, ovs / ovs-ofctl add-flows", ours, theirs)
+        check_ratio("5,000 addresses, ovs / ovs-ofctl add-flows", ours, theirs)
 
 
 def test_first_packets_between_new_containers(tmp_path: Path) -> None:
@@ -168,7 +172,7 @@ def test_first_packets_between_new_containers(tmp_path: Path) -> None:
         theirs = [
             time_first_packet(one, two, number, "meshbr0", add) for number in range(20, 20 + PAIRS)
         ]
-    print_ratio("first packet of a new pair, vxlan / manual", ours, theirs)
+    check_ratio("first packet of a new pair, vxlan / manual", ours, theirs)
 
 
 def time_first_packet(
@@ -208,12 +212,10 @@ def test_node_cpu_time_during_kernel_forwarding() -> None:
         before = [cpu_s(pid) for pid in nodes]
         time.sleep(span)
         idle = [cpu_s(pid) - at for pid, at in zip(nodes, before, strict=True)]
-        print(
-            f"\n10 GB in {span:.1f} s: the nodes used {busy} s of CPU, and {idle} s when idle for "
-            "the same time"
-        )
+        extra_s = max(busy_s - idle_s for busy_s, idle_s in zip(busy, idle, strict=True))
+        check_target(f"10 GB in {span:.1f} s: a node's CPU time above idle, s", extra_s, 0.05)
 
 
-def print_ratio(label: str, ours: list[float], theirs: list[float]) -> None:
+def check_ratio(label: str, ours: list[float], theirs: list[float]) -> None:
     mine, other = statistics.median(ours), statistics.median(theirs)
-    print(f"\n{label}: {mine * 1e3:.1f} / {other * 1e3:.1f} ms = {mine / other:.2f}")
+    check_target(f"{label}, {mine * 1e3:.1f} / {other * 1e3:.1f} ms", mine / other, 3)

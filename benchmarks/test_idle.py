@@ -1,8 +1,4 @@
-"""Measures an idle node's memory and CPU usage with 20 peers, with and without status and metrics.
-
-The budget is 40 MiB and 0.3 % of a core. Results are printed, not asserted: `pytest
-benchmarks/test_idle.py -s`.
-"""
+"""Measures an idle node's memory and CPU usage with 20 peers, with and without metrics."""
 
 from __future__ import annotations
 
@@ -13,8 +9,13 @@ import pytest
 
 from support.measured_node import run_node_with_peers
 from support.node_process import LOCAL
+from targets import check_target
+
+pytestmark = pytest.mark.long
 
 PEERS = 20
+MAX_MEMORY_MIB = 40
+MAX_CPU_PERCENT = 0.3
 SPAN_S = 10.0
 # Time for the startup gossip to finish.
 SETTLE_S = 5.0
@@ -30,9 +31,8 @@ def test_idle(tmp_path: Path, options: tuple[str, ...]) -> None:
             before = node.cpu_s()
             await asyncio.sleep(SPAN_S)
             share = (node.cpu_s() - before) / SPAN_S
-            print(
-                f"\n{PEERS} peers, idle: {node.memory_bytes() / 2**20:.1f} MiB, "
-                f"{share:.2%} of a core over {SPAN_S:.0f} s"
-            )
+            label = f"{PEERS} peers, idle{', with metrics' if options else ''}"
+            check_target(f"{label}, MiB", node.memory_bytes() / 2**20, MAX_MEMORY_MIB)
+            check_target(f"{label}, % of a core", 100 * share, MAX_CPU_PERCENT)
 
     asyncio.run(asyncio.wait_for(test(), 90))

@@ -7,6 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.long
+
 # Each import runs in a fork of an interpreter that has already loaded the node's dependencies.
 # Other load on the machine slows both imports of a round alike, so the result is the median ratio.
 TIME_IMPORTS = """

@@ -17,6 +17,7 @@ from kubernetes.workloads import ensure_standard_pods
 
 SKIP_REASON = find_skip_reason()
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.skipif(bool(SKIP_REASON), reason=f"not on this machine: {SKIP_REASON}"),
     pytest.mark.timeout(1800),
 ]

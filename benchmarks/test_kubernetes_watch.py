@@ -36,6 +36,8 @@ from support.kubernetes_api import MockApiServer
 from support.kubernetes_objects import Json, make_namespace, make_node, make_pod
 from support.measured_node import MeasuredNode
 
+pytestmark = pytest.mark.long
+
 NODES, PODS, NAMESPACES, REPLICAS = 500, 15_000, 100, 10
 MAX_MEMORY_MIB = 200
 # The resident memory of the launcher, which does not depend on the size of the cluster.

@@ -1,8 +1,7 @@
 """Benchmarks the page in chromium without a GPU, with emulated meshes behind `meshnet view`.
 
-Results are printed next to their goals, not asserted: `pytest benchmarks/test_live_page.py -s`. The
-browser, the server and the emulated nodes share this machine's cores. The mesh of 40 hosts has 600
-containers with their usage, and 60 failures.
+The browser, the server and the emulated nodes share this machine's cores. The mesh of 40 hosts has
+600 containers with their usage, and 60 failures.
 """
 
 from __future__ import annotations
@@ -18,6 +17,9 @@ from playwright.sync_api import Browser, Page
 from support import sample_meshes
 from support.browser import get_positions, launch_chromium, open_page, wait_for_js
 from support.emulated_node import run_view
+from targets import check_target
+
+pytestmark = pytest.mark.long
 
 ROUNDS = 5
 WINDOW = {"width": 1440, "height": 860, "reduced_motion": False}
@@ -89,9 +91,14 @@ def browser() -> Iterator[Browser]:
         yield started
 
 
-def report(label: str, values: Sequence[float], goal: str) -> None:
-    spread = f"({min(values):.2f} to {max(values):.2f})"
-    print(f"\n{label:52} {median(values):7.2f} {spread:20} goal: {goal}", end="")
+def report(
+    label: str, values: Sequence[float], limit: float | None = None, *, is_minimum: bool = False
+) -> None:
+    label += f" ({min(values):.2f} to {max(values):.2f})"
+    if limit is None:
+        print(f"\n{label}: {median(values):.3g}")
+    else:
+        check_target(label, median(values), limit, is_minimum=is_minimum)
 
 
 def measure_gesture(page: Page, kind: str) -> tuple[list[float], list[float]]:
@@ -119,9 +126,9 @@ def test_time_to_first_render(browser: Browser) -> None:
                 whole_s.append(page.evaluate(FIRST_RENDER_MS, 2400) / 1000)
             with open_page(browser, view.address, waits=False, **WINDOW) as page:
                 second_s.append(page.evaluate(FIRST_RENDER_MS, 2400) / 1000)
-    report("40 hosts: first render, s", first_s, "1.5 at most")
-    report("40 hosts: with all traffic, s", whole_s, "none")
-    report("40 hosts: with all traffic, second client, s", second_s, "none")
+    report("40 hosts: first render, s", first_s, 1.5)
+    report("40 hosts: with all traffic, s", whole_s)
+    report("40 hosts: with all traffic, second client, s", second_s)
 
 
 def test_trouble_latency_and_gesture_frame_rate(browser: Browser) -> None:
@@ -138,13 +145,15 @@ def test_trouble_latency_and_gesture_frame_rate(browser: Browser) -> None:
             view.mesh.add_trouble("osl-07", "disk", "the disk is full")
             seen_s.append(wait_for_js(page, "seenAt") / 1000 - started_at)
             view.mesh.end_trouble("osl-07", "disk")
-        report("40 hosts: new trouble displayed, s", seen_s, "1 at most")
+        report("40 hosts: new trouble displayed, s", seen_s, 1)
         for by, colour in ("host", ""), ("service", "cpu"):
             page.get_by_label("Group by").select_option(by)
             page.get_by_label("Colour by").select_option(colour)
             for kind in "drag", "zoom":
                 rates, _ = measure_gesture(page, kind)
-                report(f"600 containers by {by}: {kind}, frames a second", rates, "30 at least")
+                report(
+                    f"600 containers by {by}: {kind}, frames a second", rates, 30, is_minimum=True
+                )
 
 
 @pytest.mark.timeout(600)
@@ -153,7 +162,7 @@ def test_a_thousand_hosts(browser: Browser) -> None:
         view.wait_for_all_hosts()
         with open_page(browser, view.address, may_fail=True, **WINDOW) as page:
             sizes = [len(view.snapshot()) / 1e6 for _ in range(ROUNDS)]
-            report("1,000 hosts: snapshot, MB before gzip", sizes, "2 at most")
+            report("1,000 hosts: snapshot, MB before gzip", sizes, 2)
             page.evaluate(TIME_DELTAS)
             for shown in "list", "graph":
                 page.get_by_role("radio", name=shown).click()
@@ -161,9 +170,9 @@ def test_a_thousand_hosts(browser: Browser) -> None:
                 for count in range(1, ROUNDS + 1):
                     wait_for_js(page, f"deltasMs.length >= {count}")
                 took_ms = page.evaluate("deltasMs")[:ROUNDS]
-                report(f"1,000 hosts: a delta in the {shown}, ms", took_ms, "50 at most")
+                report(f"1,000 hosts: a delta in the {shown}, ms", took_ms, 50)
             assert len(get_positions(page)) == 150
             for kind in "drag", "zoom":
                 rates, took_ms = measure_gesture(page, kind)
-                report(f"1,000 hosts: {kind}, ms a frame", took_ms, "16 at most")
-                report(f"1,000 hosts: {kind}, frames a second", rates, "none")
+                report(f"1,000 hosts: {kind}, ms a frame", took_ms, 16)
+                report(f"1,000 hosts: {kind}, frames a second", rates)

@@ -19,6 +19,8 @@ from netns.multicast import PORT, drain, open_sender, subscribe, wait_for_delive
 from netns.tools import get_drops, udp_socket
 from processes import cpu_with_children_s, list_process_tree
 
+pytestmark = pytest.mark.long
+
 ROUNDS = 5
 DURATION_S = 1.5
 PAYLOAD = bytes(1316)  # Seven MPEG-TS packets, which a relayed path must fragment.

@@ -21,6 +21,7 @@ from netns.attaching import AUTO, Host, Site
 from netns.naming import Container
 from netns.tools import find_skip_reason, udp_socket, wait_until
 from support.names import build_entry, build_zone
+from targets import check_target
 
 _SKIP_REASON = find_skip_reason() or naming.find_skip_reason("dnsperf")
 needs_lab = pytest.mark.skipif(bool(_SKIP_REASON), reason=f"not on this machine: {_SKIP_REASON}")
@@ -57,9 +58,11 @@ def test_removing_many_names_of_one_address_against_adding_them():
     added_at = time.thread_time()
     for last in range(10_000, 0, -50):
         index.apply("listed", ["one", dict.fromkeys(map(str, range(last - 50, last)))])
-    assert time.thread_time() - added_at < 8 * (added_at - started_at)
+    ratio = (time.thread_time() - added_at) / (added_at - started_at)
+    check_target("removing 10,000 names of one address, relative to adding them", ratio, 8)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [100, 100_000])
 @pytest.mark.parametrize("name", ["db", "db.shop-{}"], ids=["short", "qualified"])
 def test_uncached_scoped_lookup(benchmark, name, count):
@@ -109,6 +112,7 @@ def start_hosts_with_names(site):
     return one, other, query_file
 
 
+@pytest.mark.long
 @needs_lab
 def test_query_rate_relative_to_dnsmasq(tmp_path_factory):
     with Site(tmp_path_factory.mktemp("n")) as site:
@@ -137,6 +141,7 @@ def test_query_rate_relative_to_dnsmasq(tmp_path_factory):
             print(f"\n{label}: {ours:.0f} queries/s, dnsmasq {theirs:.0f}, ratio {ratio:.2f}")
 
 
+@pytest.mark.long
 @needs_lab
 def test_overlay_rtt_during_query_flood(tmp_path_factory):
     def measure_rtt_ms():
@@ -209,6 +214,7 @@ def run_round(directory, idle_s):
         return [*times, seconds_until(others, f"host-{HOSTS - 1}", False, lose_power)]
 
 
+@pytest.mark.long
 @needs_lab
 @pytest.mark.timeout(600)
 def test_record_propagation_among_ten_hosts(tmp_path_factory):

@@ -17,9 +17,12 @@ from netns.routing import get_ruleset
 from netns.tools import devices, find_skip_reason, in_namespace, wait_until
 from processes import cpu_with_children_s
 
-pytestmark = pytest.mark.skipif(
-    bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(
+        bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
+    ),
+]
 
 PODS, SAMPLES = 100, 15
 CHANGES, SERVICES = 10, 1000

@@ -41,6 +41,7 @@ from support.networkpolicy.cases import ingress
 from support.networkpolicy.overlay import PEERS, pack_slot
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.skipif(
         bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
     ),

@@ -1,4 +1,4 @@
-"""Measures the CPU time per request of full peers in one process; run with `pytest -s`.
+"""Measures the CPU time per request of full peers in one process.
 
 Each workload replays the TCP segments of a row of `compare.py` in a closed loop, through in-memory
 TAP devices and loopback UDP. The baseline is a forwarder that only encrypts and sends each frame.
@@ -26,6 +26,7 @@ from meshnet.wire.ciphers import CIPHERS
 from meshnet.wire.offload.virtio import VIRTIO_HEADER, VIRTIO_HEADER_BYTES
 from support.inner_frames import super_frame
 from support.samples import ethernet
+from targets import check_target
 
 ROUNDS = 7
 REQUESTS = 1500
@@ -226,5 +227,5 @@ def test_cpu_time_per_request(name: str) -> None:
     rounds = uvloop.run(measure_rounds(workload))
     ours_us, baseline_us = map(statistics.median, zip(*rounds, strict=True))
     ratio = statistics.median(ours / baseline for ours, baseline in rounds)
-    print(f"\n{name}: {ours_us:.0f} us per request, {ratio:.2f} x the bare {baseline_us:.0f} us")
-    assert ratio <= workload.limit
+    label = f"{name}: {ours_us:.0f} us per request, relative to the bare {baseline_us:.0f} us"
+    check_target(label, ratio, workload.limit)

@@ -33,6 +33,7 @@ from netns.probes import TIMEOUT_S
 from netns.tools import find_skip_reason, in_namespace, list_listening_sockets, wait_until
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.skipif(
         bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
     ),

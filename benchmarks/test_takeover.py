@@ -1,8 +1,8 @@
 """Measures how long ``--take-over`` pauses the traffic of a host, for each data path.
 
-The pause is the longest run of lost datagrams, sent every 2 ms in both directions. Results are
-printed, not asserted: `pytest benchmarks/test_takeover.py -s` (needs root). The budget is 2 s in
-user space, and no loss with a fast path. `odp` and ESP run only on kernels that have them.
+The pause is the longest run of lost datagrams, sent every 2 ms in both directions. The target is
+2 s in user space, and no loss with a fast path. The benchmark needs root; `odp` and ESP run only on
+kernels that have them.
 """
 
 from __future__ import annotations
@@ -19,6 +19,9 @@ from meshnet.ids import PeerName
 from meshnet.linux.fastpath.ipsec import Ipsec
 from netns.takeover import TIMEOUT_S, NumberedStream, take_over
 from netns.tools import in_namespace, pings, wait_until
+from targets import check_target
+
+pytestmark = pytest.mark.long
 
 ROUNDS = 5
 INTERVAL_S = 0.002
@@ -55,7 +58,8 @@ def test_pause(name: str) -> None:
                 take_over(mesh, one)
                 mesh.wait_full_mesh(TIMEOUT_S)
                 pauses_s.append(max(out.measure_pause_s(), back.measure_pause_s()))
-    print(f"\n{name}: median {statistics.median(pauses_s):.3f} s, maximum {max(pauses_s):.3f} s")
+    label = f"{name}: median pause in s, with a maximum of {max(pauses_s):.3f}"
+    check_target(label, statistics.median(pauses_s), 0 if "fastpath" in DATA_PATHS[name] else 2)
 
 
 def _has_esp() -> bool:

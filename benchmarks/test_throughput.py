@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from typing import Any, TypeVar
 
 import pytest
@@ -34,23 +33,13 @@ SEGMENT_BYTES = 1324
 PAYLOAD = bytes(44 * SEGMENT_BYTES)
 HEADERS = super_frame(PAYLOAD)
 SENT_BYTES = 200_000_000
-# Super-frames to exclude, because datagrams are small until PMTU discovery completes.
-WARM_UP_FRAMES = 100
+FRAMES_PER_ROUND = 500
 
 
 def run(benchmark: BenchmarkFixture, target: Callable[..., T], **options: Any) -> T:
     """Call `benchmark.pedantic`, which is untyped, and return the target's result."""
     result: T = benchmark.pedantic(target, **options)  # type: ignore[no-untyped-call]
     return result
-
-
-def median_s(benchmark: BenchmarkFixture) -> float:
-    assert benchmark.stats is not None, "the benchmark has not run, or is disabled"
-    return float(benchmark.stats["median"])
-
-
-def gbit_per_s(size_bytes: int, seconds: float) -> float:
-    return round(8 * size_bytes / seconds / 1e9, 2)
 
 
 @pytest.mark.parametrize("cipher_id", CIPHERS, ids=lambda number: CIPHERS[number].name)
@@ -63,7 +52,7 @@ def test_encrypt_super_frame(benchmark: BenchmarkFixture, cipher_id: CipherId) -
         return alice.path.tx_flows.send(frame, 1.0)
 
     assert benchmark(seal) is not None
-    benchmark.extra_info["gbit_per_s"] = gbit_per_s(len(PAYLOAD), median_s(benchmark))
+    benchmark.extra_info["bytes_per_round"] = len(PAYLOAD)
 
 
 @pytest.mark.parametrize("cipher_id", CIPHERS, ids=lambda number: CIPHERS[number].name)
@@ -81,42 +70,47 @@ def test_decrypt_and_coalesce(benchmark: BenchmarkFixture, cipher_id: CipherId) 
         return len(receive_burst(bob.path, *received))  # type: ignore[arg-type]
 
     assert run(benchmark, coalesce, setup=arrive, rounds=2000) == 1
-    benchmark.extra_info["gbit_per_s"] = gbit_per_s(len(PAYLOAD), median_s(benchmark))
+    benchmark.extra_info["bytes_per_round"] = len(PAYLOAD)
 
 
 def test_two_peers_in_one_process(benchmark: BenchmarkFixture) -> None:
     """Measure both peers, their sockets and the loopback device on one core."""
 
-    async def transfer(left: MemoryOffloadPort, right: MemoryOffloadPort) -> float:
-        async with (
-            Mesh(MeshConfig(listen="127.0.0.1:0"), left) as one,
-            Mesh(MeshConfig(listen="127.0.0.1:0", peers=[one.address]), right) as other,
-        ):
-            await other.wait_connected()
-            right.send(ethernet(b"\xff" * 6, TO))
-            await left.receive()
-            start, loop = 0.0, asyncio.get_running_loop()
-            for number in range(SENT_BYTES // len(PAYLOAD)):
-                if number == WARM_UP_FRAMES:
-                    start = time.perf_counter()
-                left.send_joined(HEADERS, PAYLOAD, SEGMENT_BYTES)
-                arrived = 0
-                while arrived < len(PAYLOAD):
-                    # Read raw super-frames: segmenting and checksumming them would dominate the
-                    # time.
-                    data = await loop.sock_recv(right._host, 1 << 17)
-                    if data[VIRTIO_HEADER_BYTES:].startswith(HEADERS[:14]):
-                        arrived += len(data) - VIRTIO_HEADER_BYTES - len(HEADERS)
-            return gbit_per_s(
-                (number + 1 - WARM_UP_FRAMES) * len(PAYLOAD), time.perf_counter() - start
-            )
+    async def connect() -> None:
+        one = await stack.enter_async_context(Mesh(MeshConfig(listen="127.0.0.1:0"), left))
+        config = MeshConfig(listen="127.0.0.1:0", peers=[one.address])
+        other = await stack.enter_async_context(Mesh(config, right))
+        await other.wait_connected()
+        right.send(ethernet(b"\xff" * 6, TO))
+        await left.receive()
 
-    speeds: list[float] = []
-    with closing(MemoryOffloadPort()) as left, closing(MemoryOffloadPort()) as right:
-        run(benchmark, lambda: speeds.append(asyncio.run(transfer(left, right))), rounds=1)
-    benchmark.extra_info["gbit_per_s"] = speeds[0]
+    async def transfer() -> None:
+        loop = asyncio.get_running_loop()
+        for _ in range(FRAMES_PER_ROUND):
+            left.send_joined(HEADERS, PAYLOAD, SEGMENT_BYTES)
+            arrived = 0
+            while arrived < len(PAYLOAD):
+                # Read raw super-frames: segmenting and checksumming them would dominate the time.
+                data = await loop.sock_recv(right._host, 1 << 17)
+                if data[VIRTIO_HEADER_BYTES:].startswith(HEADERS[:14]):
+                    arrived += len(data) - VIRTIO_HEADER_BYTES - len(HEADERS)
+
+    stack = AsyncExitStack()
+    with (
+        closing(MemoryOffloadPort()) as left,
+        closing(MemoryOffloadPort()) as right,
+        asyncio.Runner() as runner,
+    ):
+        try:
+            runner.run(connect())
+            # The warm-up is needed because datagrams are small until PMTU discovery completes.
+            run(benchmark, lambda: runner.run(transfer()), rounds=7, warmup_rounds=1)
+        finally:
+            runner.run(stack.aclose())
+    benchmark.extra_info["bytes_per_round"] = FRAMES_PER_ROUND * len(PAYLOAD)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(
     os.geteuid() != 0 or find_skip_reason() is not None, reason="needs root and TAP"
 )
@@ -144,4 +138,4 @@ def test_tcp_stream_between_tap_devices(benchmark: BenchmarkFixture) -> None:
             os.waitpid(child, 0)
 
         run(benchmark, stream, rounds=3, warmup_rounds=1)
-    benchmark.extra_info["gbit_per_s"] = gbit_per_s(SENT_BYTES, median_s(benchmark))
+    benchmark.extra_info["bytes_per_round"] = SENT_BYTES

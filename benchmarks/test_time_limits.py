@@ -17,6 +17,8 @@ from kubernetes.cluster import Cluster, find_skip_reason
 from support.limits import PREFIX
 from support.tree import ROOT
 
+pytestmark = pytest.mark.long
+
 ROUNDS = 5
 
 

@@ -52,7 +52,10 @@ select(undef, undef, undef, rand 5);
 $kept = dial($ARGV[0]);
 while (1) { request(dial($ARGV[1])); for (1..5) { request($kept); sleep 1 } }"""
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root"),
+]
 
 
 class LoadedHost:

@@ -72,6 +72,7 @@ while True:
 """
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: needs root"),
     pytest.mark.timeout(400),
 ]
