@@ -12,6 +12,7 @@ from __future__ import annotations
 import enum
 
 MAX_MESSAGE_CHARACTERS = 1000
+"""The length beyond which the middle of an error message is elided."""
 # Longer than a path or a host name in ordinary use.
 _MAX_WORD_CHARACTERS = 260
 

@@ -285,6 +285,7 @@ class TroubleEnded(Value):
 
 
 ChannelEvent = ChannelChanged | ChannelReady | ChannelMerged | UpdatesKept | UpdatesLost
+"""Any event that concerns one open channel."""
 
 Event = (
     LinkEstablished
@@ -314,6 +315,7 @@ Event = (
     | LoopSuspected
     | FastPathChanged
 )
+"""Any event that the engine emits to its driver."""
 
 MeshEvent = (
     PeerReachable
@@ -324,3 +326,4 @@ MeshEvent = (
     | TroubleEnded
     | ChannelChanged
 )
+"""Any event that `meshnet.Mesh.events` yields."""

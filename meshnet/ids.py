@@ -8,7 +8,9 @@ from string import ascii_letters, digits
 from typing import NamedTuple, Self
 
 PEER_NAME_BYTES = 16
+"""The length of a `PeerName`."""
 NETWORK_ID_BYTES = 8
+"""The length of the result of `network_id`."""
 
 ENFORCES_POLICY = 1 << 1
 """The capability of a peer whose host enforces network policy (wire.md section 6.4)."""
@@ -25,8 +27,11 @@ _MAX_NAME_BYTES = 253
 _ZONE_CHARS = _LABEL_CHARS + "."
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+"""An IP address of either family."""
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+"""An IP subnet of either family."""
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+"""An IP address with its prefix length, of either family."""
 
 
 class PeerName(bytes):
@@ -107,6 +112,7 @@ class Endpoint(NamedTuple):
 
     @property
     def is_ipv6(self) -> bool:
+        """True if the host is an IPv6 address."""
         return ":" in self.host
 
     def __str__(self) -> str:
@@ -217,4 +223,5 @@ def mac_of(peer: PeerName) -> bytes:
 
 
 def format_mac(mac: bytes) -> str:
+    """Return a MAC address as colon-separated, lower-case hexadecimal digits."""
     return mac.hex(":")

@@ -11,10 +11,14 @@ import enum
 from typing import Literal, NotRequired, TypedDict
 
 ConnectionState = Literal["established", "connecting", "retrying", "failed", "ourselves"]
+"""The state of a connection; `ourselves` means that the address leads to this peer."""
 TargetState = Literal["established", "connecting", "retrying", "failed", "ourselves", "resting"]
+"""The state of a dial target; a `resting` peer is reachable through others, and needs no link."""
 
 
 class PeerConnection(TypedDict):
+    """A link to the peer ``name``, which is ``established`` if both ends announce it."""
+
     name: str
     established: bool
 
@@ -50,6 +54,7 @@ class PeerReport(TypedDict):
 
 
 ConnectionPath = Literal["direct", "relay", "tcp", "fastpath", ""]
+"""How frames reach a peer, or an empty string if they do not."""
 
 
 class ConnectionReport(TypedDict):
@@ -194,6 +199,8 @@ class TroubleReport(TypedDict):
 
 
 class CauseReport(TypedDict):
+    """One cause in an `Explanation`: its stable id, and a description."""
+
     cause: ExplainCause
     text: str
 
@@ -301,6 +308,8 @@ class DataPathReport(TypedDict):
 
 
 class MulticastPeer(TypedDict):
+    """A peer in the multicast report."""
+
     name: str
     nickname: str
 

@@ -20,7 +20,9 @@ _MAX_CHANGES = _MAX_ENDED = 1024
 # hold-down time before it clears again. That time doubles with each return.
 BACK_WITHIN_S = 300.0
 FIRST_STAY_AWAY_S = 10.0
+"""The hold-down time of a trouble that has returned once."""
 LONGEST_STAY_AWAY_S = 300.0
+"""The maximum hold-down time of a flapping trouble."""
 
 MORE = "more-troubles"
 """The id of the trouble that summarises those beyond `MAX_OF_SOURCE`."""

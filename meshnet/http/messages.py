@@ -18,19 +18,32 @@ ValueT = TypeVar("ValueT", bound=Value)
 
 # Status codes, duplicated because http.HTTPStatus is slow to import.
 OK = 200
+"""The request succeeded."""
 BAD_REQUEST = 400
+"""The request is malformed, or has an invalid value."""
 FORBIDDEN = 403
+"""The client may not make this request."""
 NOT_FOUND = 404
+"""The route or the named object does not exist."""
 METHOD_NOT_ALLOWED = 405
+"""The route exists, but not for this method."""
 CONFLICT = 409
+"""The request conflicts with the current state."""
 BODY_TOO_LONG = 413
+"""The request's body exceeds the size limit."""
 FAILED = 500
+"""The server failed to handle the request."""
 BAD_GATEWAY = 502
+"""A peer or service on which the request depends failed."""
 BUSY = 503
+"""The server is temporarily unable to handle the request."""
 
 TEXT = "text/plain; charset=utf-8"
+"""The media type of plain text."""
 JSON = "application/json"
+"""The media type of JSON."""
 BINARY = "application/octet-stream"
+"""The media type of opaque bytes."""
 
 _CODES = {
     BAD_REQUEST: "bad_request",
@@ -67,6 +80,7 @@ class Request(Value):
 
     @property
     def query(self) -> dict[str, str]:
+        """The query parameters, with the last value of each repeated one."""
         return {key: values[-1] for key, values in self.values.items()}
 
     def read(self, kind: type[ValueT]) -> ValueT:
@@ -129,4 +143,5 @@ must not expose secrets.
 
 
 def as_json(value: object, status: int = OK) -> Answer:
+    """Return a response whose body is ``value``, encoded as JSON."""
     return Answer(json.dumps(value).encode(), JSON, status)

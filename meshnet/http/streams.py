@@ -23,12 +23,14 @@ from typing import Self
 from meshnet.http.messages import Stream
 
 EVENT_STREAM = "text/event-stream"
+"""The media type of server-sent events."""
 ANEW = "anew"
 """The event that tells a client to read the full state: sent first, and after any gap."""
 
 HEARTBEAT = b":\n\n"
 """An SSE comment, sent as a keepalive so that each end can detect a dead connection."""
 HEARTBEAT_S = 5.0
+"""The default interval of `HEARTBEAT` on an idle stream."""
 _REPLAY_BYTES = 256 * 1024
 _CHUNK_BYTES = 16 * 1024
 # The reconnection delay. Browsers default to 3 s.

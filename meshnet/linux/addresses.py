@@ -55,6 +55,7 @@ class HostAddress(Value):
 
     @property
     def network(self) -> Network:
+        """The subnet that contains the address."""
         return self.cidr.network
 
     @property

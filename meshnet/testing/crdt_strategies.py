@@ -19,9 +19,12 @@ from meshnet.ids import PeerName
 
 L = TypeVar("L", bound=Lattice[Any])
 Entries = Mapping[bytes, bytes]
+"""A CRDT's encoded entries, by encoded key."""
 
 WRITERS = [PeerName(bytes((number,)) * 16) for number in (1, 2, 3)]
+"""The peers that write the generated values."""
 TYPES: list[type[Lattice[Any]]] = [LwwRegister, LwwMap, OrSet, OrMap, Counter]
+"""The built-in CRDT classes."""
 
 _MAX_VALID_COUNTER = MAX_COUNTER - 1
 _U64 = st.sampled_from([*range(1, 9), _MAX_VALID_COUNTER]).map(

@@ -24,6 +24,7 @@ from meshnet.testing.rng import SeededRng
 # The retransmission timeout of RFC 6298 section 5, with Linux's minimum and maximum.
 FIRST_RETRANSMISSION_S = 0.2
 LAST_RETRANSMISSION_S = 120.0
+"""The maximum retransmission timeout."""
 # A segment always passes after this many consecutive losses; only `cut` blocks a stream.
 _MAX_SEGMENT_LOSSES = 8
 
@@ -32,6 +33,8 @@ _POSITIVE = validators.optional(validators.gt(0))
 
 
 class Transport(enum.Enum):
+    """The transport protocol of an emulated packet."""
+
     UDP = "udp"
     TCP = "tcp"
 

@@ -65,8 +65,10 @@ CIPHERS = {
         crypto.aegis128l_open,
     ),
 }
+"""The supported data ciphers, by id."""
 
 DEFAULT_PREFERENCE = (CipherId.AEGIS_128L, CipherId.CHACHA20_POLY1305)
+"""The order of preference on a CPU with AES instructions."""
 # wire.md section 5.2: the responder breaks ties, and it may have AES instructions. Listing ChaCha20
 # twice avoids the tie, while a peer that supports only AEGIS-128L can still connect.
 PREFERENCE_WITHOUT_AES = (
@@ -75,6 +77,7 @@ PREFERENCE_WITHOUT_AES = (
     CipherId.AEGIS_128L,
 )
 LARGEST_TAG_BYTES = max(cipher.tag_bytes for cipher in CIPHERS.values())
+"""The length of the longest authentication tag of any cipher."""
 
 
 def choose(theirs: Sequence[int], ours: Sequence[CipherId]) -> CipherId | None:

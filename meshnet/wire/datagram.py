@@ -18,11 +18,16 @@ from meshnet.wire.cursor import MalformedError
 # From wire.md section 5.1.
 HEADER = struct.Struct(">BBHIQ")
 HEADER_BYTES = HEADER.size
+"""The length of `HEADER`."""
 MAC_BYTES = 16
+"""The length of each message authentication code (MAC1, MAC2) of a handshake datagram."""
 COOKIE_BYTES = 16
+"""The length of the cookie that a responder demands under load."""
 
 
 class DatagramType(enum.IntEnum):
+    """The type in a datagram's header."""
+
     INITIATION = 1
     RESPONSE = 2
     COOKIE_REPLY = 3
@@ -40,12 +45,18 @@ class DatagramType(enum.IntEnum):
 # From wire.md section 5.4.
 PART_HEADER = struct.Struct(">BH")
 PART_HEADER_BYTES = PART_HEADER.size
+"""The length of `PART_HEADER`."""
 MAX_PART_BYTES = 65535
+"""The maximum length of a part's body."""
 PROBE_BYTES = 8
+"""The length of the body of a PROBE or PROBE_ACK part."""
 ACK_DELAY_BYTES = 4
+"""The length of the body of an ACK_DELAY part."""
 
 
 class PartType(enum.IntEnum):
+    """The type of a part, which is one record in a datagram's plaintext."""
+
     FRAME = 1
     PROBE = 2
     PROBE_ACK = 3
@@ -84,13 +95,16 @@ FRAME_PARTS = frozenset((PartType.FRAME, PartType.SEGMENT))
 # From wire.md section 5.4: these parts trigger a response or are relayed, so a datagram may have
 # only one. Otherwise a peer could amplify each datagram into hundreds, sent to a spoofed address.
 PARTS_OF_BROADCASTS = frozenset((PartType.BROADCAST, PartType.KEY_WANT, PartType.KEY))
+"""The parts that carry broadcasts and their sender keys."""
 PARTS_OF_PROCESSES = frozenset((PartType.LANE, PartType.FAST_PATH))
+"""The parts that negotiate worker lanes and the fast path."""
 PARTS_ACTED_ON = (
     frozenset((PartType.PROBE, PartType.RELAY, PartType.MESSAGE, PartType.UNLINKED))
     | {PartType.TRAVERSAL}
     | PARTS_OF_BROADCASTS
     | PARTS_OF_PROCESSES
 )
+"""The parts of which a datagram may contain only one."""
 
 # From wire.md section 5.6: source, destination, remaining hops.
 RELAY_HEADER = struct.Struct(">16s16sB")
@@ -104,6 +118,7 @@ Part = tuple[int, bytes]
 
 
 def pack_part(part_type: PartType, body: bytes) -> bytes:
+    """Return a part: its header, followed by ``body``."""
     return PART_HEADER.pack(part_type, len(body)) + body
 
 

@@ -15,7 +15,9 @@ from meshnet.wire import crypto
 from meshnet.wire.noise import KeyPair
 
 SEED_BYTES = 32
+"""The length of the seed from which an identity's keys are derived."""
 PSK_BYTES = 32
+"""The length of a pre-shared key."""
 
 
 class Identity(Value, secret=("_secret_key",)):

@@ -19,8 +19,11 @@ from meshnet.values import Value
 from meshnet.wire import crypto
 
 DH_BYTES = 32
+"""The length of an X25519 public key."""
 TAG_BYTES = crypto.CHACHA_TAG_BYTES
+"""The length of a Poly1305 authentication tag."""
 MAX_MESSAGE_BYTES = 65535
+"""The maximum length of a Noise message."""
 _MAX_NONCE = 2**64 - 1
 
 
@@ -33,16 +36,23 @@ class Pattern(Value):
 
     @property
     def has_psk(self) -> bool:
+        """True if the handshake mixes in a pre-shared key."""
         return any("psk" in message for message in self.messages)
 
 
 XX = Pattern("XX", (("e",), ("e", "ee", "s", "es"), ("s", "se")), False)
+"""The pattern in which both ends transmit their static keys."""
 IK = Pattern("IK", (("e", "es", "s", "ss"), ("e", "ee", "se")), True)
+"""The pattern in which the initiator already knows the responder's static key."""
 XX_PSK3 = Pattern("XXpsk3", (("e",), ("e", "ee", "s", "es"), ("s", "se", "psk")), False)
+"""`XX` with a pre-shared key at the end of the third message."""
 IK_PSK2 = Pattern("IKpsk2", (("e", "es", "s", "ss"), ("e", "ee", "se", "psk")), True)
+"""`IK` with a pre-shared key at the end of the second message."""
 
 
 class Role(enum.Enum):
+    """An end's role in a handshake; the initiator sends the first message."""
+
     INITIATOR = "initiator"
     RESPONDER = "responder"
 
@@ -68,6 +78,7 @@ class CipherState:
         self.counter = counter
 
     def encrypt(self, ad: bytes, plaintext: bytes) -> bytes:
+        """Encrypt ``plaintext`` with the next nonce, and authenticate it together with ``ad``."""
         ciphertext = crypto.chacha_seal(self.key, self._next_nonce(), ad, plaintext)
         self.counter += 1
         return ciphertext
@@ -93,6 +104,7 @@ class KeyPair(Value, secret=("secret",)):
 
     @classmethod
     def of(cls, secret: bytes) -> KeyPair:
+        """Derive the key pair of an X25519 private key."""
         return cls(secret, crypto.x25519_public(secret))
 
 
@@ -159,10 +171,12 @@ class HandshakeState:
 
     @property
     def finished(self) -> bool:
+        """True once every message of the pattern has been written or read."""
         return self._turn == len(self.pattern.messages)
 
     @property
     def on_last_message(self) -> bool:
+        """True if the next message is the pattern's last."""
         return self._turn == len(self.pattern.messages) - 1
 
     @property
@@ -188,6 +202,7 @@ class HandshakeState:
         )
 
     def write_message(self, payload: bytes) -> bytes:
+        """Return the next handshake message. Raises LocalProtocolError if it is out of turn."""
         if not self.our_turn:
             raise LocalProtocolError("it is not our turn in the handshake")
         message = b""
@@ -249,6 +264,7 @@ class HandshakeState:
         return payload
 
     def split(self) -> Split:
+        """Derive the transport keys. Raises LocalProtocolError unless `finished` is true."""
         if not self.finished:
             raise LocalProtocolError("the handshake is not finished")
         first, second = _hkdf(self._chaining_key, b"", 2)

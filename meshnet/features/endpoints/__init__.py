@@ -60,3 +60,4 @@ FEATURE = Feature(
         )
     ],
 )
+"""The declaration of the node's feature `endpoints`."""

@@ -40,6 +40,7 @@ from meshnet.ids import Address, ChannelId, PeerName, format_mac
 from meshnet.troubles import Trouble
 
 CHANNEL = ChannelId("endpoints", EndpointTable.name)
+"""The channel in which peers publish their endpoints."""
 # Grace period of `address-not-held`: an ownership transfer between hosts completes within it.
 HANDED_OVER_S = 5.0
 # Grace period of `mac-conflict`: a container with a fixed MAC address is replaced within it.
@@ -228,6 +229,7 @@ class Endpoints:
         ]
 
     def report(self) -> dict[str, int]:
+        """Return the numbers of endpoints on this host (``here``) and ``elsewhere``."""
         counts = {host: summary.count for host, summary in self._summaries.items()}
         return {"here": counts.pop(self.mesh.name, 0), "elsewhere": sum(counts.values())}
 

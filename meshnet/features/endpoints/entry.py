@@ -16,6 +16,7 @@ from meshnet.wire.cursor import Cursor, pack_text
 MAX_ENDPOINT_BYTES = 4096
 _MAX_TEXT_BYTES = 255
 MAX_ITEMS = 255
+"""The maximum length of each of an endpoint's lists, such as its names or labels."""
 _MAC_BYTES = 6
 _PORT = struct.Struct(">?HH")
 _TAKEN_PORT = struct.Struct(">?H")

@@ -104,3 +104,4 @@ FEATURE = Feature(
     check=_validate_settings,
     commands=_commands,
 )
+"""The declaration of the node's feature `ipam`."""

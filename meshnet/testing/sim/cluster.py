@@ -78,6 +78,7 @@ class Cluster:
 
     @property
     def now(self) -> float:
+        """The virtual time, in seconds."""
         return self.clock.now
 
     def add(self, nickname: str, *, private: tuple[Endpoint, ...] = (), **config: Any) -> Host:
@@ -210,6 +211,7 @@ class Cluster:
     # Called by hosts.
 
     def carry_datagram(self, host: Host, data: bytes, to: Endpoint) -> None:
+        """Send a datagram from ``host`` through the emulated network, with its NATs and faults."""
         host.sent_on_wire.datagram(len(data))
         source = self._addresses.translate_source(host, to, Transport.UDP)
         target, bound = self._addresses.find_receiver(host, to, source, Transport.UDP)

@@ -15,6 +15,8 @@ from meshnet.testing.sim.host import Host
 
 
 class FaultKind(enum.Enum):
+    """A kind of fault that a simulation can inject."""
+
     IMPAIR = "impair"
     """Change the network conditions between two hosts, or everywhere if none is given."""
     CUT = "cut"

@@ -84,6 +84,7 @@ class Host:
 
     @property
     def name(self) -> PeerName:
+        """The name of the peer that runs on this host."""
         return self.engine.name
 
     @property

@@ -96,6 +96,7 @@ class Trace:
         self._hash = hashlib.blake2b(digest_size=16)
 
     def add(self, packet: Packet) -> None:
+        """Record a packet, and include it in the trace's digest."""
         self._packets.append(packet)
         self._count += 1
         self.faults += bool(packet.fault)
