@@ -101,11 +101,13 @@ class DeliveryError(MeshError):
     """A message or request to another peer was not delivered, or was not answered in time.
 
     ``code`` is `NO_HANDLER` if the peer has no reader or handler for the topic, `NOT_SYNCED` if a
-    write needs the mesh's state and no peer has sent it, and otherwise empty.
+    write needs the mesh's state and no peer has sent it, `OVERLOADED` if the call timed out after a
+    concurrency limit or a slow reader had delayed it, and otherwise empty.
     """
 
     NO_HANDLER = "no_handler"
     NOT_SYNCED = "not_synced"
+    OVERLOADED = "overloaded"
     NOBODY = "nobody there"
     """The marker by which peers of all releases report `NO_HANDLER` in an error text."""
 

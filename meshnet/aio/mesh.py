@@ -471,7 +471,8 @@ class Mesh(HostInterface):
 
         The message is encrypted end to end, retransmitted until acknowledged, and delivered at most
         once. Raises DeliveryError on failure, although the message may have arrived if only the
-        acknowledgements were lost. Raises ValueError for an oversized message.
+        acknowledgements were lost. Raises ValueError for an oversized message. Beyond 256 pending
+        messages per peer and topic, a call waits for a slot within ``timeout_s``.
         """
         check_peer_name(peer)
         await self._running_router.send(peer, topic, payload, timeout_s)
@@ -497,6 +498,7 @@ class Mesh(HostInterface):
 
         Await the result for the whole response, or use ``async for`` to stream it with flow
         control. Raises DeliveryError if nothing arrives for ``timeout_s`` or the handler fails.
+        Beyond 64 pending requests per peer, a call waits for a slot within ``timeout_s``.
         """
         check_peer_name(peer)
         if peer == self.name:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from types import TracebackType
 from typing import Self
+from weakref import WeakValueDictionary
 
 from meshnet.aio import clock
-from meshnet.aio.rpc import RpcDriver
-from meshnet.core.datapath.messaging import ReliableMessaging
+from meshnet.aio.rpc import RpcDriver, build_overload_error
+from meshnet.core.datapath.messaging import BUSY_REASON, ReliableMessaging
 from meshnet.core.rpc import TOPIC
 from meshnet.errors import ConfigError, DeliveryError, LocalProtocolError
 from meshnet.events import MessageAnswered, MessageReceived
@@ -18,8 +20,13 @@ from meshnet.ids import PeerName
 
 # Backpressure: senders must wait while a reader has this many unread messages.
 MAX_UNREAD = 1024
-# The limit on unacknowledged `Mesh.send` calls. RPC messages have their own limits.
+# Unacknowledged `Mesh.send` calls per peer and topic, and in total, so that one unreachable peer or
+# slow reader does not delay the others. RPC messages have their own limits.
 MAX_SENDERS = 256
+MAX_TOTAL_SENDERS = 1024
+
+_SENDER_LIMIT = "too many messages were unacknowledged"
+_STOPPED = "the mesh stopped"
 
 
 class Reader:
@@ -79,6 +86,34 @@ class Reader:
         self._arrived.set()
 
 
+class _SendWindow:
+    """A sliding window over the messages to one peer and topic, which frees its slots in order.
+
+    Otherwise, so many messages could overtake a retransmitted one that the receiver rejects it.
+    """
+
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(MAX_SENDERS)
+        self._held: deque[object] = deque()
+        self._finished: set[object] = set()
+
+    @property
+    def is_full(self) -> bool:
+        return self._slots.locked()
+
+    @asynccontextmanager
+    async def hold_slot(self) -> AsyncIterator[None]:
+        await self._slots.acquire()
+        self._held.append(slot := object())
+        try:
+            yield
+        finally:
+            self._finished.add(slot)
+            while self._held and self._held[0] in self._finished:
+                self._finished.remove(self._held.popleft())
+                self._slots.release()
+
+
 class MessageRouter:
     """Routes incoming messages to readers and the RPC layer, and tracks outgoing messages."""
 
@@ -89,7 +124,10 @@ class MessageRouter:
         self._topics = {TOPIC}
         """The topics that have a reader, plus the RPC topic."""
         self._busy: set[str] = set()
-        self._senders: set[asyncio.Future[None]] = set()
+        self._senders: set[asyncio.Future[str]] = set()
+        self._slots = asyncio.Semaphore(MAX_TOTAL_SENDERS)
+        self._windows: WeakValueDictionary[tuple[PeerName, str], _SendWindow]
+        self._windows = WeakValueDictionary()
         self._callbacks: dict[int, Callable[[str], None]] = {}
         """Completion callbacks, keyed by message number."""
         self._rpc: RpcDriver | None = None
@@ -125,23 +163,42 @@ class MessageRouter:
 
     async def send(self, peer: PeerName, topic: str, payload: bytes, timeout_s: float) -> None:
         """Send a message and wait for its acknowledgement. Raises DeliveryError on failure."""
-        if len(self._senders) >= MAX_SENDERS:
-            raise LocalProtocolError(f"{MAX_SENDERS} messages are already awaiting acknowledgement")
-        sent: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        if self._closed:
+            raise LocalProtocolError("cannot send a message: the mesh has stopped")
+        window = self._windows.setdefault((peer, topic), _SendWindow())
+        deadline, is_delayed = clock.now() + timeout_s, False
+        try:
+            async with AsyncExitStack() as slots:
+                async with asyncio.timeout(timeout_s):
+                    is_delayed = window.is_full
+                    await slots.enter_async_context(window.hold_slot())
+                    is_delayed = is_delayed or self._slots.locked()
+                    await slots.enter_async_context(self._slots)
+                reason = await self._transmit(peer, topic, payload, deadline - clock.now())
+        except TimeoutError:
+            raise build_overload_error(_SENDER_LIMIT, timeout_s) from None
+        if reason == BUSY_REASON:
+            raise build_overload_error(reason, timeout_s)
+        if reason and is_delayed and clock.now() >= deadline:
+            raise build_overload_error(_SENDER_LIMIT, timeout_s)
+        if reason:
+            raise DeliveryError.from_reason(f"not delivered: {reason}")
+
+    async def _transmit(self, peer: PeerName, topic: str, payload: bytes, timeout_s: float) -> str:
+        """Retransmit a message until it is acknowledged; return the reason for a failure, or ""."""
+        if self._closed:
+            return _STOPPED
+        sent: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
         def on_done(reason: str) -> None:
-            if sent.done():
-                return
-            if reason:
-                sent.set_exception(DeliveryError.from_reason(f"not delivered: {reason}"))
-            else:
-                sent.set_result(None)
+            if not sent.done():
+                sent.set_result(reason)
 
         number = self.enqueue(peer, topic, payload, timeout_s, on_done)
         self._senders.add(sent)
         try:
             self.drain()
-            await sent
+            return await sent
         finally:
             self._senders.discard(sent)
             self._callbacks.pop(number, None)
@@ -180,7 +237,7 @@ class MessageRouter:
             self.unsubscribe(reader)
         for sent in self._senders:
             if not sent.done():
-                sent.set_exception(DeliveryError("not delivered: the mesh stopped"))
+                sent.set_result(_STOPPED)
         if self._rpc is not None:
             self._rpc.close()
 

@@ -6,17 +6,20 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from inspect import isawaitable
+from itertools import count
 from typing import Any
+from weakref import WeakValueDictionary
 
 from meshnet.aio import clock
+from meshnet.backoff import compute_backoff_s
 from meshnet.core.datapath.messaging import MAX_TOPIC_BYTES
 from meshnet.core.rpc import TOPIC
 from meshnet.core.rpc.client import ClientCall
 from meshnet.core.rpc.dispatcher import RpcDispatcher
-from meshnet.core.rpc.server import CLIENT_TIMEOUT_S, ServerCall
+from meshnet.core.rpc.server import CLIENT_TIMEOUT_S, MAX_REQUESTS_PER_PEER, ServerCall
 from meshnet.errors import ConfigError, DeliveryError, LocalProtocolError, MeshError
 from meshnet.events import MessageReceived
 from meshnet.ids import PeerName
@@ -27,6 +30,11 @@ from meshnet.wire.cursor import pack_text
 _MAX_MESSAGES_PER_FLUSH = 32
 # Backpressure: a streaming handler is paused while more than this is unsent.
 _MAX_UNSENT_BYTES = 64 * 1024
+# Backoff after a server at its limit has rejected a request. The maximum bounds its idle time.
+_MIN_RETRY_S, _MAX_RETRY_S = 0.01, 0.25
+
+_CLIENT_LIMIT = f"{MAX_REQUESTS_PER_PEER} requests to the peer were pending"
+_STOPPED = "the mesh stopped"
 
 _log = logging.getLogger("meshnet")
 
@@ -95,6 +103,9 @@ class RpcDriver:
         self._loop = asyncio.get_running_loop()
         self._changed: dict[ClientCall | ServerCall, asyncio.Event] = {}
         """The events that wake the tasks waiting for progress on each request."""
+        self._slots: WeakValueDictionary[PeerName, asyncio.Semaphore] = WeakValueDictionary()
+        """Limits the requests to each peer to what it accepts. An unused entry disappears."""
+        self._held_slots: dict[ClientCall, asyncio.Semaphore] = {}
         self._handlers: dict[str, Handler] = {}
         self._tasks: dict[ServerCall, asyncio.Task[None]] = {}
         self._flush_handle: asyncio.Handle | None = None
@@ -110,13 +121,12 @@ class RpcDriver:
         self, peer: PeerName, topic: str, payload: bytes, timeout_s: float
     ) -> AsyncIterator[bytes]:
         self._check_open()
-        client = self._dispatcher.client
-        request = client.request(peer, topic, payload, clock.now())
-        changed = self._changed[request] = asyncio.Event()
+        request = await self._start_call(peer, topic, payload, timeout_s)
+        changed = self._changed[request]
         try:
             while True:
                 changed.clear()
-                part = client.read(request)
+                part = self._dispatcher.client.read(request)
                 self._schedule_flush()
                 if part:
                     yield part
@@ -125,22 +135,76 @@ class RpcDriver:
                 elif request.is_finished:
                     return
                 else:
-                    await self._wait_for_progress(request, changed, timeout_s)
+                    await self._wait_for_progress(changed, timeout_s)
         finally:
-            del self._changed[request]
-            client.cancel(request)
-            self._schedule_flush()
+            self._end_call(request)
 
-    async def _wait_for_progress(
-        self, request: ClientCall, changed: asyncio.Event, timeout_s: float
-    ) -> None:
+    async def _start_call(
+        self, peer: PeerName, topic: str, payload: bytes, timeout_s: float
+    ) -> ClientCall:
+        """Send a request once it has a slot at both ends; return it at its first progress."""
+        slots = self._slots.setdefault(peer, asyncio.Semaphore(MAX_REQUESTS_PER_PEER))
+        limit = _CLIENT_LIMIT if slots.locked() else ""
+        request: ClientCall | None = None
+        try:
+            async with asyncio.timeout(timeout_s):
+                await slots.acquire()
+                with ExitStack() as on_error:
+                    on_error.callback(slots.release)
+                    for retries in count():
+                        request = self._send_request(peer, topic, payload)
+                        await self._wait_for_response(request)
+                        if not request.is_rejected:
+                            break
+                        limit = request.error
+                        self._end_call(request)
+                        await asyncio.sleep(
+                            compute_backoff_s(retries, min_s=_MIN_RETRY_S, max_s=_MAX_RETRY_S)
+                        )
+                    on_error.pop_all()
+        except TimeoutError:
+            if limit:
+                raise build_overload_error(limit, timeout_s) from None
+            is_known = request is not None and request.is_delivered
+            what = "no response arrived" if is_known else "the peer did not receive the request"
+            raise DeliveryError(f"{what} within {timeout_s:g} s") from None
+        assert request is not None, "the loop ends only after a request"
+        self._held_slots[request] = slots
+        self._release_if_finished(request)
+        return request
+
+    def _send_request(self, peer: PeerName, topic: str, payload: bytes) -> ClientCall:
+        if self._closed:
+            raise DeliveryError(_STOPPED)
+        request = self._dispatcher.client.request(peer, topic, payload, clock.now())
+        self._changed[request] = asyncio.Event()
+        self._schedule_flush()
+        return request
+
+    async def _wait_for_response(self, request: ClientCall) -> None:
+        try:
+            await self._changed[request].wait()
+        except BaseException:
+            self._end_call(request)
+            raise
+
+    async def _wait_for_progress(self, changed: asyncio.Event, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
                 await changed.wait()
         except TimeoutError:
-            is_known = request.is_delivered or request.response.next_number
-            what = "no response arrived" if is_known else "the peer did not receive the request"
-            raise DeliveryError(f"{what} within {timeout_s:g} s") from None
+            raise DeliveryError(f"no response arrived within {timeout_s:g} s") from None
+
+    def _end_call(self, request: ClientCall) -> None:
+        del self._changed[request]
+        self._dispatcher.client.cancel(request)
+        self._release_if_finished(request)
+        self._schedule_flush()
+
+    def _release_if_finished(self, request: ClientCall) -> None:
+        """Free a finished request's slot, even if the caller has yet to read the response."""
+        if request.is_finished and (slots := self._held_slots.pop(request, None)) is not None:
+            slots.release()
 
     # Server side.
 
@@ -218,7 +282,9 @@ class RpcDriver:
         self._flush_handle = None
         dispatcher = self._dispatcher
         while dispatcher.client.updated:
-            self._wake(dispatcher.client.updated.popleft())
+            call = dispatcher.client.updated.popleft()
+            self._wake(call)
+            self._release_if_finished(call)
         while dispatcher.server.requests:
             self._start_handler(dispatcher.server.requests.popleft())
         while dispatcher.server.updated:
@@ -275,12 +341,22 @@ class RpcDriver:
         for task in self._tasks.values():
             task.cancel()
         for request in [each for each in self._changed if isinstance(each, ClientCall)]:
-            request.error = request.error or "the mesh stopped"
+            request.error = request.error or _STOPPED
             self._wake(request)
+            self._release_if_finished(request)
 
     def _check_open(self) -> None:
         if self._closed:
             raise LocalProtocolError("cannot send or serve requests: the mesh has stopped")
+
+
+def build_overload_error(limit: str, timeout_s: float) -> DeliveryError:
+    """Build the error of a call that timed out after ``limit`` had delayed it."""
+    return DeliveryError(
+        f"timed out after {timeout_s:g} s under overload ({limit}): make fewer concurrent calls, "
+        "or raise timeout_s",
+        code=DeliveryError.OVERLOADED,
+    )
 
 
 def _copy_buffer(part: bytes | bytearray | memoryview) -> bytes:

@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
-from meshnet.aio.messaging import MAX_UNREAD
+from meshnet.aio.messaging import MAX_SENDERS, MAX_TOTAL_SENDERS, MAX_UNREAD
 from meshnet.errors import ConfigError, DeliveryError, LocalProtocolError
+from meshnet.ids import PeerName
 from support.two_meshes import two
 
 
@@ -56,8 +57,9 @@ def test_slow_reader_applies_backpressure_and_loses_nothing() -> None:
         async with two() as (one, other), other.read("topic") as messages:
             for number in range(MAX_UNREAD):
                 await one.send(other.name, "topic", b"%d" % number)
-            with pytest.raises(DeliveryError, match="too slow"):
+            with pytest.raises(DeliveryError, match="too slow") as raised:
                 await one.send(other.name, "topic", b"too much", timeout_s=0.5)
+            assert raised.value.code == DeliveryError.OVERLOADED
             late = asyncio.create_task(one.send(other.name, "topic", b"late", timeout_s=20))
             got: list[bytes] = []
             async for message in messages:
@@ -66,6 +68,39 @@ def test_slow_reader_applies_backpressure_and_loses_nothing() -> None:
                     break
             await late
             assert got == [*(b"%d" % number for number in range(MAX_UNREAD)), b"late"]
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+
+
+def test_sends_over_the_limits_wait_and_arrive_once() -> None:
+    payloads = [b"%d" % number for number in range(MAX_TOTAL_SENDERS + MAX_SENDERS)]
+
+    async def test() -> None:
+        async with two() as (one, other), other.read("topic") as messages:
+            sends = (one.send(other.name, "topic", each, timeout_s=25) for each in payloads)
+            sent = asyncio.gather(*sends)
+            received = [(await anext(messages)).payload for _ in payloads]
+            await sent
+        assert sorted(received) == sorted(payloads)
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+
+
+def test_unreachable_peer_overloads_only_the_sends_to_itself() -> None:
+    async def test() -> None:
+        async with two() as (one, other), other.read("topic"):
+            absent = PeerName(bytes(16))
+            oldest = asyncio.create_task(one.send(absent, "topic", b"", timeout_s=600))
+            sends = (one.send(absent, "topic", b"", timeout_s=0.01) for _ in range(MAX_SENDERS))
+            errors = await asyncio.gather(*sends, return_exceptions=True)
+            codes = [error.code for error in errors]
+            assert codes == [""] * (MAX_SENDERS - 1) + [DeliveryError.OVERLOADED]
+            # The oldest message holds the window, so that it cannot be overtaken indefinitely.
+            with pytest.raises(DeliveryError) as raised:
+                await one.send(absent, "topic", b"", timeout_s=0.01)
+            assert raised.value.code == DeliveryError.OVERLOADED
+            await one.send(other.name, "topic", b"")
+            oldest.cancel()
 
     asyncio.run(asyncio.wait_for(test(), 30))
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from meshnet.aio.rpc import Question, RpcDriver
+from meshnet.core.rpc import server
 from meshnet.core.rpc.dispatcher import RpcDispatcher
 from meshnet.core.rpc.messages import MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES
 from meshnet.core.rpc.server import MAX_REQUESTS_PER_PEER
@@ -187,7 +188,7 @@ def test_topic_has_one_handler_and_only_within_its_context() -> None:
     run(test())
 
 
-def test_requests_over_the_limit_are_rejected_and_the_rest_complete() -> None:
+def test_request_without_a_slot_times_out_as_overloaded_and_the_rest_complete() -> None:
     async def test() -> None:
         async with two() as (one, other):
             go = asyncio.Event()
@@ -202,10 +203,80 @@ def test_requests_over_the_limit_are_rejected_and_the_rest_complete() -> None:
                 ]
                 answers = asyncio.gather(*requests)
                 await asyncio.sleep(0)
-                with pytest.raises(DeliveryError, match=f" {MAX_REQUESTS_PER_PEER} requests"):
-                    await one.ask(other.name, "wait", b"one more")
+                with pytest.raises(DeliveryError) as raised:
+                    await one.ask(other.name, "wait", b"one more", timeout_s=0.05)
+                assert raised.value.code == DeliveryError.OVERLOADED
                 go.set()
                 assert await answers == [b"%d" % n for n in range(MAX_REQUESTS_PER_PEER)]
+
+    run(test())
+
+
+@pytest.mark.parametrize(("calls", "server_limit"), [(400, server.MAX_REQUESTS), (20, 5)])
+def test_requests_over_a_limit_wait_and_run_once(
+    calls: int, server_limit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_REQUESTS", server_limit)
+    payloads, handled = [b"%d" % n for n in range(calls)], []
+
+    async def record(question: Question) -> bytes:
+        handled.append(question.payload)
+        await asyncio.sleep(0.01)
+        return question.payload
+
+    async def test() -> None:
+        async with two() as (one, other), other.answer("record", record):
+            requests = (one.ask(other.name, "record", each, timeout_s=50) for each in payloads)
+            assert await asyncio.gather(*requests) == payloads
+
+    run(test())
+    assert sorted(handled) == sorted(payloads)
+
+
+def test_only_a_server_at_its_limit_gives_the_code_overloaded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        async with two() as (one, other), other.answer("hang", hang):
+            for limit, code in ((1, ""), (0, DeliveryError.OVERLOADED)):
+                monkeypatch.setattr(server, "MAX_REQUESTS", limit)
+                with pytest.raises(DeliveryError) as raised:
+                    await one.ask(other.name, "hang", timeout_s=1 if code else 0.05)
+                assert raised.value.code == code
+
+    run(test())
+
+
+def test_cancelled_failed_and_unread_requests_free_their_slots() -> None:
+    async def test() -> None:
+        async with two() as (one, other), other.answer("hang", hang), other.answer("echo", echo):
+            many = range(MAX_REQUESTS_PER_PEER + 1)
+            hanging = asyncio.gather(*(one.ask(other.name, "hang") for _ in many))
+            await asyncio.sleep(0.01)
+            hanging.cancel()
+            await asyncio.wait([hanging])
+            hanging.exception()
+            unread = [aiter(one.ask(other.name, "echo", b"x")) for _ in many]
+            for stream in unread:
+                assert await anext(stream) == b"x"
+                with pytest.raises(ValueError, match="exceeds"):
+                    await one.ask(other.name, "echo", bytes(MAX_REQUEST_BYTES + 1))
+            assert await one.ask(other.name, "echo", b"last") == b"last"
+
+    run(test())
+
+
+def test_stopping_the_mesh_fails_calls_that_wait_for_a_slot() -> None:
+    async def test() -> None:
+        async with two() as (one, _):
+            absent = PeerName(bytes(16))
+            calls = [one.ask(absent, "t", timeout_s=600) for _ in range(200)]
+            calls += [one.send(absent, "t", b"", timeout_s=600) for _ in range(600)]
+            results = asyncio.gather(*calls, return_exceptions=True)
+            await asyncio.sleep(0)
+        assert {(type(error), error.code) for error in await results} == {(DeliveryError, "")}
+        with pytest.raises(LocalProtocolError):
+            await one.send(absent, "t", b"")
 
     run(test())
 

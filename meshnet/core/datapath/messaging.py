@@ -49,6 +49,8 @@ class AckStatus(enum.IntEnum):
     """The message is older than the replay window and may be a duplicate, so it is discarded."""
 
 
+BUSY_REASON = "its reader is too slow"
+"""The reason of a message that timed out after a BUSY acknowledgement."""
 _REJECTION_REASONS: dict[int, str] = {
     AckStatus.NO_SUBSCRIBER: f"{DeliveryError.NOBODY} reads this topic",
     AckStatus.TOO_LATE: "too many later messages overtook it",
@@ -188,7 +190,7 @@ class ReliableMessaging:
         if message is None or message.peer != peer or life != self._life:
             return
         if code == AckStatus.BUSY:
-            message.reason = "its reader is too slow"
+            message.reason = BUSY_REASON
             return
         self.cancel(number)
         reason = (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 
 from meshnet.core.datapath.messaging import MAX_TOPIC_BYTES
@@ -22,6 +23,11 @@ from meshnet.wire.cursor import pack_text
 
 # From wire.md section 5.14.
 TAKE_INTERVAL_S = 2.0
+# The wire carries no error code, so match the texts of this release and of 3f6db9c.
+_OVERLOAD_REASON = re.compile(
+    r"the peer is already serving \d+ requests( from this node)?"
+    r"|it answers \d+ questions( of this peer)? already"
+)
 
 
 class ClientCall(RpcStream):
@@ -46,6 +52,11 @@ class ClientCall(RpcStream):
     def is_finished(self) -> bool:
         """True once the RPC response is complete or the request has failed."""
         return self.response.is_complete or bool(self.error)
+
+    @property
+    def is_rejected(self) -> bool:
+        """True if the server was at a concurrency limit. It ran no handler, so a retry is safe."""
+        return _OVERLOAD_REASON.fullmatch(self.error) is not None
 
     @property
     def is_delivered(self) -> bool:

@@ -153,6 +153,7 @@ class RpcServer:
 
     def _check_limits(self, peer: PeerName) -> str:
         """Return why another RPC request from ``peer`` must be rejected, or "" to accept it."""
+        # Clients recognise these texts, and retry (`ClientCall.is_rejected`).
         if sum(call.peer == peer for call in self._accepted) >= MAX_REQUESTS_PER_PEER:
             return f"the peer is already serving {MAX_REQUESTS_PER_PEER} requests from this node"
         if len(self._accepted) >= MAX_REQUESTS:
