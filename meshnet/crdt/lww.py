@@ -6,8 +6,8 @@ wins, and then the higher writer name. Only a peer that has not synced uses its 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple, Self
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple, Self, overload
 
 from meshnet.crdt.base import (
     MAX_COUNTER,
@@ -16,6 +16,7 @@ from meshnet.crdt.base import (
     KeyChange,
     KeyedLattice,
     Lattice,
+    T,
     ValueChange,
     check_value,
     pack_u64,
@@ -23,6 +24,7 @@ from meshnet.crdt.base import (
     read_value,
 )
 from meshnet.crdt.dots import Origin
+from meshnet.crdt.mapping import MapItems, equals_plain_mapping
 from meshnet.ids import PeerName
 from meshnet.wire.cursor import Cursor, MalformedError, pack_text
 
@@ -125,40 +127,52 @@ class LwwRegister(Lattice[ValueChange[bytes | None]]):
         return {_REGISTER_KEY: None}
 
 
-class LwwMap(KeyedLattice[KeyChange]):
-    """A last-writer-wins CRDT map. A removal is a write too, and is stored as a tombstone."""
+class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
+    """A last-writer-wins CRDT map. A removal is a write too, and is stored as a tombstone.
 
-    __slots__ = ("_clock", "_writes")
+    Iteration tolerates concurrent updates: it skips removed keys, and may omit added ones.
+    """
+
+    __slots__ = ("_clock", "_live_count", "_writes")
     name = "lww-map"
 
     def __init__(self) -> None:
         self._writes: dict[str, Write] = {}
         self._clock = 0  # The highest counter seen below _MAX_CLOCK.
+        self._live_count = 0
 
     def __getitem__(self, key: str) -> bytes:
         if (value := self.get(key)) is None:
             raise KeyError(key)
         return value
 
-    def get(self, key: str) -> bytes | None:
-        write = self._writes.get(key)
-        return write.value if write is not None else None
+    @overload
+    def get(self, key: str) -> bytes | None: ...
 
-    def __contains__(self, key: str) -> bool:
-        return self.get(key) is not None
+    @overload
+    def get(self, key: str, default: T) -> bytes | T: ...
+
+    def get(self, key: str, default: object = None) -> object:
+        """Return the value of ``key``, or ``default`` if the map lacks it."""
+        write = self._writes.get(key)
+        return write.value if write is not None and write.value is not None else default
+
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, str) and self.get(key) is not None
 
     def __iter__(self) -> Iterator[str]:
-        """Iterate over the last-writer-wins map's live keys in arbitrary order."""
         return (key for key, _ in self.items())
 
     def __len__(self) -> int:
-        """Count the last-writer-wins map's live keys; the scan also visits tombstones."""
-        return sum(write.value is not None for write in self._writes.values())
+        return self._live_count
 
-    def items(self) -> Iterator[tuple[str, bytes]]:
-        """Yield the last-writer-wins map's live keys and values in arbitrary order."""
-        for key, write in self._writes.items():
-            if write.value is not None:
+    def items(self) -> MapItems:
+        """Return a view of the keys and values, in arbitrary order."""
+        return MapItems(self, self._iter_items)
+
+    def _iter_items(self) -> Iterator[tuple[str, bytes]]:
+        for key in list(self._writes):
+            if (write := self._writes.get(key)) is not None and write.value is not None:
                 yield key, write.value
 
     def put(self, origin: Origin, key: str, value: bytes) -> Self:
@@ -193,6 +207,7 @@ class LwwMap(KeyedLattice[KeyChange]):
         return delta
 
     def _store(self, key: str, write: Write) -> None:
+        self._live_count += _is_live(write) - _is_live(self._writes.get(key))
         self._writes[key] = write
         if self._clock < write.lamport < _MAX_CLOCK:
             self._clock = write.lamport
@@ -226,10 +241,13 @@ class LwwMap(KeyedLattice[KeyChange]):
     def copy(self) -> Self:
         clone = type(self)()
         clone._writes, clone._clock = self._writes.copy(), self._clock
+        clone._live_count = self._live_count
         return clone
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, type(self)) and self._writes == other._writes
+        if isinstance(other, type(self)):
+            return self._writes == other._writes
+        return equals_plain_mapping(self, other)
 
     def __repr__(self) -> str:
         return f"LwwMap({self._writes})"
@@ -260,9 +278,13 @@ class LwwMap(KeyedLattice[KeyChange]):
         changed: dict[bytes, bytes | None] = {}
         for key, write in list(self._select_writes(about)):
             if _is_superseded(write, whole._writes.get(key), writer):
-                del self._writes[key]
+                self._live_count -= _is_live(self._writes.pop(key))
                 changed[pack_text(key, MAX_KEY_BYTES)] = None
         return changed
+
+
+def _is_live(write: Write | None) -> bool:
+    return write is not None and write.value is not None
 
 
 def _is_superseded(write: Write, by: Write | None, writer: PeerName) -> bool:

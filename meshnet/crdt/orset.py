@@ -15,11 +15,12 @@ fragment but the writer's old one sees the removed dots again until it has both 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
 from heapq import nlargest
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar, overload
 
 from meshnet.crdt.base import (
     MAX_COUNTER,
@@ -28,6 +29,8 @@ from meshnet.crdt.base import (
     ElementChange,
     KeyChange,
     KeyedLattice,
+    Lattice,
+    T,
     advance_origin,
     check_value,
     pack_u64,
@@ -36,6 +39,7 @@ from meshnet.crdt.base import (
 )
 from meshnet.crdt.dots import Dot, DotContext, DotRange, Origin
 from meshnet.crdt.incarnations import IncarnationIndex
+from meshnet.crdt.mapping import MapItems, equals_plain_mapping
 from meshnet.crdt.sorted_list import SortedList
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 from meshnet.wire.cursor import Cursor, MalformedError, pack_text
@@ -109,12 +113,12 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
     @abstractmethod
     def _read_put(self, cursor: Cursor) -> _Put: ...
 
-    def __contains__(self, key: str) -> bool:
+    def __contains__(self, key: object) -> bool:
         return key in self._by_key
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the live keys of the observed-remove set or map in arbitrary order."""
-        return iter(self._by_key)
+        return (key for key in list(self._by_key) if key in self._by_key)
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -461,11 +465,24 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         return delta
 
 
-class OrSet(_ObservedRemove[ElementChange]):
-    """An observed-remove CRDT set of strings, in which an add wins over a concurrent removal."""
+class OrSet(_ObservedRemove[ElementChange], AbstractSet[str]):
+    """An observed-remove CRDT set of strings, in which an add wins over a concurrent removal.
+
+    Iteration tolerates concurrent updates: it skips removed elements, and may omit added ones.
+    The set operators return a `frozenset`.
+    """
 
     __slots__ = ()
     name = "or-set"
+
+    @classmethod
+    def _from_iterable(cls, elements: Iterable[T]) -> frozenset[T]:
+        return frozenset(elements)
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, AbstractSet) and not isinstance(other, Lattice):
+            return self._by_key.keys() == other
+        return super().__eq__(other)
 
     def add(self, origin: Origin, element: str) -> Self:
         """Return a delta that adds ``element``. Raises ValueError if the element is invalid.
@@ -491,11 +508,13 @@ class OrSet(_ObservedRemove[ElementChange]):
         return _Put(cursor.read_text(MAX_KEY_BYTES), 0, b"")
 
 
-class OrMap(_ObservedRemove[KeyChange]):
+class OrMap(_ObservedRemove[KeyChange], Mapping[str, bytes]):
     """An observed-remove CRDT map, in which a put wins over a concurrent removal.
 
     Among concurrent puts, the highest Lamport counter is visible, then the highest dot. The next
     put or removal replaces them all.
+
+    Iteration tolerates concurrent updates: it skips removed keys, and may omit added ones.
     """
 
     __slots__ = ()
@@ -506,14 +525,23 @@ class OrMap(_ObservedRemove[KeyChange]):
             raise KeyError(key)
         return put.value
 
-    def get(self, key: str) -> bytes | None:
-        put = self._winner(key)
-        return put.value if put is not None else None
+    @overload
+    def get(self, key: str) -> bytes | None: ...
 
-    def items(self) -> Iterator[tuple[str, bytes]]:
-        """Yield the observed-remove map's keys and values in arbitrary order."""
-        for key in self:
-            yield key, self[key]
+    @overload
+    def get(self, key: str, default: T) -> bytes | T: ...
+
+    def get(self, key: str, default: object = None) -> object:
+        """Return the value of ``key``, or ``default`` if the map lacks it."""
+        put = self._winner(key)
+        return put.value if put is not None else default
+
+    def items(self) -> MapItems:
+        """Return a view of the keys and values, in arbitrary order."""
+        return MapItems(self, lambda: ((key, self[key]) for key in self))
+
+    def __eq__(self, other: object) -> bool:
+        return super().__eq__(other) or equals_plain_mapping(self, other)
 
     def put(self, origin: Origin, key: str, value: bytes) -> Self:
         """Return a delta that sets ``key`` in the CRDT map. Raises ValueError for bad input."""

@@ -86,6 +86,26 @@ def test_rpc_example_returns_the_response() -> None:
     asyncio.run(asyncio.wait_for(run_rpc_example(), 30))
 
 
+def test_cache_example_keeps_the_key_of_the_command_across_a_restart(tmp_path: Path) -> None:
+    command, replica = python_blocks(section(page("guides/library.md"), "Sync and replication"))
+
+    async def test() -> None:
+        printed: asyncio.Queue[tuple[object, ...]] = asyncio.Queue()
+        names: dict[str, Any] = {"__name__": "", "print": lambda *what: printed.put_nowait(what)}
+        exec(command.replace('":0"', '"127.0.0.1:0"') + replica, names)
+        for is_restart in (False, True):
+            async with Mesh(MeshConfig(listen="127.0.0.1:0")) as seed:
+                serving = asyncio.create_task(names["serve"](tmp_path, "127.0.0.1:0", seed.address))
+                assert await printed.get() == ("loaded", {"k": b"v"} if is_restart else {})
+                if not is_restart:
+                    await names["put"](seed.address, "k", "v")
+                    assert await printed.get() == ("k", b"v")
+                serving.cancel()
+                await asyncio.wait([serving])
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+
+
 def test_state_examples_persist_identity_and_journal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,11 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support.pages import page, python_blocks, section
 from support.tree import ROOT
 
 PROGRAM = """
+from collections.abc import Iterator, Mapping, Set
+
 from meshnet import Channel, Mesh
-from meshnet.crdt import Counter, Lattice, LwwMap, LwwRegister, OrSet
+from meshnet.crdt import Counter, Lattice, LwwMap, LwwRegister, OrMap, OrSet
 from meshnet.events import PeerGone, PeerReachable
 
 class Words(Lattice[str]): ...
@@ -29,6 +32,15 @@ async def program(mesh: Mesh, words: Channel[Words]) -> None:
                 reveal_type(nickname)
             case PeerGone():
                 reveal_type(event.reason)
+
+async def read(mesh: Mesh, names: LwwMap, tasks: OrMap, members: OrSet) -> Set[str]:
+    await mesh.wait_for_channel("names", LwwMap)
+    maps: list[Mapping[str, bytes]] = [names, tasks, dict(names), dict(tasks.items())]
+    items: Iterator[tuple[str, bytes]] = names.items()
+    reveal_type(names.get("k"))
+    reveal_type(tasks.get("k", b""))
+    reveal_type(names.get("k", 0))
+    return members if members == {"a"} else members & names.keys()
 """
 REVEALED = [
     "str",
@@ -39,15 +51,22 @@ REVEALED = [
     "meshnet.events.PeerGone",
     "str",
     "Literal['goodbye'] | Literal['lost']",
+    "bytes | None",
+    "bytes",
+    "bytes | int",
 ]
 
 
 def test_changes_and_events_have_types(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
+    guide = python_blocks(section(page("guides/library.md"), "Sync and replication"))
+    programs = [program, tmp_path / "put.py", tmp_path / "serve.py"]
+    for path, source in zip(programs[1:], guide, strict=True):
+        path.write_text(source)
     # With the project's configuration, mypy reuses its cache for the library.
     command = [sys.executable, "-m", "mypy", "--config-file", str(ROOT / "pyproject.toml")]
-    found = subprocess.run([*command, program], cwd=ROOT, capture_output=True, text=True)
+    found = subprocess.run([*command, *programs], cwd=ROOT, capture_output=True, text=True)
     lines = found.stdout.splitlines()
     revealed = [line.split('"')[1] for line in lines if "Revealed type" in line]
     assert revealed == REVEALED, found.stdout
