@@ -22,3 +22,8 @@ def has_switch(rundir: Path) -> bool:
     with contextlib.suppress(PermissionError):
         return get_database_path(rundir).exists()
     return False
+
+
+# The names of releases bd527c6 and 3f6db9c.
+default_rundir = get_default_rundir
+database_in = get_database_path

@@ -47,6 +47,11 @@ class FlowKind(enum.IntEnum):
     """The sender was reported recently, so its packets are dropped without a packet-in."""
     REJECTED = 6
 
+    # The names of releases bd527c6 and 3f6db9c.
+    TO_GROUP = MULTICAST
+    KNOWN = MUTED
+    REFUSED = REJECTED
+
     @property
     def table(self) -> int:
         return REJECT_TABLE if self in (FlowKind.MUTED, FlowKind.REJECTED) else 0
@@ -246,6 +251,12 @@ class Connection:
             raise FastPathError("another process removed one of the fast path's flows")
         self._forget(*flow)  # The flow timed out.
 
+    # The names of releases bd527c6 and 3f6db9c.
+    tell = update_flows
+    add_for_a_while = add_temporary_flow
+    packets_in = read_packet_ins
+    packets = count_packets
+
 
 def _has_more_parts(reply: Message) -> bool:
     return reply.kind == openflow.MULTIPART_REPLY and openflow.has_more(reply)
@@ -253,3 +264,8 @@ def _has_more_parts(reply: Message) -> bool:
 
 def _build_lost_error(error: Exception) -> FastPathError:
     return FastPathError(f"Open vSwitch has stopped or does not respond: {error}")
+
+
+# The names of releases bd527c6 and 3f6db9c.
+Kind = FlowKind
+REFUSED_TABLE = REJECT_TABLE

@@ -360,6 +360,9 @@ class OdpTunnels:
         }.get(error.errno or 0, str(error.strerror))
         return f"no Open vSwitch datapath: {reason}"
 
+    # The names of releases bd527c6 and 3f6db9c.
+    begin, end, dropped = prepare, finish, read_drop_counts
+
 
 def remove_stale_datapaths(peer: PeerName) -> list[str]:
     """Delete the OVS kernel datapaths that a killed node of ``peer`` left; return their names.
@@ -382,3 +385,7 @@ def _remove_datapath(name: str) -> None:
         family = genetlink.resolve_family("ovs_datapath")
         request = odp.HEADER.pack(0) + odp.pack_datapath_name(pack_str(name))
         genetlink.request(family, odp.DELETE, request)
+
+
+# The names of releases bd527c6 and 3f6db9c.
+remove_leftovers = remove_stale_datapaths

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.errors import FastPathError
+from meshnet.ovs import get_database_path, get_default_rundir
 
 _DATABASE = "Open_vSwitch"
 _REPLY_TIMEOUT_S = 1.0
@@ -95,3 +96,9 @@ def _read_result(server: socket.socket) -> list[dict[str, Any] | None]:
                 if message.get("error") is not None:
                     raise ValueError(str(message["error"]))
                 return list(message["result"])
+
+
+# The names of releases bd527c6 and 3f6db9c.
+closed_to_us = describe_access_error
+database_in = get_database_path
+default_rundir = get_default_rundir
