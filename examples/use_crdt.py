@@ -6,11 +6,11 @@ Replicas that receive the same updates converge, regardless of order and duplica
 import os
 import sys
 
+from meshnet import PeerName
 from meshnet.crdt import Counter, LwwMap, Origin, OrSet
-from meshnet.wire.identity import Identity
 
 # A write's origin: a peer name, and the incarnation of its persistent state.
-ALICE, BOB = (Origin(Identity.of_seed(os.urandom(32)).name, 1) for _ in range(2))
+ALICE, BOB = (Origin(PeerName(os.urandom(16)), 1) for _ in range(2))
 
 
 def main() -> None:

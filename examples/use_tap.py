@@ -7,14 +7,11 @@ import sys
 import time
 from ipaddress import IPv4Interface
 
+from meshnet import PeerName
 from meshnet.errors import TapError
-from meshnet.linux.addresses import add_address
-from meshnet.tap.device import Tap
-from meshnet.wire.identity import Identity
+from meshnet.tap import Tap, add_address
 
-KERNEL_ADDRESS = IPv4Interface(
-    "198.18.0.1/30"
-)  # the kernel's address, from the RFC 2544 test range
+KERNEL_ADDRESS = IPv4Interface("198.18.0.1/30")  # from the RFC 2544 test range
 HOST_IP = b"\xc6\x12\x00\x02"  # 198.18.0.2: the emulated host
 HOST_MAC = b"\x02\x00\x00\x00\x00\x02"
 ARP, IPV4 = b"\x08\x06", b"\x08\x00"
@@ -39,7 +36,7 @@ def build_reply(frame: bytes) -> bytes | None:
 
 def main() -> None:
     try:
-        tap = Tap("example0", Identity.of_seed(os.urandom(32)).name, 1376)
+        tap = Tap("example0", PeerName(os.urandom(16)), 1376)
     except TapError as error:  # usually a lack of privileges
         sys.exit(str(error))
     try:

@@ -10,11 +10,7 @@ import sys
 
 from meshnet.errors import AuthenticationError
 from meshnet.ids import Endpoint, PeerName
-from meshnet.wire import noise
-from meshnet.wire.ciphers import CIPHERS, CipherId
-from meshnet.wire.datagram import HEADER
-from meshnet.wire.identity import Identity
-from meshnet.wire.session import Session
+from meshnet.wire import CIPHERS, HEADER, XX_PSK3, CipherId, HandshakeState, Identity, Role, Session
 
 PSK = os.urandom(32)  # the pre-shared key
 CIPHER = CIPHERS[CipherId.CHACHA20_POLY1305]
@@ -24,11 +20,11 @@ REMOTE = Endpoint("192.0.2.1", 6783)  # a placeholder: these sockets need no add
 class Party:
     """One party to the handshake, with its keys and its socket."""
 
-    def __init__(self, role: noise.Role, sock: socket.socket) -> None:
+    def __init__(self, role: Role, sock: socket.socket) -> None:
         self.identity = Identity.of_seed(os.urandom(32))
         self.sock = sock
-        self.handshake = noise.HandshakeState.start(
-            noise.XX_PSK3,
+        self.handshake = HandshakeState.start(
+            XX_PSK3,
             role,
             prologue=b"use_wire",
             static=self.identity.static,
@@ -52,7 +48,7 @@ class Party:
 
 def main() -> None:
     one, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-    a, b = Party(noise.Role.INITIATOR, one), Party(noise.Role.RESPONDER, other)
+    a, b = Party(Role.INITIATOR, one), Party(Role.RESPONDER, other)
     for writer, reader in ((a, b), (b, a), (a, b)):
         writer.step()
         reader.step()

@@ -1,11 +1,24 @@
-"""Delta-state CRDTs and their encoding as channel entries (wire.md section 6.9).
+"""Delta-state CRDTs: replicas that merge the same deltas converge, in any order.
 
-Names are imported lazily, because a node needs no concrete type until a channel opens.
+`Mesh.channel` replicates these types, but they need no network. A mutator only returns a delta,
+which `apply` merges into a replica. docs/internals/wire.md section 6.9 specifies their encoding.
+
+    from meshnet import PeerName
+    from meshnet.crdt import Origin, OrSet
+
+    alice = Origin(PeerName(bytes(16)), 1)  # the writer, and the incarnation of its state
+    here, there = OrSet(), OrSet()
+    delta = here.add(alice, "apple")
+    here.apply(delta)
+    there.apply(delta)
+    assert "apple" in there and here == there
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+
+from meshnet.exports import export_lazily
 
 if TYPE_CHECKING:
     from meshnet.crdt.base import CounterExhausted as CounterExhausted
@@ -21,22 +34,25 @@ if TYPE_CHECKING:
     from meshnet.crdt.orset import OrMap as OrMap
     from meshnet.crdt.orset import OrSet as OrSet
     from meshnet.wire.cursor import MalformedError as MalformedError
-
-_MODULES = {
-    "Counter": "meshnet.crdt.counter",
-    "CounterExhausted": "meshnet.crdt.base",
-    "ElementChange": "meshnet.crdt.base",
-    "KeyChange": "meshnet.crdt.base",
-    "KeyedLattice": "meshnet.crdt.base",
-    "Lattice": "meshnet.crdt.base",
-    "LwwMap": "meshnet.crdt.lww",
-    "LwwRegister": "meshnet.crdt.lww",
-    "MalformedError": "meshnet.wire.cursor",
-    "OrMap": "meshnet.crdt.orset",
-    "OrSet": "meshnet.crdt.orset",
-    "Origin": "meshnet.crdt.dots",
-    "ValueChange": "meshnet.crdt.base",
-}
+else:
+    __getattr__, __dir__ = export_lazily(
+        __name__,
+        {
+            "meshnet.crdt.base": [
+                "CounterExhausted",
+                "ElementChange",
+                "KeyChange",
+                "KeyedLattice",
+                "Lattice",
+                "ValueChange",
+            ],
+            "meshnet.crdt.counter": ["Counter"],
+            "meshnet.crdt.dots": ["Origin"],
+            "meshnet.crdt.lww": ["LwwMap", "LwwRegister"],
+            "meshnet.crdt.orset": ["OrMap", "OrSet"],
+            "meshnet.wire.cursor": ["MalformedError"],
+        },
+    )
 
 __all__ = [
     "Counter",
@@ -53,15 +69,3 @@ __all__ = [
     "Origin",
     "ValueChange",
 ]
-
-
-def __getattr__(name: str) -> object:
-    if name not in _MODULES:
-        raise AttributeError(f"module 'meshnet.crdt' has no attribute {name!r}")
-    import importlib
-
-    return getattr(importlib.import_module(_MODULES[name]), name)
-
-
-def __dir__() -> list[str]:
-    return sorted(__all__)

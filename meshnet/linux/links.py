@@ -279,6 +279,11 @@ def build_aux_name(tap: str, suffix: str) -> str:
     return name
 
 
+def is_aux_name(name: str, tap: str) -> bool:
+    """Return True if `build_aux_name` derives ``name`` from ``tap``."""
+    return name == build_aux_name(tap, name.rpartition("-")[2])
+
+
 def generate_port_mac(*, is_tap: bool = False) -> bytes:
     """Generate a random, very high MAC address for a bridge port.
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from meshnet.aio.mesh import Mesh
 from meshnet.features import load
-from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.features.services import supports_services
 from meshnet.ids import ENFORCES_POLICY, SUPPORTS_SERVICES, Interface, PeerName
 from meshnet.linux.monitor import LinkCache
@@ -35,6 +34,7 @@ from meshnet.node.sd_notify import STOPPING, has_service_manager, notify
 from meshnet.node.state_damage import find_damage_troubles
 from meshnet.node.takeover.predecessor import Predecessor
 from meshnet.node.takeover.successor import Successor
+from meshnet.ovs.stale_tunnels import remove_tunnels
 from meshnet.settings.core import FEATURE, TAKE_OVER
 from meshnet.settings.options import EXIT_REPLACED, NodeConfig
 from meshnet.store.state import FileState

@@ -12,8 +12,14 @@ import pytest
 
 import meshnet
 import meshnet.crdt
+import meshnet.ovs
+import meshnet.tap
+import meshnet.vxlan
+import meshnet.wire
+from support.examples import get_docstring_program
 from support.tree import PACKAGE
 
+LAZY_LAYERS = [meshnet.wire, meshnet.crdt, meshnet.tap, meshnet.ovs]
 HEAVY = {"asyncio", "attr", "attrs", "nacl", "ssl", "socket", "uvloop", "click", "rich", "pytun"}
 
 
@@ -53,20 +59,38 @@ def test_public_name_resolves_as_type_checkers_expect(name: str, home: tuple[str
         assert value is getattr(importlib.import_module(module), attribute)
 
 
-@pytest.mark.parametrize(("name", "home"), names_for_type_checkers("crdt").items())
-def test_public_crdt_name_resolves_as_type_checkers_expect(
-    name: str, home: tuple[str, str]
-) -> None:
-    module, attribute = home
-    assert getattr(meshnet.crdt, name) is getattr(importlib.import_module(module), attribute)
+@pytest.mark.parametrize("package", LAZY_LAYERS)
+def test_type_checkers_and_users_see_the_same_names_in_a_layer(package: ModuleType) -> None:
+    homes = names_for_type_checkers(package.__name__.removeprefix("meshnet."))
+    for name, (module, attribute) in homes.items():
+        assert getattr(package, name) is getattr(importlib.import_module(module), attribute)
+    assert set(homes) | (vars(package).keys() & package.__all__) == set(package.__all__)
+    assert dir(package) == sorted(package.__all__)
 
 
-def test_type_checkers_and_users_see_the_same_crdt_names() -> None:
-    assert set(names_for_type_checkers("crdt")) == set(meshnet.crdt.__all__)
-    assert dir(meshnet.crdt) == sorted(meshnet.crdt.__all__)
+@pytest.mark.parametrize("package", LAZY_LAYERS)
+def test_importing_a_layer_loads_none_of_its_exports(package: ModuleType) -> None:
+    """Otherwise the node would load all of them with any one module of the layer."""
+    code = f"import sys, {package.__name__}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    ours = {name for name in loaded if name.startswith("meshnet.")}
+    assert ours == {package.__name__, "meshnet.exports"}
 
 
-@pytest.mark.parametrize("package", [meshnet, meshnet.crdt])
+@pytest.mark.parametrize("package", [*LAZY_LAYERS, meshnet.vxlan])
+def test_layer_works_without_the_runtime_and_the_node(package: ModuleType) -> None:
+    code = f"import sys; from {package.__name__} import *; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {"meshnet.aio.mesh", "meshnet.features", "meshnet.node"} & set(loaded) == set()
+
+
+@pytest.mark.parametrize("package", [meshnet.wire, meshnet.crdt])
+def test_program_in_the_docstring_of_a_layer_runs(package: ModuleType) -> None:
+    """The other layers need root: see tests/netns/test_netns_layers.py."""
+    exec(get_docstring_program(package), {})
+
+
+@pytest.mark.parametrize("package", [meshnet, *LAZY_LAYERS])
 def test_an_unknown_name_is_an_attribute_error(package: ModuleType) -> None:
     with pytest.raises(AttributeError, match="no_such_name"):
         package.no_such_name  # noqa: B018

@@ -13,13 +13,13 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
-from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.ids import Endpoint, PeerName
 from meshnet.linux.fastpath.kernel_path import Inheritance, KernelPath
 from meshnet.linux.fastpath.tunnels import require_link
 from meshnet.linux.fastpath.vxlan import VxlanTunnels
 from meshnet.linux.firewall.nftables import list_tables
 from meshnet.linux.links import delete_link
+from meshnet.ovs.stale_tunnels import remove_tunnels
 from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED
 from netns.fast_path import VNI, VXLAN_PORT
 from netns.takeover import (

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
+from types import ModuleType
 
 from support.tree import ROOT
 
@@ -47,3 +49,10 @@ def broken_copy(name: str, directory: Path, right: str, wrong: str) -> Path:
     copy = directory / name
     copy.write_text(text.replace(right, wrong), encoding="utf-8")
     return copy
+
+
+def get_docstring_program(package: ModuleType) -> str:
+    """Return the indented lines of a package's docstring, which show its use."""
+    lines = [line for line in (package.__doc__ or "").splitlines() if line.startswith("    ")]
+    assert lines, f"the docstring of {package.__name__} has no program"
+    return textwrap.dedent("\n".join(lines))

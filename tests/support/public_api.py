@@ -12,6 +12,7 @@ import json
 import sys
 import textwrap
 from functools import cache
+from pathlib import Path
 
 # The import paths that docs, examples, entry points and installed launchers use.
 PUBLIC_MODULES = [
@@ -30,10 +31,12 @@ PUBLIC_MODULES = [
     "meshnet.http.streams",
     "meshnet.ids",
     "meshnet.linux.addresses",
+    "meshnet.ovs",
     "meshnet.ports",
     "meshnet.report",
     "meshnet.settings.core",
     "meshnet.settings.setting",
+    "meshnet.tap",
     "meshnet.tap.device",
     "meshnet.testing",
     "meshnet.testing.crdt_strategies",
@@ -41,6 +44,8 @@ PUBLIC_MODULES = [
     "meshnet.testing.strategies",
     "meshnet.troubles",
     "meshnet.values",
+    "meshnet.vxlan",
+    "meshnet.wire",
     "meshnet.wire.ciphers",
     "meshnet.wire.datagram",
     "meshnet.wire.identity",
@@ -101,10 +106,16 @@ def describe(path, value):
             yield f"{path}.{name}", describe_parameters(getattr(value, name, None))
 
 
+def is_in_release(path):
+    """Return True if the release has this module. `find_spec` also sees an editable install."""
+    location = Path(importlib.import_module("meshnet").__file__).parents[1] / path.replace(".", "/")
+    return location.is_dir() or location.with_suffix(".py").is_file()
+
+
 def describe_api(extra_names):
     """Describe `PUBLIC_MODULES`, and ``extra_names``, which maps labels to ``module:name``."""
     api = {}
-    for path in PUBLIC_MODULES:
+    for path in filter(is_in_release, PUBLIC_MODULES):
         module = importlib.import_module(path)
         for name in list_exports(module):
             api.update(describe(f"{path}.{name}", getattr(module, name)))

@@ -7,13 +7,13 @@ import logging
 from collections.abc import Sequence
 
 from meshnet.errors import MeshError
-from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.ids import PeerName
 from meshnet.linux.bridge import find_node_tap, is_node_device
-from meshnet.linux.links import Link, build_aux_name, delete_link, list_links
+from meshnet.linux.links import Link, delete_link, is_aux_name, list_links
 from meshnet.linux.orphan_bridges import StartingNode, clean_up_bridges, find_device_owners
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.network_state import HostNetwork
+from meshnet.ovs.stale_tunnels import remove_tunnels
 from meshnet.settings.options import NodeConfig
 
 # Keeps log lines readable.
@@ -29,7 +29,7 @@ def clean_up_at_start(peer: PeerName, tap: str | None, config: NodeConfig) -> No
     tunnels left under another peer name, from before the node lost its state.
     """
     links = list_links()
-    aux_names = [link.name for link in links if tap and _is_aux_name(link.name, tap)]
+    aux_names = [link.name for link in links if tap and is_aux_name(link.name, tap)]
     bridge_name = select_bridge(config)
     others = find_device_owners(links, aux_names, bridge_name) - {peer}
     for other in others:
@@ -46,10 +46,6 @@ def clean_up_at_start(peer: PeerName, tap: str | None, config: NodeConfig) -> No
                 "another bridge stays without the mesh, as others are attached to it",
                 extra={"device": orphan.bridge.name, "text": abbreviate_names(orphan.users)},
             )
-
-
-def _is_aux_name(name: str, tap: str) -> bool:
-    return name == build_aux_name(tap, name.rpartition("-")[2])
 
 
 def abbreviate_names(names: Sequence[str]) -> str:

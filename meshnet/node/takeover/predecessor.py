@@ -16,7 +16,6 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks, wait_readable
 from meshnet.errors import StateError, reason_of
 from meshnet.features.fastpath import FASTPATH_PORT
-from meshnet.features.fastpath.stale_tunnels import remove_tunnels
 from meshnet.features.workers import WORKERS
 from meshnet.ids import PeerName, split_host_port
 from meshnet.node.sd_notify import has_service_manager
@@ -26,6 +25,7 @@ from meshnet.node.takeover.protocol import (
     Credentials,
     describe_data_path,
 )
+from meshnet.ovs.stale_tunnels import remove_tunnels
 from meshnet.ports import OffloadPort
 from meshnet.settings.core import TAKE_OVER
 from meshnet.settings.setting import Settings

@@ -1,23 +1,23 @@
-"""Removes the fast path state that a node has left in the kernel, whichever driver it used."""
+"""Removes the VXLAN devices, IPsec state and rules that a peer's fast path left in the kernel."""
 
 from __future__ import annotations
 
-import contextlib
+from collections.abc import Callable
 
-from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
 from meshnet.linux import bridge
 from meshnet.linux.fastpath import ipsec
 from meshnet.linux.links import list_links, set_link
-from meshnet.ovs import get_default_rundir, has_switch
 
 
-def remove_tunnels(peer: PeerName, *, tap: str = "") -> list[str]:
-    """Remove a stopped node's still forwarding tunnels; return their names. Raises OSError.
+def remove_vxlan_tunnels(
+    peer: PeerName, *, tap: str = "", remove_switches: Callable[[bool], list[str]] = lambda _: []
+) -> list[str]:
+    """Remove a stopped peer's still forwarding tunnels; return their names. Raises OSError.
 
     ``tap`` names the TAP device of a running successor, which stays on its bridge.
+    ``remove_switches`` removes what feeds the tunnels; its argument says whether devices remain.
     """
-    removed: list[str] = []
     alias = bridge.build_alias(peer)
     links = list_links()
     bridges = {link.index for link in links if link.kind == "bridge"}
@@ -28,18 +28,12 @@ def remove_tunnels(peer: PeerName, *, tap: str = "") -> list[str]:
             # Detach first, because the daemon that owns the device may not be running.
             set_link(link.index, master=0)
     ipsec.remove_keys(peer)
+    removed = remove_switches(bool(stale))
     if stale:
         from meshnet.linux.fastpath import fwmark, icmp_filter, vxlan
-        from meshnet.ovs import odp
 
-        removed = odp.remove_stale_datapaths(peer) + vxlan.remove_stale_devices(peer)
+        removed += vxlan.remove_stale_devices(peer)
         fwmark.remove_mark_rules(peer)
         icmp_filter.remove_icmp_filter(peer)
-    if has_switch(get_default_rundir()):
-        # A switch restarted since then has recreated the bridge's device without its alias.
-        from meshnet.ovs import switch
-
-        with contextlib.suppress(FastPathError):
-            removed += switch.remove_stale_bridges(peer)
     ipsec.remove_policies(peer)  # Last, so that nothing is sent in plaintext meanwhile.
     return removed

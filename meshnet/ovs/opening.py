@@ -1,0 +1,67 @@
+"""Opens the Open vSwitch fast path for a mesh."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Literal
+
+from meshnet.errors import ConfigError
+from meshnet.fastpath import open_kernel_path
+from meshnet.linux import kernel
+from meshnet.linux.kernel.probes import has_openvswitch
+from meshnet.ovs.stale_tunnels import remove_tunnels
+
+if TYPE_CHECKING:
+    from meshnet.aio.mesh import Mesh
+    from meshnet.ids import PeerName
+    from meshnet.linux.fastpath.tunnels import Tunnels
+    from meshnet.ports import FastPath
+
+
+async def open_fast_path(
+    mesh: Mesh,
+    *,
+    port: int | None = None,
+    driver: Literal["ovs", "odp"] | None = None,
+    vxlan_fallback: bool = False,
+) -> FastPath:
+    """Offload a running mesh's forwarding to Open vSwitch, and return the fast path.
+
+    The mesh closes the fast path when it stops. ``port`` is the tunnels' UDP port, by default the
+    one after the mesh's own.
+
+    The driver ``ovs`` uses the host's ovs-vswitchd, and ``odp`` programs the kernel datapath
+    without a daemon. By default, the first of them that forwards in the kernel is used. Only an
+    explicit ``ovs`` also accepts the slow user-space datapath. With ``vxlan_fallback``, the driver
+    of `meshnet.vxlan` is tried last. The fast path repeats this selection after every failure.
+
+    Raises FastPathError if the TAP device is not on a bridge or no driver works; the mesh then
+    keeps forwarding in user space. Raises ConfigError for an invalid argument or a mesh without a
+    TAP device, and LocalProtocolError if the mesh is stopped or has a fast path.
+    """
+    if driver not in ("ovs", "odp", None):
+        raise ConfigError(f"invalid Open vSwitch driver {driver!r}: expected 'ovs' or 'odp'")
+
+    def create_drivers(tap: str, peer: PeerName, *, vni: int, port: int) -> list[Tunnels]:
+        drivers: list[Tunnels] = []
+        # A running ovs-vswitchd comes first, because it deletes all other kernel datapaths when it
+        # starts or gets its first bridge (open_dpif_backer in its ofproto/ofproto-dpif.c).
+        if driver != "odp":
+            from meshnet.ovs.switch import SwitchTunnels
+
+            drivers.append(SwitchTunnels(tap, peer, vni=vni, port=port, kernel_only=not driver))
+        if driver != "ovs":
+            from meshnet.ovs.odp import OdpTunnels
+
+            drivers.append(OdpTunnels(tap, peer, vni=vni, port=port))
+        if vxlan_fallback:
+            from meshnet.linux.fastpath.vxlan import VxlanTunnels
+
+            drivers.append(VxlanTunnels(tap, peer, vni=vni, port=port))
+        return drivers
+
+    path = await open_kernel_path(mesh, port, create_drivers, remove_tunnels)
+    # An adopted path has tried no other driver.
+    if path.driver == "vxlan" and driver != "ovs" and not await asyncio.to_thread(has_openvswitch):
+        path.driver_errors.setdefault("odp", kernel.OPENVSWITCH.absence)
+    return path
