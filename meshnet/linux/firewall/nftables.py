@@ -425,7 +425,8 @@ def read_element_counters(table: TableId, name: str) -> dict[bytes, tuple[int, f
     Raises OSError.
     """
     found = {}
-    for each in _dump_elements(table, name):
+    # On Linux 5.10, the elements in a table of an earlier release have no counter.
+    for each in (each for each in _dump_elements(table, name) if _ELEM_EXPR in each):
         counter = dict(parse_attrs(dict(parse_attrs(each[_ELEM_EXPR]))[_EXPR_DATA]))
         packets = int.from_bytes(counter[_COUNTER_PACKETS], "big")
         lifetime_s = int.from_bytes(each[_ELEM_EXPIRATION], "big") / 1000

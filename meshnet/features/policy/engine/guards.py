@@ -50,7 +50,7 @@ chain forgery {{
   ether type ip6 ip6 saddr :: drop
   ether type arp arp saddr ip 0.0.0.0 drop
   counter name {FORGED}
-  update @{FORGED} {{ iifname }}
+  update @{FORGED} {{ iifname counter }}
   drop
 }}
 chain from_ipv4 {{

@@ -178,12 +178,13 @@ chain {name} {{
   tcp flags & (syn | ack) != syn {verdict}
   ether saddr {probe_mac} {verdict}
   counter name {name}
-  meta l4proto {{ tcp, udp, sctp }} update @{name}{v} {{ {ip} saddr . {ip} daddr . meta l4proto . th dport }}
-  meta l4proto != {{ tcp, udp, sctp }} update @{name}_portless{v} {{ {ip} saddr . {ip} daddr . meta l4proto }}
+  meta l4proto {{ tcp, udp, sctp }} update @{name}{v} {{ {ip} saddr . {ip} daddr . meta l4proto . th dport counter }}
+  meta l4proto != {{ tcp, udp, sctp }} update @{name}_portless{v} {{ {ip} saddr . {ip} daddr . meta l4proto counter }}
   {verdict}
 }}
 """  # noqa: E501  # An nftables rule is one line.
-LOG_OPTIONS = f"flags dynamic, timeout; timeout {LOG_TIMEOUT_S}s; size {MAX_LOGGED_FLOWS}; counter;"
+# The rules add each element's counter, because Linux 5.10 would ignore one that the set declares.
+LOG_OPTIONS = f"flags dynamic, timeout; timeout {LOG_TIMEOUT_S}s; size {MAX_LOGGED_FLOWS};"
 MLD_TYPES = "{ mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report }"
 _ANY_NETWORK = {4: "0.0.0.0/0", 6: "::/0"}
 _ANY_HOST = Workload("", {KIND: ("host",), IS_POD: ("no",)}, (), is_pending=True)

@@ -114,9 +114,8 @@ chain {name} {{
   meta l4proto {{ tcp, udp }} dnat {ip} to {key} . {slot} map @backends{suffix}
 }}
 """
-_COUNTING = (
-    f"flags dynamic, timeout; timeout {REJECTION_TIMEOUT_S}s; size {MAX_REJECTIONS}; counter;"
-)
+# The rule adds each element's counter, because Linux 5.10 would ignore one that the set declares.
+_COUNTING = f"flags dynamic, timeout; timeout {REJECTION_TIMEOUT_S}s; size {MAX_REJECTIONS};"
 # The host answers pings for the VIPs.
 _TO_VIP = """
 chain to_vip{v} {{
@@ -172,7 +171,7 @@ chain nat_output {{
 chain refuse {{
   ct state invalid drop
   {ip} daddr . meta l4proto . th dport @served{v} drop
-  meta l4proto {{ tcp, udp }} update @rejected{v} {{ {ip} saddr . {ip} daddr . {l4} }}
+  meta l4proto {{ tcp, udp }} update @rejected{v} {{ {ip} saddr . {ip} daddr . {l4} counter }}
   meta l4proto tcp reject with tcp reset
   meta l4proto udp reject
 }}
