@@ -98,6 +98,7 @@ class DefaultsContract:
 
     def test_nodes_start_without_a_warning(self, lab):
         assert lab.list_warnings() == []
+        assert not any("address restored" in host.log_text() for host in lab.hosts)
         assert [host.troubles() for host in lab.hosts] == [{}, {}]
 
     def test_bulk_traffic_between_containers_is_intact_and_encrypted(self, lab):
@@ -150,6 +151,12 @@ class DefaultsContract:
         with Prober() as prober:
             allowed = list_probes(lab.api, lab.db, 5432) + list_probes(lab.db, lab.web, 5432)
             prober.check(allowed, refused + list_probes(lab.api, lab.db, 5433))
+
+        def list_refused_ports():
+            flows = lab.hosts[1].call_api("GET", "policy/refused")["flows"]
+            return {each.get("port") for each in flows if each["packets"]}
+
+        wait_until(lambda: list_refused_ports() >= {5432, 5433}, 30, "the refused flows")
 
     def test_port_guards_drop_forged_frames(self, lab):
         sender, target, victim = map(forged_frames.read_identity, (lab.web, lab.stranger, lab.api))

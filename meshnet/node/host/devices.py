@@ -245,8 +245,8 @@ class HostDevices:
 
     def _restore_addresses(self, link: Link, entries: Iterable[HostAddress]) -> None:
         """Restore the IPv6 addresses that Linux removed; the resulting event announces them."""
-        present = {e.cidr: e.ours for e in entries}
-        ours = {address for address, ours in present.items() if ours or address in self._configured}
+        desired = {*self._configured, *self._allocated}  # Linux marks them only from 5.18 on.
+        ours = {entry.cidr for entry in entries if entry.ours or entry.cidr in desired}
         lost = self._restorer.update(ours, has_changed=self._has_changed, is_up=link.is_up)
         self._has_changed = False
         for address in lost:
