@@ -42,12 +42,7 @@ deep: ## Run the full matrices, about three hours: all simulation seeds, 100,000
 	  DEEP=1 HYPOTHESIS_PROFILE=ci .venv/bin/pytest -n auto --dist worksteal --timeout 600 tests/sim tests/property && \
 	  tools/deps.sh deep && tools/engines.sh system && \
 	  tools/vm.sh kernel-{bullseye,trixie,bookworm-arm64} nft-forky && tools/vm-root.sh arm64 && \
-	  DEEP=1 .venv/bin/pytest tests/netns/test_netns_bulk.py tests/netns/test_netns_mixed_burst.py tests/netns/test_netns_path_mtu.py \
-	    tests/netns/test_netns_nat_traversal.py tests/netns/test_netns_tcp_fallback.py \
-	    tests/netns/test_netns_fastpath.py tests/netns/test_netns_firewall_matrix.py tests/netns/test_netns_multicast.py \
-	    tests/netns/test_netns_compose.py tests/netns/test_netns_policy_{oracle,churn,tables,firewalls}.py \
-	    tests/netns/test_netns_balancer{,_failures,_firewalls}.py tests/netns/test_netns_view_usage.py \
-	    tests/netns/test_netns_{defaults,degradation,first_use,nft_versions,overlay_mtu}.py && \
+	  DEEP=1 .venv/bin/pytest tests/netns && \
 	  DEEP=1 .venv/bin/pytest tests/uml && \
 	  DEEP=1 .venv/bin/pytest tests/vm && \
 	  DEEP=1 .venv/bin/pytest tests/kubernetes; \

@@ -310,6 +310,16 @@ def drain_socket(listener: socket.socket) -> list[bytes]:
     return frames
 
 
+SLOW_CONTRACT_TESTS = (
+    "test_oversized_packet_is_delivered_or_gets_an_icmp_error",
+    "test_blocked_port_fails_over_and_recovers",
+    "test_broadcast_is_not_duplicated_during_fallback_and_recovery",
+    "test_fast_path_is_not_used_after_the_path_mtu_shrinks",
+    "test_fast_path_follows_a_roaming_peer",
+    "test_fast_path_follows_a_mac_that_moves_between_hosts",
+)
+
+
 class FastPathContract:
     """The tests that every fast path driver must pass. ``driver`` is the ``--fastpath`` value."""
 

@@ -15,6 +15,7 @@ from netns.attaching import AUTO
 from netns.containers import container
 from netns.tools import NODE, get_error_line, node_arguments, pings, wait_until
 from support.former_release import environment_of, unpack_first_release
+from support.matrix import deep_only
 
 SMALL_RANGE = ("--ipalloc-range", "10.32.0.0/27")
 
@@ -89,6 +90,7 @@ def test_only_claims_wait_for_an_unreachable_owner(site):
     assert web.get_addresses() == [f"{address}/12"]
 
 
+@deep_only
 def test_rolling_reset_leaks_no_address(site):
     hosts = list(site.pair(*SMALL_RANGE))
     for number, target in ((1, 2), (2, 1)):
@@ -255,6 +257,7 @@ def test_full_disk_rejects_new_containers_and_keeps_existing_ones(site):
     assert host.attach(db).reaches(web.address)
 
 
+@deep_only
 def test_first_release_relays_ipam_state_without_warnings(site):
     code = unpack_first_release(site.directory / "first")
     directory, namespace = site.directory / "old", site.underlay.hosts[2]

@@ -11,6 +11,7 @@ from meshnet.cli.lab.hosts import Underlay
 from netns.docker import Docker
 from netns.engines import PODMAN
 from netns.tools import MESHNET, get_error_line, wait_until
+from support.matrix import deep_only
 
 # The image contains the host's `sleep` and `getent`, with their libraries.
 FILES = "/bin/sleep /bin/getent $(ldd /bin/getent | grep -o '/[^ ]*')"
@@ -19,7 +20,8 @@ RUN = "{engine} run -d --name web --label tier=front {options} sleeper /bin/slee
 
 
 @pytest.mark.parametrize(
-    ("engine", "options"), [("docker", "--read-only"), ("podman", "--network none")]
+    ("engine", "options"),
+    [pytest.param("docker", "--read-only", marks=deep_only), ("podman", "--network none")],
 )
 def test_container_is_reattached_with_the_same_address_after_a_restart(
     site, engine, options, monkeypatch

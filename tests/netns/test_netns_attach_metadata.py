@@ -13,6 +13,7 @@ from netns.engines import IMAGE, RuntimeHost, find_skip_reason
 from netns.test_netns_install import COMMAND
 from netns.tools import wait_until
 from support.former_release import SECOND_RELEASE, environment_of, unpack
+from support.matrix import deep_only
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -133,6 +134,7 @@ def test_sidecar_container_keeps_the_address_and_is_reattached_with_the_main_con
     wait_until(lambda: resolve(host, "docker exec sidecar", "sidecar") == {address}, 30, "its name")
 
 
+@deep_only
 def test_container_of_the_previous_release_gets_its_metadata_and_keeps_its_path(host, tmp_path):
     previous = environment_of(unpack(SECOND_RELEASE, tmp_path / "previous"))["PYTHONPATH"]
     start(host, "docker", "old")

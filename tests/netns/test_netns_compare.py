@@ -15,6 +15,7 @@ from xml.etree import ElementTree
 import pytest
 
 from netns.tools import marked_processes, wait_until
+from support.matrix import deep_only
 from support.tree import ROOT
 from tunnels.meshnet_node import MeshnetNode
 from tunnels.site import Condition, Site
@@ -73,6 +74,7 @@ def test_custom_tunnel_command_is_measured_on_a_lossy_underlay(scratch: Path) ->
     assert results["tcp1-loss1"]["tunnels"]["mine"]["rounds"][0]["gbit_per_s"] > 0.0
 
 
+@deep_only
 def test_another_checkout_is_measured_through_a_relay(scratch: Path) -> None:
     run = compare(
         scratch,
@@ -87,7 +89,7 @@ def test_another_checkout_is_measured_through_a_relay(scratch: Path) -> None:
     assert results["rtt-ipv6-outside"]["tunnels"]["before"]["rounds"][0]["p50_ms"] > 0.0
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=deep_only), signal.SIGKILL])
 def test_interrupted_benchmark_leaves_nothing_behind(scratch: Path, number: signal.Signals) -> None:
     # A shell starts background jobs with SIGINT ignored, and their children would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)

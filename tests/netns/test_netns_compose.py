@@ -35,7 +35,7 @@ from netns.test_netns_upgrade import unpack_previous_release
 from netns.tools import in_namespace, wait_until
 from support.graph_geometry import find_graph_defects
 from support.limits import report_measurement
-from support.matrix import IS_DEEP, sample
+from support.matrix import deep_only, sample
 from support.symptoms import expect_quiet, expect_symptom, set_options, watch_symptom
 
 pytestmark = [
@@ -139,6 +139,7 @@ def test_unhealthy_replica_receives_no_requests_until_it_recovers(shop):
         wait_until(lambda: replica in collect(), 60, "the recovered replica")
 
 
+@deep_only
 def test_second_project_with_the_same_names_stays_separate(shop):
     host = shop.hosts[1]
     with assert_no_request_fails(shop) as collect:
@@ -174,14 +175,14 @@ def test_no_request_fails_while_each_node_restarts(shop):
     assert all(map(ping_redis, shop.connections))
 
 
+@deep_only
 def test_containers_return_after_a_reboot_with_a_late_node(shop):
     host, replicas = shop.hosts[2], list_replicas(shop)
     host.shut_down()
     booted_at = time.monotonic()
     host.start("dockerd")
     assert host.list_containers("web") == []
-    if IS_DEEP:
-        time.sleep(max(0, booted_at + 60 - time.monotonic()))
+    time.sleep(max(0, booted_at + 60 - time.monotonic()))
     host.check_output("meshnet install")
     wait_for_replicas(shop, ADDRESSES[2], replicas)
     wait_for_backends(shop, replicas)
@@ -238,6 +239,7 @@ def test_rolling_deployment_of_the_guide_fails_no_request(shop):
     assert {get_vip(host, "shop") for host in shop.hosts} == {vip}
 
 
+@deep_only
 def test_scaling_commands_of_the_guide_fail_no_request(shop):
     scale_up, remove_one = read_guide_commands("Scaling and draining")
     with assert_no_request_fails(shop):

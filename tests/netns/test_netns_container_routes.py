@@ -15,6 +15,7 @@ from netns.engines import IMAGE, RuntimeHost, find_skip_reason
 from netns.test_netns_install import COMMAND
 from netns.test_netns_plugins import cni, cni_add, get_error_code, netavark
 from netns.tools import get_error_line, in_namespace, wait_until
+from support.matrix import deep_only
 
 GROUPS = ("239.1.2.3", "ff05::1234")
 STRICT = "sysctl -w net.ipv4.conf.all.rp_filter=1"
@@ -169,6 +170,7 @@ def test_docker_subnet_is_reachable_and_can_join_a_later_network(docker):
     docker.check_output("docker network connect db web")
 
 
+@deep_only
 def test_docker_routes_survive_a_node_restart_and_allow_a_second_network(docker):
     docker.check_output(f"{STRICT} && ip netns add far && meshnet attach far 10.40.0.9")
     run_container(docker, "db", "db", "--ip 10.33.6.6 --sysctl net.ipv4.conf.all.rp_filter=1")

@@ -18,6 +18,7 @@ from netns.attaching import Site
 from netns.engines import IMAGE, RuntimeHost, find_skip_reason
 from netns.tools import assert_no_traceback, wait_until
 from support.former_release import SECOND_RELEASE, unpack
+from support.matrix import deep_only
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -107,6 +108,7 @@ def read_mtu(host, network):
     return int(host.check_output(f"{command} cat /sys/class/net/ethmesh0/mtu"))
 
 
+@deep_only
 def test_network_options_take_effect_or_are_refused_by_name(host):
     ipv6 = host.check_output(
         "curl -s --unix-socket /run/meshnet/meshnet.sock node/v1/docker/network -d {}"

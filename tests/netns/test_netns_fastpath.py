@@ -29,6 +29,7 @@ from meshnet.wire.fast_path import compute_heartbeat_mac
 from netns.containers import BRIDGE, container
 from netns.fast_path import (
     MAX_FAILOVER_S,
+    SLOW_CONTRACT_TESTS,
     VNI,
     VXLAN_PORT,
     FastPathContract,
@@ -51,6 +52,7 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
+from support.matrix import deep_only
 from support.samples import BROADCAST, ethernet
 
 
@@ -71,6 +73,8 @@ class TestVxlan(FastPathContract):
         host.namespace.nft(f"flush {table}\n")
 
 
+# TestVxlan runs these, which depend little on the driver.
+@deep_only(*SLOW_CONTRACT_TESTS)
 class TestOpenVSwitchInUserSpace(OpenVSwitchContract):
     foreign_devices = {"nic0", "ovs-netdev"}  # noqa: RUF012  (a ClassVar of the base)
 

@@ -38,8 +38,8 @@ from netns.tools import wait_until
 from support.matrix import sample
 from support.pages import page, section
 
-FIREWALLS = ("ufw", "firewalld", "docker", "none", "ufw+docker", "nftables", "firewalld+docker")
-SAMPLE_SIZE = len(FIREWALLS) - 1
+FIREWALLS = ("ufw", "nftables", "docker", "none", "ufw+docker", "firewalld", "firewalld+docker")
+SAMPLE_SIZE = 4
 KERNEL_SETTINGS = list(itertools.product(("br_netfilter", "plain_bridge"), (1, 2)))
 # Each firewall starts with other kernel settings, so that the sample covers all of them.
 CELLS = [

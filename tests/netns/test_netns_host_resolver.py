@@ -20,6 +20,7 @@ from netns.naming import (
 )
 from netns.test_netns_install import COMMAND
 from netns.tools import wait_until
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())
 
@@ -34,6 +35,7 @@ def get_dns_report(host):
     return json.loads(host.check_output("meshnet report"))["dns"]
 
 
+@deep_only
 def test_named_namespace_uses_the_hosts_current_upstream_servers(host):
     host.check_output("rm -f /etc/resolv.conf; echo 'search corp.example' > /etc/resolv.conf")
     host.check_output(f"{COMMAND} install --nickname one && ip netns add web && meshnet attach web")

@@ -27,6 +27,7 @@ from netns.tools import (
     wait_for_stable_addresses,
     wait_until,
 )
+from support.matrix import deep_only
 
 Snapshot = dict[str, str]
 LAB_TIMEOUT_S = 90
@@ -167,7 +168,7 @@ def running_impaired_lab(machine: Machine) -> Iterator[subprocess.Popen[bytes]]:
         lab.wait()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGKILL, marks=deep_only)])
 def test_impaired_lab_leaves_the_host_unchanged(machine: Machine, number: signal.Signals) -> None:
     before = machine.snapshot()
     with running_impaired_lab(machine) as lab:

@@ -37,7 +37,7 @@ from netns.policies import (
 from netns.probes import TIMEOUT_S, Prober, list_probes
 from netns.tools import wait_until
 from support.kubernetes_objects import make_namespace, make_node, make_pod
-from support.matrix import IS_DEEP, sample
+from support.matrix import IS_DEEP, deep_only, sample
 from support.networkpolicy.cases import build_object, egress, ingress
 
 pytestmark = [pytest.mark.usefixtures("podman_socket"), pytest.mark.timeout(900)]
@@ -289,7 +289,7 @@ def probe_continuously(churn):
 
 
 @pytest.mark.parametrize("seed", sample(range(4), 1))
-@pytest.mark.parametrize("kind", [NativeChurn, KubernetesChurn])
+@pytest.mark.parametrize("kind", [NativeChurn, pytest.param(KubernetesChurn, marks=deep_only)])
 def test_a_forbidden_connection_never_succeeds_during_churn(site, kind, seed):
     data_path = list(DATA_PATHS)[(seed + (kind is NativeChurn)) % 2]
     churn = kind(site, data_path, Random(seed))

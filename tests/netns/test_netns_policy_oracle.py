@@ -164,9 +164,9 @@ def assert_verdicts(cluster, case, connections):
             raise AssertionError(f"{case.rule}: {case.name}: {error}") from None
 
 
-def test_the_truth_table_holds_for_real_packets(cluster, data_path):
+def test_the_truth_table_holds_for_real_packets(cluster):
     one_per_rule = {case.rule: case for case in CASES}.values()
-    for case in CASES if IS_DEEP or data_path == "vxlan" else one_per_rule:
+    for case in CASES if IS_DEEP else one_per_rule:
         assert_verdicts(cluster, case, cases.list_connections(case))
 
 

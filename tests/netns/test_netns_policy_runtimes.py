@@ -20,6 +20,7 @@ from netns.probes import TIMEOUT_S, Probe, Prober
 from netns.runtime_gate import ALL_REQUESTS, INSPECTS, RuntimeGate
 from netns.test_netns_install import COMMAND, parse_join_commands
 from netns.tools import in_namespace, wait_until
+from support.matrix import deep_only
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -338,6 +339,7 @@ def test_isolated_project_resolves_names_and_passes_its_health_check(lab, prober
     wait_until(lambda: wait_described(lab, "checked")["health"] == "healthy", TIMEOUT_S, "health")
 
 
+@deep_only
 def test_label_that_a_policy_names_survives_many_others_and_a_restart(lab, prober):
     labels = f"{MANY_LABELS} -l com.example.zone=restricted"
     crowded = {

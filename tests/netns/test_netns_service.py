@@ -108,6 +108,7 @@ def exercise_usage(host: SystemdHost, view: str) -> None:
     host.check_output("systemctl stop busy")
 
 
+@pytest.mark.timeout(300)
 def test_all_features_work_within_the_systemd_sandbox() -> None:
     if reason := find_skip_reason():
         pytest.skip(f"not on this machine: {reason}")

@@ -21,6 +21,7 @@ from netns.engines import CNI_PLUGINS, IMAGE, RuntimeHost, find_skip_reason
 from netns.services import TIMEOUT_S
 from netns.test_netns_install import COMMAND, parse_join_commands
 from netns.tools import wait_until
+from support.matrix import deep_only
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -91,7 +92,7 @@ def start(lab, kind, name, options=""):
     return runtime, pid, name
 
 
-@pytest.mark.parametrize("kind", ["docker", "podman", "attach"])
+@pytest.mark.parametrize("kind", [pytest.param("docker", marks=deep_only), "podman", "attach"])
 def test_backend_follows_its_runtimes_events(lab, kind):
     runtime, pid, name = start(lab, kind, f"by-{kind}", f"--stop-timeout 1000 {MANY_LABELS}")
     wait_state(lab, name, "ready")

@@ -11,6 +11,7 @@ import pytest
 from netns.docker_cluster import DockerCluster, wait_for_replicas
 from netns.engines import find_skip_reason
 from support.limits import report_measurement
+from support.matrix import deep_only
 
 pytestmark = [
     pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason()),
@@ -34,6 +35,7 @@ def measure_failover_s(loads, failed_at):
     return max([failed_at, *starts]) - failed_at
 
 
+@deep_only
 def test_rolling_replacement_with_drain_fails_no_request(cluster):
     replicas = cluster.start_replicas("rolling", check="tcp")
     with cluster.run_load(cluster.wait_for_service("rolling", replicas)) as loads:

@@ -18,6 +18,7 @@ from netns.systemd import SystemdHost
 from netns.test_netns_install import COMMAND
 from netns.tools import wait_until
 from support.former_release import SECOND_RELEASE, unpack
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -83,6 +84,7 @@ def test_uninstall_names_the_containers_asks_and_removes_the_docker_networks(sit
     assert host.list_standbys() == []
 
 
+@deep_only
 @pytest.mark.skipif(bool(engines.find_skip_reason()), reason=engines.find_skip_reason())
 def test_standby_outlives_the_uninstall_while_a_docker_network_remains(site):
     host = site.enter_context(closing(RuntimeHost(site.underlay.hosts[0], f"{site.directory}/h")))
@@ -103,6 +105,7 @@ def test_standby_outlives_the_uninstall_while_a_docker_network_remains(site):
     wait_until(lambda: not host.list_standbys(), 30, "the standby's exit")
 
 
+@deep_only
 def test_systemd_runs_the_standby_and_keeps_the_locks_across_upgrade_and_rollback(site):
     if reason := systemd.find_skip_reason():
         pytest.skip(f"not on this machine: {reason}")

@@ -24,6 +24,7 @@ from netns.tools import (
     wait_until,
 )
 from support.former_release import SECOND_RELEASE, environment_of, unpack
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())
 
@@ -200,6 +201,7 @@ def test_upgrade_replaces_the_firewall_rules_without_cutting_a_connection(site):
     exchange_data()
 
 
+@deep_only
 @pytest.mark.timeout(300)
 def test_relayed_traffic_arrives_intact_with_every_mix_of_releases(site):
     previous_release = unpack_previous_release(site)

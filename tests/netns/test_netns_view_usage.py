@@ -71,6 +71,7 @@ def is_throttled_at(limit):
     return condition
 
 
+@deep_only
 def test_docker_container_shows_its_usage_and_follows_an_update_of_its_limits(lab):
     lab.host.check_output(f"docker run -d --name busy --network mesh --cpus 0.1 -m 64m {BUSY}")
     item = wait_for_container(lab.view, "busy", is_throttled_at(0.1), "throttling")

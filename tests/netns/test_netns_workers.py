@@ -32,6 +32,7 @@ from netns.tools import (
     wait_until,
 )
 from support.limits import report_measurement
+from support.matrix import deep_only
 
 PORT = 7000
 FLOWS = 4
@@ -139,6 +140,7 @@ def test_both_processes_forward_a_share_of_the_traffic(pair: tuple[LabHost, LabH
     assert min(forwarded) >= MIN_SHARE * sum(forwarded)
 
 
+@deep_only
 @pytest.mark.timed
 def test_killed_worker_is_replaced_without_data_loss(
     pair: tuple[LabHost, LabHost],
@@ -227,6 +229,7 @@ def test_workers_exit_when_their_node_is_killed(pair: tuple[LabHost, LabHost]) -
     wait_until(lambda: "mesh0" not in devices(host.namespace), 2.0, "the TAP device is removed")
 
 
+@deep_only
 def test_node_with_workers_reaches_peers_without_workers() -> None:
     with LabMesh(3) as mesh:
         mesh.wait_full_mesh(30)

@@ -33,6 +33,7 @@ from netns.fast_path import (
     FALLBACKS,
     MAX_FAILOVER_S,
     OUTAGES,
+    SLOW_CONTRACT_TESTS,
     VNI,
     VXLAN_PORT,
     FastPathContract,
@@ -73,15 +74,6 @@ from support.inner_frames import reference_sum
 from support.matrix import deep_only
 from support.samples import ethernet, mac
 
-_SLOW_CONTRACT_TESTS = (
-    "test_oversized_packet_is_delivered_or_gets_an_icmp_error",
-    "test_blocked_port_fails_over_and_recovers",
-    "test_broadcast_is_not_duplicated_during_fallback_and_recovery",
-    "test_fast_path_is_not_used_after_the_path_mtu_shrinks",
-    "test_fast_path_follows_a_roaming_peer",
-    "test_fast_path_follows_a_mac_that_moves_between_hosts",
-)
-
 
 class OdpContract(FastPathContract):
     driver = "odp"
@@ -100,7 +92,7 @@ class OdpContract(FastPathContract):
 
 # The netns tier runs these with other drivers, and TestEsp runs the last two with this one.
 @deep_only(
-    *_SLOW_CONTRACT_TESTS,
+    *SLOW_CONTRACT_TESTS,
     "test_deleted_kernel_state_is_recreated",
     "test_state_of_a_killed_node_is_reused_on_restart_and_removed_on_reset",
 )
@@ -237,7 +229,7 @@ class SlowClosingTunnels(OdpTunnels):
 
 
 # The netns tier runs these without ESP.
-@deep_only(*_SLOW_CONTRACT_TESTS)
+@deep_only(*SLOW_CONTRACT_TESTS)
 class TestEsp(OdpContract):
     """On an untrusted underlay, the kernel encrypts the fast path with ESP."""
 
