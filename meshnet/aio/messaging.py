@@ -75,13 +75,16 @@ class Reader:
 
     @property
     def is_behind(self) -> bool:
+        """True while so many messages are unread that senders must wait."""
         return len(self._unread) >= MAX_UNREAD
 
     def add(self, message: MessageReceived) -> None:
+        """Queue a received message. Called by `Mesh`."""
         self._unread.append(message)
         self._arrived.set()
 
     def end(self) -> None:
+        """End the iteration after the unread messages. Called by `Mesh`."""
         self._ended = True
         self._arrived.set()
 

@@ -5,7 +5,9 @@ require hypothesis, so they must be imported separately.
 """
 
 from meshnet.testing.clock import Clock as Clock
+from meshnet.testing.clock import Timer as Timer
 from meshnet.testing.clock import TimeStandsStillError as TimeStandsStillError
+from meshnet.testing.conformance import FastPathHost as FastPathHost
 from meshnet.testing.conformance import check_fast_path as check_fast_path
 from meshnet.testing.conformance import check_frame_port as check_frame_port
 from meshnet.testing.conformance import check_journal_port as check_journal_port
@@ -34,6 +36,7 @@ from meshnet.testing.sim.invariants import BrokenInvariantError as BrokenInvaria
 from meshnet.testing.sim.nat import Masquerade as Masquerade
 from meshnet.testing.sim.nat import Nat as Nat
 from meshnet.testing.sim.nat import NatRule as NatRule
+from meshnet.testing.sim.scenario import Outcome as Outcome
 from meshnet.testing.sim.scenario import Scenario as Scenario
 from meshnet.testing.sim.trace import Packet as Packet
 from meshnet.testing.sim.trace import Trace as Trace
@@ -44,6 +47,7 @@ __all__ = [
     "Clock",
     "Cluster",
     "Conditions",
+    "FastPathHost",
     "Fault",
     "FaultKind",
     "Host",
@@ -56,10 +60,12 @@ __all__ = [
     "Nat",
     "NatRule",
     "Network",
+    "Outcome",
     "Packet",
     "Scenario",
     "SeededRng",
     "TimeStandsStillError",
+    "Timer",
     "Trace",
     "Transport",
     "check_fast_path",

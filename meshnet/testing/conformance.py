@@ -188,7 +188,8 @@ class FastPathHost(Protocol):
     beat_mac: bytes
 
     @property
-    def path(self) -> FastPath: ...
+    def path(self) -> FastPath:
+        """The fast path under test."""
 
     def send(self, frame: bytes) -> None:
         """Send an Ethernet frame from a container on this fast-path test host."""

@@ -1,4 +1,4 @@
-"""Every public name and signature of release 3f6db9c still exists, and accepts the same calls."""
+"""The public API of former releases still accepts the same calls, and names only public types."""
 
 import importlib.util
 import json
@@ -7,10 +7,13 @@ import sys
 
 import pytest
 
-from support.former_release import SECOND_RELEASE, environment_of, unpack
+from meshnet import types
+from meshnet.aio import asking
+from support.former_release import SECOND_RELEASE, THIRD_RELEASE, environment_of, unpack
+from support.signature_types import iter_signature_classes, list_public_values
 from support.tree import ROOT
 
-# Classes that public functions return or pass to callbacks: their module in 3f6db9c, and today.
+# Classes that public functions return or pass to callbacks: their module in 3f6db9c, and since.
 INDIRECT_CLASSES = {
     "Answer": ("aio.asking", "aio.rpc"),
     "EndpointTable": ("features.endpoints.table", "features.endpoints.table"),
@@ -29,6 +32,16 @@ INDIRECT_CLASSES = {
     "Twins": ("features.ipam.ranges", "features.ipam.ranges"),
     "Use": ("features.ipam.uses", "features.ipam.allocations"),
 }
+# Further ones, which f04cdf42 added.
+INDIRECT_CLASSES_OF_THIRD_RELEASE = {
+    f"{module}.{name}": f"meshnet.{module}:{name}"
+    for module, names in {
+        "features.policy.native.reports": "ListingReport RefusalsReport SuggestionReport "
+        "UpdateReport VerdictReport",
+        "features.services.model": "Backend Definition Service ServiceId",
+    }.items()
+    for name in names.split()
+}
 # Console scripts, unit files and installed launchers name these, and a running node starts them.
 ENTRY_POINTS = [
     "meshnet.__main__",
@@ -42,20 +55,26 @@ ENTRY_POINTS = [
 ]
 
 
-def describe_release(code, column):
-    classes = {name: f"meshnet.{each[column]}:{name}" for name, each in INDIRECT_CLASSES.items()}
+def describe_release(code, *, is_second=False):
+    classes = {
+        name: f"meshnet.{old if is_second else new}:{name}"
+        for name, (old, new) in INDIRECT_CLASSES.items()
+    }
+    if not is_second:
+        classes |= INDIRECT_CLASSES_OF_THIRD_RELEASE
     command = [sys.executable, ROOT / "tests/support/public_api.py", json.dumps(classes)]
     return json.loads(subprocess.check_output(command, env=environment_of(code)))
 
 
-@pytest.fixture(scope="module")
-def former(tmp_path_factory):
-    return describe_release(unpack(SECOND_RELEASE, tmp_path_factory.mktemp("former")), 0)
+@pytest.fixture(scope="module", params=[SECOND_RELEASE, THIRD_RELEASE])
+def former(request, tmp_path_factory):
+    code = unpack(request.param, tmp_path_factory.mktemp("former"))
+    return describe_release(code, is_second=request.param == SECOND_RELEASE)
 
 
 @pytest.fixture(scope="module")
 def current():
-    return describe_release(ROOT, 1)
+    return describe_release(ROOT)
 
 
 def is_compatible(old, new):
@@ -90,6 +109,32 @@ def test_every_public_signature_is_compatible(former, current):
         if name in current and not is_compatible(parameters, current[name])
     }
     assert changed == {}
+
+
+def find_private_types(values):
+    """Return the members of ``values`` whose signature names a class that is not among them."""
+    public = set(map(id, values))
+    return {
+        member: f"{cls.__module__}.{cls.__name__}"
+        for value in values
+        if value not in (types.Engine, types.OpenChannel)  # They are opaque handles.
+        for member, cls in iter_signature_classes(value)
+        if id(cls) not in public and member != "Reader.__init__"  # Only `Mesh.read` calls it.
+    }
+
+
+def test_every_type_in_a_public_signature_has_a_public_import_path():
+    assert find_private_types(list_public_values()) == {}, "export them from meshnet.types"
+
+
+def test_private_types_are_found_behind_aliases_and_deferred_imports():
+    values = [value for value in list_public_values() if value is not types.Question]
+    assert find_private_types(values) == {"Mesh.answer": "meshnet.aio.rpc.Question"}
+
+
+def test_rpc_types_keep_their_import_path_of_3f6db9c():
+    for name in ("Answer", "Handler", "Question"):
+        assert getattr(asking, name) is getattr(types, name)
 
 
 A, B = ["a", "POSITIONAL_OR_KEYWORD", False], ["b", "POSITIONAL_OR_KEYWORD", False]

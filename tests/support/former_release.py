@@ -23,7 +23,7 @@ from support.tree import ROOT
 FIRST_RELEASE = "bd527c6"
 SECOND_RELEASE = "3f6db9c"
 THIRD_RELEASE = "f04cdf42"
-FORMER_RELEASES = (FIRST_RELEASE, SECOND_RELEASE)
+FORMER_RELEASES = (FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE)
 
 
 def unpack_first_release(directory: Path) -> Path:

@@ -43,6 +43,7 @@ PUBLIC_MODULES = [
     "meshnet.testing.emulator",
     "meshnet.testing.strategies",
     "meshnet.troubles",
+    "meshnet.types",
     "meshnet.values",
     "meshnet.vxlan",
     "meshnet.wire",

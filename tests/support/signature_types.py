@@ -35,14 +35,16 @@ def iter_annotations(node: Definition) -> Iterator[tuple[str, ast.expr | None]]:
     if not isinstance(node, ast.ClassDef):
         yield node.name, node.returns
         for argument in ast.walk(node.args):
-            yield node.name, getattr(argument, "annotation", None)
+            if isinstance(argument, ast.arg) and argument.arg != "self":
+                yield node.name, argument.annotation
         return
     for member in node.body:
         if isinstance(member, ast.AnnAssign) and member.target.id[0] != "_":
             yield member.target.id, member.annotation
-        elif isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
-            if member.name[0] != "_" or member.name in SPECIAL_METHODS:
-                yield from iter_annotations(member)
+        elif isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef) and (
+            member.name[0] != "_" or member.name in SPECIAL_METHODS
+        ):
+            yield from iter_annotations(member)
 
 
 def iter_classes(hint: object, namespace: dict[str, object]) -> Iterator[type]:

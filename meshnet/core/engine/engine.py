@@ -340,6 +340,7 @@ class Engine:
             self._sessions.establish_wanted(now)
 
     def handle_timer(self, now: float) -> None:
+        """Run everything that is due; call this at `next_deadline`."""
         self._now = now
         self.parts.liveness.record_link_lag(now)
         if self.parts.liveness.was_suspended(now):
@@ -401,9 +402,11 @@ class Engine:
         return self.links.links_to_send()
 
     def dials_to_make(self) -> list[Dial]:
+        """Return the TCP connections to open; report with `link_opened` or `dial_failed`."""
         return self._dialer.drain()
 
     def datagrams_to_send(self) -> Sequence[Datagram]:
+        """Return the pending UDP datagrams, handshakes first."""
         handshakes = self._sessions.datagrams_to_send()
         datagrams = self.data_path.datagrams_to_send()
         return [*handshakes, *datagrams] if handshakes else datagrams
@@ -413,6 +416,7 @@ class Engine:
         return self.data_path.frames_to_deliver()
 
     def next_event(self) -> Event | None:
+        """Return the next event, or None if there is none."""
         if self.parts.events:
             return self.parts.events.popleft()
         sources = (self.links, self._sessions, self.data_path, self.unicast, self.parts.macs)

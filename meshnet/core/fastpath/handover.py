@@ -33,6 +33,7 @@ class FastPathHandover(NamedTuple):
 
     @staticmethod
     def from_json(encoded: Mapping[str, Any]) -> FastPathHandover:
+        """Decode the JSON form that a predecessor has sent."""
         return FastPathHandover(encoded["driver"], tuple(map(_decode_tunnel, encoded["tunnels"])))
 
 

@@ -50,6 +50,7 @@ class EndpointTable(Lattice[HostChanged]):
         """Built lazily for hosts whose endpoints are looked up by id, usually only this one."""
 
     def hosts(self) -> list[PeerName]:
+        """Return the hosts that have entries in the table."""
         return list(self._hosts)
 
     def of(self, host: PeerName) -> Iterator[Entry]:
@@ -65,10 +66,12 @@ class EndpointTable(Lattice[HostChanged]):
         return host in self._hosts
 
     def get(self, host: PeerName, id_: str) -> Entry | None:
+        """Return the endpoint ``id_`` of ``host``, or None."""
         keys = self._get_index(host).keys.get(id_)
         return parse_entry(self._hosts[host][keys[0]][_VERSION_BYTES:]) if keys else None
 
     def ids(self, host: PeerName) -> list[str]:
+        """Return the ids of the endpoints of ``host``."""
         return list(self._get_index(host).keys)
 
     def put(self, origin: Origin, entry: Entry) -> Self:

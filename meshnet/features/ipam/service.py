@@ -120,11 +120,13 @@ class Service:
         return f"{address} is outside the range {addresses.range}: another host may also use it"
 
     async def work(self) -> None:
+        """Maintain the host's addresses and claim the observed ones, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.host.run())
             tasks.create_task(claim_observed_addresses(self.addresses))
 
     def troubles(self) -> Iterator[Trouble]:
+        """Yield the health warnings of IPAM on this host."""
         yield from self.addresses.troubles()
         yield from self.host.troubles()
         configured, used = self._node.settings[RANGE], self.addresses.range

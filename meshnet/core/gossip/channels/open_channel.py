@@ -95,6 +95,7 @@ class OpenChannel(Generic[LatticeT]):
 
     @property
     def is_behind(self) -> bool:
+        """True while stored entries remain to be merged into the value."""
         return (
             self.is_reading
             or self.fold.is_behind
@@ -295,4 +296,5 @@ class OpenChannel(Generic[LatticeT]):
 
     @property
     def next_refold_at(self) -> float:
+        """The earliest time at which the value may be recomputed again."""
         return self.refolded_at + REFOLD_INTERVAL_S

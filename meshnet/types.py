@@ -1,0 +1,98 @@
+"""The types that public functions return or pass to callbacks, for use in annotations.
+
+    from meshnet.types import Question
+
+    def echo(request: Question) -> bytes:
+        return request.payload
+
+`Engine` and `OpenChannel` are handles of the test kit; the types of their members are private.
+"""
+
+from meshnet.aio.messaging import Reader
+from meshnet.aio.process.supervisor import Process, ProcessReport
+from meshnet.aio.rpc import Answer, Handler, Question
+from meshnet.core.discovery.target import TargetHistory
+from meshnet.core.engine.engine import Engine
+from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
+from meshnet.core.gossip.channels.open_channel import OpenChannel
+from meshnet.crdt.mapping import MapItems
+from meshnet.features.endpoints.table import EndpointTable, HostChanged
+from meshnet.features.ipam.allocations import Use
+from meshnet.features.ipam.allocator import Lost
+from meshnet.features.ipam.reclaim import OwnerReport
+from meshnet.features.ipam.service import Service as IpamService
+from meshnet.features.policy.native.reports import (
+    ChangeReport,
+    EndReport,
+    FlowReport,
+    HostReport,
+    ListingReport,
+    MatchReport,
+    NetworkPolicyReport,
+    PolicyReport,
+    RefusalReport,
+    RefusalsReport,
+    SelectorReport,
+    SuggestionReport,
+    UpdateReport,
+    VerdictReport,
+)
+from meshnet.features.services.model import (
+    Backend,
+    Definition,
+    PublishedPort,
+    Service,
+    ServiceId,
+    ServicePort,
+)
+from meshnet.store.journal import FileJournal
+from meshnet.wire.fragmentation import FragmentReassembler
+from meshnet.wire.key_lifetime import KeyLifetime
+from meshnet.wire.path_mtu import PathMtu
+from meshnet.wire.replay import ReplayWindow
+
+__all__ = [
+    "Answer",
+    "Backend",
+    "ChangeReport",
+    "Definition",
+    "EndReport",
+    "EndpointTable",
+    "Engine",
+    "FastPathHandover",
+    "FileJournal",
+    "FlowReport",
+    "FragmentReassembler",
+    "Handler",
+    "HeldTunnel",
+    "HostChanged",
+    "HostReport",
+    "IpamService",
+    "KeyLifetime",
+    "ListingReport",
+    "Lost",
+    "MapItems",
+    "MatchReport",
+    "NetworkPolicyReport",
+    "OpenChannel",
+    "OwnerReport",
+    "PathMtu",
+    "PolicyReport",
+    "Process",
+    "ProcessReport",
+    "PublishedPort",
+    "Question",
+    "Reader",
+    "RefusalReport",
+    "RefusalsReport",
+    "ReplayWindow",
+    "SelectorReport",
+    "Service",
+    "ServiceId",
+    "ServicePort",
+    "SuggestionReport",
+    "TargetHistory",
+    "UpdateReport",
+    "Use",
+    "VerdictReport",
+]

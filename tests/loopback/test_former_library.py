@@ -1,0 +1,156 @@
+"""Programs of this release replicate, call and read the state of programs of former releases."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+
+import pytest
+
+from meshnet import Addresses, FileState, Mesh, MeshConfig, Policies, Services
+from meshnet.aio import rpc
+from meshnet.crdt import LwwMap
+from meshnet.features.endpoints.endpoints import Endpoints
+from support.former_release import (
+    FIRST_RELEASE,
+    FORMER_RELEASES,
+    THIRD_RELEASE,
+    environment_of,
+    unpack,
+)
+
+# Each program prints its address when it is ready, and its result after its stdin has closed.
+SERVER = """
+import asyncio, contextlib, sys
+from meshnet import Mesh, MeshConfig
+from meshnet.crdt import LwwMap
+
+async def echo(request):
+    await asyncio.sleep(0.2)
+    return request.payload
+
+async def main():
+    async with Mesh(MeshConfig(listen="127.0.0.1:0")) as mesh:
+        channel = mesh.channel("c", LwwMap)
+        for _ in range(3):
+            await channel.update(LwwMap.put, "0", b"old")
+        has_rpc = hasattr(mesh, "answer")
+        async with mesh.answer("echo", echo) if has_rpc else contextlib.nullcontext():
+            print(mesh.address, flush=True)
+            await asyncio.to_thread(sys.stdin.read)
+        while channel.is_behind:
+            await asyncio.sleep(0.01)
+        print(sum(len(value) for _, value in channel.value.items()))
+
+asyncio.run(main())
+"""
+OPERATOR = """
+import asyncio, sys
+from meshnet import Addresses, FileState, Mesh, MeshConfig, Policies, Services
+from meshnet.features.endpoints.endpoints import Endpoints
+
+async def main(state):
+    async with (
+        Mesh(MeshConfig(listen="127.0.0.1:0"), state=state) as mesh,
+        Policies(mesh) as policies,
+        Addresses(mesh) as addresses,
+        Endpoints(addresses) as endpoints,
+        Services(endpoints) as services,
+    ):
+        await policies.apply(sys.argv[2])
+        await services.create("web", ["80:8080"], check="http:/up", address="10.32.0.80")
+        print(mesh.address, flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+        while len(services.list_services()) < 2:
+            await asyncio.sleep(0.01)
+        print((await policies.show())["toml"])
+
+with FileState(sys.argv[1]) as state:
+    asyncio.run(main(state))
+"""
+POLICY = '[{0}]\nselect = "service={0}"\naccept = [{{ from = "service=api", ports = [5432] }}]'
+
+
+@contextmanager
+def run_program(
+    release: str, directory: Path, *arguments: str | Path
+) -> Iterator[tuple[subprocess.Popen[str], MeshConfig]]:
+    """Run a program under ``release``; yield its process, and a configuration that joins it."""
+    environment = environment_of(unpack(release, directory / "former"))
+    command, pipe = [sys.executable, "-c", *arguments], subprocess.PIPE
+    with subprocess.Popen(command, env=environment, stdin=pipe, stdout=pipe, text=True) as process:
+        try:
+            address = process.stdout.readline().strip()
+            yield process, MeshConfig(listen="127.0.0.1:0", peers=[address])
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("release", FORMER_RELEASES)
+def test_former_peer_confirms_writes_and_serves_calls_over_its_limit(
+    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rpc, "MAX_REQUESTS_PER_PEER", 80)  # The server rejects the excess.
+
+    async def test(config: MeshConfig) -> None:
+        async with Mesh(config) as mesh:
+            channel = mesh.channel("c", LwwMap)
+            await asyncio.gather(
+                *(channel.update(LwwMap.put, f"{n}", bytes(999)) for n in range(50))
+            )
+            await mesh.wait_replicated(timeout_s=50)
+            if release != FIRST_RELEASE:
+                await mesh.wait_connected(timeout_s=50)
+                [peer] = mesh.connected_peers()
+                calls = (mesh.ask(peer, "echo", b"x", timeout_s=50) for _ in range(100))
+                assert await asyncio.gather(*calls) == [b"x"] * 100
+
+    with run_program(release, tmp_path, SERVER) as (process, config):
+        asyncio.run(test(config))
+        assert int(process.communicate(timeout=50)[0]) == 50 * 999
+
+
+@asynccontextmanager
+async def operate(mesh: Mesh) -> AsyncIterator[tuple[Policies, Services]]:
+    async with (
+        asyncio.timeout(60),
+        mesh,
+        Policies(mesh) as policies,
+        Addresses(mesh) as addresses,
+        Endpoints(addresses) as endpoints,
+        Services(endpoints) as services,
+    ):
+        await services.loaded.wait()
+        yield policies, services
+
+
+def test_policies_and_services_are_shared_with_f04cdf42_and_load_from_its_state(
+    tmp_path: Path,
+) -> None:
+    async def join(config: MeshConfig) -> tuple[str, object]:
+        async with operate(Mesh(config)) as (policies, services):
+            await policies.apply(POLICY.format("cache"))
+            await services.create("api", ["443"])
+            assert str(services.find("web").vips[0]) == "10.32.0.80"
+            shown = (await policies.show())["toml"], services.list_services()
+            services.mesh.leave()
+            await services.mesh.steps_done()
+            return shown
+
+    async def load(state: FileState) -> tuple[str, object]:
+        mesh = Mesh(MeshConfig(listen="127.0.0.1:0"), state=state)
+        async with operate(mesh) as (policies, services):
+            return (await policies.show())["toml"], services.list_services()
+
+    arguments = OPERATOR, tmp_path / "state", POLICY.format("db")
+    with run_program(THIRD_RELEASE, tmp_path, *arguments) as (process, config):
+        toml, services = asyncio.run(join(config))
+        assert process.communicate(timeout=50)[0].strip() == toml.strip()
+    assert "[db]" in toml
+    assert "[cache]" in toml
+    with FileState(tmp_path / "state") as state:
+        assert asyncio.run(load(state)) == (toml, services)
