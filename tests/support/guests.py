@@ -90,6 +90,7 @@ def build_pytest_command(items: Iterable[pytest.Item], timeout_s: int, *options:
     """Return the command with which a guest runs these tests."""
     command = [sys.executable, "-m", "pytest", "--color=no", f"--timeout={timeout_s}", *options]
     command += ["--disable-plugin-autoload", "-ppytest_timeout", "-pno:cacheprovider"]
+    command += ["-oaddopts=--import-mode=importlib"]  # The others need plugins.
     return [*command, *(item.nodeid for item in items)]
 
 
