@@ -69,9 +69,12 @@ format: ## Format the code and apply ruff's fixes
 	@.venv/bin/ruff format .
 	@.venv/bin/ruff check --fix .
 
-docs: ## Regenerate the tables of options and metrics in docs/
+docs: ## Regenerate the tables of options and metrics in docs/, and build the API reference in build/api
 	@tools/bootstrap.sh test
 	@.venv/bin/python tools/doc_tables.py
+	@rm -rf build/api
+	@PYTHONPATH=tests .venv/bin/python tools/api_reference/build.py build/api
+	@echo 'meshnet: the API reference is in build/api/index.html'
 
 clean: ## Remove the virtualenv, build products and caches
 	@rm -rf .venv build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks .import_linter_cache

@@ -1,9 +1,11 @@
 """A typed client for a node's local API. It needs only the standard library, so plugins start fast.
 
+```python
 client = Client()
 client.call("POST", "/v1/notices", {"text": "hello"})
 for event in client.follow("/v1/events"):
     ...
+```
 """
 
 from __future__ import annotations

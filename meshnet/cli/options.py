@@ -1,9 +1,10 @@
 """Click options and parameter types for commands that call a node, including those of features.
 
-Example:
-    @click.command()
-    @reading_options
-    def notices(client: Client, as_json: bool) -> None: ...
+```python
+@click.command()
+@reading_options
+def notices(client: Client, as_json: bool) -> None: ...
+```
 """
 
 from __future__ import annotations

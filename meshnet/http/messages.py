@@ -1,9 +1,11 @@
 """The request and response types of HTTP routes. Every feature imports this, so it stays cheap.
 
+```python
 async def notices(request: Request) -> object:
     return {"notices": [...]}
 
 ROUTES: Routes = {("GET", "/v1/notices"): notices}
+```
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
 """Resumable server-sent event streams (HTML standard, section 9.2: html.spec.whatwg.org).
 
+```python
 with Feed() as feed:    # Typically for the lifetime of a feature.
     feed.tell("notice_added", {"text": "hello"})
 
     async def events(request: Request) -> object:
         return feed.follow(request.last_event_id)
+```
 
 Subscribe with ``new EventSource("/v1/notices/events")`` in a browser, or `Client.follow` in Python.
 """

@@ -1,7 +1,9 @@
 """Publishes this host's endpoints, and supplies remote ones to the switch's ARP/ND proxy.
 
+```python
 async with Addresses(mesh) as addresses, Endpoints(addresses) as endpoints:
     await endpoints.put(Entry("web", "process", mac, (await addresses.allocate("web"),)))
+```
 """
 
 from __future__ import annotations
