@@ -63,6 +63,7 @@ class Channel(Generic[LatticeT]):
 
     @property
     def name(self) -> str:
+        """The name under which the channel was opened."""
         return self._opened.id.name
 
     @property

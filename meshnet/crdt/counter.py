@@ -71,6 +71,7 @@ class Counter(Lattice[ValueChange[int]]):
 
     @property
     def value(self) -> int:
+        """The total of all peers' changes."""
         return self._value
 
     def add(self, origin: Origin, amount: int) -> Self:

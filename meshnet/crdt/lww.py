@@ -69,6 +69,7 @@ class LwwRegister(Lattice[ValueChange[bytes | None]]):
 
     @property
     def value(self) -> bytes | None:
+        """The value of the winning write, or None if the register is empty."""
         return self._write.value if self._write is not None else None
 
     def put(self, origin: Origin, value: bytes | None) -> Self:

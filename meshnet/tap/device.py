@@ -73,6 +73,7 @@ _FLAGS = {
     Offload.USO: _Flag.CHECKSUM | _Flag.UDP4 | _Flag.UDP6,
 }
 NOT_ASKED_FOR = "disabled (--offload)"
+"""The reason that `Tap.offloads` gives for an offload that the caller has disabled."""
 
 
 class TapQueue:
