@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import sys
 from ipaddress import ip_network
 
 import pytest
@@ -109,7 +110,6 @@ def test_the_example_of_the_reference_page_is_valid():
         ('{ from = "service=api"', '{ to = "service=api"', 7, "'from'"),
         ('"service=api"', '["service=api"]', 7, "string"),
         ("service=api", "api.example.com", 7, "DNS"),
-        ('api", ports', 'api",\nports', 7, "line"),
         ("8000-8002", "8080:80", 7, "published"),
         ("5432", "65536", 7, "65536"),
         ("5432", "0", 7, "65535"),
@@ -143,6 +143,18 @@ def test_a_fault_is_reported_with_its_line_and_cause(old, new, line, named):
         error = refuse(TEXT.replace(old, new).replace("\n", newline))
         assert error.line == line
         assert named in str(error).partition(f"p.toml, line {line}: ")[2]
+
+
+def test_a_rule_can_span_lines_only_where_tomllib_reads_toml_1_1():
+    for newline in ("\n", "\r\n"):
+        text = TEXT.replace('api", ports', 'api",\nports').replace("\n", newline)
+        if sys.version_info >= (3, 15):
+            assert parse_file(text) == PARSED
+            assert refuse(text.replace("5432", "0")).line == 8
+        else:
+            error = refuse(text)
+            assert error.line == 7
+            assert "line" in str(error).partition("p.toml, line 7: ")[2]
 
 
 def test_the_line_is_found_after_multi_line_strings_and_in_arrays_of_tables():
