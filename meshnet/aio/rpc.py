@@ -48,6 +48,7 @@ class Question(Value):
 
 Chunks = AsyncIterator[bytes]
 Handler = Callable[[Question], bytes | Chunks | Awaitable[bytes | Chunks]]
+"""An RPC handler for `Mesh.answer`, which returns the response whole or in chunks."""
 
 
 class Answer(Coroutine[Any, Any, bytes]):

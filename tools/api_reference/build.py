@@ -75,7 +75,13 @@ def load_module(path: str) -> doc.Module:
         names = list(dict.fromkeys([*FIRST_NAMES, *names]))
     # pdoc reads the module's namespace, which lacks the names that are imported lazily.
     vars(module).update({name: getattr(module, name) for name in names}, __all__=names)
-    return doc.Module(module)
+    model = doc.Module(module)
+    # pdoc takes a class that is exported under another name for a variable.
+    for name, member in model.members.items():
+        value = getattr(module, name)
+        if member.kind == "variable" and inspect.isclass(value):
+            model.members[name] = doc.Class(path, name, value, member.taken_from)
+    return model
 
 
 def find_variable_docstring(module: doc.Module, name: str) -> str:
