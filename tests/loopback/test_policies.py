@@ -253,6 +253,25 @@ def test_an_older_host_needs_force_and_is_named(with_site):
     with_site(test, older=["h3"])
 
 
+def test_a_library_peer_blocks_only_a_policy_that_selects_its_endpoints(with_site):
+    async def test(site):
+        script = make_container("script", "10.0.0.5", service="batch")
+        await site.library.mesh.channel("endpoints", EndpointTable).update(
+            EndpointTable.put, script
+        )
+        assert get_states(await site.policies.apply(DB)) == dict.fromkeys(CONTAINERS, "in-force")
+        selecting = '[batch]\nselect = "service=batch"\naccept = []'
+        error = await get_refusal(site.policies.apply(selecting))
+        assert (error.code, "library" in str(error)) == ("host_too_old", True)
+        assert "batch" not in site.library.store.records
+        assert (await site.policies.apply(selecting, dry_run=True))["needs_force"]
+        assert len((await site.policies.apply(selecting, force=True))["warnings"]) == 1
+        [flow] = (await site.policies.test("api-1", "script", 1))["flows"]
+        assert (flow["verdict"], flow["destination"]["reason"]) == ("allowed", "library")
+
+    with_site(test)
+
+
 def test_hosts_that_do_not_enforce_the_update_are_reported(with_site):
     async def test(site):
         site.h2.status = Status(isolated=1, blocking_error="no br_netfilter")

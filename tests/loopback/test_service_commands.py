@@ -12,6 +12,7 @@ import pytest
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features import services
+from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
 from meshnet.features.services import hosts, syntax
@@ -195,9 +196,17 @@ def test_show_says_why_each_container_is_left_out(with_site):
         await site.add("h2", "unrelated", **scope)
         older = await site.start_mesh("older", 0)
         entry = site.build_entry("old", labels=front | {"com.docker.compose.project": "shop"})
+        await older.channel("endpoints", EndpointTable).update(
+            EndpointTable.put, Entry("host", "host")
+        )
         await older.channel("endpoints", EndpointTable).update(EndpointTable.put, entry)
+        library = await site.start_mesh("library", 0)
+        await library.channel("endpoints", EndpointTable).update(
+            EndpointTable.put, site.build_entry("script")
+        )
+        await site.wait_for("ps", until=lambda rows: "script" in {row["id"] for row in rows})
         await site.wait_for("ps", until=lambda rows: "old" in {row["id"] for row in rows})
-        await site.nodes["h1"].mesh.wait_connected(2)
+        await site.nodes["h1"].mesh.wait_connected(3)
 
         options = "--port 80 --select tier=front --prefer-local"
         created = await site.read(f"service create web.shop.front {options}")

@@ -163,7 +163,8 @@ async def _iter_candidates(
         has_name = named in facts or (intended is not None and intended.name == service.id.name)
         if entry.kind == "host" or not (has_name or (selector and facts.issuperset(selector))):
             continue
-        is_too_old = host != mesh.name and not capabilities.get(host, 0) & SUPPORTS_SERVICES
+        is_capable = host == mesh.name or capabilities.get(host, 0) & SUPPORTS_SERVICES
+        is_too_old = not is_capable and endpoints.table.is_node(host)
         state, reason = _explain_omission(service, entry, facts, is_too_old=is_too_old)
         if state == reports.PENDING and host not in reachable:
             state, reason = model.UNREACHABLE, "its host is unreachable"

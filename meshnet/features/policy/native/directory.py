@@ -75,6 +75,10 @@ class Directory:
         """Return an id for each workload that a policy with this ``select`` applies to."""
         return self._match(terms, is_subject=True)
 
+    def find_hosts(self, terms: Terms) -> set[PeerName]:
+        """Return the peers of the workloads that a policy with this ``select`` applies to."""
+        return {peer for each in self.find_subjects(terms) if (peer := self._members[each].peer)}
+
     def count_subjects(self, terms: Terms) -> int:
         """Return the number of workloads that a policy with this ``select`` applies to."""
         return len(self.find_subjects(terms))

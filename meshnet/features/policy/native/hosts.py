@@ -39,20 +39,21 @@ class Failure(NamedTuple):
 
 _UNREACHABLE = Failure("unreachable", "it is unreachable")
 _TOO_OLD = Failure("too-old", "it runs a release that cannot enforce policies")
+_LIBRARY = Failure("library", "it is a library peer, which enforces no policies")
 _TIMED_OUT = Failure("pending", "it did not respond in time")
 
 
 def list_older_hosts(mesh: Mesh, endpoints: EndpointTable) -> list[PeerName]:
-    """Return the peers, reachable or not, that publish endpoints but cannot enforce policies."""
+    """Return the nodes, reachable or not, that publish endpoints but cannot enforce policies."""
     return [
         peer
         for peer, capabilities in mesh.get_capabilities().items()
-        if not capabilities & ENFORCES_POLICY and next(endpoints.of(peer), None)
+        if not capabilities & ENFORCES_POLICY and endpoints.is_node(peer)
     ]
 
 
 class Hosts:
-    """The hosts that can enforce policies, and those that publish endpoints."""
+    """The hosts that can enforce policies, and the older nodes that publish endpoints."""
 
     def __init__(
         self, mesh: Mesh, endpoints: EndpointTable, serve_locally: LocalHandler | None
@@ -70,10 +71,14 @@ class Hosts:
         """Return the hosts that publish endpoints, but cannot enforce policies."""
         return [peer for peer in self.peers if peer not in self._capable]
 
+    def is_library(self, peer: PeerName) -> bool:
+        """Return True for a peer that is not a node, and does not enforce policies."""
+        return peer not in self._capable and peer not in self.peers
+
     def find_obstacle(self, peer: PeerName) -> Failure | None:
         """Return why a host cannot be queried, or None."""
         if peer not in self._capable:
-            return _TOO_OLD
+            return _LIBRARY if self.is_library(peer) else _TOO_OLD
         return None if peer in self._connected or self._mesh.is_alive(peer) else _UNREACHABLE
 
     def build_report(self, peer: PeerName, state: HostState, detail: str = "") -> HostReport:

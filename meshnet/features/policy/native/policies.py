@@ -85,8 +85,9 @@ class Policies:
         """Store the ``content`` of a policy file, and wait until the reachable hosts enforce it.
 
         ``prune`` removes whatever the file omits. Without ``force``, it raises PolicyError if a
-        host cannot enforce policies, if this peer has not synced with the mesh since its start, or
-        if it would prune with an empty file. Raises StateError on a disk error.
+        node cannot enforce policies, if a policy selects a library peer's endpoints, if this peer
+        has not synced with the mesh since its start, or if it would prune with an empty file.
+        Raises StateError on a disk error.
         """
         file = await asyncio.to_thread(parse_file, content, filename)
         hosts = await self._load_hosts(needs_sync=not force)
@@ -103,7 +104,16 @@ class Policies:
                 "host_too_old",
             )
         directory = await self._load_directory()
+        unenforced = await _describe_unenforced(file, directory, hosts)
+        needs_force |= bool(unenforced and not force)
+        if needs_force and not dry_run:
+            raise PolicyError(
+                f"nothing was changed, because {unenforced[0]}: use meshnet.join there, or use "
+                "--force to leave its endpoints unprotected",
+                "host_too_old",
+            )
         selectors, warnings = await _match_selectors(file, directory)
+        warnings += unenforced
         warnings += await asyncio.to_thread(list, plan.describe_shadowed(file, update, directory))
         report = await self._commit(update, hosts, dry_run, timeout_s)
         report["warnings"] += warnings
@@ -322,6 +332,17 @@ class Policies:
         if not (found := self.mesh.find_peers(host)):
             raise PolicyError(f"no host {host!r}: see `meshnet peers`", "not_found")
         return [peer for peer in found if peer in hosts.nicknames]
+
+
+async def _describe_unenforced(file: PolicyFile, directory: Directory, hosts: Hosts) -> list[str]:
+    """Return a warning for each policy and each library peer whose endpoints it selects."""
+    libraries = set(filter(hosts.is_library, hosts.nicknames))
+    return [
+        f"[{name}] selects endpoints of {hosts.nicknames[peer]}, a library peer that enforces "
+        "no policies"
+        async for name, spec in iter_cooperatively(file.policies.items() if libraries else ())
+        for peer in sorted(libraries & directory.find_hosts(spec.select))
+    ]
 
 
 async def _match_selectors(

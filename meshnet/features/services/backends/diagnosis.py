@@ -36,8 +36,10 @@ async def diagnose_labels(
         else:
             if capabilities.get(host, 0) & SUPPORTS_SERVICES:
                 remedy = "has not created it: see `meshnet status` there"
-            else:
+            elif endpoints.table.is_node(host):
                 remedy = "runs an older release: upgrade that host"
+            else:
+                remedy = "is a library peer that has not created it: open `Services` there"
             cause = f"declares {id_}, but its host {remedy}"
         found.append((id_, f"{endpoints.describe(host, entry)} {cause}"))
     return sorted(found)
