@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from meshnet.aio.process.helper import HelperProcess as HelperProcess
     from meshnet.features.ipam.addresses import Addresses as Addresses
     from meshnet.features.policy.native.policies import Policies as Policies
+    from meshnet.features.programs.overlay import Overlay as Overlay
+    from meshnet.features.programs.overlay import join as join
     from meshnet.features.services.library import Services as Services
     from meshnet.features.services.names import Names as Names
     from meshnet.ids import Endpoint as Endpoint
@@ -33,12 +35,14 @@ _MODULE_BY_NAME = {
     "Mesh": "meshnet.aio.mesh",
     "MeshConfig": "meshnet.aio.config",
     "Names": "meshnet.features.services.names",
+    "Overlay": "meshnet.features.programs.overlay",
     "PeerName": "meshnet.ids",
     "Policies": "meshnet.features.policy.native.policies",
     "Services": "meshnet.features.services.library",
     "__version__": "meshnet.version",
     "errors": "meshnet.errors",
     "events": "meshnet.events",
+    "join": "meshnet.features.programs.overlay",
 }
 
 __all__ = [
@@ -50,12 +54,14 @@ __all__ = [
     "Mesh",
     "MeshConfig",
     "Names",
+    "Overlay",
     "PeerName",
     "Policies",
     "Services",
     "__version__",
     "errors",
     "events",
+    "join",
 ]
 
 

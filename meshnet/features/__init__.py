@@ -25,6 +25,7 @@ BUILT_IN = (
     "policy",  # After the sources of its policies, and before anything is attached.
     "attach",
     "services",  # Before the runtimes describe containers, whose labels may declare a service.
+    "programs",
     "docker",
     "cni",
     "netavark",

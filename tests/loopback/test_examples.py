@@ -56,7 +56,7 @@ EXPECTATIONS = {
     ),
     "use_wire.py": ("one changed bit", "psk=PSK,", "psk=os.urandom(32),"),
 }
-IN_NETNS = {"use_tap.py", "use_ovs.py", "overlay_host.py"}
+IN_NETNS = {"use_tap.py", "use_ovs.py", "overlay_host.py", "web_service.py"}
 IN_A_NODE = {"notice_board.py"}  # tests/loopback/test_features.py
 
 

@@ -10,6 +10,7 @@ from meshnet.features.diagnose import TOPIC
 from meshnet.features.diagnose.model import Finding, Workload
 from meshnet.features.diagnose.responder import serve_request
 from meshnet.features.policy.native.rpc import ValueT, load_message, pack_message, read_message
+from meshnet.ids import TRANSIENT
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
 
@@ -37,6 +38,8 @@ async def call_host(
         )
     except MeshError as error:
         if isinstance(error, DeliveryError) and error.code == DeliveryError.NO_HANDLER:
+            if end.peer and mesh.get_capabilities().get(end.peer, 0) & TRANSIENT:
+                return Finding("unknown", f"{end.host} is a program, which runs no checks")
             # A node that is starting or stopping has no handler either.
             detail = f"host {end.host} runs an older release, or its node is restarting"
             return Finding("unknown", detail, "older-release", f"Retry, or upgrade {end.host}.")

@@ -54,6 +54,8 @@ _MIN_BATCH_DELAY_S = 0.02
 _BATCH_DELAY_FACTOR = 2
 # Negligible beside the lifetime of a tombstone.
 _EXPIRY_INTERVAL_S = 3600.0
+# The other peers refuse a removal until they too have lost their links to a peer that has left.
+_LEAVE_DELAY_S = 0.5
 
 
 @attrs.define(eq=False, repr=False)
@@ -340,5 +342,7 @@ async def let_go_of_removed(mesh: Mesh, channel: Channel[EndpointTable]) -> None
     """Drop removed peers' container records. All peers do, as an older remover may not."""
     async for event in watch_events(mesh, PeerRemoved):
         if isinstance(event, PeerRemoved) and event.peer in channel.value.hosts():
+            if event.by == event.peer:
+                await asyncio.sleep(_LEAVE_DELAY_S)
             with contextlib.suppress(MeshError):  # The peer has rejoined.
                 await channel.let_go(event.peer)

@@ -22,6 +22,8 @@ _PORT = struct.Struct(">?HH")
 _TAKEN_PORT = struct.Struct(">?H")
 _FAMILIES: dict[int, type[Address]] = {4: IPv4Address, 16: IPv6Address}
 
+PROGRAM_ID = "program"
+"""The id of the record of a program that has joined the overlay, and of its IPAM allocation."""
 READY = "ready"
 """The state of a membership in which the endpoint accepts new connections."""
 DECLARATION_PREFIX = "meshnet.service."

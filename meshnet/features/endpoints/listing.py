@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal, NotRequired, TypedDict
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
-from meshnet.features.endpoints.entry import Entry, Membership
+from meshnet.features.endpoints.entry import PROGRAM_ID, Entry, Membership
 from meshnet.ids import PeerName
 from meshnet.report import PeerReport
 
@@ -58,7 +58,7 @@ async def list_endpoint_reports(mesh: Mesh, endpoints: Endpoints | None) -> list
             is_owned = {*map(endpoints.holder_of, entry.addresses)} <= {host, None}
             if host in peers:
                 found.append(_build_row(peers[host], entry, is_owned=is_owned))
-            if entry.kind == "host":
+            if entry.kind == "host" or entry.id == PROGRAM_ID:
                 unlisted.pop(host, None)
     for peer in unlisted.values():
         advertised = tuple(map(ip_address, peer.get("overlay_addresses", ())))

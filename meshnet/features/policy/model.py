@@ -66,7 +66,8 @@ class Workload(NamedTuple):
     unknown; if it ``has_labels`` already, only its names are. ``secondary`` are a local container's
     addresses on its runtime's own bridges, and ``secondary_ports`` its ports there.
     ``undescribed_bridges`` name those on which it may have an address that is not known yet.
-    ``underlay`` are the addresses of a host's Kubernetes Node.
+    ``underlay`` are the addresses of a host's Kubernetes Node. It ``is_program`` if it is a
+    program in whose own network namespace the rules apply.
     """
 
     name: str
@@ -81,6 +82,7 @@ class Workload(NamedTuple):
     has_labels: bool = False
     secondary_ports: tuple[BridgePort, ...] = ()
     proxied: tuple[ProxiedPorts, ...] = ()
+    is_program: bool = False
 
     @property
     def ports(self) -> tuple[BridgePort, ...]:
@@ -89,6 +91,11 @@ class Workload(NamedTuple):
     @property
     def is_host(self) -> bool:
         return self.attributes.get(KIND) == ("host",)
+
+    @property
+    def uses_local_hooks(self) -> bool:
+        """True if a local workload's packets pass the input and output hooks, not forward."""
+        return self.is_host or self.is_program
 
     @property
     def is_pod(self) -> bool:

@@ -8,7 +8,7 @@ import heapq
 import re
 import time
 from ipaddress import ip_address
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.rpc import Question
@@ -17,7 +17,7 @@ from meshnet.errors import DeliveryError
 from meshnet.feature import Node
 from meshnet.features.ipam import service_of
 from meshnet.features.policy import provide_policy
-from meshnet.features.policy.model import MAX_PORT, PROTOCOLS, Direction
+from meshnet.features.policy.model import MAX_PORT, PROTOCOLS, Direction, Verdict
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import Action
 from meshnet.features.policy.sources import provide_sources
@@ -25,13 +25,25 @@ from meshnet.ids import POLICIES, Address
 from meshnet.values import Value
 
 if TYPE_CHECKING:
-    from meshnet.features.policy.messages import Refusal
-    from meshnet.features.policy.service import PolicyService
+    from meshnet.aio.mesh import Mesh
+    from meshnet.features.ipam.addresses import Addresses
+    from meshnet.features.policy.messages import Refusal, Status
 
 # Gossip usually delivers an update within this time. The client then asks again.
 _DIGEST_WAIT_S = 1.0
 # Two DNS labels. Other text could change the meaning of a request to the Kubernetes API server.
 _SERVICE_NAME = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}")
+
+
+class Enforcement(Protocol):
+    """The queries of `PolicyService`, which a program that has joined the overlay answers too."""
+
+    async def commit(self) -> Status: ...
+    async def judge(
+        self, direction: Direction, source: str, destination: str, protocol: str, port: int
+    ) -> Verdict: ...
+    async def list_refusals(self) -> list[Refusal]: ...
+    async def list_subjects(self) -> dict[str, list[str]]: ...
 
 
 async def handle_rpc(node: Node, question: Question) -> bytes:
@@ -44,17 +56,29 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
     fields = rpc.load_message(payload)
     method = rpc.read_message(rpc.Call, fields).method
     service = await node.shared(provide_policy).start()
+    if method == "backends":
+        request = rpc.read_message(rpc.BackendsRequest, fields)
+        return rpc.pack_message(await _list_backends(node, request))
+    ipam = node.shared(service_of).running if method == "refusals" else None
+    return await respond(node.mesh, service, ipam.addresses if ipam else None, payload)
+
+
+async def respond(
+    mesh: Mesh, service: Enforcement, addresses: Addresses | None, payload: bytes
+) -> bytes:
+    """Serve a request for a peer that knows no Kubernetes Services. Raises MeshError on failure."""
+    fields = rpc.load_message(payload)
     response: Value
-    match method:
+    match rpc.read_message(rpc.Call, fields).method:
         case "backends":
-            response = await _list_backends(node, rpc.read_message(rpc.BackendsRequest, fields))
+            response = rpc.BackendsResponse(())
         case "confirm":
-            response = await _confirm(node, service, rpc.read_message(rpc.ConfirmRequest, fields))
+            response = await _confirm(mesh, service, rpc.read_message(rpc.ConfirmRequest, fields))
         case "judge":
             response = await _judge(service, rpc.read_message(rpc.JudgeRequest, fields))
         case "refusals":
             response = await _list_refusals(
-                node, service, rpc.read_message(rpc.RefusalsRequest, fields)
+                addresses, service, rpc.read_message(rpc.RefusalsRequest, fields)
             )
         case "subjects":
             subjects = await service.list_subjects()
@@ -71,8 +95,8 @@ async def _list_backends(node: Node, request: rpc.BackendsRequest) -> Value:
     return rpc.BackendsResponse(tuple(rpc.Backend(*each) for each in backends))
 
 
-async def _confirm(node: Node, service: PolicyService, request: rpc.ConfirmRequest) -> Value:
-    async with RecordStore(node.mesh, POLICIES) as store:
+async def _confirm(mesh: Mesh, service: Enforcement, request: rpc.ConfirmRequest) -> Value:
+    async with RecordStore(mesh, POLICIES) as store:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_DIGEST_WAIT_S):
                 async for _ in store.changes():
@@ -86,7 +110,7 @@ async def _confirm(node: Node, service: PolicyService, request: rpc.ConfirmReque
     )
 
 
-async def _judge(service: PolicyService, request: rpc.JudgeRequest) -> Value:
+async def _judge(service: Enforcement, request: rpc.JudgeRequest) -> Value:
     try:
         ingress, egress = (
             [(ip_address(source), ip_address(destination)) for source, destination in flows]
@@ -114,13 +138,14 @@ async def _judge(service: PolicyService, request: rpc.JudgeRequest) -> Value:
     )
 
 
-async def _list_refusals(node: Node, service: PolicyService, request: rpc.RefusalsRequest) -> Value:
+async def _list_refusals(
+    addresses: Addresses | None, service: Enforcement, request: rpc.RefusalsRequest
+) -> Value:
     recorded, now = await service.list_refusals(), time.time()
     found = [each async for each in iter_cooperatively(recorded) if _matches(each, request, now)]
     latest = heapq.nlargest(rpc.MAX_REFUSALS, found, key=lambda each: each.last_seen)
     rows = [_build_row(each, now) async for each in iter_cooperatively(latest)]
-    ipam = node.shared(service_of).running
-    ranges = (*ipam.addresses.ranges, ipam.addresses.twins.network) if ipam is not None else ()
+    ranges = (*addresses.ranges, addresses.twins.network) if addresses is not None else ()
     return rpc.RefusalsResponse(tuple(rows), len(found) - len(rows), tuple(map(str, ranges)))
 
 

@@ -6,11 +6,13 @@ The request is the SHA-256 of a service's options, followed by its key. The resp
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import json
 import socket
 from collections import defaultdict
 from ipaddress import IPv4Address
+from typing import TYPE_CHECKING
 
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError, MeshError
@@ -25,6 +27,9 @@ from meshnet.troubles import join_names
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
 
+if TYPE_CHECKING:
+    from meshnet.features.services.library import Services
+
 # Enough for a host to receive its first service, start the feature and write its rules.
 _CONFIRM_TIMEOUT_S = 5.0
 # Bounds the work that one command causes at a time.
@@ -32,6 +37,7 @@ _MAX_CONCURRENT_CALLS = 32
 _MAX_WARNING_CHARACTERS = 500
 _MAX_WARNINGS = 8
 _DIGEST_BYTES = 32
+_NOT_APPLIED = "the service is not applied yet"
 
 
 class _Response(Value):
@@ -42,12 +48,12 @@ class _Response(Value):
 
 
 def list_older_hosts(mesh: Mesh, endpoints: EndpointTable) -> list[PeerName]:
-    """Return the reachable peers that publish endpoints, but do not support services."""
+    """Return the reachable nodes that publish endpoints, but do not support services."""
     capabilities = mesh.get_capabilities()
     return [
         peer
         for peer in mesh.connected_peers()
-        if not capabilities.get(peer, 0) & SUPPORTS_SERVICES and next(endpoints.of(peer), None)
+        if not capabilities.get(peer, 0) & SUPPORTS_SERVICES and endpoints.is_node(peer)
     ]
 
 
@@ -56,30 +62,46 @@ def _pack_request(service: Service) -> bytes:
     return digest + service.id.key.encode()
 
 
-async def serve_request(node: Node, payload: bytes) -> bytes:
-    """Wait until this host has applied a service, and return its response. Raises DeliveryError."""
+def _parse_request(payload: bytes) -> ServiceId:
     try:
-        id_ = ServiceId.from_key(payload[_DIGEST_BYTES:].decode())
+        return ServiceId.from_key(payload[_DIGEST_BYTES:].decode())
+    except ValueError:
+        raise DeliveryError("malformed message: expected a digest and a service's key") from None
+
+
+async def wait_for_service(services: Services, payload: bytes) -> Service:
+    """Wait until the directory has the service of a request, and return it.
+
+    Raises DeliveryError after a timeout.
+    """
+    id_ = _parse_request(payload)
+    with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
-            await node.mesh.wait_for_channel(*SERVICES)
-            services = await node.shared(provide_services).start()
             async for _ in services.changes():
                 known = services.directory.services.get(id_)
                 if known is not None and _pack_request(known) == payload:
-                    break
+                    return known
+    raise DeliveryError(_NOT_APPLIED)
+
+
+async def serve_request(node: Node, payload: bytes) -> bytes:
+    """Wait until this host has applied a service, and return its response. Raises DeliveryError."""
+    id_ = _parse_request(payload)
+    try:
+        async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
+            await node.mesh.wait_for_channel(*SERVICES)
+            known = await wait_for_service(await node.shared(provide_services).start(), payload)
             balancer = await node.shared(provide_balancer).started()
             await balancer.wait_applied()
-    except ValueError:
-        raise DeliveryError("malformed message: expected a digest and a service's key") from None
     except TimeoutError:
-        raise DeliveryError("the service is not applied yet") from None
+        raise DeliveryError(_NOT_APPLIED) from None
     if balancer.error:
         warning = f"it cannot balance, and answers DNS with the backends: {balancer.error}"
     else:
         taken = (each for each in balancer.troubles() if each.id == "service-port-taken")
         warning = next((each.text for each in taken if each.concerns(str(id_))), "")
         warning = warning.replace("this host", "it", 1)  # Another host prints the warning.
-    published = known.definition.published if known is not None else ()
+    published = known.definition.published
     own = [str(each.address) for each in published if each.address and _is_local(each.address)]
     return json.dumps({"warning": warning, "addresses": own}).encode()
 

@@ -19,8 +19,10 @@ import attrs
 
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.tasks import watch_events
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU, MAX_OVERLAY_MTU, MIN_OVERLAY_MTU
-from meshnet.ids import PROVISIONAL_MTU, split_host_port
+from meshnet.events import PeerReachable
+from meshnet.ids import PROVISIONAL_MTU, TRANSIENT, split_host_port
 from meshnet.linux.fastpath.underlay_mtu import choose_overlay_mtu
 from meshnet.settings.core import MTU
 from meshnet.settings.options import NodeConfig
@@ -98,6 +100,7 @@ class MtuSelector:
         """Make the MTU final at the first contact. Return only if the node must restart for it."""
         if not self._record.is_final:
             await mesh.wait_synced()
+            await _wait_for_member(mesh)
             mtu = await _agree_on_mtu(mesh)
             is_changed = mtu != mesh.config.mtu and not get_config().has_mtu
             self._record = MtuRecord(mtu if is_changed else mesh.config.mtu, is_final=True)
@@ -107,6 +110,15 @@ class MtuSelector:
                 return
             mesh.clear_capabilities(PROVISIONAL_MTU)
         await asyncio.Event().wait()
+
+
+async def _wait_for_member(mesh: Mesh) -> None:
+    """Wait while all other peers are programs that adopt their MTU, and so are not a mesh."""
+    guest = TRANSIENT | PROVISIONAL_MTU
+    async for _ in watch_events(mesh, PeerReachable):
+        others = (bits for peer, bits in mesh.get_capabilities().items() if peer != mesh.name)
+        if any(bits & guest != guest for bits in others):
+            return
 
 
 async def _agree_on_mtu(mesh: Mesh) -> int:

@@ -122,8 +122,8 @@ class Compiler:
             keys -= self._outdated
         for key in sorted(self._outdated & self.index.workloads.keys()):
             self._store_subject(key, self._add_subject(self.index.workloads[key]))
-        if any(subject.workload.is_host for subject in replaced) and not any(
-            subject.workload.is_host for subject in self.subjects.values()
+        if any(subject.workload.uses_local_hooks for subject in replaced) and not any(
+            subject.workload.uses_local_hooks for subject in self.subjects.values()
         ):
             self._link_host({})
         self._chains.refresh(self._changed_policies & self.policies.keys())
@@ -190,10 +190,10 @@ class Compiler:
                 guard_elements += guards.list_guard_elements(
                     workload, each, is_exempt=is_exempt, is_isolated="ingress" in isolated
                 )
-        if workload.is_host:
+        if workload.uses_local_hooks:
             self._link_host(groups)
         filter_elements = (
-            [] if workload.is_host else [*self._list_filter_elements(workload, groups)]
+            [] if workload.uses_local_hooks else [*self._list_filter_elements(workload, groups)]
         )
         proxies = []
         if workload.proxied and "ingress" in groups:

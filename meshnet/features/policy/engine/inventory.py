@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from typing import Any, NamedTuple, TypeVar
 
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.entry import PROGRAM_ID, Entry
 from meshnet.features.endpoints.table import decode_slot
 from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
 from meshnet.features.policy import messages, model
@@ -202,6 +202,7 @@ class Inventory:
             is_pending,
             BridgePort(port.interface_index, port.name, bytes.fromhex(port.mac)) if port else None,
             underlay=self._underlay.get(host, ()) if entry.kind == "host" else (),
+            is_program=is_local and entry.id == PROGRAM_ID,
         )
         if is_local:
             workload = self._add_secondary(workload, entry, port)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -82,6 +83,8 @@ class LocalBackends:
         self.flushes: list[Callable[[], Awaitable[object]]] = []
         """Awaited before a drain is confirmed. Each returns once its owner, such as the balancer,
         has applied the directory's current state, and raises DeliveryError if it cannot."""
+        self.open_socket: Callable[[int], socket.socket] = socket.socket
+        """Creates the TCP socket of a health check, given its family. Set it before entering."""
         self._services = services
         self._endpoints = services.endpoints
         self._mesh = services.endpoints.mesh
@@ -101,7 +104,7 @@ class LocalBackends:
         self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        self._prober = Prober(self._mesh.interface)
+        self._prober = Prober(self._mesh.interface, self.open_socket)
         await asyncio.to_thread(self._drains.load, self._mesh.state, set(self._endpoints.ids()))
         await self._stack.enter_async_context(
             self._mesh.answer(barrier.TOPIC, self._barrier.handle_rpc)

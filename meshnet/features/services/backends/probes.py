@@ -37,8 +37,11 @@ _CAUSES = {
 class Prober:
     """Sends health checks through the host's overlay ``interface``; "" if it has none."""
 
-    def __init__(self, interface: str) -> None:
+    def __init__(
+        self, interface: str, open_socket: Callable[[int], socket.socket] = socket.socket
+    ) -> None:
         self._interface = interface
+        self._open_socket = open_socket
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
 
     async def run(
@@ -83,7 +86,7 @@ class Prober:
     @contextlib.asynccontextmanager
     async def _connect(self, route: Route, port: int) -> AsyncIterator[socket.socket]:
         family = socket.AF_INET if route.address.version == 4 else socket.AF_INET6
-        with socket.socket(family) as connection:
+        with self._open_socket(family) as connection:
             connection.setblocking(False)
             if route.is_overlay and self._interface:  # Never follow the host's default route.
                 device = self._interface.encode()

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import StateError
-from meshnet.features.attach.ports import Ports
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.host_entry import HOST_ID, publish_taken_ports
@@ -25,6 +24,7 @@ from meshnet.linux.sock_diag import Listener
 from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
+    from meshnet.features.attach.ports import Ports
     from meshnet.features.policy.service import PolicyService
 
 

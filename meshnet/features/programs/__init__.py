@@ -1,0 +1,38 @@
+"""Programs as hosts on the overlay: `meshnet.join` and `meshnet run` (docs/guides/programs.md).
+
+The program (`overlay`, `commands`) starts a *peer process* (`peer`), and calls it over a socket
+(`calls`). That process owns a private network namespace (`namespaces`), where it applies the mesh's
+services (`balancer`) and policies (`enforcer`). A node only removes departed programs (`reaper`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+from meshnet.feature import Feature, Node, Parts
+from meshnet.features.ipam import service_of
+
+if TYPE_CHECKING:
+    import click
+
+
+@asynccontextmanager
+async def _run(node: Node) -> AsyncIterator[Parts]:
+    async def work() -> None:
+        await node.shared(service_of).started()  # IPAM's removal hook reclaims the addresses.
+        from meshnet.features.programs.reaper import remove_departed_programs
+
+        await remove_departed_programs(node.mesh)
+
+    yield Parts(work=work())
+
+
+def _commands() -> Sequence[click.Command]:
+    from meshnet.features.programs.commands import run
+
+    return [run]
+
+
+FEATURE = Feature("programs", _run, commands=_commands)

@@ -1,0 +1,105 @@
+"""`meshnet run`, which executes a command on the overlay."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Sequence
+from typing import NoReturn
+
+import click
+
+from meshnet.errors import MeshError, shorten
+
+# As for env(1) and `docker run`, so that a script can tell them from the command's own statuses.
+EXIT_NOT_JOINED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.option("--name", default="", metavar="NAME", help="DNS name; by default a random one.")
+@click.option("--label", multiple=True, metavar="KEY=VALUE", help="Set a label; repeatable.")
+@click.option(
+    "--peer",
+    multiple=True,
+    metavar="HOST[:PORT]",
+    help="Member of the mesh to dial; repeatable. Default: MESHNET_PEERS, or else localhost.",
+)
+@click.option("--password-file", metavar="FILE", help="Read the mesh's password from this file.")
+@click.option("--key-file", metavar="FILE", help="Read the mesh's key from this file.")
+@click.option(
+    "--network",
+    default="meshnet",
+    envvar="MESHNET_NETWORK",
+    metavar="NAME",
+    help="The mesh's name.",
+)
+@click.option("--subnet", metavar="CIDR", help="Allocate the address from this subnet.")
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
+def run(
+    name: str,
+    label: Sequence[str],
+    peer: Sequence[str],
+    password_file: str | None,
+    key_file: str | None,
+    network: str,
+    subnet: str | None,
+    command: Sequence[str],
+) -> None:
+    """Run COMMAND as a host on the overlay, without root.
+
+    COMMAND reaches only the overlay: neither the Internet nor this host's localhost. It keeps your
+    user, files and terminal. Supply the mesh's secret by an option, or in MESHNET_PASSWORD,
+    MESHNET_PASSWORD_FILE or MESHNET_KEY_FILE, which COMMAND does not inherit.
+    """
+    from meshnet.aio.config import MeshConfig
+    from meshnet.features.programs import calls, namespaces
+    from meshnet.settings.core import PEERS, SECRETS
+    from meshnet.settings.parsing import split_values
+    from meshnet.settings.secret_files import read_secrets
+
+    if invalid := [each for each in label if each.find("=") < 1]:
+        raise click.UsageError(f"invalid --label {invalid[0]!r}: expected KEY=VALUE")
+    inherited = [(each.name, os.environ.pop(each.variable, "") or None) for each in SECRETS]
+    given = [("password-file", password_file), ("key-file", key_file)]
+    sources = inherited if password_file is None and key_file is None else given
+    try:
+        secrets = read_secrets((option, value) for option, value in sources if value is not None)
+        offered, *others = secrets.accepted or (None,)
+        config = MeshConfig(
+            nickname=name,
+            network=network,
+            peers=peer or split_values(os.environ.get(PEERS.variable, "")) or ["localhost"],
+            password=offered if isinstance(offered, str) else None,
+            psk=offered if isinstance(offered, bytes) else None,
+            also_accept=others,
+        )
+        request = calls.build_request(config, dict(each.split("=", 1) for each in label), subnet)
+        for warning in secrets.warnings:
+            click.echo(f"meshnet: {warning}", err=True)
+        process, channel = calls.start_peer(is_detached=True)
+        process.wait()
+        with channel, calls.call(channel, "join", calls.derive_keys(request)) as replies:
+            replies.settimeout(None)  # The peer process has its own timeouts.
+            while isinstance(warning := calls.receive(replies)[0], str):
+                click.echo(f"meshnet: {warning}", err=True)
+            with calls.call(channel, "namespaces") as reply:
+                namespaces.enter_namespaces(calls.receive(reply)[1])
+    except MeshError as error:
+        _fail(str(error), EXIT_NOT_JOINED)
+    except OSError as error:
+        _fail(f"cannot enter the overlay's namespaces: {error}", EXIT_NOT_JOINED)
+    # The command replaces this process, so signals, job control and the exit status need no proxy.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them.
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvp(command[0], list(command))
+    except (OSError, ValueError) as error:
+        is_found = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
+        reason = error.strerror if isinstance(error, OSError) else error
+        status = EXIT_NOT_EXECUTABLE if is_found else EXIT_NOT_FOUND
+        _fail(f"cannot execute {command[0]!r}: {reason}", status)
+
+
+def _fail(message: str, status: int) -> NoReturn:
+    click.echo(f"meshnet: {shorten(message)}", err=True)
+    raise SystemExit(status)

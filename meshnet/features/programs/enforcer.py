@@ -1,0 +1,125 @@
+"""Runs the node's policy enforcer in a program's namespace."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Self, TypeVar
+
+from meshnet.aio.record_store import RecordStore
+from meshnet.aio.tasks import wait_first, watch_events
+from meshnet.errors import TapError
+from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
+from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.ipam.addresses import Addresses
+from meshnet.features.policy import TOPIC
+from meshnet.features.policy.enforcer.enforcer import MAINTENANCE_INTERVAL_S, Enforcer
+from meshnet.features.policy.enforcer.refusals import RefusalLog
+from meshnet.features.policy.enforcer.secondary_ports import SecondaryPortFinder
+from meshnet.features.policy.engine.engine import PolicyEngine
+from meshnet.features.policy.facts import FactReader
+from meshnet.features.policy.messages import Refusal, SettingsFact, Status
+from meshnet.features.policy.model import Direction, Verdict
+from meshnet.features.policy.responder import respond
+from meshnet.features.programs.namespaces import DEVICE
+from meshnet.ids import POLICIES, PeerName
+from meshnet.linux import kernel
+
+T = TypeVar("T")
+
+
+class ProgramEnforcer:
+    """Enforces the policies that select a program, and answers `meshnet policy`'s queries."""
+
+    def __init__(self, addresses: Addresses) -> None:
+        self._addresses = addresses
+        self._mesh = mesh = addresses.mesh
+        networks = tuple(map(str, (*addresses.ranges, addresses.twins.network)))
+        settings = SettingsFact(DEVICE, networks=networks)
+        self._engine = PolicyEngine(str(mesh.name), settings)
+        self._reader = FactReader(mesh, settings)
+        self._store = RecordStore(mesh, POLICIES)
+        self._endpoints = mesh.channel(ENDPOINTS.name, EndpointTable)
+        self._hosts: set[PeerName] = set()
+        self._lock = asyncio.Lock()
+        self._stack = contextlib.AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        self._enforcer = await asyncio.to_thread(
+            lambda: Enforcer(self._engine, RefusalLog(None), SecondaryPortFinder())
+        )
+        mesh, addresses = self._mesh, self._addresses
+        await self._stack.enter_async_context(self._store)
+        await self._stack.enter_async_context(
+            mesh.answer(TOPIC, lambda call: respond(mesh, self, addresses, call.payload))
+        )
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    async def run(self) -> None:
+        """Call `enforce` after each change of the policies or the endpoints, until cancelled."""
+        changed = asyncio.Event()
+
+        async def watch() -> None:
+            async for _ in watch_events(self._mesh, ChannelChanged, PeerReachable, PeerRemoved):
+                changed.set()
+
+        async def follow() -> None:
+            while True:
+                changed.clear()
+                await self.enforce()
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(changed.wait(), MAINTENANCE_INTERVAL_S)
+
+        async def maintain() -> None:
+            while True:
+                await asyncio.sleep(MAINTENANCE_INTERVAL_S)
+                await self._call(self._enforcer.maintain)
+
+        await wait_first(watch(), follow(), maintain())
+
+    async def enforce(self) -> None:
+        """Put the policies in force. Raises TapError if that fails, and one selects the program."""
+        if (status := await self.commit()).isolated and status.blocking_error:
+            reason = self._engine.table_error
+            raise TapError(
+                f"the program cannot enforce a policy that selects it, as {reason}. "
+                + kernel.find_remedy(reason)[0]
+            )
+
+    async def commit(self) -> Status:
+        await self._store.wait_merged()
+        await self._endpoints.wait_consistent()
+        async with self._lock:
+            reader, table = self._reader, self._endpoints.value
+            if not (self._store.records or self._enforcer.status.policies):
+                return Status()
+            facts = [*reader.read_policies(self._store.records), *reader.read_nicknames()]
+            previous, self._hosts = self._hosts, set(table.hosts())
+            for host in previous | self._hosts:
+                facts += reader.read_endpoints(table, host)
+            for fact in facts:
+                self._engine.handle_fact(*fact)
+            return (
+                await asyncio.to_thread(self._enforcer.commit) if facts else self._enforcer.status
+            )
+
+    async def judge(
+        self, direction: Direction, source: str, destination: str, protocol: str, port: int
+    ) -> Verdict:
+        flow = source, destination, protocol, port
+        return await self._call(lambda: self._enforcer.judge(direction, *flow))
+
+    async def list_refusals(self) -> list[Refusal]:
+        return await self._call(self._enforcer.list_refusals)
+
+    async def list_subjects(self) -> dict[str, list[str]]:
+        return await self._call(self._engine.list_subjects)
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        async with self._lock:
+            return await asyncio.to_thread(function)

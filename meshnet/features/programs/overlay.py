@@ -1,0 +1,205 @@
+"""`join`: makes a program a host on the overlay, with ordinary kernel sockets and without root."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+import subprocess
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from ipaddress import ip_address
+from socket import (
+    AF_INET,
+    AF_INET6,
+    AF_UNSPEC,
+    EAI_NONAME,
+    IPPROTO_IPV6,
+    IPV6_V6ONLY,
+    SO_REUSEADDR,
+    SOCK_STREAM,
+    SOL_SOCKET,
+    gaierror,
+)
+from socket import socket as Socket  # noqa: N812  # `Overlay.socket` shadows the module.
+from typing import Any
+
+from meshnet.aio.config import MeshConfig
+from meshnet.aio.shield import wait_shielded
+from meshnet.errors import MeshError
+from meshnet.features.programs import calls
+from meshnet.ids import Address
+
+_FAMILIES = {4: AF_INET, 6: AF_INET6}
+
+_log = logging.getLogger("meshnet")
+
+
+class Overlay:
+    """A program's access to the overlay, which `join` yields.
+
+    Its sockets reach only the overlay, and all other sockets of the program only the host's
+    network. Its methods raise MeshError once the program has left the mesh.
+    """
+
+    def __init__(self, peer: Socket, name: str, addresses: tuple[Address, ...]) -> None:
+        self._peer = peer
+        self.name = name
+        """The program's DNS name, without the domain."""
+        self.addresses = addresses
+        """The program's address from IPAM, followed by the paired IPv6 address, if any."""
+
+    def socket(self, family: int = AF_INET, type: int = SOCK_STREAM, proto: int = 0) -> Socket:  # noqa: A002
+        """Return a new kernel socket on the overlay, as `socket.socket` does. Any thread may call.
+
+        Pass the socket only IP addresses, because it resolves a name with the host's resolver.
+        """
+        with calls.call(self._peer, "socket", family, type, proto) as replies:
+            _, [fd] = calls.receive(replies)
+        return Socket(type=type, fileno=fd)
+
+    async def resolve(self, host: str, family: int = AF_UNSPEC) -> list[Address]:
+        """Return the addresses of a mesh name or an IP literal, in random order with IPv4 first.
+
+        Raises `socket.gaierror` if ``host`` has no address of that ``family``.
+        """
+        try:
+            found = [ip_address(host)]
+        except ValueError:
+            with calls.call(self._peer, "resolve", str(host)) as replies:
+                found = await _receive(replies)
+        found = [each for each in found if family in (AF_UNSPEC, _FAMILIES[each.version])]
+        if not found:
+            raise gaierror(EAI_NONAME, f"{host!r} has no address in the mesh: see `meshnet ps`")
+        return sorted(found, key=lambda each: (each.version, random.random()))
+
+    async def connect(
+        self,
+        host: str,
+        port: int,
+        *,
+        family: int = AF_UNSPEC,
+        type: int = SOCK_STREAM,  # noqa: A002
+    ) -> Socket:
+        """Return a non-blocking socket that is connected to ``host``, trying each of its addresses.
+
+        Raises the OSError of the first address if all fail.
+        """
+        errors = []
+        for address in await self.resolve(host, family):
+            with contextlib.ExitStack() as stack:
+                try:
+                    sock = stack.enter_context(self.socket(_FAMILIES[address.version], type))
+                    sock.setblocking(False)
+                    await asyncio.get_running_loop().sock_connect(sock, (str(address), port))
+                except OSError as error:
+                    errors.append(error)
+                else:
+                    stack.pop_all()
+                    return sock
+        raise errors[0]
+
+    def listen(self, port: int) -> Socket:
+        """Return a TCP socket that listens on ``port`` at all `addresses`. Raises OSError."""
+        has_ipv6 = any(each.version == 6 for each in self.addresses)
+        with contextlib.ExitStack() as stack:
+            sock = stack.enter_context(self.socket(AF_INET6 if has_ipv6 else AF_INET))
+            if has_ipv6:
+                sock.setsockopt(IPPROTO_IPV6, IPV6_V6ONLY, 0)
+            sock.setsockopt(SOL_SOCKET, SO_REUSEADDR, 1)
+            sock.bind(("", port))
+            sock.listen()
+            stack.pop_all()
+        return sock
+
+    async def open_connection(
+        self, host: str, port: int, *, family: int = AF_UNSPEC, **options: Any
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect as `connect` does, and pass ``options`` to `asyncio.open_connection`."""
+        if options.get("ssl"):
+            options.setdefault("server_hostname", host)
+        sock = await self.connect(host, port, family=family)
+        return await asyncio.open_connection(sock=sock, **options)
+
+    async def start_server(
+        self,
+        handle: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None] | None],
+        port: int,
+        **options: Any,
+    ) -> asyncio.Server:
+        """Listen as `listen` does, and pass the other arguments to `asyncio.start_server`."""
+        return await asyncio.start_server(handle, sock=self.listen(port), **options)
+
+
+@contextlib.asynccontextmanager
+async def join(
+    config: MeshConfig, *, labels: Mapping[str, str] | None = None, subnet: str | None = None
+) -> AsyncIterator[Overlay]:
+    """Make this program a host on the overlay for the duration of an ``async with`` block.
+
+        async with meshnet.join(MeshConfig(nickname="api", peers=["host-a"], psk=key)) as net:
+            reader, writer = await net.open_connection("db", 5432)
+
+    The nickname is the program's DNS name. Policies and services select the program by that name
+    and by ``labels``. Its address is from ``subnet``, or else from the mesh's whole range. With
+    ``peers``, a default ``listen`` stands for a free port, and a default ``mtu`` for the mesh's.
+
+    Raises MeshError if the program cannot join. If it later loses the overlay, as when it cannot
+    enforce a policy that selects it, the block is cancelled and raises MeshError.
+    """
+    request = calls.build_request(config, labels or {}, subnet)
+    process, peer = calls.start_peer()
+    try:
+        request = await asyncio.to_thread(calls.derive_keys, request)
+        with calls.call(peer, "join", request) as replies:
+            net = Overlay(peer, request.config.nickname, await _receive(replies))
+            watcher = asyncio.create_task(_wait_for_error(replies))
+            try:
+                async with asyncio.timeout(None) as scope:
+
+                    def cancel_block(_: object) -> None:
+                        with contextlib.suppress(RuntimeError):  # The block has already ended.
+                            scope.reschedule(0)
+
+                    watcher.add_done_callback(cancel_block)
+                    yield net
+            except TimeoutError:
+                if not scope.expired():
+                    raise
+                raise watcher.result() from None
+            finally:
+                watcher.cancel()
+                await asyncio.wait([watcher])
+    finally:
+        await wait_shielded(asyncio.create_task(asyncio.to_thread(_stop, process, peer)))
+
+
+async def _receive(replies: Socket) -> Any:
+    """Return the next reply that is not a warning."""
+    while True:
+        # `aio.tasks.wait_readable` would make the program import all of `Mesh`.
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(replies.fileno(), readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(replies.fileno())
+        message, _ = calls.receive(replies)
+        if not isinstance(message, str):
+            return message
+        _log.warning("program is degraded", extra={"reason": message})
+
+
+async def _wait_for_error(replies: Socket) -> MeshError:
+    try:
+        while True:
+            await _receive(replies)
+    except MeshError as error:
+        return error
+
+
+def _stop(process: subprocess.Popen[bytes], peer: Socket) -> None:
+    with peer, contextlib.suppress(MeshError, OSError), calls.call(peer, "stop") as replies:
+        calls.receive(replies)  # The peer process closes the socket once it has left the mesh.
+    process.kill()
+    process.wait()

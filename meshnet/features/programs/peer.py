@@ -1,0 +1,277 @@
+"""The peer process, which runs a program's `Mesh`, address, names, services and policies.
+
+These do not run in the program, because a blocking call on an overlay socket would then stop the
+event loop that has to forward the reply, and `meshnet run` has no event loop at all.
+
+The event loop's thread stays in the host's network namespace, for the underlay. The threads of its
+default executor are in the program's namespace, so `asyncio.to_thread` acts on the overlay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_interface
+from time import time
+from typing import Any
+
+import attrs
+import uvloop
+
+from meshnet.aio.config import MeshConfig
+from meshnet.aio.mesh import Mesh
+from meshnet.aio.net.sockets import compute_gso_max_bytes
+from meshnet.aio.tasks import wait_first, wait_readable
+from meshnet.errors import ConfigError, MeshError, sole
+from meshnet.features.dns import PORT as DNS_PORT
+from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints.entry import PROGRAM_ID, Entry
+from meshnet.features.ipam import BOOK
+from meshnet.features.ipam.addresses import Addresses, parse_range
+from meshnet.features.programs import calls, namespaces
+from meshnet.features.programs.balancer import ProgramBalancer
+from meshnet.features.programs.enforcer import ProgramEnforcer
+from meshnet.features.programs.namespaces import DEVICE
+from meshnet.features.programs.reaper import remove_departed_programs
+from meshnet.features.programs.resolver import Resolver
+from meshnet.features.services.library import Services
+from meshnet.ids import (
+    ENFORCES_POLICY,
+    PEER_NAME_BYTES,
+    PROVISIONAL_MTU,
+    SUPPORTS_SERVICES,
+    TRANSIENT,
+    Interface,
+    PeerName,
+    mac_of,
+)
+from meshnet.linux import links
+from meshnet.linux.addresses import add_address
+from meshnet.ports import Offload
+from meshnet.tap.device import Tap
+
+# As long as `Mesh.wait_connected` and `Addresses.allocate` wait.
+_SYNC_TIMEOUT_S = 10.0
+# Longer than nodes take to initialise their range.
+_RANGE_TIMEOUT_S = 5.0
+# Enough on a LAN. A peer that is slower to connect must not delay every program.
+_SETTLE_TIMEOUT_S = 1.0
+# The kernel still holds what a program wrote just before it exited.
+_LINGER_S = 5.0
+_LINGER_POLL_S = 0.01
+
+
+def main(calls_fd: int, pidfd: int) -> None:
+    """Serve the program of ``pidfd`` until it exits or calls ``stop``."""
+    with contextlib.suppress(MeshError):  # The program exited before its first call.
+        PeerProcess(socket.socket(fileno=calls_fd), pidfd).run()
+
+
+class PeerProcess:
+    """The state of a peer process. Creating it reads the first call, ``join``."""
+
+    def __init__(self, channel: socket.socket, pidfd: int) -> None:
+        (_, request), [fd] = calls.receive(channel)
+        self._request: calls.JoinRequest = request
+        self._channel, self._pidfd, self._program = channel, pidfd, socket.socket(fileno=fd)
+        self._stack = contextlib.AsyncExitStack()
+        self._mesh: Mesh | None = None
+        # A MAC address that derived from the peer's name would mark the program as a host.
+        self._mac_seed = PeerName(os.urandom(PEER_NAME_BYTES))
+
+    def run(self) -> None:
+        """Join the mesh, serve the program, and leave. Report a failure to the program."""
+        try:
+            self._namespaces = namespaces.create_namespaces()
+            self._threads = ThreadPoolExecutor(
+                initializer=namespaces.enter_netns, initargs=(self._namespaces[-1],)
+            )
+            uvloop.run(self._run())
+        except* (MeshError, OSError) as errors:
+            error = sole(errors)
+            self._notify(error if isinstance(error, MeshError) else MeshError(str(error)))
+
+    async def _run(self) -> None:
+        asyncio.get_running_loop().set_default_executor(self._threads)
+        async with self._stack:
+            try:
+                await wait_first(self._join(), self._serve_calls(), wait_readable([self._pidfd]))
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_LINGER_S):
+                        while await asyncio.to_thread(namespaces.has_unacknowledged_data):  # noqa: ASYNC110
+                            await asyncio.sleep(_LINGER_POLL_S)
+            finally:
+                await asyncio.to_thread(_set_link_up, DEVICE, is_up=False)  # Fail closed.
+                await self._leave()
+
+    async def _leave(self) -> None:
+        if (mesh := self._mesh) is not None:
+            mesh.leave()
+            await mesh.steps_done()
+
+    def _notify(self, message: object) -> None:
+        """Send the program its addresses, a warning or an error."""
+        try:
+            calls.send(self._program, message)
+        except OSError:  # The program has exited, or `meshnet run` has executed its command.
+            if isinstance(message, str | MeshError):
+                sys.stderr.write(f"meshnet: {message}\n")
+
+    async def _join(self) -> None:
+        enter = self._stack.enter_async_context
+        mesh = await self._start_mesh()
+        addresses = await self._start_ipam(mesh)
+        own = await self._allocate(addresses)
+        ips, mac = tuple(each.ip for each in own), mac_of(self._mac_seed)
+        endpoints = await enter(Endpoints(addresses))
+        names, labels = (mesh.config.nickname,), self._request.labels
+        try:
+            entry = Entry(PROGRAM_ID, "process", mac, ips, names, labels, since=int(time()))
+            await endpoints.put(entry)
+        except ValueError as error:
+            raise ConfigError(f"invalid labels: {error}") from None
+        services = Services(endpoints)
+        services.backends.open_socket = self._open_socket
+        await enter(services)
+        balancer = await enter(ProgramBalancer(services, own, self._notify))
+        enforcer = await enter(ProgramEnforcer(addresses))
+        await enforcer.enforce()
+        await balancer.apply_all()
+        for address in own:
+            await asyncio.to_thread(add_address, DEVICE, address)
+        # The announcement replaces the MAC address of a previous holder in the neighbours' caches.
+        mesh.set_own_addresses(mac, ips, interface=DEVICE)
+        self._resolver = await enter(Resolver(mesh))
+        # A first packet would otherwise be lost, or refused by a policy that lacks the labels.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_SETTLE_TIMEOUT_S):
+                if others := sum(map(mesh.is_alive, mesh.nicknames().keys() - {mesh.name})):
+                    await mesh.wait_replicated()
+                    await mesh.wait_connected(others)
+        self._notify(ips)
+        works = balancer.run(), enforcer.run(), remove_departed_programs(mesh)
+        await wait_first(*works, mesh.wait_failed(), _fail_on_conflict(addresses))
+
+    async def _start_mesh(self) -> Mesh:
+        """Start a mesh and sync it. Start another one if the first has the wrong overlay MTU."""
+        config = self._request.config
+        adopts_mtu = config.mtu == MeshConfig().mtu
+        while True:
+            tap = await asyncio.to_thread(self._open_tap, config)
+            self._stack.callback(tap.close)
+            mesh = Mesh(config, tap)
+            # Nodes ignore a provisional MTU when they choose theirs (wire.md section 7.3).
+            mesh.capabilities = TRANSIENT | ENFORCES_POLICY | SUPPORTS_SERVICES
+            mesh.capabilities |= PROVISIONAL_MTU if config.peers else 0
+            self._mesh = await self._stack.enter_async_context(mesh)
+            if not config.peers:
+                return mesh
+            try:
+                await mesh.wait_connected()
+                await asyncio.wait_for(mesh.wait_synced(), _SYNC_TIMEOUT_S)
+            except TimeoutError as error:
+                reason = str(error) or "no peer has sent its state"
+                raise MeshError(f"cannot join: {reason}; check the peers and the secret") from None
+            if not adopts_mtu or (mtu := _find_overlay_mtu(mesh)) == config.mtu:
+                mesh.path_changed()  # Dial the discovered peers without the tie-break delay.
+                return mesh
+            await self._leave()
+            self._mesh, config, adopts_mtu = None, attrs.evolve(config, mtu=mtu), False
+            await self._stack.aclose()
+
+    def _open_tap(self, config: MeshConfig) -> Tap:
+        offloads = Offload if config.offloads is None else config.offloads
+        tap = Tap(DEVICE, self._mac_seed, config.mtu, offloads)
+        links.disable_accept_ra(DEVICE)
+        with contextlib.suppress(OSError):  # Failure costs only throughput.
+            gso_max_bytes = compute_gso_max_bytes(config.mtu)
+            links.set_link(socket.if_nametoindex(DEVICE), gso_max_bytes=gso_max_bytes)
+        _set_link_up("lo", is_up=True)
+        namespaces.permit_unprivileged_sockets()
+        return tap
+
+    async def _start_ipam(self, mesh: Mesh) -> Addresses:
+        """Open IPAM. Only a mesh that consists of programs lets a program initialise the range."""
+        addresses = Addresses(mesh)
+        if not all(bits & TRANSIENT for bits in mesh.get_capabilities().values()):
+            addresses.defers_initialisation = True
+            try:  # A peer that answers IPAM's poll may be elected to initialise the range.
+                await asyncio.wait_for(mesh.wait_for_channel(*BOOK), _RANGE_TIMEOUT_S)
+            except TimeoutError:
+                remedy = "start one of its nodes with --address auto"
+                raise ConfigError(f"cannot join: the mesh has no IPAM range; {remedy}") from None
+        return await self._stack.enter_async_context(addresses)
+
+    async def _allocate(self, addresses: Addresses) -> list[Interface]:
+        subnet = parse_range(self._request.subnet) if self._request.subnet else None
+        address = await addresses.allocate(PROGRAM_ID, subnet)
+        network = subnet or addresses.range_with(address) or addresses.range
+        own: list[Interface] = [ip_interface((address, network.prefixlen))]
+        twin = addresses.twin_of(address)
+        if twin and not subnet and await asyncio.to_thread(links.has_ipv6, DEVICE):
+            own.append(twin)
+        return own
+
+    def _open_socket(self, *arguments: int) -> socket.socket:
+        return self._threads.submit(socket.socket, *arguments).result()
+
+    async def _serve_calls(self) -> None:
+        """Serve the program's calls until it calls ``stop``."""
+        while True:
+            await wait_readable([self._channel.fileno()])
+            try:
+                (method, *arguments), [fd] = calls.receive(self._channel)
+            except MeshError:  # `meshnet run` has executed its command.
+                await asyncio.Event().wait()
+            if method == "stop":
+                self._stack.callback(os.close, fd)
+                return
+            with socket.socket(fileno=fd) as replies, contextlib.suppress(ConnectionError):
+                try:
+                    self._serve_call(replies, method, *arguments)
+                except (OSError, TypeError, OverflowError) as error:  # The arguments are invalid.
+                    calls.send(replies, error)
+
+    def _serve_call(self, replies: socket.socket, method: str, *arguments: Any) -> None:
+        if method == "socket":
+            with self._open_socket(*arguments) as sock:
+                calls.send(replies, None, [sock.fileno()])
+        elif method == "resolve":
+            calls.send(replies, self._resolver.resolve(*arguments))
+        else:
+            self._resolver.serve(self._threads.submit(_open_dns_sockets).result())
+            calls.send(replies, None, self._namespaces)
+
+
+def _set_link_up(name: str, *, is_up: bool) -> None:
+    if (link := links.find_link(name)) is not None:
+        links.set_link(link.index, up=is_up)
+
+
+def _open_dns_sockets() -> list[socket.socket]:
+    found: list[socket.socket] = []
+    for address in namespaces.NAME_SERVERS:
+        udp = socket.socket(type=socket.SOCK_DGRAM)
+        udp.bind((address, DNS_PORT))
+        found += udp, socket.create_server((address, DNS_PORT))
+    return found
+
+
+def _find_overlay_mtu(mesh: Mesh) -> int:
+    """Return the most common MTU of the other peers, preferring those whose MTU is final."""
+    final = {str(p) for p, bits in mesh.get_capabilities().items() if not bits & PROVISIONAL_MTU}
+    mtus = {row["peer"]: row["mtu"] for row in mesh.connections() if row["mtu"]}
+    votes = Counter([mtus[peer] for peer in final & mtus.keys()] or mtus.values())
+    return min(votes, key=lambda mtu: (-votes[mtu], mtu), default=mesh.config.mtu)
+
+
+async def _fail_on_conflict(addresses: Addresses) -> None:
+    async for lost in addresses.lost():
+        if lost.use.id == PROGRAM_ID:
+            reason = f"another host allocated {lost.use.address} during a partition"
+            raise MeshError(f"the program has lost its address, as {reason}: join again")

@@ -1,0 +1,419 @@
+"""`meshnet.join` and `meshnet run`, for a user other than root, beside real nodes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pty
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from meshnet.node.host.overlay_mtu import read_mtu_record
+from netns.attaching import AUTO, Site
+from netns.policies import attach_labelled, post_policy
+from netns.programs import (
+    HIDE_NFT,
+    RUN,
+    SECRET,
+    SERVE,
+    TIMEOUT_S,
+    USER,
+    build_program,
+    read_output,
+    read_words,
+    run_as_user,
+    run_nginx,
+    skip_unless_user_can_run,
+    start_as_user,
+)
+from netns.services import Backend, query_tcp
+from netns.tools import (
+    MESHNET,
+    PASSWORD,
+    get_error_line,
+    in_namespace,
+    tcp_listener,
+    wait_until,
+)
+from support.examples import EXAMPLES
+from support.matrix import deep_only
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _user():
+    skip_unless_user_can_run()
+
+
+class World:
+    """Two nodes, a container with the service ``echo`` on the second, and a host without a node."""
+
+    def __init__(self, site):
+        self.site, self.laptop = site, site.underlay.hosts[2]
+        self.one, self.two = site.pair(*SECRET)
+        self.box = attach_labelled(self.two, site.box(), name="box", tier="back")
+        site.enter_context(Backend(self.box, "box"))
+        self.create_service(
+            "echo --port 80:8080 --port 80:8080/udp --select name=box --publish 81:80"
+        )
+
+    def create_service(self, options):
+        result = self.two.run_cli("service", "create", *options.split())
+        assert result.returncode == 0, result.stderr
+        return result
+
+    @contextlib.contextmanager
+    def applied(self, policy):
+        try:
+            yield post_policy(self.one, policy)
+        finally:
+            post_policy(self.one, "")
+
+    def list_traces(self):
+        """Return what the nodes know of any peer other than themselves."""
+        nodes, found = {"host-1", "host-2"}, []
+        for host in (self.one, self.two):
+            report = host.report()
+            names = {row["name"] for row in report["peers"] if row["nickname"] in nodes}
+            found += [row for row in report["peers"] if row["name"] not in names]
+            found += [
+                row for row in host.call_api("GET", "endpoints") if row["peer"] not in {"", *names}
+            ]
+            found += [*report["ipam"]["owners"].keys() - names, *host.troubles()]
+        return found
+
+    def wait_clean(self):
+        with contextlib.suppress(AssertionError, TimeoutError):
+            wait_until(lambda: not self.list_traces(), TIMEOUT_S, "no trace of a program")
+        assert self.list_traces() == []
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory):
+    with Site(tmp_path_factory.mktemp("p")) as site:
+        yield World(site)
+
+
+def is_refused(client, address, port):
+    """Return True if a TCP connection gets no response within a second."""
+    try:
+        in_namespace(client, lambda: socket.create_connection((address, port), 1)).close()
+    except TimeoutError:
+        return True
+    return False
+
+
+def find_peer_process(program):
+    children = Path(f"/proc/{program.pid}/task/{program.pid}/children").read_text()
+    return int(children)
+
+
+def is_running(pid):
+    with contextlib.suppress(OSError):
+        return " Z " not in Path(f"/proc/{pid}/stat").read_text()
+    return False
+
+
+def test_http_clients_call_nginx_by_its_service_and_a_container_calls_uvicorn(world, scratch):
+    body = """
+        async with open_aiohttp_session(net) as session, open_httpx_client(net) as client:
+            print(*net.addresses, await (await session.get("http://web/")).text(), flush=True)
+            [vip] = await net.resolve("web.mesh.internal", socket.AF_INET6)
+            print(await (await session.get(f"http://[{vip}]/")).text(), flush=True)
+            print((await client.get("http://web/")).text, flush=True)
+
+        async def app(scope, receive, send):
+            if scope["type"] == "http":
+                await send({"type": "http.response.start", "status": 200})
+                await send({"type": "http.response.body", "body": b"uvicorn"})
+
+        await serve_asgi(net, app)
+    """
+    web = attach_labelled(world.two, world.site.box(), name="nginx")
+    world.create_service("web --port 80:8080 --select name=nginx")
+    program = build_program(body, "api", recipes=True)
+    with run_nginx(web, scratch), start_as_user(world.laptop, *program) as process:
+        ipv4, ipv6, *response = read_words(process)
+        assert response == ["nginx", ipv4]
+        assert [read_words(process), read_words(process)] == [["nginx", ipv6], ["nginx", ipv4]]
+        assert Path(f"/proc/{process.pid}").stat().st_uid == USER
+        dig = "dig", "+short", f"@{world.two.address()}", "api.mesh.internal"
+        wait_until(lambda: web.run(*dig).stdout.split() == [ipv4], TIMEOUT_S, "the program's name")
+        for host in (ipv4, f"[{ipv6}]"):
+            curl = "curl", "-s", "--noproxy", "*", "--retry", "9", "--retry-connrefused"
+            assert web.run(*curl, f"http://{host}/").stdout == "uvicorn"
+
+
+def test_tcp_and_udp_work_in_both_families_while_the_event_loop_is_blocked(world):
+    body = f"""
+        print(*net.addresses)
+        for host, port in ("box", 8080), ("echo", 80):
+            for family in socket.AF_INET, socket.AF_INET6:
+                for kind in socket.SOCK_STREAM, socket.SOCK_DGRAM:
+                    with await net.connect(host, port, family=family, type=kind) as sock:
+                        sock.settimeout({TIMEOUT_S})
+                        sock.send(b"?")
+                        print(sock.recv(99).split()[1].decode())
+        print((await query_udp6(net, "echo", 80, b"?")).split()[1].decode())
+        reader, writer = await net.open_connection("{world.one.address()}", 81)  # It is published.
+        writer.write(b"?")
+        print((await reader.readline()).split()[0].decode())
+        for host, port in ("missing", 80), ("no name", 80), ("box", 1), ("203.0.113.1", 80):
+            try:
+                await net.open_connection(host, port)
+            except OSError as error:
+                print(type(error).__name__)
+    """
+    ipv4, ipv6, *words = read_output(world.laptop, *build_program(body, recipes=True))
+    errors = ["gaierror", "gaierror", "ConnectionRefusedError", "OSError"]
+    assert words == [*[ipv4, ipv4, ipv6, ipv6] * 2, ipv6, "box", *errors]
+
+
+def test_asyncpg_and_psql_reach_postgres_by_name(world):
+    if not (found := sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))):
+        pytest.skip("not on this machine: PostgreSQL")
+    programs, db = found[-1].parent, attach_labelled(world.two, world.site.box(), name="db")
+    query, dsn = "select host(inet_server_addr())", "postgresql://test@db/postgres"
+    body = f"""
+        connection = await connect_postgres(net, "{dsn}")
+        print(await connection.fetchval("{query}"))
+        await connection.close()
+    """
+    with tempfile.TemporaryDirectory() as data:
+        os.chown(data, 65534, 65534)
+        nobody = "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--pdeathsig=QUIT"
+        assert not db.run(*nobody, f"{programs}/initdb", "-N", "-Utest", data).returncode
+        Path(data, "pg_hba.conf").write_text("host all all all trust")
+        with db.start(*nobody, f"{programs}/postgres", "-D", data, "-h*", "-k", data) as server:
+            try:
+                is_ready = f"{programs}/pg_isready", "-Utest", "-h127.0.0.1"
+                wait_until(lambda: not db.run(*is_ready).returncode, TIMEOUT_S, "PostgreSQL")
+                assert read_output(world.laptop, *build_program(body, recipes=True)) == [db.address]
+                psql = f"{programs}/psql", "-Atc", query, dsn
+                [address] = read_output(world.laptop, *RUN, "--", *psql)
+                assert address in [each.partition("/")[0] for each in db.addresses]
+            finally:
+                server.send_signal(signal.SIGQUIT)
+
+
+def test_a_service_checks_and_balances_to_a_program(world):
+    with start_as_user(world.laptop, *build_program(SERVE, "app", labels={"a": "b"})) as process:
+        address, _ = read_words(process)
+        assert query_tcp(world.box, address, 81).name == "app"  # A service publishes this port.
+        assert not world.create_service("apps --port 90:80 --select a=b --check tcp").stderr
+
+        def find_vip():
+            [row] = (
+                r for r in world.two.call_api("GET", "services")["services"] if r["name"] == "apps"
+            )
+            return row["ready"] and row["addresses"][0]
+
+        vip = wait_until(find_vip, TIMEOUT_S, "a ready backend")
+        wait_until(
+            lambda: not world.box.run("bash", "-c", f":</dev/tcp/{vip}/90").returncode, 9, ""
+        )
+        assert query_tcp(world.box, vip, 90) == ("app", world.box.address)
+        assert not world.two.run_cli("service", "rm", "apps").returncode
+
+
+def test_a_policy_selects_a_running_program_as_a_server(world):
+    policy = '[app]\nselect = "role=app"\naccept = [{ from = "tier=back", ports = [80] }]'
+    with start_as_user(
+        world.laptop, *build_program(SERVE, "app", labels={"role": "app"})
+    ) as process:
+        ipv4, ipv6 = read_words(process)
+        assert not is_refused(world.one.namespace, ipv4, 80)
+        with world.applied(policy) as report:
+            assert {row["host"]: row["state"] for row in report["hosts"]}["app"] == "in-force"
+            assert query_tcp(world.box, ipv4).name == "app"
+            assert is_refused(world.box, ipv6, 81)
+            assert is_refused(world.one.namespace, ipv4, 80)
+            assert world.one.run_cli("policy", "test", "box", "app", 80).returncode == 0
+            assert world.one.run_cli("policy", "test", "box", "app", 81).returncode == 3
+            assert "box" in world.one.run_cli("policy", "refused", "--host", "app").stdout
+        assert query_tcp(world.box, ipv4, 81).name == "app"
+
+
+def test_policies_select_a_new_program_as_a_client(world):
+    policy = """
+        [box]
+        select = "name=box"
+        accept = [{ from = "role=client" }]
+        [job]
+        select = "name=job"
+        connect = [{ ports = [8080] }]
+    """
+    probe = "for port in 8080 1; do timeout 3 bash -c :\\</dev/tcp/box/$port 2>&-; echo $?; done"
+    with world.applied(policy):
+        client = "--name", "job", "--label", "role=client"
+        assert read_output(world.laptop, *RUN, *client, "sh", "-c", probe) == ["0", "124"]
+        assert read_output(world.laptop, *RUN, "sh", "-c", probe.replace(" 1;", ";")) == ["124"]
+
+
+def test_without_nft_services_fall_back_to_dns_and_a_selected_program_fails_closed(world):
+    body = 'print(*await net.resolve("echo", socket.AF_INET), flush=True)\n' + SERVE
+    with start_as_user(world.laptop, *build_program(body, "bare"), setup=HIDE_NFT) as process:
+        assert read_words(process) == [world.box.address]
+        address, _ = read_words(process)
+        with world.applied('[other]\nselect = "name=other"\naccept = []'):
+            assert query_tcp(world.box, address).name == "bare"
+        with world.applied('[bare]\nselect = "name=bare"\naccept = []'):
+            assert process.wait(TIMEOUT_S) == 1
+            assert "nftables" in process.stderr.read().splitlines()[-1]
+            result = run_as_user(world.laptop, *RUN, "--name", "bare", "echo", setup=HIDE_NFT)
+            assert "nftables" in get_error_line(result, 125)
+
+
+def test_a_command_keeps_its_user_files_streams_and_status_but_not_the_secret(world):
+    script = f"""
+        id -u; id -g; cat; echo mine > $1/new; stat -c %u $1/new; env | grep -c {PASSWORD}
+        getent ahostsv4 box | head -1 | cut -d' ' -f1; grep ^hosts /etc/nsswitch.conf
+        stat -c %s /var/run/nscd/socket; ip route | grep -c default; yes | head -1
+        {sys.executable} -c 'import socket; socket.create_server(("", 80))'; exit 7
+    """
+    with tempfile.TemporaryDirectory() as home:
+        os.chown(home, USER, USER)
+        Path(home, "nsswitch").write_text("passwd: files\nhosts: resolve [!UNAVAIL=return] files\n")
+        setup = f"mount --bind {home}/nsswitch /etc/nsswitch.conf && mount -t tmpfs none /var/run"
+        setup += " && mkdir /var/run/nscd && echo daemon > /var/run/nscd/socket"
+        command = *MESHNET, "run", "--", "sh", "-c", script, "-", home
+        result = run_as_user(world.one.namespace, *command, setup=setup, stdin="typed\n")
+        assert Path(home, "new").stat().st_uid == USER
+    assert (result.returncode, result.stderr) == (7, "")
+    user, names = str(USER), [world.box.address, "hosts:", "files", "dns", "0"]
+    assert result.stdout.split() == [user, user, "typed", user, "0", *names, "0", "y"]
+
+
+def test_a_command_of_root_keeps_its_privileges_and_leaves_the_host_unchanged(world, tmp_path):
+    (private := tmp_path / "private").write_text(PASSWORD)
+    os.chown(private, USER, USER)
+    private.chmod(0o600)
+    before = Path("/etc/resolv.conf").read_bytes()
+    script = f"cat {private} && ping -qc1 -w{TIMEOUT_S} box >/dev/null"
+    result = world.laptop.run(*RUN, "--password-file", str(private), "sh", "-c", script)
+    assert (result.returncode, result.stdout) == (0, PASSWORD), result.stderr
+    assert Path("/etc/resolv.conf").read_bytes() == before
+
+
+def test_the_terminal_stops_and_interrupts_only_the_command(world):
+    master, terminal = pty.openpty()
+    script = "tty; read line; bash -c ':</dev/tcp/box/8080' && echo connected; exec sleep 99"
+    # The shell provides the job control, and resumes the command once it has stopped.
+    shell = "setsid", "--ctty", "bash", "-mc", '"$@"; echo stopped; fg >/dev/null', "-"
+    command = *shell, *RUN, "sh", "-c", script
+    with (
+        os.fdopen(master, "wb", buffering=0) as keyboard,
+        os.fdopen(terminal) as tty,
+        start_as_user(world.laptop, *command, stdin=tty, stderr=tty) as process,
+    ):
+        assert process.stdout.readline() == f"{os.ttyname(terminal)}\n"
+        keyboard.write(b"\x1a")
+        assert process.stdout.readline() == "stopped\n"
+        keyboard.write(b"line\n")
+        assert process.stdout.readline() == "connected\n"
+        keyboard.write(b"\x03")
+        assert process.wait(TIMEOUT_S) in (-signal.SIGINT, 128 + signal.SIGINT)
+
+
+def test_data_that_a_command_writes_just_before_it_exits_is_delivered(world):
+    size = 1_000_000
+    script = f"exec head -c {size} /dev/zero >/dev/tcp/{world.box.address}/9000"
+    with (
+        tcp_listener(world.box, "0.0.0.0", 9000) as listener,
+        start_as_user(world.laptop, *RUN, "bash", "-c", script) as process,
+    ):
+        listener.settimeout(TIMEOUT_S)
+        with listener.accept()[0] as connection:
+            with contextlib.suppress(subprocess.TimeoutExpired):  # The buffers may be smaller.
+                process.wait(2)
+            connection.settimeout(TIMEOUT_S)
+            assert sum(map(len, iter(lambda: connection.recv(size), b""))) == size
+
+
+def test_a_program_borrows_few_addresses_and_leaves_nothing_after_kill_9(world):
+    world.wait_clean()
+    with start_as_user(world.laptop, *build_program(SERVE, "doomed")) as process:
+        address, _ = read_words(process)
+        wait_until(lambda: address in world.one.get_endpoints(), TIMEOUT_S, "the program's record")
+        assert min(world.one.report()["ipam"]["owners"].values()) <= 16
+        assert world.one.troubles() == {}
+        peer = find_peer_process(process)
+        assert PASSWORD.encode() not in b"".join(
+            Path(f"/proc/{peer}/{name}").read_bytes() for name in ("cmdline", "environ")
+        )
+        process.kill()
+    wait_until(lambda: not is_running(peer), TIMEOUT_S, "the peer process exits")
+    world.wait_clean()
+
+
+@deep_only
+def test_nodes_remove_a_frozen_program_which_rejoins_when_it_resumes(world):
+    with start_as_user(world.laptop, *build_program(SERVE, "frozen")) as process:
+        address, _ = read_words(process)
+        wait_until(lambda: address in world.one.get_endpoints(), TIMEOUT_S, "the program's record")
+        os.kill(peer := find_peer_process(process), signal.SIGSTOP)
+        try:
+            world.wait_clean()
+        finally:
+            os.kill(peer, signal.SIGCONT)
+        wait_until(lambda: address in world.two.get_endpoints(), TIMEOUT_S, "the program rejoins")
+        assert query_tcp(world.box, address).name == "frozen"
+    world.wait_clean()
+
+
+def test_the_block_raises_when_the_peer_process_dies(site):
+    site.host(1, *AUTO, *SECRET)
+    with start_as_user(site.underlay.hosts[1], *build_program(SERVE)) as process:
+        read_words(process)
+        os.kill(find_peer_process(process), signal.SIGKILL)
+        stdout, stderr = process.communicate(timeout=TIMEOUT_S)
+    get_error_line(subprocess.CompletedProcess((), process.returncode, stdout, stderr), 1)
+
+
+def test_a_program_adopts_a_small_mtu_and_does_not_fix_that_of_a_new_node(site):
+    site.underlay.hosts[0].ip("link set eth0 mtu 1400")
+    host = site.host(1, *AUTO, *SECRET)
+    record = read_mtu_record(host.directory / "state")
+    assert (record.mtu < 1376, record.is_final) == (True, False)
+    script = f"ip -o link show mesh0; ping -qc1 -w{TIMEOUT_S} -s3000 {host.address()}"
+    words = read_output(site.underlay.hosts[1], *RUN, "sh", "-ec", script)
+    assert words[words.index("mtu") + 1] == str(record.mtu)
+    assert read_mtu_record(host.directory / "state") == record
+    wait_until(lambda: len(host.report()["peers"]) <= 1, TIMEOUT_S, "the program has left")
+    assert "mtu-differs" not in host.troubles()
+
+
+def test_a_program_initialises_no_range_beside_nodes(site):
+    host = site.host(1, "--address", "10.9.0.1/24", *SECRET)
+    result = run_as_user(site.underlay.hosts[1], *RUN, "true")
+    assert "--address auto" in get_error_line(result, 125)
+    assert host.report()["ipam"]["owners"] == {}
+
+
+@pytest.mark.parametrize(
+    ("setup", "prefix", "arguments", "status", "remedy"),
+    [
+        ("chmod 600 /dev/net/tun", "", "true", 125, "chmod 666"),
+        ("rm /dev/net/tun", "", "true", 125, "--device"),
+        # The limit belongs to the test's own user namespace.
+        ("true", "echo 0 >/proc/sys/user/max_net_namespaces", "true", 125, "user.max_"),
+        ("true", "", "--name a/b true", 125, "letters"),
+        ("true", "", "--label a true", 2, "KEY=VALUE"),
+        ("true", "", "--subnet 192.0.2.0/24 true", 125, "range"),
+        ("true", "", "/nonexistent", 127, "/nonexistent"),
+    ],
+)
+def test_a_failure_is_one_line(world, setup, prefix, arguments, status, remedy):
+    wrapper = ("unshare", "-r", "sh", "-c", f'{prefix} && exec "$@"', "-") if prefix else ()
+    result = run_as_user(world.laptop, *wrapper, *RUN, *arguments.split(), setup=setup)
+    assert remedy in get_error_line(result, status)
+
+
+def test_the_example_runs_without_root(site):
+    words = read_output(site.underlay.hosts[0], sys.executable, str(EXAMPLES / "web_service.py"))
+    assert "received" in words
