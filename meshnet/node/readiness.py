@@ -27,17 +27,22 @@ async def announce_readiness(mesh: Mesh, features: FeatureSupervisor) -> NoRetur
     unready = await features.wait_ready()
     # A node that did not have to wait, as after a restart, has had no time to connect.
     isolated = _explain_isolation(mesh) if clock.now() - started_at > _CONNECT_TIME_S else ""
-    texts = [trouble.text for trouble in mesh.troubles.current()] if unready else []
+    texts = _list_possible_causes(mesh) if unready else []
     if reason := "; ".join(filter(None, [unready, *texts, isolated])):
         _log.warning("node started with problems", extra={"reason": reason})
         notify(build_status_message(reason))
     notify(READY)
     if reason:
-        while _explain_isolation(mesh) or (unready and mesh.troubles.current()):  # noqa: ASYNC110
+        while _explain_isolation(mesh) or (unready and _list_possible_causes(mesh)):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)
         notify(build_status_message(""))
     await asyncio.Event().wait()
     raise AssertionError("the event is never set")
+
+
+def _list_possible_causes(mesh: Mesh) -> list[str]:
+    """Return the troubles' texts, except for missing kernel features, which delay nothing."""
+    return [each.text for each in mesh.troubles.current() if each.id != "kernel-feature-missing"]
 
 
 def _explain_isolation(mesh: Mesh) -> str:

@@ -11,8 +11,10 @@ from meshnet import Mesh, MeshConfig
 from meshnet.feature import Feature, Metric, Parts
 from meshnet.features.metrics.exposition import build_metrics_routes
 from meshnet.http.messages import Request
-from meshnet.node import feature_supervisor
+from meshnet.linux import kernel
+from meshnet.node import feature_supervisor, readiness
 from meshnet.node.feature_supervisor import FeatureSupervisor
+from meshnet.node.sd_notify import build_status_message
 from meshnet.settings.setting import Settings
 
 
@@ -43,6 +45,29 @@ def test_node_becomes_ready_and_names_the_feature_that_is_not(
             assert not features.is_ready
             assert "late" in await features.wait_ready()
             assert features.is_ready
+            await features.stop()
+
+    asyncio.run(asyncio.wait_for(test(), 30))
+
+
+def test_status_line_clears_although_the_kernel_lacks_a_feature(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    feature = Feature("late", lambda _node: contextlib.nullcontext(Parts(ready=give_up)))
+
+    async def test() -> None:
+        sent: asyncio.Queue[str] = asyncio.Queue()
+        monkeypatch.setattr(readiness, "notify", sent.put_nowait)
+        config = MeshConfig(listen="127.0.0.1:0", psk=bytes(32))
+        async with Mesh(config) as mesh:
+            mesh.troubles.tell("test", [kernel.ESP.build_trouble()])
+            features = FeatureSupervisor([feature], mesh, Settings({}), contextlib.ExitStack())
+            await features.start()
+            announcing = asyncio.create_task(readiness.announce_readiness(mesh, features))
+            assert "ESP" not in await sent.get()
+            while await sent.get() != build_status_message(""):
+                pass
+            announcing.cancel()
             await features.stop()
 
     asyncio.run(asyncio.wait_for(test(), 30))
