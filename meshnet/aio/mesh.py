@@ -39,6 +39,7 @@ from meshnet.events import (
     ChannelEvent,
     ChannelFound,
     Event,
+    LinkLost,
     MeshEvent,
     MessageAnswered,
     MessageReceived,
@@ -708,6 +709,8 @@ class Mesh(HostInterface):
             return
         if isinstance(event, ChannelFound | StateSynced):
             self._waits.wake()
+        elif isinstance(event, LinkLost) and self._engine is not None:
+            self._waits.handle_link_lost(self._engine)
         self._changed.set()
         self._counts.count(event)
         self.troubles.receive(event)

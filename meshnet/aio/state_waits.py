@@ -35,6 +35,13 @@ async def poll_until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(compute_backoff_s(retries, min_s=_MIN_POLL_S, max_s=_MAX_POLL_S))
 
 
+def _warn_without_logging(text: str) -> None:
+    """Print a warning that the library's NullHandler would hide, if logging is not configured."""
+    is_configured = logging.root.handlers or len(_log.handlers) > 1
+    if not is_configured and _log.isEnabledFor(logging.WARNING) and logging.lastResort is not None:
+        logging.lastResort.handle(logging.makeLogRecord({"msg": text}))
+
+
 class StateWaits:
     """Suspends tasks until the replicated state of one run of a mesh meets a condition.
 
@@ -56,6 +63,8 @@ class StateWaits:
         self._progress = asyncio.Event()
         self._sync_deadline: float | None = None
         self._is_handover_aborted = False
+        self._offered: dict[ChannelId, int] = {}
+        """The versions of the local fragments when the latest link was lost."""
 
     def wake(self) -> None:
         """Make every waiting task check its condition again."""
@@ -112,8 +121,26 @@ class StateWaits:
             engine.redial(clock.now())
             self._drain()
         if reason := await self._try_handover(engine):
-            names = ", ".join(channel.name for channel in self._channels if channel.has_updates)
+            names = ", ".join(self._list_updated())
             _log.warning("writes not replicated", extra={"channel": names, "reason": reason})
+            # The last peer to stop has no neighbour to ask, which is no cause for alarm.
+            if engine.gossip.neighbours or self._has_offline_writes(engine):
+                _warn_without_logging(f"meshnet: writes not replicated ({names}): {reason}")
+
+    def handle_link_lost(self, engine: Engine) -> None:
+        """Record which local updates a neighbour could have received."""
+        if self._timeout_s > 0:
+            self._offered = engine.gossip.get_own_sequences()
+
+    def _list_updated(self) -> list[str]:
+        return [channel.name for channel in self._channels if channel.has_updates]
+
+    def _has_offline_writes(self, engine: Engine) -> bool:
+        """Return True if a channel has changed since the latest link was lost."""
+        names, sequences = self._list_updated(), engine.gossip.get_own_sequences()
+        return not self._offered or any(
+            self._offered.get(id_) != at for id_, at in sequences.items() if id_.name in names
+        )
 
     def abort_handover(self) -> None:
         """Make a running or later `hand_over` give up."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 from meshnet import Mesh, MeshConfig
+from meshnet.aio.state_waits import poll_until
 from meshnet.core.gossip.channels import manager
 from meshnet.core.gossip.state import replica
 from meshnet.crdt import LwwMap, LwwRegister, OrMap, OrSet
@@ -183,6 +185,28 @@ def test_unreplicated_write_is_reported(
 
     run(test)
     assert list_warned_channels(caplog) == ["c"]
+
+
+@pytest.mark.parametrize("written", ["without a link", "before the loss", "after the loss"])
+def test_lost_write_is_printed_if_logging_is_not_configured(
+    written: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def test() -> None:
+        async with mesh(timeout_s=0) as a, mesh(a.address) as writer:
+            channel = writer.channel("cache", OrSet)
+            if written != "without a link":
+                await channel.update(OrSet.add, "x")
+                await writer.wait_replicated()
+            await a.stop()
+            await poll_until(lambda: all(row["state"] != "established" for row in writer.targets()))
+            if written != "before the loss":
+                await channel.update(OrSet.add, "y")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])
+        patch.setattr(logging.getLogger("meshnet"), "handlers", [logging.NullHandler()])
+        run(test)
+    assert ("cache" in capsys.readouterr().err) == (written != "before the loss")
 
 
 def test_peer_that_rejects_a_write_does_not_confirm_it(monkeypatch: pytest.MonkeyPatch) -> None:
