@@ -21,7 +21,7 @@ def test_missed():
     check_target("rate", 1, 2, is_minimum=True)
 
 def test_met():
-    check_target("size", 1, 1)
+    check_target("size", 0.1 + 0.2, 0.3)
 
 def test_stream(benchmark):
     benchmark.pedantic(bytes, [1000])
@@ -58,7 +58,7 @@ def test_quick_run_reports_a_missed_target_and_succeeds(run):
     assert result.returncode == 0, result.stdout
     assert "2 passed, 1 deselected, 1 xfailed" in result.stdout
     assert re.search(r"XFAIL .*test_missed.*latency.*rate", result.stdout)
-    assert "size: 1" in result.stdout
+    assert "size: 0.3" in result.stdout
     assert re.search(r"\d Gb/s +test_stream", result.stdout)
 
 
