@@ -24,4 +24,6 @@ quietly "$log" "$venv/bin/python" -m pip install --no-input --no-compile -e '.[d
 # Without cached bytecode, each process of the tests would compile all that it imports.
 unset PYTHONDONTWRITEBYTECODE
 # pytest turns warnings into errors only in its own process, but the examples run in others.
-PYTHONWARNINGS=error::DeprecationWarning "$venv/bin/pytest" -n auto --dist worksteal tests/unit tests/*/test_*examples*.py
+export PYTHONWARNINGS=error::DeprecationWarning
+"$venv/bin/pytest" -n auto --dist worksteal tests/unit tests/loopback/test_examples.py
+"$venv/bin/pytest" tests/netns/test_netns_{examples,layers,programs}.py -k 'example or layers'
