@@ -24,7 +24,7 @@ from meshnet.settings.setting import Setting
 from support.public_api import PUBLIC_MODULES, describe, list_exports
 
 # The names with which the page of the package `meshnet` starts.
-FIRST_NAMES = ["Mesh", "MeshConfig", "Channel"]
+FIRST_NAMES = ["join", "Overlay", "Mesh", "MeshConfig", "Channel"]
 # The sections of `Mesh`: heading, introduction and members. The last takes all other members.
 MESH_SECTIONS = [
     (
