@@ -20,6 +20,9 @@ quietly "$log" env MAMBA_REGISTER_ENVS=false micromamba create -y -r "$venv/mamb
 say "installing meshnet with its dependencies for $("$venv/conda/bin/python" --version)"
 quietly "$log" "$venv/conda/bin/python" -m venv "$venv"
 quietly "$log" "$venv/bin/python" -m pip install --no-input --no-compile -e '.[dev]'
+# Some examples need Open vSwitch, which the tests look for in their own virtualenv.
+tools/engines.sh test
+ln -s ../engines "$venv/engines"
 
 # Without cached bytecode, each process of the tests would compile all that it imports.
 unset PYTHONDONTWRITEBYTECODE
