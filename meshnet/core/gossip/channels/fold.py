@@ -131,6 +131,8 @@ class Fold(Generic[LatticeT]):
         batch = list(islice(differences, limit))
         if len(batch) < limit:
             self._merged[writer] = tree
+            if writer not in self._trees and tree is EMPTY:  # The writer has been removed.
+                del self._merged[writer]
             self._in_progress, self._successor_covers_it = None, False
         if batch:
             read = self._decode_delta(writer, batch, successor or self), len(batch)

@@ -358,7 +358,7 @@ class ChannelManager:
         self._dirty[event.channel, event.writer] = None
         opened = self._open.get(event.channel)
         if opened is not None:
-            opened.changed(event.writer, EMPTY)
+            opened.removed(event.writer)
 
     def recover(self, channel: ChannelId, fragment: Fragment) -> None:
         """Merge the mesh's newer version of this peer's own state fragment into the local one.

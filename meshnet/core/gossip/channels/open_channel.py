@@ -28,6 +28,9 @@ KEYS_PER_ENTRY = 4
 LOCAL_ENTRY_COST = 2
 # Minimum interval between recomputations of a value, which a malicious writer can trigger.
 REFOLD_INTERVAL_S = 10.0
+# Readers wait for the recomputation after a removal, which is routine for short-lived peers. This
+# is 100 times the cost of an entry, so removals take at most 1 % of the CPU time per channel.
+REMOVAL_INTERVAL_PER_ENTRY_S = 0.001
 
 
 class OpenChannel(Generic[LatticeT]):
@@ -79,6 +82,7 @@ class OpenChannel(Generic[LatticeT]):
         self._garbage: list[Any] = []
         """Parts of a replaced value, freed in batches because deallocation is slow too."""
         self.refolded_at = float("-inf")
+        self._refold_interval_s = REFOLD_INTERVAL_S
         # Starts at 0, so each incarnation that writes compacts what earlier ones accumulated.
         self._compacted_entries = 0
         self._is_compacting = False
@@ -233,6 +237,13 @@ class OpenChannel(Generic[LatticeT]):
         self.trees[writer] = tree
         self.fold.mark_changed(writer)
 
+    def removed(self, writer: PeerName) -> None:
+        """Drop the entries of a remote writer that has been removed from the mesh."""
+        self.trees.pop(writer, None)
+        self.fold.mark_changed(writer)
+        interval_s = REMOVAL_INTERVAL_PER_ENTRY_S * sum(map(len, self.trees.values()))
+        self._refold_interval_s = min(interval_s, REFOLD_INTERVAL_S)
+
     def work(self, now: float, limit: int) -> list[Any]:
         """Merge one batch into the channel's CRDT value, and return the user-visible changes."""
         if self.is_reading:
@@ -254,7 +265,7 @@ class OpenChannel(Generic[LatticeT]):
             changes += self._step_refold(limit)
         elif not self.fold.is_monotonic and now >= self.next_refold_at:
             self._start_refold()
-            self.refolded_at = now
+            self.refolded_at, self._refold_interval_s = now, REFOLD_INTERVAL_S
         return changes
 
     def _start_refold(self) -> None:
@@ -297,4 +308,4 @@ class OpenChannel(Generic[LatticeT]):
     @property
     def next_refold_at(self) -> float:
         """The earliest time at which the value may be recomputed again."""
-        return self.refolded_at + REFOLD_INTERVAL_S
+        return self.refolded_at + self._refold_interval_s

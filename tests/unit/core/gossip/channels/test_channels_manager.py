@@ -586,6 +586,24 @@ def test_lagging_channels_are_served_round_robin() -> None:
         assert [len(channel.value) for channel in opened] == [done * BATCH_ENTRIES] * 2
 
 
+@pytest.mark.parametrize(("entries", "delay_s"), [(10, 0.01), (3000, 3.0)])
+def test_recomputation_after_a_removal_is_delayed_by_its_cost(entries: int, delay_s: float) -> None:
+    member = Member()
+    names = member.channels.open("names", OrSet)
+    kept = elements(entries, Origin(BOB.name, 1))
+    member.receive_fragment(NAMES, build_signed_fragment(BOB, NAMES, build_tree(kept, BOB), 1))
+    tree = build_tree(elements(1, Origin(CAROL.name, 1), "gone"), CAROL)
+    for _ in range(2):
+        names.changed(CAROL.name, tree)
+        member.catch_up()
+        assert "gone0" in names.value
+        names.removed(CAROL.name)
+        member.catch_up()
+    assert member.channels.next_work_at(0.0) == pytest.approx(delay_s)
+    member.catch_up(now=delay_s + 0.001)
+    assert (names.value, names.is_behind, list(names.trees)) == (kept, False, [BOB.name])
+
+
 def test_recomputation_after_retraction_is_rate_limited() -> None:
     member = Member()
     names = member.channels.open("names", OrSet)
