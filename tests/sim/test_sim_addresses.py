@@ -132,6 +132,26 @@ def test_claim_succeeds_or_reports_address_in_use() -> None:
         bob.claim("other", FIRST, 8.0)
 
 
+@pytest.mark.parametrize("is_owner_transient", [False, True])
+def test_transient_peer_loses_a_conflict_despite_its_older_allocation(is_owner_transient) -> None:
+    alice, written = build_sole_owner()
+    bob = Allocator(BOB.name, RANGE, Allocations(), written)
+    program, node = (alice, bob) if is_owner_transient else (bob, alice)
+    program.is_transient = True
+    program.adopt(Use("old", FIRST, 1.0))
+    node.adopt(Use("young", FIRST, 2.0))
+    for client, name, server, other in (bob, BOB, alice, ALICE), (alice, ALICE, bob, BOB):
+        client.set_peers([other.name], expects_peers=True)
+        client.handle_timer(3.0)
+        for peer, request in client.requests:
+            if isinstance(request, AddressRequest):
+                response = server.handle_request(name.name, request, 3.0)
+                client.handle_response(peer, request, response, 3.0)
+    assert [(each.use.id, each.holder) for each in program.lost] == [("old", "young")]
+    assert not node.lost
+    assert node.uses.find(FIRST) is not None
+
+
 def test_lost_address_is_not_reported_after_its_container_exits() -> None:
     alice, written = build_sole_owner()
     assert alice.claim("old", FIRST, 1.0)

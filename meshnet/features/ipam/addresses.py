@@ -83,6 +83,8 @@ class Addresses:
         """Set before entering if allocation records may have been lost; see `Ownership`."""
         self.defers_initialisation = False
         """Set before entering to leave the range unowned until `allow_initialisation`."""
+        self.is_transient = False
+        """Set before entering to lose each conflict over an address, regardless of its age."""
         self._range = parse_range(range_)
         self._found = tuple(found)
         self._wakeup, self._changed = asyncio.Event(), asyncio.Event()
@@ -113,6 +115,7 @@ class Addresses:
         self._allocator = Allocator(mesh.name, self._range, uses, self._channel.value)
         self._allocator.may_have_lost_owners = self.may_have_lost_owners
         self._allocator.may_initialise = not self.defers_initialisation
+        self._allocator.is_transient = self.is_transient
         self._allocator.ownership.may_have_lost_uses = self.may_have_lost_uses
         self._allocator.ownership.seems_used = self._seems_used
         self._persister = Persister(self._allocator, self._channel, journal, backup)

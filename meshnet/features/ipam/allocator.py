@@ -107,6 +107,8 @@ class Allocator:
         """If True, silence is no evidence that the range is unowned, as a peer may have used it."""
         self.may_initialise = True
         """If False, this peer waits for another to initialise the range."""
+        self.is_transient = False
+        """If True, this peer's allocations lose each conflict, regardless of their age."""
         self._reachable: Collection[PeerName] = ()
         self._expects_peers = False
         self._ownerless: set[PeerName] = set()
@@ -271,7 +273,7 @@ class Allocator:
             requested |= self._request_address(address, None, now)
         for address in self.ownership.foreign:
             if (use := self.uses.find(address)) is not None:
-                requested |= self._request_address(address, now - use.since, now)
+                requested |= self._request_address(address, self._compute_age_s(use, now), now)
         self._waiting = {
             key: None for key in self._waiting if not self.ownership.count_free(key[1])
         }
@@ -282,6 +284,10 @@ class Allocator:
             if range_ not in needed and self.ownership.is_low(range_):
                 requested |= self._request_space(SpaceRequest(range_, is_spare=True), now)
         return requested
+
+    def _compute_age_s(self, use: Use, now: float) -> float | None:
+        """Return the age that decides a conflict, or None if the allocation must lose it."""
+        return None if self.is_transient and not is_service(use.id) else now - use.since
 
     def _request_address(self, address: Address, age_s: float | None, now: float) -> set[_Key]:
         owner = self.ownership.find_owner(address)
@@ -366,9 +372,10 @@ class Allocator:
             case AddressRequest(address, age_s):
                 if self.ownership.find_owner(address) != self._me:
                     return IpamResponse(Outcome.NO)
-                use = self.uses.find(address)
-                if use is not None and (age_s is None or now - use.since >= age_s):
-                    return IpamResponse(Outcome.IN_USE, holder=use.id)
+                if (use := self.uses.find(address)) is not None:
+                    own_age_s = self._compute_age_s(use, now)
+                    if age_s is None or (own_age_s is not None and own_age_s >= age_s):
+                        return IpamResponse(Outcome.IN_USE, holder=use.id)
                 transfer = self.ownership.transfer_address(peer, address)
             case OwnersRequest():
                 if self.ownership.has_owner:
