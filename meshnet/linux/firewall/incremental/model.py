@@ -116,9 +116,9 @@ class TableModel:
         new_sets = (n for n in self._old_sets if n in self.sets)
         created = [f"table {table} {{ {self.sets[n].declare(n)}; }}" for n in new_sets]
         created += (f"add chain {table} {name}" for name in new_chains)
-        created += self._format_rules(self.id, new_chains)
+        created += self.format_rules(self.id, new_chains)
         before = [f"flush chain {table} {n}" for n, old in chains.items() if old]
-        before += self._format_rules(
+        before += self.format_rules(
             self.id, (n for n, old in chains.items() if old is not None and n in self.chains)
         )
         after = [f"delete chain {table} {n}" for n in chains if n not in self.chains]
@@ -138,17 +138,24 @@ class TableModel:
         With a ``target``, the script writes the model to that table instead.
         """
         target = target or self.id
-        lines = [build_script((), [target])]
+        lines = [self.format_declarations(target)]
         if self.skeleton:
-            lines += [f"table {' '.join(target)} {{"]
-            lines += (type_.declare(name) for name, type_ in self.sets.items())
-            lines += (f"chain {name} {{ }}" for name in self.chains)
-            lines += [self.skeleton, "}", *self._format_rules(target, self.chains)]
+            lines += self.format_rules(target, self.chains)
             for name in self.sets:
                 lines += self._format_elements(
                     ElementChange(target, name, self.list_elements(name), ())
                 )
         return "\n".join(lines) + "\n"
+
+    def format_declarations(self, target: TableId) -> str:
+        """Return the start of `format_table`'s script: the skeleton, and empty sets and chains."""
+        lines = [build_script((), [target])]
+        if self.skeleton:
+            lines += [f"table {' '.join(target)} {{"]
+            lines += (type_.declare(name) for name, type_ in self.sets.items())
+            lines += (f"chain {name} {{ }}" for name in self.chains)
+            lines += [self.skeleton, "}"]
+        return "\n".join(lines)
 
     def _track(self, name: str, key: bytes) -> tuple[ElementValue, ...]:
         """Remember the previous state of an element, and return its references."""
@@ -169,7 +176,8 @@ class TableModel:
             if add or remove:
                 yield ElementChange(self.id, name, add, remove)
 
-    def _format_rules(self, target: TableId, chains: Iterable[str]) -> Iterator[str]:
+    def format_rules(self, target: TableId, chains: Iterable[str]) -> Iterator[str]:
+        """Yield the `nft` commands that add the rules of these chains."""
         table = " ".join(target)
         return (f"add rule {table} {name} {rule}" for name in chains for rule in self.chains[name])
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import socket
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -27,6 +28,14 @@ from meshnet.linux.firewall.tables import build_copy_id, build_script, count_rul
 from meshnet.linux.netlink import NETLINK_NETFILTER, open_batch_socket
 
 
+def exceeds_send_buffer(reason: str) -> bool:
+    """Return True if a transaction has failed because of its size.
+
+    In a user namespace, SO_SNDBUFFORCE fails, so `nft` sends at most net.core.wmem_default bytes.
+    """
+    return os.strerror(errno.EMSGSIZE) in reason
+
+
 class ModelWriter:
     """Writes the changes of its tables, and detects changes by other processes.
 
@@ -38,6 +47,11 @@ class ModelWriter:
         """Why each table that the last `write` left outdated could not be written."""
         self.replacements: Counter[TableId] = Counter()
         """How often each table was written whole, which resets its counters and dynamic sets."""
+        self.may_split = False
+        """If True, a table that exceeds the send buffer is written in several transactions.
+
+        Packets pass the table while it is incomplete.
+        """
         self._tables = tables
         self._skeletons: dict[TableId, str] = {}
         """The skeleton of each table that is known to match its model."""
@@ -90,7 +104,7 @@ class ModelWriter:
             separate = [*changes, *outdated, *separate]
         for table in separate:
             try:
-                self._load("", [table])
+                self._replace(table)
             except (MeshError, OSError) as error:
                 self._skeletons.pop(table.id, None)
                 self.errors[table.id] = reason_of(error)
@@ -115,6 +129,32 @@ class ModelWriter:
         if is_damaged:
             self._skeletons.clear()
         return is_damaged
+
+    def _replace(self, table: TableModel) -> None:
+        try:
+            self._load("", [table])
+        except MeshError as error:
+            if not (self.may_split and exceeds_send_buffer(str(error))):
+                raise
+            self._load(f"{table.format_declarations(table.id)}\n", ())
+            self._load_split([f"{each}\n" for each in table.format_rules(table.id, table.chains)])
+            elements = (ElementChange(table.id, n, table.list_elements(n), ()) for n in table.sets)
+            for request in nftables.pack_element_changes(elements):
+                nftables.run_transaction([request], self._requests)
+                self._own_transactions += 1
+            nftables.load(build_script((), [build_copy_id(table.id)]))
+            self._skeletons[table.id] = table.skeleton
+            self.replacements[table.id] += 1
+
+    def _load_split(self, commands: Sequence[str]) -> None:
+        """Run `nft` commands in order, and halve each transaction that exceeds the send buffer."""
+        try:
+            self._load("".join(commands), ())
+        except MeshError as error:
+            if not (half := len(commands) // 2) or not exceeds_send_buffer(str(error)):
+                raise
+            self._load_split(commands[:half])
+            self._load_split(commands[half:])
 
     def _send(
         self,
