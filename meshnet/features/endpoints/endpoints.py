@@ -340,9 +340,17 @@ class Endpoints:
 
 async def let_go_of_removed(mesh: Mesh, channel: Channel[EndpointTable]) -> None:
     """Drop removed peers' container records. All peers do, as an older remover may not."""
-    async for event in watch_events(mesh, PeerRemoved):
-        if isinstance(event, PeerRemoved) and event.peer in channel.value.hosts():
-            if event.by == event.peer:
-                await asyncio.sleep(_LEAVE_DELAY_S)
-            with contextlib.suppress(MeshError):  # The peer has rejoined.
-                await channel.let_go(event.peer)
+    tasks = Tasks("endpoints")
+
+    async def let_go(event: PeerRemoved) -> None:
+        if event.by == event.peer:
+            await asyncio.sleep(_LEAVE_DELAY_S)
+        with contextlib.suppress(MeshError):  # The peer has rejoined.
+            await channel.let_go(event.peer)
+
+    try:
+        async for event in watch_events(mesh, PeerRemoved):
+            if isinstance(event, PeerRemoved) and event.peer in channel.value.hosts():
+                tasks.spawn(let_go(event))
+    finally:
+        await tasks.cancel_all()
