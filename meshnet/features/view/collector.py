@@ -22,7 +22,7 @@ from meshnet.features.view.codec import (
 )
 from meshnet.features.view.recorder import POLL_INTERVAL_S, Recorder
 from meshnet.http.streams import pack_event
-from meshnet.ids import PeerName
+from meshnet.ids import TRANSIENT, PeerName
 from meshnet.ticks import compute_tick_delay
 
 if TYPE_CHECKING:
@@ -132,7 +132,9 @@ class Collector:
             raise
 
     async def _reconcile_subscriptions(self, tasks: asyncio.TaskGroup) -> None:
-        reachable = self._mesh.connected_peers()
+        capabilities, connected = self._mesh.get_capabilities(), self._mesh.connected_peers()
+        # A program serves no telemetry.
+        reachable = [peer for peer in connected if not capabilities.get(peer, 0) & TRANSIENT]
         for peer in self._subscriptions.keys() - set(reachable):
             self._subscriptions.pop(peer).cancel()
             await self._events.put(pack_event("silent", [str(peer), ""]))

@@ -14,7 +14,7 @@ from meshnet.features.policy import TOPIC
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import HostReport, HostState
 from meshnet.features.policy.native.rpc import ConfirmRequest, ConfirmResponse, ValueT
-from meshnet.ids import ENFORCES_POLICY, PeerName
+from meshnet.ids import ENFORCES_POLICY, TRANSIENT, PeerName
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
 
@@ -61,11 +61,17 @@ class Hosts:
         self._mesh = mesh
         self._serve_locally = serve_locally
         self._capable = {p for p, bits in mesh.get_capabilities().items() if bits & ENFORCES_POLICY}
+        self._programs = {p for p, bits in mesh.get_capabilities().items() if bits & TRANSIENT}
         self._connected = {mesh.name, *mesh.connected_peers()}
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
         self.nicknames = mesh.nicknames()
         concerned = self.nicknames.keys() & {*self._capable, *list_older_hosts(mesh, endpoints)}
+        concerned -= {peer for peer in self._programs if self._has_departed(peer)}
         self.peers = sorted(concerned, key=lambda peer: (self.nicknames[peer], str(peer)))
+
+    def _has_departed(self, peer: PeerName) -> bool:
+        """Return True for an unreachable program, which the nodes are about to remove."""
+        return peer in self._programs and peer != self._mesh.name and not self._mesh.is_alive(peer)
 
     def list_too_old(self) -> list[PeerName]:
         """Return the hosts that publish endpoints, but cannot enforce policies."""
@@ -91,12 +97,24 @@ class Hosts:
         await self._wait_for_session(peer)
         async with self._slots:
             if peer != self._mesh.name:
-                response = await self._mesh.ask(peer, TOPIC, payload, timeout_s=_QUERY_TIMEOUT_S)
+                response = await self._ask(peer, payload)
             elif self._serve_locally is not None:
                 response = await self._serve_locally(payload)
             else:
                 raise DeliveryError("a peer cannot query its own node; use the node's API")
         return rpc.read_message(kind, rpc.load_message(response))
+
+    async def _ask(self, peer: PeerName, payload: bytes) -> bytes:
+        """Send an RPC. A program that exits meanwhile must not cost the whole timeout."""
+        call = asyncio.create_task(self._mesh.ask(peer, TOPIC, payload, timeout_s=_QUERY_TIMEOUT_S))
+        try:
+            while peer in self._programs and not call.done():
+                if self._has_departed(peer):
+                    raise DeliveryError(_UNREACHABLE.detail)
+                await asyncio.wait([call], timeout=_RETRY_DELAY_S)
+            return await call
+        finally:
+            call.cancel()
 
     async def _wait_for_session(self, peer: PeerName) -> None:
         """Wait until a live host is connected, as a peer that has just joined needs a moment."""
@@ -153,7 +171,7 @@ class Hosts:
         for peer, result in (await self.gather(self.peers, poll, timeout_s)).items():
             if isinstance(result, ConfirmResponse):
                 reports.append(self.build_report(peer, *_assess(result)))
-            else:
+            elif not self._has_departed(peer):
                 failure = last_failures.get(peer, result) if result is _TIMED_OUT else result
                 reports.append(self.build_report(peer, *failure))
         return reports
