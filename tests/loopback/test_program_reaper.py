@@ -1,4 +1,4 @@
-"""The removal of programs that have departed."""
+"""How nodes treat transient peers, and remove those that have departed."""
 
 from __future__ import annotations
 
@@ -8,9 +8,15 @@ from contextlib import AsyncExitStack
 import pytest
 
 from meshnet import Addresses, Mesh, MeshConfig
+from meshnet.features.endpoints import endpoints
+from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints.memberships import put_record
+from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.ipam import BOOK
 from meshnet.features.ipam.owner_map import OwnerMap
+from meshnet.features.policy.native.hosts import Hosts
 from meshnet.features.programs import reaper
+from meshnet.features.view.collector import Collector
 from meshnet.ids import ENFORCES_POLICY, TRANSIENT
 from support.kubernetes_hosts import wait_until
 
@@ -72,5 +78,87 @@ def test_a_peer_that_reaches_no_node_removes_no_program():
             await other.stop()
             await asyncio.sleep(3 * reaper.LEASE_S)
             assert name in isolated.nicknames()
+
+    asyncio.run(main())
+
+
+def test_a_program_that_has_left_is_removed_without_a_quorum():
+    async def main():
+        async with AsyncExitStack() as stack:
+            node = await start_peer(stack, ENFORCES_POLICY)
+            await start_reaper(stack, node)
+            for _ in range(2):
+                retired = await start_peer(stack, ENFORCES_POLICY, node)
+                await wait_until(lambda name=retired.name: name in node.connected_peers())
+                await retired.stop()
+                await wait_until(lambda: not node.connected_peers())
+            program = await start_peer(stack, TRANSIENT, node)
+            table, name = await publish_record(program, node), program.name
+            program.leave()
+            await program.steps_done()
+            await program.stop()
+            await wait_until(lambda: name not in table.parts())
+
+    asyncio.run(main())
+
+
+async def publish_record(peer, node):
+    """Publish an endpoint record of ``peer``, and return the channel of ``node`` that has it."""
+    theirs, table = (each.channel(endpoints.CHANNEL.name, EndpointTable) for each in (peer, node))
+    await theirs.update(put_record, Entry("program", "process", bytes([2] * 6), ()))
+    await wait_until(lambda: peer.name in table.value.hosts())
+    return table
+
+
+def test_a_peer_that_has_left_does_not_delay_the_removal_of_another(monkeypatch):
+    monkeypatch.setattr(endpoints, "_LEAVE_DELAY_S", 3600)
+
+    async def main():
+        async with AsyncExitStack() as stack:
+            node = await start_peer(stack, ENFORCES_POLICY)
+            program = await start_peer(stack, TRANSIENT, node)
+            other = await start_peer(stack, ENFORCES_POLICY, node, program)
+            await publish_record(program, node)
+            table = await publish_record(other, node)
+            stack.callback(asyncio.create_task(endpoints.let_go_of_removed(node, table)).cancel)
+            program_name, other_name = program.name, other.name
+            await other.stop()
+            program.leave()
+            await program.steps_done()
+            await program.stop()
+            await wait_until(lambda: program_name not in node.nicknames())
+            await wait_until(lambda: not node.is_alive(other_name))
+            node.remove_peer(other_name)
+            await wait_until(lambda: other_name not in table.value.hosts())
+
+    asyncio.run(main())
+
+
+def test_policy_reports_omit_an_unreachable_program_but_not_a_node():
+    async def main():
+        async with AsyncExitStack() as stack:
+            node = await start_peer(stack, ENFORCES_POLICY)
+            other = await start_peer(stack, ENFORCES_POLICY, node)
+            program = await start_peer(stack, ENFORCES_POLICY | TRANSIENT, node, other)
+            assert program.name in Hosts(node, EndpointTable(), None).peers
+            names = other.name, program.name
+            await other.stop()
+            await program.stop()
+            await wait_until(lambda: not any(map(node.is_alive, names)))
+            assert set(Hosts(node, EndpointTable(), None).peers) == {node.name, names[0]}
+
+    asyncio.run(main())
+
+
+def test_the_live_view_does_not_subscribe_to_a_program():
+    async def main():
+        async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+            node = await start_peer(stack, ENFORCES_POLICY)
+            other = await start_peer(stack, ENFORCES_POLICY, node)
+            await start_peer(stack, TRANSIENT, node, other)
+            collector = Collector(node, None, "view")
+            await collector._reconcile_subscriptions(tasks)
+            assert collector._subscriptions.keys() == {other.name}
+            collector._subscriptions[other.name].cancel()
 
     asyncio.run(main())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pty
+import select
 import signal
 import socket
 import subprocess
@@ -174,6 +175,7 @@ def test_tcp_and_udp_work_in_both_families_while_the_event_loop_is_blocked(world
     assert words == [*[ipv4, ipv4, ipv6, ipv6] * 2, ipv6, "box", *errors]
 
 
+@deep_only
 def test_asyncpg_and_psql_reach_postgres_by_name(world):
     if not (found := sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))):
         pytest.skip("not on this machine: PostgreSQL")
@@ -214,9 +216,8 @@ def test_a_service_checks_and_balances_to_a_program(world):
             return row["ready"] and row["addresses"][0]
 
         vip = wait_until(find_vip, TIMEOUT_S, "a ready backend")
-        wait_until(
-            lambda: not world.box.run("bash", "-c", f":</dev/tcp/{vip}/90").returncode, 9, ""
-        )
+        probe = "bash", "-c", f":</dev/tcp/{vip}/90"
+        wait_until(lambda: not world.box.run(*probe).returncode, TIMEOUT_S, "the VIP accepts")
         assert query_tcp(world.box, vip, 90) == ("app", world.box.address)
         assert not world.two.run_cli("service", "rm", "apps").returncode
 
@@ -227,7 +228,9 @@ def test_a_policy_selects_a_running_program_as_a_server(world):
         world.laptop, *build_program(SERVE, "app", labels={"role": "app"})
     ) as process:
         ipv4, ipv6 = read_words(process)
-        assert not is_refused(world.one.namespace, ipv4, 80)
+        in_namespace(
+            world.one.namespace, lambda: socket.create_connection((ipv4, 80), TIMEOUT_S)
+        ).close()
         with world.applied(policy) as report:
             assert {row["host"]: row["state"] for row in report["hosts"]}["app"] == "in-force"
             assert query_tcp(world.box, ipv4).name == "app"
@@ -248,11 +251,71 @@ def test_policies_select_a_new_program_as_a_client(world):
         select = "name=job"
         connect = [{ ports = [8080] }]
     """
-    probe = "for port in 8080 1; do timeout 3 bash -c :\\</dev/tcp/box/$port 2>&-; echo $?; done"
+    probe = "timeout {} bash -c :\\</dev/tcp/box/{} 2>&-; echo $?;".format
     with world.applied(policy):
         client = "--name", "job", "--label", "role=client"
-        assert read_output(world.laptop, *RUN, *client, "sh", "-c", probe) == ["0", "124"]
-        assert read_output(world.laptop, *RUN, "sh", "-c", probe.replace(" 1;", ";")) == ["124"]
+        script = probe(TIMEOUT_S, 8080) + probe(1, 1)
+        assert read_output(world.laptop, *RUN, *client, "sh", "-c", script) == ["0", "124"]
+        assert read_output(world.laptop, *RUN, "sh", "-c", probe(1, 8080)) == ["124"]
+
+
+def build_policies(count):
+    """Return policies that select the program "big". Each admits the container to one port."""
+    policy = '[p{0}]\nselect = "name=big"\naccept = [{{ from = "tier=back", ports = [{0}] }}]\n'
+    return "".join(policy.format(port) for port in range(81, 81 + count))
+
+
+def flush_ruleset(program):
+    """Delete a `meshnet run` command's nftables tables, and return a function that lists them."""
+    nft = "nsenter", f"--net=/proc/{program.pid}/ns/net", "nft"
+    subprocess.run([*nft, "flush ruleset"], check=True)
+    return lambda: subprocess.check_output([*nft, "list tables"], text=True)
+
+
+def test_a_program_restores_its_tables_after_a_flush(world):
+    command = *RUN, "--name", "big", "sh", "-c", "echo ready; read line"
+    with world.applied(build_policies(1)), start_as_user(world.laptop, *command) as process:
+        read_words(process)
+        list_tables = flush_ruleset(process)
+        for name in "meshnet_policy_", "meshnet_services_":
+            wait_until(lambda name=name: name in list_tables(), TIMEOUT_S, f"the table {name}")
+        process.communicate("\n", TIMEOUT_S)
+
+
+def test_a_program_joins_with_policies_that_exceed_one_transaction(world):
+    program = build_program(SERVE, "big")
+    with world.applied(build_policies(400)), start_as_user(world.laptop, *program) as process:
+        address, _ = read_words(process)
+        assert query_tcp(world.box, address, 81).name == "big"
+        assert is_refused(world.box, address, 80)
+        process.kill()
+        assert process.communicate(timeout=TIMEOUT_S) == ("", "")
+
+
+@deep_only
+def test_a_program_fails_closed_if_an_atomic_replacement_exceeds_the_send_buffer(world):
+    if int(Path("/proc/sys/net/core/wmem_default").read_text()) > 212_992:
+        pytest.skip("not on this machine: the default net.core.wmem_default")
+    command = *RUN, "--name", "big", "sh", "-c", "echo ready; read line"
+    with world.applied(build_policies(400)), start_as_user(world.laptop, *command) as process:
+        read_words(process)
+        flush_ruleset(process)
+        assert select.select([process.stderr], [], [], TIMEOUT_S)[0]
+        assert "net.core.wmem_default" in process.stderr.readline()
+        assert "mesh0" not in Path(f"/proc/{process.pid}/net/route").read_text()
+
+
+@deep_only
+def test_a_program_balances_services_that_exceed_one_transaction(site):
+    host, _ = site.pair(*SECRET)
+    site.enter_context(Backend(attach_labelled(host, site.box(), name="box"), "box"))
+    ports = [f"{port}:8080" for port in range(80, 90)]
+    for number in range(40):
+        host.call_api(
+            "POST", "services/create", name=f"s{number}", ports=ports, select=["name=box"]
+        )
+    script = ":</dev/tcp/s0/80 && :</dev/tcp/s39/89 && echo connected"
+    assert read_output(site.underlay.hosts[2], *RUN, "bash", "-c", script) == ["connected"]
 
 
 def test_without_nft_services_fall_back_to_dns_and_a_selected_program_fails_closed(world):
@@ -300,6 +363,7 @@ def test_a_command_of_root_keeps_its_privileges_and_leaves_the_host_unchanged(wo
     assert Path("/etc/resolv.conf").read_bytes() == before
 
 
+@deep_only
 def test_the_terminal_stops_and_interrupts_only_the_command(world):
     master, terminal = pty.openpty()
     script = "tty; read line; bash -c ':</dev/tcp/box/8080' && echo connected; exec sleep 99"
@@ -320,6 +384,7 @@ def test_the_terminal_stops_and_interrupts_only_the_command(world):
         assert process.wait(TIMEOUT_S) in (-signal.SIGINT, 128 + signal.SIGINT)
 
 
+@deep_only
 def test_data_that_a_command_writes_just_before_it_exits_is_delivered(world):
     size = 1_000_000
     script = f"exec head -c {size} /dev/zero >/dev/tcp/{world.box.address}/9000"
@@ -340,7 +405,11 @@ def test_a_program_borrows_few_addresses_and_leaves_nothing_after_kill_9(world):
     with start_as_user(world.laptop, *build_program(SERVE, "doomed")) as process:
         address, _ = read_words(process)
         wait_until(lambda: address in world.one.get_endpoints(), TIMEOUT_S, "the program's record")
-        assert min(world.one.report()["ipam"]["owners"].values()) <= 16
+        name = world.one.get_endpoints()[address]["peer"]
+        owned = wait_until(
+            lambda: world.one.report()["ipam"]["owners"].get(name), TIMEOUT_S, "the program's range"
+        )
+        assert owned <= 16
         assert world.one.troubles() == {}
         peer = find_peer_process(process)
         assert PASSWORD.encode() not in b"".join(
@@ -366,6 +435,7 @@ def test_nodes_remove_a_frozen_program_which_rejoins_when_it_resumes(world):
     world.wait_clean()
 
 
+@deep_only
 def test_the_block_raises_when_the_peer_process_dies(site):
     site.host(1, *AUTO, *SECRET)
     with start_as_user(site.underlay.hosts[1], *build_program(SERVE)) as process:
@@ -375,6 +445,7 @@ def test_the_block_raises_when_the_peer_process_dies(site):
     get_error_line(subprocess.CompletedProcess((), process.returncode, stdout, stderr), 1)
 
 
+@deep_only
 def test_a_program_adopts_a_small_mtu_and_does_not_fix_that_of_a_new_node(site):
     site.underlay.hosts[0].ip("link set eth0 mtu 1400")
     host = site.host(1, *AUTO, *SECRET)
@@ -388,6 +459,7 @@ def test_a_program_adopts_a_small_mtu_and_does_not_fix_that_of_a_new_node(site):
     assert "mtu-differs" not in host.troubles()
 
 
+@deep_only
 def test_a_program_initialises_no_range_beside_nodes(site):
     host = site.host(1, "--address", "10.9.0.1/24", *SECRET)
     result = run_as_user(site.underlay.hosts[1], *RUN, "true")
@@ -399,13 +471,18 @@ def test_a_program_initialises_no_range_beside_nodes(site):
     ("setup", "prefix", "arguments", "status", "remedy"),
     [
         ("chmod 600 /dev/net/tun", "", "true", 125, "chmod 666"),
-        ("rm /dev/net/tun", "", "true", 125, "--device"),
-        # The limit belongs to the test's own user namespace.
-        ("true", "echo 0 >/proc/sys/user/max_net_namespaces", "true", 125, "user.max_"),
-        ("true", "", "--name a/b true", 125, "letters"),
         ("true", "", "--label a true", 2, "KEY=VALUE"),
-        ("true", "", "--subnet 192.0.2.0/24 true", 125, "range"),
-        ("true", "", "/nonexistent", 127, "/nonexistent"),
+        *(
+            pytest.param(*case, marks=deep_only)
+            for case in [
+                ("rm /dev/net/tun", "", "true", 125, "--device"),
+                # The limit belongs to the test's own user namespace.
+                ("true", "echo 0 >/proc/sys/user/max_net_namespaces", "true", 125, "user.max_"),
+                ("true", "", "--name a/b true", 125, "letters"),
+                ("true", "", "--subnet 192.0.2.0/24 true", 125, "range"),
+                ("true", "", "/nonexistent", 127, "/nonexistent"),
+            ]
+        ),
     ],
 )
 def test_a_failure_is_one_line(world, setup, prefix, arguments, status, remedy):

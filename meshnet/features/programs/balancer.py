@@ -14,6 +14,7 @@ from meshnet.aio.rpc import Question
 from meshnet.aio.tasks import wait_first
 from meshnet.features.endpoints.catalog import get_catalog
 from meshnet.features.programs.namespaces import DEVICE
+from meshnet.features.programs.remedies import explain_table_error
 from meshnet.features.services import TOPIC
 from meshnet.features.services.balancer.compiler import Compiler, pack_port
 from meshnet.features.services.balancer.flow_cleaner import FlowCleaner
@@ -23,7 +24,6 @@ from meshnet.features.services.hosts import wait_for_service
 from meshnet.features.services.library import Services
 from meshnet.features.services.model import ServiceId
 from meshnet.ids import Interface
-from meshnet.linux import kernel
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 
 # No event reports that a backend's host has been unreachable for too long.
@@ -33,7 +33,7 @@ _POLL_INTERVAL_S = 2.0
 class ProgramBalancer:
     """Balances a program's connections to VIPs, as an async context manager.
 
-    Unlike a node, a program has no bridge, publishes no port, and is its table's only writer.
+    Unlike a node, a program has no bridge and publishes no port.
     """
 
     def __init__(
@@ -49,6 +49,7 @@ class ProgramBalancer:
 
     async def __aenter__(self) -> Self:
         self._writer = await asyncio.to_thread(ModelWriter, [self._compiler.table])
+        self._writer.may_split = True  # The table only translates, so it cannot fail open.
         self._services.backends.flushes.append(self.apply_all)
         await self._stack.enter_async_context(self._services.mesh.answer(TOPIC, self._confirm))
         return self
@@ -78,6 +79,7 @@ class ProgramBalancer:
     async def _apply(self, ids: Iterable[ServiceId]) -> None:
         compiler = self._compiler
         async with self._lock:
+            await asyncio.to_thread(self._writer.check)
             if not compiler.table.skeleton:
                 if not self._services.directory.services:
                     return
@@ -99,8 +101,8 @@ class ProgramBalancer:
             self._cleaner.submit(invalidation)
 
     def _set_error(self, error: str) -> None:
-        remedy = kernel.find_remedy(error)[0]
-        warning = error and f"names resolve to backends instead of VIPs, as {error}. {remedy}"
+        reason = explain_table_error(error)
+        warning = error and f"names resolve to backends instead of VIPs, as {reason}"
         if warning != self._warning:
             self._warning = warning
             get_catalog(self._services.mesh).set_balancing(not warning)

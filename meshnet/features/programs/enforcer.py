@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import select
 from collections.abc import Callable
 from typing import Self, TypeVar
 
 from meshnet.aio.record_store import RecordStore
-from meshnet.aio.tasks import wait_first, watch_events
+from meshnet.aio.tasks import wait_first, wait_readable, watch_events
 from meshnet.errors import TapError
 from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
 from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
@@ -24,8 +25,8 @@ from meshnet.features.policy.messages import Refusal, SettingsFact, Status
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.responder import respond
 from meshnet.features.programs.namespaces import DEVICE
+from meshnet.features.programs.remedies import explain_table_error
 from meshnet.ids import POLICIES, PeerName
-from meshnet.linux import kernel
 
 T = TypeVar("T")
 
@@ -80,16 +81,38 @@ class ProgramEnforcer:
                 await asyncio.sleep(MAINTENANCE_INTERVAL_S)
                 await self._call(self._enforcer.maintain)
 
-        await wait_first(watch(), follow(), maintain())
+        async def restore() -> None:
+            # libuv stops watching a socket that has overflowed (see `monitor.ChangeSocket`).
+            with select.epoll() as poll:
+                poll.register(self._enforcer.writer, select.EPOLLIN)
+                while True:
+                    await wait_readable([poll.fileno()])
+                    await self._call(self._restore)
+
+        await wait_first(watch(), follow(), maintain(), restore())
+
+    async def load(self) -> None:
+        """Like `enforce`, but not atomically, which is safe until the program has an address."""
+        self._enforcer.writer.may_split = True
+        await self.enforce()
+        async with self._lock:
+            self._enforcer.writer.may_split = False
 
     async def enforce(self) -> None:
         """Put the policies in force. Raises TapError if that fails, and one selects the program."""
-        if (status := await self.commit()).isolated and status.blocking_error:
-            reason = self._engine.table_error
-            raise TapError(
-                f"the program cannot enforce a policy that selects it, as {reason}. "
-                + kernel.find_remedy(reason)[0]
-            )
+        await self.commit()
+        await self._call(self._check_in_force)
+
+    def _restore(self) -> None:
+        self._enforcer.restore()
+        self._check_in_force()
+
+    def _check_in_force(self) -> None:
+        engine, enforcer = self._engine, self._enforcer
+        error = engine.table_error or enforcer.writer.errors.get(engine.compiler.filter.id)
+        if error and enforcer.status.isolated:
+            reason = explain_table_error(error)
+            raise TapError(f"the program cannot enforce a policy that selects it, as {reason}")
 
     async def commit(self) -> Status:
         await self._store.wait_merged()

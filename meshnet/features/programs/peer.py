@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import socket
 import sys
@@ -68,6 +69,8 @@ _LINGER_POLL_S = 0.01
 
 def main(calls_fd: int, pidfd: int) -> None:
     """Serve the program of ``pidfd`` until it exits or calls ``stop``."""
+    # The last program of a mesh would warn that no peer has replicated its withdrawal.
+    logging.getLogger("meshnet").setLevel(logging.ERROR)
     with contextlib.suppress(MeshError):  # The program exited before its first call.
         PeerProcess(socket.socket(fileno=calls_fd), pidfd).run()
 
@@ -140,7 +143,7 @@ class PeerProcess:
         await enter(services)
         balancer = await enter(ProgramBalancer(services, own, self._notify))
         enforcer = await enter(ProgramEnforcer(addresses))
-        await enforcer.enforce()
+        await enforcer.load()
         await balancer.apply_all()
         for address in own:
             await asyncio.to_thread(add_address, DEVICE, address)
@@ -198,6 +201,7 @@ class PeerProcess:
     async def _start_ipam(self, mesh: Mesh) -> Addresses:
         """Open IPAM. Only a mesh that consists of programs lets a program initialise the range."""
         addresses = Addresses(mesh)
+        addresses.is_transient = True
         if not all(bits & TRANSIENT for bits in mesh.get_capabilities().values()):
             addresses.defers_initialisation = True
             try:  # A peer that answers IPAM's poll may be elected to initialise the range.

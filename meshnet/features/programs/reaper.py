@@ -25,7 +25,8 @@ async def remove_departed_programs(mesh: Mesh) -> None:
         absent_s = 0.0
         while absent_s < _GRACE_S or (absent_s < LEASE_S and peer in mesh.nicknames()):
             await asyncio.sleep(_POLL_INTERVAL_S)
-            is_absent = not mesh.is_alive(peer) and _has_quorum(mesh)
+            has_left = peer not in mesh.nicknames()
+            is_absent = not mesh.is_alive(peer) and (has_left or _has_quorum(mesh))
             absent_s = absent_s + _POLL_INTERVAL_S if is_absent else 0.0
         watched.remove(peer)
         mesh.remove_peer(peer, data=True)

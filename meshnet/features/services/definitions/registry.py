@@ -175,7 +175,7 @@ class Registry:
         mesh = self._mesh
         if mesh.has_synced:
             return False
-        # A node that has never reached its targets is a mesh of its own, but a program is not.
+        # A node that has never reached its targets is a mesh of its own; a library peer is not.
         is_joining = not mesh.capabilities & SUPPORTS_SERVICES and bool(mesh.targets())
         return mesh.is_syncing or is_joining or len(mesh.nicknames()) > 1
 
