@@ -436,6 +436,21 @@ def test_nodes_remove_a_frozen_program_which_rejoins_when_it_resumes(world):
 
 
 @deep_only
+def test_programs_that_join_through_localhost_link_directly(world):
+    def is_linked():
+        rows = {row["nickname"]: row for row in world.one.report()["peers"]}
+        return {"left", "right"} <= rows.keys() and any(
+            each["name"] == rows["right"]["name"] for each in rows["left"]["connections"]
+        )
+
+    with contextlib.ExitStack() as stack:
+        for name in ("left", "right"):
+            command = *RUN[:-2], "--name", name, "sleep", str(TIMEOUT_S)
+            stack.enter_context(start_as_user(world.one.namespace, *command))
+        wait_until(is_linked, TIMEOUT_S, "a link between the programs")
+
+
+@deep_only
 def test_the_block_raises_when_the_peer_process_dies(site):
     site.host(1, *AUTO, *SECRET)
     with start_as_user(site.underlay.hosts[1], *build_program(SERVE)) as process:

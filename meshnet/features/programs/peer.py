@@ -17,7 +17,7 @@ import socket
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from ipaddress import ip_interface
+from ipaddress import ip_address, ip_interface
 from time import time
 from typing import Any
 
@@ -47,12 +47,15 @@ from meshnet.ids import (
     PROVISIONAL_MTU,
     SUPPORTS_SERVICES,
     TRANSIENT,
+    Endpoint,
     Interface,
     PeerName,
     mac_of,
+    split_host_port,
 )
 from meshnet.linux import links
-from meshnet.linux.addresses import add_address
+from meshnet.linux.addresses import add_address, host_addresses, most_useful
+from meshnet.linux.device_stack import DeviceStack
 from meshnet.ports import Offload
 from meshnet.tap.device import Tap
 
@@ -65,6 +68,8 @@ _SETTLE_TIMEOUT_S = 1.0
 # The kernel still holds what a program wrote just before it exited.
 _LINGER_S = 5.0
 _LINGER_POLL_S = 0.01
+# One of each IP version.
+_MAX_ADVERTISED = 2
 
 
 def main(calls_fd: int, pidfd: int) -> None:
@@ -181,6 +186,7 @@ class PeerProcess:
                 reason = str(error) or "no peer has sent its state"
                 raise MeshError(f"cannot join: {reason}; check the peers and the secret") from None
             if not adopts_mtu or (mtu := _find_overlay_mtu(mesh)) == config.mtu:
+                _advertise_if_local(mesh)
                 mesh.path_changed()  # Dial the discovered peers without the tie-break delay.
                 return mesh
             await self._leave()
@@ -264,6 +270,22 @@ def _open_dns_sockets() -> list[socket.socket]:
         udp.bind((address, DNS_PORT))
         found += udp, socket.create_server((address, DNS_PORT))
     return found
+
+
+def _advertise_if_local(mesh: Mesh) -> None:
+    """Advertise the host's addresses if the peers see only a loopback address.
+
+    Otherwise the node would relay all traffic between the programs of its host.
+    """
+    if not mesh.advertised and any(ip_address(host).is_loopback for host in mesh.underlay_hosts):
+        stack, port = DeviceStack(links.list_links(), ()), split_host_port(mesh.address, None)[1]
+        underlay = [
+            each
+            for each in host_addresses()
+            if each.is_usable and not each.ours and each.interface not in stack.overlay_names
+        ]
+        addresses = most_useful(underlay, _MAX_ADVERTISED)
+        mesh.set_advertised(tuple(Endpoint.of(address, port) for address in addresses))
 
 
 def _find_overlay_mtu(mesh: Mesh) -> int:
