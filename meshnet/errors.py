@@ -97,6 +97,10 @@ class ListenError(MeshError):
     """The listening address cannot be bound: it is in use, not local, or privileged."""
 
 
+class JoinError(MeshError):
+    """A program cannot join the overlay, or is no longer on it (`meshnet.join`)."""
+
+
 class DeliveryError(MeshError):
     """A message or request to another peer was not delivered, or was not answered in time.
 

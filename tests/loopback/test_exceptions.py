@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from meshnet import Mesh, MeshConfig, errors
+from meshnet import Mesh, MeshConfig, Overlay, errors
 from meshnet.aio.net.sockets import listen
 from meshnet.client import Client
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
@@ -23,6 +23,7 @@ from meshnet.errors import (
     ConfigError,
     DeliveryError,
     FastPathError,
+    JoinError,
     ListenError,
     LocalProtocolError,
     MeshError,
@@ -86,6 +87,12 @@ def use_missing_bridge(_directory: Path) -> None:
     KernelPath(tunnels, bridge="no-such-bridge", tap="no-such-tap", peer=ALICE.name).close()
 
 
+def use_overlay_after_leaving(_: Path) -> None:
+    with socket.socket(socket.AF_UNIX) as peer_process:
+        overlay = Overlay(peer_process, "web", ())
+    overlay.socket()
+
+
 def listen_on_used_port(_directory: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -133,6 +140,7 @@ CASES: list[tuple[type[MeshError], Callable[[Path], None]]] = [
     (TapError, open_non_tap_device),
     (FastPathError, use_missing_bridge),
     (ListenError, listen_on_used_port),
+    (JoinError, use_overlay_after_leaving),
     (DeliveryError, send_to_topic_without_reader),
     (ApiError, receive_malformed_response),
 ]

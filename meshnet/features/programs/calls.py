@@ -21,7 +21,7 @@ import attrs
 
 from meshnet.aio.config import MeshConfig, check_config
 from meshnet.aio.process.pidfd import open_pidfd
-from meshnet.errors import ConfigError, MeshError
+from meshnet.errors import ConfigError, JoinError
 from meshnet.features.dns.hostnames import is_servable_name
 from meshnet.wire.identity import psk_of_password
 
@@ -100,11 +100,11 @@ def call(peer: socket.socket, method: str, *arguments: object) -> socket.socket:
     with theirs, contextlib.ExitStack() as stack:
         stack.enter_context(ours).settimeout(CALL_TIMEOUT_S)
         if peer.fileno() < 0:
-            raise MeshError("the program has left the overlay: use it within `async with join()`")
+            raise JoinError("the program has left the overlay: use it within `async with join()`")
         try:
             send(peer, (method, *arguments), [theirs.fileno()])
         except ConnectionError:
-            raise MeshError(PEER_EXITED) from None
+            raise JoinError(PEER_EXITED) from None
         stack.pop_all()
     return ours
 
@@ -121,7 +121,7 @@ def receive(channel: socket.socket) -> tuple[Any, list[int]]:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
     for fd in fds:
         os.set_inheritable(fd, False)
-    message = pickle.loads(data) if data else MeshError(PEER_EXITED)
+    message = pickle.loads(data) if data else JoinError(PEER_EXITED)
     if isinstance(message, Exception):
         raise message
     return message, fds

@@ -28,7 +28,7 @@ from meshnet.aio.config import MeshConfig
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.net.sockets import compute_gso_max_bytes
 from meshnet.aio.tasks import wait_first, wait_readable
-from meshnet.errors import ConfigError, MeshError, sole
+from meshnet.errors import ConfigError, JoinError, MeshError, sole
 from meshnet.features.dns import PORT as DNS_PORT
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import PROGRAM_ID, Entry
@@ -102,7 +102,7 @@ class PeerProcess:
             uvloop.run(self._run())
         except* (MeshError, OSError) as errors:
             error = sole(errors)
-            self._notify(error if isinstance(error, MeshError) else MeshError(str(error)))
+            self._notify(error if isinstance(error, MeshError) else JoinError(str(error)))
 
     async def _run(self) -> None:
         asyncio.get_running_loop().set_default_executor(self._threads)
@@ -184,7 +184,7 @@ class PeerProcess:
                 await asyncio.wait_for(mesh.wait_synced(), _SYNC_TIMEOUT_S)
             except TimeoutError as error:
                 reason = str(error) or "no peer has sent its state"
-                raise MeshError(f"cannot join: {reason}; check the peers and the secret") from None
+                raise JoinError(f"cannot join: {reason}; check the peers and the secret") from None
             if not adopts_mtu or (mtu := _find_overlay_mtu(mesh)) == config.mtu:
                 _advertise_if_local(mesh)
                 mesh.path_changed()  # Dial the discovered peers without the tie-break delay.
@@ -300,4 +300,4 @@ async def _fail_on_conflict(addresses: Addresses) -> None:
     async for lost in addresses.lost():
         if lost.use.id == PROGRAM_ID:
             reason = f"another host allocated {lost.use.address} during a partition"
-            raise MeshError(f"the program has lost its address, as {reason}: join again")
+            raise JoinError(f"the program has lost its address, as {reason}: join again")
