@@ -87,6 +87,7 @@ def test_joining_host_adopts_the_mtu_and_both_keep_it(scratch):
         wait_for_mtu(FITTING, first, second)
         assert [get_mtu(node.namespace, "mesh0") for node in (first, second)] == [FITTING] * 2
         assert Client(second.api).reload()["unchanged"] == []
+        assert f"mtu={FITTING} device=eth0" in first.log_text()
         assert not any(" warning overlay MTU" in node.log_text() for node in (first, second))
 
         assert (first.stop(), second.stop()) == (0, 0)

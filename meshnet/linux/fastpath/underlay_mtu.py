@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterable
 from ipaddress import ip_address
 
@@ -12,8 +11,6 @@ from meshnet.linux.addresses import HostAddress, host_addresses
 from meshnet.linux.device_stack import DeviceStack
 from meshnet.linux.links import list_links
 from meshnet.wire.fast_path import compute_overhead_bytes
-
-_log = logging.getLogger("meshnet")
 
 
 def choose_overlay_mtu(hosts: Iterable[str]) -> int:
@@ -24,11 +21,8 @@ def choose_overlay_mtu(hosts: Iterable[str]) -> int:
     because a cloud's private network may have a smaller MTU than its public one.
     """
     # An interface that no valid overlay MTU fits, such as a VPN's with 1280, gains nothing.
-    valid = [(mtu, name) for name, mtu in list_fitting_mtus(hosts) if mtu >= MIN_OVERLAY_MTU]
-    mtu, interface = min([(DEFAULT_OVERLAY_MTU, ""), *valid])
-    if interface:
-        _log.info("an interface limits the overlay MTU", extra={"mtu": mtu, "device": interface})
-    return mtu
+    valid = (mtu for _, mtu in list_fitting_mtus(hosts) if mtu >= MIN_OVERLAY_MTU)
+    return min([DEFAULT_OVERLAY_MTU, *valid])
 
 
 def list_fitting_mtus(hosts: Iterable[str]) -> list[tuple[str, int]]:

@@ -23,7 +23,7 @@ from meshnet.aio.tasks import watch_events
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU, MAX_OVERLAY_MTU, MIN_OVERLAY_MTU
 from meshnet.events import PeerReachable
 from meshnet.ids import PROVISIONAL_MTU, TRANSIENT, split_host_port
-from meshnet.linux.fastpath.underlay_mtu import choose_overlay_mtu
+from meshnet.linux.fastpath.underlay_mtu import choose_overlay_mtu, list_fitting_mtus
 from meshnet.settings.core import MTU
 from meshnet.settings.options import NodeConfig
 from meshnet.store.damage import keep_damaged
@@ -69,9 +69,7 @@ class MtuSelector:
         elif has_run or config.has_mtu:
             self._record = self._stored = MtuRecord(DEFAULT_OVERLAY_MTU, is_final=True)
         else:
-            addresses = (config.mesh.listen, *config.mesh.advertise)
-            hosts = (split_host_port(address, 0)[0] for address in addresses)
-            self._record = MtuRecord(choose_overlay_mtu(hosts), is_final=False)
+            self._record = MtuRecord(choose_overlay_mtu(_list_hosts(config)), is_final=False)
 
     def apply(self, config: NodeConfig) -> NodeConfig:
         """Return ``config`` with the selected MTU, unless it sets one itself."""
@@ -99,6 +97,7 @@ class MtuSelector:
     async def wait_for_change(self, mesh: Mesh, get_config: Callable[[], NodeConfig]) -> None:
         """Make the MTU final at the first contact. Return only if the node must restart for it."""
         if not self._record.is_final:
+            _log_limiting_interface(get_config())
             await mesh.wait_synced()
             await _wait_for_member(mesh)
             mtu = await _agree_on_mtu(mesh)
@@ -110,6 +109,17 @@ class MtuSelector:
                 return
             mesh.clear_capabilities(PROVISIONAL_MTU)
         await asyncio.Event().wait()
+
+
+def _list_hosts(config: NodeConfig) -> list[str]:
+    return [split_host_port(each, 0)[0] for each in (config.mesh.listen, *config.mesh.advertise)]
+
+
+def _log_limiting_interface(config: NodeConfig) -> None:
+    if not config.has_mtu and (mtu := config.mesh.mtu) < DEFAULT_OVERLAY_MTU:
+        limiting = {name for name, fits in list_fitting_mtus(_list_hosts(config)) if fits == mtu}
+        for name in sorted(limiting):
+            _log.info("an interface limits the overlay MTU", extra={"mtu": mtu, "device": name})
 
 
 async def _wait_for_member(mesh: Mesh) -> None:
