@@ -105,16 +105,14 @@ if [ "$suite" = test ]; then
 fi
 
 if [ "$suite" = system ]; then
-  # The guest of the tier vm has a virtual clock, so it can run at low priority on the cores that the other tiers leave
-  # idle. The tier kubernetes leaves the most, so it runs first.
-  niceness=19 tier vm &
-  # The other tiers run one after another, because all have deadlines. User-Mode Linux boots one guest per core.
+  # The tier kubernetes leaves a core idle. The guest of vm and the pages of browser have virtual clocks, so they use it.
+  { niceness=19 tier vm && tier browser; } &
   tier kubernetes
-  tier browser
+  wait
+  # These tiers need all cores to meet their deadlines. User-Mode Linux boots one guest per core.
   # All tests of a file run on one worker, so that its classes share the module's fixtures.
   tier netns -n 3 --dist loadfile --no-loadscope-reorder
   tier uml
-  wait
 fi
 
 echo

@@ -56,6 +56,7 @@ def test_containers_keep_addresses_when_all_hosts_lose_state(site):
     assert web.reaches(Underlay.ipv4(3))
 
 
+@deep_only
 def test_host_that_lost_state_removes_its_old_identity_by_nickname(site):
     one, other = site.pair()
     web = other.attach(site.box())
@@ -143,6 +144,7 @@ def test_any_host_can_initialise_ipam_and_static_addresses_stay_reserved(site):
     assert "--ipalloc-range" in get_error_line(without_ipam.run_cli("ipam", "allocate", "web"), 1)
 
 
+@deep_only
 def test_merging_meshes_renumbers_only_the_newer_of_two_duplicates(site):
     one, other = site.host(1, *AUTO), site.host(2, *AUTO)
     older, unaffected = one.attach(site.box(), "10.32.0.7"), other.attach(site.box())

@@ -16,7 +16,7 @@ import pytest
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from netns.tools import get_report, memory_bytes, tcp_connection, tcp_listener
 from support.limits import report_measurement
-from support.matrix import IS_DEEP
+from support.matrix import IS_DEEP, deep_only
 
 BLOCK_BYTES = 1 << 20
 BLOCKS_EACH_WAY = 10_000 if IS_DEEP else 1000
@@ -94,6 +94,7 @@ def test_gigabytes_arrive_intact_across_rekeys() -> None:
             assert report["data_path"]["drops"].get("bad_tag", 0) == 0
 
 
+@deep_only
 @pytest.mark.timed
 def test_stopped_peer_does_not_stall_traffic_between_others() -> None:
     with LabMesh(3) as mesh:

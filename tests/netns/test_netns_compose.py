@@ -110,6 +110,7 @@ def assert_no_request_fails(shop):
         assert visits == sorted(set(visits)), "a request has reached another database"
 
 
+@deep_only
 def test_upgrade_resets_no_connection(shop):
     assert all(map(ping_redis, shop.connections))
     for host in shop.hosts:

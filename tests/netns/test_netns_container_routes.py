@@ -157,6 +157,7 @@ def assert_served(docker, address, client="curl -sm 3"):
     wait_until(lambda: docker.run(line).stdout == "hello\n", 20, line)
 
 
+@deep_only
 def test_docker_subnet_is_reachable_and_can_join_a_later_network(docker):
     docker.check_output("meshnet docker network shop --subnet 10.33.5.0/24")
     run_container(docker, "web", "shop", "--ip 10.33.5.5")

@@ -6,6 +6,7 @@ from meshnet.cli.lab.hosts import Underlay
 from meshnet.client import Client
 from netns.attaching import Host, Site
 from netns.tools import wait_until
+from support.matrix import deep_only
 from support.troubles import list_own_troubles
 
 SILENT = f"{Underlay.ipv4(1)}:7000"
@@ -15,6 +16,7 @@ def list_configured(host: Host) -> set[str]:
     return {row["address"] for row in Client(host.api).targets() if row["given"]}
 
 
+@deep_only
 def test_host_that_has_left_raises_no_alarm(site: Site) -> None:
     first = site.host(1)
     # The silent address is the control: once it is reported, the grace period has passed.

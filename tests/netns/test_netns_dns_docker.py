@@ -46,6 +46,7 @@ def resolve(host, name, container="client"):
     return host.check_output(f"docker exec {container} /musl-getaddrinfo {name}").split()
 
 
+@deep_only
 def test_printed_command_resolves_short_names_despite_ndots_and_keeps_the_hosts_domains(host):
     assert resolve(host, "printer") == [PRINTER]
     assert ADDRESS in host.check_output("docker inspect -f '{{.HostConfig.Dns}}' client")

@@ -11,11 +11,13 @@ from netns.naming import build_with_musl
 from netns.naming import find_skip_reason as find_dns_skip_reason
 from netns.test_netns_install import COMMAND
 from netns.tools import wait_until
+from support.matrix import deep_only
 
 _SKIP_REASON = find_skip_reason() or find_dns_skip_reason()
 pytestmark = pytest.mark.skipif(bool(_SKIP_REASON), reason=_SKIP_REASON)
 
 
+@deep_only
 def test_container_that_starts_before_its_database_does_not_get_another_projects(site):
     def create(project, service, command="busybox sleep 600"):
         labels = f"-l com.docker.compose.project={project} -l com.docker.compose.service={service}"

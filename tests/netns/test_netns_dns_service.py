@@ -10,12 +10,14 @@ import pytest
 from netns.systemd import SystemdHost, find_skip_reason
 from netns.test_netns_install import COMMAND
 from netns.tools import udp_socket, wait_until
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.skipif(
     bool(find_skip_reason()), reason=f"not on this machine: {find_skip_reason()}"
 )
 
 
+@deep_only
 def test_query_that_is_sent_once_while_the_node_is_down_is_answered(site):
     def list_sockets(port=53):
         return host.check_output(f"ss -Hlutn 'sport = {port}'").splitlines()

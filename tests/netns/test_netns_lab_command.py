@@ -19,6 +19,7 @@ from meshnet.client import Client
 from meshnet.errors import ApiError
 from netns.lab_command import LabCommand, lab_command
 from netns.tools import get_error_line, wait_until
+from support.matrix import deep_only
 
 DEAD_WITHIN_S = 10.0
 IN_A_USER_NAMESPACE = ("unshare", "--user", "--map-root-user", "--net")
@@ -148,6 +149,7 @@ def test_error_without_a_running_lab_names_the_start_command(scratch: Path) -> N
     assert "meshnet lab run" in get_error_line(lab.meshnet("lab", "cut", "h1"), 1)
 
 
+@deep_only
 def test_lab_option_selects_one_of_two_labs(scratch: Path) -> None:
     with lab_command(scratch, "--hosts", "1") as one:
         # The second lab needs its own output file but the same temporary directory.
@@ -166,6 +168,7 @@ def test_lab_option_selects_one_of_two_labs(scratch: Path) -> None:
         assert [row["host"] for row in one.status()["hosts"]] == ["h1"]
 
 
+@deep_only
 def test_lab_in_a_user_namespace_supports_impairments_and_faults(scratch: Path) -> None:
     options = ("--hosts", "3", "--nat", "1", "--loss", "1", "--delay", "2")
     with lab_command(scratch, *options, inside=IN_A_USER_NAMESPACE) as lab:

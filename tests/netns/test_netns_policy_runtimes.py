@@ -162,6 +162,7 @@ def listen_outside(lab):
         yield servers
 
 
+@deep_only
 def test_published_port_is_judged_by_its_client_and_container_port(lab, prober):
     def publish(client, host, port=PORT):
         via = host, 10000 + port

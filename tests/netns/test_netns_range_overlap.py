@@ -21,6 +21,7 @@ from netns.naming import has_resolved, start_resolved
 from netns.test_netns_install import COMMAND
 from netns.test_netns_vpn import TIMEOUT_S, add_tunnel, configure, dump_routing, get_route
 from netns.tools import assert_no_traceback, pings, wait_until
+from support.matrix import deep_only
 
 ROUTER, OTHER_ROUTER = Underlay.ipv4(3), "192.0.2.254"
 RESOLVER, CLIENT, GATEWAY = "10.40.0.53", "10.41.0.9", "10.42.0.1"
@@ -100,6 +101,7 @@ def test_first_host_avoids_the_range_of_a_dependency(site, namespace, dependency
     assert not host.troubles()
 
 
+@deep_only
 @pytest.mark.skipif(not has_resolved(), reason="not on this machine: systemd-resolved")
 def test_servers_behind_systemd_resolved_count_even_for_single_domains(site, namespace):
     host = bare_host.Host(site.underlay.hosts[1], f"{site.directory}/host")

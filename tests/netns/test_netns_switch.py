@@ -33,6 +33,7 @@ from netns.tools import (
     wait_until,
 )
 from support.limits import report_measurement
+from support.matrix import deep_only
 from support.precedence import set_priority
 
 HEALED_WITHIN_S = 3.0
@@ -216,6 +217,7 @@ def ping_peer(host: LabHost, peer: str) -> Any:
     return parse_json_output(meshnet("ping", peer, "-c", "5", "--json", "--api", host.api))
 
 
+@deep_only
 def test_bridging_loop_is_rate_limited_and_logged() -> None:
     options = ("--bridge", BRIDGE, "--mtu", str(JUMBO_MTU))
     with LabMesh(3, underlay_mtu=9000, options=options) as mesh:

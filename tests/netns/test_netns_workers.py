@@ -174,6 +174,7 @@ def test_unresponsive_worker_is_replaced(pair: tuple[LabHost, LabHost]) -> None:
     assert pings(one.namespace, other.overlay_ipv4)
 
 
+@deep_only
 def test_flows_stay_in_order_and_no_nonce_is_reused() -> None:
     # Without offloads, the capture sees each datagram as a separate packet.
     with ExitStack() as stack:
