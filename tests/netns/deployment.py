@@ -75,9 +75,8 @@ class Deployment:
         """Return the nodes' log lines above the level info."""
         lines = (line for host in self.hosts for line in host.log_text().splitlines())
         warnings = (line for line in lines if re.match(r"\S+ (warning|error) ", line))
-        # A guest keeps its files in memory, and its clock runs while it waits for a busy host.
-        expected = "the state may not last|feature still starting"
-        return [line for line in warnings if not re.search(expected, line)]
+        # The files of a guest are in memory, so this warning is correct.
+        return [line for line in warnings if "the state may not last" not in line]
 
 
 def take_over(host):
