@@ -1,6 +1,7 @@
 """Draws a bar chart of single-stream TCP throughput and CPU cost for the encrypted tunnels.
 
-Unencrypted tunnels are omitted: they are several times faster and would compress the scale.
+Unencrypted tunnels are omitted: they are several times faster and would compress the scale. So is
+the previous release, because the docs show only the current one.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from svg import COLOURS, build_document
+from tunnels.gates import PREVIOUS_RELEASE
 from tunnels.kernel import UNENCRYPTED
 from tunnels.results import Results
 
@@ -28,7 +30,9 @@ def draw(results: Results) -> str:
     medians = {
         tunnel: figures
         for tunnel, entry in results.tunnels(ROW).items()
-        if (figures := results.medians(ROW, tunnel)) and entry["sealed_by"] != [UNENCRYPTED]
+        if (figures := results.medians(ROW, tunnel))
+        and entry["sealed_by"] != [UNENCRYPTED]
+        and tunnel != PREVIOUS_RELEASE
     }
     if not medians:
         raise ValueError(f"cannot draw the chart: {ROW} has no results for an encrypted tunnel")
