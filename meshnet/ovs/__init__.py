@@ -63,6 +63,6 @@ def has_switch(rundir: Path) -> bool:
     return False
 
 
-# The names of releases bd527c6 and 3f6db9c.
+# The names of release 0.1.
 default_rundir = get_default_rundir
 database_in = get_database_path

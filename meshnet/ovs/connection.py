@@ -47,7 +47,7 @@ class FlowKind(enum.IntEnum):
     """The sender was reported recently, so its packets are dropped without a packet-in."""
     REJECTED = 6
 
-    # The names of releases bd527c6 and 3f6db9c.
+    # The names of release 0.1.
     TO_GROUP = MULTICAST
     KNOWN = MUTED
     REFUSED = REJECTED
@@ -251,7 +251,7 @@ class Connection:
             raise FastPathError("another process removed one of the fast path's flows")
         self._forget(*flow)  # The flow timed out.
 
-    # The names of releases bd527c6 and 3f6db9c.
+    # The names of release 0.1.
     tell = update_flows
     add_for_a_while = add_temporary_flow
     packets_in = read_packet_ins
@@ -266,6 +266,6 @@ def _build_lost_error(error: Exception) -> FastPathError:
     return FastPathError(f"Open vSwitch has stopped or does not respond: {error}")
 
 
-# The names of releases bd527c6 and 3f6db9c.
+# The names of release 0.1.
 Kind = FlowKind
 REFUSED_TABLE = REJECT_TABLE

@@ -1,4 +1,4 @@
-"""Support for the parameter names that releases bd527c6 and 3f6db9c had in this package.
+"""Support for the parameter names that release 0.1 had in this package.
 
 Each module ends with aliases for its former functions and classes. New code must not use them.
 """

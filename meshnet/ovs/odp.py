@@ -360,7 +360,7 @@ class OdpTunnels:
         }.get(error.errno or 0, str(error.strerror))
         return f"no Open vSwitch datapath: {reason}"
 
-    # The names of releases bd527c6 and 3f6db9c.
+    # The names of release 0.1.
     begin, end, dropped = prepare, finish, read_drop_counts
 
 
@@ -387,5 +387,5 @@ def _remove_datapath(name: str) -> None:
         genetlink.request(family, odp.DELETE, request)
 
 
-# The names of releases bd527c6 and 3f6db9c.
+# The names of release 0.1.
 remove_leftovers = remove_stale_datapaths

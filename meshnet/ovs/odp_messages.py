@@ -55,7 +55,7 @@ class Destinations(enum.Enum):
     """The group bit is clear (IEEE 802.3 section 3.2.3)."""
     MULTICAST = b"\x01" + bytes(5), b"\x01" + bytes(5)
 
-    # The names of releases bd527c6 and 3f6db9c.
+    # The names of release 0.1.
     SINGLE = UNICAST
     GROUPS = MULTICAST
 
@@ -226,7 +226,7 @@ def _pack_flow(key: bytes, mask: bytes, actions: bytes, *, tagged: bool) -> byte
     )
 
 
-# The names of releases bd527c6 and 3f6db9c.
+# The names of release 0.1.
 NOBODY = NO_UPCALLS
 datapath_named = pack_datapath_name
 new_port = pack_new_port
@@ -244,12 +244,12 @@ packets_of = accept_former_keywords(parse_packet_count, answer="response")
 
 
 def new_datapath(name: bytes, socket_id: int = NO_UPCALLS) -> bytes:
-    """Call `pack_new_datapath`. Release bd527c6 had no ``socket_id``."""
+    """Call `pack_new_datapath`. Early in release 0.1, it had no ``socket_id``."""
     return pack_new_datapath(name, socket_id)
 
 
 def to_tunnel(mac: bytes, *given: Any, **named: Any) -> bytes:
-    """Call `pack_tx_flow`. Release bd527c6 took the arguments of `pack_tunnel_actions` instead."""
+    """Call `pack_tx_flow`. Early in release 0.1, it took the arguments of `pack_tunnel_actions`."""
     if "tagged" in named:
         return pack_tx_flow(mac, *given, **named)
     return pack_tx_flow(mac, pack_tunnel_actions(*given, **named), tagged=False)

@@ -90,7 +90,7 @@ class Match(Value):
 
     @property
     def to_group(self) -> bool:
-        """The name of ``is_multicast`` in releases bd527c6 and 3f6db9c."""
+        """The name of ``is_multicast`` in release 0.1."""
         return self.is_multicast
 
     def _bind_arguments(self, given: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
@@ -140,7 +140,7 @@ class Message(Value):
 
     @property
     def number(self) -> int:
-        """The name of ``xid`` in releases bd527c6 and 3f6db9c."""
+        """The name of ``xid`` in release 0.1."""
         return self.xid
 
     def _bind_arguments(self, given: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
@@ -284,7 +284,7 @@ def _pad(data: bytes) -> bytes:
     return data + bytes(-len(data) % 8)
 
 
-# The names of releases bd527c6 and 3f6db9c.
+# The names of release 0.1.
 ToTunnel = TunnelTarget
 output = pack_output
 ask = pack_to_controller

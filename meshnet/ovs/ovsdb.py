@@ -98,7 +98,7 @@ def _read_result(server: socket.socket) -> list[dict[str, Any] | None]:
                 return list(message["result"])
 
 
-# The names of releases bd527c6 and 3f6db9c.
+# The names of release 0.1.
 closed_to_us = describe_access_error
 database_in = get_database_path
 default_rundir = get_default_rundir

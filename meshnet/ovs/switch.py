@@ -249,7 +249,7 @@ class SwitchTunnels:
             with contextlib.suppress(FastPathError):  # The next start removes it instead.
                 self._remove_bridge()
 
-    # The names of releases bd527c6 and 3f6db9c.
+    # The names of release 0.1.
     begin, end, dropped = prepare, finish, read_drop_counts
 
 
@@ -290,5 +290,5 @@ def _change_bridges(mutator: str, uuid: list[str]) -> dict[str, Any]:
     return {"op": "mutate", "table": "Open_vSwitch", "where": [], "mutations": [mutation]}
 
 
-# The names of releases bd527c6 and 3f6db9c.
+# The names of release 0.1.
 remove_leftovers = remove_stale_bridges

@@ -23,7 +23,7 @@ MAX_MACS_PER_MESSAGE = 1000
 # Reads per loop iteration. Remaining messages keep the socket readable.
 _MAX_READS = 64
 # A node whose files were upgraded while it runs starts workers of the new release, and sends them
-# classes under the paths of 3f6db9c.
+# classes under the paths of release 0.1.
 _MOVED_CLASSES = {
     ("meshnet.peering.workers.lanes", "LaneKeys"): ("meshnet.core.workers.lanes", "LaneKeys"),
     ("meshnet.wire.key_life", "KeyLife"): ("meshnet.wire.key_lifetime", "KeyLifetime"),

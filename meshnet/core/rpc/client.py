@@ -23,7 +23,7 @@ from meshnet.wire.cursor import pack_text
 
 # From wire.md section 5.14.
 TAKE_INTERVAL_S = 2.0
-# The wire carries no error code, so match the texts of this release and of 3f6db9c.
+# The wire carries no error code, so match the texts of this release and of 0.1.
 _OVERLOAD_REASON = re.compile(
     r"the peer is already serving \d+ requests( from this node)?"
     r"|it answers \d+ questions( of this peer)? already"

@@ -23,7 +23,7 @@ class HostFact(Value):
     measures_since: float | None = None
     blind: str = ""
     records_failures: bool = False
-    """False for release 3f6db9c, which records neither failures nor usage."""
+    """False for release 0.1, which records neither failures nor usage."""
 
 
 class MachineFact(Value):

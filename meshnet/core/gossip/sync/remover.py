@@ -60,7 +60,7 @@ class Remover:
         """Validate and apply a neighbour's signed removal of a writer's state fragment."""
         channel, head, key = removal.channel, removal.head, removal.key
         if channel in PERMANENT_CHANNELS:
-            return  # Release 3f6db9c issues such removals in good faith, so they are not counted.
+            return  # Release 0.1 issues such removals in good faith, so they are not counted.
         stored, active = self._replica.get(*key), self._context.fetches.get(key)
         if stored is None and active is None:
             return  # Peers that have the fragment receive the removal from others.

@@ -32,7 +32,7 @@ def parse_declaration(entry: Entry) -> Declaration | None:
     own = tuple(each for each in entry.labels if each[0].startswith(DECLARATION_PREFIX))
     if not own or (definition := _parse_definition(own)) is None:
         return None
-    # A plugin's record from release 3f6db9c lacks its scope until the node has restored it.
+    # A plugin's record from release 0.1 lacks its scope until the node has restored it.
     is_plugin = entry.id.startswith((DOCKER_PREFIX, *PLUGIN_PREFIXES))
     if is_plugin and not (entry.project or entry.network) and find_project(dict(entry.labels)):
         return None
