@@ -226,7 +226,7 @@ class TestPlantedFaults:
 
 
 def test_rolling_deployment_of_the_guide_fails_no_request(shop):
-    [commands] = read_guide_commands("Rolling deployment")
+    [commands] = read_guide_commands("Deploy a new version")
     previous, vip = list_replicas(shop), get_vip(shop.hosts[0], "shop")
     hosts = sample(shop.hosts, 1)
     with assert_no_request_fails(shop) as collect:
@@ -242,7 +242,7 @@ def test_rolling_deployment_of_the_guide_fails_no_request(shop):
 
 @deep_only
 def test_scaling_commands_of_the_guide_fail_no_request(shop):
-    scale_up, remove_one = read_guide_commands("Scaling and draining")
+    scale_up, remove_one = read_guide_commands("Scale and drain")
     with assert_no_request_fails(shop):
         for commands, count in ((scale_up, REPLICAS + 2), (remove_one, REPLICAS + 1)):
             shop.hosts[1].run_commands(commands)

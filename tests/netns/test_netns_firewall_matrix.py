@@ -77,7 +77,7 @@ class Cell:
             self.shell.check_output(OPERATOR_CONFIG[self.manager])
             self.shell.check_output(RELOAD_COMMANDS[self.manager])
         if "nftables" in firewalls:
-            self.network.nft(read_guide_block("nftables and iptables"))
+            self.network.nft(read_guide_block("Open nftables or iptables"))
         if "docker" in firewalls:
             if self.manager == "firewalld":
                 docker = self.shell
@@ -139,7 +139,7 @@ def assert_guide_matches(manager, command):
         r" --add-rich-rule='rule family=ipv6[^']*'| && ufw allow to \w*:.*", "", command
     )
     printed = re.sub(r"\(([^()]*) \|\| true\)", r"\1", command).split(" && ")
-    listed = read_guide_block(manager).replace("\\\n", "").splitlines()
+    listed = read_guide_block(f"Open {manager}").replace("\\\n", "").splitlines()
     assert list(map(shlex.split, listed)) == list(map(shlex.split, printed))
 
 
@@ -262,7 +262,7 @@ def test_mesh_works_after_the_printed_commands_and_opens_nothing_else(
     if cell.manager:
         assert one.run_cli("reset", "--force").returncode == 0
         removal = find_removal_command(cell.shell)
-        listed = read_guide_block(f"Removing the rules from {cell.manager}")
+        listed = read_guide_block(f"Remove the rules from {cell.manager}")
         assert listed.splitlines() == removal.split(" && ")
         cell.shell.check_output(removal)
         # Docker restores its rules asynchronously after a reload of firewalld.
