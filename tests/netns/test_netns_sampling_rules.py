@@ -78,7 +78,7 @@ def test_control_rules_select_what_the_socket_filter_selects(lab, ends):
         for each in client, light:
             frames += [build(each, server, isn) for build in (syn, accept, refuse)]
             frames += resolve(each, target), resolve(each, target, UNICAST, True)
-    lab.source.set_control_plans(plans)
+    lab.call(lab.source.set_control_plans, plans)
     lab.send(frames)
     expected = run_filter(filters.build_control_filter(plans), frames)
     assert len(frames) / 5 < len(expected) < len(frames) / 2
@@ -94,7 +94,7 @@ def test_data_rules_subsample_exactly_the_heavy_flows(lab, ends):
     reply = tcp(server, client, (151, 50000), ACK, data=b"!")
     long, pure_ack = tcp(*ends, (40000, 151), ACK, data=bytes(5000)), tcp(*ends, (40000, 9), ACK)
     plan = Plan({filters.compute_flow_key(frame): MAX_ONE_IN for frame in heavy})
-    lab.source.set_data_plans([plan, Plan()])
+    lab.call(lab.source.set_data_plans, [plan, Plan()])
     lab.send([*requests, reply, ip(*ends, 47, bytes(9)), pure_ack, long])
     samples = lab.source.data.read(lab.source.data.read_counts()[1])
     expected = [(frame[: filters.SNAP_BYTES], len(frame)) for frame in (*light, long)]
@@ -105,7 +105,7 @@ def test_data_rules_subsample_exactly_the_heavy_flows(lab, ends):
 
 def test_a_subsampled_flow_yields_its_share_of_samples(lab):
     frame = udp(*IPV4, 53)
-    lab.source.set_data_plans([Plan({filters.compute_flow_key(frame): 16}, 4), Plan()])
+    lab.call(lab.source.set_data_plans, [Plan({filters.compute_flow_key(frame): 16}, 4), Plan()])
     lab.send([frame] * 4800 + [udp(*IPV4, 54)] * 1200)
     samples = read(lab.source.data)
     assert samples.count(frame) == pytest.approx(300, rel=0.3)
@@ -143,15 +143,34 @@ def test_a_port_of_another_bridge_is_excluded_until_it_moves(lab):
 
 def test_a_saved_ruleset_loads_and_is_recognised_as_stale(lab):
     frame, source = udp(*IPV4, 53), lab.source
-    source.set_data_plans([Plan({filters.compute_flow_key(frame): MAX_ONE_IN}), Plan()])
+    lab.call(source.set_data_plans, [Plan({filters.compute_flow_key(frame): MAX_ONE_IN}), Plan()])
     saved = lab.host.run("nft", "list", "ruleset").stdout
-    source.set_data_plans([Plan(), Plan()])
+    lab.call(source.set_data_plans, [Plan(), Plan()])
     assert lab.call(source.is_intact)
     lab.host.nft(f"flush ruleset\n{saved}")
     assert not lab.call(source.is_intact)
     lab.call(source.restore)
     lab.send([frame])
     assert read(source.data) == [frame]
+
+
+@FAMILIES
+def test_restored_rules_keep_the_plans_and_exclude_a_port_of_any_name(lab, ends):
+    heavy, light, source = udp(*ends, 53), udp(*ends, 54), lab.source
+    lab.host.ip("link set stranger down", "link set stranger name odd* up")
+    lab.send([light], "stranger-end")
+    assert read(source.data) == []
+    lab.call(source.update_ports)
+    lab.call(source.set_data_plans, [Plan({filters.compute_flow_key(heavy): MAX_ONE_IN}), Plan()])
+    lab.host.nft("flush ruleset")
+    lab.call(source.restore)
+    assert lab.call(source.is_intact)
+    lab.send([light], "stranger-end")
+    assert source.data.read_counts() == (0, 0)
+    lab.send([*[heavy] * 20, light])
+    samples = read(source.data)
+    assert light in samples
+    assert samples.count(heavy) < 5
 
 
 def test_a_successor_keeps_its_rules_when_the_predecessor_closes(lab):
@@ -173,8 +192,9 @@ def test_a_table_without_its_rules_is_recognised_and_still_removed(lab):
 def test_plans_that_could_not_be_applied_are_not_restored(lab):
     frame, source = udp(*IPV4, 53), lab.source
     lab.host.nft("flush ruleset")
+    plans = [Plan({filters.compute_flow_key(frame): MAX_ONE_IN}), Plan()]
     with pytest.raises(FileNotFoundError):
-        source.set_data_plans([Plan({filters.compute_flow_key(frame): MAX_ONE_IN}), Plan()])
+        lab.call(source.set_data_plans, plans)
     lab.call(source.restore)
     lab.send([frame])
     assert read(source.data) == [frame]

@@ -7,6 +7,7 @@ stated otherwise, a source's methods block, and its owner calls them one at a ti
 from __future__ import annotations
 
 import contextlib
+import errno
 import socket
 from collections.abc import Callable, Collection, Sequence
 
@@ -14,18 +15,11 @@ from meshnet.errors import TapError
 from meshnet.features.view.packets import filters, rules
 from meshnet.features.view.packets.rates import Plan
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.incremental.model import TableModel
+from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nflog import LogSocket
-from meshnet.linux.firewall.nftables import ElementChange
-from meshnet.linux.firewall.tables import (
-    SAMPLES,
-    Table,
-    build_script,
-    build_table_id,
-    is_quotable,
-    pack_ifname,
-)
+from meshnet.linux.firewall.tables import SAMPLES, Table, build_table_id, is_quotable
 from meshnet.linux.links import Link
-from meshnet.linux.netlink import NETLINK_NETFILTER, open_batch_socket
 from meshnet.linux.packet_sampler import SampleSocket
 
 DATA_CAPACITY, _CONTROL_CAPACITY = 1024, 512
@@ -81,9 +75,9 @@ class RuleSource:
         self._control_plans: Sequence[Plan] = _NO_CONTROL_PLANS
         self._foreign_ports: set[str] = set()
         self._changed_ports: set[str] = set()
-        self._elements: dict[str, dict[bytes, str]] = {}
-        """The elements that the kernel's table has."""
         self._handle: int | None = None
+        """The handle of the table that `restore` has written, which shows who owns the table."""
+        self._is_damaged = False
         with contextlib.ExitStack() as stack:
 
             def open_socket(capacity: int, batch_size: int) -> LogSocket:
@@ -92,32 +86,36 @@ class RuleSource:
 
             self.data = open_socket(DATA_CAPACITY, _DATA_BATCH_SIZE)
             self.control = open_socket(_CONTROL_CAPACITY, 1)
-            self._netlink = stack.enter_context(open_batch_socket(NETLINK_NETFILTER))
+            self._writer = ModelWriter([TableModel(self._id, {})])
+            stack.callback(self._writer.close)
             self._chains = rules.build_chains(tap, self.data.group, self.control.group)
             stack.callback(self._remove_table)
             self.restore()
             self._resources = stack.pop_all()
 
     def is_intact(self) -> bool:
-        """Return False if the table was flushed or replaced. This does not block."""
-        return (
-            self._handle is not None
-            and nftables.read_table_handle(self._id) == self._handle
-            and bool(nftables.read_rules(self._id, "prerouting"))  # `flush table` keeps the handle.
-        )
+        """Return False if another process has changed the table. This takes 3 ms at most."""
+        self._is_damaged |= self._writer.check()
+        # If notifications are lost, the writer cannot tell its table from a reloaded listing.
+        return not self._is_damaged and nftables.read_table_handle(self._id) == self._handle
 
     def restore(self) -> None:
         """Replace the table, and apply the current plans."""
-        self._handle, self._elements = None, {}
-        nftables.load(build_script([Table(self._id, self._chains)]))
+        self._handle = None
+        self._writer.check()  # Earlier changes must not count as damage to the new table.
+        self._writer.adopt([self._id])
+        # The ports follow through netlink, because an `nft` script cannot quote every name.
+        self._write(self._data_plans, self._control_plans, ())
         self._handle = nftables.read_table_handle(self._id)
-        self._write_elements(self._data_plans, self._control_plans)
+        self._is_damaged = False
+        self._write(self._data_plans, self._control_plans, self._foreign_ports)
+        self._is_damaged |= self._writer.check()
 
     def set_data_plans(self, plans: Sequence[Plan]) -> None:
-        self._write_elements(plans, self._control_plans)
+        self._update(plans, self._control_plans)
 
     def set_control_plans(self, plans: Sequence[Plan]) -> None:
-        self._write_elements(self._data_plans, plans)
+        self._update(self._data_plans, plans)
 
     def note_changed_ports(self, names: Collection[str] | None) -> None:
         """Record devices that may have left another bridge, or None for all. Does not block."""
@@ -138,23 +136,22 @@ class RuleSource:
                 with contextlib.suppress(OSError):  # The index is unknown after a deletion.
                     names.add(socket.if_indextoname(indexes.pop()))
         self._foreign_ports = names - changed
-        self._write_elements(self._data_plans, self._control_plans)
+        self._update(self._data_plans, self._control_plans)
 
-    def _write_elements(self, data: Sequence[Plan], control: Sequence[Plan]) -> None:
+    def _update(self, data: Sequence[Plan], control: Sequence[Plan]) -> None:
         """Apply the plans and the foreign ports. After a failure, the previous plans remain."""
-        desired = rules.build_elements(data, control)
-        desired[rules.FOREIGN_PORTS] = dict.fromkeys(map(pack_ifname, self._foreign_ports), "")
-        changes = []
-        for name in desired.keys() | self._elements.keys():
-            before, after = self._elements.get(name, {}).items(), desired.get(name, {}).items()
-            changes.append(
-                ElementChange(self._id, name, dict(after - before), dict(before - after))
-            )
-        handle, self._handle = self._handle, None  # After a failure, the table must be restored.
-        if requests := nftables.pack_element_changes(changes):
-            nftables.run_transaction(requests, self._netlink)
-        self._handle, self._elements = handle, desired
+        # Only `restore` repairs the table, as its caller also discards the samples of another one.
+        if not self.is_intact():
+            raise FileNotFoundError(errno.ENOENT, "another process has changed the sampling rules")
+        self._write(data, control, self._foreign_ports)
         self._data_plans, self._control_plans = data, control
+
+    def _write(self, data: Sequence[Plan], control: Sequence[Plan], ports: Collection[str]) -> None:
+        table = Table(self._id, self._chains, tuple(rules.build_sets(data, control, ports)))
+        if self._writer.write_tables([table]) or self._writer.errors:
+            self._handle, self._is_damaged = None, True
+        for reason in self._writer.errors.values():
+            raise TapError(reason)
 
     def _remove_table(self) -> None:
         if self._is_replaced():

@@ -47,6 +47,7 @@ _TYPES = {
     "ipv4_addr": _DataType(4, "ip daddr", IPv4Address),
     "ipv6_addr": _DataType(16, "ip6 daddr", IPv6Address),
     "ether_addr": _DataType(8, "ether saddr", lambda field: field[:6].hex(":")),
+    "ether_type": _DataType(4, "meta protocol", lambda field: f"0x{field[:2].hex()}"),
     "raw128": _DataType(16, "@th,64,128", lambda field: f"0x{field.hex()}"),
     "inet_proto": _DataType(4, "meta l4proto", lambda field: field[0]),
     "inet_service": _DataType(4, "th dport", lambda field: int.from_bytes(field[:2], "big")),
@@ -59,13 +60,15 @@ _TYPES = {
 class Set(Value):
     """A named nftables set, or a map if it has ``data`` types. Its elements change cheaply.
 
-    ``elements`` maps each key to its data, or to ``b""``, in the kernel's format.
+    ``elements`` maps each key to its data, or to ``b""``, in the kernel's format. In a verdict map,
+    each key has the name of the chain that it goes to.
     """
 
     name: str
     key: tuple[str, ...]
-    elements: Mapping[bytes, bytes]
+    elements: Mapping[bytes, bytes | str]
     data: tuple[str, ...] = ()
+    is_verdict_map: bool = False
 
 
 class Table(Value):
@@ -211,7 +214,8 @@ def build_script(replace: Iterable[Table], remove: Iterable[TableId] = ()) -> st
 
 def _format_set(set_: Set) -> str:
     elements = [
-        format_fields(set_.key, key) + (f" : {format_fields(set_.data, data)}" if data else "")
+        format_fields(set_.key, key)
+        + (f" : {format_fields(set_.data, data)}" if data and isinstance(data, bytes) else "")
         for key, data in set_.elements.items()
     ]
     content = f"elements = {format_list(elements)}; " if elements else ""

@@ -7,7 +7,7 @@ packets has verdict maps that lead from a key to the chain for its sampling rate
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from meshnet.features.view.packets.filters import (
     EPHEMERAL_PORTS,
@@ -15,26 +15,26 @@ from meshnet.features.view.packets.filters import (
     MIN_LONG_FRAME_BYTES,
 )
 from meshnet.features.view.packets.rates import MAX_ONE_IN, Plan
+from meshnet.linux.firewall.tables import Set, pack_ifname
 
-FOREIGN_PORTS = "foreign_ports"
+_FOREIGN_PORTS = "foreign_ports"
 """The set of other bridges' ports. `meta ibrname` would need a module that some kernels lack."""
 
 _DATA_CLASSES = "short", "long"
 _CONTROL_CLASSES = "handshake", "refusal", "icmp_error", "resolution"
 # The suffix of a map's name and the type of its keys, by their size.
 _FLOW_KEYS = {
-    8: ("hosts4", "ip saddr . ip daddr"),
-    12: ("ports4", "ip saddr . ip daddr . th dport"),
-    32: ("hosts6", "ip6 saddr . ip6 daddr"),
-    36: ("ports6", "ip6 saddr . ip6 daddr . th dport"),
+    8: ("hosts4", ("ipv4_addr", "ipv4_addr")),
+    12: ("ports4", ("ipv4_addr", "ipv4_addr", "inet_service")),
+    32: ("hosts6", ("ipv6_addr", "ipv6_addr")),
+    36: ("ports6", ("ipv6_addr", "ipv6_addr", "inet_service")),
 }
-_CLIENT_KEYS = {4: ("clients4", "ip saddr"), 16: ("clients6", "ip6 saddr")}
+_CLIENT_KEYS = {4: ("clients4", ("ipv4_addr",)), 16: ("clients6", ("ipv6_addr",))}
 _ETHERTYPES = b"\x08\x00", b"\x86\xdd", b"\x08\x06"
 
 # The priority follows that of br_netfilter, so that a frame has its destination after DNAT. The
 # output hook runs once for each port to which the host's broadcast is flooded.
 _HOOKS = """
-set {foreign} {{ typeof iifname; }}
 chain prerouting {{
   type filter hook prerouting priority 100;
   iifname != @{foreign} goto classify
@@ -109,8 +109,8 @@ chain control_{one_in} {{
 
 
 def build_chains(tap: str, data_group: int, control_group: int) -> str:
-    """Return the table's content in `nft` syntax. It samples nothing until it has its elements."""
-    parts = [*_declare_maps(), _HOOKS.format(foreign=FOREIGN_PORTS, tap=tap)]
+    """Return the table's chains in `nft` syntax. They use the sets of `build_sets`."""
+    parts = [_HOOKS.format(foreign=_FOREIGN_PORTS, tap=tap)]
     parts += _build_ip_version(4, "ip", header_bytes=20, uncounted_bytes=14)
     parts += _build_ip_version(6, "ip6", header_bytes=0, uncounted_bytes=54)
     parts += (
@@ -125,13 +125,6 @@ def build_chains(tap: str, data_group: int, control_group: int) -> str:
         mask = 2**exponent - 1
         parts.append(_RATE.format(one_in=mask + 1, mask=mask, isn_mask=mask << ISN_SHIFT))
     return "\n".join(parts)
-
-
-def _declare_maps() -> Iterator[str]:
-    for classes, keys in (_DATA_CLASSES, _FLOW_KEYS), (_CONTROL_CLASSES, _CLIENT_KEYS):
-        for name in classes:
-            for suffix, key in (*keys.values(), ("default", "meta protocol")):
-                yield f"map {name}_{suffix} {{ typeof {key} : verdict; }}"
 
 
 def _build_ip_version(v: int, ip: str, header_bytes: int, uncounted_bytes: int) -> Iterator[str]:
@@ -162,8 +155,11 @@ def _build_lookup(chain: str, class_name: str, suffix: str, *keys: str) -> str:
     return f"chain {chain} {{\n{rules}  meta protocol vmap @{class_name}_default\n}}"
 
 
-def build_elements(data: Sequence[Plan], control: Sequence[Plan]) -> dict[str, dict[bytes, str]]:
-    """Return the elements of each verdict map that has any: the chain for each key."""
+def build_sets(
+    data: Sequence[Plan], control: Sequence[Plan], foreign_ports: Iterable[str]
+) -> Iterator[Set]:
+    """Yield the set of other bridges' ports, and the verdict maps that apply the plans."""
+    yield Set(_FOREIGN_PORTS, ("ifname",), dict.fromkeys(map(pack_ifname, foreign_ports), b""))
     handshake, refusal, *others = control
     # A refusal must be sampled whenever its SYN is.
     refusal = Plan(
@@ -173,13 +169,13 @@ def build_elements(data: Sequence[Plan], control: Sequence[Plan]) -> dict[str, d
         },
         min(refusal.default, handshake.default),
     )
-    elements: dict[str, dict[bytes, str]] = {}
     for kind, classes, plans, keys in (
         ("data", _DATA_CLASSES, data, _FLOW_KEYS),
         ("control", _CONTROL_CLASSES, (handshake, refusal, *others), _CLIENT_KEYS),
     ):
         for name, plan in zip(classes, plans, strict=True):
-            elements[f"{name}_default"] = dict.fromkeys(_ETHERTYPES, f"{kind}_{plan.default}")
-            for key, one_in in plan.heavy.items():
-                elements.setdefault(f"{name}_{keys[len(key)][0]}", {})[key] = f"{kind}_{one_in}"
-    return elements
+            defaults = dict.fromkeys(_ETHERTYPES, f"{kind}_{plan.default}")
+            yield Set(f"{name}_default", ("ether_type",), defaults, is_verdict_map=True)
+            for size, (suffix, types) in keys.items():
+                heavy = {key: f"{kind}_{n}" for key, n in plan.heavy.items() if len(key) == size}
+                yield Set(f"{name}_{suffix}", types, heavy, is_verdict_map=True)

@@ -1,4 +1,4 @@
-"""The desired state of a large nftables table, which tracks what has changed in it. Sans-IO."""
+"""The desired state of an nftables table, which tracks what has changed in it. Sans-IO."""
 
 from __future__ import annotations
 
@@ -6,10 +6,16 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from meshnet.linux.firewall.nftables import ElementChange, TableId
-from meshnet.linux.firewall.tables import build_script, format_fields, format_list, format_typeof
+from meshnet.linux.firewall.tables import (
+    Table,
+    build_script,
+    format_fields,
+    format_list,
+    format_typeof,
+)
 
 ElementValue = str | bytes
-"""A verdict map's chain, another map's packed data, or "" in a set."""
+"""A verdict map's chain, another map's packed data, or an empty value in a set."""
 
 # One tuple serves all set elements that have a single reference, which most have.
 _ONE_REFERENCE = ("",)
@@ -34,9 +40,10 @@ class SetType(NamedTuple):
     def format_element(self, key: bytes, value: ElementValue) -> str:
         """Return an element in `nft` syntax."""
         text = format_fields(self.key, key)
-        if isinstance(value, bytes):
-            return f"{text} : {format_fields(self.data, value)}"
-        return f"{text} : goto {value}" if value else text
+        if not value:
+            return text
+        data = format_fields(self.data, value) if isinstance(value, bytes) else f"goto {value}"
+        return f"{text} : {data}"
 
 
 class Changes(NamedTuple):
@@ -61,6 +68,9 @@ class TableModel:
         self.id = id_
         self.skeleton = ""
         """The fixed chains and objects in `nft` syntax. The table exists unless this is empty."""
+        self.is_dormant = False
+        self.is_static = False
+        """True if the model follows a `Table` (see `assign`), so its skeleton has all rules."""
         self.chains: dict[str, tuple[str, ...]] = {}
         self.sets = dict(sets)
         self._elements: dict[str, dict[bytes, tuple[ElementValue, ...]]] = {n: {} for n in sets}
@@ -68,6 +78,21 @@ class TableModel:
         self._old_chains: dict[str, tuple[str, ...] | None] = {}
         self._old_sets: dict[str, SetType | None] = {}
         self._old_elements: dict[str, dict[bytes, ElementValue | None]] = {}
+
+    @property
+    def layout(self) -> object:
+        """A value that differs after each change that requires replacing the table."""
+        return self.skeleton, self.is_dormant, self.sets if self.is_static else None
+
+    def assign(self, table: Table) -> None:
+        """Make the model equal to ``table``, which is absent if it has neither chains nor sets."""
+        self.skeleton = table.chains or "\n" * bool(table.sets)
+        self.is_dormant, self.is_static = table.is_dormant, True
+        sets = {each.name: SetType(each.key, each.is_verdict_map, each.data) for each in table.sets}
+        if sets != self.sets:
+            self.sets, self._elements, self._old_elements = sets, {n: {} for n in sets}, {}
+        for each in table.sets:
+            self._replace_elements(each.name, each.elements)
 
     def put_chain(self, name: str, rules: Iterable[str]) -> None:
         """Create a regular chain, or replace its rules."""
@@ -151,11 +176,23 @@ class TableModel:
         """Return the start of `format_table`'s script: the skeleton, and empty sets and chains."""
         lines = [build_script((), [target])]
         if self.skeleton:
-            lines += [f"table {' '.join(target)} {{"]
+            lines += [f"table {' '.join(target)} {{" + " flags dormant;" * self.is_dormant]
             lines += (type_.declare(name) for name, type_ in self.sets.items())
             lines += (f"chain {name} {{ }}" for name in self.chains)
             lines += [self.skeleton, "}"]
         return "\n".join(lines)
+
+    def _replace_elements(self, name: str, elements: Mapping[bytes, ElementValue]) -> None:
+        current = self.list_elements(name)
+        if current == elements:
+            return
+        for key in current.keys() - elements.keys():
+            self._track(name, key)
+            del self._elements[name][key]
+        for key, value in elements.items():
+            if current.get(key) != value:
+                self._track(name, key)
+                self._elements[name][key] = (value,)
 
     def _track(self, name: str, key: bytes) -> tuple[ElementValue, ...]:
         """Remember the previous state of an element, and return its references."""

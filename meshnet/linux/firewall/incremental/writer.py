@@ -7,6 +7,9 @@ copy of a table filters while that table is replaced.
 
 A copy is deleted only after its table has been replaced, because the table may be damaged. A copy
 thus outlives a failed replacement or a killed process, until the next successful replacement.
+
+A static table (see `TableModel.assign`) gets no copy. Its rules also count, log and mark packets,
+which a copy would repeat, and a copy would triple the runs of `nft`.
 """
 
 from __future__ import annotations
@@ -16,16 +19,15 @@ import errno
 import os
 import socket
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from meshnet.errors import MeshError, TapError, reason_of
 from meshnet.linux import kernel
 from meshnet.linux.firewall import nftables
-from meshnet.linux.firewall.incremental.commands import UnsupportedCommandError, pack_commands
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.nftables import ElementChange, TableId
-from meshnet.linux.firewall.tables import build_copy_id, build_script, count_rules
-from meshnet.linux.netlink import NETLINK_NETFILTER, open_batch_socket
+from meshnet.linux.firewall.tables import Table, build_copy_id, build_script, count_rules
+from meshnet.linux.netlink import NETLINK_NETFILTER, RequestMessage, open_batch_socket
 
 
 def exceeds_send_buffer(reason: str) -> bool:
@@ -52,9 +54,11 @@ class ModelWriter:
 
         Packets pass the table while it is incomplete.
         """
-        self._tables = tables
-        self._skeletons: dict[TableId, str] = {}
-        """The skeleton of each table that is known to match its model."""
+        self._tables = {table.id: table for table in tables}
+        self._layouts: dict[TableId, object] = {}
+        """The layout of each table that is known to match its model."""
+        self._rules: dict[TableId, list[bytes]] = {}
+        """The rules of each static table, as the kernel returned them after the write."""
         self._has_nfnetlink = True
         try:
             self._notifications = nftables.open_notification_socket()
@@ -77,6 +81,21 @@ class ModelWriter:
         self._notifications.close()
         self._requests.close()
 
+    def adopt(self, ids: Iterable[TableId]) -> None:
+        """Take over tables of unknown content, which the next write replaces or removes."""
+        for id_ in ids:
+            self._tables.setdefault(id_, TableModel(id_, {}))
+            self._layouts.pop(id_, None)
+
+    def write_tables(self, tables: Iterable[Table]) -> set[TableId]:
+        """Write ``tables`` and remove the writer's others; return the ids of the replaced ones."""
+        desired, before = {table.id: table for table in tables}, self.replacements.copy()
+        self.adopt([id_ for id_ in desired if id_ not in self._tables])
+        for id_, model in self._tables.items():
+            model.assign(desired.get(id_, Table(id_, "")))
+        self.write()
+        return desired.keys() & (self.replacements - before)
+
     def write(self) -> None:
         """Apply the models' changes, through netlink unless a command needs `nft`.
 
@@ -85,8 +104,8 @@ class ModelWriter:
         disables only the table that needs it. A table that has failed is retried on its own.
         """
         failed, self.errors = self.errors, {}
-        changes = {table: table.take_changes() for table in self._tables}
-        outdated = [t for t in self._tables if self._skeletons.get(t.id) != t.skeleton]
+        changes = {table: table.take_changes() for table in self._tables.values()}
+        outdated = [table for table in changes if self._layouts.get(table.id) != table.layout]
         changes = {t: c for t, c in changes.items() if t.skeleton and any(c) and t not in outdated}
         separate = [table for table in outdated if table.id in failed]
         outdated = [table for table in outdated if table.id not in failed]
@@ -106,7 +125,7 @@ class ModelWriter:
             try:
                 self._replace(table)
             except (MeshError, OSError) as error:
-                self._skeletons.pop(table.id, None)
+                self._layouts.pop(table.id, None)
                 self.errors[table.id] = reason_of(error)
 
     def flush_set(self, table: TableId, name: str) -> None:
@@ -120,14 +139,13 @@ class ModelWriter:
         """
         transactions = self._count_transactions()
         if transactions is None:
-            is_damaged = not all(
-                self._is_intact(t) for t in self._tables if t.id in self._skeletons
-            )
+            damaged = [id_ for id_ in self._layouts if not self._is_intact(self._tables[id_])]
+            is_damaged = bool(damaged)
         else:
             is_damaged = transactions > self._own_transactions
         self._own_transactions = 0
         if is_damaged:
-            self._skeletons.clear()
+            self._layouts.clear()
         return is_damaged
 
     def _replace(self, table: TableModel) -> None:
@@ -143,8 +161,7 @@ class ModelWriter:
                 nftables.run_transaction([request], self._requests)
                 self._own_transactions += 1
             nftables.load(build_script((), [build_copy_id(table.id)]))
-            self._skeletons[table.id] = table.skeleton
-            self.replacements[table.id] += 1
+            self._record_replacement(table)
 
     def _load_split(self, commands: Sequence[str]) -> None:
         """Run `nft` commands in order, and halve each transaction that exceeds the send buffer."""
@@ -163,9 +180,8 @@ class ModelWriter:
         after: Sequence[str] = (),
     ) -> bool:
         """Commit changes through netlink. Return False, and change nothing, if they need `nft`."""
-        try:
-            first, last = pack_commands(before), pack_commands(after)
-        except UnsupportedCommandError:
+        first, last = _pack_commands(before), _pack_commands(after)
+        if first is None or last is None:
             return False
         if requests := [*first, *nftables.pack_element_changes(elements), *last]:
             nftables.run_transaction(requests, self._requests)
@@ -178,8 +194,9 @@ class ModelWriter:
             if any(table.skeleton for table in replaced):
                 raise TapError(kernel.NFTABLES.absence)
             return
-        existing = set(nftables.list_tables() if replaced else ())
-        copies = {build_copy_id(table.id): table for table in replaced}
+        copies = {build_copy_id(table.id): table for table in replaced if not table.is_static}
+        needs_listing = copies or not all(table.skeleton for table in replaced)
+        existing = set(nftables.list_tables() if needs_listing else ())
         # An existing copy is at least as recent as its table, and may have the only intact rules.
         missing = [
             copy
@@ -193,10 +210,16 @@ class ModelWriter:
         if script:
             nftables.load(script)
             self._own_transactions += 1
-        self._skeletons |= {table.id: table.skeleton for table in replaced}
-        self.replacements.update(table.id for table in replaced)
+        for table in replaced:
+            self._record_replacement(table)
         if obsolete := [*missing, *existing.intersection(copies)]:
             nftables.load(build_script((), obsolete))
+
+    def _record_replacement(self, table: TableModel) -> None:
+        self.replacements[table.id] += 1
+        if table.is_static:
+            self._rules[table.id] = nftables.read_rules(table.id) if table.skeleton else []
+        self._layouts[table.id] = table.layout
 
     def _count_transactions(self) -> int | None:
         """Count the notified transactions that touch the tables; None if notifications are lost."""
@@ -224,12 +247,30 @@ class ModelWriter:
             return True
         expected = count_rules(table.skeleton) + sum(map(len, table.chains.values()))
         with contextlib.suppress(FileNotFoundError):
+            rules = nftables.read_rules(table.id)
+            if table.is_static:
+                # A flush between the write and its read-back is missing from the record too.
+                has_rules = rules == self._rules[table.id] and len(rules) >= expected
+            else:
+                has_rules = len(rules) == expected
             return (
-                len(nftables.read_rules(table.id)) == expected
-                and not nftables.is_dormant(table.id)
+                has_rules
+                and nftables.is_dormant(table.id) == table.is_dormant
                 and all(_has_elements(table, name) for name in table.sets)
             )
         return False
+
+
+def _pack_commands(commands: Sequence[str]) -> list[RequestMessage] | None:
+    """Encode `nft` commands as netlink requests, or return None if they need `nft`."""
+    if not commands:
+        return []
+    from meshnet.linux.firewall.incremental.commands import UnsupportedCommandError, pack_commands
+
+    try:
+        return pack_commands(commands)
+    except UnsupportedCommandError:
+        return None
 
 
 def _has_elements(table: TableModel, name: str) -> bool:
