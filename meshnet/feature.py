@@ -6,8 +6,10 @@ settings, report section, metrics, API routes and commands.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 
 from meshnet.values import Value
@@ -139,6 +141,44 @@ class Parts(Value):
     ready: Callable[[], Coroutine[Any, Any, str]] | None = None
 
 
+class Lazy(Value):
+    """A function that is imported at its first call, from a ``reference`` such as ``a.b:name``."""
+
+    reference: str
+
+    def __call__(self, *args: object) -> Any:
+        """Import the function, and return the result of calling it."""
+        return self.resolve()(*args)
+
+    async def call_async(self, *args: object) -> Any:
+        """Import an async function in a thread, so as not to delay frames, and await its result."""
+        from meshnet.aio.tasks import preload_module
+
+        await preload_module(self.reference.partition(":")[0])
+        return await self(*args)
+
+    def resolve(self) -> Any:
+        """Import and return the object that ``reference`` names."""
+        module, _, name = self.reference.partition(":")
+        return getattr(import_module(module), name)
+
+
+class LazyList:
+    """A function that imports and returns the referenced objects, for ``Feature.commands``."""
+
+    def __init__(self, *references: str) -> None:
+        self._items = tuple(map(Lazy, references))
+
+    def __call__(self) -> list[Any]:
+        """Import the objects, and return them in order."""
+        return [each.resolve() for each in self._items]
+
+
+def bind_routes(handlers: Mapping[tuple[str, str], Lazy], node: Node) -> Routes:
+    """Return routes that import each handler on first use, and pass it ``node`` and the request."""
+    return {route: partial(handler.call_async, node) for route, handler in handlers.items()}
+
+
 def _run_nothing(_node: Node) -> AbstractAsyncContextManager[Parts]:
     """Return a context with no runtime hooks, the default for a feature with only CLI commands."""
     return nullcontext(Parts())
@@ -153,6 +193,9 @@ class Feature(Value):
     - ``commands`` builds its `meshnet` subcommands, which call the node via `meshnet.client`.
     - ``around_reset`` wraps `meshnet reset` and `uninstall`, to undo changes that those
       subcommands made and that the node is not permitted to undo.
+
+    Every start of a node or of a command loads the declaration. `Lazy` and `LazyList` defer the
+    import of these functions until they are needed.
     """
 
     name: str

@@ -18,10 +18,11 @@ from meshnet import FileState, Mesh, MeshConfig, Policies
 from meshnet.aio.record_store import RecordStore
 from meshnet.client import Client
 from meshnet.errors import ApiError, DeliveryError, PolicyError
+from meshnet.feature import bind_routes
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import EndpointTable
-from meshnet.features.policy import CHANNEL, TOPIC, api, commands, responder
+from meshnet.features.policy import CHANNEL, TOPIC, commands, lifecycle, responder
 from meshnet.features.policy.messages import Refusal, Status
 from meshnet.features.policy.model import Verdict
 from meshnet.features.policy.native import policies as policies_module
@@ -34,8 +35,6 @@ from support.pages import page, python_blocks, section
 from support.served import leave_stub, reload_stub
 
 DB = '[db]\nselect = "service=db"\naccept = [{ from = "service=api", ports = [5432] }]\n'
-ROUTES = {"": "GET", "/test": "GET", "/refused": "GET", "/suggest": "GET"}
-ROUTES |= {"/apply": "POST", "/remove": "POST"}
 
 
 def make_container(name, address, id_="port/", **labels):
@@ -119,8 +118,7 @@ async def start_site(socket_path, older=()):
             await wait_until(
                 lambda c=channel: sum(len(c.value.ids(p)) for p in c.value.hosts()) == 6
             )
-        handle = partial(api.handle_request, hosts["h1"])
-        routes = {(method, f"/v1/policy{path}"): handle for path, method in ROUTES.items()}
+        routes = bind_routes(lifecycle.ROUTES, hosts["h1"])
         server = ApiServer(hosts["h1"].mesh, socket_path, reload_stub, leave_stub, routes=routes)
         server.bind()
         await server.start()

@@ -6,46 +6,24 @@ The queried node resolves both ends (`resolver`), asks their hosts what only the
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from functools import partial
 
-from meshnet.feature import Feature, Node, Parts
-
-if TYPE_CHECKING:
-    import click
-
-    from meshnet.aio.rpc import Question
-    from meshnet.http.messages import Request
+from meshnet.feature import Feature, Lazy, LazyList, Node, Parts, bind_routes
 
 TOPIC = "meshnet.diagnose"
 """The RPC topic on which a node reports its paths, and the state of its endpoints."""
+_ROUTES = {("GET", "/v1/diagnose"): Lazy("meshnet.features.diagnose.api:handle_request")}
+_HANDLE_RPC = Lazy("meshnet.features.diagnose.responder:handle_rpc")
 
 
 @asynccontextmanager
 async def _run(node: Node) -> AsyncIterator[Parts]:
-    from meshnet.aio.tasks import preload_module
-
-    async def handle(request: Request) -> object:
-        await preload_module("meshnet.features.diagnose.api")
-        from meshnet.features.diagnose.api import handle_request
-
-        return await handle_request(node, request)
-
-    async def answer(question: Question) -> bytes:
-        await preload_module("meshnet.features.diagnose.responder")
-        from meshnet.features.diagnose.responder import serve_request
-
-        return await serve_request(node, question.payload)
-
-    async with node.mesh.answer(TOPIC, answer):
-        yield Parts(routes={("GET", "/v1/diagnose"): handle})
+    async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC.call_async, node)):
+        yield Parts(routes=bind_routes(_ROUTES, node))
 
 
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.diagnose.commands import diagnose
-
-    return [diagnose]
-
-
-FEATURE = Feature("diagnose", _run, commands=_commands)
+FEATURE = Feature(
+    "diagnose", _run, commands=LazyList("meshnet.features.diagnose.commands:diagnose")
+)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError, reason_of
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
@@ -36,6 +37,11 @@ from meshnet.linux.links import Link, find_link_by_index
 # Limits the size of the response, which a container could inflate by opening sockets.
 _MAX_LISTENERS = 64
 _HOST_TROUBLES = ("bridge-filtered", "dns-not-listening", "long-packets", "services-not-balanced")
+
+
+async def handle_rpc(node: Node, question: Question) -> bytes:
+    """Serve another peer's request on the diagnose topic. Raises MeshError on failure."""
+    return await serve_request(node, question.payload)
 
 
 async def serve_request(node: Node, payload: bytes) -> bytes:

@@ -7,13 +7,12 @@ local clients to it (`rules`, `route`); see docs/guides/dns-server.md.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from ipaddress import IPv4Address, ip_address
 from typing import TYPE_CHECKING
 
 from meshnet.errors import ConfigError
-from meshnet.feature import Feature, Metric, Node, Parts
+from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.features.dns.hostnames import is_valid_name
 from meshnet.features.dns.policy import MERGE_HOSTS, UNSCOPED
 from meshnet.ids import Address, ChannelId, split_host_port
@@ -21,8 +20,6 @@ from meshnet.settings.parsing import split_values
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
-    import click
-
     from meshnet.features.dns.service import DnsService
 
 ADDED_NAMES = ChannelId("names", "endpoint-table")
@@ -106,21 +103,9 @@ def provide_dns_service(node: Node) -> AbstractAsyncContextManager[DnsService]:
     return open_service(node)
 
 
-def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
-    from meshnet.features.dns.lifecycle import run_feature
-
-    return run_feature(node)
-
-
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.dns.commands import dns
-
-    return [dns]
-
-
 FEATURE = Feature(
     "dns",
-    _run,
+    Lazy("meshnet.features.dns.lifecycle:run_feature"),
     settings=(NO_DNS, LISTEN, DOMAIN, TTL, UPSTREAM, UNSCOPED, MERGE_HOSTS),
     metrics=[
         Metric(
@@ -142,5 +127,5 @@ FEATURE = Feature(
         ),
     ],
     check=_validate_settings,
-    commands=_commands,
+    commands=LazyList("meshnet.features.dns.commands:dns"),
 )

@@ -1,4 +1,4 @@
-"""Local API handlers for DNS names; docs/reference/http-api.md lists the routes."""
+"""Local API handlers for DNS names, which `lifecycle` routes; see docs/reference/http-api.md."""
 
 from __future__ import annotations
 
@@ -46,6 +46,7 @@ _ROWS_PER_BATCH = 200
 _MAX_SHOWN = 4
 
 _RowState = State | Literal["omitted", "stopped"]
+_Handler = Callable[[Node, Request], Awaitable[object]]
 
 
 class NameReport(TypedDict):
@@ -80,22 +81,28 @@ class _UpdateRequest(Value):
     targets: tuple[str, ...] = ()
 
 
-async def handle_request(node: Node, request: Request) -> object:
-    """Dispatch a ``/v1/dns`` request to its handler. Raises Refused or MeshError on failure."""
-    if node.settings[NO_DNS]:
-        raise Refused(CONFLICT, DISABLED_MESSAGE, "no_dns")
-    try:
-        return await _HANDLERS[request.path.removeprefix("/v1/dns")](node, request)
-    except StateError as error:
-        raise Refused(CONFLICT, f"cannot change the name: {error}", "not_kept") from None
-    except ValueError as error:
-        raise Refused(BAD_REQUEST, str(error)) from None
+def _translate_errors(handler: _Handler) -> _Handler:
+    """Make a route's handler raise Refused for its errors, and for any request under --no-dns."""
+
+    async def handle(node: Node, request: Request) -> object:
+        if node.settings[NO_DNS]:
+            raise Refused(CONFLICT, DISABLED_MESSAGE, "no_dns")
+        try:
+            return await handler(node, request)
+        except StateError as error:
+            raise Refused(CONFLICT, f"cannot change the name: {error}", "not_kept") from None
+        except ValueError as error:
+            raise Refused(BAD_REQUEST, str(error)) from None
+
+    return handle
 
 
 # Queries. These do not start the DNS server.
 
 
-async def _list(node: Node, _request: Request) -> object:
+@_translate_errors
+async def list_names(node: Node, _request: Request) -> object:
+    """Stream all registered names."""
     return Stream(_stream_json(await _list_records(node)), JSON)
 
 
@@ -109,7 +116,8 @@ async def _stream_json(rows: Iterator[NameReport]) -> AsyncGenerator[bytes, None
     yield b"]"
 
 
-async def _lookup(node: Node, request: Request) -> object:
+@_translate_errors
+async def look_up(node: Node, request: Request) -> object:
     """Look up a DNS name or an address, including unserved records so that users can see why."""
     body = request.read(_LookupRequest)
     if (address := _try_parse_address(body.name)) is None:
@@ -215,7 +223,9 @@ def _get_sort_key(row: NameReport) -> tuple[str, str]:
     return row["name"].lower(), row["host"]
 
 
-async def _add(node: Node, request: Request) -> object:
+@_translate_errors
+async def add_name(node: Node, request: Request) -> object:
+    """Add a name for addresses or local containers."""
     body = request.read(_UpdateRequest)
     name = strip_domain(body.name, node.settings[DOMAIN])
     if _try_parse_address(body.name) is not None:
@@ -239,7 +249,9 @@ async def _add(node: Node, request: Request) -> object:
     return result
 
 
-async def _remove(node: Node, request: Request) -> object:
+@_translate_errors
+async def remove_name(node: Node, request: Request) -> object:
+    """Remove this host's records of a name, or those of the given targets."""
     body = request.read(_UpdateRequest)
     name = strip_domain(body.name, node.settings[DOMAIN])
     addresses, containers = _resolve_targets(node, body.targets)
@@ -306,7 +318,9 @@ async def _set_container_name(node: Node, id_: str, name: str, *, present: bool)
             await endpoints.put(entry.replaced(names=(*others, name) if present else tuple(others)))
 
 
-async def _stream_changes(node: Node, _request: Request) -> object:
+@_translate_errors
+async def stream_changes(node: Node, _request: Request) -> object:
+    """Stream the change feed to the DNS server's process."""
     return Stream(_generate_events(node, _require_service(node)), EVENT_STREAM)
 
 
@@ -331,7 +345,9 @@ async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[by
             await feed.wait()
 
 
-async def _receive_server_state(node: Node, request: Request) -> object:
+@_translate_errors
+async def receive_server_state(node: Node, request: Request) -> object:
+    """Accept the counters and the failed look-ups of the DNS server's process."""
     _require_service(node).update_server_state(request.read(ServerState))
     return {}
 
@@ -340,13 +356,3 @@ def _require_service(node: Node) -> DnsService:
     if (service := node.shared(provide_dns_service).running) is None:
         raise Refused(CONFLICT, "no DNS server is running: see `meshnet status`", "no_dns")
     return service
-
-
-_HANDLERS: Mapping[str, Callable[[Node, Request], Awaitable[object]]] = {
-    "": _list,
-    "/lookup": _lookup,
-    "/add": _add,
-    "/remove": _remove,
-    "/changes": _stream_changes,
-    "/server": _receive_server_state,
-}

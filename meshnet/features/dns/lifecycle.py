@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from meshnet.errors import MeshError
-from meshnet.feature import Node, Parts
+from meshnet.feature import Lazy, Node, Parts, bind_routes
 from meshnet.features.dns import ADDED_NAMES, DOMAIN, LISTEN, NO_DNS, PORT, provide_dns_service
 from meshnet.features.dns.socket_store import release_inherited_sockets
 from meshnet.features.firewall.dns_usage import provide_dns_usage
@@ -17,15 +17,14 @@ from meshnet.features.ipam.reserved_ids import OBSERVED_PREFIX, STATIC
 
 if TYPE_CHECKING:
     from meshnet.features.ipam.addresses import Addresses
-    from meshnet.http.messages import Request
 
-_PATHS = {
-    "": "GET",
-    "/lookup": "GET",
-    "/add": "POST",
-    "/remove": "POST",
-    "/changes": "GET",
-    "/server": "POST",
+_ROUTES = {
+    ("GET", "/v1/dns"): Lazy("meshnet.features.dns.api:list_names"),
+    ("GET", "/v1/dns/lookup"): Lazy("meshnet.features.dns.api:look_up"),
+    ("POST", "/v1/dns/add"): Lazy("meshnet.features.dns.api:add_name"),
+    ("POST", "/v1/dns/remove"): Lazy("meshnet.features.dns.api:remove_name"),
+    ("GET", "/v1/dns/changes"): Lazy("meshnet.features.dns.api:stream_changes"),
+    ("POST", "/v1/dns/server"): Lazy("meshnet.features.dns.api:receive_server_state"),
 }
 _IDLE_REASON = (
     "this host does not use IPAM or mesh DNS yet; to serve DNS anyway, set --dns-listen :53"
@@ -46,11 +45,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         with contextlib.suppress(MeshError):  # `_work` hits the same error, and reports it.
             await (await shared.start()).reconcile()
 
-    async def handle(request: Request) -> object:
-        from meshnet.features.dns.api import handle_request
-
-        return await handle_request(node, request)
-
     def report() -> object:
         idle: dict[str, object] = {
             "domain": node.settings[DOMAIN],
@@ -70,9 +64,8 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             await shared.running.open_sockets()
         return ""
 
-    routes = {(method, f"/v1/dns{path}"): handle for path, method in _PATHS.items()}
     work = None if node.settings[NO_DNS] else _work(node)
-    yield Parts(report=report, routes=routes, work=work, ready=wait_until_ready)
+    yield Parts(report=report, routes=bind_routes(_ROUTES, node), work=work, ready=wait_until_ready)
 
 
 def _is_used(node: Node) -> bool:

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, Literal
 
 from meshnet.errors import ConfigError
-from meshnet.feature import Feature, Metric, Node, Parts
+from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.ids import ChannelId, Network
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
-    import click
-
     from meshnet.features.ipam.service import Service
 
 
@@ -76,21 +73,9 @@ def service_of(node: Node) -> AbstractAsyncContextManager[Service]:
     return open_service(node)
 
 
-def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
-    from meshnet.features.ipam.lifecycle import run_feature
-
-    return run_feature(node)
-
-
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.ipam.commands import ipam
-
-    return [ipam]
-
-
 FEATURE = Feature(
     "ipam",
-    _run,
+    Lazy("meshnet.features.ipam.lifecycle:run_feature"),
     settings=(RANGE, DEFAULT_SUBNET),
     metrics=[
         Metric(
@@ -102,6 +87,6 @@ FEATURE = Feature(
         )
     ],
     check=_validate_settings,
-    commands=_commands,
+    commands=LazyList("meshnet.features.ipam.commands:ipam"),
 )
 """The declaration of the node's feature `ipam`."""

@@ -1,21 +1,23 @@
-"""Local API handlers for IPAM; docs/reference/http-api.md lists the routes."""
+"""Local API handlers for IPAM, which `lifecycle` routes; see docs/reference/http-api.md."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import StateError
-from meshnet.feature import Shared
+from meshnet.feature import Node
+from meshnet.features.ipam import service_of
 from meshnet.features.ipam.addresses import parse_address, parse_range
 from meshnet.features.ipam.allocations import Use
 from meshnet.features.ipam.allocator import AddressInUse
 from meshnet.features.ipam.reserved_ids import HOST, STATIC, is_reserved
-from meshnet.features.ipam.service import Service
 from meshnet.http.messages import BAD_REQUEST, CONFLICT, Refused, Request
 from meshnet.values import Value
+
+_Handler = Callable[[Node, Request], Awaitable[object]]
 
 
 class _AddressRequest(Value):
@@ -30,12 +32,6 @@ class _AddressRequest(Value):
 
 class _IdRequest(Value):
     id: str
-
-
-async def handle_request(shared: Shared[Service], request: Request) -> object:
-    """Dispatch a ``/v1/ipam`` request to its handler. Raises Refused for an error response."""
-    with translate_ipam_errors():
-        return await _HANDLERS[request.path.removeprefix("/v1/ipam")](shared, request)
 
 
 @contextmanager
@@ -53,6 +49,16 @@ def translate_ipam_errors() -> Iterator[None]:
         raise Refused(BAD_REQUEST, str(error)) from None
 
 
+def _translate_errors(handler: _Handler) -> _Handler:
+    """Wrap a route's handler in `translate_ipam_errors`."""
+
+    async def handle(node: Node, request: Request) -> object:
+        with translate_ipam_errors():
+            return await handler(node, request)
+
+    return handle
+
+
 def _check_user_id(id_: str) -> str:
     """Return a user-supplied IP allocation id. Raises ValueError if it is reserved for the node."""
     if is_reserved(id_):
@@ -61,8 +67,10 @@ def _check_user_id(id_: str) -> str:
     return id_
 
 
-async def _allocate(shared: Shared[Service], request: Request) -> object:
-    body, service = request.read(_AddressRequest), await shared.start()
+@_translate_errors
+async def allocate_address(node: Node, request: Request) -> object:
+    """Allocate any free address to an id."""
+    body, service = request.read(_AddressRequest), await node.shared(service_of).start()
     if body.address:
         raise ValueError("allocate takes no address; use /v1/ipam/claim for a specific one")
     id_, subnet = _check_user_id(body.id), body.subnet or service.subnet
@@ -70,33 +78,41 @@ async def _allocate(shared: Shared[Service], request: Request) -> object:
     return {"id": id_, "address": str(address)}
 
 
-async def _claim(shared: Shared[Service], request: Request) -> object:
+@_translate_errors
+async def claim_address(node: Node, request: Request) -> object:
+    """Allocate a specific address to an id."""
     body = request.read(_AddressRequest)
     id_, address = _check_user_id(body.id), parse_address(body.address)
     if body.subnet and address not in parse_range(body.subnet):
         raise ValueError(f"{address} is not in the subnet {body.subnet}")
-    service = await shared.start()
+    service = await node.shared(service_of).start()
     await service.addresses.claim(id_, address, timeout_s=body.timeout_s)
     warning = service.doubt_of(address)
     return {"id": id_, "address": str(address)} | ({"warnings": [warning]} if warning else {})
 
 
-async def _release(shared: Shared[Service], request: Request) -> object:
-    id_ = _check_user_id(request.read(_IdRequest).id)
-    released = await shared.running.addresses.release(id_) if shared.running is not None else ()
+@_translate_errors
+async def release_addresses(node: Node, request: Request) -> object:
+    """Release the addresses of an id."""
+    id_, service = _check_user_id(request.read(_IdRequest).id), node.shared(service_of).running
+    released = await service.addresses.release(id_) if service is not None else ()
     return {"id": id_, "addresses": list(map(str, released))}
 
 
-async def _lookup(shared: Shared[Service], request: Request) -> object:
-    id_ = request.read(_IdRequest).id
-    found = shared.running.addresses.lookup(id_) if shared.running is not None else ()
+@_translate_errors
+async def look_up_id(node: Node, request: Request) -> object:
+    """Return the addresses of an id."""
+    id_, service = request.read(_IdRequest).id, node.shared(service_of).running
+    found = service.addresses.lookup(id_) if service is not None else ()
     return {"id": id_, "addresses": list(map(str, found))}
 
 
-async def _show(shared: Shared[Service], _request: Request) -> object:
-    if shared.running is None:
+@_translate_errors
+async def show_state(node: Node, _request: Request) -> object:
+    """Return the range, its owners, and this host's allocations."""
+    if (service := node.shared(service_of).running) is None:
         return {"range": "", "owners": [], "uses": []}
-    addresses, now = shared.running.addresses, clock.now()
+    addresses, now = service.addresses, clock.now()
     uses = [
         {"id": use.id, "address": str(use.address), "since_s": _compute_age_s(use, now)}
         async for use in iter_cooperatively(addresses.uses)
@@ -107,12 +123,3 @@ async def _show(shared: Shared[Service], _request: Request) -> object:
 def _compute_age_s(use: Use, now: float) -> float | None:
     """Return an IP allocation's age, or None for host addresses, which rank as oldest."""
     return None if use.id in (HOST, STATIC) else round(max(0.0, now - use.since), 1)
-
-
-_HANDLERS: Mapping[str, Callable[[Shared[Service], Request], Awaitable[object]]] = {
-    "": _show,
-    "/allocate": _allocate,
-    "/claim": _claim,
-    "/release": _release,
-    "/lookup": _lookup,
-}

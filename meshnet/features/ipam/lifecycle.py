@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import wait_first
 from meshnet.errors import MeshError
-from meshnet.feature import Node, Parts
+from meshnet.feature import Lazy, Node, Parts, bind_routes
 from meshnet.features.ipam import BOOK, OWNERS_JOURNAL, RANGE, service_of
 from meshnet.settings.core import ADDRESS, STATE_DIR
 from meshnet.settings.parsing import AUTO
 
-if TYPE_CHECKING:
-    from meshnet.http.messages import Request
-
 # Long enough for a standalone host to have its address before the other features start.
 _FIRST_ADDRESS_S = 2.0
-_PATHS = {"": "GET", "/lookup": "GET", "/allocate": "POST", "/claim": "POST", "/release": "POST"}
+_ROUTES = {
+    ("GET", "/v1/ipam"): Lazy("meshnet.features.ipam.api:show_state"),
+    ("GET", "/v1/ipam/lookup"): Lazy("meshnet.features.ipam.api:look_up_id"),
+    ("POST", "/v1/ipam/allocate"): Lazy("meshnet.features.ipam.api:allocate_address"),
+    ("POST", "/v1/ipam/claim"): Lazy("meshnet.features.ipam.api:claim_address"),
+    ("POST", "/v1/ipam/release"): Lazy("meshnet.features.ipam.api:release_addresses"),
+}
 
 
 @contextlib.asynccontextmanager
@@ -32,11 +34,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             expects_peers = service.addresses.defers_initialisation or bool(node.mesh.targets())
             await service.host.reconcile(0.0 if expects_peers else _FIRST_ADDRESS_S)
 
-    async def handle(request: Request) -> object:
-        from meshnet.features.ipam.api import handle_request
-
-        return await handle_request(shared, request)
-
     def report() -> object:
         if shared.running is None:
             return {"range": "", "used": 0, "free": 0, "owners": {}}
@@ -47,8 +44,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             return await shared.running.host.wait_assigned()
         return "this host has no overlay address" if AUTO in node.settings[ADDRESS] else ""
 
-    routes = {(method, f"/v1/ipam{path}"): handle for path, method in _PATHS.items()}
-    yield Parts(report=report, routes=routes, work=_work(node), ready=ready)
+    yield Parts(report=report, routes=bind_routes(_ROUTES, node), work=_work(node), ready=ready)
 
 
 def _is_used(node: Node) -> bool:

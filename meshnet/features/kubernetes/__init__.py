@@ -6,37 +6,23 @@ tasks that `lifecycle` starts reconcile the mesh and the cluster with each other
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from meshnet.errors import ConfigError
-from meshnet.feature import Feature, Metric, Node, Parts
+from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts
 from meshnet.settings.pod import POD_DIR
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
-    import click
-
     from meshnet.features.kubernetes.cluster import Cluster
     from meshnet.features.kubernetes.service_watch import ServiceWatch
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _EXTRA_MODULES = ("httpx2", "msgspec", "yaml")
-
-
-def _parse_node_name(text: str) -> str:
-    from meshnet.features.kubernetes.api.config import parse_node_name
-
-    return parse_node_name(text)
-
-
-def _parse_server_url(text: str) -> str:
-    from meshnet.features.kubernetes.api.config import parse_server_url
-
-    return parse_server_url(text)
 
 
 def _parse_namespace(text: str) -> tuple[str, ...]:
@@ -49,7 +35,7 @@ NODE_NAME = Setting(
     "kubernetes-node",
     "",
     "run as the pod network of the Kubernetes Node with this name",
-    parse=_parse_node_name,
+    parse=Lazy("meshnet.features.kubernetes.api.config:parse_node_name"),
     metavar="NAME",
     default_text="off",
     is_live=False,
@@ -58,7 +44,7 @@ API_SERVER = Setting(
     "api-server",
     "",
     "URL of the Kubernetes API server",
-    parse=_parse_server_url,
+    parse=Lazy("meshnet.features.kubernetes.api.config:parse_server_url"),
     metavar="URL",
     default_text="the in-cluster address",
     is_live=False,
@@ -146,12 +132,6 @@ def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
     return run_feature(node)
 
 
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.kubernetes.commands import kubernetes
-
-    return [kubernetes]
-
-
 def _build_watch_metric(
     name: str, kind: Literal["counter", "gauge"], key: str, text: str
 ) -> Metric:
@@ -203,5 +183,5 @@ FEATURE = Feature(
     settings=(NODE_NAME, *_DEPENDENT_SETTINGS),
     metrics=_METRICS,
     check=_check_settings,
-    commands=_commands,
+    commands=LazyList("meshnet.features.kubernetes.commands:kubernetes"),
 )

@@ -7,18 +7,16 @@ them into nftables rules.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from meshnet.errors import ConfigError
-from meshnet.feature import Feature, Metric, Node, Parts
+from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.ids import POLICIES
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
-    import click
-
     from meshnet.features.policy.service import PolicyService
 
 CHANNEL = POLICIES
@@ -52,18 +50,6 @@ def _check_settings(settings: Settings) -> None:
         raise ConfigError("--port-guards needs a TAP device; omit --no-tap")
 
 
-def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
-    from meshnet.features.policy.lifecycle import run_feature
-
-    return run_feature(node)
-
-
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.policy.commands import policy
-
-    return [policy]
-
-
 def _build_attempts_metric(outcome: str, text: str) -> Metric:
     return Metric(
         f"meshnet_policy_{outcome}_connections",
@@ -76,7 +62,7 @@ def _build_attempts_metric(outcome: str, text: str) -> Metric:
 
 FEATURE = Feature(
     "policy",
-    _run,
+    Lazy("meshnet.features.policy.lifecycle:run_feature"),
     settings=(PORT_GUARDS,),
     metrics=[
         _build_attempts_metric("refused", "a policy has refused on this host"),
@@ -101,5 +87,5 @@ FEATURE = Feature(
         ),
     ],
     check=_check_settings,
-    commands=_commands,
+    commands=LazyList("meshnet.features.policy.commands:policy"),
 )

@@ -1,4 +1,4 @@
-"""Local API handlers for network policies; docs/reference/http-api.md lists the routes."""
+"""Local API handlers for policies, which `lifecycle` routes; see docs/reference/http-api.md."""
 
 from __future__ import annotations
 
@@ -64,19 +64,26 @@ class _SuggestRequest(Value):
     enforce: bool = False
 
 
-async def handle_request(node: Node, request: Request) -> object:
-    """Dispatch a ``/v1/policy`` request to its handler. Raises Refused or MeshError on failure."""
-    handler = _HANDLERS[request.path.removeprefix("/v1/policy")]
-    try:
-        async with Policies(node.mesh, serve_locally=partial(serve_request, node)) as policies:
-            return stream_json(await handler(policies, request))
-    except PolicyError as error:
-        raise Refused(_STATUSES.get(error.code, BAD_REQUEST), str(error), error.code) from None
-    except StateError as error:
-        raise Refused(CONFLICT, f"cannot store the policies: {error}", "not_kept") from None
+def _with_policies(
+    handler: Callable[[Policies, Request], Awaitable[_Report]],
+) -> Callable[[Node, Request], Awaitable[object]]:
+    """Open the policies for a route's handler, stream its report, and raise Refused for errors."""
+
+    async def handle(node: Node, request: Request) -> object:
+        try:
+            async with Policies(node.mesh, serve_locally=partial(serve_request, node)) as policies:
+                return stream_json(await handler(policies, request))
+        except PolicyError as error:
+            raise Refused(_STATUSES.get(error.code, BAD_REQUEST), str(error), error.code) from None
+        except StateError as error:
+            raise Refused(CONFLICT, f"cannot store the policies: {error}", "not_kept") from None
+
+    return handle
 
 
-async def _apply(policies: Policies, request: Request) -> _Report:
+@_with_policies
+async def apply_file(policies: Policies, request: Request) -> _Report:
+    """Serve `Policies.apply`."""
     body = request.read(_ApplyRequest)
     return await policies.apply(
         body.content,
@@ -88,7 +95,9 @@ async def _apply(policies: Policies, request: Request) -> _Report:
     )
 
 
-async def _remove(policies: Policies, request: Request) -> _Report:
+@_with_policies
+async def remove_policies(policies: Policies, request: Request) -> _Report:
+    """Serve `Policies.remove`."""
     body = request.read(_RemoveRequest)
     timeout_s = _check_timeout(body.timeout_s)
     return await policies.remove(
@@ -102,20 +111,28 @@ def _check_timeout(timeout_s: float) -> float:
     return timeout_s
 
 
-async def _show(policies: Policies, request: Request) -> _Report:
+@_with_policies
+async def show_policies(policies: Policies, request: Request) -> _Report:
+    """Serve `Policies.show`."""
     return await policies.show(*request.read(_ShowRequest).names)
 
 
-async def _test(policies: Policies, request: Request) -> _Report:
+@_with_policies
+async def judge_connection(policies: Policies, request: Request) -> _Report:
+    """Serve `Policies.test`."""
     body = request.read(_TestRequest)
     return await policies.test(body.source, body.destination, body.port)
 
 
-async def _list_refused(policies: Policies, request: Request) -> _Report:
+@_with_policies
+async def list_refused(policies: Policies, request: Request) -> _Report:
+    """Serve `Policies.list_refused`."""
     return await policies.list_refused(**_read_filters(request))
 
 
-async def _suggest(policies: Policies, request: Request) -> _Report:
+@_with_policies
+async def suggest_rules(policies: Policies, request: Request) -> _Report:
+    """Serve `Policies.suggest`."""
     enforce = request.read(_SuggestRequest).enforce
     return await policies.suggest(**_read_filters(request), enforce=enforce)
 
@@ -124,13 +141,3 @@ def _read_filters(request: Request) -> dict[str, Any]:
     filters = rpc.list_fields(request.read(_Filters))
     filters["host"] = filters.pop("recorded_by")
     return filters
-
-
-_HANDLERS: Mapping[str, Callable[[Policies, Request], Awaitable[_Report]]] = {
-    "": _show,
-    "/apply": _apply,
-    "/remove": _remove,
-    "/test": _test,
-    "/refused": _list_refused,
-    "/suggest": _suggest,
-}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import preload_module, wait_first
 from meshnet.errors import TapError
-from meshnet.feature import Node, Parts
+from meshnet.feature import Lazy, Node, Parts, bind_routes
 from meshnet.features.attach import provide_admission
 from meshnet.features.policy import CHANNEL, PORT_GUARDS, TOPIC, provide_policy
 from meshnet.features.policy.sources import Sources, provide_sources
@@ -19,18 +19,18 @@ from meshnet.linux.bridge import has_dormant_ports
 from meshnet.linux.firewall.host_firewall import has_policy_tables
 
 if TYPE_CHECKING:
-    from meshnet.aio.rpc import Question
     from meshnet.features.attach.ports import Ports
-    from meshnet.http.messages import Request
 
-_PATHS = {
-    "": "GET",
-    "/test": "GET",
-    "/refused": "GET",
-    "/suggest": "GET",
-    "/apply": "POST",
-    "/remove": "POST",
+ROUTES = {
+    ("GET", "/v1/policy"): Lazy("meshnet.features.policy.api:show_policies"),
+    ("GET", "/v1/policy/test"): Lazy("meshnet.features.policy.api:judge_connection"),
+    ("GET", "/v1/policy/refused"): Lazy("meshnet.features.policy.api:list_refused"),
+    ("GET", "/v1/policy/suggest"): Lazy("meshnet.features.policy.api:suggest_rules"),
+    ("POST", "/v1/policy/apply"): Lazy("meshnet.features.policy.api:apply_file"),
+    ("POST", "/v1/policy/remove"): Lazy("meshnet.features.policy.api:remove_policies"),
 }
+"""The routes of the local API, and their handlers."""
+_HANDLE_RPC = Lazy("meshnet.features.policy.responder:handle_rpc")
 # Shorter than the timeouts of the container runtimes.
 _FIRST_EXCHANGE_TIMEOUT_S = 8.0
 
@@ -43,18 +43,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     interface = node.mesh.interface
     if _is_used(node, sources) or has_policy_tables(interface) or has_dormant_ports(interface):
         await shared.start()  # The runtimes' watchers need the label keys from their start.
-
-    async def handle(request: Request) -> object:
-        await preload_module("meshnet.features.policy.api")
-        from meshnet.features.policy.api import handle_request
-
-        return await handle_request(node, request)
-
-    async def answer(question: Question) -> bytes:
-        await preload_module("meshnet.features.policy.responder")
-        from meshnet.features.policy.responder import handle_rpc
-
-        return await handle_rpc(node, question)
 
     def report() -> object:
         counts = {"ingress": 0, "egress": 0}
@@ -69,8 +57,8 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     async def reloaded() -> None:
         sources.notify()
 
-    routes = {(method, f"/v1/policy{path}"): handle for path, method in _PATHS.items()}
-    async with node.mesh.answer(TOPIC, answer):
+    routes = bind_routes(ROUTES, node)
+    async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC.call_async, node)):
         yield Parts(report=report, routes=routes, work=_work(node, sources), reloaded=reloaded)
 
 

@@ -7,33 +7,23 @@ kernel.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from meshnet.errors import DeliveryError
-from meshnet.feature import Feature, Metric, Node, Parts
+from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.features.attach import provide_admission
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.ipam import RANGE
 
 if TYPE_CHECKING:
-    import click
-
     from meshnet.features.services.balancer.balancer import Balancer
     from meshnet.features.services.library import Services
     from meshnet.settings.setting import Settings
 
 TOPIC = "meshnet.services"
 """The RPC topic on which a node reports whether it balances a service."""
-ROUTES = (
-    ("GET", "/v1/services"),
-    ("GET", "/v1/services/show"),
-    ("POST", "/v1/services/create"),
-    ("POST", "/v1/services/remove"),
-    ("POST", "/v1/services/drain"),
-)
-"""The routes that `api.handle_request` serves."""
 
 # The section of a node without services is empty.
 _METRICS = (
@@ -108,16 +98,9 @@ async def provide_balancer(node: Node) -> AsyncIterator[Balancer]:
         yield balancer
 
 
-def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
-    from meshnet.features.services.lifecycle import run_feature
-
-    return run_feature(node)
-
-
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.services.commands import service
-
-    return [service]
-
-
-FEATURE = Feature("services", _run, metrics=_METRICS, commands=_commands)
+FEATURE = Feature(
+    "services",
+    Lazy("meshnet.features.services.lifecycle:run_feature"),
+    metrics=_METRICS,
+    commands=LazyList("meshnet.features.services.commands:service"),
+)

@@ -1,4 +1,4 @@
-"""Local API handlers for services; docs/reference/http-api.md lists the routes."""
+"""Local API handlers for services, which `lifecycle` routes; see docs/reference/http-api.md."""
 
 from __future__ import annotations
 
@@ -84,20 +84,26 @@ class _DrainRequest(Value):
     undo: bool = False
 
 
-async def handle_request(node: Node, request: Request) -> object:
-    """Dispatch a ``/v1/services`` request to its handler. Raises Refused or MeshError."""
-    try:
-        return stream_json(await _HANDLERS[request.path](node, request))
-    except ValueError as error:
-        raise Refused(BAD_REQUEST, str(error)) from None
-    except TimeoutError as error:
-        raise Refused(BUSY, str(error) or "the request timed out; try again") from None
-    except StateError as error:
-        raise Refused(CONFLICT, f"cannot store the change: {error}", "not_kept") from None
-    except DeliveryError as error:
-        if error.code != DeliveryError.NOT_SYNCED:
-            raise
-        raise Refused(CONFLICT, str(error), error.code) from None
+def _stream_report(
+    handler: Callable[[Node, Request], Awaitable[_Report]],
+) -> Callable[[Node, Request], Awaitable[object]]:
+    """Stream the report of a route's handler, and raise Refused for its errors."""
+
+    async def handle(node: Node, request: Request) -> object:
+        try:
+            return stream_json(await handler(node, request))
+        except ValueError as error:
+            raise Refused(BAD_REQUEST, str(error)) from None
+        except TimeoutError as error:
+            raise Refused(BUSY, str(error) or "the request timed out; try again") from None
+        except StateError as error:
+            raise Refused(CONFLICT, f"cannot store the change: {error}", "not_kept") from None
+        except DeliveryError as error:
+            if error.code != DeliveryError.NOT_SYNCED:
+                raise
+            raise Refused(CONFLICT, str(error), error.code) from None
+
+    return handle
 
 
 async def _open(node: Node) -> Services:
@@ -150,7 +156,9 @@ async def _explain_absence(node: Node, query: _ShowRequest) -> Refused:
     return _build_not_found(query.name, *(warnings[key][1] for key in keys[:1]))
 
 
-async def _list(node: Node, request: Request) -> _Report:
+@_stream_report
+async def list_services(node: Node, request: Request) -> _Report:
+    """Return the services in a scope, and warnings about labels that have no effect."""
     scope = request.read(_ListRequest)
     project, network, rows = scope.project.lower(), scope.network.lower(), []
 
@@ -169,7 +177,9 @@ async def _list(node: Node, request: Request) -> _Report:
     return {"services": rows, "warnings": warnings}
 
 
-async def _show(node: Node, request: Request) -> reports.DetailReport:
+@_stream_report
+async def show_service(node: Node, request: Request) -> reports.DetailReport:
+    """Return a service with its containers."""
     query = request.read(_ShowRequest)
     services = await _open_if_used(node)
     if services is None or not (matches := _match(node, query.name, query.project, query.network)):
@@ -198,7 +208,9 @@ async def _show(node: Node, request: Request) -> reports.DetailReport:
     }
 
 
-async def _create(node: Node, request: Request) -> reports.CreationReport:
+@_stream_report
+async def create_service(node: Node, request: Request) -> reports.CreationReport:
+    """Create or change a service, and wait until the reachable hosts have applied it."""
     body = request.read(_CreateRequest)
     id_ = syntax.parse_id(_strip_domain(node, body.name), body.project, body.network)
     definition = syntax.build_definition(
@@ -261,7 +273,9 @@ async def _resolve_scope(
     return ServiceId(parsed.name, network=parsed.project) if is_network else parsed
 
 
-async def _remove(node: Node, request: Request) -> reports.RemovalReport:
+@_stream_report
+async def remove_services(node: Node, request: Request) -> reports.RemovalReport:
+    """Remove services, unless labels would restore them at once."""
     body = request.read(_RemoveRequest)
     if not body.names:
         raise ValueError("specify the names of the services to remove")
@@ -305,7 +319,9 @@ async def _check_labels(services: Services, service: Service) -> str:
     return f"{service.id} will return with the options of its labels, because {cause}"
 
 
-async def _drain(node: Node, request: Request) -> reports.DrainReport:
+@_stream_report
+async def drain_container(node: Node, request: Request) -> reports.DrainReport:
+    """Stop or resume new connections to a local container."""
     body = request.read(_DrainRequest)
     if (services := await _open_if_used(node)) is None:
         raise Refused(NOT_FOUND, "the mesh has no service: see `meshnet service create --help`")
@@ -323,12 +339,3 @@ async def _drain(node: Node, request: Request) -> reports.DrainReport:
         "services": sorted(map(str, ids)),
         "warnings": warnings,
     }
-
-
-_HANDLERS: Mapping[str, Callable[[Node, Request], Awaitable[_Report]]] = {
-    "/v1/services": _list,
-    "/v1/services/show": _show,
-    "/v1/services/create": _create,
-    "/v1/services/remove": _remove,
-    "/v1/services/drain": _drain,
-}

@@ -15,6 +15,7 @@ from ipaddress import IPv4Address
 from typing import TYPE_CHECKING
 
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError, MeshError
 from meshnet.feature import Node
 from meshnet.features.endpoints.table import EndpointTable
@@ -84,7 +85,12 @@ async def wait_for_service(services: Services, payload: bytes) -> Service:
     raise DeliveryError(_NOT_APPLIED)
 
 
-async def serve_request(node: Node, payload: bytes) -> bytes:
+async def handle_rpc(node: Node, question: Question) -> bytes:
+    """Serve another peer's request on the services topic. Raises DeliveryError."""
+    return await _serve_request(node, question.payload)
+
+
+async def _serve_request(node: Node, payload: bytes) -> bytes:
     """Wait until this host has applied a service, and return its response. Raises DeliveryError."""
     id_ = _parse_request(payload)
     try:
@@ -127,7 +133,7 @@ async def check_hosts(node: Node, endpoints: EndpointTable, service: Service) ->
         try:
             async with asyncio.timeout(_CONFIRM_TIMEOUT_S), slots:
                 if peer == mesh.name:
-                    packed = await serve_request(node, request)
+                    packed = await _serve_request(node, request)
                 else:
                     packed = await mesh.ask(peer, TOPIC, request)
             response = parse_known_fields(_Response, json.loads(packed))

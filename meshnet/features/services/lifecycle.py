@@ -10,26 +10,26 @@ from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import preload_module, wait_first
 from meshnet.errors import MeshError
-from meshnet.feature import Node, Parts
+from meshnet.feature import Lazy, Node, Parts, bind_routes
 from meshnet.features.attach import provide_admission
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.firewall import provide_firewall
-from meshnet.features.services import (
-    ROUTES,
-    TOPIC,
-    provide_balancer,
-    provide_services,
-    supports_services,
-)
+from meshnet.features.services import TOPIC, provide_balancer, provide_services, supports_services
 from meshnet.features.services.balancer import has_tables
 from meshnet.ids import SERVICES
 from meshnet.linux.firewall.tables import Ruleset
 
 if TYPE_CHECKING:
-    from meshnet.aio.rpc import Question
     from meshnet.features.endpoints.entry import Entry
-    from meshnet.http.messages import Request
 
+_ROUTES = {
+    ("GET", "/v1/services"): Lazy("meshnet.features.services.api:list_services"),
+    ("GET", "/v1/services/show"): Lazy("meshnet.features.services.api:show_service"),
+    ("POST", "/v1/services/create"): Lazy("meshnet.features.services.api:create_service"),
+    ("POST", "/v1/services/remove"): Lazy("meshnet.features.services.api:remove_services"),
+    ("POST", "/v1/services/drain"): Lazy("meshnet.features.services.api:drain_container"),
+}
+_HANDLE_RPC = Lazy("meshnet.features.services.hosts:handle_rpc")
 # The balancer declares its needs under the name of the feature, and only if it finds its table.
 _FIREWALL_KEY = "balancer"
 
@@ -46,18 +46,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             with contextlib.suppress(MeshError):  # `_work` hits the same error, and reports it.
                 await balancer.start()
 
-    async def handle(request: Request) -> object:
-        await preload_module("meshnet.features.services.api")
-        from meshnet.features.services.api import handle_request
-
-        return await handle_request(node, request)
-
-    async def answer(question: Question) -> bytes:
-        await preload_module("meshnet.features.services.hosts")
-        from meshnet.features.services.hosts import serve_request
-
-        return await serve_request(node, question.payload)
-
     async def declare(neighbour: str, entries: Sequence[Entry]) -> None:
         await (await services.start()).backends.declare_early(neighbour, entries)
 
@@ -71,9 +59,9 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     hooks = (await node.shared(provide_admission).start()).declaration_hooks
     hooks.append(declare)
     try:
-        async with node.mesh.answer(TOPIC, answer):
+        async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC.call_async, node)):
             work = _work(node) if is_enabled else _serve_names(node)
-            yield Parts(report=report, routes=dict.fromkeys(ROUTES, handle), work=work)
+            yield Parts(report=report, routes=bind_routes(_ROUTES, node), work=work)
     finally:
         hooks.remove(declare)
 

@@ -8,19 +8,16 @@ builds the `model` for the `page`. The command in `flows` builds the same model.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from meshnet.errors import ConfigError
-from meshnet.feature import Feature, Metric, Node, Parts
+from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting, Settings
 from meshnet.wire.cursor import is_clean
 
 if TYPE_CHECKING:
-    import click
-
     from meshnet.features.view.failure_log import FailureLog
 
 MAX_LABELS = 32
@@ -69,22 +66,9 @@ def provide_failure_log(_node: Node) -> AbstractAsyncContextManager[FailureLog]:
     return nullcontext(FailureLog())
 
 
-def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
-    from meshnet.features.view.lifecycle import run_feature
-
-    return run_feature(node)
-
-
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.view.commands import view
-    from meshnet.features.view.flows.command import flows
-
-    return [view, flows]
-
-
 FEATURE = Feature(
     "view",
-    _run,
+    Lazy("meshnet.features.view.lifecycle:run_feature"),
     settings=(VIEW, LABEL, NO_SAMPLING),
     metrics=[
         Metric(
@@ -95,5 +79,7 @@ FEATURE = Feature(
         )
     ],
     check=_check_settings,
-    commands=_commands,
+    commands=LazyList(
+        "meshnet.features.view.commands:view", "meshnet.features.view.flows.command:flows"
+    ),
 )

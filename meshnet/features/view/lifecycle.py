@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import TYPE_CHECKING
 
-from meshnet.feature import Node, Parts
+from meshnet.feature import Lazy, Node, Parts
 from meshnet.features.dns import DOMAIN
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.services import provide_balancer
@@ -17,22 +18,17 @@ from meshnet.features.view.recorder import Recorder, probe_links
 from meshnet.features.view.usage.monitor import monitor_usage
 
 if TYPE_CHECKING:
-    from meshnet.aio.rpc import Question
     from meshnet.http.messages import Request
 
 TOPIC = "meshnet.view"
 """The RPC topic on which nodes subscribe to each other's records."""
+_HANDLE_RPC = Lazy("meshnet.features.view.collector:handle_subscription")
 
 
 @contextlib.asynccontextmanager
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Run the live view's telemetry recorder, and register its RPC handler and API routes."""
     recorder = Recorder(node, await node.shared(provide_failure_log).start())
-
-    def answer(request: Question) -> AsyncIterator[bytes]:
-        from meshnet.features.view.collector import handle_subscription
-
-        return handle_subscription(recorder, request)
 
     async def stream_records(_request: Request) -> object:
         from meshnet.features.view.collector import Collector
@@ -69,7 +65,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
 
                 tasks.create_task(ViewService(node, recorder, address).run())
 
-    async with node.mesh.answer(TOPIC, answer):
+    async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC, recorder)):
         routes = {("GET", "/v1/view"): get_view_info, ("GET", "/v1/view/records"): stream_records}
         yield Parts(report=report, routes=routes, work=work())
 
