@@ -91,7 +91,8 @@ class Request(Value):
         They come from the query string and the JSON body together. Only a GET may have unknown
         query parameters. Raises Refused, naming the invalid field and the expected type.
         """
-        from meshnet.http.bodies import ValidationError, check_query, read_parameters
+        from meshnet.http.bodies import check_query, read_parameters
+        from meshnet.schema import ValidationError
 
         try:
             if self.method not in ("GET", "HEAD"):

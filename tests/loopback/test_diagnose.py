@@ -168,16 +168,19 @@ def test_a_lossy_path_is_degraded(with_site, monkeypatch):
 
 
 def test_hostnames_of_a_statefulsets_pods(with_site, monkeypatch):
-    async def query_cluster(_node, _pod, query, _kind):
+    def find_service(query):
         if (query.namespace, query.name) != ("shop", "db"):
             return rpc.ServiceResponse({})
         return rpc.ServiceResponse({"10.200.0.2": 0}, "shop/db", unready=("10.200.0.3",))
+
+    async def query_cluster(_node, requests, _kind):
+        return {pod.peer: find_service(query) for pod, query in requests.items()}
 
     async def test(site):
         for name in ("web", "db-0", "db-1"):
             labels = {POD_UID: name, POD_NAMESPACE: "shop", POD_NAME: name}
             await site.add("h1", f"pod-{name}", labels=labels)
-        monkeypatch.setattr(resolver, "call_host", query_cluster)
+        monkeypatch.setattr(resolver, "query_hosts", query_cluster)
         for name, expected in {
             "db-0.db": ("ok", ""),
             "db-0.db.shop.svc.cluster.local": ("ok", ""),

@@ -12,7 +12,7 @@ from meshnet.errors import PolicyError
 from meshnet.feature import Node
 from meshnet.features.diagnose import checks, rpc
 from meshnet.features.diagnose.checks import Evidence
-from meshnet.features.diagnose.client import TIMEOUT_S, call_host
+from meshnet.features.diagnose.client import TIMEOUT_S, query_hosts
 from meshnet.features.diagnose.model import (
     CHECKS,
     DiagnosisReport,
@@ -130,15 +130,14 @@ async def _gather_evidence(node: Node, sources: list[Workload], targets: list[Ta
     workloads, pairs = ends.list_workloads(), ends.list_host_pairs()
     ports = tuple({each.port for each in targets if each.port})
 
-    async def inspect(end: Workload) -> rpc.HostState | Finding:
+    def build_request(end: Workload) -> rpc.InspectRequest:
         ids = tuple(each.entry.id for each in workloads if each.peer == end.peer)
         others = (b if a.peer == end.peer else a for a, b in pairs if end.peer in (a.peer, b.peer))
-        request = rpc.InspectRequest(ids, tuple(str(each.peer) for each in others), ports)
-        return await call_host(node, end, request, rpc.HostState)
+        return rpc.InspectRequest(ids, tuple(str(each.peer) for each in others), ports)
 
     hosts = {each.peer: each for each in workloads}
-    responses = await asyncio.gather(*map(inspect, hosts.values()))
-    return ends._replace(hosts=dict(zip(hosts, responses, strict=True)))
+    requests = {end: build_request(end) for end in hosts.values()}
+    return ends._replace(hosts=await query_hosts(node, requests, rpc.HostState))
 
 
 async def _test_policy(node: Node, evidence: Evidence, protocol: str, port: int) -> list[Finding]:

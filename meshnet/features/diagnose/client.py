@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import Mapping
+from functools import partial
 
-from meshnet.errors import DeliveryError, MeshError
+from meshnet.aio.hosts.calls import (
+    CallError,
+    HostClient,
+    call_hosts,
+)
+from meshnet.aio.hosts.codec import pack_message
+from meshnet.aio.mesh import Mesh
+from meshnet.errors import DeliveryError
 from meshnet.feature import Node
 from meshnet.features.diagnose import TOPIC
 from meshnet.features.diagnose.model import Finding, Workload
 from meshnet.features.diagnose.responder import serve_request
-from meshnet.features.policy.native.rpc import ValueT, load_message, pack_message, read_message
-from meshnet.ids import TRANSIENT
+from meshnet.features.diagnose.rpc import MAX_ITEMS
+from meshnet.ids import TRANSIENT, PeerName
+from meshnet.schema import ValueT
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
 
@@ -18,29 +27,35 @@ TIMEOUT_S = 3.5
 """The probes take up to 2 s. The rest allows for retransmissions on a lossy path."""
 
 
-async def call_host(
-    node: Node, end: Workload, request: Value, kind: type[ValueT]
-) -> ValueT | Finding:
-    """Send a request to the host of ``end``, and return its response or why there is none."""
-    payload, mesh = pack_message(request), node.mesh
-    if not end.is_reachable:
-        return Finding("unknown", f"host {end.host} is unreachable", "no-response")
-    try:
-        async with asyncio.timeout(TIMEOUT_S):
-            if end.peer == mesh.name:
-                response = await serve_request(node, payload)
-            else:
-                response = await mesh.ask(end.peer, TOPIC, payload)
-        return read_message(kind, load_message(response))
-    except TimeoutError:
-        return Finding(
-            "unknown", f"host {end.host} did not respond in time", "no-response", "Retry."
-        )
-    except MeshError as error:
-        if isinstance(error, DeliveryError) and error.code == DeliveryError.NO_HANDLER:
-            if end.peer and mesh.get_capabilities().get(end.peer, 0) & TRANSIENT:
-                return Finding("unknown", f"{end.host} is a program, which runs no checks")
-            # A node that is starting or stopping has no handler either.
-            detail = f"host {end.host} runs an older release, or its node is restarting"
-            return Finding("unknown", detail, "older-release", f"Retry, or upgrade {end.host}.")
-        return Finding("unknown", f"host {end.host}: {sanitise(str(error))}", "no-response")
+async def query_hosts(
+    node: Node, requests: Mapping[Workload, Value], kind: type[ValueT]
+) -> dict[PeerName, ValueT | Finding]:
+    """Send each request to its workload's host, and return the responses or why there are none.
+
+    The workloads must be on different hosts.
+    """
+    ends = {end.peer: end for end in requests}
+    client = HostClient(node.mesh, TOPIC, partial(serve_request, node), max_concurrent=MAX_ITEMS)
+
+    async def query(peer: PeerName) -> ValueT | Finding:
+        if not (end := ends[peer]).is_reachable:
+            return Finding("unknown", f"host {end.host} is unreachable", "no-response")
+        return await client.call(peer, pack_message(requests[end]), kind)
+
+    def explain(peer: PeerName, error: CallError) -> Finding:
+        return _explain_failure(node.mesh, ends[peer], error)
+
+    return await call_hosts(ends, query, explain, TIMEOUT_S)
+
+
+def _explain_failure(mesh: Mesh, end: Workload, error: CallError) -> Finding:
+    if isinstance(error, TimeoutError):
+        detail = f"host {end.host} did not respond in time"
+        return Finding("unknown", detail, "no-response", "Retry.")
+    if isinstance(error, DeliveryError) and error.code == DeliveryError.NO_HANDLER:
+        if mesh.get_capabilities().get(end.peer, 0) & TRANSIENT:
+            return Finding("unknown", f"{end.host} is a program, which runs no checks")
+        # A node that is starting or stopping has no handler either.
+        detail = f"host {end.host} runs an older release, or its node is restarting"
+        return Finding("unknown", detail, "older-release", f"Retry, or upgrade {end.host}.")
+    return Finding("unknown", f"host {end.host}: {sanitise(str(error))}", "no-response")

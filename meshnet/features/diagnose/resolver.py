@@ -14,7 +14,7 @@ from meshnet.aio.tasks import iter_cooperatively
 from meshnet.feature import Node
 from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, find_project
 from meshnet.features.diagnose.checks import report_health, report_unreachable
-from meshnet.features.diagnose.client import call_host
+from meshnet.features.diagnose.client import query_hosts
 from meshnet.features.diagnose.model import Destination, Finding, Target, Workload, parse_address
 from meshnet.features.diagnose.rpc import ServiceRequest, ServiceResponse
 from meshnet.features.dns import DOMAIN
@@ -23,10 +23,9 @@ from meshnet.features.dns.hostnames import is_loopback_name, strip_domain
 from meshnet.features.dns.records import MESH_WIDE, SERVICE, Scope, build_scope
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.endpoints.endpoints import CHANNEL
 from meshnet.features.endpoints.entry import READY, Entry
 from meshnet.features.endpoints.service_lookup import format_service_name, match_services
-from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.endpoints.workloads import iter_workloads
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.policy.native.directory import Directory
 from meshnet.features.services import provide_services
@@ -75,18 +74,10 @@ class Resolver:
     async def load(self) -> None:
         """Take the snapshot, in batches so as not to delay frames."""
         mesh = self._node.mesh
-        table, nicknames = mesh.channel(CHANNEL.name, EndpointTable).value, mesh.nicknames()
-        connected, unlisted = {mesh.name, *mesh.connected_peers()}, mesh.addresses_of_hosts()
-        entries = ((peer, e) for peer in table.hosts() if peer in nicknames for e in table.of(peer))
-        async for peer, entry in iter_cooperatively(entries):
-            is_up = peer in connected or mesh.is_alive(peer)
-            self._add(Workload(_get_name(entry), peer, nicknames[peer], entry, is_up))
-            if entry.kind == "host":
-                unlisted.pop(peer, None)
-        for peer in unlisted.keys() & nicknames.keys():
-            addresses = tuple(a for a in map(ip_address, unlisted[peer]) if not a.is_link_local)
-            entry = Entry("host", "host", b"", addresses, (nicknames[peer],))
-            self._add(Workload(nicknames[peer], peer, nicknames[peer], entry, peer in connected))
+        connected = {mesh.name, *mesh.connected_peers()}
+        async for peer, nickname, entry, is_published in iter_workloads(mesh):
+            is_up = peer in connected or (is_published and mesh.is_alive(peer))
+            self._add(Workload(_get_name(entry), peer, nickname, entry, is_up))
 
     def _add(self, workload: Workload) -> None:
         self._workloads.append(workload)
@@ -394,7 +385,7 @@ class Resolver:
         if not pods:
             return ServiceResponse({})
         pod = min(pods, key=lambda each: each.peer != ours)
-        return await call_host(self._node, pod, query, ServiceResponse)
+        return (await query_hosts(self._node, {pod: query}, ServiceResponse))[pod.peer]
 
 
 def _parse_loopback(name: str) -> tuple[Address, ...]:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Collection, Iterator, Sequence
 
 from meshnet.aio import clock
+from meshnet.aio.hosts.codec import load_message, pack_message, read_message
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError, reason_of
@@ -20,7 +21,6 @@ from meshnet.features.endpoints.host_entry import HOST_ID
 from meshnet.features.endpoints.status import ContainerStatus
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.features.policy import provide_policy
-from meshnet.features.policy.native.rpc import load_message, pack_message, read_message
 from meshnet.features.view import provide_failure_log
 from meshnet.features.view.facts import Listener
 from meshnet.features.view.failure_log import UNANSWERED

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
+from meshnet.aio.hosts.codec import list_fields
 from meshnet.errors import PolicyError, StateError
 from meshnet.feature import Node
-from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.policies import DEFAULT_TIMEOUT_S, Policies
 from meshnet.features.policy.responder import serve_request
 from meshnet.http.json_stream import stream_json
@@ -138,6 +138,6 @@ async def suggest_rules(policies: Policies, request: Request) -> _Report:
 
 
 def _read_filters(request: Request) -> dict[str, Any]:
-    filters = rpc.list_fields(request.read(_Filters))
+    filters = list_fields(request.read(_Filters))
     filters["host"] = filters.pop("recorded_by")
     return filters

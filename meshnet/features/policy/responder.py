@@ -10,6 +10,7 @@ import time
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Protocol
 
+from meshnet.aio.hosts.codec import load_message, pack_message, read_message
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.rpc import Question
 from meshnet.aio.tasks import iter_cooperatively
@@ -53,12 +54,12 @@ async def handle_rpc(node: Node, question: Question) -> bytes:
 
 async def serve_request(node: Node, payload: bytes) -> bytes:
     """Return the response to an encoded request. Raises MeshError on failure."""
-    fields = rpc.load_message(payload)
-    method = rpc.read_message(rpc.Call, fields).method
+    fields = load_message(payload)
+    method = read_message(rpc.Call, fields).method
     service = await node.shared(provide_policy).start()
     if method == "backends":
-        request = rpc.read_message(rpc.BackendsRequest, fields)
-        return rpc.pack_message(await _list_backends(node, request))
+        request = read_message(rpc.BackendsRequest, fields)
+        return pack_message(await _list_backends(node, request))
     ipam = node.shared(service_of).running if method == "refusals" else None
     return await respond(node.mesh, service, ipam.addresses if ipam else None, payload)
 
@@ -67,23 +68,23 @@ async def respond(
     mesh: Mesh, service: Enforcement, addresses: Addresses | None, payload: bytes
 ) -> bytes:
     """Serve a request for a peer that knows no Kubernetes Services. Raises MeshError on failure."""
-    fields = rpc.load_message(payload)
+    fields = load_message(payload)
     response: Value
-    match rpc.read_message(rpc.Call, fields).method:
+    match read_message(rpc.Call, fields).method:
         case "backends":
             response = rpc.BackendsResponse(())
         case "confirm":
-            response = await _confirm(mesh, service, rpc.read_message(rpc.ConfirmRequest, fields))
+            response = await _confirm(mesh, service, read_message(rpc.ConfirmRequest, fields))
         case "judge":
-            response = await _judge(service, rpc.read_message(rpc.JudgeRequest, fields))
+            response = await _judge(service, read_message(rpc.JudgeRequest, fields))
         case "refusals":
             response = await _list_refusals(
-                addresses, service, rpc.read_message(rpc.RefusalsRequest, fields)
+                addresses, service, read_message(rpc.RefusalsRequest, fields)
             )
         case "subjects":
             subjects = await service.list_subjects()
             response = rpc.SubjectsResponse({n: tuple(s) for n, s in subjects.items() if "/" in n})
-    return rpc.pack_message(response)
+    return pack_message(response)
 
 
 async def _list_backends(node: Node, request: rpc.BackendsRequest) -> Value:

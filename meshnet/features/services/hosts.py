@@ -8,37 +8,40 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import json
 import socket
 from collections import defaultdict
+from functools import partial
 from ipaddress import IPv4Address
 from typing import TYPE_CHECKING
 
+from meshnet.aio.hosts.calls import (
+    HostClient,
+    call_hosts,
+    list_capable_hosts,
+)
+from meshnet.aio.hosts.codec import pack_message
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.rpc import Question
-from meshnet.errors import DeliveryError, MeshError
+from meshnet.errors import DeliveryError
 from meshnet.feature import Node
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.services import TOPIC, provide_balancer, provide_services
 from meshnet.features.services.definitions.records import Record, pack_record
 from meshnet.features.services.model import Service, ServiceId
-from meshnet.http.bodies import parse_known_fields
 from meshnet.ids import SERVICES, SUPPORTS_SERVICES, PeerName
 from meshnet.troubles import join_names
 from meshnet.values import Value
-from meshnet.wire.cursor import sanitise
 
 if TYPE_CHECKING:
     from meshnet.features.services.library import Services
 
 # Enough for a host to receive its first service, start the feature and write its rules.
 _CONFIRM_TIMEOUT_S = 5.0
-# Bounds the work that one command causes at a time.
-_MAX_CONCURRENT_CALLS = 32
 _MAX_WARNING_CHARACTERS = 500
 _MAX_WARNINGS = 8
 _DIGEST_BYTES = 32
 _NOT_APPLIED = "the service is not applied yet"
+_NOT_CONFIRMED = "it has not confirmed the service; see `meshnet status` there"
 
 
 class _Response(Value):
@@ -109,7 +112,7 @@ async def _serve_request(node: Node, payload: bytes) -> bytes:
         warning = warning.replace("this host", "it", 1)  # Another host prints the warning.
     published = known.definition.published
     own = [str(each.address) for each in published if each.address and _is_local(each.address)]
-    return json.dumps({"warning": warning, "addresses": own}).encode()
+    return pack_message(_Response(warning, tuple(own)))
 
 
 def _is_local(address: IPv4Address) -> bool:
@@ -123,31 +126,22 @@ def _is_local(address: IPv4Address) -> bool:
 
 async def check_hosts(node: Node, endpoints: EndpointTable, service: Service) -> list[str]:
     """Wait until the reachable hosts have applied a service; return a warning for each cause."""
-    mesh, slots = node.mesh, asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
-    capabilities, nicknames = mesh.get_capabilities(), mesh.nicknames()
-    request = _pack_request(service)
-    unclaimed = {str(each.address) for each in service.definition.published if each.address}
+    mesh, nicknames = node.mesh, node.mesh.nicknames()
     causes: defaultdict[str, list[PeerName]] = defaultdict(list)
-
-    async def query(peer: PeerName) -> None:
-        try:
-            async with asyncio.timeout(_CONFIRM_TIMEOUT_S), slots:
-                if peer == mesh.name:
-                    packed = await _serve_request(node, request)
-                else:
-                    packed = await mesh.ask(peer, TOPIC, request)
-            response = parse_known_fields(_Response, json.loads(packed))
-        except (TimeoutError, MeshError, ValueError, RecursionError):
-            causes["it has not confirmed the service; see `meshnet status` there"].append(peer)
-            return
-        unclaimed.difference_update(response.addresses)
-        if warning := sanitise(response.warning[:_MAX_WARNING_CHARACTERS]):
-            causes[warning].append(peer)
-
     if older := list_older_hosts(mesh, endpoints):
         causes["it runs an older release, which cannot balance and provides no backends"] = older
-    capable = (p for p in mesh.connected_peers() if capabilities.get(p, 0) & SUPPORTS_SERVICES)
-    await asyncio.gather(*map(query, (mesh.name, *capable)))
+    client, request = HostClient(mesh, TOPIC, partial(_serve_request, node)), _pack_request(service)
+    responses = await call_hosts(
+        list_capable_hosts(mesh, SUPPORTS_SERVICES),
+        lambda peer: client.call(peer, request, _Response),
+        lambda _peer, _error: _Response(_NOT_CONFIRMED),
+        _CONFIRM_TIMEOUT_S,
+    )
+    unclaimed = {str(each.address) for each in service.definition.published if each.address}
+    for peer, response in responses.items():
+        unclaimed.difference_update(response.addresses)
+        if response.warning:
+            causes[response.warning[:_MAX_WARNING_CHARACTERS]].append(peer)
     names = {cause: sorted(nicknames.get(p, p.short) for p in of) for cause, of in causes.items()}
     warnings = [f"host {join_names(names[c], 8)}: {c}" for c in sorted(names)[:_MAX_WARNINGS]]
     if unclaimed:

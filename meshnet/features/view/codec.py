@@ -26,7 +26,7 @@ from meshnet.features.view.record import (
 )
 from meshnet.features.view.series import RETENTION_S, Series, SeriesTable, compute_step
 from meshnet.features.view.usage_log import MAX_SAMPLE_INTERVAL_S
-from meshnet.http.bodies import ValidationError, parse_known_fields
+from meshnet.schema import ValidationError, parse_known_fields
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise, sanitise_json
 

@@ -17,7 +17,6 @@ from urllib.parse import quote
 
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError
-from meshnet.http.bodies import ValidationError, parse_known_fields
 from meshnet.http.messages import (
     BAD_GATEWAY,
     BAD_REQUEST,
@@ -35,6 +34,7 @@ from meshnet.http.messages import (
 from meshnet.http.routing import build_error_response, call_handler, respond
 from meshnet.ids import PeerName
 from meshnet.node.api.peer_lookup import is_local_peer, resolve_peer
+from meshnet.schema import ValidationError, parse_known_fields
 from meshnet.values import Value
 from meshnet.wire.cursor import is_clean
 

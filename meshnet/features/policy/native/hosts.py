@@ -6,24 +6,27 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, TypeVar
 
+from meshnet.aio.hosts.calls import (
+    CallError,
+    HostClient,
+    LocalHandler,
+    call_hosts,
+)
+from meshnet.aio.hosts.codec import load_message, pack_message, read_message
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import RecordStore
-from meshnet.errors import DeliveryError, MeshError
+from meshnet.errors import DeliveryError
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.policy import TOPIC
-from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import HostReport, HostState
-from meshnet.features.policy.native.rpc import ConfirmRequest, ConfirmResponse, ValueT
+from meshnet.features.policy.native.rpc import ConfirmRequest, ConfirmResponse, RefusalsResponse
 from meshnet.ids import ENFORCES_POLICY, TRANSIENT, PeerName
+from meshnet.schema import ValueT
 from meshnet.values import Value
 from meshnet.wire.cursor import sanitise
 
 T = TypeVar("T")
-LocalHandler = Callable[[bytes], Awaitable[bytes]]
-"""Serves a request for the peer itself, which cannot send one to itself."""
 
-# Bounds the memory of the responses in flight.
-_MAX_CONCURRENT_CALLS = 32
 # A host may first have to start its enforcer. This is below the timeout of a proxied API request.
 _QUERY_TIMEOUT_S = 8.0
 # A host waits for the records itself, so this delay only follows a response that came early.
@@ -59,11 +62,10 @@ class Hosts:
         self, mesh: Mesh, endpoints: EndpointTable, serve_locally: LocalHandler | None
     ) -> None:
         self._mesh = mesh
-        self._serve_locally = serve_locally
+        self._client = HostClient(mesh, TOPIC, serve_locally, timeout_s=_QUERY_TIMEOUT_S)
         self._capable = {p for p, bits in mesh.get_capabilities().items() if bits & ENFORCES_POLICY}
         self._programs = {p for p, bits in mesh.get_capabilities().items() if bits & TRANSIENT}
         self._connected = {mesh.name, *mesh.connected_peers()}
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
         self.nicknames = mesh.nicknames()
         concerned = self.nicknames.keys() & {*self._capable, *list_older_hosts(mesh, endpoints)}
         concerned -= {peer for peer in self._programs if self._has_departed(peer)}
@@ -93,20 +95,14 @@ class Hosts:
 
     async def call(self, peer: PeerName, method: str, request: Value, kind: type[ValueT]) -> ValueT:
         """Send one request, and return the response as ``kind``. Raises MeshError."""
-        payload = rpc.pack_message(request, method=method)
         await self._wait_for_session(peer)
-        async with self._slots:
-            if peer != self._mesh.name:
-                response = await self._ask(peer, payload)
-            elif self._serve_locally is not None:
-                response = await self._serve_locally(payload)
-            else:
-                raise DeliveryError("a peer cannot query its own node; use the node's API")
-        return rpc.read_message(kind, rpc.load_message(response))
+        fields = load_message(await self._send(peer, pack_message(request, method=method)))
+        # The caller reads the rows of refusals one by one.
+        return read_message(kind, fields, sanitises=kind is not RefusalsResponse)
 
-    async def _ask(self, peer: PeerName, payload: bytes) -> bytes:
+    async def _send(self, peer: PeerName, payload: bytes) -> bytes:
         """Send an RPC. A program that exits meanwhile must not cost the whole timeout."""
-        call = asyncio.create_task(self._mesh.ask(peer, TOPIC, payload, timeout_s=_QUERY_TIMEOUT_S))
+        call = asyncio.create_task(self._client.send(peer, payload))
         try:
             while peer in self._programs and not call.done():
                 if self._has_departed(peer):
@@ -136,16 +132,15 @@ class Hosts:
     ) -> dict[PeerName, T | Failure]:
         """Run ``query`` for each host concurrently, all within ``timeout_s``."""
 
-        async def run(peer: PeerName) -> tuple[PeerName, T | Failure]:
-            try:
-                async with asyncio.timeout(timeout_s):
-                    return peer, self.find_obstacle(peer) or await query(peer)
-            except TimeoutError:
-                return peer, _TIMED_OUT
-            except MeshError as error:
-                return peer, self.find_obstacle(peer) or Failure("failed", sanitise(str(error)))
+        async def run(peer: PeerName) -> T | Failure:
+            return self.find_obstacle(peer) or await query(peer)
 
-        return dict(await asyncio.gather(*map(run, peers)))
+        return await call_hosts(peers, run, self._explain, timeout_s)
+
+    def _explain(self, peer: PeerName, error: CallError) -> Failure:
+        if isinstance(error, TimeoutError):
+            return _TIMED_OUT
+        return self.find_obstacle(peer) or Failure("failed", sanitise(str(error)))
 
     async def confirm(self, store: RecordStore, timeout_s: float) -> list[HostReport]:
         """Wait until the reachable hosts have the records of ``store`` in force; report each."""

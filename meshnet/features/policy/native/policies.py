@@ -9,18 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from ipaddress import ip_address
 from typing import Any, Self
 
+from meshnet.aio.hosts.calls import (
+    LocalHandler,
+)
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import PolicyError
 from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
 from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.endpoints.workloads import iter_workloads
 from meshnet.features.policy.native import plan, refusals
 from meshnet.features.policy.native.directory import Directory, Member, summarise_names
-from meshnet.features.policy.native.hosts import Failure, Hosts, LocalHandler
+from meshnet.features.policy.native.hosts import Failure, Hosts
 from meshnet.features.policy.native.judging import judge_flows, parse_port, resolve_service
 from meshnet.features.policy.native.listing import format_listing, format_matches
 from meshnet.features.policy.native.policy_file import PolicyFile, parse_file
@@ -294,17 +297,12 @@ class Policies:
 
     async def _load_directory(self) -> Directory:
         """Index all workloads, in batches so as not to delay frames."""
-        directory, table = Directory(), self._endpoints.value
-        nicknames, unlisted = self.mesh.nicknames(), self.mesh.addresses_of_hosts()
-        entries = ((peer, e) for peer in table.hosts() if peer in nicknames for e in table.of(peer))
-        async for peer, entry in iter_cooperatively(entries):
-            directory.add(peer, nicknames[peer], entry)
-            if entry.kind == "host":
-                unlisted.pop(peer, None)
-        for peer, texts in unlisted.items():
-            addresses = tuple(a for a in map(ip_address, texts) if not a.is_link_local)
-            if addresses and peer in nicknames:
-                directory.add_unlisted_host(peer, nicknames[peer], addresses)
+        directory = Directory()
+        async for peer, nickname, entry, is_published in iter_workloads(self.mesh):
+            if is_published:
+                directory.add(peer, nickname, entry)
+            elif entry.addresses:
+                directory.add_unlisted_host(peer, nickname, entry.addresses)
         return directory
 
     async def _list_network_policies(

@@ -9,6 +9,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import cast, get_args
 
+from meshnet.aio.hosts.codec import list_fields, read_message
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import PolicyError
 from meshnet.features.policy.native import rpc
@@ -88,7 +89,7 @@ async def gather_refusals(
             with suppress(ValueError):
                 ranges.add(str(parse_network(text)))
         async for fields in iter_cooperatively(response.rows[: rpc.MAX_REFUSALS]):
-            row = rpc.read_message(RefusalRow, fields)
+            row = read_message(RefusalRow, fields)
             if source(row.source, row.source_name, row.source_selector) and destination(
                 row.destination, row.destination_name, row.destination_selector
             ):
@@ -112,7 +113,7 @@ async def gather_refusals(
 
 
 def _build_report(host: str, row: RefusalRow, now: float) -> RefusalReport:
-    fields = {"host": host} | rpc.list_fields(row)
+    fields = {"host": host} | list_fields(row)
     del fields["age_s"]
     fields |= {"policies": list(row.policies), "last_seen": round(now - row.age_s, 1)}
     return cast(RefusalReport, fields)

@@ -5,16 +5,10 @@ A request names its ``method``. Each side ignores the fields that it does not kn
 
 from __future__ import annotations
 
-import json
-from typing import Literal, TypeVar
+from typing import Literal
 
-from meshnet.errors import DeliveryError
 from meshnet.features.policy.model import Direction
-from meshnet.http.bodies import parse_known_fields
 from meshnet.values import Value
-from meshnet.wire.cursor import sanitise_json
-
-ValueT = TypeVar("ValueT", bound=Value)
 
 # Both ends of that many IPv6 flows fit in one request.
 MAX_FLOWS = 256
@@ -135,31 +129,3 @@ class SubjectsResponse(Value):
     """The names of the local pods that each NetworkPolicy selects."""
 
     subjects: dict[str, tuple[str, ...]]
-
-
-def pack_message(message: Value, **more: str) -> bytes:
-    """Encode a message, with ``more`` fields."""
-    return json.dumps(list_fields(message) | more, default=list_fields).encode()
-
-
-def list_fields(message: Value) -> dict[str, object]:
-    """Return the fields of a message by name."""
-    return {name: getattr(message, name) for name in message.__match_args__}
-
-
-def load_message(payload: bytes) -> object:
-    """Decode another peer's JSON. Raises DeliveryError."""
-    try:
-        return json.loads(payload)
-    except (ValueError, RecursionError):
-        raise DeliveryError("malformed message: it is not JSON") from None
-
-
-def read_message(kind: type[ValueT], fields: object) -> ValueT:
-    """Validate decoded JSON as ``kind``, without control characters. Raises DeliveryError."""
-    try:
-        return parse_known_fields(
-            kind, fields if kind is RefusalsResponse else sanitise_json(fields)
-        )
-    except (ValueError, RecursionError) as error:
-        raise DeliveryError(f"malformed message: {error}") from None

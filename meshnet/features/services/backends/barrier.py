@@ -8,10 +8,15 @@ host could not apply the drain.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
+from meshnet.aio.hosts.calls import (
+    CallError,
+    HostClient,
+    call_hosts,
+    list_capable_hosts,
+)
 from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError
 from meshnet.features.services.backends.store import ServiceStore
@@ -40,24 +45,22 @@ class DrainBarrier:
         self._services = services
         self._mesh = services.endpoints.mesh
         self._flushes = flushes
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
+        self._client = HostClient(
+            self._mesh, TOPIC, timeout_s=_ATTEMPT_TIMEOUT_S, max_concurrent=_MAX_CONCURRENT
+        )
 
     async def wait(self, drained: Drained) -> None:
         """Wait for this host and all reachable ones. Raises DeliveryError unless all confirm."""
-        capabilities = self._mesh.get_capabilities()
-        peers = [
-            p for p in self._mesh.connected_peers() if capabilities.get(p, 0) & SUPPORTS_SERVICES
-        ]
-        failures = dict.fromkeys((self._mesh.name, *peers), "no confirmation")
 
-        async def confirm(peer: PeerName) -> None:
+        async def confirm(peer: PeerName) -> str:
             is_local = peer == self._mesh.name
-            failures[peer] = await (self._wait_applied if is_local else self._ask)(peer, drained)
+            return await (self._wait_applied if is_local else self._ask)(peer, drained)
 
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
-                for peer in failures:
-                    group.create_task(confirm(peer))
+        def explain(_peer: PeerName, error: CallError) -> str:
+            return str(error) or "no confirmation"  # A timeout has no message.
+
+        peers = list_capable_hosts(self._mesh, SUPPORTS_SERVICES)
+        failures = await call_hosts(peers, confirm, explain, TIMEOUT_S)
         if any(failures.values()):
             nicknames = self._mesh.nicknames()
             hosts = [f"{nicknames.get(p, p.short)} ({why})" for p, why in failures.items() if why]
@@ -84,10 +87,7 @@ class DrainBarrier:
         request = json.dumps({id_.key: ids for id_, ids in drained.items()}).encode()
         while peer in self._mesh.connected_peers():
             try:
-                async with self._slots:
-                    reason = await self._mesh.ask(
-                        peer, TOPIC, request, timeout_s=_ATTEMPT_TIMEOUT_S
-                    )
+                reason = await self._client.send(peer, request)
             except DeliveryError:  # A starting node has the rules of its last run, but no handler.
                 await asyncio.sleep(_RETRY_DELAY_S)
             else:

@@ -1,0 +1,1 @@
+"""Calls to many hosts by RPC: the fan-out (`calls`), and the JSON messages (`codec`)."""
