@@ -19,7 +19,7 @@ from meshnet.core.topology.records import TOPOLOGY, read_record
 from meshnet.crdt import LwwMap
 from meshnet.ids import ChannelId, PeerName
 from meshnet.testing import Cluster, Host, SeededRng
-from meshnet.testing.sim.host import MAX_WAKES_PER_INSTANT
+from meshnet.testing.sim.cluster import MAX_WAKES_PER_INSTANT
 from scale.beginnings import inject_records, seed_journals, suppress_gossip
 from scale.traffic import TrafficMeter
 

@@ -25,13 +25,13 @@ from meshnet.testing.laws import check_fragment_laws as check_fragment_laws
 from meshnet.testing.laws import check_lattice_laws as check_lattice_laws
 from meshnet.testing.rng import SeededRng as SeededRng
 from meshnet.testing.sim.cluster import Cluster as Cluster
+from meshnet.testing.sim.cluster import Host as Host
 from meshnet.testing.sim.convergence import settled as settled
 from meshnet.testing.sim.faults import Fault as Fault
 from meshnet.testing.sim.faults import FaultKind as FaultKind
 from meshnet.testing.sim.faults import draw_faults as draw_faults
 from meshnet.testing.sim.faults import end_faults as end_faults
 from meshnet.testing.sim.faults import schedule as schedule
-from meshnet.testing.sim.host import Host as Host
 from meshnet.testing.sim.invariants import BrokenInvariantError as BrokenInvariantError
 from meshnet.testing.sim.nat import Masquerade as Masquerade
 from meshnet.testing.sim.nat import Nat as Nat

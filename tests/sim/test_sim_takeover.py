@@ -12,8 +12,7 @@ from meshnet.core.fastpath.handover import FastPathHandover
 from meshnet.core.fastpath.manager import HOLD_S, RENEGOTIATE_S, FastPaths
 from meshnet.ids import Endpoint
 from meshnet.ports import EspKey, FlowDiff, Seal
-from meshnet.testing import Cluster, MemoryFastPath
-from meshnet.testing.sim.host import Host
+from meshnet.testing import Cluster, Host, MemoryFastPath
 from meshnet.wire.fast_path import compute_heartbeat_mac
 from support.samples import BROADCAST, ethernet
 

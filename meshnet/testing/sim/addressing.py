@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from meshnet.core.nat.spare_ports import BoundEndpoint, get_local_port
 from meshnet.ids import Endpoint
 from meshnet.testing.clock import Clock
 from meshnet.testing.emulator import Transport
+from meshnet.testing.sim.machine import Machine
 from meshnet.testing.sim.nat import Nat
-
-if TYPE_CHECKING:
-    from meshnet.testing.sim.host import Host
 
 _DEFAULT_TTL = 64
 
@@ -21,29 +17,29 @@ class AddressTable:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._hosts: dict[Endpoint, Host] = {}
-        self._by_ip: dict[str, Host] = {}
-        self._nats: dict[Host, Nat] = {}
+        self._hosts: dict[Endpoint, Machine] = {}
+        self._by_ip: dict[str, Machine] = {}
+        self._nats: dict[Machine, Nat] = {}
 
-    def add(self, host: Host) -> None:
+    def add(self, host: Machine) -> None:
         self._hosts[host.address] = self._by_ip[host.address.host] = host
 
-    def move(self, host: Host, to: Endpoint) -> None:
+    def move(self, host: Machine, to: Endpoint) -> None:
         del self._hosts[host.address]
         host.address = to
         self._hosts[to] = self._by_ip[to.host] = host
 
-    def put_behind(self, host: Host, nat: Nat | None) -> None:
+    def put_behind(self, host: Machine, nat: Nat | None) -> None:
         """Place ``host`` behind ``nat``, or on the public network if ``nat`` is None."""
         if nat is None:
             self._nats.pop(host, None)
         else:
             self._nats[host] = nat
 
-    def get_nat(self, host: Host) -> Nat | None:
+    def get_nat(self, host: Machine) -> Nat | None:
         return self._nats.get(host)
 
-    def translate_source(self, host: Host, to: Endpoint, transport: Transport) -> Endpoint:
+    def translate_source(self, host: Machine, to: Endpoint, transport: Transport) -> Endpoint:
         """Return the source address that ``to`` sees for ``host``, and update the NAT's mapping."""
         nat, inside, source = self._nats.get(host), self._find_host(to), host.address
         if (port := get_local_port(to)) in host.engine.nat.ports.open:
@@ -55,8 +51,8 @@ class AddressTable:
         return nat.outbound(source, to, self._clock.now, transport)
 
     def find_receiver(
-        self, host: Host, to: Endpoint, source: Endpoint, transport: Transport
-    ) -> tuple[Host | None, Endpoint]:
+        self, host: Machine, to: Endpoint, source: Endpoint, transport: Transport
+    ) -> tuple[Machine | None, Endpoint]:
         """Return the host that gets a packet sent to ``to``, if any, and its address after NAT."""
         if to in host.private:
             return host, host.address
@@ -73,7 +69,7 @@ class AddressTable:
                 return self._find_host(inside), inside
         return target, to
 
-    def _find_host(self, address: Endpoint) -> Host | None:
+    def _find_host(self, address: Endpoint) -> Machine | None:
         """Return the host that has bound ``address`` as its mesh port or as a spare port."""
         if (host := self._hosts.get(address)) is not None:
             return host

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from attrs import define
 
@@ -17,10 +16,8 @@ from meshnet.testing.clock import Clock, Timer
 from meshnet.testing.emulator import Network, Stream, StreamEnd, Transport
 from meshnet.testing.sim.addressing import AddressTable
 from meshnet.testing.sim.invariants import BrokenInvariantError
+from meshnet.testing.sim.machine import Machine
 from meshnet.testing.sim.nat import Nat
-
-if TYPE_CHECKING:
-    from meshnet.testing.sim.host import Host
 
 # The timeout and its message match the real driver's, and the SYN retransmission interval Linux's.
 DIAL_TIMEOUT_S = 3.0
@@ -35,7 +32,7 @@ SEND_BUFFER_POLL_S = 0.02
 class _End:
     """One end of an emulated TCP connection, owned by one ``engine`` of a host."""
 
-    host: Host
+    host: Machine
     engine: Engine
     link: LinkId
     out: Stream
@@ -64,7 +61,7 @@ class Connections:
         clock: Clock,
         network: Network,
         addresses: AddressTable,
-        on_write: Callable[[Host, Host, bytes], None],
+        on_write: Callable[[Machine, Machine, bytes], None],
     ) -> None:
         self._clock = clock
         self._network = network
@@ -73,7 +70,7 @@ class Connections:
         self._ends: dict[LinkId, _End] = {}
         self._next_link = 1
 
-    def dial(self, host: Host, dial: Dial) -> None:
+    def dial(self, host: Machine, dial: Dial) -> None:
         """Start an emulated TCP connect from ``host``; report the result to its engine later."""
         to, engine = Endpoint(dial.host, dial.port), host.engine
         source = self._addresses.translate_source(host, to, Transport.TCP)
@@ -108,16 +105,16 @@ class Connections:
                 listener = target
                 self._clock.call_after(reverse.delay(), lambda: connect(listener))
 
-        def connect(listener: Host) -> None:
+        def connect(listener: Machine) -> None:
             host.when_running(lambda: establish(listener))
 
-        def establish(listener: Host) -> None:
+        def establish(listener: Machine) -> None:
             if host.runs(engine):
                 self._connect(host, listener, dial, to, source)
 
         self._clock.call_after(forward.delay(), handle_syn)
 
-    def write(self, host: Host, output: LinkOutput) -> None:
+    def write(self, host: Machine, output: LinkOutput) -> None:
         """Write an engine's output to an emulated TCP connection, and close it if requested."""
         end = self._ends.get(output.link)
         if end is None or not end.open:
@@ -157,7 +154,7 @@ class Connections:
 
         end.host.when_running(resume)
 
-    def host_died(self, host: Host, *, silent: bool) -> None:
+    def host_died(self, host: Machine, *, silent: bool) -> None:
         """Close a dead process's connections, and reset them unless the machine died too."""
         for end in list(self._ends.values()):
             if end.host is host and end.open:
@@ -165,27 +162,27 @@ class Connections:
                 if not silent:
                     self._write(end, StreamEnd.RESET)
 
-    def reset(self, one: Host, other: Host) -> None:
+    def reset(self, one: Machine, other: Machine) -> None:
         """Reset both ends of every emulated TCP connection between two hosts."""
         for end in list(self._ends.values()):
             if end.host is one and end.other is not None and end.other.host is other:
                 for broken in (end, end.other):
                     self._close(broken, StreamEnd.RESET.value)
 
-    def abort_on_removed_address(self, host: Host) -> None:
+    def abort_on_removed_address(self, host: Machine) -> None:
         """Abort the connections of ``host`` that are bound to an address it no longer has."""
         for end in list(self._ends.values()):
             if end.host is host and end.at != host.address:
                 self._close(end, "the local address was removed")
 
-    def invalidate_nat_mappings(self, host: Host) -> None:
+    def invalidate_nat_mappings(self, host: Machine) -> None:
         """Invalidate the NAT mappings of all open connections of ``host``."""
         for end in self._ends.values():
             if end.host is host:
                 end.times_rebound = -1
 
     def _connect(
-        self, host: Host, listener: Host, dial: Dial, to: Endpoint, source: Endpoint
+        self, host: Machine, listener: Machine, dial: Dial, to: Endpoint, source: Endpoint
     ) -> None:
         """Complete the emulated TCP handshake. The listener's end opens on the next packet."""
         from_port = Endpoint(source.host, 40000 + self._next_link % 20000)
@@ -198,7 +195,7 @@ class Connections:
         host.engine.link_opened(ours.link, to, dial.target_id, self._clock.now)
         host.drain()
 
-    def _open_end(self, host: Host, other: Host, remote: Endpoint) -> _End:
+    def _open_end(self, host: Machine, other: Machine, remote: Endpoint) -> _End:
         path = self._network.way(host.address, other.address)
         nat = self._addresses.get_nat(host)
         rebound = nat.times_rebound if nat is not None else 0

@@ -16,8 +16,7 @@ from meshnet.core.topology.routes import MAX_HOPS, Route
 from meshnet.crdt import OrSet
 from meshnet.ids import PeerName, network_id
 from meshnet.report import PeerReport
-from meshnet.testing.sim.cluster import Cluster
-from meshnet.testing.sim.host import Host
+from meshnet.testing.sim.cluster import Cluster, Host
 
 Announced = Mapping[PeerName, Mapping[PeerName, int]]
 """The links that each peer announces, with their costs."""

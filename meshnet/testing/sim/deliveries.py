@@ -9,8 +9,7 @@ from typing import NamedTuple
 from meshnet.core.datapath.broadcast import MAX_KEY_REQUEST_BACKOFF_S, MAX_KEY_REQUESTS
 from meshnet.core.datapath.pending_frames import PENDING_TIMEOUT_S
 from meshnet.testing.rng import SeededRng
-from meshnet.testing.sim.cluster import Cluster
-from meshnet.testing.sim.host import Host
+from meshnet.testing.sim.cluster import Cluster, Host
 
 _FRAMES = 6
 # A frame can be lost during a path change, as on any network, so it is retransmitted.

@@ -10,8 +10,7 @@ from attrs import define, field
 
 from meshnet.testing.emulator import BurstLoss, Transport
 from meshnet.testing.rng import SeededRng
-from meshnet.testing.sim.cluster import Cluster
-from meshnet.testing.sim.host import Host
+from meshnet.testing.sim.cluster import Cluster, Host
 
 
 class FaultKind(enum.Enum):

@@ -14,7 +14,7 @@ from meshnet.core.gossip.channels.manager import OpenChannel
 from meshnet.crdt import OrSet
 from meshnet.ids import PeerName
 from meshnet.testing.rng import SeededRng
-from meshnet.testing.sim.cluster import Cluster
+from meshnet.testing.sim.cluster import Cluster, Host
 from meshnet.testing.sim.convergence import (
     CHANNEL,
     list_convergence_problems,
@@ -23,7 +23,6 @@ from meshnet.testing.sim.convergence import (
 )
 from meshnet.testing.sim.deliveries import check_frames, send_each_once
 from meshnet.testing.sim.faults import draw_faults, end_faults, schedule
-from meshnet.testing.sim.host import Host
 
 PEERS = 12
 # These degrees produce both full and partial meshes, with 12 peers as well as with 50.
