@@ -19,7 +19,7 @@ from meshnet.aio.event_log import EventLog
 from meshnet.aio.event_streams import EventStreams
 from meshnet.aio.host_interface import NOT_STARTED, HostInterface
 from meshnet.aio.messaging import MessageRouter, Reader, check_peer_name
-from meshnet.aio.net.route_lookup import set_fwmark
+from meshnet.aio.net.route_lookup import is_local_host, set_fwmark
 from meshnet.aio.net.sockets import listen
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.aio.persistence.journal import read_journal
@@ -173,7 +173,7 @@ class Mesh(HostInterface):
             self._listen = listener.getsockname()[:2]
             settings = build_engine_config(config, state, psks, self._listen, self.capabilities)
             journal, records = await read_journal(self._state)
-            self._engine = Engine(settings, os.urandom, clock.now())
+            self._engine = Engine(settings, os.urandom, clock.now(), is_local_host=is_local_host)
             self._router = MessageRouter(self._engine.unicast, self._drain)
             self._engine.load(records, clock.now())
             for peer in config.peers:

@@ -32,6 +32,8 @@ SUSPEND_THRESHOLD_S = 5.0
 # A request waits one loop iteration at the peer, and its response one here. That is doubled to
 # allow for peers with more lag than ours.
 RESPONSE_LAG_FACTOR = 4.0
+# A liveness check waits for at least this many expected response times.
+LOST_RESPONSE_TIMES = 2.0
 
 # Pressure is the recent time spent in stalls, as in Linux's pressure stall information. It decays
 # with this time constant, and so approaches this value on a node that always lags.
@@ -84,6 +86,10 @@ class LocalHealth:
         """Return how long a peer's response may take because of event-loop lag alone."""
         queued_s = RESPONSE_BACKOFF_SHARE * self.get_overload_backoff_s(now)
         return max(RESPONSE_LAG_FACTOR * self.estimate_lag_s(now), queued_s)
+
+    def get_min_timeout_s(self, now: float) -> float:
+        """Return how long any peer must get to respond, given this node's event-loop lag."""
+        return LOST_RESPONSE_TIMES * self.estimate_response_s(now)
 
     def get_overload_backoff_s(self, now: float) -> float:
         """Return how long to defer work that loads all peers; 0 unless this node is overloaded."""

@@ -22,7 +22,7 @@ from meshnet.aio.driver.frame_io import IDLE_GAP_S, FrameIO, PortIO
 from meshnet.aio.driver.offload_io import OffloadIO
 from meshnet.aio.net.acceptor import Acceptor
 from meshnet.aio.net.resolver import ResolveError, Resolver
-from meshnet.aio.net.route_lookup import LoopGuard, is_local_host
+from meshnet.aio.net.route_lookup import LoopGuard
 from meshnet.aio.net.sockaddr import from_sockaddr, to_sockaddr
 from meshnet.aio.net.sockets import connect_tcp
 from meshnet.aio.net.udp import UdpSocket
@@ -123,7 +123,6 @@ class Driver:
         udp.routes_via_overlay = self._loop_guard.routes_via_overlay
         receiver = engine.data_path.receiver
         receiver.get_arrival_time = lambda now: self._reading.queue.get_arrival_time(now)
-        engine.nat.observations.is_local_host = is_local_host
 
     @property
     def overlay_addresses(self) -> Collection[str]:

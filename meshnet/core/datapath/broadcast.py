@@ -95,9 +95,10 @@ class TreeBroadcaster:
         forwarder: Forwarder,
         rng: Rng,
         key_life: KeyLifetime,
+        tree_children: TreeChildren | None = None,
     ) -> None:
-        self.tree_children: TreeChildren | None = None
-        """Set by the engine to the router's lookup function."""
+        self.tree_children = tree_children
+        """The router's lookup function. Without it, every broadcast is flooded."""
         self._identity = identity
         self._our_name = identity.name
         self._network_id = network_id

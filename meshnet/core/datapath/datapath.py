@@ -13,14 +13,19 @@ uses tuples and bytes and never raises: it drops what it cannot forward and coun
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
+
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.forwarding import Forwarder
+from meshnet.core.datapath.interfaces import Broadcaster
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.rx import Receiver
 from meshnet.core.datapath.rx_flows import RxFlowCache
 from meshnet.core.datapath.session_table import SessionTable
-from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS, Datagram, Transmitter
+from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS, Datagram, SendTunnelled, Transmitter
 from meshnet.core.datapath.tx_flows import TxFlowCache
+from meshnet.core.local_health import LocalHealth
+from meshnet.core.multicast.snooper import Snooper
 from meshnet.core.switch.switch import Switch
 from meshnet.core.timers import earliest
 from meshnet.events import Event
@@ -31,7 +36,11 @@ __all__ = ["DataPath", "Datagram"]
 
 
 class DataPath:
-    """Connects one peer's switch to its sessions and coordinates the data path's layers."""
+    """Connects one peer's switch to its sessions and coordinates the data path's layers.
+
+    The keyword arguments are the control plane's components, which the layers document. The
+    defaults describe a peer without links, tunnels, multicast snooping or a broadcast tree.
+    """
 
     def __init__(
         self,
@@ -39,13 +48,35 @@ class DataPath:
         switch: Switch,
         counters: Counters,
         relay_mbps: int = DEFAULT_RELAY_MBPS,
+        *,
+        neighbours: Collection[PeerName] = (),
+        tunnels: Collection[PeerName] = (),
+        send_tunnelled: SendTunnelled = lambda *_: False,
+        local_health: LocalHealth | None = None,
+        snooper: Snooper | None = None,
+        get_broadcaster: Callable[[], Broadcaster | None] = lambda: None,
+        may_announce_to_all: Callable[[], bool] | None = None,
+        is_snooping: bool = True,
     ) -> None:
         self.our_name = our_name
         self.switch = switch
         self.counters = counters
-        self.sessions = sessions = SessionTable(switch.epoch)
-        self.transmitter = transmitter = Transmitter(our_name, sessions, counters, relay_mbps)
-        self.forwarder = forwarder = Forwarder(our_name, switch, transmitter, sessions, counters)
+        self.sessions = sessions = SessionTable(switch.epoch, neighbours, tunnels)
+        self.transmitter = transmitter = Transmitter(
+            our_name, sessions, counters, relay_mbps, send_tunnelled
+        )
+        self.forwarder = forwarder = Forwarder(
+            our_name,
+            switch,
+            transmitter,
+            sessions,
+            counters,
+            local_health=local_health or LocalHealth(),
+            snooper=snooper,
+            get_broadcaster=get_broadcaster,
+            may_announce_to_all=may_announce_to_all or (lambda: sessions.is_partial_mesh),
+            is_snooping=is_snooping,
+        )
         self.receiver = Receiver(our_name, forwarder, transmitter, sessions, counters)
         self.pmtud = transmitter.pmtud
         self.batch_relay = batch_relay = BatchRelay(our_name, transmitter)

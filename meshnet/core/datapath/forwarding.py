@@ -15,6 +15,7 @@ from meshnet.core.datapath.pending_frames import PendingFrames
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import Transmitter
 from meshnet.core.local_health import LocalHealth
+from meshnet.core.multicast.snooper import Snooper
 from meshnet.core.switch.address_conflicts import ClaimTable
 from meshnet.core.switch.announce import ALL_PEERS, Announcer, build_rarp_announcement
 from meshnet.core.switch.arp_proxy import ArpProxy, Neighbours
@@ -62,17 +63,23 @@ class Forwarder:
         transmitter: Transmitter,
         sessions: SessionTable,
         counters: Counters,
+        *,
+        local_health: LocalHealth,
+        snooper: Snooper | None,
+        get_broadcaster: Callable[[], Broadcaster | None],
+        may_announce_to_all: Callable[[], bool],
+        is_snooping: bool,
     ) -> None:
         self.switch = switch
         self.counters = counters
-        self.broadcast: Broadcaster | None = None
-        """Set by the engine. Floods frames when there are more peers than sessions."""
-        self.may_announce_to_all: Callable[[], bool] = lambda: self._sessions.is_partial_mesh
+        self.get_broadcaster = get_broadcaster
+        """Returns the broadcaster, which depends on this forwarder and so is constructed later."""
+        self.may_announce_to_all = may_announce_to_all
         """Returns False if addresses must be announced to each peer when its session comes up."""
-        self.local_health = LocalHealth()
+        self.local_health = local_health
         self.pending = PendingFrames()
         """Frames waiting for an on-demand session."""
-        self.multicast = MulticastTable(switch, sessions)
+        self.multicast = MulticastTable(switch, sessions, snooper)
         self._transmitter = transmitter
         self._sessions = sessions
         self._by_peer = sessions.by_peer
@@ -80,7 +87,7 @@ class Forwarder:
         self._mtu_enforcer: MtuEnforcer | None = None
         self.claims = ClaimTable()
         self.conflicts = ConflictDetector(our_name, self.claims)
-        self.is_snooping = True
+        self.is_snooping = is_snooping
         """False in a worker, whose node inspects the flooded frames."""
         self._arp_proxy: ArpProxy | None = None
         self._quarantine = Quarantine()
@@ -197,8 +204,8 @@ class Forwarder:
 
     def _send_to_all(self, frames: Sequence[bytes], now: float) -> None:
         drops, sessions = self.counters.drops, self._by_peer.values()
-        if self._sessions.is_partial_mesh and self.broadcast is not None:
-            if (drop := self.broadcast.send(frames, now)) is not None:
+        if self._sessions.is_partial_mesh and (broadcaster := self.get_broadcaster()) is not None:
+            if (drop := broadcaster.send(frames, now)) is not None:
                 drops[drop] += len(frames)
         elif not sessions:
             return  # A flood without recipients loses nothing, as on the first host of a mesh.

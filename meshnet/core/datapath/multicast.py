@@ -33,9 +33,9 @@ class Recipients(NamedTuple):
 class MulticastTable:
     """One peer's multicast forwarding table. Without a ``snooper``, the peer needs every group."""
 
-    def __init__(self, switch: Switch, sessions: SessionTable) -> None:
+    def __init__(self, switch: Switch, sessions: SessionTable, snooper: Snooper | None) -> None:
         self.directory = GroupDirectory()
-        self.snooper: Snooper | None = None
+        self.snooper = snooper
         self._switch = switch
         self._sessions = sessions
         self._cache: dict[bytes, Recipients | None] = {}

@@ -253,9 +253,9 @@ class Receiver:
                 else:
                     ack_delay_s = int.from_bytes(body, "big") / 1e6
             elif part_type in PARTS_OF_BROADCASTS:
-                if (broadcast := self._forwarder.broadcast) is not None:
+                if (broadcaster := self._forwarder.get_broadcaster()) is not None:
                     kind = PartType(part_type)
-                    drop = broadcast.receive(kind, body, session.peer, now)
+                    drop = broadcaster.receive(kind, body, session.peer, now)
                     if drop is not None:
                         counters.drops[drop] += 1
             elif part_type == PartType.UNLINKED:

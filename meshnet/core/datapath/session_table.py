@@ -15,16 +15,18 @@ class SessionTable:
     Other layers hold references to ``by_index`` and ``by_peer``, so never rebind them.
     """
 
-    def __init__(self, epoch: CacheEpoch) -> None:
+    def __init__(
+        self, epoch: CacheEpoch, neighbours: Collection[PeerName], tunnels: Collection[PeerName]
+    ) -> None:
         self.epoch = epoch
         self.by_index: dict[int, Session] = {}
         """The sessions that accept datagrams. Read-only for other layers."""
         self.by_peer: dict[PeerName, Session] = {}
         """The session used for sending to each peer. Read-only for other layers."""
-        self.neighbours: Collection[PeerName] = ()
-        """Live view of the peers with a TCP link, set by the engine."""
-        self.tunnels: Collection[PeerName] = ()
-        """Live view of the neighbours with a TCP tunnel, set by the engine."""
+        self.neighbours = neighbours
+        """Live view of the peers with a TCP link."""
+        self.tunnels = tunnels
+        """Live view of the neighbours with a TCP tunnel."""
         self.is_partial_mesh = False
         """True if the mesh has more peers than this peer has sessions. Set by the router."""
         self.on_demand = False

@@ -46,6 +46,8 @@ class RelayBuckets(TokenBuckets[PeerName]):
 
 Datagram = tuple[bytes, Endpoint]
 """A UDP payload and its destination or source address."""
+SendTunnelled = Callable[[PeerName, bytes, float], bool]
+"""Sends a relayed datagram to a neighbour over TCP, or returns False without a tunnel."""
 
 
 class SealedBurst(NamedTuple):
@@ -63,7 +65,12 @@ class Transmitter:
     """Encrypts and queues outgoing datagrams, using the session with each peer."""
 
     def __init__(
-        self, our_name: PeerName, sessions: SessionTable, counters: Counters, relay_mbps: int
+        self,
+        our_name: PeerName,
+        sessions: SessionTable,
+        counters: Counters,
+        relay_mbps: int,
+        send_tunnelled: SendTunnelled,
     ) -> None:
         self.counters = counters
         bytes_per_s = relay_mbps * 1e6 / 8
@@ -73,12 +80,11 @@ class Transmitter:
         """The fixed limit of the broadcasts and individual datagrams relayed for a neighbour."""
         self.next_hops: dict[PeerName, PeerName] = {}
         """The next hop towards each relayed peer, maintained by the router."""
-        self.send_tunnelled: Callable[[PeerName, bytes, float], bool] = lambda *_: False
-        """Sends a relayed datagram to a neighbour over TCP, or returns False without a tunnel."""
         self.unanswered: list[Session] = []
         """Sessions that have just started awaiting a response, drained by the session manager."""
         self.pmtud = PathMtuDiscovery(self._seal_and_send, sessions.epoch)
         self._our_name = our_name
+        self._send_tunnelled = send_tunnelled
         self._sessions = sessions
         self._by_peer = sessions.by_peer
         self._datagrams: list[Datagram] = []
@@ -224,7 +230,7 @@ class Transmitter:
         hop = self.get_next_hop(dst)
         if hop is None:
             via, body = self.next_hops.get(dst), RELAY_HEADER.pack(src, dst, hops_left) + datagram
-            if via is None or not self.send_tunnelled(via, body, now):
+            if via is None or not self._send_tunnelled(via, body, now):
                 self.counters.drops[DropReason.NO_ROUTE] += 1
             return
         fits = HOP_HEADER_BYTES + len(datagram) <= hop.room_bytes

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.broadcast import TreeBroadcaster
@@ -16,9 +18,10 @@ from meshnet.core.engine.routing import Router, RouteUpdates
 from meshnet.core.gossip.channels.manager import ChannelManager
 from meshnet.core.gossip.state.fragments import SEQUENCES_PER_START
 from meshnet.core.gossip.sync.exchange import Gossip
-from meshnet.core.links.manager import LinkManager
+from meshnet.core.links.manager import LinkManager, LinkOwner
 from meshnet.core.links.pruning import LinkPruner
 from meshnet.core.links.tunnels import Tunnels
+from meshnet.core.local_health import LocalHealth
 from meshnet.core.membership.leases import Leases
 from meshnet.core.membership.local_state import LocalState
 from meshnet.core.membership.mac_table import MacTable
@@ -47,20 +50,57 @@ HANDSHAKE_COUNTERS_PER_GENERATION = SEQUENCES_PER_START
 class Components:
     """The protocol components that make up one peer's engine.
 
-    `LinkHandler`, `StateHandler` and `LivenessCoordinator` pass events between them.
+    `LinkHandler`, `StateHandler` and `LivenessCoordinator` pass events between them. Where two
+    components depend on each other, the first gets a function that looks up the second.
     """
 
-    def __init__(self, config: EngineConfig, rng: Rng, now: float) -> None:
+    def __init__(
+        self,
+        config: EngineConfig,
+        rng: Rng,
+        now: float,
+        create_link_owner: Callable[[Components], LinkOwner],
+        is_local_host: Callable[[str], bool],
+    ) -> None:
         self.config = config
         self.name = config.identity.name
         self.counters = Counters()
-        mac_owners = MacOwners(self.name)
-        switch = Switch(config.overlay_mtu, mac_owners)
-        self.data_path = DataPath(self.name, switch, self.counters, config.relay_mbps)
-        if config.multicast_snooping:
-            snooper = Snooper(now, is_restart=config.generation > 1)
-            self.data_path.forwarder.multicast.snooper = snooper
         self._network_id = config.network_id
+        local_health = LocalHealth()
+        self.targets = Targets(self.name, rng)
+        self.neighbours = Neighbours(
+            self.name,
+            self._network_id,
+            config.effective_degree,
+            self.targets,
+            local_health.estimate_response_s,
+        )
+        self.links = LinkManager(
+            config.link_config,
+            create_link_owner(self),
+            self.targets,
+            self.counters,
+            local_health,
+            limit=config.conn_limit,
+            rng=rng,
+        )
+        self.linked = self.links.by_peer
+        self.tunnels = Tunnels(self.links, self.counters)
+        mac_owners = MacOwners(self.name)
+        is_restart = config.generation > 1
+        self.data_path = DataPath(
+            self.name,
+            Switch(config.overlay_mtu, mac_owners),
+            self.counters,
+            config.relay_mbps,
+            neighbours=self.linked,
+            tunnels=self.tunnels.by_peer,
+            send_tunnelled=self.tunnels.send,
+            local_health=local_health,
+            snooper=Snooper(now, is_restart=is_restart) if config.multicast_snooping else None,
+            get_broadcaster=lambda: self.broadcast,
+            may_announce_to_all=self.neighbours.may_announce_to_all,
+        )
         first_sequence = config.generation * HANDSHAKE_COUNTERS_PER_GENERATION
         self.records = KnownRecords()
         self.gossip = Gossip(
@@ -71,13 +111,13 @@ class Components:
             announces_link=self.records.announces_link,
             is_alive=lambda peer: self.membership.is_alive(peer),
             ephemeral_channels=BUILTIN_CHANNELS,
-            estimate_response_s=lambda now: self.sessions.local_health.estimate_response_s(now),
+            estimate_response_s=local_health.estimate_response_s,
         )
         self.macs = MacTable(self.name, mac_owners, self.data_path.forwarder, self.gossip)
         # Each start has its own dot origin, so a cloned or restored disk never reuses a dot.
         origin = Origin.of_start(self.name, config.started_ms, config.life)
         known_peers = KnownPeers(self.records)
-        self.link_costs = LinkCosts()
+        self.link_costs = LinkCosts(partial(self.records.have_tcp_fallback, self.name))
         self.channels = ChannelManager(self.gossip, origin, durable=config.durable)
         self.sessions = SessionManager(
             config.identity,
@@ -93,37 +133,15 @@ class Components:
             key_life=config.key_life,
         )
         self.sessions.use_trusted(TrustedSubnets(config.trusted_subnets), now)
-        self.nat = NatTraversal(self.records, self.sessions, self.data_path, rng)
+        self.nat = NatTraversal(
+            self.records,
+            self.sessions,
+            self.data_path,
+            rng,
+            is_local_host=is_local_host,
+            ping_link=self.links.ping,
+        )
         self.messaging = ReliableMessaging(self.name, config.life, self.data_path.transmitter)
-        self.targets = Targets(self.name, rng)
-        self.neighbours = Neighbours(
-            self.name,
-            self._network_id,
-            config.effective_degree,
-            self.targets,
-            self.sessions.local_health.estimate_response_s,
-        )
-        self.data_path.forwarder.may_announce_to_all = self.neighbours.may_announce_to_all
-        self.broadcast = self.data_path.forwarder.broadcast = TreeBroadcaster(
-            config.identity,
-            self._network_id,
-            config.life,
-            config.ciphers[0],
-            records=self.records,
-            sessions=self.data_path.sessions,
-            transmitter=self.data_path.transmitter,
-            forwarder=self.data_path.forwarder,
-            rng=rng,
-            key_life=config.key_life,
-        )
-        self.links = LinkManager(
-            config.link_config, self.targets, self.counters, limit=config.conn_limit, rng=rng
-        )
-        self.linked = self.data_path.sessions.neighbours = self.links.by_peer
-        self.nat.observations.ping_link = self.links.ping
-        self.tunnels = Tunnels(self.links, self.counters)
-        self.data_path.sessions.tunnels = self.tunnels.by_peer
-        self.data_path.transmitter.send_tunnelled = self.tunnels.send
         self.liveness = LivenessCoordinator(
             self.links, self.tunnels, self.sessions, self.link_costs
         )
@@ -141,7 +159,19 @@ class Components:
             self.neighbours,
             known_peers,
         )
-        self.broadcast.tree_children = self.router.tree_children
+        self.broadcast: TreeBroadcaster = TreeBroadcaster(
+            config.identity,
+            self._network_id,
+            config.life,
+            config.ciphers[0],
+            records=self.records,
+            sessions=self.data_path.sessions,
+            transmitter=self.data_path.transmitter,
+            forwarder=self.data_path.forwarder,
+            rng=rng,
+            key_life=config.key_life,
+            tree_children=self.router.tree_children,
+        )
         self.local_state = LocalState(
             self.name,
             config.identity.public_key,
@@ -152,7 +182,7 @@ class Components:
             self.gossip,
             self.channels,
             self.macs,
-            self.sessions.local_health,
+            local_health,
         )
         self.events: deque[Event] = deque()
         """Events that do not come from a component's own event queue."""

@@ -17,7 +17,7 @@ bytes. Network input never raises, and input for a closed or unknown link is ign
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from meshnet.core.datapath.datapath import Datagram
@@ -54,12 +54,22 @@ class _Task(TimerKey):
 
 
 class Engine:
-    """The sans-IO protocol state machine of one peer: links, sessions, gossip and forwarding."""
+    """The sans-IO protocol state machine of one peer: links, sessions, gossip and forwarding.
 
-    def __init__(self, config: EngineConfig, rng: Rng, now: float) -> None:
+    ``is_local_host`` returns True for an IP address of this host, whether announced or not.
+    """
+
+    def __init__(
+        self,
+        config: EngineConfig,
+        rng: Rng,
+        now: float,
+        *,
+        is_local_host: Callable[[str], bool] = lambda _host: False,
+    ) -> None:
         self.config = config
         self.name = config.identity.name
-        self.parts = parts = Components(config, rng, now)
+        self.parts = parts = Components(config, rng, now, LinkHandler, is_local_host)
         self.counters = parts.counters
         self.data_path = parts.data_path
         self.gossip = parts.gossip
@@ -74,7 +84,6 @@ class Engine:
         self._sessions = parts.sessions
         self._route_updates = parts.route_updates
         self._state_handler = StateHandler(parts)
-        parts.links.owner = LinkHandler(parts, self._state_handler)
         self._dialer = Dialer(
             parts.targets, parts.links, parts.tunnels, parts.pruner, config.conn_limit
         )

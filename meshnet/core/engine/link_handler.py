@@ -15,9 +15,9 @@ from meshnet.wire.messages import GOSSIP_MESSAGES, MessageType, parse_datagrams
 class LinkHandler:
     """The engine's `LinkOwner`: applies link events and messages to the other components."""
 
-    def __init__(self, components: Components, state_handler: StateHandler) -> None:
+    def __init__(self, components: Components) -> None:
         self._components = components
-        self._state_handler = state_handler
+        self._state_handler = StateHandler(components)
 
     def link_up(self, link: Link, *, first: bool, now: float) -> None:
         components = self._components

@@ -30,8 +30,6 @@ class LivenessCoordinator:
         self._signals = sessions.signals
         self._link_costs = link_costs
         self._stalled_at = -math.inf
-        links.get_min_timeout_s = sessions.get_min_timeout_s
-        links.get_overload_backoff_s = sessions.local_health.get_overload_backoff_s
 
     def process_signals(self, now: float) -> bool:
         """Process session liveness and RTT signals; return True to announce a new link cost."""

@@ -17,12 +17,13 @@ from meshnet.core.links.manager import LinkManager
 from meshnet.core.links.tunnels import Tunnels
 from meshnet.core.membership.mac_table import MacTable
 from meshnet.core.membership.manager import Membership
+from meshnet.core.membership.peer_records import KnownRecords
 from meshnet.core.sessions.known_peers import KnownPeers
 from meshnet.core.sessions.manager import SessionManager
 from meshnet.core.topology.broadcast_tree import BroadcastTrees
 from meshnet.core.topology.cost import NO_UDP_COST, LinkCosts
 from meshnet.core.topology.graph import LinkGraph
-from meshnet.core.topology.records import TOPOLOGY, PeerRecord
+from meshnet.core.topology.records import TOPOLOGY
 from meshnet.core.topology.routes import MAX_HOPS, Route, RouteTable
 from meshnet.errors import DropReason
 from meshnet.events import Event, RoutesChanged
@@ -58,7 +59,7 @@ class Router:
     def __init__(
         self,
         our_name: PeerName,
-        records: Mapping[PeerName, PeerRecord],
+        records: KnownRecords,
         links: LinkManager,
         tunnels: Tunnels,
         link_costs: LinkCosts,
@@ -72,7 +73,6 @@ class Router:
         self._links = links
         self._tunnels = tunnels
         self._link_costs = link_costs
-        link_costs.can_tunnel = self._have_fallback
         self._sessions = sessions
         self._data_path = data_path
         self._session_table = data_path.sessions
@@ -237,8 +237,7 @@ class Router:
 
     def _have_fallback(self, *peers: PeerName) -> bool:
         """Return True if this peer and all of ``peers`` support the TCP fallback."""
-        records = map(self._records.get, (self._our_name, *peers))
-        return all(record is not None and record.has_tcp_fallback for record in records)
+        return self._records.have_tcp_fallback(self._our_name, *peers)
 
     def _needs_tunnel(self, peer: PeerName) -> bool:
         """Return True if the route to ``peer`` is its link, on which UDP is known to fail.

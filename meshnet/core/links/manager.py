@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Protocol
 
 from meshnet.core.counters import Counters
 from meshnet.core.discovery.target import DialFailure, Target
 from meshnet.core.discovery.targets import Targets
 from meshnet.core.links.link import Link, LinkId, LinkOutput, is_tunnel_dial, select_duplicate
+from meshnet.core.local_health import LocalHealth
 from meshnet.core.timers import STALL_THRESHOLD_S, TimerKey, Timers, floor_to_second
 from meshnet.core.token_buckets import TokenBuckets, compute_source_key
 from meshnet.errors import CloseCode, DropReason, RemoteProtocolError
@@ -141,15 +142,19 @@ class LinkManager:
     """Manages all TCP links of one peer. The caller drains output and events after each call."""
 
     def __init__(
-        self, config: LinkConfig, targets: Targets, counters: Counters, *, limit: int, rng: Rng
+        self,
+        config: LinkConfig,
+        owner: LinkOwner,
+        targets: Targets,
+        counters: Counters,
+        local_health: LocalHealth,
+        *,
+        limit: int,
+        rng: Rng,
     ) -> None:
         self._config = config
-        self.owner: LinkOwner
-        """Must be set before the first link opens."""
-        self.get_min_timeout_s: Callable[[float], float] = lambda _now: 0.0
-        """Returns the shortest timeout of a liveness check that this node's load allows."""
-        self.get_overload_backoff_s: Callable[[float], float] = lambda _now: 0.0
-        """Returns how long received data may wait for this node under sustained overload."""
+        self.owner = owner
+        self._local_health = local_health
         self._targets = targets
         self._counters = counters
         self._limit = limit
@@ -359,13 +364,13 @@ class LinkManager:
     def _check(self, link: Link, task: _Task, now: float, *, stalled: bool) -> None:
         code = CloseCode.TIMEOUT
         # Under overload, the peer's data may wait this long before this node processes it.
-        silent_since = link.last_received_at + self.get_overload_backoff_s(now)
+        silent_since = link.last_received_at + self._local_health.get_overload_backoff_s(now)
         self._dirty[link.id] = link
         if task is _Task.HANDSHAKE_TIMEOUT:
             # Either end may be overloaded, and a redial would add to the load. Progress excuses
             # only a peer that we dialled, so that strangers cannot hold connections open.
             is_progressing = link.outbound and link.last_received_at > link.opened_at
-            is_overloaded = stalled or self.get_min_timeout_s(now) > LINK_SUSPECT_S
+            is_overloaded = stalled or self._local_health.get_min_timeout_s(now) > LINK_SUSPECT_S
             # Each redial would move us to the end of an overloaded peer's accept queue.
             target = self._targets.get(link.target_id) if link.target_id is not None else None
             is_slow = target is not None and target.close_code is code
@@ -378,7 +383,9 @@ class LinkManager:
             suspected_at, link.suspected_at = link.suspected_at, None
             if suspected_at is None or link.last_received_at > suspected_at:
                 return
-            is_overloaded = stalled or now < suspected_at + self.get_min_timeout_s(now)
+            is_overloaded = stalled or now < suspected_at + self._local_health.get_min_timeout_s(
+                now
+            )
             if is_overloaded and now < silent_since + LINK_HARD_TIMEOUT_S:
                 # As in `sessions.failure_detector`: the reply may be waiting in the socket.
                 self.check_liveness(link, now)
@@ -430,7 +437,7 @@ class LinkManager:
         if wait_s >= LINK_SUSPECT_S and now < link.opened_at + LINK_HARD_TIMEOUT_S:
             # The load that slowed its handshake, at either end, has probably not ended yet.
             wait_s = max(wait_s, SUSPECT_RTTS * link.handshake_rtt_s)
-        deadline = now + max(wait_s, self.get_min_timeout_s(now))
+        deadline = now + max(wait_s, self._local_health.get_min_timeout_s(now))
         if link.suspected_at is None or link.last_received_at > link.suspected_at:
             link.suspected_at = now
             # The RTT of this ping is not a sample, because checks coincide with stalls.

@@ -60,6 +60,11 @@ class KnownRecords(dict[PeerName, PeerRecord]):
         record = self.get(writer)
         return record is not None and peer in record.links
 
+    def have_tcp_fallback(self, *peers: PeerName) -> bool:
+        """Return True if all of ``peers`` announce the TCP fallback."""
+        records = map(self.get, peers)
+        return all(record is not None and record.has_tcp_fallback for record in records)
+
     def find(self, text: str) -> list[PeerName]:
         """Return the peers matching a nickname or, failing that, a name prefix of 8+ digits."""
         found = [record.name for record in self.values() if record.nickname == text]

@@ -41,11 +41,13 @@ class Observations:
         sessions: SessionManager,
         transport: TraversalTransport,
         rng: Rng,
+        *,
+        is_local_host: Callable[[str], bool],
+        ping_link: Callable[[PeerName, float], None],
     ) -> None:
-        self.is_local_host: Callable[[str], bool] = lambda _host: False
-        """Set by the driver. Returns True for an address of this host, announced or not."""
-        self.ping_link: Callable[[PeerName, float], None] = lambda _peer, _now: None
-        """Set by the engine. Pings the TCP link to a peer, if there is one."""
+        self._is_local_host = is_local_host
+        self._ping_link = ping_link
+        """Pings the TCP link to a peer, if there is one."""
         self.our_kind = NatKind.NONE
         self._records = records
         self._sessions = sessions
@@ -105,7 +107,7 @@ class Observations:
 
     def receive(self, peer: PeerName, status: Status, now: float) -> bool:
         """Store the status of ``peer``, and return True if it has changed."""
-        if status.observed is not None and self.is_local_host(status.observed.host):
+        if status.observed is not None and self._is_local_host(status.observed.host):
             status = Status(status.kind, None)
         former, self._received[peer] = self._received.get(peer, _NO_NAT), status
         if status.observed is not None:
@@ -143,7 +145,7 @@ class Observations:
             is_translated = self.our_kind is not NatKind.NONE
             self._keepalive_at = floor_to_second(now + NAT_KEEPALIVE_S) if is_translated else None
             for session, _ in self.select_observers()[:1]:
-                self.ping_link(session.peer, now)
+                self._ping_link(session.peer, now)
                 self._timers.set(session.peer, now)
         for peer in self._timers.pop_due(now):
             self._send_status(peer, now)

@@ -9,7 +9,7 @@ It answers other peers' checks, and delegates to these components:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.nat.classifier import NatClassifier
@@ -45,13 +45,18 @@ class NatTraversal:
         sessions: SessionManager,
         data_path: DataPath,
         rng: Rng,
+        *,
+        is_local_host: Callable[[str], bool],
+        ping_link: Callable[[PeerName, float], None],
     ) -> None:
         self._sessions = sessions
         self._receiver = data_path.receiver
         self._drops = data_path.counters.drops
         self._transport = transport = TraversalTransport(data_path)
         self.ports = ports = SparePorts(rng)
-        self.observations = observations = Observations(records, sessions, transport, rng)
+        self.observations = observations = Observations(
+            records, sessions, transport, rng, is_local_host=is_local_host, ping_link=ping_link
+        )
         self._classifier = NatClassifier(observations, transport, ports)
         self.puncher = HolePuncher(
             data_path.our_name, records, sessions, observations, transport, ports

@@ -48,8 +48,6 @@ LOST_RELAYED_S = 2.5
 HIGH_LOSS = 0.15
 LOST_LOSSY_S = 2.5
 MAX_LATE_CHECKS = 8
-# Under local overload, the timeout is at least this many expected response times.
-LOST_RESPONSE_TIMES = 2.0
 # A peer that sends us frames without a response probes us every `SILENT_S`. If two such probes in a
 # row are missing, a NAT on our side may have dropped its mapping, which only we can restore. The
 # peer cannot notify us over the link, because the NAT has dropped that mapping too.
@@ -101,10 +99,6 @@ class FailureDetector:
         self._end_burst(peer)
         self._expected.cancel(peer)
 
-    def get_min_timeout_s(self, now: float) -> float:
-        """Return how long any peer must get to respond, given this node's event-loop lag."""
-        return LOST_RESPONSE_TIMES * self._local_health.estimate_response_s(now)
-
     def next_deadline(self) -> float | None:
         return earliest(self._timers.next_deadline(), self._expected.next_deadline())
 
@@ -142,7 +136,7 @@ class FailureDetector:
             self._end_burst(state.peer)
             self._timers.set(state.peer, probe_at)
             return None
-        lost_at = since + max(_compute_timeout_s(state), self.get_min_timeout_s(now))
+        lost_at = since + max(_compute_timeout_s(state), self._local_health.get_min_timeout_s(now))
         if now >= lost_at:
             self._end_burst(state.peer)
             return Verdict.LOST

@@ -70,7 +70,6 @@ class SessionManager:
         self._data_path = data_path
         self.local_health = local_health = data_path.forwarder.local_health
         self._detector = detector = FailureDetector(local_health)
-        self.get_min_timeout_s = detector.get_min_timeout_s
         self._handshakes = handshakes = Handshakes(
             self,
             identity,

@@ -177,11 +177,11 @@ def _steps(cost: float) -> float:
 class LinkCosts:
     """Tracks the measured cost of each local link and rate-limits its announcements."""
 
-    def __init__(self) -> None:
+    def __init__(self, can_tunnel: Callable[[PeerName], bool] = lambda _peer: True) -> None:
         self._meters: dict[PeerName, CostMeter] = {}
         self.without_udp: set[PeerName] = set()
         """The linked peers to which UDP is blocked. The owner of this object maintains the set."""
-        self.can_tunnel: Callable[[PeerName], bool] = lambda _peer: True
+        self._can_tunnel = can_tunnel
         """Returns True if both ends of the link to a peer have the TCP fallback."""
         # Buckets outlive their links, so that a flapping link cannot bypass the rate limit.
         self._rate_limiter: TokenBuckets[PeerName] = TokenBuckets(CHANGES_PER_S, CHANGES_BURST)
@@ -192,7 +192,7 @@ class LinkCosts:
         cost = meter.cost if meter is not None else HOP_COST
         if peer not in self.without_udp:
             return cost
-        return cost + NO_UDP_COST if self.can_tunnel(peer) else NO_FRAMES_COST
+        return cost + NO_UDP_COST if self._can_tunnel(peer) else NO_FRAMES_COST
 
     def choose_sample_s(self, peer: PeerName, min_rtt_s: float, max_rtt_s: float) -> float:
         """Return the RTT within these bounds that is closest to the link's average.

@@ -117,11 +117,11 @@ class Worker:
     def __init__(self, our_name: PeerName, overlay_mtu: int, now: float) -> None:
         self.counters = Counters()
         self.switch = CachedSwitch(overlay_mtu)
-        self.data_path = DataPath(our_name, self.switch, self.counters)
         # Act as the broadcaster, so that every flooded frame is punted to the node.
+        self.data_path = DataPath(
+            our_name, self.switch, self.counters, get_broadcaster=lambda: self, is_snooping=False
+        )
         self.data_path.sessions.is_partial_mesh = True
-        self.data_path.forwarder.broadcast = self
-        self.data_path.forwarder.is_snooping = False
         self.punted: list[bytes] = []
         self.lanes_up: list[PeerName] = []
         self.lanes_down: list[PeerName] = []

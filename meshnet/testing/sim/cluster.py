@@ -405,8 +405,12 @@ class Host:
             absent_s={PeerName.parse(name): s for name, s in self.disk.absent_s.items()},
         )
         config = config.replaced(**{**self._config, **changes})
-        self.engine = Engine(config, rng.stream("engine"), self.cluster.now)
-        self.engine.nat.observations.is_local_host = lambda host: host == self.address.host
+        self.engine = Engine(
+            config,
+            rng.stream("engine"),
+            self.cluster.now,
+            is_local_host=lambda host: host == self.address.host,
+        )
         self.up = self.reachable = True
         self.events.clear()
         self.frames.clear()

@@ -65,7 +65,13 @@ _LOCAL_MAC = mac(7)
 def check(data: bytes) -> None:
     plan = Plan(data)
     counters = Counters()
-    path = DataPath(ALICE.name, Switch(_MTU), counters)
+    path = DataPath(
+        ALICE.name,
+        Switch(_MTU),
+        counters,
+        neighbours=(BOB.name,),
+        get_broadcaster=lambda: broadcaster,
+    )
     ours, near = session_pair()
     path.add_session(ours)
     path.use_session(ours)
@@ -75,8 +81,7 @@ def check(data: bytes) -> None:
     ours_far.given_up = True
     path.add_session(ours_far)
     path.use_session(ours_far)
-    path.sessions.neighbours = (BOB.name,)
-    path.forwarder.broadcast = TreeBroadcaster(
+    broadcaster = TreeBroadcaster(
         ALICE,
         NETWORK_ID,
         1,

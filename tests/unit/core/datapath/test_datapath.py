@@ -72,7 +72,6 @@ def sealed(session: Session, *parts: tuple[PartType, bytes]) -> bytes:
 
 
 def test_partial_mesh_broadcasts_addresses_when_the_first_neighbour_is_up() -> None:
-    path = data_path()
     flooded: list[bytes] = []
 
     class RecordingBroadcaster:
@@ -85,8 +84,14 @@ def test_partial_mesh_broadcasts_addresses_when_the_first_neighbour_is_up() -> N
         ) -> DropReason | None:
             return None
 
-    path.forwarder.broadcast, path.sessions.is_partial_mesh = RecordingBroadcaster(), True
-    path.sessions.neighbours = (BOB.name, CAROL.name)
+    path = DataPath(
+        ALICE.name,
+        Switch(DEFAULT_OVERLAY_MTU),
+        Counters(),
+        neighbours=(BOB.name, CAROL.name),
+        get_broadcaster=RecordingBroadcaster,
+    )
+    path.sessions.is_partial_mesh = True
     address = IPv4Address("10.1.0.1")
     near, other, unlinked = session_pair()[0], other_session(3), other_session(9)
     other.peer = CAROL.name
