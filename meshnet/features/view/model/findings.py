@@ -9,12 +9,14 @@ The headline and the graph share one rule for levels. ``bad``: connections fail,
 
 from __future__ import annotations
 
+import enum
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from functools import cached_property
 from ipaddress import ip_address
+from typing import NamedTuple
 
 from meshnet.features.view.facts import ContainerFact, Listener
 from meshnet.features.view.failure_log import DENIED, LOOKUP, NO_BACKEND, REFUSED
@@ -31,6 +33,7 @@ from meshnet.features.view.model.services import has_ready_backend
 from meshnet.features.view.model.troubles import RANKS, compute_outage_id, escape_braces
 from meshnet.features.view.usage_log import Usage
 from meshnet.troubles import join_names
+from meshnet.values import Value
 
 # A container that stays well below its limit is still throttled in a few periods.
 _MIN_THROTTLED_FRACTION = 0.25
@@ -39,10 +42,86 @@ _CRASH_LOOP_RESTARTS = 3
 _MAX_FINDINGS_PER_KIND = 8
 _MAX_NAMED_CLIENTS = 3
 _MAX_SUGGESTION_CANDIDATES = 500
+# The page replaces a placeholder with the name of the item at that index of `Finding.about`.
+# The subject of a failure's finding is the failure itself.
+_SUBJECT, _CLIENT, _SERVER, _BACKEND = "{0}", "{1}", "{2}", "{3}"
+
+
+class Condition(enum.StrEnum):
+    """A state of a container that is reported as a finding."""
+
+    UNHEALTHY = "unhealthy"
+    RESTARTED = "restarted"
+    CPU_LIMIT = "cpu-limit"
+    MEMORY_LIMIT = "memory-limit"
+
+
+class Finding(Value):
+    """A trouble of the application. ``about`` has the ids of the items that ``text`` names."""
+
+    id: str
+    level: str
+    about: tuple[str, ...]
+    text: str
+    remedy: str
+    marker: str = ""
+    """The label on the timeline."""
+    ended_at: int | None = None
+    command: str = ""
+    """A command that shows details, and runs on any host."""
+    condition: Condition | None = None
+
+    def build_item(self, now: float) -> Item:
+        """Return the finding as a trouble in the page's data."""
+        item: Item = {
+            "id": self.id,
+            "level": self.level,
+            # A finding ranks below the nodes' troubles of its level, which are often its cause.
+            "rank": RANKS[self.level] + 1,
+            "about": list(self.about),
+            "since": round(now),
+            "text": self.text,
+            "todo": self.remedy,
+            "mark": self.marker,
+        }
+        if self.ended_at is not None:
+            item["ended"] = self.ended_at
+        if self.command:
+            item |= {"command": self.command, "on": "any host"}
+        if self.condition is not None:
+            item["condition"] = self.condition.value
+        return item
+
+
+class _Explanation(NamedTuple):
+    """A cause, which is a clause of a finding's text, and its remedy."""
+
+    cause: str
+    remedy: str = ""
+
+
+class _Failure(NamedTuple):
+    """A rated failure of the graph. ``client``, ``server`` and ``backend`` are ids, or empty."""
+
+    id: str
+    level: str
+    outcome: str
+    detail: str
+    client: str
+    server: str
+    target: str
+    """The address or name that the client used."""
+    protocol: str
+    port: int
+    backend: str
+    backend_port: int
+    attempts: int
+    last_at: int
+    is_active: bool
 
 
 class Findings:
-    """Builds the troubles for a graph's ``endpoints`` and ``services``."""
+    """Builds the findings for a graph's ``endpoints`` and ``services``."""
 
     def __init__(self, state: MeshState, endpoints: Items, services: Items) -> None:
         self._state = state
@@ -58,80 +137,85 @@ class Findings:
         # Anyone on the Internet may cause a failure from outside.
         return "warn" if self._endpoints[failure["from"]]["name"] == OUTSIDE else "bad"
 
-    def describe_failures(self, failures: Items) -> Iterator[Item]:
-        """Yield one trouble for each combination of client service, target, port and outcome."""
-        groups: dict[tuple[str, ...], list[Item]] = defaultdict(list)
-        for failure in sorted(failures.values(), key=lambda each: (not each["active"], each["id"])):
-            client, server = self._endpoints[failure["from"]], self._endpoints.get(failure["to"])
-            target = server["service"] if server else failure["to"] or failure["target"]
-            kind = failure["outcome"], failure["proto"], str(failure["port"]), failure["detail"]
+    def describe_failures(self, failures: Items) -> Iterator[Finding]:
+        """Yield one finding for each combination of client service, target, port and outcome."""
+        groups: dict[tuple[str, ...], list[_Failure]] = defaultdict(list)
+        parsed = map(_parse_failure, failures.values())
+        for failure in sorted(parsed, key=lambda each: (not each.is_active, each.id)):
+            client, server = self._endpoints[failure.client], self._endpoints.get(failure.server)
+            target = server["service"] if server else failure.server or failure.target
+            kind = failure.outcome, failure.protocol, str(failure.port), failure.detail
             groups[client["service"], target, *kind].append(failure)
         # A port scan has many groups with one attempt each.
         keys = sorted(groups, key=lambda key: _rank_group(groups[key]))
         outages = set()
         for key in keys[:_MAX_FINDINGS_PER_KIND]:
             id_, first = compute_id(*key), groups[key][0]
-            if first["outcome"] == NO_BACKEND and first["active"] and first["to"] not in outages:
-                id_ = compute_outage_id(first["to"])
-                outages.add(first["to"])
+            if first.outcome == NO_BACKEND and first.is_active and first.server not in outages:
+                id_ = compute_outage_id(first.server)
+                outages.add(first.server)
             yield self._describe_failure(id_, groups[key])
         if rest := [groups[key] for key in keys[_MAX_FINDINGS_PER_KIND:]]:
             yield self._summarise_failures(rest)
 
-    def _summarise_failures(self, groups: list[list[Item]]) -> Item:
-        """Return the trouble of the first group, extended to stand for all the groups."""
-        item = self._describe_failure("more-failures", groups[0])
-        if others := [each[0] for each in groups[1:]]:
-            clients = dict.fromkeys(self._endpoints[each["from"]]["service"] for each in others)
-            names = escape_braces(join_names(list(clients), _MAX_NAMED_CLIENTS))
-            noun = "failure affects" if len(others) == 1 else "failures affect"
-            item["text"] += f" {len(others)} more {noun} {names}."
-            item["todo"] = f"{item['todo']} List all failures:".lstrip()
-            item |= {"command": "meshnet flows --failed", "on": "any host"}
-        return item
+    def _summarise_failures(self, groups: list[list[_Failure]]) -> Finding:
+        """Return the finding of the first group, extended to stand for all the groups."""
+        finding = self._describe_failure("more-failures", groups[0])
+        if not (others := [each[0] for each in groups[1:]]):
+            return finding
+        clients = dict.fromkeys(self._endpoints[each.client]["service"] for each in others)
+        names = escape_braces(join_names(list(clients), _MAX_NAMED_CLIENTS))
+        noun = "failure affects" if len(others) == 1 else "failures affect"
+        return finding.replaced(
+            text=f"{finding.text} {len(others)} more {noun} {names}.",
+            remedy=f"{finding.remedy} List all failures:".lstrip(),
+            command="meshnet flows --failed",
+        )
 
-    def _describe_failure(self, id_: str, group: list[Item]) -> Item:
-        failure, client = group[0], self._endpoints[group[0]["from"]]
-        current = [each for each in group if each["active"] == failure["active"]]
-        clients = {each["from"] for each in current}
-        backends = list(dict.fromkeys(each["backend"] for each in current if "backend" in each))
-        subject = "{1}" + _mention_others(len(clients) - 1)
-        if failure["outcome"] == LOOKUP:
-            action = f"resolve {escape_braces(failure['target'])}"
+    def _describe_failure(self, id_: str, group: list[_Failure]) -> Finding:
+        failure, client = group[0], self._endpoints[group[0].client]
+        current = [each for each in group if each.is_active == failure.is_active]
+        clients = {each.client for each in current}
+        backends = list(dict.fromkeys(each.backend for each in current if each.backend))
+        subject = _CLIENT + _mention_others(len(clients) - 1)
+        if failure.outcome == LOOKUP:
+            action = f"resolve {escape_braces(failure.target)}"
             cause, remedy = self._explain_lookup(failure)
         else:
-            target = "{2}" if failure["to"] else escape_braces(failure["target"])
-            port = f" on {escape_braces(_format_port(failure))}" if failure["port"] else ""
-            action = f"connect to {target}{port}"
+            target = _SERVER if failure.server else escape_braces(failure.target)
+            port = escape_braces(_format_port(failure.protocol, failure.port))
+            action = f"connect to {target} on {port}" if failure.port else f"connect to {target}"
             cause, remedy = self._explain_connection(failure, len(backends))
-        text = f"{subject} {'cannot' if failure['active'] else 'could not'} {action}: {cause}."
-        about = [failure["id"], failure["from"], failure["to"], *backends[:1]]
-        about += (each["id"] for each in group[1:])
-        item = self._build_item(id_, failure["level"], about, text, remedy)
-        if not failure["active"]:
-            item["ended"] = max(each["last"] for each in group)
-        item["mark"] = f"{client['service']}: {failure['outcome']}"
-        if OUTSIDE not in (client["name"], failure["target"]):
-            item |= {"command": _format_diagnose_command(client, failure), "on": "any host"}
-        return item
+        about = failure.id, failure.client, failure.server, *backends[:1]
+        is_internal = OUTSIDE not in (client["name"], failure.target)
+        return Finding(
+            id_,
+            failure.level,
+            (*about, *(each.id for each in group[1:])),
+            f"{subject} {'cannot' if failure.is_active else 'could not'} {action}: {cause}.",
+            remedy,
+            marker=f"{client['service']}: {failure.outcome}",
+            ended_at=None if failure.is_active else max(each.last_at for each in group),
+            command=_format_diagnose_command(client, failure) if is_internal else "",
+        )
 
-    def _explain_lookup(self, failure: Item) -> tuple[str, str]:
-        if explanation := self._explain_absence(failure["to"]):
+    def _explain_lookup(self, failure: _Failure) -> _Explanation:
+        if explanation := self._explain_absence(failure.server):
             return explanation
-        if self._endpoints.get(failure["to"], {}).get("health") in ("starting", "unhealthy"):
-            return "{2} is not healthy", "Find out why its health check fails."
-        if failure["to"]:
-            return "{2} was unavailable", ""
-        if failure["detail"] != "NXDOMAIN":
-            cause = f"the look-up failed with {escape_braces(failure['detail'])}"
-            return cause, "Check the upstream DNS servers of its host."
-        label, dot, rest = failure["target"].partition(".")
+        if self._endpoints.get(failure.server, {}).get("health") in ("starting", "unhealthy"):
+            return _Explanation(f"{_SERVER} is not healthy", "Find out why its health check fails.")
+        if failure.server:
+            return _Explanation(f"{_SERVER} was unavailable")
+        if failure.detail != "NXDOMAIN":
+            cause = f"the look-up failed with {escape_braces(failure.detail)}"
+            return _Explanation(cause, "Check the upstream DNS servers of its host.")
+        label, dot, rest = failure.target.partition(".")
         names = sorted({each["service"].partition(".")[0] for each in self._endpoints.values()})
         similar = get_close_matches(label, names[:_MAX_SUGGESTION_CANDIDATES], 1, cutoff=0.5)
         remedy = "Correct the name, or start the container that has it."
-        if self._is_mesh_name(failure["target"]) and similar and similar != [label]:
+        if self._is_mesh_name(failure.target) and similar and similar != [label]:
             remedy = f"Check the spelling: the nearest name is {similar[0]}{dot}{rest}."
-        return "the name does not exist", remedy
+        return _Explanation("the name does not exist", remedy)
 
     def _is_mesh_name(self, name: str) -> bool:
         """Return True for a short name, or one that begins or ends as the mesh's names do."""
@@ -143,81 +227,86 @@ class Findings:
     def _service_names(self) -> set[str]:
         return {each["service"] for each in self._endpoints.values()}
 
-    def _explain_connection(self, failure: Item, backend_count: int) -> tuple[str, str]:
-        if failure["outcome"] == DENIED:
-            policies = escape_braces(failure["detail"])
+    def _explain_connection(self, failure: _Failure, backend_count: int) -> _Explanation:
+        if failure.outcome == DENIED:
+            policies = escape_braces(failure.detail)
             cause = f"denied by the policy {policies}" if policies else "denied by network policy"
-            return cause, "If it needs this connection, allow it in that policy."
-        if explanation := self._explain_absence(failure["to"]):
+            return _Explanation(cause, "If it needs this connection, allow it in that policy.")
+        if explanation := self._explain_absence(failure.server):
             return explanation
-        if failure["outcome"] == NO_BACKEND:
-            return "the service had no ready backend", ""
-        if "backend" in failure:
-            attempt = failure | {"port": failure["backend_port"]}
-            cause, remedy = _explain_refusal(
-                attempt, self._state.containers.get(failure["backend"])
-            )
-            subject = "the backend {3}" + _mention_others(backend_count - 1)
-            return f"{subject} refused {escape_braces(_format_port(attempt))}{cause}", remedy
-        service = self._services.get(failure["to"])
-        ports = [_format_port(each) for each in service["ports"]] if service else []
-        if failure["port"] and ports and _format_port(failure) not in ports:
+        if failure.outcome == NO_BACKEND:
+            return _Explanation("the service had no ready backend")
+        containers, protocol = self._state.containers, failure.protocol
+        if failure.backend:
+            backend = containers.get(failure.backend)
+            cause, remedy = _explain_refusal(backend, protocol, failure.backend_port)
+            subject = f"the backend {_BACKEND}{_mention_others(backend_count - 1)}"
+            port = escape_braces(_format_port(protocol, failure.backend_port))
+            return _Explanation(f"{subject} refused {port}{cause}", remedy)
+        service = self._services.get(failure.server)
+        ports = [_format_port(p["proto"], p["port"]) for p in service["ports"]] if service else []
+        if failure.port and ports and _format_port(protocol, failure.port) not in ports:
             cause = f"the service has only {escape_braces(join_names(ports))}"
-            return cause, "Correct the port in the client or in the service."
-        if failure["outcome"] == REFUSED:
-            cause, remedy = _explain_refusal(failure, self._state.containers.get(failure["to"]))
-            return f"refused{cause}", remedy
-        return "no answer", "Check the address, and the firewalls and the path between the two."
+            return _Explanation(cause, "Correct the port in the client or in the service.")
+        if failure.outcome == REFUSED:
+            cause, remedy = _explain_refusal(containers.get(failure.server), protocol, failure.port)
+            return _Explanation(f"refused{cause}", remedy)
+        remedy = "Check the address, and the firewalls and the path between the two."
+        return _Explanation("no answer", remedy)
 
-    def _explain_absence(self, id_: str) -> tuple[str, str] | None:
+    def _explain_absence(self, id_: str) -> _Explanation | None:
         if id_ in self._services:
             service = self._services[id_]
             if has_ready_backend(service):
                 return None
-            reason, remedy = self._explain_outage(service)
-            return f"the service has no ready backend{reason}", remedy
+            cause, remedy = self._explain_outage(service)
+            return _Explanation(f"the service has no ready backend{cause}", remedy)
         if (server := self._endpoints.get(id_)) is None:
             return None
         host = self._state.hosts[server["host"]]["name"]
         if server["state"] == "stopped":
-            return "{2} has stopped", f"Start it again on {host}, and see its log for the cause."
+            remedy = f"Start it again on {host}, and see its log for the cause."
+            return _Explanation(f"{_SERVER} has stopped", remedy)
         if not self._state.is_up(server["host"]):
-            return "the host of {2} is unreachable", f"Restore {host}, or move the container."
+            remedy = f"Restore {host}, or move the container."
+            return _Explanation(f"the host of {_SERVER} is unreachable", remedy)
         return None
 
-    def _explain_outage(self, service: Item) -> tuple[str, str]:
+    def _explain_outage(self, service: Item) -> _Explanation:
         """Return a clause that may follow "has no ready backend", and the remedy."""
         if service["backends"] or not service["kubernetes"]:
-            return "", "Start a backend, or repair its health check."
+            return _Explanation("", "Start a backend, or repair its health check.")
         # A starting pod has its address before the EndpointSlice lists it.
         pods = (each for each in self._state.endpoints.values() if each["health"] != "starting")
         hosts = {each["host"] for each in pods if each["service"] == service["group"]}
         if hosts and not any(map(self._state.is_up, hosts)):
-            return ", because its pods' hosts are unreachable", "Restore them, or move the pods."
+            cause = ", because its pods' hosts are unreachable"
+            return _Explanation(cause, "Restore them, or move the pods.")
         if hosts:
-            return ", because its selector matches no pod", "Compare it with the pods' labels."
+            cause = ", because its selector matches no pod"
+            return _Explanation(cause, "Compare it with the pods' labels.")
         for _, fact in reversed(self._state.past_endpoints):
             if get_service_name(fact) == service["group"]:
-                reason = f", because {escape_braces(get_endpoint_name(fact))} has stopped"
-                return reason, "Check the replicas and the events of its workload."
-        return "", "Start a pod that its selector matches."
+                cause = f", because {escape_braces(get_endpoint_name(fact))} has stopped"
+                return _Explanation(cause, "Check the replicas and the events of its workload.")
+        return _Explanation("", "Start a pod that its selector matches.")
 
-    def describe_services(self) -> Iterator[Item]:
-        """Yield a trouble for each service without a ready backend, up to a limit."""
+    def describe_services(self) -> Iterator[Finding]:
+        """Yield a finding for each service without a ready backend, up to a limit."""
         unavailable = list(filter(rate_service, self._services.values()))
         unavailable.sort(key=lambda each: not each["backends"])
         for count, service in enumerate(unavailable[:_MAX_FINDINGS_PER_KIND], 1):
             others = len(unavailable) - count if count == _MAX_FINDINGS_PER_KIND else 0
-            subject = "The service {0}" + _mention_others(others)
-            reason, remedy = self._explain_outage(service)
+            subject = f"The service {_SUBJECT}{_mention_others(others)}"
+            cause, remedy = self._explain_outage(service)
             text = f"{subject} {'have' if others else 'has'} no ready backend"
-            text += "." if others else f"{reason}."
+            text += "." if others else f"{cause}."
             id_, level = compute_outage_id(service["id"]), rate_service(service)
-            yield self._build_item(id_, level, [service["id"]], text, remedy)
+            yield Finding(id_, level, (service["id"],), text, remedy)
 
-    def describe_containers(self, usage: Mapping[str, Usage], window_s: float) -> Iterator[Item]:
-        """Yield the troubles of unhealthy, restarting, throttled and nearly full containers."""
-        groups: dict[str, dict[str, list[Item]]] = defaultdict(lambda: defaultdict(list))
+    def describe_containers(self, usage: Mapping[str, Usage], window_s: float) -> Iterator[Finding]:
+        """Yield the findings of unhealthy, restarting, throttled and nearly full containers."""
+        groups: dict[Condition, dict[str, list[Item]]] = defaultdict(lambda: defaultdict(list))
         restarted = self._find_restarted(self._state.time - window_s)
         for id_, endpoint in sorted(self._state.endpoints.items()):
             if not self._state.is_up(endpoint["host"]):
@@ -225,34 +314,33 @@ class Findings:
             _, memory, throttled = usage.get(id_, (0, 0, 0))
             limit = endpoint.get("memory_limit", 0)
             conditions = {
-                "unhealthy": endpoint["health"] == "unhealthy",
-                "restarted": id_ in restarted,
-                "cpu-limit": throttled >= _MIN_THROTTLED_FRACTION,
-                "memory-limit": 0 < limit < (memory or 0) / _MIN_MEMORY_FRACTION,
+                Condition.UNHEALTHY: endpoint["health"] == "unhealthy",
+                Condition.RESTARTED: id_ in restarted,
+                Condition.CPU_LIMIT: throttled >= _MIN_THROTTLED_FRACTION,
+                Condition.MEMORY_LIMIT: 0 < limit < (memory or 0) / _MIN_MEMORY_FRACTION,
             }
             for kind in filter(conditions.get, conditions):
                 groups[kind][endpoint["service"]].append(endpoint)
         for kind, services in groups.items():
             affected = sorted(services.items(), key=lambda each: (-len(each[1]), each[0]))
             for service, endpoints in affected[:_MAX_FINDINGS_PER_KIND]:
-                item = self._describe_condition(kind, endpoints)
-                yield item | {"id": compute_id(kind, service), "mark": f"{service}: {kind}"}
+                finding = self._describe_condition(kind, endpoints)
+                yield finding.replaced(id=compute_id(kind, service), marker=f"{service}: {kind}")
             if rest := affected[_MAX_FINDINGS_PER_KIND:]:
-                item = self._describe_condition(kind, [e for _, each in rest for e in each])
-                yield item | {"id": compute_id(kind), "mark": kind}
+                yield self._describe_condition(kind, [e for _, each in rest for e in each])
 
-    def _describe_condition(self, kind: str, endpoints: list[Item]) -> Item:
+    def _describe_condition(self, kind: Condition, endpoints: list[Item]) -> Finding:
         first, level = endpoints[0], "warn"
-        subject = "{0}" + _mention_others(len(endpoints) - 1)
+        subject = _SUBJECT + _mention_others(len(endpoints) - 1)
         verb, owner = ("is", "its") if len(endpoints) == 1 else ("are", "their")
-        if kind == "unhealthy":
+        if kind is Condition.UNHEALTHY:
             text, remedy = f"{subject} {verb} unhealthy.", "find out why the health check fails."
-        elif kind == "restarted":
+        elif kind is Condition.RESTARTED:
             count = max(each["restarts"] for each in endpoints)
             text = f"{subject} restarted ({count} {'time' if count == 1 else 'times'} so far)."
             remedy = "see the container's log for the cause."
             level = "warn" if count >= _CRASH_LOOP_RESTARTS else "note"
-        elif kind == "cpu-limit":
+        elif kind is Condition.CPU_LIMIT:
             limit = f" of {first['cpu_limit']:g} cores" if first.get("cpu_limit") else ""
             text = f"{subject} {verb} throttled at {owner} CPU limit{limit}."
             remedy = "raise the limit or add replicas."
@@ -262,8 +350,8 @@ class Findings:
             remedy = "raise the limit before the kernel kills a process."
         hosts = sorted({self._state.hosts[each["host"]]["name"] for each in endpoints})
         remedy = f"On {join_names(hosts)}, {remedy}"
-        about = [each["id"] for each in endpoints]
-        return self._build_item(kind, level, about, text, remedy) | {"condition": kind}
+        about = tuple(each["id"] for each in endpoints)
+        return Finding(compute_id(kind), level, about, text, remedy, kind.value, condition=kind)
 
     def _find_restarted(self, since: float) -> set[str]:
         """Return the containers that have restarted, in place or with a new endpoint."""
@@ -283,11 +371,6 @@ class Findings:
                         found.add(id_)
         return found
 
-    def _build_item(self, id_: str, level: str, about: list[str], text: str, todo: str) -> Item:
-        # A finding ranks below the nodes' troubles of its level, which are often its cause.
-        fields = {"id": id_, "level": level, "rank": RANKS[level] + 1, "about": about}
-        return fields | {"since": round(self._state.time), "text": text, "todo": todo, "mark": ""}
-
 
 def rate_service(service: Item) -> str:
     """Return the level of a service with a VIP but without a ready backend, or else ""."""
@@ -297,35 +380,54 @@ def rate_service(service: Item) -> str:
     return "bad" if service["backends"] else "note"
 
 
-def _rank_group(group: list[Item]) -> tuple[int, bool, int]:
+def _parse_failure(item: Item) -> _Failure:
+    return _Failure(
+        id=item["id"],
+        level=item["level"],
+        outcome=item["outcome"],
+        detail=item["detail"],
+        client=item["from"],
+        server=item["to"],
+        target=item["target"],
+        protocol=item["proto"],
+        port=item["port"],
+        backend=item.get("backend", ""),
+        backend_port=item.get("backend_port", 0),
+        attempts=item["count"],
+        last_at=item["last"],
+        is_active=item["active"],
+    )
+
+
+def _rank_group(group: list[_Failure]) -> tuple[int, bool, int]:
     """Order failures by level, and then by the attempts' order of magnitude, which is stable."""
-    magnitude = len(str(sum(each["count"] for each in group)))
-    return RANKS[group[0]["level"]], not group[0]["active"], -magnitude
+    magnitude = len(str(sum(each.attempts for each in group)))
+    return RANKS[group[0].level], not group[0].is_active, -magnitude
 
 
 def _mention_others(count: int) -> str:
     return f" and {count} more" if count else ""
 
 
-def _format_port(item: Item) -> str:
-    return f"{item['proto']}/{item['port']}"
+def _format_port(protocol: str, port: int) -> str:
+    return f"{protocol}/{port}"
 
 
-def _explain_refusal(failure: Item, server: ContainerFact | None) -> tuple[str, str]:
+def _explain_refusal(server: ContainerFact | None, protocol: str, port: int) -> _Explanation:
     """Return a clause that may follow "refused", and the remedy."""
     if server is None or server.listeners is None:
-        return "", "Check the port, and that the server listens on it."
-    listeners = [each for each in server.listeners if each.protocol == failure["proto"]]
-    matching = [each for each in listeners if each.port == failure["port"]]
+        return _Explanation("", "Check the port, and that the server listens on it.")
+    listeners = [each for each in server.listeners if each.protocol == protocol]
+    matching = [each for each in listeners if each.port == port]
     if matching and all(map(_is_loopback, matching)):
         cause = f", because it listens on {escape_braces(matching[0].address)} only"
-        return cause, "Make the server listen on 0.0.0.0."
+        return _Explanation(cause, "Make the server listen on 0.0.0.0.")
     if matching:
-        return "", "Check the server's address family, and its own firewall."
+        return _Explanation("", "Check the server's address family, and its own firewall.")
     if ports := sorted({each.port for each in listeners if not _is_loopback(each)}):
         cause = f", because it listens on {join_names([*map(str, ports)])} instead"
-        return cause, "Correct the port in the client or in the server."
-    return ", because nothing listens there", "Start the server, and see its log."
+        return _Explanation(cause, "Correct the port in the client or in the server.")
+    return _Explanation(", because nothing listens there", "Start the server, and see its log.")
 
 
 def _is_loopback(listener: Listener) -> bool:
@@ -336,12 +438,12 @@ def _is_loopback(listener: Listener) -> bool:
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
 
 
-def _format_diagnose_command(client: Item, failure: Item) -> str:
+def _format_diagnose_command(client: Item, failure: _Failure) -> str:
     """Name the client by its address, as replicas on different hosts may have the same name."""
-    target = failure["target"]
-    if failure["port"]:
-        suffix = "" if failure["proto"] == "tcp" else f"/{failure['proto']}"
-        target = f"{f'[{target}]' if ':' in target else target}:{failure['port']}{suffix}"
+    target = failure.target
+    if failure.port:
+        suffix = "" if failure.protocol == "tcp" else f"/{failure.protocol}"
+        target = f"{f'[{target}]' if ':' in target else target}:{failure.port}{suffix}"
     ends = [next(iter(client["addresses"]), client["name"]), target]
     separator = ["--"] if any(each.startswith("-") for each in ends) else []
     return shlex.join(["meshnet", "diagnose", *separator, *ends])

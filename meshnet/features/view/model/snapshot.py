@@ -56,12 +56,13 @@ class Graph:
         findings = Findings(state, self.endpoints, self.services)
         for failure in self.failures.values():
             failure["level"] = findings.rate_failure(failure)
-        self.troubles = {each["id"]: each for each in findings.describe_services()} | self.troubles
+        outages = {each.id: each.build_item(state.time) for each in findings.describe_services()}
+        self.troubles = outages | self.troubles
         for finding in (
             *findings.describe_failures(self.failures),
             *findings.describe_containers(self.usage, history.window_s),
         ):
-            self.troubles[finding["id"]] = finding
+            self.troubles[finding.id] = finding.build_item(state.time)
         for id_, service in self.services.items():
             outage = self.troubles.get(compute_outage_id(id_))
             service["level"] = outage["level"] if outage else rate_service(service)
