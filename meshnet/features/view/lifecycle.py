@@ -74,8 +74,8 @@ async def _follow_vips(node: Node, recorder: Recorder) -> None:
     """Record the translations and rejections of VIPs, once the mesh or its cluster has any."""
     if not node.settings[NODE_NAME]:
         await node.shared(provide_balancer).started()
-    from meshnet.features.view.nat.rejections import follow_rejections
-    from meshnet.features.view.nat.translations import follow_translations
+    from meshnet.features.view.failures.rejections import follow_rejections
+    from meshnet.features.view.translations import follow_translations
 
     record, is_watched = recorder.record, recorder.watched.is_set
     async with asyncio.TaskGroup() as tasks:

@@ -13,9 +13,9 @@ from meshnet.aio import clock
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.services.balancer import rules
 from meshnet.features.services.balancer.rejections import Rejection, RejectionReader
+from meshnet.features.view import translations
 from meshnet.features.view.facts import TranslationFact
 from meshnet.features.view.failure_log import Failure
-from meshnet.features.view.nat import translations
 from meshnet.features.view.record import Record
 from meshnet.features.view.series import STEP_S
 from meshnet.linux.firewall import conntrack, nftables

@@ -1,1 +1,0 @@
-"""Records what packet samples do not show about VIPs: their translations and rejections."""
