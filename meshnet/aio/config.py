@@ -82,7 +82,7 @@ class MeshConfig:
     - ``mtu``: the overlay MTU in bytes, which must be the same on every peer.
     - ``conn_limit``: the maximum number of linked peers; other peers are reached via relays.
     - ``degree``: the number of other peers above which a peer links to only a subset of them.
-    - ``ciphers``: in order of preference; by default ordered by a benchmark.
+    - ``ciphers``: in order of preference; the default depends on whether the CPU has AES.
     - ``rekey_after_s``: the rekey interval, at most the default. Keys expire at 1.5 times this.
     - ``peer_lease_s``: the time after which an unreachable peer is removed; None means never.
     - ``trusted_subnets``: CIDR subnets. Frames to and from peers in them are **not encrypted**,

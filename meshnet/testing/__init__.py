@@ -1,6 +1,6 @@
 """The public test kit: in-memory fakes, conformance checks and a deterministic mesh simulator.
 
-docs/guides/library.md shows how to use it. `meshnet.testing.strategies` and `crdt_strategies`
+docs/reference/testing.md describes it. `meshnet.testing.strategies` and `crdt_strategies`
 require hypothesis, so they must be imported separately.
 """
 

@@ -228,7 +228,7 @@ def test_invalid_interval_is_a_usage_error(command: list[str], seconds: str) -> 
     assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
 
 
-# The command reference. tests/netns/test_netns_docs.py runs the examples in docs/guides/lab.md.
+# The command reference. tests/netns/test_netns_docs.py runs those of docs/reference/lab.md.
 
 SECTIONS = sections(COMMANDS) | sections(LAB)
 

@@ -19,6 +19,7 @@ from meshnet.client import Client
 from meshnet.errors import ApiError
 from support.examples import EXAMPLES
 from support.node_process import LOCAL, environment, get, node, node_command
+from support.pages import page, python_blocks
 from support.tree import ROOT
 
 BOARD = str(EXAMPLES / "notice_board.py")
@@ -74,6 +75,14 @@ def places(tmp_path: Path) -> Iterator[list[Path]]:
         (found[1] / "board.toml").write_text(f'feature = "{BOARD}"\n[notices]\nlimit = 2\n')
         stack.enter_context(node(found[1], "--config", str(found[1] / "board.toml"), address))
         yield found
+
+
+def test_feature_of_the_guide_serves_its_route(tmp_path: Path) -> None:
+    [source] = python_blocks(page("guides/features.md"))
+    (tmp_path / "greeting.py").write_text(source)
+    with node(tmp_path, "--feature", str(tmp_path / "greeting.py"), "--greeting", "hi"):
+        response = Client(tmp_path / "api.sock").call("GET", "/v1/greeting")
+    assert response == {"text": "hi", "peers": 0}
 
 
 def test_feature_file_adds_channel_command_route_metric_and_setting(places: list[Path]) -> None:

@@ -23,7 +23,7 @@ async def run(source: str, **names: Any) -> None:
 
 
 async def run_messages_example() -> None:
-    [block] = python_blocks(section(page("guides/library.md"), "Messages"))
+    [block] = python_blocks(section(page("guides/library.md"), "Send a message"))
     sending, reading = block.split("\n\n")
     printed = asyncio.get_running_loop().create_future()
     async with Mesh(MeshConfig(listen="127.0.0.1:0")) as a:
@@ -39,7 +39,9 @@ async def run_messages_example() -> None:
 
 
 async def run_rpc_example() -> None:
-    server_code, client_code = python_blocks(section(page("guides/library.md"), "RPC"))
+    server_code, client_code = python_blocks(
+        section(page("guides/library.md"), "Call a peer by RPC")
+    )
     printed: list[bytes] = []
     async with Mesh(MeshConfig(listen="127.0.0.1:0")) as a:
         config = MeshConfig(listen="127.0.0.1:0", nickname="host-b", peers=[a.address])
@@ -52,7 +54,7 @@ async def run_rpc_example() -> None:
 
 
 async def run_events_example() -> None:
-    [block] = python_blocks(section(page("guides/library.md"), "Events"))
+    [block] = python_blocks(section(page("guides/library.md"), "Watch peers and troubles"))
     printed: asyncio.Queue[tuple[object, ...]] = asyncio.Queue()
     async with Mesh(MeshConfig(listen="127.0.0.1:0")) as a:
         names = {**vars(meshnet.events), "mesh": a, "print": lambda *what: printed.put_nowait(what)}
@@ -71,7 +73,7 @@ def test_events_example_reports_reachability_changes() -> None:
 
 
 def test_every_event_is_documented() -> None:
-    [rows] = tables(section(page("guides/library.md"), "Events"))
+    [rows] = tables(section(page("reference/library.md"), "Events"))
     listed = {name for row in rows for name in re.findall(r"`([A-Z]\w+\([\w, ]*\))`", row[0])}
     assert listed == {
         f"{event.__name__}({', '.join(event.__match_args__)})" for event in get_args(MeshEvent)
@@ -87,7 +89,9 @@ def test_rpc_example_returns_the_response() -> None:
 
 
 def test_cache_example_keeps_the_key_of_the_command_across_a_restart(tmp_path: Path) -> None:
-    command, replica = python_blocks(section(page("guides/library.md"), "Sync and replication"))
+    command, replica = python_blocks(
+        section(page("guides/library.md"), "Keep data across restarts")
+    )
 
     async def test() -> None:
         printed: asyncio.Queue[tuple[object, ...]] = asyncio.Queue()

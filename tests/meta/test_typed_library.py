@@ -60,7 +60,7 @@ REVEALED = [
 def test_changes_and_events_have_types(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
-    guide = python_blocks(section(page("guides/library.md"), "Sync and replication"))
+    guide = python_blocks(section(page("guides/library.md"), "Keep data across restarts"))
     programs = [program, tmp_path / "put.py", tmp_path / "serve.py"]
     for path, source in zip(programs[1:], guide, strict=True):
         path.write_text(source)

@@ -1,4 +1,4 @@
-"""Runs the examples of docs/guides/lab.md, which need a TAP device."""
+"""Runs the examples of docs/reference/lab.md, which need a TAP device."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parses the console examples in docs/reference/commands.md and docs/guides/lab.md."""
+"""Parses the console examples in docs/reference/commands.md and docs/reference/lab.md."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from attrs import define
 from support.tree import ROOT
 
 COMMANDS = (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8")
-LAB = (ROOT / "docs/guides/lab.md").read_text(encoding="utf-8")
+LAB = (ROOT / "docs/reference/lab.md").read_text(encoding="utf-8")
 
 
 @define(frozen=True)

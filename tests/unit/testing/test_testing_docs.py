@@ -1,4 +1,4 @@
-"""Tests that the test kit examples in docs/guides/library.md run, and cover its public names."""
+"""Tests that the test kit's examples run, and that its documentation covers its public names."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from meshnet import testing
 from meshnet.testing import Cluster, strategies
 from support.pages import flat, page, python_blocks, section
 
-PAGE = section(page("guides/library.md"), "Testing")
+PAGE = section(page("guides/library.md"), "Test your program") + page("reference/testing.md")
 WORDS = re.compile(r"\w+").findall
 CLUSTER_EXAMPLE, HYPOTHESIS_EXAMPLE = python_blocks(PAGE)
 

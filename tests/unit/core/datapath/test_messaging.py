@@ -232,8 +232,8 @@ def test_unacknowledged_messages_are_limited() -> None:
         send(one, other, b"")
 
 
-def test_library_guide_documents_the_limits() -> None:
-    [rows] = tables(section(page("guides/library.md"), "Messages"))
+def test_library_reference_documents_the_limits() -> None:
+    [rows] = tables(section(page("reference/library.md"), "Messages"))
     assert {row[0]: int(row[1].split()[0]) for row in rows} == {
         "payload": messaging.MAX_PAYLOAD_BYTES,
         "topic": messaging.MAX_TOPIC_BYTES,

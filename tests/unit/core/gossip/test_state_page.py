@@ -12,7 +12,7 @@ from meshnet.crdt.base import MAX_VALUE_BYTES as MAX_USERS_VALUE_BYTES
 from meshnet.errors import DropReason
 from support.pages import flat, page, section, tables
 
-CHANNELS = section(page("guides/library.md"), "Shared state")
+CHANNELS = section(page("reference/library.md"), "Channels")
 STATE = page("reference/state.md")
 MIB = 1024 * 1024
 
