@@ -132,7 +132,11 @@ def test_a_rotation_waits_for_a_node_without_api_access(
             await late.start()
             await late.mesh.wait_connected(2, timeout_s=TIMEOUT_S)
             assert one.mesh.config.secrets == late.mesh.config.secrets == (old, NEW_KEY)
-            report = one.reporters["key_change"]
+
+            def report() -> object:
+                [reporter] = one.reporters
+                return reporter()["key_change"]
+
             progress = {"step": "accept", "paused": False, "applied": 2, "nodes": 3}
             await wait_until(lambda: report() == progress)
 

@@ -201,8 +201,10 @@ def test_records_outlast_an_outage_and_a_restart_of_the_helper(server, tmp_path)
             counts = {each.labels["resource"]: each.value for each in objects.samples}
             assert counts == {"nodes": 1, "pods": 0, "namespaces": 1, "networkpolicies": 0}
             change = {"step": "offer", "paused": True, "applied": 17, "nodes": 19}
-            cluster.reporters["key_change"] = lambda: change
-            with (console := create_console()).capture() as status:
+            with (
+                cluster.reporters.subscribe(lambda: {"key_change": change}),
+                (console := create_console()).capture() as status,
+            ):
                 console.print(render_status(node.report()))
             assert server.url in status.get()
             assert "17 of 19" in status.get()

@@ -30,7 +30,6 @@ class Service:
     def __init__(self, cluster, had_policies):
         self.cluster = cluster
         self.source = PolicySource(cluster, lambda: NODES, lambda: None, had_policies=had_policies)
-        cluster.listeners.append(self.source.handle_message)
         self.admit = admission.PodAdmission(cluster, self.source).admit
         self.facts, self.snapshots, self.changes = {}, [], []
 
@@ -68,7 +67,8 @@ async def run_service(server, *, had_policies=False):
         service = Service(cluster, had_policies)
         task = asyncio.create_task(service.run())
         try:
-            yield service
+            with cluster.on_message.subscribe(service.source.handle_message):
+                yield service
         finally:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 
 from meshnet.features.kubernetes.cluster import open_cluster
 from meshnet.features.kubernetes.service_watch import ServiceWatch
@@ -50,8 +51,12 @@ def test_services_are_watched_only_for_a_view(tmp_path, monkeypatch):
         server.put(make_slice("web-1", 8000, ("a", "10.32.0.1", {})))
         server.put(make_slice("web-2", 8000, ("b", "10.32.0.2", {"ready": False}), leaving))
         server.put(make_slice("web-6", 8000, ("a", "fd01::1", {})))
-        async with open_cluster("n1", server.url, server.credentials, ["nodes"]) as cluster:
+        async with (
+            open_cluster("n1", server.url, server.credentials, ["nodes"]) as cluster,
+            AsyncExitStack() as stack,
+        ):
             watch = ServiceWatch(cluster)
+            stack.enter_context(cluster.on_message.subscribe(watch.handle_message))
             tracker = kubernetes_services.KubernetesServiceTracker(watch, facts)
             await until(lambda: cluster.is_synced)
             assert not server.find_calls("list", "services")

@@ -6,7 +6,7 @@ import asyncio
 import socket
 import socketserver
 import threading
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from ipaddress import ip_address, ip_interface
 
 import pytest
@@ -176,7 +176,11 @@ def test_checked_backend_leaves_and_returns_and_does_not_flap_on_a_restart(monke
 
 def test_drain_waits_for_the_other_hosts_balancer(monkeypatch):
     async def test():
-        async with host("one") as one, host("two", one) as two:
+        async with (
+            host("one") as one,
+            host("two", one) as two,
+            AsyncExitStack() as stack,
+        ):
             await put(one, "a")
             await one.create("web", "80")
             await wait_states(two, a="ready")
@@ -186,7 +190,7 @@ def test_drain_waits_for_the_other_hosts_balancer(monkeypatch):
                 seen.append(get_states(two))
                 await applied.wait()
 
-            two.backends.flushes.append(flush)
+            stack.enter_context(two.backends.flushes.subscribe(flush))
             drain = asyncio.create_task(one.drain("a"))
             await until(lambda: seen)
             assert seen[0] == {"a": "draining"}
@@ -202,10 +206,11 @@ def test_drain_waits_for_the_other_hosts_balancer(monkeypatch):
                 raise DeliveryError("no nft")
 
             for each, nickname in ((one, "one"), (two, "two")):
-                each.backends.flushes.append(fail)
-                with pytest.raises(DeliveryError, match=rf"{nickname} \(no nft\)"):
+                with (
+                    each.backends.flushes.subscribe(fail),
+                    pytest.raises(DeliveryError, match=rf"{nickname} \(no nft\)"),
+                ):
                     await one.drain("a")
-                each.backends.flushes.remove(fail)
             with pytest.raises(ValueError, match="one"):
                 await two.drain("a")
             with pytest.raises(DeliveryError):

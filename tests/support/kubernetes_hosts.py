@@ -10,7 +10,7 @@ import asyncio
 import base64
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ from meshnet.features.kubernetes.membership.service import run_membership
 from meshnet.features.kubernetes.range_monitor import run_range_monitor
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.options import NodeConfig, parse_options
+from meshnet.signals import Signal
 from meshnet.store.state import FileState
 from support.kubernetes_api import MockApiServer
 from support.kubernetes_objects import make_namespace, make_node, make_secret
@@ -76,7 +77,7 @@ class Host:
         self.node_name, self.address, self.port = f"n{number}", f"127.0.39.{number}", port
         self.is_synced = True
         """Set to False to cut this host off from the API server."""
-        self.reporters: dict[str, Callable[[], Any]] = {}
+        self.reporters: Signal[[], Mapping[str, object]] = Signal()
         self._stack = contextlib.AsyncExitStack()
         self.register()
 

@@ -100,17 +100,18 @@ class ChangeFeed:
         self._is_syncing = True
         self._catalog = get_catalog(self._mesh)
         self._services = ServiceFeed(self._catalog, self._has_needle if needles else bool)
+        self._stack = contextlib.ExitStack()
 
     async def __aenter__(self) -> Self:
         await self._channels.wait_until_loaded()
         self._loading_deadline = clock.now() + _MAX_LOADING_S
         self._tasks.spawn(self._watch_events())
         self._services.mark_changed(self._catalog.services)
-        self._catalog.on_change.append(self._handle_service_changes)
+        self._stack.enter_context(self._catalog.on_change.subscribe(self._handle_service_changes))
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._catalog.on_change.remove(self._handle_service_changes)
+        self._stack.close()
         await self._tasks.cancel_all()
 
     async def wait(self) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import cache, partial
 from ipaddress import ip_address, ip_network
 from typing import NoReturn
@@ -40,6 +40,7 @@ from meshnet.linux.links import find_link
 from meshnet.linux.watcher import ChangeWatcher, poll
 from meshnet.settings.core import ADDRESS, API
 from meshnet.settings.parsing import AUTO
+from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 from meshnet.values import Value
 
@@ -134,10 +135,11 @@ class DnsService:
     ) -> None:
         self._node = node
         self.channels = channels
-        self.on_failed_lookup: list[Callable[[str, str, str, int], None]] = []
-        """Called with the client's overlay address or "", the name, the code and a count."""
-        self.is_resolved_by_runtime: Callable[[str, str], bool] = lambda _client, _name: False
-        """Returns True if a client's runtime answers a look-up that this server has failed."""
+        self.on_failed_lookup: Signal[[str, str, str, int], None] = Signal()
+        """Emits the client's overlay address or "", the name, the code and a count."""
+        self.runtime_resolvers: Signal[[str, str], bool] = Signal()
+        """Each takes a client and a name that this server has failed to resolve, and returns True
+        if the client's runtime answers that look-up."""
         self._firewall = firewall
         self._sockets = Sockets()
         self._overlay_sockets: list[BindAddress] = []
@@ -302,9 +304,9 @@ class DnsService:
         if state.failures:
             identify = cache(partial(self._identify_client, self._list_overlay_networks()))
             for each in state.failures:
-                if not self.is_resolved_by_runtime(client := identify(each.client), each.name):
-                    for callback in self.on_failed_lookup:
-                        callback(client, each.name, each.code, each.attempts)
+                client = identify(each.client)
+                if not any(resolves(client, each.name) for resolves in self.runtime_resolvers):
+                    self.on_failed_lookup.emit(client, each.name, each.code, each.attempts)
 
     def _list_overlay_networks(self) -> list[Network]:
         paired = Twins(self._node.mesh.config.network).network

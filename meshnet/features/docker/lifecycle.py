@@ -93,7 +93,9 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
 
 
 async def _share_embedded_names(node: Node, names: EmbeddedNames) -> None:
-    (await node.shared(provide_dns_service).started()).is_resolved_by_runtime = names.resolves
+    dns = await node.shared(provide_dns_service).started()
+    with dns.runtime_resolvers.subscribe(names.resolves):
+        await asyncio.Event().wait()
 
 
 def _bind_plugin_socket() -> socket.socket:

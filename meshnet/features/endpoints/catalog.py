@@ -7,10 +7,13 @@ import it. The backends are not stored here, because their own records hold thei
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
+
+from meshnet.signals import Signal
 
 if TYPE_CHECKING:
     from meshnet.aio.mesh import Mesh
@@ -46,18 +49,37 @@ class ServiceCatalog:
         """The number of services that have each VIP or twin."""
         self.cluster_ip_ranges: Collection[Network] = ()
         """The Service ranges of the host's Kubernetes cluster, which its range monitor sets."""
-        self.has_follower = False
-        """True while `Services` is open, which is then the only writer."""
         self.is_loading = False
         """True while the mesh may have services that the catalog lacks."""
         self.can_balance: bool | None = True
         """None until the balancer has found out."""
-        self.on_change: list[Callable[[Collection[str]], None]] = []
-        """Callbacks that receive the keys of the changed services."""
-        self.list_backends: Callable[[str], Sequence[BackendSummary]] = lambda _key: ()
-        """Returns the backends of the service with a key, while `has_follower` is true."""
-        self.on_backend_change: list[Callable[[Collection[str]], None]] = []
-        """Callbacks that receive the keys of the services whose backends may have changed."""
+        self.on_change: Signal[[Collection[str]], None] = Signal()
+        """Emits the keys of the changed services."""
+        self.on_backend_change: Signal[[Collection[str]], None] = Signal()
+        """Emits the keys of the services whose backends may have changed."""
+        self._list_backends: Callable[[str], Sequence[BackendSummary]] | None = None
+
+    @contextmanager
+    def follow(self, list_backends: Callable[[str], Sequence[BackendSummary]]) -> Iterator[None]:
+        """Register the follower of `Services`, which calls `set_loaded` once it has all of them."""
+        self._list_backends, self.is_loading = list_backends, True
+        try:
+            yield
+        finally:
+            self._list_backends, self.is_loading = None, False
+
+    def set_loaded(self) -> None:
+        """Record that the catalog has all of the mesh's services."""
+        self.is_loading = False
+
+    @property
+    def has_follower(self) -> bool:
+        """True while `Services` is open, which is then the only writer."""
+        return self._list_backends is not None
+
+    def list_backends(self, key: str) -> Sequence[BackendSummary]:
+        """Return the backends of a service, which are unknown unless `has_follower` is true."""
+        return self._list_backends(key) if self._list_backends is not None else ()
 
     def is_vip(self, packed: bytes) -> bool:
         """Return True if a packed address is a service's VIP or a ClusterIP."""
@@ -75,16 +97,12 @@ class ServiceCatalog:
         if service is not None:
             self.services[key] = service
             self.packed_addresses.update(address.packed for address in service.addresses)
-        self._notify((key,))
+        self.on_change.emit((key,))
 
     def set_balancing(self, can_balance: bool | None) -> None:
         """Record whether this host balances. If it does not, DNS answers with the backends."""
         self.can_balance = can_balance
-        self._notify(())
-
-    def _notify(self, keys: Collection[str]) -> None:
-        for callback in self.on_change:
-            callback(keys)
+        self.on_change.emit(())
 
 
 _catalogs: WeakKeyDictionary[Mesh, ServiceCatalog] = WeakKeyDictionary()

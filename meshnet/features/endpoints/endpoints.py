@@ -39,6 +39,7 @@ from meshnet.features.endpoints.table import EndpointTable, decode_slot
 from meshnet.features.ipam import BOOK
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.ids import Address, ChannelId, PeerName, format_mac
+from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 
 CHANNEL = ChannelId("endpoints", EndpointTable.name)
@@ -75,8 +76,10 @@ class Endpoints:
     def __init__(self, addresses: Addresses) -> None:
         self.mesh = addresses.mesh
         self.on_local_change: list[Callable[[str], None]] = []
-        """Called with the id of a local record that, or whose status, may be changing. A callback
-        must only schedule its work."""
+        """The subscribers of `local_changes`, as the list that release 0.2 offered."""
+        self.local_changes: Signal[[str], None] = Signal(self.on_local_change)
+        """Emits the id of a local record that, or whose status, may be changing. A subscriber must
+        only schedule its work."""
         self.get_status: Callable[[str], ContainerStatus | None] = lambda _: None
         """Returns the status of a local record's container; None if no bridge port is known."""
         self.addresses = addresses
@@ -141,10 +144,9 @@ class Endpoints:
             self.notify(id_)
 
     def notify(self, *ids: str) -> None:
-        """Call the `on_local_change` callbacks for these records."""
-        for callback in self.on_local_change:
-            for id_ in ids:
-                callback(id_)
+        """Emit `local_changes` for these records."""
+        for id_ in ids:
+            self.local_changes.emit(id_)
 
     async def remove(self, *ids: str) -> None:
         """Withdraw the local host or container records with these ids. May raise StateError."""

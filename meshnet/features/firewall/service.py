@@ -23,6 +23,7 @@ from meshnet.linux.links import list_links
 from meshnet.linux.monitor import Changes
 from meshnet.linux.watcher import DEBOUNCE_S, ChangeWatcher
 from meshnet.settings.core import ADDRESS, NO_MULTICAST_SNOOPING
+from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 
 RulesetBuilder = Callable[[Interfaces, Sequence[Network]], Ruleset]
@@ -54,7 +55,7 @@ class FirewallService:
         """The host's interfaces as of the last `apply`."""
         self.outcome: Outcome | None = None
         """The result of the last `apply`."""
-        self.on_applied: list[Callable[[], None]] = []
+        self.on_applied: Signal[[], None] = Signal()
         """Called on the event loop after each `apply` that has run, even if nothing has changed."""
         # This service reports `kernel.worked_around`, and no operation fails visibly for these two.
         if not probes.has_packet_sockets():
@@ -95,8 +96,7 @@ class FirewallService:
                 self._error = ""
         if self.outcome is not None and self.outcome.has_br_netfilter is not None:
             self._needs_module.set()
-        for callback in list(self.on_applied):
-            callback()
+        self.on_applied.emit()
 
     async def run(self) -> NoReturn:
         """Reapply the firewall state whenever the host's network or ruleset changes."""

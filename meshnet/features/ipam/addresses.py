@@ -112,12 +112,13 @@ class Addresses:
         # An empty update completes once this peer's earlier state has been loaded.
         await self._channel.update(OwnerMap.write, OwnerMap())
         backup = await self._restore_ownership()
-        self._allocator = Allocator(mesh.name, self._range, uses, self._channel.value)
+        self._allocator = Allocator(
+            mesh.name, self._range, uses, self._channel.value, self._seems_used
+        )
         self._allocator.may_have_lost_owners = self.may_have_lost_owners
         self._allocator.may_initialise = not self.defers_initialisation
         self._allocator.is_transient = self.is_transient
         self._allocator.ownership.may_have_lost_uses = self.may_have_lost_uses
-        self._allocator.ownership.seems_used = self._seems_used
         self._persister = Persister(self._allocator, self._channel, journal, backup)
         self._reclaimer = Reclaimer(mesh, self._channel, self._allocator, self._persister.flush)
         async with contextlib.AsyncExitStack() as stack:

@@ -20,7 +20,7 @@ released.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import attrs
 
@@ -92,12 +92,17 @@ class Allocator:
     """
 
     def __init__(
-        self, me: PeerName, range_: Network, uses: Allocations, owner_map: OwnerMap
+        self,
+        me: PeerName,
+        range_: Network,
+        uses: Allocations,
+        owner_map: OwnerMap,
+        seems_used: Callable[[Address], bool] = lambda _address: False,
     ) -> None:
         self._me = me
         self._range = range_
         self.uses = uses
-        self.ownership = Ownership(me, owner_map, uses)
+        self.ownership = Ownership(me, owner_map, uses, seems_used)
         self.records = uses.records
         """Pending journal records, in order. The driver removes them once they are on disk."""
         self.requests: deque[tuple[PeerName, IpamRequest]] = deque()

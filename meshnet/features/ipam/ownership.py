@@ -39,7 +39,13 @@ class Ownership:
     of the preceding address, so exactly one peer reclaims it.
     """
 
-    def __init__(self, me: PeerName, owner_map: OwnerMap, uses: Allocations) -> None:
+    def __init__(
+        self,
+        me: PeerName,
+        owner_map: OwnerMap,
+        uses: Allocations,
+        seems_used: Callable[[Address], bool],
+    ) -> None:
         self._me = me
         self._received = owner_map
         self._owner_map = OwnerMap()
@@ -63,7 +69,7 @@ class Ownership:
         """If True, the addresses that are normally allocated first may be in use, unrecorded."""
         self.is_initialising = False
         """True until the initial claim is on disk. Nothing is allocated or transferred before."""
-        self.seems_used: Callable[[Address], bool] = lambda _address: False
+        self._seems_used = seems_used
         """Detects use by a host that has not claimed the address; older releases never claim."""
         self.learn(owner_map)
 
@@ -309,7 +315,7 @@ class Ownership:
         return start + offset
 
     def _is_avoided(self, address: Address) -> bool:
-        return address in self._cancelled or self.seems_used(address)
+        return address in self._cancelled or self._seems_used(address)
 
     def reserve(self, use: Use) -> None:
         """Reserve an address for an id, which gets it whenever this peer owns it and it is free."""

@@ -107,9 +107,11 @@ async def provide_service_watch(node: Node) -> AsyncIterator[ServiceWatch]:
     """Share the watch of the cluster's Services between features."""
     from meshnet.features.kubernetes.service_watch import ServiceWatch
 
-    watch = ServiceWatch(await node.shared(provide_cluster).start())
+    cluster = await node.shared(provide_cluster).start()
+    watch = ServiceWatch(cluster)
     node.mesh.troubles.follow("kubernetes.services", watch.iter_troubles)
-    yield watch
+    with cluster.on_message.subscribe(watch.handle_message):
+        yield watch
 
 
 def _check_settings(settings: Settings) -> None:

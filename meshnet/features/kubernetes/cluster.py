@@ -9,7 +9,7 @@ import json
 import socket
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from meshnet.features.kubernetes.api.config import find_server_url, read_credent
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.api.messages import CODEC, NODES, PODS, WatchStatus
 from meshnet.features.kubernetes.api.records import KubernetesNode, KubernetesPod
+from meshnet.signals import Signal
 
 # Longer than the helper's own timeouts, so it expires only if the helper has exited or stalled.
 REQUEST_TIMEOUT_S = 15.0
@@ -47,10 +48,10 @@ class Cluster:
         self.server = server
         self.helper = helper
         self.watches = {resource: WatchStatus(resource) for resource in resources}
-        self.reporters: dict[str, Callable[[], object]] = {}
+        self.reporters: Signal[[], Mapping[str, object]] = Signal()
         """The functions that provide further keys of the feature's report section."""
-        self.listeners: list[Callable[[tuple[Any, ...]], None]] = []
-        """The functions that receive each message of the helper, after it has been applied."""
+        self.on_message: Signal[[tuple[Any, ...]], None] = Signal()
+        """Emits each message of the helper, after it has been applied."""
         self._writer = writer
         self._records: dict[str, dict[str, Any]] = {resource: {} for resource in resources}
         self._changed = {resource: asyncio.Event() for resource in resources}
@@ -147,8 +148,7 @@ class Cluster:
                 self._notify(resource)
             case messages.Response(id_) if id_ in self._pending and not self._pending[id_].done():
                 self._pending[id_].set_result(message)
-        for listener in self.listeners:
-            listener(message)
+        self.on_message.emit(message)
 
     def _set_status(self, status: WatchStatus) -> None:
         previous, self.watches[status.resource] = self.watches[status.resource], status

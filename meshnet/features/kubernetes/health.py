@@ -75,5 +75,5 @@ def build_report(cluster: Cluster) -> dict[str, object]:
             }
             for resource, watch in cluster.watches.items()
         },
-        **{key: report() for key, report in cluster.reporters.items()},
+        **{key: value for report in cluster.reporters for key, value in report().items()},
     }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from http import HTTPStatus
 from typing import Any, Self
 
@@ -18,6 +18,7 @@ from meshnet.features.kubernetes.api.messages import (
 from meshnet.features.kubernetes.api.services import KubernetesService
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.health import build_forbidden_trouble
+from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 
 
@@ -28,15 +29,14 @@ class ServiceWatch:
         self.services: dict[str, KubernetesService] = {}
         """The Services by ``NAMESPACE/NAME``. They outlast an outage of the API server."""
         self.status = ServicesStatus(0)
-        self.on_change: list[Callable[[str], None]] = []
-        """Callbacks that receive the key of each changed Service."""
+        self.on_change: Signal[[str], None] = Signal()
+        """Emits the key of each changed Service."""
         self._cluster = cluster
         self._ids = itertools.count(1)
         self._subscribers = 0
         self._unconfirmed: set[str] = set()
         """The Services that a restarted helper has not sent yet."""
         self._has_status = asyncio.Event()
-        cluster.listeners.append(self._handle_message)
 
     @contextlib.asynccontextmanager
     async def subscribe(self, timeout_s: float) -> AsyncIterator[Self]:
@@ -66,7 +66,8 @@ class ServiceWatch:
         self.status, self._unconfirmed = ServicesStatus(subscription), set(self.services)
         self._cluster.send(WatchServices(subscription))
 
-    def _handle_message(self, message: tuple[Any, ...]) -> None:
+    def handle_message(self, message: tuple[Any, ...]) -> None:
+        """Apply a message of the API helper; see `Cluster.on_message`."""
         match message:
             case Started() if self._subscribers:
                 self._request(next(self._ids))
@@ -83,5 +84,4 @@ class ServiceWatch:
         self.services.pop(key, None)
         if service is not None:
             self.services[key] = service
-        for callback in self.on_change:
-            callback(key)
+        self.on_change.emit(key)

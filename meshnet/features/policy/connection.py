@@ -7,7 +7,7 @@ import contextlib
 import itertools
 import socket
 import sys
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +48,7 @@ class EnforcerConnection:
             del self._pending[id_]
 
     async def receive(
-        self, reader: asyncio.StreamReader, on_denial: Sequence[Callable[[Denial], None]]
+        self, reader: asyncio.StreamReader, on_denial: Callable[[Denial], None]
     ) -> None:
         """Handle the enforcer's messages."""
         async for line in reader:
@@ -58,8 +58,7 @@ class EnforcerConnection:
                 case Status() as status:
                     self.status = status
                 case Denial() as denial:
-                    for callback in on_denial:
-                        callback(denial)
+                    on_denial(denial)
                     await asyncio.sleep(0)  # Hundreds may be buffered.
                 case Response(id_, result) if id_ in self._pending:
                     if not self._pending[id_].done():
@@ -68,7 +67,7 @@ class EnforcerConnection:
 
 @contextlib.asynccontextmanager
 async def run_enforcer(
-    refusals_path: Path | None = None, on_denial: Sequence[Callable[[Denial], None]] = ()
+    refusals_path: Path | None = None, on_denial: Callable[[Denial], None] = lambda _denial: None
 ) -> AsyncIterator[EnforcerConnection]:
     """Run the enforcer process. Its rules outlive it. Raises ConfigError."""
     ours, theirs = socket.socketpair()

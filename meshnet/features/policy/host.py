@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
@@ -37,15 +38,18 @@ class PolicyHost:
         interface = node.mesh.interface
         self.has_rules = has_policy_tables(interface) or has_dormant_ports(interface)
         """True if the kernel may have policy tables or blocked ports for this node."""
-        self.on_change: Callable[[], None] = lambda: None
         self._node = node
         self._sources = sources
         self._firewall = firewall
         self._is_declared = False
         self._outdated_outcomes: list[object] = []
         """The firewall's outcome before the first pass that has seen the declaration."""
-        if firewall is not None:
-            firewall.on_applied.append(lambda: self.on_change())  # It is replaced.
+
+    def watch_firewall(self, callback: Callable[[], None]) -> AbstractContextManager[None]:
+        """Return a context in which each pass of the node's firewall calls ``callback``."""
+        if self._firewall is None:
+            return contextlib.nullcontext()
+        return self._firewall.on_applied.subscribe(callback)
 
     @property
     def is_filtering(self) -> bool:

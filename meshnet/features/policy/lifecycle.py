@@ -74,11 +74,8 @@ async def _work(node: Node, sources: Sources) -> None:
             await changed.wait()
             changed.clear()
 
-    sources.on_change.append(changed.set)
-    try:
+    with sources.on_change.subscribe(changed.set):
         await wait_first(node.mesh.wait_for_channel(*CHANNEL), wait_for_source(), shared.started())
-    finally:
-        sources.on_change.remove(changed.set)
     await preload_module("meshnet.features.policy.health")
     from meshnet.features.policy.health import iter_troubles
 

@@ -27,6 +27,7 @@ from meshnet.features.policy.native.records import GUARDS_KEY, list_label_keys
 from meshnet.features.policy.sources import Source, Sources, provide_sources
 from meshnet.ids import POLICIES, PeerName
 from meshnet.settings.core import STATE_DIR
+from meshnet.signals import Signal
 
 # Shorter than the timeouts of the container runtimes and of the local API's client.
 CALL_TIMEOUT_S = 8.0
@@ -48,7 +49,10 @@ async def open_service(node: Node) -> AsyncIterator[PolicyService]:
     sources = await node.shared(provide_sources).start()
     admission = await node.shared(provide_admission).start()
     async with RecordStore(node.mesh, POLICIES) as store:
-        yield PolicyService(node, store, sources, admission, await open_host(node, sources))
+        host = await open_host(node, sources)
+        service = PolicyService(node, store, sources, admission, host)
+        with sources.on_change.subscribe(service.wake), host.watch_firewall(service.wake):
+            yield service
 
 
 class PolicyService:
@@ -67,8 +71,8 @@ class PolicyService:
         self.enforcer: EnforcerConnection | None = None
         self.waiting_for = ""
         """What the rules wait for before they can change, or an empty string."""
-        self.on_denial: list[Callable[[Denial], None]] = []
-        """Called within about 2 s of each refusal by an enforced policy."""
+        self.on_denial: Signal[[Denial], None] = Signal()
+        """Emitted within about 2 s of each refusal by an enforced policy."""
         self._node = node
         self._mesh = node.mesh
         self._sources = sources
@@ -78,8 +82,7 @@ class PolicyService:
         self._changed = asyncio.Event()
         self._changed_hosts: set[PeerName] = set()
         self._label_keys: dict[bytes, set[str]] = {}
-        admission.on_change = host.on_change = self.wake
-        sources.on_change.append(self.wake)
+        admission.on_change = self.wake
         self._update_label_keys()
 
     @property
@@ -153,7 +156,7 @@ class PolicyService:
     async def _enforce(self) -> None:
         """Run the enforcer until it has removed all rules. Start over whenever it restarts."""
         refusals_path = self._node.settings[STATE_DIR] / _REFUSALS_FILE
-        async with run_enforcer(refusals_path, self.on_denial) as self.enforcer:
+        async with run_enforcer(refusals_path, self.on_denial.emit) as self.enforcer:
             self.waiting_for = "its enforcer process"
             try:
                 # This overlaps with the process's start. An earlier run's rules must not wait.

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Protocol
 
 from meshnet.feature import Node
+from meshnet.signals import Signal
 
 if TYPE_CHECKING:
     from meshnet.features.policy.messages import Fact
@@ -39,7 +40,7 @@ class Sources:
 
     def __init__(self) -> None:
         self.all: list[Source] = []
-        self.on_change: list[Callable[[], None]] = []
+        self.on_change: Signal[[], None] = Signal()
 
     @property
     def has_policies(self) -> bool:
@@ -51,8 +52,7 @@ class Sources:
 
     def notify(self) -> None:
         """Report that a source's ``has_policies`` has changed."""
-        for callback in list(self.on_change):
-            callback()
+        self.on_change.emit()
 
 
 @asynccontextmanager

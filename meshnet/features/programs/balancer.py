@@ -50,7 +50,7 @@ class ProgramBalancer:
     async def __aenter__(self) -> Self:
         self._writer = await asyncio.to_thread(ModelWriter, [self._compiler.table])
         self._writer.may_split = True  # The table only translates, so it cannot fail open.
-        self._services.backends.flushes.append(self.apply_all)
+        self._stack.enter_context(self._services.backends.flushes.subscribe(self.apply_all))
         await self._stack.enter_async_context(self._services.mesh.answer(TOPIC, self._confirm))
         return self
 

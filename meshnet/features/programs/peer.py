@@ -143,9 +143,7 @@ class PeerProcess:
             await endpoints.put(entry)
         except ValueError as error:
             raise ConfigError(f"invalid labels: {error}") from None
-        services = Services(endpoints)
-        services.backends.open_socket = self._open_socket
-        await enter(services)
+        services = await enter(Services(endpoints, open_socket=self._open_socket))
         balancer = await enter(ProgramBalancer(services, own, self._notify))
         enforcer = await enter(ProgramEnforcer(addresses))
         await enforcer.load()

@@ -76,12 +76,14 @@ async def provide_services(node: Node) -> AsyncIterator[Services]:
     admission = await node.shared(provide_admission).start()
     services = Services(await node.shared(endpoints_of).start())
     backends = services.backends
-    backends.on_label_keys.append(lambda: admission.set_label_keys(backends.label_keys, "services"))
-    backends.flushes.append(wait_applied)
     if supports_services(node.settings):
         get_catalog(node.mesh).set_balancing(None)  # The services load before the balancer opens.
-    async with services:
-        yield services
+    with (
+        backends.on_label_keys.subscribe(lambda keys: admission.set_label_keys(keys, "services")),
+        backends.flushes.subscribe(wait_applied),
+    ):
+        async with services:
+            yield services
 
 
 @asynccontextmanager

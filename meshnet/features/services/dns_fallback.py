@@ -32,9 +32,9 @@ async def report_balancing(mesh: Mesh, balancer: Balancer) -> AsyncIterator[None
         else:
             report()
 
-    balancer.on_change.append(report)
     tasks.spawn(report_first_pass())
     try:
-        yield
+        with balancer.on_change.subscribe(report):
+            yield
     finally:
         await tasks.cancel_all()

@@ -65,11 +65,11 @@ class Follower:
         self._wakeup = asyncio.Event()
         self._tasks = Tasks("services")
         self._catalog = get_catalog(self._mesh)
+        self._stack = contextlib.ExitStack()
 
     async def __aenter__(self) -> Self:
         await self._channel.wait_consistent()
-        self._catalog.has_follower = self._catalog.is_loading = True
-        self._catalog.list_backends = self._list_backends
+        self._stack.enter_context(self._catalog.follow(self._list_backends))
         for key in self._catalog.services.keys() - {id_.key for id_ in self.directory.services}:
             self._catalog.put(key, None)
         self._tasks.spawn(self._watch_events())
@@ -77,7 +77,7 @@ class Follower:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._catalog.has_follower = self._catalog.is_loading = False
+        self._stack.close()
         await self._tasks.cancel_all()
 
     def put_service(self, id_: ServiceId, service: Service | None) -> None:
@@ -107,9 +107,10 @@ class Follower:
         return [BackendSummary(each.addresses, each.state, each.reason) for each in backends]
 
     def _announce(self, ids: set[ServiceId]) -> None:
-        for callback in self._catalog.on_backend_change if ids else ():
-            callback([id_.key for id_ in ids])
-        for subscription in self._subscriptions if ids else ():
+        if not ids:
+            return
+        self._catalog.on_backend_change.emit([id_.key for id_ in ids])
+        for subscription in self._subscriptions:
             subscription.changed |= ids
             subscription.wakeup.set()
 
@@ -139,7 +140,7 @@ class Follower:
             self._announce(self.directory.set_reachability(self._peers.reachable, restarting))
             if not self.loaded.is_set() and self._is_complete():
                 self.loaded.set()
-                self._catalog.is_loading = False
+                self._catalog.set_loaded()
             is_in_transition = restarting or not self.loaded.is_set()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TRANSITION_INTERVAL_S if is_in_transition else None):

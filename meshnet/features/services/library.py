@@ -8,7 +8,8 @@ async with Addresses(mesh) as addresses, Endpoints(addresses) as endpoints:
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Self
 
 from meshnet.features.endpoints.catalog import get_catalog
@@ -29,14 +30,17 @@ class Services:
     """Creates, lists and removes the services of a mesh, as an async context manager.
 
     It needs no root, and balances nothing itself: the nodes do. It also publishes which services
-    select this peer's containers, so a `Mesh` must have only one.
+    select this peer's containers, so a `Mesh` must have only one. ``open_socket`` creates the TCP
+    socket of a health check, given its address family.
 
     The methods that write raise ValueError for an invalid or conflicting option, TimeoutError if no
     address is available, and MeshError for any other failure. They first wait until this peer has
     synced with the mesh; with ``force``, they write even if it has not.
     """
 
-    def __init__(self, endpoints: Endpoints) -> None:
+    def __init__(
+        self, endpoints: Endpoints, *, open_socket: Callable[[int], socket.socket] = socket.socket
+    ) -> None:
         self.endpoints = endpoints
         self.mesh = endpoints.mesh
         self._registry = Registry(endpoints.addresses, self._put_service)
@@ -45,7 +49,7 @@ class Services:
         """All services and their backends. Callers must not modify it."""
         self.loaded = self._follower.loaded
         """Set once `directory` is complete, and no longer awaits what this peer has missed."""
-        self.backends = LocalBackends(self)
+        self.backends = LocalBackends(self, open_socket)
         self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:

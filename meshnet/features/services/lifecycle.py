@@ -112,11 +112,8 @@ async def _wait_for_declaration(node: Node) -> None:
     changed: asyncio.Queue[str] = asyncio.Queue()
     for id_ in endpoints.ids():
         changed.put_nowait(id_)
-    endpoints.on_local_change.append(changed.put_nowait)
-    try:
+    with endpoints.local_changes.subscribe(changed.put_nowait):
         while True:
             entry = endpoints.get(await changed.get())
             if entry and any(key.startswith(DECLARATION_PREFIX) for key, _ in entry.labels):
                 return
-    finally:
-        endpoints.on_local_change.remove(changed.put_nowait)

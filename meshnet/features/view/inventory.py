@@ -50,6 +50,10 @@ class Inventory:
         self._kubernetes: KubernetesServiceTracker | None = None
         self._lock = asyncio.Lock()
 
+    def close(self) -> None:
+        if self._services is not None:
+            self._services.close()
+
     def keys(self) -> list[str]:
         endpoint_keys = (
             _build_endpoint_key(peer, slot) for peer, slots in self._slots.items() for slot in slots

@@ -26,6 +26,7 @@ class KubernetesServiceTracker:
         self._facts = facts
         self._keys: set[str] = set()
         self._viewers = 0
+        self._stack = contextlib.ExitStack()
 
     @contextlib.asynccontextmanager
     async def track(self) -> AsyncIterator[None]:
@@ -37,7 +38,7 @@ class KubernetesServiceTracker:
         async with self._watch.subscribe(_LIST_TIMEOUT_S):
             self._viewers += 1
             if self._viewers == 1:
-                self._watch.on_change.append(self._handle_change)
+                self._stack.enter_context(self._watch.on_change.subscribe(self._handle_change))
             try:
                 async for key in iter_cooperatively(self._watch.services.keys() - self._keys):
                     if (fact := self._build_fact(key)) is not None:
@@ -47,7 +48,7 @@ class KubernetesServiceTracker:
             finally:
                 self._viewers -= 1
                 if not self._viewers:
-                    self._watch.on_change.remove(self._handle_change)
+                    self._stack.close()
                     while self._keys:
                         del self._facts.now[f"service/{self._keys.pop()}"]
 

@@ -67,7 +67,8 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
 
     async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC, recorder)):
         routes = {("GET", "/v1/view"): get_view_info, ("GET", "/v1/view/records"): stream_records}
-        yield Parts(report=report, routes=routes, work=work())
+        with contextlib.closing(recorder.inventory):
+            yield Parts(report=report, routes=routes, work=work())
 
 
 async def _follow_vips(node: Node, recorder: Recorder) -> None:

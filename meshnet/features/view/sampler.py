@@ -85,9 +85,11 @@ class Sampler:
         """Watch the overlay device, and reopen the sample socket when the device changes."""
         if self._mesh.port is None:
             return
-        self._catalog.on_change.append(self._on_service_change)
         try:
-            with ChangeWatcher(self._note_changes) as watcher:
+            with (
+                self._catalog.on_change.subscribe(self._on_service_change),
+                ChangeWatcher(self._note_changes) as watcher,
+            ):
                 get_state = partial(self._get_device_state, watcher)
                 async for device, overlay, networks in poll(get_state, watcher):
                     self.overlay = overlay
@@ -100,7 +102,6 @@ class Sampler:
                     if self._index != (device.index if device else None):
                         await self._attach(device)
         finally:
-            self._catalog.on_change.remove(self._on_service_change)
             await self._attach(None)
 
     def _on_service_change(self, _keys: object) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 
 from meshnet.aio import clock
 from meshnet.features.endpoints.catalog import BackendSummary, ServiceCatalog, ServiceSummary
@@ -20,8 +21,13 @@ class ServiceTracker:
         self._catalog = catalog
         self._facts = facts
         self._stale = set(catalog.services)
-        catalog.on_change.append(self._stale.update)
-        catalog.on_backend_change.append(self._stale.update)
+        self._stack = ExitStack()
+        for signal in (catalog.on_change, catalog.on_backend_change):
+            self._stack.enter_context(signal.subscribe(self._stale.update))
+
+    def close(self) -> None:
+        """Stop following the catalog."""
+        self._stack.close()
 
     async def refresh(self) -> None:
         """Rebuild the facts of the services that have changed. Cancellation loses no change."""

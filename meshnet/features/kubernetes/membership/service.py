@@ -47,7 +47,8 @@ async def run_membership(node: Node, cluster: Cluster) -> None:
     service = MembershipService(node, cluster, store)
     node.mesh.troubles.follow(_TROUBLE_SOURCE, service.find_troubles)
     try:
-        await service.run()
+        with cluster.reporters.subscribe(service.report):
+            await service.run()
     finally:
         node.mesh.troubles.leave(_TROUBLE_SOURCE)
 
@@ -64,8 +65,6 @@ class MembershipService:
         self._dialler = Dialler(node, cluster, self._roster)
         self._reclaimer = Reclaimer(mesh, cluster, self._channel, self._roster)
         self._rotator = KeyRotator(mesh, cluster, self._roster, store) if store else None
-        if self._rotator is not None:
-            cluster.reporters["key_change"] = self._rotator.report
         self._cluster_uid = ""
         self._request_error = ""
 
@@ -85,6 +84,10 @@ class MembershipService:
             self._cluster_uid = await self._identify_cluster()
             if self._rotator is not None:
                 await self._rotator.run(self._cluster_uid)
+
+    def report(self) -> dict[str, object]:
+        """Return the membership's keys of the feature's report section."""
+        return {"key_change": self._rotator.report()} if self._rotator is not None else {}
 
     async def _identify_cluster(self) -> str:
         while True:

@@ -52,14 +52,14 @@ async def provide_source(node: Node) -> AsyncIterator[PolicySource]:
         had_policies=read_marker(state_dir) if is_enabled else None,
         unguarded_namespaces=node.settings[UNGUARDED_NAMESPACES],
     )
-    cluster.listeners.append(source.handle_message)
     sources.add(source)
     if is_enabled:  # The policy's own hook then puts the facts in force.
         admission.hooks.insert(0, partial(_admit_port, PodAdmission(cluster, source)))
     tasks = Tasks("kubernetes")
     tasks.spawn(_maintain_marker(source, state_dir))
     try:
-        yield source
+        with cluster.on_message.subscribe(source.handle_message):
+            yield source
     finally:
         await tasks.cancel_all()
 

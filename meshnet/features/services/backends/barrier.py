@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 
 from meshnet.aio.hosts.calls import (
     CallError,
@@ -22,6 +22,7 @@ from meshnet.errors import DeliveryError
 from meshnet.features.services.backends.store import ServiceStore
 from meshnet.features.services.model import READY, RESTARTING, ServiceId
 from meshnet.ids import SUPPORTS_SERVICES, PeerName
+from meshnet.signals import Signal
 from meshnet.troubles import join_names
 from meshnet.wire.cursor import sanitise
 
@@ -39,9 +40,7 @@ Drained = Mapping[ServiceId, Sequence[str]]
 class DrainBarrier:
     """Both sides of the RPC. It awaits ``flushes`` once the directory has the drained state."""
 
-    def __init__(
-        self, services: ServiceStore, flushes: Sequence[Callable[[], Awaitable[object]]]
-    ) -> None:
+    def __init__(self, services: ServiceStore, flushes: Signal[[], Awaitable[object]]) -> None:
         self._services = services
         self._mesh = services.endpoints.mesh
         self._flushes = flushes
@@ -108,7 +107,7 @@ class DrainBarrier:
             if not is_in_use():
                 break
         try:
-            for flush in tuple(self._flushes):
+            for flush in self._flushes:
                 await flush()
         except DeliveryError as error:
             return str(error)

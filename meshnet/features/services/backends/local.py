@@ -38,6 +38,7 @@ from meshnet.features.services.backends.readiness import (
 from meshnet.features.services.backends.store import ServiceStore
 from meshnet.features.services.model import READY, Definition, ServiceId
 from meshnet.ids import Address
+from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 
 # The status of a bridge port that the node has not read yet.
@@ -75,16 +76,15 @@ class _Container:
 class LocalBackends:
     """Selects, checks and drains this peer's containers, as an async context manager."""
 
-    def __init__(self, services: ServiceStore) -> None:
+    def __init__(self, services: ServiceStore, open_socket: Callable[[int], socket.socket]) -> None:
         self.label_keys: frozenset[str] = frozenset()
         """The label keys that selectors name, which must not be truncated from records."""
-        self.on_label_keys: list[Callable[[], None]] = []
-        """Called when `label_keys` has changed."""
-        self.flushes: list[Callable[[], Awaitable[object]]] = []
+        self.on_label_keys: Signal[[frozenset[str]], None] = Signal()
+        """Emits `label_keys` when they have changed."""
+        self.flushes: Signal[[], Awaitable[object]] = Signal()
         """Awaited before a drain is confirmed. Each returns once its owner, such as the balancer,
         has applied the directory's current state, and raises DeliveryError if it cannot."""
-        self.open_socket: Callable[[int], socket.socket] = socket.socket
-        """Creates the TCP socket of a health check, given its family. Set it before entering."""
+        self._open_socket = open_socket
         self._services = services
         self._endpoints = services.endpoints
         self._mesh = services.endpoints.mesh
@@ -104,14 +104,13 @@ class LocalBackends:
         self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        self._prober = Prober(self._mesh.interface, self.open_socket)
+        self._prober = Prober(self._mesh.interface, self._open_socket)
         await asyncio.to_thread(self._drains.load, self._mesh.state, set(self._endpoints.ids()))
         await self._stack.enter_async_context(
             self._mesh.answer(barrier.TOPIC, self._barrier.handle_rpc)
         )
         self._stack.push_async_callback(self._tasks.cancel_all)
-        self._endpoints.on_local_change.append(self._mark_dirty)
-        self._stack.callback(self._endpoints.on_local_change.remove, self._mark_dirty)
+        self._stack.enter_context(self._endpoints.local_changes.subscribe(self._mark_dirty))
         self._tasks.spawn(self._guard.watch_peers())
         self._tasks.spawn(self._follow_services())
         self._tasks.spawn(self._process_changes())
@@ -193,8 +192,7 @@ class LocalBackends:
                 self._declarer.update(id_, is_commanded=is_commanded)
             if self._matcher.label_keys.keys() != self.label_keys:
                 self.label_keys = frozenset(self._matcher.label_keys)
-                for callback in self.on_label_keys:
-                    callback()
+                self.on_label_keys.emit(self.label_keys)
             self._is_indexed.set()
 
     def _put_definition(self, id_: ServiceId, definition: Definition | None) -> None:

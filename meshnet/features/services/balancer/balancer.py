@@ -30,6 +30,7 @@ from meshnet.ids import Address, Interface
 from meshnet.linux import kernel
 from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 from meshnet.linux.firewall.incremental.writer import ModelWriter
+from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 from meshnet.wire.packets import VIP_MAC
 
@@ -55,8 +56,8 @@ class Balancer:
     """
 
     def __init__(self, node: Node, services: Services) -> None:
-        self.on_change: list[Callable[[], None]] = []
-        """Called whenever `can_balance` has changed."""
+        self.on_change: Signal[[], None] = Signal()
+        """Emitted whenever `can_balance` has changed."""
         self.can_balance: bool | None = None if node.mesh.interface else True
         """None until a pass has had a service to balance."""
         self.write_error = ""
@@ -95,8 +96,7 @@ class Balancer:
         if has_tables(interface):
             self._inheritance = found = await asyncio.to_thread(read_inheritance, interface)
             self._host.resume(found.hairpin_ports, has_published_ports=found.has_published_ports)
-        firewall.on_applied.append(self._wakeup.set)
-        self._stack.callback(firewall.on_applied.remove, self._wakeup.set)
+        self._stack.enter_context(firewall.on_applied.subscribe(self._wakeup.set))
         self._mesh.set_neighbours(self._find_mac)
         self._stack.callback(self._stop_proxying)
         return self
@@ -342,8 +342,7 @@ class Balancer:
     def _set_can_balance(self, can_balance: bool | None) -> None:
         if can_balance != self.can_balance:
             self.can_balance = can_balance
-            for callback in list(self.on_change):
-                callback()
+            self.on_change.emit()
 
 
 def _write_and_repair(writer: ModelWriter) -> None:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable
+from typing import TYPE_CHECKING, ParamSpec
 
 from meshnet.aio import clock
 from meshnet.feature import Node
@@ -15,11 +16,12 @@ from meshnet.features.dns import provide_dns_service
 from meshnet.features.policy import provide_policy
 from meshnet.features.view.failure_log import DENIED, LOOKUP, MAX_FAILURES, Failure, FailureLog
 from meshnet.features.view.flow_meter import OUTSIDE
+from meshnet.signals import Signal
 
 if TYPE_CHECKING:
     from meshnet.features.policy.messages import Denial
 
-T = TypeVar("T")
+P = ParamSpec("P")
 
 
 async def follow_failures(node: Node, log: FailureLog) -> None:
@@ -55,10 +57,7 @@ async def follow_failures(node: Node, log: FailureLog) -> None:
             await asyncio.sleep(0)  # A whole batch would delay frames.
 
 
-async def _subscribe(callbacks: list[T], callback: T) -> None:
-    """Keep ``callback`` in ``callbacks`` until the task is cancelled."""
-    callbacks.append(callback)
-    try:
+async def _subscribe(signal: Signal[P, None], callback: Callable[P, None]) -> None:
+    """Subscribe ``callback`` until the task is cancelled."""
+    with signal.subscribe(callback):
         await asyncio.Event().wait()
-    finally:
-        callbacks.remove(callback)

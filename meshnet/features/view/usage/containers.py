@@ -61,7 +61,8 @@ class ContainerMonitor:
         self._locator: CgroupLocator | None = None
         self._updated_at = self._scanned_at = self._swept_at = -math.inf
         self._budget = TokenBucket(_BURST_S, clock.now())
-        ports.endpoints.on_local_change.append(self._changed.add)
+        self._stack = contextlib.ExitStack()
+        self._stack.enter_context(ports.endpoints.local_changes.subscribe(self._changed.add))
         # Without the cpu controller no container has a CPU limit, so the view loses nothing.
         missing = {
             each for each, is_enabled in probe_cgroup_controllers().items() if not is_enabled
@@ -69,7 +70,7 @@ class ContainerMonitor:
         kernel.worked_around.update(missing - {kernel.CPU_CGROUP})
 
     def close(self) -> None:
-        self._ports.endpoints.on_local_change.remove(self._changed.add)
+        self._stack.close()
         self._files.close()
 
     async def update(self, *, is_watched: bool, is_sample_due: bool) -> None:
