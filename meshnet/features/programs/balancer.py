@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Self
 
@@ -83,9 +82,7 @@ class ProgramBalancer:
             if not compiler.table.skeleton:
                 if not self._services.directory.services:
                     return
-                compiler.set_addresses(self._own)
-                # Only published ports need the mark, and a user namespace may not alter packets.
-                compiler.table.skeleton = re.sub(r".* dscp set .*\n", "", compiler.table.skeleton)
+                compiler.set_addresses(self._own, publishes=False)
             for id_ in ids:
                 compiler.compile(id_, clock.now())
             compiler.expire(clock.now())

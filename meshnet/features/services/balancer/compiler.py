@@ -67,14 +67,18 @@ class Compiler:
         self._held_until: dict[tuple[str, bytes], float] = {}
         """The set and the key of each element that has outlived its service or backend."""
 
-    def set_addresses(self, addresses: Iterable[Interface]) -> set[ServiceId]:
+    def set_addresses(
+        self, addresses: Iterable[Interface], *, publishes: bool = True
+    ) -> set[ServiceId]:
         """Replace the host's overlay addresses, and return the services to compile again.
 
         The table exists only while there is an address.
         """
         own = list(addresses)
         self._networks = list(dict.fromkeys(each.network for each in own))
-        skeleton = rules.build_skeleton(self._interface, [a.ip for a in own], self._networks)
+        skeleton = rules.build_skeleton(
+            self._interface, [a.ip for a in own], self._networks, publishes=publishes
+        )
         self.table.skeleton = skeleton if own else ""
         return self.list_services()
 

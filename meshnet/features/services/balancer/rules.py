@@ -229,8 +229,17 @@ def get_chain(suffix: str, slots: int) -> str:
     return f"pick{suffix}_{slots}"
 
 
-def build_skeleton(interface: str, own: Collection[Address], overlay: Collection[Network]) -> str:
-    """Build the chains for a host that has the ``own`` addresses on the ``overlay`` networks."""
+def build_skeleton(
+    interface: str,
+    own: Collection[Address],
+    overlay: Collection[Network],
+    *,
+    publishes: bool = True,
+) -> str:
+    """Build the chains for a host that has the ``own`` addresses on the ``overlay`` networks.
+
+    Only a host that ``publishes`` ports marks packets, which a user namespace does not permit.
+    """
     versions = []
     for version, ip in IP_FAMILIES.items():
         networks = [each for each in overlay if each.version == version]
@@ -243,7 +252,7 @@ def build_skeleton(interface: str, own: Collection[Address], overlay: Collection
                 "interface": interface,
                 "l4": _L4,
                 "counting": _COUNTING,
-                "dscp": OUTSIDER_DSCP,
+                "dscp": OUTSIDER_DSCP if publishes else _OMITTED,
                 "own": next((each for each in own if each.version == version), _OMITTED),
                 "overlay": format_list(merged) if merged else _OMITTED,
             }
