@@ -125,22 +125,27 @@ def test_diagnose_names_the_first_failing_check(lab):
 def test_same_host_udp_ping_and_egress_flows_are_sampled(lab):
     host_2 = lab.two.address()
     with contextlib.ExitStack() as stack:
-        stack.enter_context(iperf(lab.web, lab.cache, lab.cache.address, 6379, "-R", "-b", "2M"))
-        stack.enter_context(iperf(lab.db, lab.web, lab.web.address, 514, "--udp", "-b", "1M"))
+        stack.enter_context(iperf(lab.web, lab.cache, lab.cache.address, 6379, "-Rt60", "-b2M"))
+        stack.enter_context(iperf(lab.db, lab.web, lab.web.address, 514, "-ut60", "-b1M"))
         pingers = [
             lab.cache.start("ping", "-i0.1", host_2),
             # Routed to the gateway, which drops it.
             lab.cache.start("ping", "-i0.1", "192.0.2.99"),
         ]
         stack.callback(terminate, pingers)
+        download = "web", "cache", "tcp", 6379
         expected = {
-            ("web", "cache", "tcp", 6379),
+            download,
             ("db", "web", "udp", 514),
             ("cache", "host-2", "icmp", 0),
             ("cache", "outside", "icmp", 0),
         }
-        state = lab.view.wait_for(lambda s: expected <= s.flows().keys(), "all four flows")
-    out, back = state.flows()["web", "cache", "tcp", 6379]
+        # The first report of the download may cover only its handshake.
+        state = lab.view.wait_for(
+            lambda s: expected <= s.flows().keys() and sum(s.flows()[download]) > 1e6,
+            "all four flows, and the download's data",
+        )
+    out, back = state.flows()[download]
     assert back > 100 * out
     kinds = {name: thing["kind"] for name, thing in state.named("things").items()}
     assert kinds == {"host-2": "host", "outside": "address"} | dict.fromkeys(
