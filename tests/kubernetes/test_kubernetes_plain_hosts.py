@@ -1,10 +1,11 @@
-"""A host outside the cluster, and a Docker container on it, join the mesh and reach pods."""
+"""A host outside the cluster, and a Docker container and a program on it, reach pods."""
 
 from __future__ import annotations
 
 import base64
 import json
 import sys
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 import pytest
@@ -83,10 +84,16 @@ def find_address(add_on, **fields):
     return wait_until(find, f"the endpoint {fields}")
 
 
-def test_plain_host_and_docker_container_reach_pods(add_on, pods, host):
+def test_plain_host_program_and_docker_container_reach_pods(add_on, pods, host):
     address = find_address(add_on, host="plain", kind="host", state="ok")
     for pod in pods.values():
         assert fetch_from(host, target=pod.address) == (pod.name, address)
+
+    program = (MESHNET, "run", "--key-file=/run/key", f"--peer={get_node_address('n2')}")
+    name, client = fetch_from(host, *program, target=pods["d"].address)
+    assert name == "d"
+    assert client != address
+    assert ip_address(client) in ip_network(POD_RANGE)
 
     wait_until(lambda: host.run("docker", "version"), "dockerd")
     host.shell(

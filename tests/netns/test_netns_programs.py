@@ -493,6 +493,7 @@ def test_a_program_initialises_no_range_beside_nodes(site):
                 ("rm /dev/net/tun", "", "true", 125, "--device"),
                 # The limit belongs to the test's own user namespace.
                 ("true", "echo 0 >/proc/sys/user/max_net_namespaces", "true", 125, "user.max_"),
+                ("true", "export MESHNET_PASSWORD=another-password", "true", 125, "secret"),
                 ("true", "", "--name a/b true", 125, "letters"),
                 ("true", "", "--subnet 192.0.2.0/24 true", 125, "range"),
                 ("true", "", "/nonexistent", 127, "/nonexistent"),
