@@ -106,7 +106,7 @@ fi
 
 if [ "$suite" = system ]; then
   # The tier kubernetes leaves a core idle. The guest of vm and the pages of browser have virtual clocks, so they use it.
-  { niceness=19 tier vm && tier browser; } &
+  { niceness=5 tier vm && tier browser; } &
   tier kubernetes
   wait
   # These tiers need all cores to meet their deadlines. User-Mode Linux boots one guest per core.

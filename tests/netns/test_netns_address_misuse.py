@@ -15,6 +15,7 @@ from meshnet.linux.netns import get_netns_path
 from netns import tools
 from netns.attaching import Site
 from netns.tools import mac_address, raw_socket, wait_until
+from support.matrix import deep_only
 
 PATHS = {"user space": (), "fast path": ("--fastpath", "vxlan", "--trusted-subnets", "0.0.0.0/0")}
 FLOATING = ("10.47.0.100", "fd99::100")
@@ -61,6 +62,7 @@ def is_reported(host, id_, *words):
     return any(all(word in row["text"] for word in words) for row in list_troubles(host, id_))
 
 
+@deep_only(cases=["user space"])
 def test_misused_addresses_are_reported_until_they_are_released(hosts):
     site, one, other = hosts
     names = ("web", "silent", "forger", "clone", "twin")
@@ -101,6 +103,7 @@ def test_misused_addresses_are_reported_until_they_are_released(hosts):
     assert web.reaches(copy.address)
 
 
+@deep_only(cases=["fast path"])
 def test_failovers_and_arp_flux_are_not_reported_but_a_concurrent_conflict_is(hosts):
     site, one, other = hosts
     active, standby = one.attach(site.box()), other.attach(site.box())

@@ -38,6 +38,7 @@ def is_unreachable(host, nickname):
     return any(row["gone"] for row in host.report()["peers"] if row["nickname"] == nickname)
 
 
+@deep_only
 def test_containers_keep_addresses_when_all_hosts_lose_state(site):
     one, other = site.pair(*SMALL_RANGE)
     web, db = one.attach(site.box()), other.attach(site.box())
@@ -104,6 +105,7 @@ def test_rolling_reset_leaks_no_address(site):
     assert hosts[0].get_endpoints().keys() == addresses
 
 
+@deep_only
 def test_removing_a_dead_host_releases_its_addresses_and_endpoints(site):
     one, other = site.pair(*SMALL_RANGE)
     web, third = one.attach(site.box()), site.host(3, *AUTO, *SMALL_RANGE, target=1)

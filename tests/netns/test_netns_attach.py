@@ -19,6 +19,7 @@ from netns.tools import (
     pings,
     wait_until,
 )
+from support.matrix import deep_only
 
 EXTERNAL = Underlay.ipv4(3)
 """An underlay host without a node, which can reply only to masqueraded traffic."""
@@ -268,6 +269,7 @@ def test_attach_without_a_bridge_fails_without_starting_ipam(site):
     assert not (host.directory / "state" / "ipam").exists()
 
 
+@deep_only(cases=["meshbr0-reset", "meshbr0-kill and reset", "theirs-detach and stop"])
 @pytest.mark.parametrize("end", ["detach and stop", "reset", "kill and reset"])
 @pytest.mark.parametrize("bridge", ["meshbr0", "theirs"])
 def test_host_network_state_is_restored(site, end, bridge):
@@ -294,6 +296,7 @@ def test_host_network_state_is_restored(site, end, bridge):
     assert devices(web) == {"lo"}
 
 
+@deep_only(cases=["stop"])
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_containers_outlive_the_node_and_stale_addresses_are_released(site, end):
     one, other = site.pair()

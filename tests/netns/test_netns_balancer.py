@@ -27,7 +27,7 @@ from netns.firewalls import attach_with_published_port, connects
 from netns.policies import DATA_PATHS, post_policy, wait_in_force
 from netns.services import TIMEOUT_S, Backend, Reply, query_tcp, query_udp
 from netns.tools import raw_socket, tcp_listener, wait_until
-from support.matrix import sample
+from support.matrix import deep_only, sample
 from support.view_client import run_view
 
 POLICY = '[far]\nselect = "role=far"\naccept = [{{ from = "{}", ports = [8080, "8080/udp"] }}]\n'
@@ -65,6 +65,7 @@ def query_both(client, address, port=80):
     return reply
 
 
+@deep_only(cases=["vxlan"])
 @on_both_paths
 def test_backends_see_the_clients_address_except_in_a_hairpin(lab):
     own, host = list_addresses(lab.client), list_host_addresses(lab.a)

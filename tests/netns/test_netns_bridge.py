@@ -49,6 +49,7 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
+from support.matrix import deep_only
 
 
 @pytest.fixture(scope="module")
@@ -311,6 +312,7 @@ def assert_no_ping_lost(source: Container, target: Container, directory: Path) -
     assert " 0% packet loss" in output.read_text(), output.read_text()
 
 
+@deep_only(cases=["stopped"])
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
 def test_bridge_in_use_outlives_the_node_and_is_adopted(
     tmp_path: Path, end: signal.Signals
@@ -360,6 +362,7 @@ def test_bridge_in_use_outlives_the_node_and_is_adopted(
         assert snapshot(host) == before
 
 
+@deep_only
 def test_old_bridge_in_use_coexists_with_a_new_one_until_reset(
     tmp_path: Path,
 ) -> None:
@@ -415,6 +418,7 @@ def reset(node: Node, expected_warning: str = "") -> str:
     return result.stdout
 
 
+@deep_only(cases=["meshbr0-killed", "br7-running"])
 @pytest.mark.parametrize("state", ["running", "killed"])
 @pytest.mark.parametrize("bridge", [BRIDGE, "br7"])
 def test_reset_restores_the_host(tmp_path: Path, state: str, bridge: str) -> None:
@@ -449,6 +453,7 @@ def test_bridge_of_a_peer_that_lost_its_state_is_adopted(tmp_path: Path) -> None
         assert snapshot(host) == before
 
 
+@deep_only(cases=["stopped"])
 @pytest.mark.parametrize("death", ["stopped", "killed and restarted"])
 def test_external_bridge_is_joined_and_restored(tmp_path: Path, death: str) -> None:
     with Underlay(1) as underlay:

@@ -89,7 +89,8 @@ def test_another_checkout_is_measured_through_a_relay(scratch: Path) -> None:
     assert results["rtt-ipv6-outside"]["tunnels"]["before"]["rounds"][0]["p50_ms"] > 0.0
 
 
-@pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=deep_only), signal.SIGKILL])
+@deep_only
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_interrupted_benchmark_leaves_nothing_behind(scratch: Path, number: signal.Signals) -> None:
     # A shell starts background jobs with SIGINT ignored, and their children would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)

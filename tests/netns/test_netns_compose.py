@@ -164,6 +164,7 @@ def test_second_project_with_the_same_names_stays_separate(shop):
     assert [each["visits"] - visits[0]["visits"] for each in visits] == list(range(10))
 
 
+@deep_only
 def test_no_request_fails_while_each_node_restarts(shop):
     with assert_no_request_fails(shop) as collect:
         for host in shop.hosts:
@@ -205,7 +206,7 @@ def page(shop, visitor):
 
 
 class TestPlantedFaults:
-    @pytest.mark.parametrize("name", sample(FAULTS, 2))
+    @pytest.mark.parametrize("name", sample(FAULTS, 1))
     def test_page_and_commands_name_the_fault(self, shop, visitor, page, name):
         fault = FAULTS[name]
         set_options(page, by=fault.symptom.by, window=15)

@@ -36,6 +36,7 @@ from netns.tools import (
     wait_for_stable_addresses,
     wait_until,
 )
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
 
@@ -99,6 +100,7 @@ def test_new_holder_of_an_address_receives_no_replies_for_the_previous_one(site)
             assert receive_all(successor, 0.5) == []
 
 
+@deep_only(cases=["promiscuous-0", "plain-1"])
 @pytest.mark.parametrize("bridge_filtering", [0, 1])
 @pytest.mark.parametrize("mode", ["on", "off"], ids=["promiscuous", "plain"])
 def test_published_port_is_reached_from_the_bridge_exactly_once(site, bridge_filtering, mode):

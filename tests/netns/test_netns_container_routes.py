@@ -201,6 +201,7 @@ def test_only_mesh_containers_enter_the_overlay_from_the_gateway_bridge(docker):
     assert docker.run("docker exec stranger busybox timeout 2 wget -qO- 10.33.9.9").returncode
 
 
+@deep_only
 def test_gateway_bridge_keeps_strict_rp_filter_for_other_sources(docker):
     sysctl = "net.ipv4.conf.docker_gwbridge.rp_filter"
 

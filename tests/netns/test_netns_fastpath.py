@@ -74,11 +74,13 @@ class TestVxlan(FastPathContract):
 
 
 # TestVxlan runs these, which depend little on the driver.
+@deep_only("test_driver_satisfies_the_fast_path_interface", cases=["ipv6"])
 @deep_only(*SLOW_CONTRACT_TESTS)
 class TestOpenVSwitchInUserSpace(OpenVSwitchContract):
     foreign_devices = {"nic0", "ovs-netdev"}  # noqa: RUF012  (a ClassVar of the base)
 
 
+@deep_only
 def test_killed_switch_is_reused_after_restart_and_cleaned_up() -> None:
     with Underlay(1) as underlay, contextlib.ExitStack() as stack:
         [host] = underlay.hosts

@@ -25,6 +25,7 @@ from netns.firewalls import (
     set_sysctls,
 )
 from netns.tools import Capture, in_namespace, pings, wait_until
+from support.matrix import deep_only
 
 HOST, GATEWAY, PORT = Underlay.ipv4(1), Underlay.ipv4(3), 9000
 PROBE_PORT = (61783).to_bytes(2, "big")
@@ -92,6 +93,7 @@ BLOCKING = {
 }
 
 
+@deep_only(cases=["iptables-legacy"])
 @pytest.mark.parametrize("name", BLOCKING)
 def test_drops_are_found_without_traffic_and_the_command_ends_them(site, name):
     setup = Setup(site, BLOCKING[name])
@@ -137,6 +139,7 @@ def test_firewall_that_passes_real_traffic_is_not_reported_after_later_changes(s
     assert_no_trouble_arises(setup.node)
 
 
+@deep_only(cases=["accept"])
 @pytest.mark.parametrize("verdict", ["accept", "reject"])
 def test_probes_are_few_and_stay_within_the_host(site, verdict):
     setup = Setup(site, "true")
@@ -198,6 +201,7 @@ def ufw_host(site):
         yield host
 
 
+@deep_only
 def test_joining_host_is_told_its_own_ports_for_ufw_that_allows_forwarding(site, ufw_host):
     ufw_host.check_output("ufw default allow routed")
     ufw_host.enable("ufw")

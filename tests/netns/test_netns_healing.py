@@ -22,12 +22,14 @@ from netns.tools import (
     wait_until,
 )
 from support.limits import report_measurement
+from support.matrix import deep_only
 
 HEALED_WITHIN_S = 3.0
 MAX_REPLIES_IN_FLIGHT = 10
 SEED, JOINER = 0, 1
 
 
+@deep_only(cases=["no configured peer-immediate restart", "configured peer-restart after 5 s"])
 @pytest.mark.timed
 @pytest.mark.parametrize("dead_s", [0.0, 5.0], ids=["immediate restart", "restart after 5 s"])
 @pytest.mark.parametrize("victim", [SEED, JOINER], ids=["no configured peer", "configured peer"])

@@ -17,6 +17,7 @@ from meshnet.linux.monitor import ChangeSocket, LinkCache
 from netns.attaching import AUTO, Site
 from netns.test_netns_plugins import BIN, cni, get_error_code, get_netns_path, netavark
 from netns.tools import devices, environment, get_error_line, in_namespace, meshnet
+from support.matrix import deep_only
 
 # Binds a port, and runs the plugin through a program called netavark, as podman 5.3 does.
 RUNTIME = """import socket, subprocess, sys
@@ -172,6 +173,7 @@ def test_link_cache_follows_changes_and_survives_lost_notifications(site):
             assert set(in_namespace(box, cache.get)) == set(in_namespace(box, list_links))
 
 
+@deep_only
 def test_full_bridge_is_named_and_accepts_a_container_once_a_port_is_free(site):
     host, box = site.one, site.box()
     used = host.namespace.run("ip", "-o", "link", "show", "master", "meshbr0").stdout.count("\n")

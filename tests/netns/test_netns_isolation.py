@@ -24,6 +24,7 @@ from netns.routing import (
     wait_for_rules,
 )
 from netns.tools import Capture, get_error_line, in_namespace, mac_address, udp_socket, wait_until
+from support.matrix import deep_only
 
 HOST, OUTSIDE = Underlay.ipv4(1), Underlay.ipv4(3)
 VXLAN_PORT = 6784
@@ -120,6 +121,7 @@ def test_part_of_the_range_that_is_routed_outside_is_unaffected(site):
     assert call(lan, namespace, "10.40.0.1") == lan.address
 
 
+@deep_only(cases=["0"])
 @pytest.mark.parametrize("bridge_filtering", [0, 1])
 def test_exposed_network_reaches_containers_on_all_hosts(site, bridge_filtering):
     namespace, settings = site.underlay.hosts[0], site.directory / "settings.toml"
@@ -161,6 +163,7 @@ def test_only_an_exposure_that_names_a_container_bridge_opens_it(site):
     assert not delivers(web, shop, shop.address)
 
 
+@deep_only(cases=["iptables-legacy"])
 @pytest.mark.parametrize("program", ["", "iptables", "iptables-legacy"])
 def test_egress_opens_neither_other_bridges_nor_routing_for_other_hosts(
     site, program, tmp_path, monkeypatch
@@ -215,6 +218,7 @@ def test_no_isolation_leaves_inbound_traffic_to_dockers_firewall(site):
     assert not delivers(web, shop, shop.address)
 
 
+@deep_only(cases=["no-isolation"])
 @pytest.mark.parametrize("options", [(), ("--no-isolation",)], ids=["isolated", "no-isolation"])
 def test_bridge_without_an_address_is_confined_behind_firewalld(site, options):
     namespace = site.underlay.hosts[0]
@@ -281,6 +285,7 @@ def test_overlay_is_isolated_although_attach_cannot_start(site, monkeypatch):
     wait_until(lambda: "-o meshbr0" in host.namespace.run(*accepts).stdout, 30, "bridged traffic")
 
 
+@deep_only(cases=["0"])
 @pytest.mark.parametrize("bridge_filtering", [0, 1])
 def test_container_on_a_subnet_may_reply_through_its_runtimes_bridge(site, bridge_filtering):
     namespace = site.underlay.hosts[0]

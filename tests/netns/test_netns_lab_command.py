@@ -45,6 +45,7 @@ def get_connected_peers(lab: LabCommand, host: int) -> set[str]:
     return set()
 
 
+@deep_only
 def test_mesh_reacts_to_cut_heal_kill_start_and_rebind(lab: LabCommand) -> None:
     wait_until(lambda: get_connected_peers(lab, 1) == {"h2", "h3"}, 30, "a full mesh")
     lab.control("cut", "h2")

@@ -27,6 +27,7 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
+from support.matrix import deep_only
 
 PINGS = 1000
 # Eight standard deviations of the binomial distribution: a false failure has probability 10^-15.
@@ -103,6 +104,7 @@ def measure_udp_mbit(underlay: Underlay, count: int) -> float:
 # Loss, delay, rate.
 
 
+@deep_only(cases=["bridge"])
 @pytest.mark.parametrize(
     ("percent", "delay_s"), [(20.0, 0.0), (5.0, 0.001)], ids=["bridge", "emulator"]
 )
@@ -321,6 +323,7 @@ def test_replies_pass_the_nat_until_the_mapping_is_flushed(behind_nat: Underlay)
     assert len(set(ports)) == 3
 
 
+@deep_only(cases=["one"])
 @pytest.mark.parametrize("nat", [[3], [2, 3]], ids=["one", "two"])
 def test_hosts_behind_nat_join_the_mesh(nat: list[int]) -> None:
     with LabMesh(3, behind_nat=nat) as mesh:

@@ -168,7 +168,8 @@ def running_impaired_lab(machine: Machine) -> Iterator[subprocess.Popen[bytes]]:
         lab.wait()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGKILL, marks=deep_only)])
+@deep_only
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_impaired_lab_leaves_the_host_unchanged(machine: Machine, number: signal.Signals) -> None:
     before = machine.snapshot()
     with running_impaired_lab(machine) as lab:

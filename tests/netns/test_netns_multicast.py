@@ -88,6 +88,7 @@ def count_large_packets(capture):
     return protocols.count(socket.IPPROTO_UDP)
 
 
+@deep_only
 @pytest.mark.timed
 def test_of_ten_hosts_only_the_subscriber_receives_the_stream(stack):
     source, viewer, *others = start_mesh(stack, 10, options=()).hosts

@@ -19,6 +19,7 @@ from netns.test_netns_upgrade import (
     unpack_previous_release,
 )
 from netns.tools import udp_socket, wait_until
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())
 
@@ -36,6 +37,7 @@ def send_query(udp, name):
     return None
 
 
+@deep_only
 def test_names_resolve_during_an_upgrade_and_restarts_and_end_after_a_shutdown(site):
     one = start_host(site, 1, CURRENT_RELEASE)
     other = start_host(site, 2, unpack_previous_release(site), Underlay.ipv4(1))

@@ -98,6 +98,7 @@ def test_joining_host_adopts_the_mtu_and_both_keep_it(scratch):
             assert node.stop() == 0
 
 
+@deep_only
 def test_existing_mesh_keeps_its_mtu_and_names_the_one_that_fits(scratch):
     with Site(scratch, 1420, 1420) as site:
         first = site.start(1, *VXLAN, release=site.unpack_former_release())

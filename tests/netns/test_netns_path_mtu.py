@@ -16,7 +16,7 @@ import pytest
 from meshnet.cli.lab.mesh import LabHost, LabMesh
 from meshnet.cli.lab.partitions import port_name
 from netns.tools import pings, tcp_connection, tcp_listener, wait_until
-from support.matrix import IS_DEEP
+from support.matrix import IS_DEEP, deep_only
 
 # In descending order: a decrease is detected immediately, an increase only by periodic probes.
 IPV4_SIZES = range(9000, 999, -50) if IS_DEEP else (9000, 4999, 1450, 1280, 1000)
@@ -88,6 +88,7 @@ def transfer(mesh: LabMesh, mid_transfer: Callable[[], None] = lambda: None) -> 
     return longest_s
 
 
+@deep_only(cases=["IPv6"])
 @pytest.mark.timeout(SIZE_TIMEOUT_S * len(IPV4_SIZES))
 @pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
 def test_path_mtu_is_discovered_and_data_arrives_intact(ipv6: bool) -> None:

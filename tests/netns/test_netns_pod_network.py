@@ -28,6 +28,7 @@ from netns.routing import (
     set_sysctls,
 )
 from netns.tools import devices, in_namespace, tcp_listener, udp_socket, wait_until
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
 
@@ -163,6 +164,7 @@ def test_restart_fails_no_command_and_a_long_outage_fails_status(site, plugin):
     assert set(host.get_allocations()) == {host.address(), new.address}
 
 
+@deep_only(cases=["iptables-legacy-off"])
 @pytest.mark.parametrize(
     ("iptables", "fast_path"), [("", "off"), ("iptables-nft", "vxlan"), ("iptables-legacy", "off")]
 )

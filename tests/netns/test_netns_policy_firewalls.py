@@ -18,7 +18,7 @@ from netns.firewalls import FirewallHost, find_firewall_troubles, find_skip_reas
 from netns.policies import DATA_PATHS, apply_policy, attach_labelled, wait_for_data_path
 from netns.probes import TIMEOUT_S, Prober, list_probes
 from netns.tools import in_namespace, wait_until
-from support.matrix import sample
+from support.matrix import deep_only, sample
 
 POLICY = '[db]\nselect = "service=db"\naccept = [{ from = "service=api" }]\n'
 DROPS = "iptables{0} -A FORWARD -j REJECT; ip6tables{0} -P FORWARD DROP"
@@ -73,6 +73,7 @@ def apply_remedies(host, shell):
     wait_until(is_remedied, TIMEOUT_S, "the end of the firewall's troubles")
 
 
+@deep_only(cases=["iptables-0-user"])
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("firewall", "sysctls", "data_path"), sample(CASES, 2))
 def test_first_policy_refuses_only_what_it_should(site, firewall, sysctls, data_path, monkeypatch):

@@ -24,6 +24,7 @@ from netns.policies import DATA_PATHS, attach_labelled, post_policy, start_hosts
 from netns.probes import TIMEOUT_S, Probe, Prober, list_probes
 from netns.routing import FORWARDING, add_network, receive_all, set_sysctls
 from netns.tools import Capture, raw_socket, udp_socket, wait_until
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
 
@@ -149,6 +150,7 @@ def test_no_forged_frame_passes_with_a_policy_and_each_passes_without(site, data
         wait_until(lambda n=number: shop.send_to_lldp_address(n)[0], TIMEOUT_S, "the MAC moves")
 
 
+@deep_only(cases=["option"])
 @pytest.mark.parametrize("switch", ["file", "option"])
 def test_the_guards_work_without_a_policy(site, switch):
     shop = Shop(site, "user", *["--port-guards"] * (switch == "option"))

@@ -24,7 +24,7 @@ from netns.probes import TIMEOUT_S, Probe, Prober
 from netns.routing import FORWARDING, set_sysctls
 from netns.tools import wait_until
 from support.kubernetes_objects import make_namespace
-from support.matrix import IS_DEEP
+from support.matrix import IS_DEEP, deep_only
 from support.networkpolicy import cases, generator, oracle
 from support.networkpolicy.cases import CASES, NODES, OUTSIDE, Case
 from support.networkpolicy.overlay import is_allowed_on_mesh, needs_sandbox
@@ -164,6 +164,7 @@ def assert_verdicts(cluster, case, connections):
             raise AssertionError(f"{case.rule}: {case.name}: {error}") from None
 
 
+@deep_only(cases=["vxlan"])
 def test_the_truth_table_holds_for_real_packets(cluster):
     one_per_rule = {case.rule: case for case in CASES}.values()
     for case in CASES if IS_DEEP else one_per_rule:

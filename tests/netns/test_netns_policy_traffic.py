@@ -15,6 +15,7 @@ from netns.probes import TIMEOUT_S, Probe, Prober, list_probes
 from netns.routing import receive_all
 from netns.test_netns_upgrade import start_host, unpack_previous_release
 from netns.tools import raw_socket, tcp_connection, udp_socket, wait_until
+from support.matrix import deep_only
 from support.samples import BROADCAST, ethernet, mac
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
@@ -33,6 +34,7 @@ connect = []
 """
 
 
+@deep_only(cases=["vxlan"])
 @pytest.mark.parametrize("data_path", DATA_PATHS)
 def test_ip_fragments_are_judged_by_their_datagram(site, data_path):
     hosts = start_hosts(site, data_path)
@@ -49,6 +51,7 @@ def test_ip_fragments_are_judged_by_their_datagram(site, data_path):
         prober.check(allowed=list_fragmented(5432), refused=list_fragmented(80))
 
 
+@deep_only(cases=["user"])
 @pytest.mark.parametrize("data_path", DATA_PATHS)
 def test_a_host_as_subject_is_filtered_on_the_overlay_and_never_on_the_underlay(site, data_path):
     one, two = hosts = start_hosts(site, data_path)

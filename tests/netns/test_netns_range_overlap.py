@@ -120,6 +120,7 @@ def test_servers_behind_systemd_resolved_count_even_for_single_domains(site, nam
     assert dump_routing(namespace) == before
 
 
+@deep_only
 def test_joining_host_keeps_its_routes_until_reset(site, namespace):
     first = site.host(1, *AUTO)
     namespace.set_resolvers(RESOLVER)

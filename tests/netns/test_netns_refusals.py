@@ -26,6 +26,7 @@ from netns.tools import (
     tcp_listener,
     udp_socket,
 )
+from support.matrix import deep_only
 
 Wrapper = Sequence[str]
 PLAIN: Wrapper = ()
@@ -268,6 +269,7 @@ def test_non_root_user_can_run_a_no_tap_node(host: Namespace, as_nobody: Wrapper
             assert node.stop() == 0
 
 
+@deep_only(cases=["persistent TAP"])
 @pytest.mark.parametrize(
     "setup",
     ["link add mesh0 type veth peer name other", "tuntap add mesh0 mode tap", "link set eth0 up"],

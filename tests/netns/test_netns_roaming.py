@@ -23,6 +23,7 @@ from netns.tools import (
     wait_until,
 )
 from support.limits import report_measurement
+from support.matrix import deep_only
 
 pytestmark = pytest.mark.timed
 
@@ -72,6 +73,7 @@ def count_stale_link_closures(host: LabHost) -> int:
     return host.log.read_text().count("local address")
 
 
+@deep_only(cases=["target of no peer"])
 @pytest.mark.parametrize("mover", [0, 2], ids=["target of all peers", "target of no peer"])
 def test_peers_follow_a_host_whose_address_changes(own_mesh: LabMesh, mover: int) -> None:
     host = own_mesh.hosts[mover]
@@ -197,6 +199,7 @@ def change_address(router: Namespace) -> None:
     flush_conntrack(router)
 
 
+@deep_only(cases=["from inside-change_ports", "from outside-change_address"])
 @pytest.mark.parametrize("rebind", [change_ports, change_address])
 @pytest.mark.parametrize("from_inside", [True, False], ids=["from inside", "from outside"])
 def test_nat_rebinding_causes_only_a_short_outage(

@@ -32,6 +32,7 @@ from netns.tools import (
     udp_socket,
     wait_until,
 )
+from support.matrix import deep_only
 
 OVERLAY_MTU = 1376
 FULL_IPV4 = OVERLAY_MTU - 20 - 8
@@ -173,6 +174,7 @@ def link_local(namespace: Namespace) -> str:
     return found
 
 
+@deep_only(cases=["ipv6", "ipv4-1400"])
 def test_mtu_sized_packets_pass_and_one_byte_more_is_rejected(any_mesh: LabMesh) -> None:
     for one, other in pairs(any_mesh):
         for version, address, full in (

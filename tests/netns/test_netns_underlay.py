@@ -18,6 +18,7 @@ from meshnet.linux.monitor import Changes, ChangeSocket
 from meshnet.linux.routing.rules import MARK, TABLE
 from netns.containers import BRIDGE, container
 from netns.tools import MESHNET, Node, in_namespace, meshnet, pings, wait_until
+from support.matrix import deep_only
 
 NEAR, FAR = "10.33.0.2", "10.34.0.2"
 NEAR_IPV6, ELSEWHERE = "fd33:1::2", "198.51.100.9"
@@ -284,6 +285,7 @@ def test_deleted_rules_and_routes_are_restored(sites: tuple[Node, Node]) -> None
     wait_until(lambda: dump_bypass_routes(host) == before, 5, "the same routes")
 
 
+@deep_only
 def test_only_overlapping_routes_count_towards_the_route_limit(
     sites: tuple[Node, Node], tmp_path: Path
 ) -> None:

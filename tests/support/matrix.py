@@ -10,6 +10,7 @@ deep_only = pytest.mark.deep_only
 """Deselects a test except under `make deep`, because a skip would count as a failure in CI.
 
 On a class, ``@deep_only(NAME, ...)`` applies to the named tests, which it may inherit.
+``@deep_only(cases=[ID, ...])`` applies to those cases of a parametrised test.
 """
 
 
@@ -20,5 +21,9 @@ def sample(cases, count):
 
 def is_deep_only(item):
     """Return True if `deep_only` applies to a collected test."""
-    marks = item.iter_markers(deep_only.name)
-    return any(not mark.args or item.originalname in mark.args for mark in marks)
+    case = item.name.removeprefix(item.originalname)[1:-1]
+    return any(
+        (not mark.args or item.originalname in mark.args)
+        and case in mark.kwargs.get("cases", [case])
+        for mark in item.iter_markers(deep_only.name)
+    )
