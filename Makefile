@@ -39,7 +39,7 @@ deep: ## Run the full matrices, about three hours: the newest Python, all simula
 	  cd tests && PYTHONPATH=../benchmarks ../.venv/bin/python -m support.deep $(SEEDS) \
 	    --peers $(or $(PEERS),12) --results $(abspath $(or $(RESULTS),deep-results.txt)); \
 	else \
-	  DEEP=1 HYPOTHESIS_PROFILE=ci .venv/bin/pytest -n auto --dist worksteal --timeout 600 tests/sim tests/property && \
+	  DEEP=1 HYPOTHESIS_PROFILE=ci .venv/bin/pytest -n auto --dist worksteal --timeout 600 tests/{meta,unit,property,loopback,sim} && \
 	  tools/newest-python.sh && \
 	  tools/deps.sh deep && tools/engines.sh system && \
 	  tools/vm.sh kernel-{bullseye,trixie,bookworm-arm64} nft-forky && tools/vm-root.sh arm64 && \

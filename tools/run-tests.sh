@@ -53,7 +53,7 @@ stop_background_jobs() {
 tier() {
   local name=$1 log=$scratch/$1.log status=0 summary passed failed skipped count reason started=$SECONDS
   shift
-  nice -n "${niceness:-0}" "$bin/pytest" --color=no -ra "$@" "tests/$name" </dev/null 2>&1 | tee "$log" |
+  nice -n "${niceness:-0}" "$bin/pytest" --color=no -ra --durations=10 "$@" "tests/$name" </dev/null 2>&1 | tee "$log" |
     sed -u "s/^/$name: /" || status=$?
   summary=$(grep -E '([0-9]+ [a-z]+|no tests ran) in [0-9.]+s' "$log" | tail -n 1 || true)
   passed=$(number passed "$summary")

@@ -23,6 +23,7 @@ from meshnet.errors import ConfigError, LocalProtocolError, StateError
 from meshnet.store.state import FileState
 from meshnet.testing import MemoryJournal, MemoryState
 from support import channel_writer
+from support.matrix import deep_only
 from support.tree import ROOT
 
 PSK = bytes(32)
@@ -396,6 +397,7 @@ def recover_elements(directory: Path) -> set[str]:
     return elements
 
 
+@deep_only
 def test_acknowledged_updates_survive_sigkill_at_any_time(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, channel_writer.__file__, str(tmp_path / "state"), str(KILL_FOR_S), "1"],

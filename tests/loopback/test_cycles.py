@@ -17,6 +17,7 @@ from meshnet import Mesh, MeshConfig
 from meshnet.crdt import OrSet
 from meshnet.testing import MemoryPort, MemoryState
 from meshnet.wire.ciphers import CipherId
+from support.matrix import deep_only
 
 PSK = bytes(32)
 # Tolerance for variation without a leak: allocator pages, and objects in caches and counters.
@@ -87,6 +88,15 @@ async def with_state() -> None:
     state.close()
 
 
+@deep_only(
+    cases=[
+        "alone-asyncio",
+        "alone-uvloop",
+        "pair-asyncio",
+        "unreachable-peers-asyncio",
+        "with-state-uvloop",
+    ]
+)
 @pytest.mark.parametrize("loop", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize(
     ("cycle", "count"),

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from support.examples import EXAMPLES, broken_copy, run_example, start_example
+from support.matrix import deep_only
 from support.pages import page, python_blocks
 
 # For each example: text in its last line of output, and a mutation that must make it fail.
@@ -77,6 +78,7 @@ def test_example_succeeds_and_leaves_no_files(
     assert list(tmp_path.iterdir()) == []
 
 
+@deep_only(cases=["presence.py", "replicated_set.py", "shared_names.py"])
 @pytest.mark.parametrize("name", EXPECTATIONS)
 def test_broken_example_fails(name: str, tmp_path: Path) -> None:
     last, right, wrong = EXPECTATIONS[name]

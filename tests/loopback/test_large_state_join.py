@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from support.limits import report_measurement
+from support.matrix import deep_only
 from support.node_process import environment
 from support.tree import ROOT
 
@@ -63,6 +64,7 @@ def peer(directory: Path) -> Iterator[Peer]:
         process.communicate()  # The process exits when its stdin closes.
 
 
+@deep_only
 @pytest.mark.timed
 def test_joining_with_100_000_entries_does_not_stall_the_data_path(tmp_path: Path) -> None:
     with (

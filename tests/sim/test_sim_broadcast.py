@@ -17,7 +17,7 @@ from meshnet.testing import Cluster, Host
 from meshnet.wire.datagram import HEADER, PartType, pack_part, parse_parts
 from meshnet.wire.key_lifetime import KeyLifetime
 from support.broadcasts import get_broadcaster
-from support.matrix import sample
+from support.matrix import deep_only, sample
 from support.samples import BROADCAST, ethernet
 from support.sparse import (
     Edges,
@@ -90,6 +90,7 @@ def learn_trees(hosts: list[Host]) -> None:
     cluster.run_for(1.0)
 
 
+@deep_only
 @pytest.mark.parametrize("seed", sample([1, 2], 1))
 def test_link_churn_causes_no_loss_and_little_flooding(seed: int) -> None:
     """A large mesh always has some link churn, which its sessions survive."""
@@ -155,6 +156,7 @@ def test_full_mesh_replicates_broadcasts_as_unicast() -> None:
     assert [host.engine.counters.broadcasts_sent for host in hosts] == [2] * 4
 
 
+@deep_only
 @pytest.mark.parametrize("seed", sample([1, 2, 3], 1))
 def test_flooding_survives_cuts_without_loss_or_duplication(seed: int) -> None:
     edges = chordal_ring(10, seed)

@@ -68,7 +68,7 @@ def write(peer: Peer, number: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "remover_restarts"), sample([(OrMap, True), (Counter, False), (OrSet, False)], 2)
+    ("kind", "remover_restarts"), sample([(Counter, False), (OrMap, True), (OrSet, False)], 1)
 )
 def test_state_stays_bounded_over_1000_restarts(
     kind: type[Lattice[Any]], remover_restarts: bool

@@ -12,6 +12,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from support.matrix import deep_only
 from support.tree import ROOT
 
 PEERS = 12
@@ -66,6 +67,7 @@ def test_every_phase_is_measured(measured: Path) -> None:
     assert run["die"]["one_component_s"] is not None
 
 
+@deep_only
 def test_shared_computation_does_not_change_traffic(measured: Path, tmp_path: Path) -> None:
     phases = ("--phases", "form", "fill", "disseminate")
     shared = simulate(tmp_path / "shared.json", *phases)

@@ -14,6 +14,7 @@ from meshnet.core.topology.cost import HOP_COST, CostMeter, parse_cost
 from meshnet.core.topology.records import TOPOLOGY, link_key
 from meshnet.ids import PeerName
 from meshnet.testing import Cluster, Host, Transport, settled
+from support.matrix import deep_only
 from support.samples import BROADCAST, ethernet, mac
 
 TRAFFIC_INTERVAL_S = 0.2
@@ -51,6 +52,7 @@ def get_announced_cost(at: Host, one: Host, other: Host) -> int:
     return parse_cost(value) if value is not None else 0
 
 
+@deep_only
 def test_jitter_on_idle_mesh_causes_no_announcements() -> None:
     hosts = build_mesh(4, delay_s=0.04)
     one, other, third, _ = hosts
@@ -148,6 +150,7 @@ def routes_via(relay: Host, *ends: Host) -> bool:
     return all(route.via == relay.name for route in routes) and routes[0].cost == routes[1].cost
 
 
+@deep_only(cases=["slow"])
 @pytest.mark.parametrize(
     ("impairment", "within_s"),
     [({"delay_s": 0.05}, 15.5), ({"loss": 0.2}, 60.0)],

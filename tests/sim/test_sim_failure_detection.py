@@ -11,6 +11,7 @@ from meshnet.core.sessions.prober import KEEPALIVE_LATE_FALLBACK_S, KEEPALIVE_S
 from meshnet.events import LinkLost, SessionLost
 from meshnet.testing import Cluster, Host, Transport
 from meshnet.wire.key_lifetime import KeyLifetime
+from support.matrix import deep_only
 from support.samples import BROADCAST, ethernet, mac
 from support.sparse import build_sparse_mesh, line, wait_for_convergence
 
@@ -71,6 +72,7 @@ def test_cut_between_neighbours_interrupts_traffic_for_one_second() -> None:
     assert longest_s < LOST_WITHIN_S + 0.2
 
 
+@deep_only(cases=["20.0-32", "20.0-3", "4.0-3"])
 @pytest.mark.parametrize("degree", [3, 32])
 @pytest.mark.parametrize("cut_s", [2.0, 4.0, 8.0, 20.0])
 def test_traffic_resumes_promptly_after_cut_heals(cut_s: float, degree: int) -> None:
@@ -107,6 +109,7 @@ def test_silent_death_of_active_neighbour_is_detected_within_a_second() -> None:
     assert "nothing received" in event.reason
 
 
+@deep_only
 def test_silent_death_on_a_lossy_path_is_detected_within_three_seconds() -> None:
     one, other = hosts = build_mesh(2, loss=0.2)
     exchange_traffic(one, other, hosts, for_s=65.0)
@@ -159,6 +162,7 @@ def test_blocked_udp_does_not_close_link() -> None:
     assert one.events_of(LinkLost) == other.events_of(LinkLost) == []
 
 
+@deep_only(cases=["0.0", "0.05"])
 @pytest.mark.parametrize("loss", [0.0, 0.05, 0.2])
 def test_live_peers_are_not_declared_dead_under_loss(loss: float) -> None:
     hosts = build_mesh(6, loss=loss)
@@ -183,6 +187,7 @@ def test_latency_above_base_timeout_is_not_a_failure() -> None:
     assert [host.events_of(SessionLost) for host in hosts] == [[]] * 3
 
 
+@deep_only(cases=["20.0", "3.0"])
 @pytest.mark.parametrize("pause_s", [0.5, 3.0, 20.0])
 def test_stalled_peer_declares_no_other_peer_dead(pause_s: float) -> None:
     one, *others = hosts = build_mesh(5)
@@ -223,6 +228,7 @@ def test_one_way_traffic_with_rekeying_does_not_make_link_suspect() -> None:
     assert one.events_of(LinkLost) == one.events_of(SessionLost) == []
 
 
+@deep_only(cases=["0.15"])
 @pytest.mark.parametrize("lag_s", [0.15, 0.9])
 def test_overloaded_peer_causes_no_false_positives(lag_s: float) -> None:
     """Each event-loop iteration takes so long that all timers fire late."""

@@ -8,6 +8,7 @@ from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.sessions.prober import KEEPALIVE_S
 from meshnet.ids import ChannelId
 from meshnet.testing import Cluster, Host
+from support.matrix import deep_only
 
 # The idle budget for a peer with as many neighbours as it has in a mesh of 1000 peers.
 BUDGET_BITS_PER_S = 5000
@@ -50,6 +51,7 @@ def test_idle_peer_with_16_neighbours_is_within_budget() -> None:
     assert cluster.meshed()
 
 
+@deep_only
 def test_idle_traffic_is_independent_of_state_size() -> None:
     few, many = (measure_bits_per_s(build_idle_mesh(2, entries)) for entries in (1_000, 100_000))
     assert abs(many - few) <= 0.1 * few

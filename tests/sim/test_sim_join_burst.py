@@ -11,7 +11,7 @@ from meshnet.core.switch.announce import build_gratuitous_arp
 from meshnet.events import LinkEstablished, SessionLost
 from meshnet.ids import PeerName
 from meshnet.testing import Cluster, Host, Transport
-from support.matrix import IS_DEEP, sample
+from support.matrix import IS_DEEP, deep_only, sample
 from support.samples import mac
 
 SEEDS = sample(range(1, 11), 1)
@@ -36,6 +36,7 @@ def set_address(host: Host, number: int) -> bytes:
     return build_gratuitous_arp(address, mac(number))
 
 
+@deep_only
 @pytest.mark.parametrize("delay_s", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_mesh_that_outgrows_its_degree_does_not_become_a_full_mesh_first(seed, delay_s):
@@ -92,6 +93,7 @@ def test_peers_reach_each_other_when_their_only_neighbour_fails_during_the_burst
     cluster.run_until(cluster.meshed, within_s=30.0)
 
 
+@deep_only
 def test_peers_that_keep_joining_do_not_prevent_links(monkeypatch):
     limit_s = MAX_BURST_S if IS_DEEP else 30.0  # The real limit takes over a hundred peers.
     monkeypatch.setattr("meshnet.core.discovery.join_burst.MAX_BURST_S", limit_s)
@@ -117,6 +119,7 @@ def test_small_mesh_with_a_host_without_udp_leaves_the_burst_completely():
     assert announcement in newcomer.frames
 
 
+@deep_only
 def test_established_host_announces_its_address_to_a_burst_of_newcomers():
     cluster = Cluster(seed=1, keep_packets=100)
     first = cluster.add("h1")

@@ -99,7 +99,7 @@ def test_incompatible_nats_stay_relayed_with_the_reason(kinds) -> None:
     assert hub.events_of(SessionMoved) == one.events_of(SessionLost) == []
 
 
-@pytest.mark.parametrize("seed", sample(range(1, 9), 2))
+@pytest.mark.parametrize("seed", sample(range(1, 9), 1))
 def test_host_with_two_observers_classifies_its_nat_again_after_a_move(seed) -> None:
     hub, one, other = build_mesh(create_nats("port-restricted", "port-restricted"), seed)
     conversation = Conversation(one, other)
@@ -208,7 +208,7 @@ def test_masquerade_beyond_the_first_hop_is_traversed(hops) -> None:
     Conversation(*build_mesh(nats)[1:]).wait_for_path("direct", within_s=5.0)
 
 
-@pytest.mark.parametrize("seed", sample(range(30), 2))
+@pytest.mark.parametrize("seed", sample(range(30), 1))
 def test_punching_tolerates_loss(seed) -> None:
     nats = create_nats("masquerade", "masquerade")
     _, one, other = build_mesh(nats, seed, loss=0.1, jitter_s=0.02)

@@ -15,7 +15,7 @@ from meshnet.errors import CloseCode
 from meshnet.events import LinkEstablished, LinkLost, LinkRefused
 from meshnet.ids import PeerName
 from meshnet.testing import Cluster, Host, Transport
-from support.matrix import sample
+from support.matrix import deep_only, sample
 from support.samples import BROADCAST, ethernet, mac
 
 NEVER_S = 1e9
@@ -227,6 +227,7 @@ PROPERTIES: list[tuple[Callable[[], None], Callable[[pytest.MonkeyPatch], None]]
 NAMES = [check.__name__ for check, _ in PROPERTIES]
 
 
+@deep_only(cases=["pruning_loses_no_frames"])
 @pytest.mark.parametrize("check", [check for check, _ in PROPERTIES], ids=NAMES)
 def test_large_mesh_property_holds(check: Callable[[], None]) -> None:
     check()

@@ -11,7 +11,7 @@ import pytest
 from support.deep import run_seed
 from support.matrix import sample
 
-RUNS = sample([*((12, seed) for seed in range(1, 17)), (50, 1)], 3)
+RUNS = sample([*((12, seed) for seed in range(1, 17)), (50, 1)], 1)
 
 
 @pytest.mark.timeout(600)

@@ -20,6 +20,7 @@ from meshnet.core.sessions.establishment import SessionEstablisher
 from meshnet.events import LinkLost, SessionLost, SessionMoved
 from meshnet.ids import Endpoint
 from meshnet.testing import Cluster, Host, Nat, NatRule, Transport
+from support.matrix import deep_only
 from support.samples import BROADCAST, ethernet, mac
 
 # The recovery target after an address change, a NAT rebinding or a resume from suspend.
@@ -308,6 +309,7 @@ def test_roaming_property_fails_without_its_mechanism(
         check()
 
 
+@deep_only(cases=["600.0-False", "20.0-True"])
 @pytest.mark.parametrize("moves", [False, True])
 @pytest.mark.parametrize("sleep_s", [5.0, 20.0, 600.0])
 def test_host_rejoins_after_suspend(sleep_s: float, moves: bool) -> None:

@@ -150,7 +150,7 @@ def test_client_times_out_unreachable_server() -> None:
     assert "not delivered" in call.error
 
 
-@pytest.mark.parametrize("seed", sample(range(5), 2))
+@pytest.mark.parametrize("seed", sample(range(5), 1))
 def test_calls_terminate_under_random_faults(seed: int) -> None:
     """Every call ends with its complete response or an error, and no peer retains state."""
     hosts = build_mesh(3, seed)

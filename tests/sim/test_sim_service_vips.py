@@ -508,6 +508,6 @@ class RandomRun:
             assert node.list_troubles() == []
 
 
-@pytest.mark.parametrize("seed", sample(range(1, 201), 2))
+@pytest.mark.parametrize("seed", sample(range(1, 201), 1))
 def test_random_faults_end_with_equal_services_and_no_vip_on_a_container(seed: int) -> None:
     simulate(lambda world: RandomRun(world, seed).run(), seed)

@@ -10,7 +10,7 @@ from meshnet.errors import DropReason
 from meshnet.events import LinkLost, SessionEstablished, SessionLost
 from meshnet.ids import Endpoint
 from meshnet.testing import Cluster, Nat, Transport
-from support.matrix import sample
+from support.matrix import deep_only, sample
 from support.samples import ethernet, mac
 from support.traffic import Conversation, get_path, list_causes
 
@@ -66,6 +66,7 @@ def test_frames_fall_back_to_tcp_and_return_without_loss(direction, healthy_s, o
     assert listener.events_of(LinkLost) == []
 
 
+@deep_only(cases=["both-True-32", "both-False-32"])
 @pytest.mark.parametrize(
     ("direction", "is_client", "degree"),
     sample(

@@ -144,7 +144,7 @@ def test_peer_behind_link_without_udp_gets_no_session() -> None:
     assert get_paths_to(last, [first, second]) == {""}
 
 
-@pytest.mark.parametrize("seed", sample(range(3), 2))
+@pytest.mark.parametrize("seed", sample(range(3), 1))
 def test_one_lost_datagram_does_not_mark_link_as_without_udp(seed: int) -> None:
     cluster = Cluster(seed=seed, delay_s=0.02, loss=0.05)
     hosts = cluster.add_many(5)

@@ -25,10 +25,11 @@ from meshnet.wire.key_lifetime import (
 from meshnet.wire.link import KEYS_EXPIRED
 from meshnet.wire.messages import TOKEN_BYTES, MessageType
 from meshnet.wire.session import Session
+from support.matrix import sample
 from support.samples import ethernet, mac
 from support.scripted_peer import ScriptedPeer, create_engine
 
-SEEDS = range(4)
+SEEDS = sample(range(4), 1)
 
 
 @pytest.fixture(autouse=True)

@@ -23,6 +23,7 @@ from support.channels import (
     replay,
 )
 from support.line_counter import count_lines
+from support.matrix import deep_only
 from support.samples import ALICE, BOB, CAROL, NETWORK_ID
 
 LATER = 1000.0
@@ -67,6 +68,7 @@ def measure_max_lines_per_call(member: Member, opened: OpenChannel[Any]) -> int:
     return peak
 
 
+@deep_only(cases=["OrMap-one retracted", "OrSet-all replaced"])
 @pytest.mark.parametrize("all_gone", [False, True], ids=["one retracted", "all replaced"])
 @pytest.mark.parametrize("kind", [LwwMap, OrSet, OrMap])
 def test_large_value_is_recomputed_in_batches(kind: type[Lattice[Any]], all_gone: bool) -> None:
@@ -105,6 +107,7 @@ def test_bulk_removal_is_merged_in_batches(kind: type[Lattice[Any]]) -> None:
     assert peak[5000] < 1.5 * peak[500]
 
 
+@deep_only(cases=["OrSet"])
 @pytest.mark.parametrize("kind", [LwwMap, OrSet])
 def test_lost_local_entries_are_recovered_in_batches(
     kind: type[Lattice[Any]], monkeypatch: pytest.MonkeyPatch
