@@ -10,8 +10,9 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.change_detectors import GenerationDetector
+from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.table_writer import TableWriter
 from meshnet.linux.firewall.tables import Table
 from netns.attaching import AUTO, Host
 from netns.routing import (
@@ -203,15 +204,16 @@ def test_rules_are_restored_after_any_kind_of_damage(site):
 
 
 def test_flush_right_after_a_write_is_detected_and_intact_tables_are_left_alone(site, monkeypatch):
-    namespace, writer, load = site.underlay.hosts[0], TableWriter(), nftables.load
+    namespace, load = site.underlay.hosts[0], nftables.load
+    writer = ModelWriter(generations=GenerationDetector())
     chains = (
         "chain a {\n  accept\n}\nchain b {\n  type filter hook input priority 0;\n  jump a\n}\n"
     )
     table = Table(TableId("ip", "ours"), chains)
 
     def write():
-        writer.has_foreign_changes()
-        return writer.write({table.id: table})
+        writer.check()
+        return writer.write_tables([table])
 
     with monkeypatch.context() as patch:
         patch.setattr(

@@ -3,22 +3,32 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import random
 import select
 import socket
 import sys
+from unittest import mock
 
 import pytest
 
 from meshnet.cli.lab.hosts import Namespace, terminate
 from meshnet.errors import FastPathError
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.change_detectors import GenerationDetector
 from meshnet.linux.firewall.host_firewall import has_policy_tables, list_own_kinds, remove_rules
 from meshnet.linux.firewall.incremental.model import SetType, TableModel
 from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.tables import INCREMENTAL_KINDS, build_copy_id, build_table_id
+from meshnet.linux.firewall.tables import (
+    INCREMENTAL_KINDS,
+    Set,
+    Table,
+    build_copy_id,
+    build_table_id,
+    pack_ifname,
+)
 from netns.tools import in_namespace
 
 TABLE, OTHER = TableId("inet", "meshnet_policy_a"), TableId("bridge", "meshnet_policy_a")
@@ -153,6 +163,56 @@ def test_a_rejected_table_does_not_hold_up_the_other(host):
         assert (writer.errors, nftables.list_tables()) == ({}, [OTHER])
 
     run_with_writer(host, [good, bad], scenario)
+
+
+def test_a_writer_that_cannot_watch_its_table_does_not_write_it(host, monkeypatch):
+    """The kernel lacked nfnetlink when the writer started, so a flush would go unnoticed."""
+    no_nfnetlink = mock.Mock(side_effect=OSError(errno.EPROTONOSUPPORT, "no nfnetlink"))
+    monkeypatch.setattr(nftables, "open_notification_socket", no_nfnetlink)
+
+    def scenario(writer):
+        assert (list(writer.errors), nftables.list_tables()) == ([TABLE], [])
+
+    run_with_writer(host, [create_table()], scenario)
+
+
+def build_static_table(number):
+    """Return a table with each kind of set that the host firewall has, and numbered elements."""
+    address, name = bytes((10, 0, 0, number)), pack_ifname(f"veth{number}")
+    port, target = bytes((6, 0, 0, 0, 1, number, 0, 0)), address + bytes((2, number, 0, 0))
+    address_type, port_type = ("ipv4_addr",), ("inet_proto", "inet_service")
+    target_type = ("ipv4_addr", "inet_service")
+    sets = (
+        Set("addresses", address_type, {address: b""}),
+        Set("versions", ("inet_proto",), {bytes((number,)): b""}),
+        Set("names", ("ifname",), {name: b""}),
+        Set("pairs", ("ifname", "ifname"), {name * 2: b""}),
+        Set("ports", port_type, {port: target}, target_type),
+        Set("sockets", address_type + port_type, {bytes(4) + port: target}, target_type),
+    )
+    return Table(TableId("ip", "sets"), "", sets)
+
+
+def test_a_static_table_is_replaced_only_for_its_own_rules_and_gets_no_copy(host):
+    def scenario():
+        writer = ModelWriter(generations=GenerationDetector())
+
+        def write(*tables):
+            replaced = writer.write_tables(tables)
+            assert (writer.errors, writer.verify()) == ({}, False)
+            assert set(nftables.list_tables()) == {each.id for each in tables}
+            return replaced
+
+        first, other = build_static_table(1), Table(OTHER, "chain empty {\n}")
+        assert write(first) == {first.id}
+        assert write(build_static_table(2)) == set()
+        assert write(build_static_table(3), other) == {OTHER}
+        assert write(first, other.replaced(is_dormant=True)) == {OTHER}
+        assert write(first.replaced(sets=first.sets[1:])) == {first.id}
+        assert write() == set()
+
+    with failing_nft(lambda script: ".copy" in script):
+        in_namespace(host, scenario)
 
 
 @contextlib.contextmanager

@@ -14,8 +14,8 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.features.kubernetes.host import find_running_weave
+from meshnet.linux.firewall.change_detectors import GenerationDetector
 from meshnet.linux.firewall.nftables import NotificationSocket
-from meshnet.linux.firewall.table_writer import TableWriter
 from netns import tools
 from netns.pods import PodPlugin, start_node
 from netns.routing import (
@@ -263,8 +263,8 @@ def test_only_changes_by_others_than_kube_proxy_wake_the_firewall_or_need_a_surv
     namespace = site.underlay.hosts[0]
     namespace.nft("add table ip filter\nadd chain ip filter FORWARD\n")
     flood = "".join(f"add chain ip kube-proxy service-{n}\n" for n in range(10_000))
-    writer = TableWriter()
-    notifications = in_namespace(namespace, lambda: NotificationSocket(writer.ignore_generation))
+    detector = GenerationDetector()
+    notifications = in_namespace(namespace, lambda: NotificationSocket(detector.ignore_generation))
     with contextlib.closing(notifications):
         for script, is_relevant in (
             ("add table ip kube-proxy\n", True),
@@ -282,7 +282,7 @@ def test_only_changes_by_others_than_kube_proxy_wake_the_firewall_or_need_a_surv
         ):
             namespace.nft(script)
             assert any([notifications.drain() for _ in range(200)]) == is_relevant, script[:80]  # noqa: C419
-            assert in_namespace(namespace, writer.has_foreign_changes) == is_relevant, script[:80]
+            assert in_namespace(namespace, detector.has_foreign_changes) == is_relevant, script[:80]
 
 
 def test_crash_of_nft_is_reported_with_the_signal(site, monkeypatch):

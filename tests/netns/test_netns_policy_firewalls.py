@@ -10,8 +10,8 @@ import time
 import pytest
 
 from meshnet.features.firewall.drop_detector import _read_counts
+from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.probes import Target, build_counter_table
-from meshnet.linux.firewall.tables import build_script
 from netns.attaching import AUTO
 from netns.docker import Docker
 from netns.firewalls import FirewallHost, find_firewall_troubles, find_skip_reason, set_br_netfilter
@@ -110,7 +110,10 @@ def test_counts_from_before_the_first_policy_are_not_evidence(site):
     target = Target(4, "meshbr0", bytes(6), None, 0, 6783)
 
     def read_counts(target):
-        network.nft(build_script([build_counter_table(target)]))
+        table = build_counter_table(target)
+        model = TableModel(table.id, {})
+        model.assign(table)
+        network.nft(model.format_table())
         return in_namespace(network, lambda: _read_counts([target]))
 
     assert read_counts(target)

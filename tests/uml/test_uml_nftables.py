@@ -5,21 +5,23 @@ from __future__ import annotations
 from unittest import mock
 
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.change_detectors import GenerationDetector
+from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.table_writer import TableWriter
 from meshnet.linux.firewall.tables import Table
 
 
 def test_tables_of_a_missing_family_are_reported_and_not_loaded_again():
     bridge, *unsupported = ids = [TableId(family, "ours") for family in ("bridge", "ip", "ip6")]
-    writer, tables = TableWriter(), {id_: Table(id_, "chain empty {\n}") for id_ in ids}
+    writer, second = (ModelWriter(generations=GenerationDetector()) for _ in range(2))
+    tables = [Table(id_, "chain empty {\n}") for id_ in ids]
     try:
         with mock.patch.object(nftables, "load", wraps=nftables.load) as load:
             for replaced in ({bridge}, set(), set()):
-                assert writer.write(tables) == replaced
+                assert writer.write_tables(tables) == replaced
                 assert list(writer.errors) == unsupported
-            assert not TableWriter().write({id_: tables[id_] for id_ in unsupported})
+            assert not second.write_tables(tables[1:])
         assert nftables.list_tables() == [bridge]
         assert load.call_count <= 2, "all tables together, and then the supported one"
     finally:
-        writer.write({})
+        writer.write_tables(())

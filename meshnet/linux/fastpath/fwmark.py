@@ -14,8 +14,9 @@ from collections.abc import Iterable
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.change_detectors import GenerationDetector
+from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.table_writer import TableWriter
 from meshnet.linux.firewall.tables import Table
 from meshnet.linux.monitor import Changes
 from meshnet.linux.routing.routes import lookup_route
@@ -38,7 +39,7 @@ class TunnelMarker:
         Raises FastPathError if the kernel has no egress hook.
         """
         self._table = _get_table_id(peer)
-        self._writer = TableWriter()
+        self._writer = ModelWriter(generations=GenerationDetector())
         self._hosts = set(hosts)
         self._is_active = any(map(needs_mark, self._hosts))
         names = ", ".join(f'"{name}"' for name in devices)
@@ -55,12 +56,12 @@ class TunnelMarker:
 
     def restore(self) -> None:
         """Restore the table that marks tunnel packets. Raises FastPathError or OSError."""
-        if self._writer.has_foreign_changes():
+        if self._writer.check():
             self._write()
 
     def _write(self) -> None:
         table = Table(self._table, self._chains, is_dormant=not self._is_active)
-        self._writer.write({table.id: table})
+        self._writer.write_tables([table])
         for reason in self._writer.errors.values():
             raise FastPathError(reason)
 

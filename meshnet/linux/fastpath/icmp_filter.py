@@ -14,9 +14,10 @@ from meshnet.backoff import compute_backoff_s
 from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.change_detectors import GenerationDetector
+from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import TableId
-from meshnet.linux.firewall.table_writer import TableWriter
-from meshnet.linux.firewall.tables import Table, build_script
+from meshnet.linux.firewall.tables import Table, build_removal_script
 
 # The bit offsets of the quoted protocol and destination port follow the 8-byte ICMP header. Tunnel
 # packets have no IP options or extension headers. Errors about sent packets take the loopback
@@ -53,11 +54,11 @@ class IcmpFilter:
         self._retry_at = 0.0
         self._retry_thread: threading.Thread | None = None
         """This thread has exclusive use of the writer while it is alive."""
-        self._writer = TableWriter()
-        self._tables = {
-            id_: Table(id_, _RULES.format(match=_MATCHES[id_.family], port=port))
+        self._writer = ModelWriter(generations=GenerationDetector())
+        self._tables = [
+            Table(id_, _RULES.format(match=_MATCHES[id_.family], port=port))
             for id_ in _list_tables(peer)
-        }
+        ]
         self._write()
 
     def maintain(self, *, has_ruleset_changed: bool) -> None:
@@ -69,23 +70,19 @@ class IcmpFilter:
         if self._retry_thread is not None and self._retry_thread.is_alive():
             return
         needs_check, self._needs_check = self._needs_check, False
-        if needs_check and self._writer.has_foreign_changes() and self._writer.is_damaged:
+        if needs_check and self._writer.check():
             self._write()
         elif self._retries and time.monotonic() >= self._retry_at:
-            # A rejected write runs nft three times, which would stall a slow host's event loop
+            # A rejected write runs nft repeatedly, which would stall a slow host's event loop
             # until its peers declare it dead.
-            self._retry_thread = threading.Thread(target=self._retry_write, name="icmp-filter")
+            self._retry_thread = threading.Thread(target=self._write, name="icmp-filter")
             self._retry_thread.start()
-
-    def _retry_write(self) -> None:
-        with contextlib.suppress(OSError):  # The next retry is already scheduled.
-            self._write()
 
     def _write(self) -> None:
         backoff_s = compute_backoff_s(self._retries, min_s=_MIN_BACKOFF_S, max_s=_MAX_BACKOFF_S)
         self._retry_at = time.monotonic() + backoff_s
         self._retries += 1
-        self._writer.write(self._tables)
+        self._writer.write_tables(self._tables)
         errors = self._writer.errors
         self.error = next((text for id_, text in errors.items() if id_.family == "ip"), "")
         if not errors:
@@ -105,7 +102,7 @@ def remove_icmp_filter(peer: PeerName) -> None:
     """Remove the ICMP filter of this peer's node, if it exists."""
     with contextlib.suppress(FastPathError, OSError):
         if tables := set(_list_tables(peer)).intersection(nftables.list_tables()):
-            nftables.load(build_script((), tables))
+            nftables.load(build_removal_script(tables))
 
 
 def _list_tables(peer: PeerName) -> list[TableId]:

@@ -14,9 +14,10 @@ from meshnet.errors import FastPathError
 from meshnet.ids import PeerName
 from meshnet.linux.fastpath.tunnels import FlowChange
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.change_detectors import GenerationDetector
+from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.nftables import ElementChange, TableId
-from meshnet.linux.firewall.table_writer import TableWriter
-from meshnet.linux.firewall.tables import Table
+from meshnet.linux.firewall.tables import Table, format_fields, format_list
 from meshnet.ports import FlowDiff
 
 _REMOVED = "another process removed the fast path's nftables rules"
@@ -69,14 +70,16 @@ class IngressFilter:
         if self._table.family == "ip":
             lines = rules.splitlines(keepends=True)
             rules = "".join(each for each in lines if "ip6" not in each)
-        self._writer = TableWriter()
+        self._generations = GenerationDetector()
+        self._writer = ModelWriter(generations=self._generations)
         table = Table(self._table, rules.format(vni=vni, port=port))
         if is_adopted:
             # A predecessor may have declared these sets in the way that crashes an older nft.
             hosts = {f"hosts{v}": f"ipv{v}_addr" for v in (4, 6) if f"hosts{v}" in rules}
-            self._writer.rewrite_rules(table, hosts)
+            _rewrite_rules(table, hosts)
+            self._writer.record_written(table)
         else:
-            self._writer.write({table.id: table})
+            self._writer.write_tables([table])
         for reason in self._writer.errors.values():
             raise FastPathError(reason)
 
@@ -105,12 +108,12 @@ class IngressFilter:
 
     def check(self) -> None:
         """Raise FastPathError if another process has removed any tunnel ingress filter rule."""
-        if self._writer.has_foreign_changes() and self._writer.is_damaged:
+        if self._writer.check():
             raise FastPathError(_REMOVED)
 
     def ignore_generation(self, generation: int) -> None:
         """Do not let `check` reread the rules because of the transaction ``generation``."""
-        self._writer.ignore_generation(generation)
+        self._generations.ignore_generation(generation)
 
     def read_drop_counts(self) -> Mapping[str, int]:
         """Return the tunnel filter's drop counts by reason. Raises OSError or FastPathError."""
@@ -125,6 +128,23 @@ class IngressFilter:
 def remove_rules(peer: PeerName) -> None:
     """Remove the tunnel ingress filter of this peer's node, if it exists."""
     nftables.remove_table(_get_table_id(peer))
+
+
+def _rewrite_rules(table: Table, redeclared: Mapping[str, str]) -> None:
+    """Atomically replace the rules of an existing table, whose sets keep their elements.
+
+    The kernel ignores a second declaration of a set, so the ``redeclared`` ones, each with the type
+    of its keys, are replaced. Raises MeshError or OSError if the table or a set is missing or
+    differs.
+    """
+    name = " ".join(table.id)
+    lines = [f"flush table {name}", *(f"delete set {name} {each}" for each in redeclared)]
+    lines.append(f"table {name} {{\n{table.chains}\n}}")
+    for set_name, type_ in redeclared.items():
+        keys = nftables.read_elements(table.id, set_name)
+        if elements := [format_fields([type_], key) for key in keys]:
+            lines.append(f"add element {name} {set_name} {format_list(elements)}")
+    nftables.load("\n".join(lines) + "\n")
 
 
 def _get_table_id(peer: PeerName) -> TableId:

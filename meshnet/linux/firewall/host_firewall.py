@@ -21,6 +21,8 @@ from meshnet.linux.firewall import (
     iptables,
     nftables,
 )
+from meshnet.linux.firewall.change_detectors import GenerationDetector
+from meshnet.linux.firewall.incremental.writer import ModelWriter
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import (
     ISOLATION,
@@ -34,13 +36,12 @@ from meshnet.linux.firewall.isolation_rules import (
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.stale_flows import NatState, StaleFlows
 from meshnet.linux.firewall.survey import Survey, survey_firewall
-from meshnet.linux.firewall.table_writer import TableWriter
 from meshnet.linux.firewall.tables import (
     IP_FAMILIES,
     POLICY,
     Ruleset,
     Table,
-    build_script,
+    build_removal_script,
     build_table_id,
     escape_interface,
     find_incremental_kind,
@@ -81,7 +82,8 @@ class HostFirewall:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._writer = TableWriter(_NOTIFICATION_DELAY_S)
+        self._generations = GenerationDetector(_NOTIFICATION_DELAY_S)
+        self._writer = ModelWriter(generations=self._generations)
         self._br_netfilter = br_netfilter.BridgeNetfilter()
         self._survey: Survey | None = None
         self._interface = ""
@@ -105,15 +107,15 @@ class HostFirewall:
 
     def is_current(self) -> bool:
         """Return True if no other process has changed the nftables ruleset since `apply`."""
-        return self._writer.is_current()
+        return self._generations.is_current()
 
     def ignore_generation(self, generation: int) -> None:
         """Do not survey the firewall because of the transaction that created ``generation``."""
-        self._writer.ignore_generation(generation)
+        self._generations.ignore_generation(generation)
 
     def read_revision(self) -> int:
         """Return a number that changes with all but the ignored transactions. Raises OSError."""
-        return nftables.read_generation() - self._writer.ignored_transactions
+        return nftables.read_generation() - self._generations.ignored_transactions
 
     def remove(self, interface: str) -> None:
         """Remove all rules for ``interface``, and ignore any later `apply`. Raises TapError."""
@@ -161,7 +163,7 @@ class HostFirewall:
         )
         if replaces_rp_filter:
             tables.append(gateway_bridge.build_filter_table(interface))
-        replaced = self._writer.write(merge_tables(tables))
+        replaced = self._writer.write_tables(merge_tables(tables).values())
         if replaces_rp_filter:
             is_guarded = build_table_id("ip", ISOLATION, interface) not in self._writer.errors
             gateway_bridge.set_filter(is_loosened=is_guarded)
@@ -253,7 +255,9 @@ class HostFirewall:
     def _update_survey(self) -> Survey:
         has_changed = False
         with contextlib.suppress(OSError):  # Without nftables, writing a table reports the cause.
-            has_changed = self._writer.has_foreign_changes()
+            has_changed = self._generations.has_foreign_changes()
+        if has_changed:
+            self._writer.verify()
         digest = inspection.digest_legacy_tables()
         if has_changed or self._survey is None or digest != self._survey.legacy_digest:
             before, self._survey = self._survey, None  # A failed survey must be repeated.
@@ -336,7 +340,7 @@ def remove_rules(interfaces: Collection[str]) -> None:
         for backend, chain in survey.forward_chains.items():
             iptables.reconcile_accepts(backend, chain, (), is_ours)
         if tables:
-            nftables.load(build_script((), tables))
+            nftables.load(build_removal_script(tables))
     except (MeshError, OSError) as error:
         reason = reason_of(error)
         raise TapError(

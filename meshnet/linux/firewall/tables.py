@@ -1,15 +1,15 @@
-"""The desired state of the host firewall, and the difference between two such states. Sans-IO."""
+"""The desired state of the host firewall, and its notation in `nft` syntax. Sans-IO."""
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
 from meshnet.ids import Network
-from meshnet.linux.firewall.nftables import ElementChange, TableId
+from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.stale_flows import NatState
 from meshnet.values import Value
 
@@ -177,50 +177,10 @@ def count_rules(chains: str) -> int:
     return sum(1 for line in lines if line and not line.startswith(("type ", "#")))
 
 
-def has_same_rules(before: Table, after: Table) -> bool:
-    """Return True if two versions of an nftables table differ at most in their set elements."""
-
-    def list_types(table: Table) -> list[object]:
-        return [(each.name, each.key, each.data) for each in table.sets]
-
-    return before.replaced(sets=()) == after.replaced(sets=()) and list_types(before) == list_types(
-        after
-    )
-
-
-def diff_elements(before: Table, after: Table) -> Iterator[ElementChange]:
-    """Yield the element changes between two versions of a table that have the same rules."""
-    for old, new in zip(before.sets, after.sets, strict=True):
-        if old.elements != new.elements:
-            # Comparing keys is much faster than comparing items, and only maps need both.
-            before_keys, keys = set(old.elements), set(new.elements)
-            kept = before_keys & keys if new.data else ()
-            changed = {key for key in kept if old.elements[key] != new.elements[key]}
-            remove = list(before_keys - keys | changed)
-            add = {key: new.elements[key] for key in keys - before_keys | changed}
-            yield ElementChange(after.id, new.name, add, remove)
-
-
-def build_script(replace: Iterable[Table], remove: Iterable[TableId] = ()) -> str:
-    """Build the `nft` script that replaces and removes tables, whether or not they exist."""
-    lines, tables = [], list(replace)
-    for family, name in (*remove, *(table.id for table in tables)):
-        lines += [f"add table {family} {name}", f"delete table {family} {name}"]
-    for table in tables:
-        head = f"table {table.id.family} {table.id.name} {{" + " flags dormant;" * table.is_dormant
-        lines += [head, *map(_format_set, table.sets), table.chains, "}"]
-    return "\n".join(lines) + "\n"
-
-
-def _format_set(set_: Set) -> str:
-    elements = [
-        format_fields(set_.key, key)
-        + (f" : {format_fields(set_.data, data)}" if data and isinstance(data, bytes) else "")
-        for key, data in set_.elements.items()
-    ]
-    content = f"elements = {format_list(elements)}; " if elements else ""
-    kind = "map" if set_.data else "set"
-    return f"{kind} {set_.name} {{ {format_typeof(set_.key, set_.data)}; {content}}}"
+def build_removal_script(tables: Iterable[TableId]) -> str:
+    """Build the `nft` script that removes tables, whether or not they exist."""
+    names = map(" ".join, tables)
+    return "".join(f"add table {name}\ndelete table {name}\n" for name in names)
 
 
 def format_typeof(key: Sequence[str], data: Sequence[str] = ()) -> str:

@@ -7,6 +7,7 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from meshnet.linux.firewall.conntrack import Direction, Flow
+from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.port_mappings import PortMapping, pack_mapping
 from meshnet.linux.firewall.stale_flows import NatState, StaleFlows
@@ -14,7 +15,6 @@ from meshnet.linux.firewall.tables import (
     Set,
     Table,
     build_table_id,
-    diff_elements,
     is_quotable,
     merge_tables,
     parse_table_interface,
@@ -87,11 +87,16 @@ def test_changed_map_data_is_removed_and_added_again():
     def build_table(elements):
         return Table(TABLE, "", (Set("map", ("ipv4_addr",), elements, ("ipv4_addr",)),))
 
-    before = build_table({b"kept": b"1", b"gone": b"2", b"edit": b"3"})
-    [change] = diff_elements(before, build_table({b"kept": b"1", b"edit": b"4", b"more": b"5"}))
+    def list_changes(elements):
+        model.assign(build_table(elements))
+        return model.take_changes().elements
+
+    model, after = TableModel(TABLE, {}), {b"kept": b"1", b"edit": b"4", b"more": b"5"}
+    list_changes({b"kept": b"1", b"gone": b"2", b"edit": b"3"})
+    [change] = list_changes(after)
     assert sorted(change.remove) == [b"edit", b"gone"]
     assert change.add == {b"edit": b"4", b"more": b"5"}
-    assert list(diff_elements(before, before)) == []
+    assert list_changes(after) == []
 
 
 def test_parts_of_a_table_share_sets_of_the_same_name():

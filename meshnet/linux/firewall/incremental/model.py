@@ -8,7 +8,7 @@ from typing import NamedTuple
 from meshnet.linux.firewall.nftables import ElementChange, TableId
 from meshnet.linux.firewall.tables import (
     Table,
-    build_script,
+    build_removal_script,
     format_fields,
     format_list,
     format_typeof,
@@ -174,7 +174,7 @@ class TableModel:
 
     def format_declarations(self, target: TableId) -> str:
         """Return the start of `format_table`'s script: the skeleton, and empty sets and chains."""
-        lines = [build_script((), [target])]
+        lines = [build_removal_script([target])]
         if self.skeleton:
             lines += [f"table {' '.join(target)} {{" + " flags dormant;" * self.is_dormant]
             lines += (type_.declare(name) for name, type_ in self.sets.items())

@@ -24,10 +24,15 @@ from collections.abc import Collection, Iterable, Sequence
 from meshnet.errors import MeshError, TapError, reason_of
 from meshnet.linux import kernel
 from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.change_detectors import GenerationDetector, NotificationDetector
 from meshnet.linux.firewall.incremental.model import TableModel
 from meshnet.linux.firewall.nftables import ElementChange, TableId
-from meshnet.linux.firewall.tables import Table, build_copy_id, build_script, count_rules
+from meshnet.linux.firewall.tables import Table, build_copy_id, build_removal_script, count_rules
 from meshnet.linux.netlink import NETLINK_NETFILTER, RequestMessage, open_batch_socket
+
+# A probe takes an RCU grace period, so a write begins with one only for the families that some
+# writer of this process has found missing.
+_missing_families: set[str] = set()
 
 
 def exceeds_send_buffer(reason: str) -> bool:
@@ -41,10 +46,14 @@ def exceeds_send_buffer(reason: str) -> bool:
 class ModelWriter:
     """Writes the changes of its tables, and detects changes by other processes.
 
-    It is readable, for `select`, after any nftables transaction on the host. Raises OSError.
+    By default, it watches ``tables`` through notifications: it is readable, for `select`, after any
+    nftables transaction on the host, and must be closed. With ``generations``, it keeps no socket
+    open, and may gain further tables. Raises OSError.
     """
 
-    def __init__(self, tables: Sequence[TableModel]) -> None:
+    def __init__(
+        self, tables: Sequence[TableModel] = (), generations: GenerationDetector | None = None
+    ) -> None:
         self.errors: dict[TableId, str] = {}
         """Why each table that the last `write` left outdated could not be written."""
         self.replacements: Counter[TableId] = Counter()
@@ -59,33 +68,35 @@ class ModelWriter:
         """The layout of each table that is known to match its model."""
         self._rules: dict[TableId, list[bytes]] = {}
         """The rules of each static table, as the kernel returned them after the write."""
-        self._has_nfnetlink = True
-        try:
-            self._notifications = nftables.open_notification_socket()
-            self._requests = open_batch_socket(NETLINK_NETFILTER)
-        except OSError as error:
-            if error.errno != errno.EPROTONOSUPPORT:
-                raise
-            # The caller must keep running to fail closed, so it gets a socket that stays idle.
-            self._has_nfnetlink = False
-            idle = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-            self._notifications = self._requests = idle
-        self._marks = [nftables.build_table_mark(table.id) for table in tables]
-        self._own_transactions = 0
-        self._is_transaction_relevant = False
+        self._detector = generations or NotificationDetector(self._tables)
+        self._requests: socket.socket | None = None
+        if generations is None:
+            with contextlib.suppress(OSError):  # Each transaction then opens its own socket.
+                self._requests = open_batch_socket(NETLINK_NETFILTER)
 
     def fileno(self) -> int:
-        return self._notifications.fileno()
+        assert isinstance(self._detector, NotificationDetector), "the writer has no socket"
+        return self._detector.fileno()
 
     def close(self) -> None:
-        self._notifications.close()
-        self._requests.close()
+        if isinstance(self._detector, NotificationDetector):
+            self._detector.close()
+        if self._requests is not None:
+            self._requests.close()
 
     def adopt(self, ids: Iterable[TableId]) -> None:
         """Take over tables of unknown content, which the next write replaces or removes."""
         for id_ in ids:
             self._tables.setdefault(id_, TableModel(id_, {}))
             self._layouts.pop(id_, None)
+
+    def record_written(self, table: Table) -> None:
+        """Treat a table that the caller has just loaded as written. Raises OSError."""
+        model = self._tables[table.id] = TableModel(table.id, {})
+        model.assign(table)
+        model.take_changes()
+        self._detector.record_own_transaction()
+        self._record_replacement(model)
 
     def write_tables(self, tables: Iterable[Table]) -> set[TableId]:
         """Write ``tables`` and remove the writer's others; return the ids of the replaced ones."""
@@ -107,6 +118,8 @@ class ModelWriter:
         changes = {table: table.take_changes() for table in self._tables.values()}
         outdated = [table for table in changes if self._layouts.get(table.id) != table.layout]
         changes = {t: c for t, c in changes.items() if t.skeleton and any(c) and t not in outdated}
+        self._reject_unsupported(t for t in outdated if t.id.family in _missing_families)
+        outdated = [table for table in outdated if table.id not in self.errors]
         separate = [table for table in outdated if table.id in failed]
         outdated = [table for table in outdated if table.id not in failed]
         try:
@@ -120,7 +133,8 @@ class ModelWriter:
                 script = [table.format_changes(each) for table, each in changes.items()]
                 self._load("".join(script), outdated)
         except (MeshError, OSError):
-            separate = [*changes, *outdated, *separate]
+            self._reject_unsupported(outdated)
+            separate = [t for t in (*changes, *outdated, *separate) if t.id not in self.errors]
         for table in separate:
             try:
                 self._replace(table)
@@ -137,16 +151,34 @@ class ModelWriter:
 
         The models must not have changed since the last `write`.
         """
-        transactions = self._count_transactions()
-        if transactions is None:
-            damaged = [id_ for id_ in self._layouts if not self._is_intact(self._tables[id_])]
-            is_damaged = bool(damaged)
-        else:
-            is_damaged = transactions > self._own_transactions
-        self._own_transactions = 0
+        is_damaged = self._detector.detect_damage()
         if is_damaged:
             self._layouts.clear()
-        return is_damaged
+        return self.verify() if is_damaged is None else is_damaged
+
+    def verify(self) -> bool:
+        """Like `check`, but compare the tables with the kernel's instead of asking the detector."""
+        damaged = [id_ for id_ in self._layouts if not self._is_intact(self._tables[id_])]
+        for id_ in damaged:
+            del self._layouts[id_]
+        return bool(damaged)
+
+    def _reject_unsupported(self, tables: Iterable[TableModel]) -> None:
+        """Record an error for each table that `nft` cannot load, as the kernel lacks its family.
+
+        Futile retries would stall the event loop even from another thread, because early releases
+        of Python 3.11 hold the GIL until a child process has called exec (CPython issue 104372).
+        """
+        ids = [table.id for table in tables if table.skeleton]
+        families = {id_.family for id_ in ids}
+        missing = set(filter(nftables.lacks_family, families))
+        _missing_families.update(missing)
+        _missing_families.difference_update(families - missing)  # nf_tables was loaded meanwhile.
+        lacks_all = bool(missing) and nftables.lacks_nftables()
+        for id_ in (each for each in ids if each.family in missing):
+            feature = kernel.NFTABLES if lacks_all else kernel.FAMILIES[id_.family]
+            self.errors[id_] = feature.absence
+            self._layouts.pop(id_, None)
 
     def _replace(self, table: TableModel) -> None:
         try:
@@ -158,9 +190,8 @@ class ModelWriter:
             self._load_split([f"{each}\n" for each in table.format_rules(table.id, table.chains)])
             elements = (ElementChange(table.id, n, table.list_elements(n), ()) for n in table.sets)
             for request in nftables.pack_element_changes(elements):
-                nftables.run_transaction([request], self._requests)
-                self._own_transactions += 1
-            nftables.load(build_script((), [build_copy_id(table.id)]))
+                self._commit([request])
+            nftables.load(build_removal_script([build_copy_id(table.id)]))
             self._record_replacement(table)
 
     def _load_split(self, commands: Sequence[str]) -> None:
@@ -184,13 +215,16 @@ class ModelWriter:
         if first is None or last is None:
             return False
         if requests := [*first, *nftables.pack_element_changes(elements), *last]:
-            nftables.run_transaction(requests, self._requests)
-            self._own_transactions += 1
+            self._commit(requests)
         return True
+
+    def _commit(self, requests: Sequence[RequestMessage]) -> None:
+        nftables.run_transaction(requests, self._requests)
+        self._detector.record_own_transaction()
 
     def _load(self, script: str, replaced: Collection[TableModel]) -> None:
         """Run ``script`` and replace tables in the same transaction, while their copies filter."""
-        if replaced and (not self._has_nfnetlink or nftables.lacks_nftables()):
+        if replaced and (not self._detector.is_available or nftables.lacks_nftables()):
             if any(table.skeleton for table in replaced):
                 raise TapError(kernel.NFTABLES.absence)
             return
@@ -209,11 +243,11 @@ class ModelWriter:
         script += "".join(t.format_table() for t in replaced if t.skeleton or t.id in existing)
         if script:
             nftables.load(script)
-            self._own_transactions += 1
+            self._detector.record_own_transaction()
         for table in replaced:
             self._record_replacement(table)
         if obsolete := [*missing, *existing.intersection(copies)]:
-            nftables.load(build_script((), obsolete))
+            nftables.load(build_removal_script(obsolete))
 
     def _record_replacement(self, table: TableModel) -> None:
         self.replacements[table.id] += 1
@@ -221,32 +255,11 @@ class ModelWriter:
             self._rules[table.id] = nftables.read_rules(table.id) if table.skeleton else []
         self._layouts[table.id] = table.layout
 
-    def _count_transactions(self) -> int | None:
-        """Count the notified transactions that touch the tables; None if notifications are lost."""
-        count, has_overflowed = 0, False
-        while True:
-            try:
-                data = self._notifications.recv(nftables.MAX_NOTIFICATION_BYTES)
-            except BlockingIOError:
-                return None if has_overflowed else count
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:
-                    raise
-                has_overflowed = True
-            else:
-                # Searching is far cheaper than parsing the thousands of messages of a large change.
-                if any(mark in data for mark in self._marks):
-                    self._is_transaction_relevant = True
-                elif nftables.ends_transaction(data):
-                    count += self._is_transaction_relevant
-                    self._is_transaction_relevant = False
-            self._is_transaction_relevant &= not has_overflowed
-
     def _is_intact(self, table: TableModel) -> bool:
         if not table.skeleton:
             return True
         expected = count_rules(table.skeleton) + sum(map(len, table.chains.values()))
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(OSError):  # A table that cannot be read counts as damaged.
             rules = nftables.read_rules(table.id)
             if table.is_static:
                 # A flush between the write and its read-back is missing from the record too.
