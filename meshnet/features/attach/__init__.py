@@ -15,6 +15,7 @@ from meshnet.errors import MeshError
 from meshnet.feature import Feature, Node, Parts
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import service_of
+from meshnet.signals import Signal
 
 if TYPE_CHECKING:
     import click
@@ -40,7 +41,8 @@ class Admission:
         """True while there are policies, which justifies extra requests to a runtime."""
         self.label_keys: frozenset[str] = frozenset()
         """The label keys that selectors name. These labels are replicated before all others."""
-        self.on_keys_added: list[Callable[[], None]] = []
+        self.keys_added: Signal[[], None] = Signal()
+        """Emitted when `label_keys` has gained a key."""
         self.declaration_hooks: list[Callable[[str, Sequence[Entry]], Awaitable[None]]] = []
         """Awaited before a container is described, with the id of its record, and with the records
         of the containers that are about to join its network and that declare a service."""
@@ -51,8 +53,7 @@ class Admission:
         previous, self._keys_by_feature[feature] = self.label_keys, frozenset(keys)
         self.label_keys = frozenset().union(*self._keys_by_feature.values())
         if not self.label_keys <= previous:
-            for callback in self.on_keys_added:
-                callback()
+            self.keys_added.emit()
 
 
 @asynccontextmanager
@@ -89,13 +90,12 @@ async def provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
     watcher = RuntimeWatcher(ports, tasks)
     node.mesh.troubles.follow("attach.runtimes", watcher.iter_troubles)
     tasks.spawn(watcher.resume())
-    ports.admission.on_keys_added.append(watcher.reselect_labels)
     ports.endpoints.on_local_change.append(watcher.watch_backend)
     try:
-        yield watcher
+        with ports.admission.keys_added.subscribe(watcher.reselect_labels):
+            yield watcher
     finally:
         ports.endpoints.on_local_change.remove(watcher.watch_backend)
-        ports.admission.on_keys_added.remove(watcher.reselect_labels)
         await tasks.cancel_all()
 
 

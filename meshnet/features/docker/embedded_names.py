@@ -7,10 +7,11 @@ server rejects. Docker then answers the short name itself, so that server never 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
-from meshnet.features.docker.metadata import iter_endpoints
+from meshnet.features.attach.docker_client import Container, NetworkEndpoint
+from meshnet.features.docker.network_driver import get_port_name
 
 # Docker serves no names on its predefined networks.
 _PREDEFINED_NETWORKS = ("bridge", "host", "none")
@@ -45,23 +46,21 @@ class EmbeddedNames:
         ]
         return any(pair in self._holders for pair in pairs)
 
-    def update(self, inspected: Mapping[str, Any], mesh_ports: Container[str]) -> None:
-        """Replace a container's names and networks by those in its inspect document."""
+    def update(self, container: Container, mesh_ports: Collection[str]) -> None:
+        """Replace a container's names and networks by those in its description."""
         pairs, served, addresses, client = set(), set(), [], _Client(set(), set())
-        for port, network, settings in iter_endpoints(inspected):
-            if not settings.get("EndpointID") or network in _PREDEFINED_NETWORKS:
+        for endpoint in container.endpoints:
+            if not endpoint.id or (network := endpoint.network) in _PREDEFINED_NETWORKS:
                 continue
-            # DNSNames, which includes the host name, exists since Docker 25.
-            aliases = settings.get("DNSNames") or settings.get("Aliases") or ()
-            names = {each.lower() for each in (inspected["Name"].lstrip("/"), *aliases)}
+            aliases = endpoint.dns_names or endpoint.aliases
+            names = {each.lower() for each in (container.name, *aliases)}
             pairs |= {(network, f"/{name}") for name in names}
-            for link in settings.get("Links") or ():
+            for link in endpoint.links:
                 target, _, alias = link.lower().partition(":")
                 client.links.add((alias or target, network, target))
-            if port in mesh_ports:
+            if get_port_name(endpoint.id) in mesh_ports:
                 served |= names
-                if address := settings.get("IPAddress"):
-                    addresses.append(address)
+                addresses += [str(each) for each in endpoint.addresses if each.version == 4]
             else:
                 client.networks.add(network)
                 pairs |= {(network, name) for name in names}
@@ -72,7 +71,7 @@ class EmbeddedNames:
         while len(self._clients) > _MAX_CLIENTS:
             del self._clients[next(iter(self._clients))]
         # A client may append the mesh's domain itself to a name that the mesh serves.
-        self._replace(inspected["Id"], {each for each in pairs if each[1] not in served})
+        self._replace(container.id, {each for each in pairs if each[1] not in served})
 
     def disconnect(self, container: str, network: str) -> None:
         """Remove a container's names on a network. A container that stops leaves all networks."""
@@ -92,5 +91,5 @@ class EmbeddedNames:
             self._holders.update(pairs)
 
 
-def has_user_network(container: Mapping[str, Any]) -> bool:
-    return any(network not in _PREDEFINED_NETWORKS for _, network, _ in iter_endpoints(container))
+def has_user_network(endpoints: Iterable[NetworkEndpoint]) -> bool:
+    return any(each.network not in _PREDEFINED_NETWORKS for each in endpoints)

@@ -13,12 +13,13 @@ from typing import Any, NoReturn
 
 from meshnet.errors import ListenError, MeshError, StateError, reason_of
 from meshnet.feature import Node, Parts
-from meshnet.features.attach import provide_ports
+from meshnet.features.attach import provide_ports, provide_runtime_watcher
 from meshnet.features.dns import DOMAIN, provide_dns_service
 from meshnet.features.docker import NETWORK_ROUTE
 from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.ipam_driver import IpamDriver
 from meshnet.features.docker.lease_collector import LeaseCollector
+from meshnet.features.docker.metadata import MetadataUpdater
 from meshnet.features.docker.network_driver import NetworkDriver
 from meshnet.features.docker.networks import NetworkStore
 from meshnet.features.docker.restarter import ContainerRestarter
@@ -30,7 +31,6 @@ from meshnet.features.docker.standby import (
     evict_standby,
 )
 from meshnet.features.docker.standby_launcher import TransientStandby, is_systemd_service
-from meshnet.features.docker.watcher import DockerWatcher
 from meshnet.features.ipam.allocator import AddressInUse
 from meshnet.http.messages import Request
 from meshnet.http.server import HttpServer
@@ -73,9 +73,13 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
                 addresses.docker_running,
             )
             tasks.create_task(LeaseCollector(ports, docker_running, addresses.started_at).run())
-            watcher = DockerWatcher(ports, docker_running, networks.starting, node.settings[DOMAIN])
-            tasks.create_task(_share_embedded_names(node, watcher.embedded_names))
-            await watcher.run()
+            watcher = (await node.shared(provide_runtime_watcher).start()).docker
+            metadata = MetadataUpdater(ports, watcher, docker_running, node.settings[DOMAIN])
+            tasks.create_task(_share_embedded_names(node, metadata.embedded_names))
+            tasks.create_task(metadata.run())
+            while True:
+                previewer = await networks.starting.get()
+                tasks.create_task(previewer.poll_until_admitted(watcher.request_slots))
 
     server = HttpServer(
         {

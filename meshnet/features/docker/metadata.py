@@ -1,145 +1,243 @@
-"""Copies what Docker's API knows about a container into its endpoint records."""
+"""Copies what the drivers do not receive, the containers' metadata, into the endpoint records."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
-from ipaddress import ip_interface
-from typing import Any
-from urllib.parse import quote
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import NoReturn
 
+from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import MeshError
-from meshnet.features.attach.docker_client import DockerApi, list_published_ports
-from meshnet.features.attach.labels import (
-    describe_container,
-    is_publishable,
-    may_be_truncated,
-    select_labels,
+from meshnet.features.attach.docker_client import (
+    SHORT_ID_CHARACTERS,
+    Container,
+    ContainerEvent,
+    DockerApi,
+    NetworkEndpoint,
+    format_filters,
+    parse_endpoints,
 )
+from meshnet.features.attach.labels import Labels, is_publishable, may_be_truncated, select_labels
 from meshnet.features.attach.ports import Ports
+from meshnet.features.attach.watcher import API_GRACE_S, ContainerWatcher
 from meshnet.features.dns.hostnames import explain_unserved_names, select_names
+from meshnet.features.docker.embedded_names import EmbeddedNames, has_user_network
+from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
 from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.docker.preview import list_member_addresses
-from meshnet.features.docker.reservations import list_unnamed_services
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.endpoints.entry import DECLARATION_PREFIX, Entry
+from meshnet.features.endpoints.table import decode_slot
+from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
 from meshnet.ids import Address
 from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 from meshnet.troubles import Trouble
 
-# Docker adds this prefix of a container's id to its aliases.
-_SHORT_ID_CHARACTERS = 12
+_POLL_INTERVAL_S = 3.0
 # Every host stores these addresses, and a container's default route uses only one of them.
 _MAX_LOCAL_ADDRESSES = 16
 # The container's DNS queries wait meanwhile. Its siblings declare their services again on starting.
 _DECLARATION_TIMEOUT_S = 2.0
+_PROJECT_LABEL, _SERVICE_LABEL = "com.docker.compose.project", "com.docker.compose.service"
 
 
 class MetadataUpdater:
-    """Updates the names, scope, health and host-local addresses of this host's containers."""
+    """Updates the names, scope, health and host-local addresses of the driver's containers.
+
+    It subscribes to dockerd's watcher while ``docker_running`` is set, and clears that event when
+    dockerd stops.
+    """
 
     def __init__(
-        self, ports: Ports, api: DockerApi, on_inspect: Callable[[Mapping[str, Any]], None]
+        self, ports: Ports, watcher: ContainerWatcher, docker_running: asyncio.Event, domain: str
     ) -> None:
-        self._on_inspect = on_inspect
+        self.embedded_names = EmbeddedNames(domain)
         self._ports = ports
-        self._api = api
+        self._watcher = watcher
+        self._api = watcher.api
+        self._docker_running = docker_running
+        self._domain = domain
         self._names: dict[str, tuple[str, ...]] = {}
         """The names that came from Docker, by entry id. Users may have added others."""
         self._unserved: dict[str, list[Trouble]] = {}
+        self._collisions: list[Trouble] = []
         self._ports_by_container: dict[str, list[str]] = {}
 
-    async def update(self, container: str) -> None:
+    async def run(self) -> None:
+        self._ports.mesh.troubles.follow("docker", self._iter_troubles)
+        if self._ports.service.addresses.ids(DOCKER_PREFIX):
+            self._docker_running.set()
+        with self._ports.admission.keys_added.subscribe(self._reselect_labels):
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._poll())
+                while True:
+                    await self._docker_running.wait()
+                    await self._watcher.watch_host(self)
+                    self._docker_running.clear()
+
+    async def resync(self) -> None:
+        """Inspect all containers that may have names. Raises one of `API_ERRORS`."""
+        self.embedded_names.clear()
+        await self._refresh_listed(is_full=True)
+
+    async def handle_description(self, container: Container) -> None:
         """Update one container's records. Raises one of `API_ERRORS`, or StateError."""
-        inspected = await self._api.read(f"/containers/{quote(container, safe='')}/json")
-        if inspected is None:
+        self.embedded_names.update(container, self._ports.attached)
+        endpoints = [(get_port_name(each.id), each) for each in container.endpoints]
+        if not any(self._find_entry(port) for port, _ in endpoints):
             return
-        self._on_inspect(inspected)
-        endpoints = list(iter_endpoints(inspected))
-        if not any(self.find_entry(port) for port, _, _ in endpoints):
-            return
-        self._ports_by_container[inspected["Id"]] = [port for port, _, _ in endpoints]
-        for id_ in self._list_attachments(inspected["Id"]):
-            self._ports.run_states.describe(id_, inspected)
-        others = [settings for port, _, settings in endpoints if port not in self._ports.attached]
-        local_addresses = await self._read_local_addresses(inspected["Id"], others)
-        description = describe_container(inspected)
-        label_keys, labels = self._ports.admission.label_keys, inspected["Config"].get("Labels")
-        new = {n: e.id for port, n, _ in endpoints if (e := self.find_entry(port)) and not e.image}
+        self._ports_by_container[container.id] = [port for port, _ in endpoints]
+        for id_ in self._list_attachments(container.id):
+            self._ports.run_states.describe(id_, container.document)
+        others = [each for port, each in endpoints if port not in self._ports.attached]
+        local_addresses = await self._read_local_addresses(container.id, others)
+        description, label_keys = container.description, self._ports.admission.label_keys
+        new = {
+            each.network: entry.id
+            for port, each in endpoints
+            if (entry := self._find_entry(port)) and not entry.image
+        }
         if new and description.project:
             # The container's queries wait for its description, so the reservations precede that.
-            await self._reserve_siblings(inspected["Id"], description.project, new)
-        for port, network, settings in endpoints:
+            await self._reserve_siblings(container.id, description.project, new)
+        for port, endpoint in endpoints:
             if (found := self._ports.attached.get(port)) is not None:
-                await self._ports.set_proxied(found.attachment.id, list_published_ports(inspected))
-            if (entry := self.find_entry(port)) is not None:
+                await self._ports.set_proxied(found.attachment.id, container.published)
+            if (entry := self._find_entry(port)) is not None:
                 await self._ports.update_record(
                     entry.replaced(
-                        names=self._merge_names(entry, inspected, settings, description.hostname),
+                        names=self._merge_names(entry, container, endpoint),
                         image=description.image,
-                        labels=select_labels(labels or {}, label_keys, entry.labels),
+                        labels=select_labels(container.labels, label_keys, entry.labels),
                         health=description.health,
-                        network=network if is_publishable(network) else "",
+                        network=endpoint.network if is_publishable(endpoint.network) else "",
                         project=description.project,
                         hostname=description.hostname,
                         local_addresses=local_addresses,
                     )
                 )
 
-    async def set_health(self, container: str, health: str) -> None:
+    async def handle_event(self, event: ContainerEvent) -> None:
+        """Apply an event, or request an inspect of its container. Raises StateError.
+
+        A stopping dockerd closes its listener first, and then reports signals, exits, health and
+        disconnects. An inspect for these events would activate it again (docker.socket).
+        """
+        container, action = event.container, event.action
+        for id_ in self._list_attachments(container):
+            self._ports.run_states.handle_event(id_, action, event.attributes)
+        if action == "disconnect":
+            self.embedded_names.disconnect(container, event.network)
+        if action in ("connect", "rename") or (
+            action == "disconnect" and self._is_attached(container)
+        ):
+            self._watcher.refresh(container)
+        elif action in ("health_status", "pause") and not self._watcher.is_inspecting(container):
+            # A paused container is unhealthy until its next check passes, with an event.
+            await self._set_health(container, event.health or "unhealthy")
+
+    async def _poll(self) -> NoReturn:
+        """Periodically resync with dockerd if container names are missing."""
+        while True:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            if self._docker_running.is_set() and self._find_unnamed_ports():
+                with self._watcher.record_errors():
+                    await self._refresh_listed()
+            self._prune()
+            self._collisions = await self._find_collisions()
+
+    async def _refresh_listed(self, *, is_full: bool = False) -> None:
+        unnamed = self._find_unnamed_ports()
+        for listed in await self._api.read("/containers/json"):
+            endpoints = parse_endpoints(listed)
+            is_unnamed = any(get_port_name(each.id) in unnamed for each in endpoints)
+            if is_unnamed or (is_full and has_user_network(endpoints)):
+                self._watcher.refresh(listed["Id"])
+
+    def _reselect_labels(self) -> None:
+        """Inspect the containers again whose records may lack a label that a policy names."""
+        for container, ports in self._ports_by_container.items():
+            entries = filter(None, map(self._find_entry, ports))
+            is_truncated = any(may_be_truncated(each.labels) for each in entries)
+            # An inspect that is in flight may have selected its labels already.
+            if is_truncated or self._watcher.is_inspecting(container):
+                self._watcher.refresh(container)
+
+    async def _set_health(self, container: str, health: str) -> None:
         """Update the health of a described container that has a health check. Raises StateError."""
         for port in self._ports_by_container.get(container, ()):
-            if (entry := self.find_entry(port)) and entry.health not in ("", health):
+            if (entry := self._find_entry(port)) and entry.health not in ("", health):
                 await self._ports.endpoints.put(entry.replaced(health=health))
-
-    def handle_event(self, container: str, action: str, attributes: Mapping[str, str]) -> None:
-        """Note that a described container is stopping, has exited, or is paused or unpaused."""
-        for id_ in self._list_attachments(container):
-            self._ports.run_states.handle_event(id_, action, attributes)
 
     def _list_attachments(self, container: str) -> list[str]:
         ports = map(self._ports.attached.get, self._ports_by_container.get(container, ()))
         return [port.attachment.id for port in ports if port is not None]
 
-    def list_truncated(self) -> list[str]:
-        """Return the described containers whose labels may not all fit into their records."""
-        return [
-            container
-            for container, ports in self._ports_by_container.items()
-            if any(e and may_be_truncated(e.labels) for e in map(self.find_entry, ports))
-        ]
-
-    def is_attached(self, container: str) -> bool:
+    def _is_attached(self, container: str) -> bool:
         """Return True if a container that has been described still has a bridge port."""
-        return any(p in self._ports.attached for p in self._ports_by_container.get(container, ()))
+        return bool(self._list_attachments(container))
 
-    def find_entry(self, port: str) -> Entry | None:
+    def _find_entry(self, port: str) -> Entry | None:
         """Return the endpoint record of the container on a bridge port, or None."""
         found = self._ports.attached.get(port)
         return self._ports.endpoints.get(PORT_ID_PREFIX + found.attachment.id) if found else None
 
-    def prune(self) -> None:
+    def _find_unnamed_ports(self) -> set[str]:
+        """Return the bridge ports of running containers whose Docker metadata is not fetched."""
+        entries = {
+            n: self._find_entry(n) for n, p in self._ports.attached.items() if p.link.has_carrier
+        }
+        return {
+            n for n, e in entries.items() if e and e.id.startswith(DOCKER_PREFIX) and not e.image
+        }
+
+    def _prune(self) -> None:
         """Forget the containers that no longer have an endpoint record."""
         self._names = {id_: n for id_, n in self._names.items() if self._ports.endpoints.get(id_)}
-        attached = filter(self.is_attached, self._ports_by_container)
+        attached = filter(self._is_attached, self._ports_by_container)
         self._ports_by_container = {id_: self._ports_by_container[id_] for id_ in attached}
         self._unserved = {id_: t for id_, t in self._unserved.items() if t and id_ in self._names}
 
-    def troubles(self) -> Iterator[Trouble]:
-        """Yield a trouble for each container that has a name which DNS cannot serve."""
-        return (trouble for each in self._unserved.values() for trouble in each)
+    def _iter_troubles(self) -> Iterator[Trouble]:
+        yield from self._collisions
+        yield from (trouble for each in self._unserved.values() for trouble in each)
+        if (error := self._watcher.error) and self._find_unnamed_ports():
+            text = f"containers have no names, as {self._api.path} cannot be read: {error}"
+            advice = "Start dockerd, or run the node with DOCKER_HOST=unix://PATH."
+            yield Trouble("docker-unread", text, "", advice, "", API_GRACE_S)
+
+    async def _find_collisions(self) -> list[Trouble]:
+        endpoints = self._ports.endpoints
+        local = (self._find_entry(port) for port in self._ports.attached)
+        networks = find_shared_networks(e for e in local if e and e.id.startswith(DOCKER_PREFIX))
+        projects = {e.project.encode() for each in networks.values() for e in each if e.project}
+        mesh_wide: list[Entry] = []
+        for host in list(endpoints.table.hosts()) if projects else ():
+            slots = list(endpoints.table.slots_of(host).values())
+            # Searching the encoded records is much faster than decoding all of them.
+            matching = [slot for slot in slots if any(each in slot for each in projects)]
+            mesh_wide += [e async for s in iter_cooperatively(matching) if (e := decode_slot(s))]
+            await asyncio.sleep(0)
+        return [
+            trouble
+            for network, entries in networks.items()
+            for trouble in report_collisions(network, entries, mesh_wide, self._domain)
+        ]
 
     async def _reserve_siblings(
         self, container: str, project: str, networks: Mapping[str, str]
     ) -> None:
-        """Reserve names and declare services. ``networks`` has the container's record on each."""
+        """Reserve names and declare services. ``networks`` has the container's record on each.
+
+        Compose creates all containers and then starts them in parallel. Unless their names are
+        reserved, a container that starts early resolves them to another project's services.
+        """
 
         def has_names(id_: str) -> bool:
-            entries = map(self.find_entry, self._ports_by_container.get(id_, ()))
+            entries = map(self._find_entry, self._ports_by_container.get(id_, ()))
             return id_ == container or any(each and each.image for each in entries)
 
-        unnamed = await list_unnamed_services(self._api, project, networks, has_names)
+        unnamed = await _list_unnamed_services(self._api, project, networks, has_names)
         await self._ports.endpoints.reserve(e for e in unnamed if is_publishable(e.network))
         for network, record_id in networks.items():
             if declaring := [each for each in unnamed if each.network == network and each.labels]:
@@ -149,13 +247,13 @@ class MetadataUpdater:
                             await asyncio.shield(hook(record_id, declaring))
 
     def _merge_names(
-        self, entry: Entry, inspected: Mapping[str, Any], settings: Mapping[str, Any], hostname: str
+        self, entry: Entry, container: Container, endpoint: NetworkEndpoint
     ) -> tuple[str, ...]:
         """Return Docker's names and those that users added, and note any that are invalid."""
-        short_id = inspected["Id"][:_SHORT_ID_CHARACTERS]
-        aliases = (each for each in settings.get("Aliases") or () if each != short_id)
+        short_id, hostname = container.id[:SHORT_ID_CHARACTERS], container.description.hostname
+        aliases = (each for each in endpoint.aliases if each != short_id)  # Docker adds that one.
         added = [each for each in entry.names if each not in self._names.get(entry.id, ())]
-        requested = [inspected["Name"].lstrip("/"), *aliases]
+        requested = [container.name, *aliases]
         names = self._names[entry.id] = select_names(requested)
         warnings = "; ".join(explain_unserved_names(requested) + explain_unserved_names([hostname]))
         text, advice = f"container {short_id}: {warnings}", "Correct the container's names."
@@ -164,23 +262,43 @@ class MetadataUpdater:
         return select_names([*names, *added])
 
     async def _read_local_addresses(
-        self, container: str, other_networks: list[Mapping[str, Any]]
+        self, container: str, others: list[NetworkEndpoint]
     ) -> tuple[Address, ...]:
         # A container's inspect document omits the gateway bridge.
         members = (await self._api.read(f"/networks/{GATEWAY_BRIDGE}") or {}).get(
             "Containers"
         ) or {}
-        texts = (
-            each.get(key) for each in other_networks for key in ("IPAddress", "GlobalIPv6Address")
-        )
         addresses = (
             *list_member_addresses(members.get(container) or {}),
-            *(ip_interface(text).ip for text in texts if text),
+            *(address for each in others for address in each.addresses),
         )
         return addresses[:_MAX_LOCAL_ADDRESSES]
 
 
-def iter_endpoints(container: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
-    """Yield the port name, network name and endpoint settings for each network of a container."""
-    for name, settings in ((container.get("NetworkSettings") or {}).get("Networks") or {}).items():
-        yield get_port_name(settings.get("EndpointID") or ""), name, settings
+async def _list_unnamed_services(
+    api: DockerApi, project: str, networks: Collection[str], has_names: Callable[[str], bool]
+) -> list[Entry]:
+    """Return a record for each service of ``project`` that is about to join one of ``networks``.
+
+    A record has only the labels that declare a service. ``has_names`` takes the id of a container.
+    Raises one of `API_ERRORS`.
+    """
+    filters = format_filters(label=[f"{_PROJECT_LABEL}={project}"], status=["created", "running"])
+    return [
+        Entry(
+            "",
+            names=names,
+            labels=_select_declaration(container["Labels"]),
+            network=network,
+            project=project,
+        )
+        for container in await api.read(f"/containers/json?all=1&{filters}") or ()
+        if not has_names(container["Id"])
+        and (names := select_names([container["Labels"].get(_SERVICE_LABEL, "")]))
+        for network in (container.get("NetworkSettings") or {}).get("Networks") or ()
+        if network in networks
+    ]
+
+
+def _select_declaration(labels: Mapping[str, str]) -> Labels:
+    return select_labels({k: v for k, v in labels.items() if k.startswith(DECLARATION_PREFIX)})

@@ -163,7 +163,7 @@ class NetworkDriver:
         }
 
     async def _start_preview(self, ports: Ports, request: Mapping[str, Any]) -> None:
-        """Queue a starting container for the watcher. Network policy needs a first result now."""
+        """Queue the preview of a starting container. Network policy needs a first result now."""
         network_id, endpoint = request["NetworkID"], request["EndpointID"]
         port = get_port_name(endpoint)
         previewer = ContainerPreviewer(ports, create_docker_api(), network_id, port, endpoint)

@@ -7,14 +7,19 @@ and for the container list meanwhile, and these reveal everything except the con
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import re
 from collections.abc import Mapping
 from ipaddress import ip_interface
 from typing import Any
 from urllib.parse import quote
 
+from meshnet.backoff import compute_backoff_s
+from meshnet.errors import StateError
 from meshnet.features.attach.docker_client import (
     API_ERRORS,
+    SHORT_ID_CHARACTERS,
     DockerApi,
     format_filters,
     merge_bindings,
@@ -30,9 +35,11 @@ from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 
 # A starting dockerd answers only after it has started all containers that have a restart policy.
 _FIRST_POLL_TIMEOUT_S = 2.0
+# Docker connects a container to the gateway bridge within milliseconds of the driver's Join.
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.01, 0.1
+_TIMEOUT_S = 10.0
 _BRIDGE_NAME_OPTION = "com.docker.network.bridge.name"
 _DEFAULT_BRIDGE_NAMES = re.compile(r"docker0|br-[0-9a-f]{12}")
-_SHORT_ID_CHARACTERS = 12
 _PORT_MAP_OPTION = "com.docker.network.portmap"
 _PROTOCOLS = {6: "tcp", 17: "udp", 132: "sctp"}
 
@@ -58,7 +65,7 @@ class ContainerPreviewer:
         """Poll once. If Docker is too slow, assume that the container may be on any bridge."""
         try:
             async with asyncio.timeout(_FIRST_POLL_TIMEOUT_S):
-                await self.poll()
+                await self._poll()
         except TimeoutError:
             names = (link.name for link in await asyncio.to_thread(links.list_links))
             if (entry := self._get_undescribed()) is not None:
@@ -67,7 +74,19 @@ class ContainerPreviewer:
         except API_ERRORS:
             pass  # The container stays undescribed, and `docker-unread` gives the reason.
 
-    async def poll(self) -> bool:
+    async def poll_until_admitted(self, request_slots: asyncio.Semaphore) -> None:
+        """Let the container pass the firewall before its process sends a packet."""
+        with contextlib.suppress(*API_ERRORS, StateError):  # Its description admits it too.
+            async with asyncio.timeout(_TIMEOUT_S):
+                for retries in itertools.count():
+                    await asyncio.sleep(
+                        compute_backoff_s(retries, min_s=_MIN_BACKOFF_S, max_s=_MAX_BACKOFF_S)
+                    )
+                    async with request_slots:
+                        if await self._poll():
+                            return
+
+    async def _poll(self) -> bool:
         """Update the record; return True if no address is left to wait for.
 
         Raises one of `API_ERRORS`, or StateError.
@@ -146,4 +165,4 @@ def list_member_addresses(member: Mapping[str, Any]) -> tuple[Address, ...]:
 
 def _get_bridge_name(network: Mapping[str, Any]) -> str:
     options = network.get("Options") or {}
-    return options.get(_BRIDGE_NAME_OPTION) or f"br-{network['Id'][:_SHORT_ID_CHARACTERS]}"
+    return options.get(_BRIDGE_NAME_OPTION) or f"br-{network['Id'][:SHORT_ID_CHARACTERS]}"

@@ -1,4 +1,4 @@
-"""The watcher of Docker's API, and the name collisions that it reports."""
+"""The Docker driver's use of dockerd's watcher, and the name collisions that it reports."""
 
 from __future__ import annotations
 
@@ -8,23 +8,43 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from meshnet.features.attach.docker_client import DockerApi
-from meshnet.features.docker import lease_collector, watcher
+from meshnet.aio.tasks import Tasks
+from meshnet.features.attach import Admission, watcher
+from meshnet.features.attach.docker_client import DockerApi, parse_container
+from meshnet.features.docker import lease_collector, metadata
 from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.metadata import MetadataUpdater
 from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
 from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.endpoints.entry import Entry
 
+ADDRESSES = {
+    name: f"10.32.0.{number}"
+    for number, name in enumerate(("web", "proxy", "db", "cache", "mail", "old"), 1)
+}
+
 
 async def spin_event_loop():
     """Run enough event-loop iterations for many watcher rounds; nothing here blocks."""
-    for _ in range(50):
+    for _ in range(100):
         await asyncio.sleep(0)
 
 
+def describe(name, networks=None):
+    settings = {"Networks": networks}
+    return parse_container(
+        {"Id": name, "Name": f"/{name}", "Config": {"Image": "web"}, "NetworkSettings": settings}
+    )
+
+
 async def run_watcher(ports, docker_running):
-    await watcher.DockerWatcher(ports, docker_running, asyncio.Queue(), "mesh.internal").run()
+    ports.admission, tasks = Admission(), Tasks("test")
+    tracker = AsyncMock(is_tracked=lambda _: False, list_watched=tuple)
+    dockerd = watcher.ContainerWatcher(DockerApi("unused"), tasks, tracker)
+    try:
+        await MetadataUpdater(ports, dockerd, docker_running, "mesh.internal").run()
+    finally:
+        await tasks.cancel_all()
 
 
 def test_unused_lease_does_not_socket_activate_a_stopped_dockerd(monkeypatch):
@@ -41,7 +61,8 @@ def test_unused_lease_does_not_socket_activate_a_stopped_dockerd(monkeypatch):
     monkeypatch.setattr(lease_collector, "release_lease", AsyncMock())
     monkeypatch.setattr(lease_collector, "_POLL_INTERVAL_S", 0)
     monkeypatch.setattr(watcher, "_POLL_INTERVAL_S", 0)
-    monkeypatch.setattr(watcher, "_RECONNECT_DELAY_S", 0)
+    monkeypatch.setattr(watcher, "_MIN_RECONNECT_DELAY_S", 0)
+    monkeypatch.setattr(metadata, "_POLL_INTERVAL_S", 0)
 
     async def count_requests():
         read.reset_mock()
@@ -70,23 +91,27 @@ def test_unused_lease_does_not_socket_activate_a_stopped_dockerd(monkeypatch):
 def test_blocked_or_failing_inspect_delays_no_other_container_and_is_retried(monkeypatch):
     updated, failures, unblocked = [], [OSError("reset")], asyncio.Event()
 
-    async def update(_, container):
+    async def inspect(_, container):
         if container == "slow":
             await unblocked.wait()
         if container == "failing" and failures:
             raise failures.pop()
-        updated.append(container)
+        return describe(container)
+
+    async def update(_, container):
+        updated.append(container.id)
 
     async def events():
         for id_ in ("slow", "failing", "quick", "slow"):
-            yield {"Type": "container", "Actor": {"ID": id_}}
+            yield {"Type": "container", "Action": "rename", "Actor": {"ID": id_}}
             await asyncio.sleep(0)
         await asyncio.Event().wait()
 
     monkeypatch.setattr(DockerApi, "read", AsyncMock(return_value=[]))
     monkeypatch.setattr(DockerApi, "events", lambda _, **__: contextlib.aclosing(events()))
-    monkeypatch.setattr(MetadataUpdater, "update", update)
-    monkeypatch.setattr(watcher, "_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(DockerApi, "inspect", inspect)
+    monkeypatch.setattr(MetadataUpdater, "handle_description", update)
+    monkeypatch.setattr(watcher, "_MIN_BACKOFF_S", 0)
 
     async def scenario():
         running = run_watcher(Mock(attached={}), asyncio.Event())
@@ -110,14 +135,14 @@ def test_disconnect_is_inspected_only_if_the_container_is_still_on_the_mesh(monk
 
     monkeypatch.setattr(DockerApi, "read", AsyncMock(return_value=[]))
     monkeypatch.setattr(DockerApi, "events", lambda _, **__: contextlib.aclosing(events()))
-    monkeypatch.setattr(MetadataUpdater, "update", update := AsyncMock())
-    monkeypatch.setattr(MetadataUpdater, "is_attached", lambda _, id_: id_ == "running")
+    monkeypatch.setattr(DockerApi, "inspect", inspect := AsyncMock(return_value=None))
+    monkeypatch.setattr(MetadataUpdater, "_is_attached", lambda _, id_: id_ == "running")
 
     async def scenario():
         running = run_watcher(Mock(attached={}), asyncio.Event())
         watching = asyncio.create_task(running)
         await spin_event_loop()
-        update.assert_awaited_once_with("running")
+        inspect.assert_awaited_once_with("running")
         assert watching.cancel()
 
     asyncio.run(scenario())
@@ -131,8 +156,8 @@ def test_health_events_need_no_request_which_would_activate_a_stopping_dockerd(m
 
     monkeypatch.setattr(DockerApi, "read", AsyncMock(return_value=[]))
     monkeypatch.setattr(DockerApi, "events", lambda _, **__: contextlib.aclosing(events()))
-    monkeypatch.setattr(MetadataUpdater, "update", update := AsyncMock())
-    monkeypatch.setattr(MetadataUpdater, "set_health", set_health := AsyncMock())
+    monkeypatch.setattr(DockerApi, "inspect", inspect := AsyncMock(return_value=None))
+    monkeypatch.setattr(MetadataUpdater, "_set_health", set_health := AsyncMock())
 
     async def scenario():
         watching = asyncio.create_task(run_watcher(Mock(attached={}), asyncio.Event()))
@@ -140,22 +165,21 @@ def test_health_events_need_no_request_which_would_activate_a_stopping_dockerd(m
         assert watching.cancel()
 
     asyncio.run(scenario())
-    update.assert_not_awaited()
+    inspect.assert_not_awaited()
     assert [call.args[1] for call in set_health.await_args_list] == ["healthy", "unhealthy"]
 
 
 def test_docker_resolves_only_the_names_that_a_client_shares_a_network_with():
     def inspect(name, **aliases):
         networks = {
-            network: {"EndpointID": network, "IPAddress": f"{name}-address", "Aliases": own}
+            network: {"EndpointID": network, "IPAddress": ADDRESSES[name], "Aliases": own}
             for network, own in aliases.items()
         }
-        inspected = {"Id": name, "Name": f"/{name}", "NetworkSettings": {"Networks": networks}}
-        names.update(inspected, {get_port_name("mesh")})
+        names.update(describe(name, networks), {get_port_name("mesh")})
 
     def list_resolved(client):
         queried = "db", "sql", "cache", "cache.mesh.internal", "cache.example.org", "mail", "old"
-        return [each for each in queried if names.resolves(f"{client}-address", each)]
+        return [each for each in queried if names.resolves(ADDRESSES[client], each)]
 
     names = EmbeddedNames("mesh.internal")
     inspect("web", mesh=None, back=None, bridge=None)
@@ -177,20 +201,23 @@ def test_docker_resolves_only_the_names_that_a_client_shares_a_network_with():
 def test_link_alias_resolves_only_for_its_client_and_while_its_target_runs(network):
     def inspect(name, *links):
         networks = {
-            each: {"EndpointID": each, "IPAddress": name, "Links": links if each == network else ()}
+            each: {
+                "EndpointID": each,
+                "IPAddress": ADDRESSES[name],
+                "Links": links if each == network else (),
+            }
             for each in ("mesh", "back")
         }
-        inspected = {"Id": name, "Name": f"/{name}", "NetworkSettings": {"Networks": networks}}
-        names.update(inspected, {get_port_name("mesh")})
+        names.update(describe(name, networks), {get_port_name("mesh")})
 
     names = EmbeddedNames("mesh.internal")
     inspect("web", "db:SQL", "absent:cache")
     inspect("db")
-    assert names.resolves("web", "sql.mesh.internal")
-    assert not names.resolves("web", "cache")
-    assert not names.resolves("db", "sql")
+    assert names.resolves(ADDRESSES["web"], "sql.mesh.internal")
+    assert not names.resolves(ADDRESSES["web"], "cache")
+    assert not names.resolves(ADDRESSES["db"], "sql")
     names.disconnect("db", network)
-    assert not names.resolves("web", "sql")
+    assert not names.resolves(ADDRESSES["web"], "sql")
 
 
 def container(name, project, network="mesh"):

@@ -8,11 +8,14 @@ import tempfile
 from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from meshnet.aio.tasks import Tasks
+from meshnet.errors import StateError
 from meshnet.features.attach import Admission, runtimes
+from meshnet.features.attach import watcher as watcher_module
 from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.store import AttachmentStore, AttachRequest
 from meshnet.features.endpoints.entry import Entry
@@ -53,6 +56,7 @@ class Daemon:
 
     def emit(self, action, actor=CONTAINER, **attributes):
         event = {"Action": action, "Actor": {"ID": actor, "Attributes": attributes}}
+        event["Type"] = "container" if actor == CONTAINER else "network"
         self.streams[-1].write(json.dumps(event).encode() + b"\n")
 
     def close_streams(self):
@@ -113,10 +117,10 @@ def run(monkeypatch):
             "_PODMAN_SOCKET": str(directory / "podman.sock"),
             "_DOCKER_PID_FILE": directory / "docker.pid",
             "_TRANSIENT_UNITS": directory,
-            "_RETRY_DELAYS_S": (0.0,),
-            **dict.fromkeys(("_POLL_INTERVAL_S", "_RECONNECT_DELAY_S", "_SETTLE_S"), 0.01),
         }.items():
             monkeypatch.setattr(runtimes, constant, value)
+        for name in ("POLL_INTERVAL", "MIN_RECONNECT_DELAY", "MAX_RECONNECT_DELAY", "SETTLE"):
+            monkeypatch.setattr(watcher_module, f"_{name}_S", 0.01)
         (directory / "docker.pid").touch()
         yield directory
 
@@ -173,6 +177,67 @@ def test_stopping_or_stopped_dockerd_is_not_contacted_as_that_would_activate_it(
             os.utime(run / "docker.pid", (1, 1))
             await wait_for(lambda: ports.entry.health == "unhealthy")
             await wait_until_quiet(dockerd, ports)
+
+    asyncio.run(check())
+
+
+def test_attached_container_and_docker_driver_share_one_stream_and_its_inspects(run):
+    async def check():
+        ports, driver = FakePorts("web"), AsyncMock()
+        await ports.store.put("web", AttachRequest(container=f"docker/{CONTAINER[:12]}"))
+        async with serve(run / "docker.sock") as dockerd, watch(ports) as watcher:
+            connections = await wait_until_quiet(dockerd, ports)
+            subscription = asyncio.create_task(watcher.docker.watch_host(driver))
+            await wait_for(lambda: driver.resync.await_count)
+            dockerd.health = "unhealthy"
+            dockerd.emit("pause")
+            await wait_for(lambda: driver.handle_description.await_count)
+            assert driver.handle_event.await_args.args[0].action == "pause"
+            assert driver.handle_description.await_args.args[0].description.health == "unhealthy"
+            assert ports.entry.health == "unhealthy"
+            assert await wait_until_quiet(dockerd, ports) == connections + 1
+
+            dockerd.close_streams()
+            await wait_for(subscription.done)
+            await ports.wait_for_polls()
+            assert dockerd.connections == connections + 1
+
+            dockerd.health = "healthy"  # A call to the driver proves that dockerd runs again.
+            subscription = asyncio.create_task(watcher.docker.watch_host(driver))
+            await wait_for(lambda: ports.entry.health == "healthy")
+            await wait_for(lambda: driver.resync.await_count == 2)
+            assert subscription.cancel()
+
+    asyncio.run(check())
+
+
+def test_failed_update_of_a_record_is_retried_and_affects_no_other_subscriber(run):
+    async def check():
+        ports, driver = FakePorts("web"), AsyncMock()
+        await ports.store.put("web", AttachRequest(container=f"docker/{CONTAINER[:12]}"))
+        async with serve(run / "docker.sock") as dockerd, watch(ports) as watcher:
+            await wait_until_quiet(dockerd, ports)
+            subscription = asyncio.create_task(watcher.docker.watch_host(driver))
+            await wait_for(lambda: driver.resync.await_count)
+            ports.update_record = AsyncMock(side_effect=StateError("the disk is full"))
+            dockerd.health = "unhealthy"
+            dockerd.emit("health_status: unhealthy")
+            await wait_for(lambda: driver.handle_description.await_count)
+            del ports.update_record
+            await wait_for(lambda: ports.entry.health == "unhealthy")
+            assert subscription.cancel()
+
+    asyncio.run(check())
+
+
+def test_label_named_container_does_not_hide_the_events_of_its_container(run):
+    async def check():
+        ports = FakePorts("web")
+        await ports.store.put("web", AttachRequest(container=f"docker/{CONTAINER[:12]}"))
+        async with serve(run / "docker.sock") as dockerd, watch(ports):
+            await wait_until_quiet(dockerd, ports)
+            dockerd.emit("health_status: unhealthy", container="label")
+            await wait_for(lambda: ports.entry.health == "unhealthy")
 
     asyncio.run(check())
 
