@@ -2,9 +2,9 @@
 
 Docker calls `ipam_driver` and `network_driver`, which work without Docker's API. It passes them no
 container names, so `metadata` reads those from the API. `networks` records the networks' settings,
-from which `routes` selects a container's routes. While the node is down, `standby` responds in its
-place; afterwards `restarter` starts the containers that Docker could not, and `lease_collector`
-releases the addresses of those that exited.
+which determine a container's routes. While the node is down, `standby` responds in its place;
+afterwards `restarter` starts the containers that Docker could not, and `lease_collector` releases
+the addresses of those that exited.
 """
 
 from __future__ import annotations

@@ -6,9 +6,10 @@ It creates a veth pair on the host; Docker moves one end into the container and 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
-from ipaddress import ip_interface
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from ipaddress import IPv4Network, ip_interface
+from pathlib import PurePath
+from typing import Any, NamedTuple
 
 from meshnet.errors import ConfigError
 from meshnet.feature import Node
@@ -17,10 +18,12 @@ from meshnet.features.attach.address_spec import MULTICAST_OPTION
 from meshnet.features.attach.api import AttachBody, attach
 from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.veth import INTERFACE, announce_addresses, get_link, remove_port
+from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.docker.ipam_driver import IpamDriver, format_create_hint
 from meshnet.features.docker.leases import find_lease_id, generate_lease_id
 from meshnet.features.docker.networks import (
     GENERIC_OPTIONS,
+    DockerNetwork,
     NetworkStore,
     create_docker_api,
     parse_create_request,
@@ -34,12 +37,13 @@ from meshnet.features.docker.options import (
     iter_unsupported_options,
 )
 from meshnet.features.docker.preview import ContainerPreviewer, list_requested_ports
-from meshnet.features.docker.routes import Route, claim_routes
 from meshnet.features.docker.standby import ADDRESS_SPACE
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
-from meshnet.ids import Interface
+from meshnet.ids import Address, Interface
 from meshnet.linux import links
 from meshnet.linux.attachments import PORT_PREFIX
+from meshnet.linux.routing.container_routes import IPV4_MULTICAST, subtract_networks
+from meshnet.linux.routing.underlay_bypass import has_strict_rp_filter
 from meshnet.troubles import Trouble
 
 _INNER_PREFIX = "vethi"
@@ -47,6 +51,14 @@ _INNER_PREFIX = "vethi"
 _ID_CHARACTERS = 10
 # libnetwork's route types.
 _NEXT_HOP, _CONNECTED = 0, 1
+_SANDBOX_ID_CHARACTERS = 12
+
+
+class _Route(NamedTuple):
+    """A container's route through its mesh interface, which is on-link without a next hop."""
+
+    destination: IPv4Network
+    next_hop: Address | None = None
 
 
 def get_port_name(endpoint: str) -> str:
@@ -147,7 +159,7 @@ class NetworkDriver:
             await asyncio.to_thread(links.set_link, inner.index, mtu=network.mtu)
         ports, port = await self._ports.start(), get_port_name(request["EndpointID"])
         sandbox_key = request.get("SandboxKey", "")
-        routes = await claim_routes(ports, port, sandbox_key, network, networks.values())
+        routes = await _claim_routes(ports, port, sandbox_key, network, networks.values())
         # Such a container reaches the rest of the range through the gateway bridge.
         has_detour = (
             network
@@ -182,7 +194,77 @@ class NetworkDriver:
         return {}
 
 
-def _format_route(route: Route) -> object:
+async def _claim_routes(
+    ports: Ports,
+    port: str,
+    sandbox_key: str,
+    network: DockerNetwork | None,
+    local_networks: Collection[DockerNetwork],
+) -> list[_Route]:
+    """Return the routes for an endpoint on ``network`` (None: unknown), and record its claims.
+
+    ``sandbox_key`` is the path of the container's namespace. Raises MeshError or OSError.
+
+    The container's default route leads to `docker_gwbridge`. Multicast would follow it, and so
+    would replies to mesh addresses outside the container's subnet, so a container with a strict
+    rp_filter drops their requests. On an internal network, no default route leads to the DNS
+    server.
+
+    The node cannot change the routes later, and Docker fails to connect a container to a network if
+    the subnet overlaps one of the container's routes, or if a route exists already. So the routes
+    omit the subnets of this host's networks, and only one interface of a container claims each
+    kind.
+    """
+    if port not in ports.attached:
+        return []
+    attachment = ports.attached[port].attachment
+    sandbox = PurePath(sandbox_key).name[:_SANDBOX_ID_CHARACTERS]
+    own = [each.network for each in attachment.addresses if isinstance(each.network, IPv4Network)]
+    wanted: dict[str, list[_Route]] = {}
+    if own and (network is None or network.has_multicast_route):
+        wanted[f"{sandbox}/multicast"] = [_Route(IPV4_MULTICAST)]
+    if own and network is not None:
+        # A container cannot join a network that overlaps its own, such as one of the whole range.
+        subnets = (subnet for each in local_networks for subnet in each.subnets)
+        joinable = [subnet for subnet in subnets if not subnet.overlaps(own[0])]
+        if network.is_internal:
+            gateway = ports.choose_gateway(attachment)
+            wanted[f"{sandbox}/dns"] = _list_dns_routes(gateway, own[0], joinable)
+        else:
+            destinations = subtract_networks(_list_destinations(ports, own[0]), own + joinable)
+            wanted[f"{sandbox}/range"] = list(map(_Route, destinations))
+    claims = tuple(
+        claim
+        for claim, routes in wanted.items()
+        if routes and ports.find_route_claimant(claim) in (None, port)
+    )
+    if sandbox and claims != attachment.route_claims:
+        async with ports.updating(port, attachment) as found:
+            await ports.write(port, found.replaced(route_claims=claims))
+    return [route for claim in claims for route in wanted[claim]]
+
+
+def _list_dns_routes(
+    host: Address | None, subnet: IPv4Network, joinable: Collection[IPv4Network]
+) -> list[_Route]:
+    """Return the routes by which a container on ``subnet`` reaches the well-known DNS address."""
+    if host is None or any(host in each for each in joinable):
+        return []
+    to_host = [] if host in subnet else [_Route(IPv4Network(host))]
+    return [*to_host, _Route(IPv4Network(WELL_KNOWN_ADDRESS), host)]
+
+
+def _list_destinations(ports: Ports, subnet: IPv4Network) -> list[IPv4Network]:
+    """Return the mesh's ranges for which a container on ``subnet`` needs a route.
+
+    Such a route prevents `docker network connect` to any network that is created later. Only a
+    strict rp_filter, which containers inherit from the host, justifies that.
+    """
+    ranges = ports.service.addresses.ranges if has_strict_rp_filter("default") else ()
+    return [each for each in ranges if isinstance(each, IPv4Network) and each != subnet]
+
+
+def _format_route(route: _Route) -> object:
     if route.next_hop is None:
         return {"Destination": str(route.destination), "RouteType": _CONNECTED}
     next_hop = str(route.next_hop)
