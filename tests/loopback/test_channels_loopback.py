@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -22,7 +23,7 @@ from meshnet.crdt.dots import Origin
 from meshnet.errors import ConfigError, LocalProtocolError, StateError
 from meshnet.store.state import FileState
 from meshnet.testing import MemoryJournal, MemoryState
-from support import channel_writer
+from support import channel_writer, polling
 from support.matrix import deep_only
 from support.tree import ROOT
 
@@ -34,10 +35,7 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(asyncio.wait_for(test(), 60))
 
 
-async def until(condition: Callable[[], bool], timeout_s: float = 10.0) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.005)
+until = partial(polling.until, poll_s=0.005)
 
 
 def mesh(*peers: Mesh, state: Any = None, **settings: Any) -> Mesh:

@@ -7,6 +7,7 @@ import json
 import socket
 import sys
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from ipaddress import ip_address
 
 import pytest
@@ -20,6 +21,7 @@ from meshnet.http.routing import respond
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.core import API
 from meshnet.settings.setting import Settings
+from support import polling
 from support.line_counter import LineCounter
 from support.names import free_port
 
@@ -51,10 +53,7 @@ async def add_many(mesh, count):
     await mesh.channel(ADDED_NAMES.name, EndpointTable).update(put_all)
 
 
-async def until(condition):
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.01)
+until = partial(polling.until, timeout_s=20)
 
 
 @asynccontextmanager

@@ -31,6 +31,7 @@ from meshnet.http.routing import respond
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.setting import Settings
 from meshnet.testing import MemoryState
+from support import polling
 from support.names import build_entry, build_zone, free_port
 
 LIVE, TEST, OTHER = (ip_address(f"192.168.1.{number}") for number in (1, 2, 3))
@@ -76,10 +77,7 @@ async def serve_api(mesh):
             await features.stop()
 
 
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.01)
+until = partial(polling.until, timeout_s=30)
 
 
 def test_stopped_name_stays_reserved_on_a_new_host_and_after_a_restart_until_it_is_removed():

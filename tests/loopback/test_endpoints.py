@@ -20,6 +20,7 @@ from meshnet.features.endpoints.entry import Entry
 from meshnet.linux.attachments import Attachment, parse_alias
 from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.testing import MemoryState
+from support.polling import until
 
 MAC = bytes.fromhex("020000000007")
 
@@ -39,12 +40,6 @@ def get_proxy_table(host):
     """Return the host's ARP/ND proxy table."""
     listed = (address for _, entry in host.endpoints.listed() for address in entry.addresses)
     return {address: mac for address in listed if (mac := host.endpoints.mac_of(address))}
-
-
-async def until(condition):
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def put_web(host):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -13,14 +14,12 @@ from meshnet import Mesh, MeshConfig
 from meshnet.ids import Endpoint
 from meshnet.testing import MemoryFastPath, MemoryPort
 from meshnet.wire.fast_path import compute_heartbeat_mac
+from support import polling
 
 TIMEOUT_S = 30.0
 
 
-async def wait_until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.01)
+wait_until = partial(polling.until, timeout_s=TIMEOUT_S)
 
 
 @asynccontextmanager

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from meshnet.client import Client
+from support import polling
 from support.node_process import environment, node_command
 
 TIMEOUT_S = 20.0
@@ -39,11 +39,7 @@ FEATURE = Feature("asker", run)
 """
 
 
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.02)
+until = partial(polling.block_until, timeout_s=TIMEOUT_S)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])

@@ -19,6 +19,7 @@ from meshnet.node import feature_supervisor
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.setting import Setting, Settings
 from meshnet.troubles import Trouble
+from support.polling import until
 
 
 @pytest.fixture(autouse=True)
@@ -44,12 +45,6 @@ async def running(*features: Feature) -> AsyncIterator[FeatureSupervisor]:
                 yield supervisor
             finally:
                 await supervisor.stop()
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def test_feature_that_fails_during_shutdown_is_not_restarted() -> None:

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ import uvloop
 from meshnet.aio.process import child, supervisor
 from meshnet.aio.process.helper import HelperProcess
 from meshnet.errors import ConfigError, LocalProtocolError
+from support import polling
 
 TIMEOUT_S = 20.0
 Run = Callable[[Coroutine[Any, Any, None]], None]
@@ -44,9 +46,7 @@ def shell(script: str, **more: Any) -> HelperProcess:
     return HelperProcess(["sh", "-c", script], name="tester", **more)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.005)
+until = partial(polling.until, timeout_s=None, poll_s=0.005)
 
 
 def get_output(caplog: pytest.LogCaptureFixture) -> list[str]:

@@ -15,6 +15,7 @@ from meshnet.errors import StateError
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.ipam.allocator import AddressInUse
 from meshnet.testing import MemoryPort, MemoryState
+from support.polling import until
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
@@ -29,12 +30,6 @@ async def host(
     config = MeshConfig(listen="127.0.0.1:0", peers=[peer.mesh.address for peer in peers])
     async with Mesh(config, state=state) as mesh, Addresses(mesh, range_) as addresses:
         yield addresses
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def fill(host: Addresses) -> None:

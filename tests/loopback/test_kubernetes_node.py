@@ -7,7 +7,8 @@ import contextlib
 import json
 import os
 import signal
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
@@ -31,6 +32,7 @@ from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.core import STATE_DIR
 from meshnet.settings.setting import Settings
 from meshnet.troubles import Trouble
+from support import polling
 from support.kubernetes_api import MockApiServer
 from support.kubernetes_objects import make_namespace, make_node, make_pod
 from support.served import leave_stub, reload_stub
@@ -62,10 +64,7 @@ def server(tmp_path, monkeypatch):
         yield running
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.01)
+until = partial(polling.until, timeout_s=30)
 
 
 @contextlib.asynccontextmanager

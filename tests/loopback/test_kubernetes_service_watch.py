@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import partial
 
 from meshnet.features.kubernetes.cluster import open_cluster
 from meshnet.features.kubernetes.service_watch import ServiceWatch
 from meshnet.features.view import kubernetes_services
 from meshnet.features.view.facts import Backend, ServicePort
 from meshnet.features.view.record import FactStore
+from support import polling
 from support.kubernetes_api import MockApiServer
 
 
@@ -30,10 +32,7 @@ def make_slice(name: str, port: int, *endpoints: tuple[str, str, dict]) -> dict:
     }
 
 
-async def until(condition) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.01)
+until = partial(polling.until, timeout_s=30)
 
 
 def test_services_are_watched_only_for_a_view(tmp_path, monkeypatch):

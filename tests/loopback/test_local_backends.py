@@ -7,6 +7,7 @@ import socket
 import socketserver
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from ipaddress import ip_address, ip_interface
 
 import pytest
@@ -22,6 +23,7 @@ from meshnet.features.services.library import Services
 from meshnet.features.services.model import ServiceId
 from meshnet.ids import SUPPORTS_SERVICES
 from meshnet.testing import MemoryState
+from support import polling
 
 WEB, LOOPBACK = ServiceId("web"), ip_address("127.0.0.1")
 
@@ -62,10 +64,7 @@ async def serve(respond):
         await asyncio.to_thread(lambda: (server.shutdown(), server.server_close()))
 
 
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)
+until = partial(polling.until, timeout_s=30, poll_s=0.005)
 
 
 async def put(services, name, /, *, since=0, **options):

@@ -7,6 +7,7 @@ import random
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from meshnet.aio.driver import driver
 from meshnet.errors import CloseCode
 from meshnet.ids import network_id
 from meshnet.wire.link import MAGIC, VERSION
+from support import polling
 from support.two_meshes import two
 
 PSK = bytes(32)
@@ -26,10 +28,7 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(asyncio.wait_for(test(), 30))
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(5):
-        while not condition():
-            await asyncio.sleep(0.01)
+until = partial(polling.until, timeout_s=5)
 
 
 def get_port(mesh: Mesh) -> int:

@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from functools import partial
 from ipaddress import IPv4Address
 from typing import Any
 
@@ -25,6 +26,7 @@ from meshnet.ids import PeerName
 from meshnet.report import ConnectionReport
 from meshnet.testing import MemoryPort, MemoryState
 from meshnet.wire.ciphers import CipherId
+from support import polling
 from support.frames import receive_data
 
 PSK = bytes(32)
@@ -60,11 +62,7 @@ async def meshes(
         yield peers, ports
 
 
-async def until(condition: Callable[[], bool], timeout_s: float = 5.0) -> None:
-    """Poll ``condition`` until it holds or the timeout expires."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.01)
+until = partial(polling.until, timeout_s=5.0)
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:

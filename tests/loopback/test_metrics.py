@@ -42,6 +42,7 @@ from support.broadcasts import get_broadcaster
 from support.inner_frames import TO, super_frame
 from support.multicast import GROUPS, build_data
 from support.node_process import LOCAL, get, node
+from support.polling import until
 from support.samples import BROADCAST, ethernet, mac
 
 PSK = bytes(32)
@@ -88,12 +89,6 @@ def get_data_counters(mesh: Mesh) -> dict[str, int]:
 
 def total(values: Values, name: str) -> float:
     return sum(value for (sample, _), value in values.items() if sample == name)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 @asynccontextmanager

@@ -15,6 +15,7 @@ from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.endpoints.entry import Entry
 from meshnet.ids import mac_of
 from meshnet.testing import MemoryPort, MemoryState
+from support.polling import until
 
 FIRST, SECOND = ip_address("192.168.1.5"), ip_address("fd00::5")
 
@@ -24,12 +25,6 @@ async def host(*peers, state=None, port=None, **options):
     config = MeshConfig(listen="127.0.0.1:0", peers=[p.mesh.address for p in peers], **options)
     async with Mesh(config, port, state=state or MemoryState()) as mesh, Names(mesh) as names:
         yield names
-
-
-async def until(condition):
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def test_name_resolves_to_addresses_from_all_hosts_and_each_removes_its_own():

@@ -8,12 +8,13 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.report import Report
+from support import polling
 from support.node_process import environment, node_command
 
 
@@ -23,11 +24,7 @@ def try_get_report(client: Client) -> Report | None:
     return None
 
 
-def until(condition: Callable[[], object], timeout_s: float = 15.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.02)
+until = partial(polling.block_until, timeout_s=15.0)
 
 
 def test_descriptor_exhaustion_by_idle_connections_does_not_crash_the_node(tmp_path: Path) -> None:

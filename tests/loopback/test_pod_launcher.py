@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,16 +15,12 @@ import pytest
 from meshnet.node.pod.launcher import MAX_CRASHES
 from meshnet.node.pod.paths import get_marker_path
 from meshnet.node.pod.roster import Roster
-from support import pod_programs
+from support import pod_programs, polling
 
 TIMEOUT_S = 30
 
 
-def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "the condition never held"
-        time.sleep(0.01)
+wait_until = partial(polling.block_until, timeout_s=TIMEOUT_S, poll_s=0.01)
 
 
 class Host:

@@ -19,6 +19,7 @@ from meshnet.errors import ApiError, LocalProtocolError, StateError
 from meshnet.features.policy.native import records
 from meshnet.ids import ENFORCES_POLICY, POLICIES, SUPPORTS_SERVICES
 from meshnet.testing import MemoryState
+from support import polling
 from support.former_release import SECOND_RELEASE, environment_of, run_node, unpack
 from support.tree import ROOT
 from support.two_meshes import two
@@ -52,9 +53,7 @@ async def collect_until(store: RecordStore, last: Mapping[str, bytes]) -> list[M
     return snapshots
 
 
-async def wait_until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.01)
+wait_until = functools.partial(polling.until, timeout_s=None)
 
 
 @async_test

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import pytest
@@ -17,6 +17,7 @@ from meshnet.core.membership.leases import DEFAULT_PEER_LEASE_S
 from meshnet.crdt import LwwMap
 from meshnet.errors import LocalProtocolError
 from meshnet.testing import MemoryState
+from support import polling
 
 
 def in_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
@@ -32,10 +33,7 @@ def config(*peers: Mesh) -> MeshConfig:
     return MeshConfig(listen="127.0.0.1:0", peers=addresses, discovery=False)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.01)
+until = partial(polling.until, timeout_s=20)
 
 
 def get_known_peers(mesh: Mesh) -> set[str]:

@@ -6,21 +6,14 @@ import signal
 import stat
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from support.node_process import LOCAL, environment, node_command
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 20.0
-    while not condition():
-        assert time.monotonic() < deadline, "timed out after 20 s"
-        time.sleep(0.02)
+from support.polling import block_until
 
 
 def is_up(api: Path) -> bool:
@@ -40,7 +33,7 @@ def running(directory: Path, *options: str) -> Iterator[subprocess.Popen[bytes]]
         stderr=subprocess.DEVNULL,
     )
     try:
-        until(lambda: is_up(directory / "api.sock"))
+        block_until(lambda: is_up(directory / "api.sock"))
         yield process
     finally:
         process.kill()
@@ -66,13 +59,13 @@ def test_running_node_leaves_permanently_and_removes_its_state(tmp_path: Path) -
         address = Client(one / "api.sock").report()["listen"]
         with running(other, address) as leaving:
             client = Client(one / "api.sock")
-            until(lambda: len(client.report()["peers"]) == 2)
+            block_until(lambda: len(client.report()["peers"]) == 2)
             done = reset(other, "--force")
             assert (done.returncode, done.stderr) == (0, "")
             assert done.stdout == f"removed {other / 'state'}\n"
             assert leaving.wait(10) == 0
             assert list(other.iterdir()) == []
-            until(lambda: len(client.report()["peers"]) == 1)
+            block_until(lambda: len(client.report()["peers"]) == 1)
             # The peer record, and the MAC table with the multicast group list.
             assert client.report()["control"]["counters"]["removals"] == 2
         assert staying.poll() is None
@@ -187,16 +180,16 @@ def test_feature_hooks_run_before_a_peer_leaves_or_is_removed(tmp_path: Path) ->
         address = client.report()["listen"]
         with running(leaving, *options, "leaving", address) as process:
             with running(lost, *options, "lost", address):
-                until(lambda: len(client.report()["peers"]) == 3)
+                block_until(lambda: len(client.report()["peers"]) == 3)
                 names = {row["nickname"]: row["name"] for row in client.report()["peers"]}
             assert (leaving / "state" / "words" / "journal").exists()
             assert reset(leaving, "--force").returncode == 0
             assert process.wait(10) == 0
             assert list(leaving.iterdir()) == [], "feature journals are removed too"
-        until(lambda: len(client.report()["peers"]) == 2)
-        until(lambda: any(row["gone"] is not None for row in client.report()["peers"]))
+        block_until(lambda: len(client.report()["peers"]) == 2)
+        block_until(lambda: any(row["gone"] is not None for row in client.report()["peers"]))
         client.rmpeer(["lost"])
-        until(lambda: len(client.report()["peers"]) == 1)
+        block_until(lambda: len(client.report()["peers"]) == 1)
         assert client.report()["words"] == {
             names["leaving"]: "left by leaving",
             names["lost"]: "removed by one",

@@ -21,6 +21,7 @@ from meshnet.http.messages import Request, Routes
 from meshnet.http.server import HttpServer
 from meshnet.http.streams import Feed
 from meshnet.node.api.server import bind_unix
+from support.polling import until
 
 PATH = "/v1/news"
 
@@ -259,12 +260,6 @@ def test_unknown_last_event_id_causes_a_resync(tmp_path: Path, last: str) -> Non
 
 
 # Clients that stall, lag or disconnect.
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def connected(path: Path) -> socket.socket:

@@ -9,8 +9,8 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -23,6 +23,7 @@ from meshnet.node.takeover.predecessor import MAX_UNAUTHENTICATED
 from meshnet.node.takeover.protocol import Connection, Credentials
 from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE, parse_options
 from meshnet.store.state import LOCK_FILE, FileState
+from support import polling
 from support.node_process import environment, node_command
 
 TIMEOUT_S = 60.0
@@ -64,11 +65,7 @@ class Nodes(contextlib.ExitStack):
         return self.enter_context(contextlib.closing(successor.Successor(config)))
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+wait_until = partial(polling.block_until, timeout_s=TIMEOUT_S)
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import asyncio
 import ipaddress
 import logging
 import time
-from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -18,6 +18,7 @@ from meshnet.ids import Endpoint
 from meshnet.linux.monitor import Changes, ChangeSocket, Network
 from meshnet.node.host import underlay_monitor
 from meshnet.node.host.underlay_monitor import RouteWatcher
+from support import polling
 
 PSK = bytes(32)
 RECOVERY_TIMEOUT_S = 2.0
@@ -27,12 +28,7 @@ def config(*peers: str) -> MeshConfig:
     return MeshConfig(listen="127.0.0.1:0", psk=PSK, peers=list(peers))
 
 
-async def until(condition: Callable[[], bool], within_s: float = 5.0) -> float:
-    started_at = time.monotonic()
-    async with asyncio.timeout(within_s):
-        while not condition():
-            await asyncio.sleep(0.005)
-    return time.monotonic() - started_at
+until = partial(polling.until, timeout_s=5.0, poll_s=0.005)
 
 
 def count_links(mesh: Mesh) -> int:
@@ -65,7 +61,9 @@ def test_links_from_a_removed_address_close_immediately_and_reconnect(
             assert lost == []
             other.path_changed(vanished={"127.0.0.1"})
             assert lost == [LinkLost(one.name, "the local address was removed")]
-            await until(lambda: count_links(one) == count_links(other) == 1, RECOVERY_TIMEOUT_S)
+            await until(
+                lambda: count_links(one) == count_links(other) == 1, timeout_s=RECOVERY_TIMEOUT_S
+            )
             assert [event for event in lost if isinstance(event, SessionLost)] == []
 
     asyncio.run(test())
@@ -88,7 +86,7 @@ def test_pending_dial_restarts_when_a_local_address_is_removed(
             await asyncio.sleep(0)
             assert len(lookups) == 1
             one.path_changed(vanished={"127.0.0.1"})
-            await until(lambda: len(lookups) == 2, RECOVERY_TIMEOUT_S)
+            await until(lambda: len(lookups) == 2, timeout_s=RECOVERY_TIMEOUT_S)
 
     monkeypatch.setattr(Resolver, "resolve", never)
     asyncio.run(test())
@@ -109,11 +107,13 @@ def test_mesh_recovers_after_the_host_is_suspended(
             monkeypatch.setattr(clock, "now", lambda: real() + slept_s)
             took_s = 0.0
             if slept_s > 180.0:
-                took_s = await until(
-                    lambda: any("expired" in e.reason for e in lost), RECOVERY_TIMEOUT_S
+                started_at = time.monotonic()
+                await until(
+                    lambda: any("expired" in e.reason for e in lost), timeout_s=RECOVERY_TIMEOUT_S
                 )
+                took_s = time.monotonic() - started_at
             left_s = RECOVERY_TIMEOUT_S - took_s
-            await until(lambda: count_links(one) == count_links(other) == 1, left_s)
+            await until(lambda: count_links(one) == count_links(other) == 1, timeout_s=left_s)
             await asyncio.wait_for(other.wait_connected(), left_s)
             assert await other.ping(one.name) is not None
 

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 import zlib
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -19,17 +20,12 @@ from meshnet import Mesh, MeshConfig
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.view.server import watch
+from support import polling
 from support.former_release import environment_of, unpack
 from support.node_process import LOCAL, environment, node, node_command
 from support.view_client import ViewClient, run_view
 
-
-def wait_for(condition, what):
-    deadline = time.monotonic() + 30
-    while not (found := condition()):
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
-    return found
+wait_for = partial(polling.block_until, timeout_s=30, poll_s=0.05)
 
 
 def run_cli(*args, **variables):

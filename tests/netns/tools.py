@@ -32,6 +32,7 @@ from meshnet.errors import ApiError
 from meshnet.report import ConnectionReport, Report
 from support.guests import IS_GUEST
 from support.limits import report_measurement
+from support.polling import block_until
 
 T = TypeVar("T")
 
@@ -70,13 +71,7 @@ def wait_until(
     condition: Callable[[], T], timeout_s: float, what: str, poll_s: float = _POLL_S
 ) -> T:
     """Poll ``condition`` and return its first truthy value; on timeout, fail and name ``what``."""
-    timeout_s *= TIMEOUT_SCALE
-    deadline = time.monotonic() + timeout_s
-    while True:
-        if value := condition():
-            return value
-        assert time.monotonic() < deadline, f"timed out after {timeout_s} s waiting for: {what}"
-        time.sleep(poll_s)
+    return block_until(condition, what, timeout_s=timeout_s * TIMEOUT_SCALE, poll_s=poll_s)
 
 
 # Commands.

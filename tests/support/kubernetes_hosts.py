@@ -11,6 +11,7 @@ import base64
 import contextlib
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,16 +29,14 @@ from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.settings.options import NodeConfig, parse_options
 from meshnet.signals import Signal
 from meshnet.store.state import FileState
+from support import polling
 from support.kubernetes_api import MockApiServer
 from support.kubernetes_objects import make_namespace, make_node, make_secret
 
 TIMEOUT_S = 30.0
 
 
-async def wait_until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.01)
+wait_until = partial(polling.until, timeout_s=TIMEOUT_S)
 
 
 def install_add_on(server: MockApiServer) -> None:

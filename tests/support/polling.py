@@ -1,0 +1,34 @@
+"""Waits for a condition by polling it. A module that needs other limits binds them with partial."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+async def until(
+    condition: Callable[[], object], *, timeout_s: float | None = 10.0, poll_s: float = 0.01
+) -> None:
+    """Poll ``condition`` in the event loop until it is true. Raises TimeoutError."""
+    async with asyncio.timeout(timeout_s):
+        while not condition():
+            await asyncio.sleep(poll_s)
+
+
+def block_until(
+    condition: Callable[[], T],
+    what: str = "the condition",
+    *,
+    timeout_s: float = 20.0,
+    poll_s: float = 0.02,
+) -> T:
+    """Poll ``condition`` and return its first true value; on timeout, fail and name ``what``."""
+    deadline = time.monotonic() + timeout_s
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"timed out after {timeout_s} s waiting for: {what}"
+        time.sleep(poll_s)
+    return value
