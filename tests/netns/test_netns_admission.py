@@ -35,10 +35,10 @@ async def run(node):
         return undescribed
 
     admission.hooks.append(admit)
-    admission.on_change = observe
     admission.set_label_keys(["com.example.operators.tier"])
     observe()  # The ports may have synced before this feature started.
-    yield Parts(routes={{("GET", "/v1/undescribed"): report}})
+    with admission.on_change.subscribe(observe):
+        yield Parts(routes={{("GET", "/v1/undescribed"): report}})
 
 FEATURE = Feature("observer", run)
 """

@@ -8,24 +8,23 @@ allocates the addresses (`api`), and then tracks the bridge ports (`ports`, `rec
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from meshnet.errors import MeshError
-from meshnet.feature import Feature, Node, Parts
+from meshnet.feature import Feature, Lazy, LazyList, Node, Parts
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import service_of
 from meshnet.signals import Signal
 
 if TYPE_CHECKING:
-    import click
-
     from meshnet.features.attach.ports import Ports
     from meshnet.features.attach.runtimes import RuntimeWatcher
     from meshnet.features.endpoints.entry import Entry
-    from meshnet.http.messages import Request
 
 _ROUTES = (("GET", "/v1/attach"), ("POST", "/v1/attach"), ("POST", "/v1/detach"))
+_HANDLE_REQUEST = Lazy("meshnet.features.attach.api:handle_request")
 
 
 class Admission:
@@ -35,15 +34,15 @@ class Admission:
         self.hooks: list[Callable[[Ports, str], Awaitable[None]]] = []
         """Awaited in order with a port's name, before the port comes up. An exception fails the
         attach. A runtime describes a container only after the hooks have returned."""
-        self.on_change: Callable[[], None] = lambda: None
-        """Called after each sync of the ports, and after a runtime has changed a local record."""
+        self.on_change: Signal[[], None] = Signal()
+        """Emitted after each sync of the ports, and after a runtime has changed a local record."""
         self.is_enforcing = False
         """True while there are policies, which justifies extra requests to a runtime."""
         self.label_keys: frozenset[str] = frozenset()
         """The label keys that selectors name. These labels are replicated before all others."""
         self.keys_added: Signal[[], None] = Signal()
         """Emitted when `label_keys` has gained a key."""
-        self.declaration_hooks: list[Callable[[str, Sequence[Entry]], Awaitable[None]]] = []
+        self.declaration_hooks: Signal[[str, Sequence[Entry]], Awaitable[None]] = Signal()
         """Awaited before a container is described, with the id of its record, and with the records
         of the containers that are about to join its network and that declare a service."""
         self._keys_by_feature: dict[str, frozenset[str]] = {}
@@ -68,11 +67,10 @@ async def provide_ports(node: Node) -> AsyncIterator[Ports]:
     from meshnet.features.attach.ports import open_ports
 
     ports = await open_ports(node)
-    ports.endpoints.on_local_change.append(ports.watch_backend)
     try:
-        yield ports
+        with ports.endpoints.local_changes.subscribe(ports.watch_backend):
+            yield ports
     finally:
-        ports.endpoints.on_local_change.remove(ports.watch_backend)
         ports.run_states.close()
 
 
@@ -90,12 +88,13 @@ async def provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
     watcher = RuntimeWatcher(ports, tasks)
     node.mesh.troubles.follow("attach.runtimes", watcher.iter_troubles)
     tasks.spawn(watcher.resume())
-    ports.endpoints.on_local_change.append(watcher.watch_backend)
     try:
-        with ports.admission.keys_added.subscribe(watcher.reselect_labels):
+        with (
+            ports.admission.keys_added.subscribe(watcher.reselect_labels),
+            ports.endpoints.local_changes.subscribe(watcher.watch_backend),
+        ):
             yield watcher
     finally:
-        ports.endpoints.on_local_change.remove(watcher.watch_backend)
         await tasks.cancel_all()
 
 
@@ -115,11 +114,7 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
             await watcher.start()
         await PortReconciler(node, await shared.start()).run()
 
-    async def handle(request: Request) -> object:
-        from meshnet.features.attach.api import handle_request
-
-        return await handle_request(node, shared, watcher, request)
-
+    handle = partial(_HANDLE_REQUEST, node, shared, watcher)
     yield Parts(routes=dict.fromkeys(_ROUTES, handle), work=work())
 
 
@@ -134,16 +129,13 @@ def _has_ports(node: Node) -> bool:
     return False
 
 
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.attach.commands import attach, detach, ps
-
-    return [attach, detach, ps]
-
-
-def _around_reset() -> AbstractContextManager[object]:
-    from meshnet.features.attach.container_dns import restore_dns_on_detach
-
-    return restore_dns_on_detach()
-
-
-FEATURE = Feature("attach", _run, commands=_commands, around_reset=_around_reset)
+FEATURE = Feature(
+    "attach",
+    _run,
+    commands=LazyList(
+        "meshnet.features.attach.commands:attach",
+        "meshnet.features.attach.commands:detach",
+        "meshnet.features.attach.commands:ps",
+    ),
+    around_reset=Lazy("meshnet.features.attach.container_dns:restore_dns_on_detach"),
+)

@@ -213,13 +213,13 @@ class Ports:
         id_ = record_id.removeprefix(PORT_ID_PREFIX)
         if id_ in self._ids and self.previews.get(id_) != preview:
             self.previews[id_] = preview
-            self.admission.on_change()
+            self.admission.on_change.emit()
 
     async def set_proxied(self, id_: str, proxied: tuple[PortMapping, ...]) -> None:
         """Store the ports that Docker publishes for the attachment ``id_``."""
         if id_ in self._ids and (stored := self.store.get(id_)).proxied != proxied:
             await self.store.put(id_, stored._replace(proxied=proxied), self.ids())
-            self.admission.on_change()
+            self.admission.on_change.emit()
 
     async def admit(self, name: str) -> None:
         """Run the admission hooks for a port. Raises whatever a hook raises."""
@@ -233,7 +233,7 @@ class Ports:
         try:
             await self.endpoints.put(entry)
         finally:
-            self.admission.on_change()
+            self.admission.on_change.emit()
         if entry.local_addresses != previous.local_addresses:  # The firewall depends on them.
             await self.sync(self.find_names(entry.id.removeprefix(PORT_ID_PREFIX)))
 
@@ -323,7 +323,7 @@ class Ports:
                     self.needs_full_sync = True
                     raise
                 finally:
-                    self.admission.on_change()
+                    self.admission.on_change.emit()
         await self.firewall.reconcile()
 
     async def _sync(self, names: Collection[str], ids_before: set[str]) -> None:

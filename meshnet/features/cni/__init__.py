@@ -2,20 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
 
-from meshnet.feature import Feature
-
-if TYPE_CHECKING:
-    import click
-
-
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.cni.commands import cni
-
-    return [cni]
+from meshnet.feature import Feature, LazyList
 
 
 def _around_reset() -> AbstractContextManager[object]:
@@ -25,4 +14,6 @@ def _around_reset() -> AbstractContextManager[object]:
     return remove_if_uninstalled(BIN_DIR / PROGRAM, *find_conflists(CONF_DIR))
 
 
-FEATURE = Feature("cni", commands=_commands, around_reset=_around_reset)
+FEATURE = Feature(
+    "cni", commands=LazyList("meshnet.features.cni.commands:cni"), around_reset=_around_reset
+)

@@ -9,18 +9,14 @@ the addresses of those that exited.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
 
 from meshnet.errors import ConfigError
-from meshnet.feature import Feature, Node, Parts
+from meshnet.feature import Feature, LazyList, Node, Parts
 from meshnet.http.messages import CONFLICT, Refused, Request
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.setting import Setting, Settings
-
-if TYPE_CHECKING:
-    import click
 
 DRIVER = "meshnet"
 NETWORK_ROUTE = "/v1/docker/network"
@@ -53,10 +49,10 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
         yield parts
 
 
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.docker.commands import docker
-
-    return [docker]
-
-
-FEATURE = Feature("docker", _run, settings=[DOCKER], check=_validate_settings, commands=_commands)
+FEATURE = Feature(
+    "docker",
+    _run,
+    settings=[DOCKER],
+    check=_validate_settings,
+    commands=LazyList("meshnet.features.docker.commands:docker"),
+)

@@ -2,26 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
+from meshnet.feature import Feature, Lazy, LazyList
 
-from meshnet.feature import Feature
-
-if TYPE_CHECKING:
-    import click
-
-
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.netavark.commands import netavark
-
-    return [netavark]
-
-
-def _around_reset() -> AbstractContextManager[object]:
-    from meshnet.features.netavark.commands import remove_driver_if_uninstalled
-
-    return remove_driver_if_uninstalled()
-
-
-FEATURE = Feature("netavark", commands=_commands, around_reset=_around_reset)
+FEATURE = Feature(
+    "netavark",
+    commands=LazyList("meshnet.features.netavark.commands:netavark"),
+    around_reset=Lazy("meshnet.features.netavark.commands:remove_driver_if_uninstalled"),
+)

@@ -51,7 +51,11 @@ async def open_service(node: Node) -> AsyncIterator[PolicyService]:
     async with RecordStore(node.mesh, POLICIES) as store:
         host = await open_host(node, sources)
         service = PolicyService(node, store, sources, admission, host)
-        with sources.on_change.subscribe(service.wake), host.watch_firewall(service.wake):
+        with (
+            admission.on_change.subscribe(service.wake),
+            sources.on_change.subscribe(service.wake),
+            host.watch_firewall(service.wake),
+        ):
             yield service
 
 
@@ -82,7 +86,6 @@ class PolicyService:
         self._changed = asyncio.Event()
         self._changed_hosts: set[PeerName] = set()
         self._label_keys: dict[bytes, set[str]] = {}
-        admission.on_change = self.wake
         self._update_label_keys()
 
     @property

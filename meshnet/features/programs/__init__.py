@@ -7,15 +7,11 @@ services (`balancer`) and policies (`enforcer`). A node only removes departed pr
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
 
-from meshnet.feature import Feature, Node, Parts
+from meshnet.feature import Feature, LazyList, Node, Parts
 from meshnet.features.ipam import service_of
-
-if TYPE_CHECKING:
-    import click
 
 
 @asynccontextmanager
@@ -29,10 +25,4 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
     yield Parts(work=work())
 
 
-def _commands() -> Sequence[click.Command]:
-    from meshnet.features.programs.commands import run
-
-    return [run]
-
-
-FEATURE = Feature("programs", _run, commands=_commands)
+FEATURE = Feature("programs", _run, commands=LazyList("meshnet.features.programs.commands:run"))

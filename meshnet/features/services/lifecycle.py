@@ -57,13 +57,10 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
         return build_report(services.running, balancer.running)
 
     hooks = (await node.shared(provide_admission).start()).declaration_hooks
-    hooks.append(declare)
-    try:
+    with hooks.subscribe(declare):
         async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC.call_async, node)):
             work = _work(node) if is_enabled else _serve_names(node)
             yield Parts(report=report, routes=bind_routes(_ROUTES, node), work=work)
-    finally:
-        hooks.remove(declare)
 
 
 @contextlib.asynccontextmanager
