@@ -84,7 +84,8 @@ async def wait_first(*waits: Awaitable[object]) -> None:
     tasks = [asyncio.ensure_future(wait) for wait in waits]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        done.pop().result()
+        for task in done:  # A wait that ends normally must not hide another's failure.
+            task.result()
     finally:
         for task in tasks:
             task.cancel()

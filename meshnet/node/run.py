@@ -6,11 +6,12 @@ import asyncio
 import contextlib
 import logging
 import signal
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.tasks import wait_first
 from meshnet.features import load
 from meshnet.features.services import supports_services
 from meshnet.ids import ENFORCES_POLICY, SUPPORTS_SERVICES, Interface, PeerName
@@ -66,14 +67,14 @@ async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
             contextlib.closing(Predecessor()) as predecessor,
         ):
             if config.settings[TAKE_OVER]:
-                await _wait_for_first(successor.take_over(), stop.wait())
+                await wait_first(successor.take_over(), stop.wait())
                 if stop.is_set():
                     return 0
             peer, restart_config = await _serve(
                 config, read, selector, stop, reload, successor, predecessor
             )
             if predecessor.is_replaced:
-                await _wait_for_first(predecessor.hand_over(config.state_dir, peer), stop.wait())
+                await wait_first(predecessor.hand_over(config.state_dir, peer), stop.wait())
                 return EXIT_REPLACED
         if restart_config is None:
             return 0
@@ -182,7 +183,7 @@ async def _serve(
             mesh.troubles.follow("node.local", host_devices.troubles, in_thread=True)
         stack.push_async_callback(predecessor.release_data_path, mesh)
         stack.push_async_callback(features.stop)
-        await _wait_for_first(features.start(), stop.wait())
+        await wait_first(features.start(), stop.wait())
         reloader.on_reloaded = features.apply_config
         reloader.is_ready = lambda: features.is_ready
         await api.start()
@@ -219,7 +220,7 @@ async def _serve(
         ]
         if host_devices is not None:
             waits.append(host_devices.watch_addresses(mesh))
-        await _wait_for_first(*waits)
+        await wait_first(*waits)
         features.is_replaced = predecessor.is_replaced
         is_exiting = stop.is_set() or left.is_set() or predecessor.is_replaced
         if is_exiting:  # Otherwise the MTU has changed, and the process continues.
@@ -237,16 +238,3 @@ async def _wait_until_left(mesh: Mesh, left: asyncio.Event) -> None:
     """Wait until this peer has left the mesh and the features' pre-removal hooks have run."""
     await left.wait()
     await mesh.steps_done()
-
-
-async def _wait_for_first(*waits: Coroutine[Any, Any, object]) -> None:
-    """Wait for the first coroutine to finish, cancel the others, and propagate its exception."""
-    tasks = [asyncio.ensure_future(wait) for wait in waits]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in done:
-            task.result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
