@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from meshnet.linux.netlink import (
+    NLA_F_NESTED,
     Flags,
     exchange,
     pack_attr,
@@ -55,7 +56,6 @@ _IFLA_BR_MCAST_SNOOPING = 23
 _IFLA_BR_NF_CALL = {4: 36, 6: 37}  # IFLA_BR_NF_CALL_IPTABLES, IFLA_BR_NF_CALL_IP6TABLES
 _IFLA_INET6_ADDR_GEN_MODE = 8
 _IFLA_PROTINFO = 12
-_NLA_F_NESTED = 0x8000
 _IFLA_VXLAN_ID = 1
 _IFLA_VXLAN_LEARNING = 7
 _IFLA_VXLAN_PORT = 15
@@ -339,7 +339,7 @@ def _set_port_flags(index: int, flags: dict[int, bool]) -> None:
 
 
 def _set_port_options(index: int, data: bytes) -> None:
-    change = pack_attr(_IFLA_PROTINFO | _NLA_F_NESTED, data)
+    change = pack_attr(_IFLA_PROTINFO | NLA_F_NESTED, data)
     request(_RTM_SETLINK, Flags.ACK, _LINK.pack(socket.AF_BRIDGE, 0, index, 0, 0) + change)
 
 

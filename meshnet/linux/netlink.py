@@ -25,8 +25,12 @@ _NLMSG_DONE = 3
 _NLM_F_REQUEST = 0x1
 _NLM_F_ACK = 0x4
 _NLM_F_DUMP_INTR = 0x10
+NLM_F_APPEND = 0x800
+NLA_F_NESTED = 0x8000
 _NLA_TYPE_MASK = 0x3FFF
 
+NFGENMSG = struct.Struct(">BBH")
+"""The header of each nfnetlink message: family, version and resource."""
 _MESSAGE = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
 _ERROR = struct.Struct("=i")
@@ -41,7 +45,8 @@ _ERROR_RESPONSE_BYTES = 1024
 _MAX_DUMP_ATTEMPTS = 5
 _MAX_LAYOUTS_PER_SIZE = 8
 # linux/netlink.h
-_SOL_NETLINK = 270
+SOL_NETLINK = 270
+NETLINK_NO_ENOBUFS = 5
 _NETLINK_CAP_ACK = 10
 _NETLINK_GET_STRICT_CHK = 12
 
@@ -109,7 +114,7 @@ def _exchange(
     with socket.socket(socket.AF_NETLINK, kind, protocol) as s:
         s.bind((0, 0))
         if strict:
-            s.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
+            s.setsockopt(SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
         s.send(_MESSAGE.pack(_MESSAGE.size + len(body), message_type, request_flags, 1, 0) + body)
         while True:
             chunk = s.recv(_RECEIVE_BYTES)
@@ -202,7 +207,7 @@ def open_batch_socket(protocol: int) -> socket.socket:
     s = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
     try:
         s.bind((0, 0))
-        s.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)
+        s.setsockopt(SOL_NETLINK, _NETLINK_CAP_ACK, 1)
     except OSError:
         s.close()
         raise

@@ -12,6 +12,7 @@ from meshnet.ids import Endpoint
 from meshnet.linux.netlink import pack_attr, pack_u32, parse_attrs
 from meshnet.ovs.former_names import accept_former_keywords
 from meshnet.values import Value
+from meshnet.wire.packets import MAC_BYTES
 
 NEW, DELETE, GET, SET = 1, 2, 3, 4
 """Commands common to the datapath, vport and flow families."""
@@ -38,7 +39,6 @@ _TUNNEL_DONT_FRAGMENT, _TUNNEL_CSUM, _TUNNEL_TP_DST = 5, 6, 10
 _TUNNEL_IPV6_SRC, _TUNNEL_IPV6_DST = 12, 13
 _ACTION_OUTPUT, _ACTION_SET = 1, 3
 _UFID_BYTES = 16
-_MAC_BYTES = 6
 _ALL = b"\xff"
 _DATAPATH_STATS = struct.Struct("=QQQQ")
 _TTL = b"\x40"
@@ -73,7 +73,7 @@ class Upcall(Value):
 
     @property
     def eth_dst(self) -> bytes:
-        return self.frame[:_MAC_BYTES]
+        return self.frame[:MAC_BYTES]
 
 
 def pack_new_datapath(name: bytes, socket_id: int) -> bytes:
@@ -199,7 +199,7 @@ def parse_upcall(body: bytes) -> Upcall:
     host = str(ipaddress.ip_address(source)) if source is not None else ""
     frame = values[_PACKET]
     tunnel_id = int.from_bytes(tunnel.get(_TUNNEL_ID, b""), "big")
-    sender = frame[_MAC_BYTES : 2 * _MAC_BYTES]
+    sender = frame[MAC_BYTES : 2 * MAC_BYTES]
     return Upcall(frame, values[_PACKET_KEY], tunnel_id, host, sender, _KEY_VLAN in key)
 
 

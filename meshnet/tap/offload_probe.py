@@ -14,6 +14,7 @@ import struct
 from meshnet.ports import Offload
 from meshnet.wire.offload.segmentation import TCP, build_run_headers, read_layout
 from meshnet.wire.offload.virtio import VIRTIO_HEADER, VIRTIO_HEADER_BYTES, build_virtio_header
+from meshnet.wire.packets import IPV4_HEADER
 
 # linux/if_packet.h
 _SOL_PACKET = 263
@@ -21,7 +22,6 @@ _PACKET_VNET_HDR = 15
 _ETHERTYPE_IPV4 = 0x0800
 # Locally administered MAC addresses, neither of them the device's. RFC 5737 TEST-NET-2.
 _ETHERNET = bytes.fromhex("020000000002 020000000001 0800")
-_IPV4 = struct.Struct(">BBHHHBBH4s4s")
 _ADDRESSES = bytes((198, 51, 100, 2)), bytes((198, 51, 100, 1))
 _DISCARD = 9
 """The discard port (RFC 863), used as both source and destination."""
@@ -81,7 +81,8 @@ def _build_headers(protocol: int) -> bytes:
         transport = struct.pack(">HHIIBBHHH", _DISCARD, _DISCARD, 1, 1, 5 << 4, 0x10, 1, 0, 0)
     else:
         transport = struct.pack(">HHHH", _DISCARD, _DISCARD, 0, 0)
-    blank = _ETHERNET + _IPV4.pack(0x45, 0, 0, 0, 0x4000, 1, protocol, 0, *_ADDRESSES) + transport
+    ip_header = IPV4_HEADER.pack(0x45, 0, 0, 0, 0x4000, 1, protocol, 0, *_ADDRESSES)
+    blank = _ETHERNET + ip_header + transport
     layout = read_layout(blank)
     assert layout is not None, "the headers are complete"
     headers = build_run_headers(blank, layout, len(_PAYLOAD), first=0, first_offset=0, is_last=True)

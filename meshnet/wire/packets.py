@@ -1,10 +1,11 @@
-"""Locates the IP packet in an Ethernet frame, behind VLAN tags and PPPoE headers."""
+"""Locates the IP packet in an Ethernet frame, and builds IP headers and checksums."""
 
 from __future__ import annotations
 
 import struct
 from typing import NamedTuple
 
+MAC_BYTES = 6
 VIP_MAC = bytes.fromhex("026d65736801")
 """The MAC address of every service's VIP. No interface has it, and no peer floods frames to it."""
 
@@ -26,6 +27,11 @@ MIN_IPV6_MTU = 1280
 """RFC 8200 section 5: every IPv6 link must support this MTU."""
 _IS_IPV6 = {b"\x08\x00": False, b"\x86\xdd": True}
 _IS_IPV6_IN_PPP = {b"\x00\x21": False, b"\x00\x57": True}
+IPV4_HEADER = struct.Struct(">BBHHHBBH4s4s")
+"""RFC 791 section 3.1, without options."""
+IPV6_HEADER = struct.Struct(">IHBB16s16s")
+"""RFC 8200 section 3."""
+_IPV4_CHECKSUM_OFFSET = 10
 
 
 class PacketLocation(NamedTuple):
@@ -37,7 +43,7 @@ class PacketLocation(NamedTuple):
 
 
 def find_packet(frame: bytes | memoryview) -> PacketLocation | None:
-    """Locate the IP packet in a frame. Return None if the frame does not carry IP."""
+    """Locate the IP packet behind VLAN tags and PPPoE headers; return None if there is none."""
     offset = _ETHERTYPE_OFFSET + _TYPE_BYTES
     ethertype = bytes(frame[_ETHERTYPE_OFFSET:offset])
     for _ in range(_MAX_TAGS):
@@ -74,3 +80,48 @@ def fits_min_ipv6_mtu(frame: bytes) -> bool:
     return (
         location is not None and location.is_ipv6 and len(frame) - location.offset <= MIN_IPV6_MTU
     )
+
+
+def build_ip_packet(
+    source: bytes,
+    destination: bytes,
+    protocol: int,
+    payload: bytes,
+    *,
+    ttl: int,
+    tos: int = 0,
+    options: bytes = b"",
+) -> bytes:
+    """Build an IPv4 or IPv6 packet, depending on the packed addresses. Only IPv4 has options."""
+    if len(source) == 16:
+        fields6 = 6 << 28 | tos << 20, len(payload), protocol, ttl
+        return IPV6_HEADER.pack(*fields6, source, destination) + payload
+    size = IPV4_HEADER.size + len(options)
+    fields = 4 << 4 | size // 4, tos, size + len(payload), 0, 0, ttl, protocol, 0
+    header = IPV4_HEADER.pack(*fields, source, destination) + options
+    return insert_checksum(header, _IPV4_CHECKSUM_OFFSET) + payload
+
+
+def build_pseudo_header(addresses: bytes, protocol: int, payload: bytes) -> bytes:
+    """Build the pseudo-header of RFC 8200 section 8.1, whose sum is also right for IPv4."""
+    return addresses + struct.pack(">II", len(payload), protocol)
+
+
+def insert_checksum(data: bytes, offset: int, pseudo_header: bytes = b"") -> bytes:
+    """Return ``data`` with its Internet checksum in place of the zero field at ``offset``."""
+    return data[:offset] + internet_checksum(pseudo_header + data).to_bytes(2) + data[offset + 2 :]
+
+
+def internet_checksum(data: bytes | bytearray) -> int:
+    """Return the Internet checksum (RFC 1071) of ``data``."""
+    return 0xFFFF - sum_words(data)
+
+
+def sum_words(data: bytes | bytearray) -> int:
+    """Return the ones' complement sum of the 16-bit words, which is zero only if all are zero.
+
+    2**16 is 1 modulo 0xffff, so the sum is congruent to the data read as one integer. This takes
+    one division in C instead of a loop (RFC 1071 section 2, with larger words).
+    """
+    number = int.from_bytes(data, "big") << (8 * (len(data) & 1))
+    return (number - 1) % 0xFFFF + 1 if number else 0

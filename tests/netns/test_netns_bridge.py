@@ -26,7 +26,7 @@ from meshnet.ids import PeerName, mac_of
 from meshnet.linux import addresses as linux_addresses
 from meshnet.linux.bridge import Bridge
 from meshnet.linux.links import find_link
-from meshnet.wire.offload.segmentation import internet_checksum
+from meshnet.wire.packets import internet_checksum
 from netns.containers import BRIDGE, OVERLAY_MTU, Container, container
 from netns.tools import (
     MESHNET,

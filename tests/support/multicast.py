@@ -6,7 +6,7 @@ import struct
 from ipaddress import ip_address
 
 from meshnet.core.multicast.packets import build_queries
-from meshnet.wire.offload.segmentation import internet_checksum
+from meshnet.wire.packets import internet_checksum
 
 IGMP, UDP, ICMPV6, PIM = 2, 17, 58, 103
 IS_INCLUDE, IS_EXCLUDE, TO_INCLUDE, TO_EXCLUDE, ALLOW, BLOCK = range(1, 7)

@@ -11,10 +11,15 @@ import struct
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
-from meshnet.core.switch.announce import IPV4_BYTES, IPV6_HEADER, IPV6_VERSION, NEXT_HEADER_ICMPV6
+from meshnet.core.switch.announce import IPV4_BYTES, NEXT_HEADER_ICMPV6
 from meshnet.core.switch.ethernet import BROADCAST, ETHERTYPE_IPV6, HEADER_BYTES, MIN_PAYLOAD_BYTES
 from meshnet.wire.cursor import Cursor, MalformedError
-from meshnet.wire.offload.segmentation import internet_checksum
+from meshnet.wire.packets import (
+    build_ip_packet,
+    build_pseudo_header,
+    insert_checksum,
+    internet_checksum,
+)
 
 QUERIER_MAC = bytes.fromhex("026d65736802")
 """The source of every node's own queries, a locally administered address."""
@@ -140,7 +145,8 @@ def _parse_ipv6(frame: bytes) -> ControlMessage | None:
     if protocol != _HOP_BY_HOP or frame[start] != NEXT_HEADER_ICMPV6:
         return None
     body = frame[start + 8 * (frame[start + 1] + 1) : start + int.from_bytes(frame[_IPV6_LENGTH])]
-    if internet_checksum(_build_pseudo_header(frame[_IPV6_ADDRESSES], body) + body):
+    pseudo_header = build_pseudo_header(frame[_IPV6_ADDRESSES], NEXT_HEADER_ICMPV6, body)
+    if internet_checksum(pseudo_header + body):
         return None
     return _parse_body(body, _MLD_KINDS, _IPV6_BYTES)
 
@@ -186,26 +192,15 @@ def build_queries() -> tuple[bytes, bytes]:
     """
     # Hosts adopt the querier's robustness and interval, so announce the protocols' defaults.
     defaults = struct.pack(">BBH", 2, 125, 0)
-    igmp = _set_checksum(struct.pack(">BB6x", _IGMP_QUERY, MAX_RESPONSE_MS // 100) + defaults, 2)
+    igmp = insert_checksum(struct.pack(">BB6x", _IGMP_QUERY, MAX_RESPONSE_MS // 100) + defaults, 2)
     all_hosts, router_alert = IPv4Address("224.0.0.1").packed, b"\x94\x04\0\0"
-    header = struct.pack(">BBH4xBB6x", 0x46, 0xC0, 24 + len(igmp), 1, _IGMP)
-    ipv4 = _set_checksum(header + all_hosts + router_alert, 10) + igmp
+    ipv4 = build_ip_packet(bytes(4), all_hosts, _IGMP, igmp, ttl=1, tos=0xC0, options=router_alert)
 
     addresses = IPv6Address("fe80::ffff:ffff:ffff:ffff").packed, IPv6Address("ff02::1").packed
     mld = struct.pack(">B3xH18x", _MLD_QUERY, MAX_RESPONSE_MS) + defaults
-    mld = _set_checksum(mld, 2, _build_pseudo_header(b"".join(addresses), mld))
+    mld = insert_checksum(mld, 2, build_pseudo_header(b"".join(addresses), NEXT_HEADER_ICMPV6, mld))
     payload = bytes((NEXT_HEADER_ICMPV6, 0, 5, 2, 0, 0, 1, 0)) + mld  # Router Alert, PadN
-    ipv6 = IPV6_HEADER.pack(IPV6_VERSION, len(payload), _HOP_BY_HOP, 1, *addresses) + payload
+    ipv6 = build_ip_packet(*addresses, _HOP_BY_HOP, payload, ttl=1)
 
-    macs = BROADCAST + QUERIER_MAC
-    return macs + _ETHERTYPE_IPV4 + ipv4.ljust(
-        MIN_PAYLOAD_BYTES, b"\0"
-    ), macs + ETHERTYPE_IPV6 + ipv6
-
-
-def _build_pseudo_header(addresses: bytes, body: bytes) -> bytes:
-    return addresses + struct.pack(">II", len(body), NEXT_HEADER_ICMPV6)
-
-
-def _set_checksum(data: bytes, offset: int, pseudo_header: bytes = b"") -> bytes:
-    return data[:offset] + internet_checksum(pseudo_header + data).to_bytes(2) + data[offset + 2 :]
+    macs, ipv4 = BROADCAST + QUERIER_MAC, ipv4.ljust(MIN_PAYLOAD_BYTES, b"\0")
+    return macs + _ETHERTYPE_IPV4 + ipv4, macs + ETHERTYPE_IPV6 + ipv6

@@ -20,7 +20,6 @@ from meshnet.core.switch.announce import (
     ARP_REQUEST,
     ICMPV6_HEADER,
     IPV4_BYTES,
-    IPV6_HEADER,
     ND_HOP_LIMIT,
     NEIGHBOUR_ADVERTISEMENT,
     NEIGHBOUR_SOLICITATION,
@@ -36,6 +35,7 @@ from meshnet.core.switch.ethernet import (
     is_group,
 )
 from meshnet.ids import Address, PeerName
+from meshnet.wire.packets import IPV6_HEADER
 
 # Limits the memory that hosts can consume by inventing addresses. The oldest claim is evicted.
 MAX_CLAIMS = 4096

@@ -23,7 +23,7 @@ from meshnet.core.switch.ethernet import (
 )
 from meshnet.core.timers import Timers
 from meshnet.ids import Address, PeerName
-from meshnet.wire.offload.segmentation import internet_checksum
+from meshnet.wire.packets import build_ip_packet, build_pseudo_header, insert_checksum
 
 # RFC 4861 section 10: MAX_NEIGHBOR_ADVERTISEMENT and RETRANS_TIMER. RFC 5227 requires two IPv4
 # announcements 2 s apart. One schedule serves both, and tolerates one loss.
@@ -42,9 +42,7 @@ ARP_REQUEST, ARP_REPLY = 1, 2
 IPV4_BYTES = 4
 _RARP_REQUEST = 3
 _ETHERTYPE_RARP = b"\x80\x35"
-IPV6_HEADER = struct.Struct(">IHBB16s16s")
 ICMPV6_HEADER = struct.Struct(">BBHI")
-IPV6_VERSION = 6 << 28
 NEXT_HEADER_ICMPV6 = 58
 ND_HOP_LIMIT = 255
 NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT = 135, 136
@@ -126,14 +124,10 @@ def _build_nd_packet(
     kind: int, flags: int, rest: bytes, source: bytes, destination: bytes
 ) -> bytes:
     """Build an IPv6 packet with a neighbour discovery message; ``rest`` follows its flags."""
-    size = ICMPV6_HEADER.size + len(rest)
-    pseudo_header = source + destination + struct.pack(">II", size, NEXT_HEADER_ICMPV6)
-    checksum = internet_checksum(pseudo_header + ICMPV6_HEADER.pack(kind, 0, 0, flags) + rest)
-    return (
-        IPV6_HEADER.pack(IPV6_VERSION, size, NEXT_HEADER_ICMPV6, ND_HOP_LIMIT, source, destination)
-        + ICMPV6_HEADER.pack(kind, 0, checksum, flags)
-        + rest
-    )
+    message = ICMPV6_HEADER.pack(kind, 0, 0, flags) + rest
+    pseudo_header = build_pseudo_header(source + destination, NEXT_HEADER_ICMPV6, message)
+    message = insert_checksum(message, 2, pseudo_header)
+    return build_ip_packet(source, destination, NEXT_HEADER_ICMPV6, message, ttl=ND_HOP_LIMIT)
 
 
 def build_rarp_announcement(mac: bytes) -> bytes:

@@ -5,7 +5,8 @@ The switch reads only the two addresses. VLAN tags (IEEE 802.1Q) and payloads pa
 
 from __future__ import annotations
 
-MAC_BYTES = 6
+from meshnet.wire.packets import MAC_BYTES as MAC_BYTES
+
 HEADER_BYTES = 14
 VLAN_TAG_BYTES = 4
 # IEEE 802.3 section 3.2.7: shorter payloads are padded to this size, excluding the FCS.

@@ -13,20 +13,20 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from meshnet.core.switch.announce import (
-    ICMPV6_HEADER,
-    IPV6_HEADER,
-    IPV6_VERSION,
-    NEXT_HEADER_ICMPV6,
-)
+from meshnet.core.switch.announce import ICMPV6_HEADER, NEXT_HEADER_ICMPV6
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.errors import DropReason
-from meshnet.wire.offload.segmentation import internet_checksum
 from meshnet.wire.packets import (
+    IPV4_HEADER,
+    IPV6_HEADER,
     MIN_IPV6_MTU,
     PacketLocation,
+    build_ip_packet,
+    build_pseudo_header,
     compute_max_packet_bytes,
     find_packet,
+    insert_checksum,
+    internet_checksum,
     set_packet_bytes,
 )
 
@@ -50,7 +50,6 @@ _MAX_ICMP_ERROR_BYTES = 576
 """RFC 1812 section 4.3.2.3: the maximum size of an ICMP error, including the quoted packet."""
 _ICMP = 1
 _ICMP_QUERIES = (0, 8)
-_IPV4_HEADER = struct.Struct(">BBHHHBBH4s4s")
 _IPV4_MULTICAST_START = 224
 """The lowest first byte of multicast addresses. Only reserved and broadcast addresses follow."""
 _IPV6_MULTICAST = 0xFF
@@ -189,10 +188,10 @@ def _extract_packet(frame: bytes, location: PacketLocation) -> bytes | None:
             return None
         size = IPV6_HEADER.size + int.from_bytes(packet[4:6], "big")
         return packet[:size] if size <= len(packet) else None
-    if len(packet) < _IPV4_HEADER.size or packet[0] >> 4 != 4:
+    if len(packet) < IPV4_HEADER.size or packet[0] >> 4 != 4:
         return None
     header_bytes, size = 4 * (packet[0] & 0x0F), int.from_bytes(packet[2:4], "big")
-    if not _IPV4_HEADER.size <= header_bytes <= size <= len(packet):
+    if not IPV4_HEADER.size <= header_bytes <= size <= len(packet):
         return None
     # Fragmentation recomputes the checksum, which would hide a corrupt header.
     return packet[:size] if internet_checksum(packet[:header_bytes]) == 0 else None
@@ -241,13 +240,10 @@ def _allows_icmpv6_error(packet: bytes) -> bool:
 
 
 def _build_fragmentation_needed(packet: bytes, mtu: int, _mac: bytes) -> bytes:
-    quoted = packet[: _MAX_ICMP_ERROR_BYTES - _IPV4_HEADER.size - _ICMP_HEADER.size]
+    quoted = packet[: _MAX_ICMP_ERROR_BYTES - IPV4_HEADER.size - _ICMP_HEADER.size]
     icmp = _ICMP_HEADER.pack(_ICMP_UNREACHABLE, _FRAGMENTATION_NEEDED, 0, 0, mtu) + quoted
-    icmp = icmp[:2] + internet_checksum(icmp).to_bytes(2, "big") + icmp[4:]
     source, destination = packet[12:16], packet[16:20]
-    fields = (0x45, 0, _IPV4_HEADER.size + len(icmp), 0, 0, _TTL, _ICMP)
-    checksum = internet_checksum(_IPV4_HEADER.pack(*fields, 0, destination, source))
-    return _IPV4_HEADER.pack(*fields, checksum, destination, source) + icmp
+    return build_ip_packet(destination, source, _ICMP, insert_checksum(icmp, 2), ttl=_TTL)
 
 
 def _build_packet_too_big(packet: bytes, mtu: int, mac: bytes) -> bytes:
@@ -255,12 +251,10 @@ def _build_packet_too_big(packet: bytes, mtu: int, mac: bytes) -> bytes:
     if destination[0] == _IPV6_MULTICAST:
         destination = _compute_link_local(mac)
     quoted = packet[: MIN_IPV6_MTU - IPV6_HEADER.size - ICMPV6_HEADER.size]
-    size = ICMPV6_HEADER.size + len(quoted)
-    pseudo = destination + source + struct.pack(">II", size, NEXT_HEADER_ICMPV6)
-    blank = ICMPV6_HEADER.pack(_PACKET_TOO_BIG, 0, 0, mtu) + quoted
-    icmp = ICMPV6_HEADER.pack(_PACKET_TOO_BIG, 0, internet_checksum(pseudo + blank), mtu) + quoted
-    header = IPV6_HEADER.pack(IPV6_VERSION, size, NEXT_HEADER_ICMPV6, _TTL, destination, source)
-    return header + icmp
+    icmp = ICMPV6_HEADER.pack(_PACKET_TOO_BIG, 0, 0, mtu) + quoted
+    pseudo_header = build_pseudo_header(destination + source, NEXT_HEADER_ICMPV6, icmp)
+    icmp = insert_checksum(icmp, 2, pseudo_header)
+    return build_ip_packet(destination, source, NEXT_HEADER_ICMPV6, icmp, ttl=_TTL)
 
 
 def _compute_link_local(mac: bytes) -> bytes:

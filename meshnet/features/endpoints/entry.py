@@ -11,13 +11,13 @@ from meshnet.crdt import MalformedError
 from meshnet.ids import Address as Address
 from meshnet.values import Value
 from meshnet.wire.cursor import Cursor, pack_text
+from meshnet.wire.packets import MAC_BYTES
 
 # From wire.md section 6.11.
 MAX_ENDPOINT_BYTES = 4096
 _MAX_TEXT_BYTES = 255
 MAX_ITEMS = 255
 """The maximum length of each of an endpoint's lists, such as its names or labels."""
-_MAC_BYTES = 6
 _PORT = struct.Struct(">?HH")
 _TAKEN_PORT = struct.Struct(">?H")
 _FAMILIES: dict[int, type[Address]] = {4: IPv4Address, 16: IPv6Address}
@@ -144,7 +144,7 @@ def id_in(packed: bytes) -> str:
 
 
 def _is_mac(mac: bytes) -> bool:
-    return not mac or (len(mac) == _MAC_BYTES and any(mac) and not mac[0] & 1)
+    return not mac or (len(mac) == MAC_BYTES and any(mac) and not mac[0] & 1)
 
 
 def _pack_extension(entry: Entry) -> bytes:

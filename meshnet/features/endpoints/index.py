@@ -11,9 +11,9 @@ from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.table import KEY_BYTES
 from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
 from meshnet.ids import PEER_NAME_BYTES, Address, PeerName
+from meshnet.wire.packets import MAC_BYTES
 
 _ADDRESS_BYTES = 1 + 16
-_MAC_BYTES = 6
 _SLOT_BYTES = PEER_NAME_BYTES + KEY_BYTES
 
 
@@ -58,8 +58,8 @@ class EndpointIndex:
     """Finds the records that have a MAC address by one of their addresses."""
 
     def __init__(self) -> None:
-        self._by_address = _SortedRows(_ADDRESS_BYTES + _SLOT_BYTES + _MAC_BYTES)
-        self._by_mac = _SortedRows(_MAC_BYTES + _SLOT_BYTES)
+        self._by_address = _SortedRows(_ADDRESS_BYTES + _SLOT_BYTES + MAC_BYTES)
+        self._by_mac = _SortedRows(MAC_BYTES + _SLOT_BYTES)
         self.duplicate_macs: set[bytes] = set()
         """The MAC addresses of more than one host or container interface."""
 

@@ -6,7 +6,15 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator
 
-from meshnet.linux.netlink import Flags, exchange, pack_attr, pack_u32, parse_attrs, request
+from meshnet.linux.netlink import (
+    NLA_F_NESTED,
+    Flags,
+    exchange,
+    pack_attr,
+    pack_u32,
+    parse_attrs,
+    request,
+)
 from meshnet.values import Value
 
 # linux/rtnetlink.h, linux/if_link.h, linux/if_bridge.h
@@ -19,7 +27,6 @@ _IFLA_EXT_MASK = 29
 _IFLA_INFO_DATA = 2
 _IFLA_BR_VLAN_FILTERING = 7
 _IFLA_BRIDGE_VLAN_INFO = 2
-_NLA_F_NESTED = 0x8000
 _WITH_VLANS = 1 << 2
 """RTEXT_FILTER_BRVLAN_COMPRESSED: consecutive VLANs are reported as one range."""
 _PVID, _RANGE_BEGIN, _RANGE_END = 1 << 1, 1 << 3, 1 << 4
@@ -82,7 +89,7 @@ def copy_vlans(port: int, vlans: Vlans) -> None:
         if entries:
             attrs = b"".join(pack_attr(_IFLA_BRIDGE_VLAN_INFO, entry) for entry in entries)
             header = _LINK.pack(socket.AF_BRIDGE, 0, port, 0, 0)
-            request(command, Flags.ACK, header + pack_attr(_IFLA_AF_SPEC | _NLA_F_NESTED, attrs))
+            request(command, Flags.ACK, header + pack_attr(_IFLA_AF_SPEC | NLA_F_NESTED, attrs))
 
 
 def _expand_ranges(entries: Iterable[bytes]) -> Iterator[int]:

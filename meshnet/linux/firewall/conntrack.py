@@ -14,6 +14,10 @@ from typing import NamedTuple
 
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
+    NETLINK_NO_ENOBUFS,
+    NFGENMSG,
+    NLA_F_NESTED,
+    SOL_NETLINK,
     Flags,
     exchange,
     pack_attr,
@@ -29,16 +33,12 @@ _TUPLE_IP, _TUPLE_PROTO = 1, 2
 _IPV4_SOURCE, _IPV4_DESTINATION, _IPV6_SOURCE, _IPV6_DESTINATION = 1, 2, 3, 4
 _PROTO_NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
 _SEEN_REPLY, _DST_NAT = 1 << 1, 1 << 5
-_NLA_F_NESTED = 0x8000
 
-# family, version, resource
-_HEADER = struct.Struct(">BBH")
 # With more hints than this, searching the dump for each costs more than parsing it.
 _MAX_HINTS = 256
 
-# linux/netfilter/nfnetlink.h, linux/netlink.h
+# linux/netfilter/nfnetlink.h
 _NFNLGRP_CONNTRACK_DESTROY = 3
-_SOL_NETLINK, _NETLINK_NO_ENOBUFS = 270, 5
 _MAX_EVENT_BYTES = 512
 # The kernel doubles this size, which then holds about 50 events.
 _EVENT_BUFFER_BYTES = 32 * 1024
@@ -111,7 +111,7 @@ def list_translations(limit: int) -> set[Translation]:
         return False
 
     status = _DST_NAT.to_bytes(4, "big")
-    query = _HEADER.pack(0, 0, 0) + pack_attr(_STATUS, status) + pack_attr(_STATUS_MASK, status)
+    query = NFGENMSG.pack(0, 0, 0) + pack_attr(_STATUS, status) + pack_attr(_STATUS_MASK, status)
     for response in exchange(_GET, Flags.DUMP, query, NETLINK_NETFILTER, chunk_filter=scan):
         scan(response)
     return _build_translations(found)
@@ -130,7 +130,7 @@ class RefusalMonitor:
         try:
             attach_filter(self._socket, _UNREPLIED_FILTER)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _EVENT_BUFFER_BYTES)
-            self._socket.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
+            self._socket.setsockopt(SOL_NETLINK, NETLINK_NO_ENOBUFS, 1)
             self._socket.bind((0, 1 << _NFNLGRP_CONNTRACK_DESTROY - 1))
         except OSError:
             self._socket.close()
@@ -203,20 +203,20 @@ def iter_entries(hints: Collection[bytes] = ()) -> Iterator[Entry]:
     def has_hint(chunk: bytes) -> bool:
         return not 0 < len(hints) <= _MAX_HINTS or any(hint in chunk for hint in hints)
 
-    query = _HEADER.pack(0, 0, 0)
+    query = NFGENMSG.pack(0, 0, 0)
     for response in exchange(_GET, Flags.DUMP, query, NETLINK_NETFILTER, chunk_filter=has_hint):
         if has_hint(response):
-            yield Entry(_parse_flow(dict(parse_attrs(response[_HEADER.size :]))), response)
+            yield Entry(_parse_flow(dict(parse_attrs(response[NFGENMSG.size :]))), response)
 
 
 def delete_entries(entries: Iterable[Entry]) -> int:
     """Delete conntrack entries, and return how many of them still existed. Raises OSError."""
     requests = []
     for _, message in entries:
-        values = dict(parse_attrs(message[_HEADER.size :]))
+        values = dict(parse_attrs(message[NFGENMSG.size :]))
         # The id spares a new connection with the same tuple.
-        body = _HEADER.pack(message[0], 0, 0)
-        body += pack_attr(_ORIGINAL | _NLA_F_NESTED, values[_ORIGINAL])
+        body = NFGENMSG.pack(message[0], 0, 0)
+        body += pack_attr(_ORIGINAL | NLA_F_NESTED, values[_ORIGINAL])
         body += b"".join(pack_attr(kind, values[kind]) for kind in (_ID, _ZONE) if kind in values)
         requests.append((_DELETE, int(Flags.ACK), body))
     errors = request_batch(requests, NETLINK_NETFILTER) if requests else {}

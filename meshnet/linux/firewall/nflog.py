@@ -12,6 +12,9 @@ from collections import deque
 from meshnet.linux import kernel
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
+    NETLINK_NO_ENOBUFS,
+    NFGENMSG,
+    SOL_NETLINK,
     AttrSelector,
     pack_attr,
     pack_request,
@@ -27,10 +30,7 @@ _INPUT, _OUTPUT, _INPUT_PORT, _OUTPUT_PORT, _PAYLOAD, _ETHERNET_HEADER = 4, 5, 6
 _SEQUENCE, _SEQUENCE_FLAG = 12, 1
 # linux/netlink.h
 _NLMSG_ERROR = 2
-_SOL_NETLINK, _NETLINK_NO_ENOBUFS = 270, 5
 
-# family, version, group
-_HEADER = struct.Struct(">BBH")
 _ETHERNET_BYTES, _IPV6_HEADER_BYTES = 14, 40
 # Other programs use small group numbers. A socket takes the first of these that is free.
 _GROUPS = range(0x6D00, 0x6D20)
@@ -71,7 +71,7 @@ class LogSocket:
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
         try:
-            self._socket.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
+            self._socket.setsockopt(SOL_NETLINK, NETLINK_NO_ENOBUFS, 1)
             size_bytes = self._estimate_bytes(capacity) // 2  # The kernel doubles it.
             set_buffer_size(self._socket, socket.SO_RCVBUF, size_bytes)
             self.group = self._bind_free_group()
@@ -123,7 +123,7 @@ class LogSocket:
         """Return the index of the first message after the gap in the sequence numbers."""
 
         def compute_offset(index: int) -> int:
-            values = self._selector.select(self._messages[index][_HEADER.size :])
+            values = self._selector.select(self._messages[index][NFGENMSG.size :])
             return int.from_bytes(values.get(_SEQUENCE, b"")) - index
 
         # A full queue precedes the gap. A message that raced with the binding has no number.
@@ -154,7 +154,7 @@ class LogSocket:
         ]
 
     def _parse(self, message: bytes) -> tuple[bytes, int]:
-        values = self._selector.select(message[_HEADER.size :])
+        values = self._selector.select(message[NFGENMSG.size :])
         # A kernel without CONFIG_BRIDGE_NETFILTER reports only the port, so all frames count.
         port = values.get(_INPUT_PORT) or values.get(_OUTPUT_PORT)
         if port and (values.get(_INPUT) or values.get(_OUTPUT)) != self._bridge:
@@ -181,4 +181,4 @@ class LogSocket:
 
 
 def _pack_config(group: int, attributes: bytes) -> bytes:
-    return pack_request(_CONFIG, _HEADER.pack(socket.AF_UNSPEC, 0, group) + attributes)
+    return pack_request(_CONFIG, NFGENMSG.pack(socket.AF_UNSPEC, 0, group) + attributes)

@@ -13,7 +13,6 @@ import math
 import re
 import select
 import socket
-import struct
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
@@ -25,6 +24,8 @@ from meshnet.linux import kernel
 from meshnet.linux.commands import run_program
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
+    NFGENMSG,
+    NLA_F_NESTED,
     Flags,
     RequestMessage,
     exchange,
@@ -54,9 +55,8 @@ _GETGEN = _SUBSYSTEM << 8 | 16
 _GETOBJ = _SUBSYSTEM << 8 | 19
 FAMILIES = {"inet": 1, "ip": 2, "netdev": 5, "bridge": 7, "ip6": 10}
 _NOTIFICATIONS = 1 << 6  # NFNLGRP_NFTABLES
-_NLA_F_NESTED = 0x8000
-_LIST_TABLE, _LIST_SET, _LIST_ELEMENTS = 1, 2, 3
-_TABLE_NAME = _RULE_TABLE = 1
+_LIST_SET, _LIST_ELEMENTS = 2, 3
+_TABLE_NAME = 1
 _RULE_CHAIN = 2
 _CHAIN_TABLE, _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 1, 3, 4, 5, 7
 _HOOK_NUMBER = 1
@@ -66,14 +66,12 @@ _GEN_ID = 1
 _LIST_ELEM, _ELEM_KEY, _ELEM_DATA, _ELEM_EXPIRATION, _ELEM_EXPR = 1, 1, 2, 5, 7
 _DATA_VALUE, _DATA_VERDICT, _EXPR_DATA = 1, 2, 2
 _VERDICT_CODE, _VERDICT_CHAIN, _GOTO = 1, 2, -4
-_OBJ_TABLE, _OBJ_NAME, _OBJ_DATA = 1, 2, 4
+_OBJ_NAME, _OBJ_DATA = 2, 4
 _COUNTER_PACKETS = 2
 
 NO_SUBSYSTEM = (errno.EINVAL, errno.EPROTONOSUPPORT)
 """The errors of a valid request if the kernel lacks its nfnetlink subsystem, or nfnetlink."""
 
-# family, version, resource
-_HEADER = struct.Struct(">BBH")
 # A netlink attribute holds at most 64 KiB.
 _MAX_ELEMENTS_PER_MESSAGE = 500
 # Limit per event-loop iteration; any remaining notification keeps the socket readable.
@@ -200,7 +198,7 @@ def _is_ignorable(kind: int, body: bytes) -> bool:
     if kind in (_NEWTABLE, _DELTABLE):
         return False
     # Every object's first attribute is its table, and its chain is among the next two.
-    values = dict(islice(parse_attrs(body[_HEADER.size :]), 3))
+    values = dict(islice(parse_attrs(body[NFGENMSG.size :]), 3))
     chain = values.get(_CHAIN_ATTRIBUTES.get(kind, 0), b"")
     table = values.get(_TABLE_NAME, b"")
     return table.startswith(_IGNORABLE_TABLES) or chain.startswith(b"KUBE-")
@@ -303,7 +301,7 @@ def lacks_family(family: str) -> bool:
     first checks the family (since commit f1082dd31fe4).
     """
     try:
-        run_transaction([(_NEWTABLE, int(Flags.ACK), _HEADER.pack(FAMILIES[family], 0, 0))])
+        run_transaction([(_NEWTABLE, int(Flags.ACK), NFGENMSG.pack(FAMILIES[family], 0, 0))])
     except OSError as error:
         return error.errno in (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
     return False
@@ -349,7 +347,7 @@ def run_transaction(
     Closing a socket after a deletion waits for an RCU grace period (nft_rcv_nl_event in Linux), so
     a frequent caller passes a ``reused`` one from `open_batch_socket`.
     """
-    header = _HEADER.pack(0, 0, _SUBSYSTEM)
+    header = NFGENMSG.pack(0, 0, _SUBSYSTEM)
     begin, end = ((kind, int(Flags.ACK), header) for kind in (_BATCH_BEGIN, _BATCH_END))
     with contextlib.ExitStack() as stack:
         s = reused or stack.enter_context(open_batch_socket(NETLINK_NETFILTER))
@@ -358,7 +356,7 @@ def run_transaction(
 
 def list_tables() -> list[TableId]:
     """Return the host's nftables tables, except those of the arp family. Raises OSError."""
-    responses = exchange(_GETTABLE, Flags.DUMP, _HEADER.pack(0, 0, 0), NETLINK_NETFILTER)
+    responses = exchange(_GETTABLE, Flags.DUMP, NFGENMSG.pack(0, 0, 0), NETLINK_NETFILTER)
     return [
         TableId(family, parse_str(values[_TABLE_NAME]))
         for family, values in _parse_objects(responses)
@@ -370,7 +368,7 @@ def list_filter_chains() -> list[FilterChain]:
     # Only base chains have a type, and they are a few among up to ten thousand chains.
     mark = pack_attr(_CHAIN_TYPE, pack_str("filter"))
     responses = exchange(
-        *(_GETCHAIN, Flags.DUMP, _HEADER.pack(0, 0, 0), NETLINK_NETFILTER),
+        *(_GETCHAIN, Flags.DUMP, NFGENMSG.pack(0, 0, 0), NETLINK_NETFILTER),
         chunk_filter=lambda chunk: mark in chunk,
     )
     found = []
@@ -398,17 +396,17 @@ def read_table_handle(table: TableId) -> int | None:
 
 
 def _read_table(table: TableId) -> dict[int, bytes]:
-    body = _HEADER.pack(FAMILIES[table.family], 0, 0) + pack_attr(_TABLE_NAME, pack_str(table.name))
+    body = _pack_table_id(table)
     [(_, values)] = _parse_objects(exchange(_GETTABLE, Flags.ACK, body, NETLINK_NETFILTER))
     return values
 
 
 def read_rules(table: TableId, chain: str = "") -> list[bytes]:
     """Return the rules of a table, or of one chain, in the kernel's encoding. Raises OSError."""
-    body = _HEADER.pack(FAMILIES[table.family], 0, 0) + pack_attr(_RULE_TABLE, pack_str(table.name))
+    body = _pack_table_id(table)
     body += pack_attr(_RULE_CHAIN, pack_str(chain)) if chain else b""
     responses = exchange(_GETRULE, Flags.DUMP, body, NETLINK_NETFILTER)
-    return [response[_HEADER.size :] for response in responses]
+    return [response[NFGENMSG.size :] for response in responses]
 
 
 def read_elements(table: TableId, name: str) -> dict[bytes, bytes]:
@@ -436,13 +434,13 @@ def read_element_counters(table: TableId, name: str) -> dict[bytes, tuple[int, f
 
 def read_generation() -> int:
     """Return the nftables generation id, which each transaction increments. Raises OSError."""
-    [response] = exchange(_GETGEN, Flags.ACK, _HEADER.pack(0, 0, 0), NETLINK_NETFILTER)
+    [response] = exchange(_GETGEN, Flags.ACK, NFGENMSG.pack(0, 0, 0), NETLINK_NETFILTER)
     return _parse_generation(response)
 
 
 def read_counters(table: TableId) -> dict[str, int]:
     """Return the packet counts of an nftables table's named counters, if any. Raises OSError."""
-    body = _HEADER.pack(FAMILIES[table.family], 0, 0) + pack_attr(_OBJ_TABLE, pack_str(table.name))
+    body = _pack_table_id(table)
     counts = {}
     for _, values in _parse_objects(exchange(_GETOBJ, Flags.DUMP, body, NETLINK_NETFILTER)):
         packets = dict(parse_attrs(values[_OBJ_DATA])).get(_COUNTER_PACKETS, b"")
@@ -452,7 +450,7 @@ def read_counters(table: TableId) -> dict[str, int]:
 
 def _dump_elements(table: TableId, name: str) -> Iterator[dict[int, bytes]]:
     for response in exchange(_GETSETELEM, Flags.DUMP, _pack_set_id(table, name), NETLINK_NETFILTER):
-        listed = dict(parse_attrs(response[_HEADER.size :])).get(_LIST_ELEMENTS, b"")
+        listed = dict(parse_attrs(response[NFGENMSG.size :])).get(_LIST_ELEMENTS, b"")
         yield from (dict(parse_attrs(element)) for _, element in parse_attrs(listed))
 
 
@@ -461,7 +459,7 @@ def _parse_value(data: bytes) -> bytes:
 
 
 def _parse_generation(body: bytes) -> int:
-    return int.from_bytes(dict(parse_attrs(body[_HEADER.size :]))[_GEN_ID], "big")
+    return int.from_bytes(dict(parse_attrs(body[NFGENMSG.size :]))[_GEN_ID], "big")
 
 
 def _parse_objects(responses: Iterable[bytes]) -> Iterator[tuple[str, dict[int, bytes]]]:
@@ -469,14 +467,16 @@ def _parse_objects(responses: Iterable[bytes]) -> Iterator[tuple[str, dict[int, 
     families = {number: name for name, number in FAMILIES.items()}
     for response in responses:
         if response[0] in families:
-            yield families[response[0]], dict(parse_attrs(response[_HEADER.size :]))
+            yield families[response[0]], dict(parse_attrs(response[NFGENMSG.size :]))
+
+
+def _pack_table_id(table: TableId) -> bytes:
+    """Encode the start of a request. Every object's first attribute is its table."""
+    return NFGENMSG.pack(FAMILIES[table.family], 0, 0) + build_table_mark(table)
 
 
 def _pack_set_id(table: TableId, name: str) -> bytes:
-    header = _HEADER.pack(FAMILIES[table.family], 0, 0)
-    return (
-        header + pack_attr(_LIST_TABLE, pack_str(table.name)) + pack_attr(_LIST_SET, pack_str(name))
-    )
+    return _pack_table_id(table) + pack_attr(_LIST_SET, pack_str(name))
 
 
 def _pack_element(key: bytes, data: bytes | str) -> bytes:
@@ -491,4 +491,4 @@ def _pack_element(key: bytes, data: bytes | str) -> bytes:
 
 
 def _pack_nested(kind: int, value: bytes) -> bytes:
-    return pack_attr(kind | _NLA_F_NESTED, value)
+    return pack_attr(kind | NLA_F_NESTED, value)

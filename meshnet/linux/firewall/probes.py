@@ -19,7 +19,7 @@ from ipaddress import IPv4Address, IPv4Network
 from meshnet.ids import Address, Interface, Network
 from meshnet.linux.firewall.tables import IP_FAMILIES, Table, build_table_id
 from meshnet.values import Value
-from meshnet.wire.offload.segmentation import internet_checksum
+from meshnet.wire.packets import build_ip_packet, build_pseudo_header, insert_checksum
 
 COUNTER_TABLE = "probe"
 """The kind of table that holds the counters."""
@@ -206,18 +206,10 @@ def _pack_frame(
         checksum_offset = 16
     else:
         segment, checksum_offset = struct.pack(">HHHH", _SOURCE_PORT, port, 8, 0), 6
-    addresses = source.packed + destination.packed
-    pseudo_header = addresses + struct.pack(">HH", protocol, len(segment))
-    segment = _insert_checksum(segment, checksum_offset, pseudo_header)
-    if source.version == 4:
-        header = struct.pack(">BBHIBBH", 0x45, 0, 20 + len(segment), 0, _TTL, protocol, 0)
-        packet = b"\x08\x00" + _insert_checksum(header + addresses, 10)
-    else:
-        packet = b"\x86\xdd" + struct.pack(">IHBB", 6 << 28, len(segment), protocol, _TTL)
-        packet += addresses
-    return mac + PROBE_MAC + packet + segment
-
-
-def _insert_checksum(data: bytes, offset: int, pseudo_header: bytes = b"") -> bytes:
-    checksum = internet_checksum(pseudo_header + data) or 0xFFFF  # RFC 768: zero means none.
-    return data[:offset] + checksum.to_bytes(2, "big") + data[offset + 2 :]
+    pseudo_header = build_pseudo_header(source.packed + destination.packed, protocol, segment)
+    segment = insert_checksum(segment, checksum_offset, pseudo_header)
+    if protocol == socket.IPPROTO_UDP and segment.endswith(b"\0\0"):
+        segment = segment[:-2] + b"\xff\xff"  # RFC 768: a checksum of zero means none.
+    ethertype = b"\x08\x00" if source.version == 4 else b"\x86\xdd"
+    packet = build_ip_packet(source.packed, destination.packed, protocol, segment, ttl=_TTL)
+    return mac + PROBE_MAC + ethertype + packet

@@ -10,8 +10,7 @@ from collections.abc import Mapping
 from meshnet.errors import FastPathError
 from meshnet.ids import Endpoint
 from meshnet.ports import EspKey, Flow, FlowDiff, Seal
-
-_MAC_BYTES = 6
+from meshnet.wire.packets import MAC_BYTES
 
 
 class MemoryFastPath:
@@ -71,7 +70,7 @@ class MemoryFastPath:
 
     def send(self, frame: bytes) -> bool:
         """Forward a bridge frame over the fast path. Return False if the node must handle it."""
-        flow = self._flows.get(frame[:_MAC_BYTES])
+        flow = self._flows.get(frame[:MAC_BYTES])
         if frame[0] & 1 or flow is None or flow.goes_by is None:
             return False
         self._stats["frames_sent"] += 1
@@ -173,7 +172,7 @@ class MemoryFastPath:
             if key not in self._last_accepted or sequence <= self._last_accepted[key]:
                 return  # An unknown key, or a replay (RFC 4303 section 3.4.3).
             self._last_accepted[key] = sequence
-        flow = self._flows.get(frame[_MAC_BYTES : 2 * _MAC_BYTES])
+        flow = self._flows.get(frame[MAC_BYTES : 2 * MAC_BYTES])
         # Only the host identifies a tunnel, because encapsulation chooses its own source port.
         if flow is not None and (flow.comes_by is None or flow.comes_by.host != source.host):
             self._stats["source_guard"] += 1

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from meshnet.wire.packets import PacketLocation, find_packet, set_packet_bytes
+from meshnet.wire.packets import PacketLocation, find_packet, set_packet_bytes, sum_words
 
 # IEEE 802.3, 802.1Q
 _ETHERTYPE_OFFSET = 12
@@ -221,7 +221,7 @@ def segment_partial_frames(
 def complete_checksum(frame: bytearray, start: int, checksum_offset: int) -> None:
     """Complete a partial checksum in place, summing the frame from ``start`` to its end."""
     # RFC 768: zero means that there is no checksum. For TCP, 0 and 0xffff are equivalent.
-    _U16.pack_into(frame, checksum_offset, 0xFFFF - _sum(frame[start:]) or 0xFFFF)
+    _U16.pack_into(frame, checksum_offset, 0xFFFF - sum_words(frame[start:]) or 0xFFFF)
 
 
 def verify_transport_checksum(
@@ -231,22 +231,6 @@ def verify_transport_checksum(
 
     The segment must end the frame, and the IP addresses must directly precede it (no IP options).
     """
-    total = (
-        _sum(frame[transport_offset - addresses_bytes :]) + protocol + len(frame) - transport_offset
-    )
+    total = sum_words(frame[transport_offset - addresses_bytes :])
+    total += protocol + len(frame) - transport_offset
     return total % 0xFFFF == 0
-
-
-def internet_checksum(data: bytes | bytearray) -> int:
-    """Return the Internet checksum (RFC 1071) of ``data``."""
-    return 0xFFFF - _sum(data)
-
-
-def _sum(data: bytes | bytearray) -> int:
-    """Return the ones' complement sum of the 16-bit words, which is zero only if all are zero.
-
-    2**16 is 1 modulo 0xffff, so the sum is congruent to the data read as one integer. This takes
-    one division in C instead of a loop (RFC 1071 section 2, with larger words).
-    """
-    number = int.from_bytes(data, "big") << (8 * (len(data) & 1))
-    return (number - 1) % 0xFFFF + 1 if number else 0

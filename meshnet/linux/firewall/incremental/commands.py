@@ -12,7 +12,7 @@ from functools import partial
 from ipaddress import ip_network
 
 from meshnet.linux.firewall.nftables import FAMILIES
-from meshnet.linux.netlink import Flags, RequestMessage, pack_attr, pack_str
+from meshnet.linux.netlink import NFGENMSG, NLM_F_APPEND, Flags, RequestMessage, pack_attr, pack_str
 
 # linux/netfilter/nf_tables.h. The attributes of each message are numbered in the order in which
 # `_pack_fields` receives them.
@@ -26,8 +26,7 @@ _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
 _ANONYMOUS_NAME, _ANONYMOUS_FLAGS = "__set%d", 0x3  # NFT_SET_ANONYMOUS, NFT_SET_CONSTANT
 # The elements of a set must fit into one netlink attribute.
 _MAX_PORTS = 1000
-_NLM_F_APPEND = 0x800
-_HEADER = struct.pack(">BBH", FAMILIES["inet"], 0, 0)
+_HEADER = NFGENMSG.pack(FAMILIES["inet"], 0, 0)
 
 _PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 # The offset and the size of each address in its header.
@@ -74,7 +73,7 @@ class _Batch:
                 self._add(_DELCHAIN, Flags.ACK, table, None, name)
             case ["add", "rule", "inet", table, chain, *rule]:
                 expressions = b"".join(_pack_rule(rule, partial(self._add_port_set, table)))
-                self._add(_NEWRULE, Flags.CREATE | _NLM_F_APPEND, table, chain, None, expressions)
+                self._add(_NEWRULE, Flags.CREATE | NLM_F_APPEND, table, chain, None, expressions)
             case ["table", "inet", table, "{", "set", name, "{", "typeof", *key, "};", "}"]:
                 self._add_set(table, name, " ".join(key).removesuffix(";").split(" . "))
             case ["delete", "set", "inet", table, name]:

@@ -7,7 +7,6 @@ A listing by `nft` would name interfaces, and fail to load once one of them is g
 from __future__ import annotations
 
 import contextlib
-import struct
 from collections.abc import Iterable, Iterator
 
 from meshnet.linux.firewall import nftables
@@ -15,6 +14,8 @@ from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.tables import build_copy_id
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
+    NFGENMSG,
+    NLM_F_APPEND,
     Flags,
     RequestMessage,
     exchange,
@@ -35,9 +36,6 @@ _ATTRIBUTES = {
     _ELEMENTS: {1, 2, 3},
     _RULE: {1, 2, 4},
 }
-_CREATE, _APPEND = int(Flags.CREATE), 0x800
-# family, version, resource
-_HEADER = struct.Struct(">BBH")
 
 
 class TableSnapshots:
@@ -68,17 +66,17 @@ class TableSnapshots:
 
 def _dump_table(table: TableId) -> Iterator[RequestMessage]:
     """Yield the requests that create a table, each after those of the objects that it names."""
-    header, name = _HEADER.pack(nftables.FAMILIES[table.family], 0, 0), pack_str(table.name)
+    header, name = NFGENMSG.pack(nftables.FAMILIES[table.family], 0, 0), pack_str(table.name)
 
     def dump(kind: int, selector: bytes = b"") -> Iterator[dict[int, bytes]]:
         query = header + pack_attr(_TABLE_NAME, name) + selector
         for response in exchange(kind + _GET, Flags.DUMP, query, NETLINK_NETFILTER):
-            values = dict(parse_attrs(response[_HEADER.size :]))
+            values = dict(parse_attrs(response[NFGENMSG.size :]))
             if values[_TABLE_NAME] == name:  # The kernel dumps the chains of all tables.
                 yield {key: values[key] for key in _ATTRIBUTES[kind] & values.keys()}
 
     def create(kind: int, objects: Iterable[dict[int, bytes]]) -> Iterator[RequestMessage]:
-        flags = _CREATE | _APPEND * (kind == _RULE)
+        flags = Flags.CREATE | NLM_F_APPEND * (kind == _RULE)
         for each in objects:
             yield kind, flags, header + b"".join(pack_attr(*item) for item in each.items())
 

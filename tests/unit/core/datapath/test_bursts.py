@@ -15,8 +15,9 @@ from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
 from meshnet.testing import Cluster, Host
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
-from meshnet.wire.offload.segmentation import TCP, UDP, internet_checksum
+from meshnet.wire.offload.segmentation import TCP, UDP
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
+from meshnet.wire.packets import internet_checksum
 from support.data_path_pair import (
     create_data_path_pair,
     read_super_frame,

@@ -30,7 +30,8 @@ from meshnet.wire.datagram import (
     pack_part,
     parse_parts,
 )
-from meshnet.wire.offload.segmentation import UDP, internet_checksum
+from meshnet.wire.offload.segmentation import UDP
+from meshnet.wire.packets import internet_checksum
 from meshnet.wire.session import Session
 from support.data_path_pair import create_data_path_pair
 from support.inner_frames import FROM, TO, super_frame

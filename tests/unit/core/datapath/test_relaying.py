@@ -17,9 +17,9 @@ from meshnet.wire.ciphers import CIPHERS, CipherId
 from meshnet.wire.datagram import DatagramType
 from meshnet.wire.offload.relayed import HOP_HEADER, HopHeader, compute_prefix_bytes, seal_relayed
 from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
-from meshnet.wire.offload.segmentation import internet_checksum
 from meshnet.wire.offload.tx_buffer import TxBuffer
 from meshnet.wire.offload.virtio import complete_packet
+from meshnet.wire.packets import internet_checksum
 from meshnet.wire.session import Session
 from support.data_path_pair import read_super_frame, receive_burst, split_burst
 from support.inner_frames import FROM, TO, partial_frame, super_frame

@@ -17,7 +17,7 @@ from meshnet.core.switch.announce import (
     build_rarp_announcement,
     build_unsolicited_advertisement,
 )
-from meshnet.wire.offload.segmentation import internet_checksum
+from meshnet.wire.packets import internet_checksum
 from support.samples import ALICE, BOB, CAROL, mac
 
 OURS = bytes.fromhex("020000000001")

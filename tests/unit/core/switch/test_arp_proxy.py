@@ -16,7 +16,7 @@ from meshnet.core.switch.mac_owners import MacOwners
 from meshnet.core.switch.switch import Switch
 from meshnet.errors import ConfigError
 from meshnet.ids import Address
-from meshnet.wire.offload.segmentation import internet_checksum
+from meshnet.wire.packets import internet_checksum
 from support.samples import ALICE, BOB, BROADCAST, ethernet, mac
 
 REQUESTER, REMOTE, OTHER = mac(1), mac(2), mac(3)

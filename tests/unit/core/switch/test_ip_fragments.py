@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from meshnet.core.switch.too_big import fragment_ipv4
-from meshnet.wire.offload.segmentation import internet_checksum
+from meshnet.wire.packets import internet_checksum
 
 # RFC 791 section 3.1, RFC 2113, RFC 1393: one option is copied to every IP fragment, one is not.
 ROUTER_ALERT, TRACEROUTE = bytes.fromhex("94040000"), bytes.fromhex("520c") + bytes(10)

@@ -16,7 +16,8 @@ from meshnet.core.switch.too_big import (
     MtuOutcome,
 )
 from meshnet.errors import DropReason
-from meshnet.wire.offload.segmentation import TCP, internet_checksum
+from meshnet.wire.offload.segmentation import TCP
+from meshnet.wire.packets import internet_checksum
 from support.inner_frames import FROM, TO, super_frame
 from support.samples import ALICE, BROADCAST
 

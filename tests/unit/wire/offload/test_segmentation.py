@@ -10,10 +10,10 @@ from meshnet.wire.offload.segmentation import (
     TCP,
     UDP,
     build_run_headers,
-    internet_checksum,
     read_layout,
     segment_frames,
 )
+from meshnet.wire.packets import internet_checksum
 from support.inner_frames import has_valid_checksums, parse_ipv4, super_frame
 
 SEGMENT = 100
