@@ -38,7 +38,7 @@ COVERS = (
     "meshnet.wire.offload.segmentation:build_run_headers",
     "meshnet.wire.offload.segmentation:segment_frames",
     "meshnet.wire.offload.segmentation:complete_checksum",
-    "meshnet.wire.offload.segmentation:_sum",
+    "meshnet.wire.packets:sum_words",
     "meshnet.wire.offload.rx_buffer:Burst",
     "meshnet.wire.offload.run_reader",
     "meshnet.wire.offload.relayed:parse_hop_header",
