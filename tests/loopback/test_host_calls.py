@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from meshnet.aio.hosts.calls import HostClient, call_hosts
-from meshnet.aio.hosts.codec import pack_message
+from meshnet.aio.host_calls import HostClient, call_hosts
+from meshnet.aio.json_codec import pack_message
 from meshnet.errors import DeliveryError
 from meshnet.values import Value
 from support.two_meshes import two

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from meshnet.aio.hosts.calls import (
+from meshnet.aio.host_calls import (
     CallError,
     HostClient,
     call_hosts,
 )
-from meshnet.aio.hosts.codec import pack_message
+from meshnet.aio.json_codec import pack_message
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError
 from meshnet.feature import Node

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection, Iterator, Sequence
 
 from meshnet.aio import clock
-from meshnet.aio.hosts.codec import load_message, pack_message, read_message
+from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError, reason_of

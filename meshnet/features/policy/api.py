@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-from meshnet.aio.hosts.codec import list_fields
+from meshnet.aio.json_codec import list_fields
 from meshnet.errors import PolicyError, StateError
 from meshnet.feature import Node
 from meshnet.features.policy.native.policies import DEFAULT_TIMEOUT_S, Policies

@@ -10,7 +10,7 @@ import time
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Protocol
 
-from meshnet.aio.hosts.codec import load_message, pack_message, read_message
+from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.rpc import Question
 from meshnet.aio.tasks import iter_cooperatively

@@ -14,12 +14,12 @@ from functools import partial
 from ipaddress import IPv4Address
 from typing import TYPE_CHECKING
 
-from meshnet.aio.hosts.calls import (
+from meshnet.aio.host_calls import (
     HostClient,
     call_hosts,
     list_capable_hosts,
 )
-from meshnet.aio.hosts.codec import pack_message
+from meshnet.aio.json_codec import pack_message
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, TypeVar
 
-from meshnet.aio.hosts.calls import (
+from meshnet.aio.host_calls import (
     CallError,
     HostClient,
     LocalHandler,
     call_hosts,
 )
-from meshnet.aio.hosts.codec import load_message, pack_message, read_message
+from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import RecordStore
 from meshnet.errors import DeliveryError

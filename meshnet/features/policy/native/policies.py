@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from typing import Any, Self
 
-from meshnet.aio.hosts.calls import (
+from meshnet.aio.host_calls import (
     LocalHandler,
 )
 from meshnet.aio.mesh import Mesh

@@ -9,7 +9,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import cast, get_args
 
-from meshnet.aio.hosts.codec import list_fields, read_message
+from meshnet.aio.json_codec import list_fields, read_message
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import PolicyError
 from meshnet.features.policy.native import rpc

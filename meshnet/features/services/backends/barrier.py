@@ -11,7 +11,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Mapping, Sequence
 
-from meshnet.aio.hosts.calls import (
+from meshnet.aio.host_calls import (
     CallError,
     HostClient,
     call_hosts,

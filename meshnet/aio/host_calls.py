@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
-from meshnet.aio.hosts.codec import load_message, read_message
+from meshnet.aio.json_codec import load_message, read_message
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError, MeshError
 from meshnet.ids import PeerName
