@@ -282,7 +282,9 @@ def _advertise_if_local(mesh: Mesh) -> None:
             for each in host_addresses()
             if each.is_usable and not each.ours and each.interface not in stack.overlay_names
         ]
-        addresses = most_useful(underlay, _MAX_ADVERTISED)
+        # Other hosts have the same addresses on their container bridges.
+        outer = [each for each in underlay if not stack.is_inner(each.interface)]
+        addresses = most_useful(outer or underlay, _MAX_ADVERTISED)
         mesh.set_advertised(tuple(Endpoint.of(address, port) for address in addresses))
 
 
