@@ -105,8 +105,8 @@ class ContainerWatcher:
         self._tasks = tasks
         self._tracker = tracker
         self._pid_file = pid_file
-        self._subscribers: dict[HostSubscriber, asyncio.Event] = {}
-        """Each has an event that ends its subscription."""
+        self._subscribers: dict[HostSubscriber, asyncio.Future[None]] = {}
+        """Each has a future that ends its subscription."""
         self._has_new_subscriber = asyncio.Event()
         self._jobs: dict[str, _Job] = {}
         self._is_started = False
@@ -118,14 +118,14 @@ class ContainerWatcher:
 
     async def watch_host(self, subscriber: HostSubscriber) -> None:
         """Serve ``subscriber`` until the daemon closes the event stream. The daemon must run."""
-        closed = self._subscribers[subscriber] = asyncio.Event()
+        closed = self._subscribers[subscriber] = asyncio.get_running_loop().create_future()
         self._has_new_subscriber.set()
         self.resume()
         self.start()
         if self._is_connected:
             self._tasks.spawn(self._resync(subscriber))
         try:
-            await closed.wait()
+            await asyncio.shield(closed)
         finally:
             self._subscribers.pop(subscriber, None)
 
@@ -190,19 +190,22 @@ class ContainerWatcher:
         retries = 0
         try:
             while True:
-                is_done = False
+                is_done, min_s = False, _MIN_BACKOFF_S
                 async with self.request_slots:
                     if not self._subscribers and not self._tracker.is_tracked(id_):
                         return
                     job.is_due.clear()
                     if self._stopped_run is None:
                         job.is_in_flight = True
+                        # A failure may mean that dockerd is stopping, so a retry must not be early.
+                        min_s = _POLL_INTERVAL_S if self._pid_file else _MIN_BACKOFF_S
                         with self.record_errors():
                             is_done = await self._inspect(id_, job.reference)
+                            min_s = _MIN_BACKOFF_S
                         job.is_in_flight = False
                 if is_done and not job.is_due.is_set():
                     return
-                backoff_s = compute_backoff_s(retries, min_s=_MIN_BACKOFF_S, max_s=_MAX_BACKOFF_S)
+                backoff_s = compute_backoff_s(retries, min_s=min_s, max_s=_MAX_BACKOFF_S)
                 retries = 0 if is_done else retries + 1
                 await _wait_for(job.is_due, backoff_s)
         finally:
@@ -243,6 +246,10 @@ class ContainerWatcher:
                     await self._poll()
                     following.cancel()
                 self._has_events, self._stopped_run = False, None
+        except Exception as error:  # The subscribers' features fail too, so the node restarts them.
+            while self._subscribers:
+                self._subscribers.popitem()[1].set_exception(error)
+            raise
         finally:
             self._is_started = False
 
@@ -286,16 +293,19 @@ class ContainerWatcher:
                 self._tasks.spawn(self._resync(subscriber))
             timer = asyncio.get_running_loop().call_later(_SETTLE_S, self._trust_events)
             try:
-                with contextlib.suppress(*API_ERRORS):  # A killed daemon may leave half an event.
-                    async for event in events:
-                        with contextlib.suppress(*API_ERRORS):  # The event is malformed.
-                            await self._handle_event(parse_event(event))
+                async for event in events:
+                    with contextlib.suppress(*API_ERRORS):  # The event is malformed.
+                        await self._handle_event(parse_event(event))
+            except API_ERRORS:
+                # The daemon may have been killed, but only the tracker has polls to fall back on.
+                if self._subscribers:
+                    raise
             finally:
                 timer.cancel()
                 self._is_connected = False
         self._stopped_run = started_at
         while self._subscribers:
-            self._subscribers.popitem()[1].set()
+            self._subscribers.popitem()[1].set_result(None)
 
     async def _resync(self, subscriber: HostSubscriber) -> None:
         is_done = False

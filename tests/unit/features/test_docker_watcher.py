@@ -88,6 +88,43 @@ def test_unused_lease_does_not_socket_activate_a_stopped_dockerd(monkeypatch):
     asyncio.run(scenario())
 
 
+def test_reset_event_stream_is_reopened(monkeypatch):
+    failures, docker_running = [ConnectionResetError()], asyncio.Event()
+
+    async def events():
+        if failures:
+            raise failures.pop()
+        yield {"Type": "container", "Action": "rename", "Actor": {"ID": "web"}}
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(DockerApi, "read", AsyncMock(return_value=[]))
+    monkeypatch.setattr(DockerApi, "events", lambda _, **__: contextlib.aclosing(events()))
+    monkeypatch.setattr(DockerApi, "inspect", inspect := AsyncMock(return_value=None))
+    monkeypatch.setattr(watcher, "_MIN_RECONNECT_DELAY_S", 0)
+
+    async def scenario():
+        watching = asyncio.create_task(run_watcher(Mock(attached={}), docker_running))
+        await spin_event_loop()
+        assert docker_running.is_set()
+        inspect.assert_awaited_once_with("web")
+        assert watching.cancel()
+
+    asyncio.run(scenario())
+
+
+def test_unexpected_exception_in_the_watcher_fails_the_feature(monkeypatch):
+    async def events():
+        yield {"Type": "container", "Action": "rename", "Actor": {"ID": "web"}}
+
+    monkeypatch.setattr(DockerApi, "read", AsyncMock(return_value=[]))
+    monkeypatch.setattr(DockerApi, "events", lambda _, **__: contextlib.aclosing(events()))
+    monkeypatch.setattr(MetadataUpdater, "handle_event", AsyncMock(side_effect=ZeroDivisionError))
+
+    with pytest.raises(ExceptionGroup) as raised:
+        asyncio.run(asyncio.wait_for(run_watcher(Mock(attached={}), asyncio.Event()), 10))
+    assert raised.group_contains(ZeroDivisionError)
+
+
 def test_blocked_or_failing_inspect_delays_no_other_container_and_is_retried(monkeypatch):
     updated, failures, unblocked = [], [OSError("reset")], asyncio.Event()
 
