@@ -6,23 +6,25 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
+from meshnet.aio.net.sockets import listen_tcp
 from meshnet.backoff import compute_backoff_s
 from meshnet.errors import ConfigError, MeshError, reason_of, sole
 from meshnet.feature import Feature, Node, Parts, Shared
 from meshnet.features import BUILT_IN
+from meshnet.ids import join_host_port
 from meshnet.node.host_report import build_node_report
-from meshnet.node.shared_objects import SharedObject
-from meshnet.node.shared_servers import SharedServers, register_routes
 from meshnet.settings.setting import Setting, Settings
 from meshnet.troubles import Trouble
+from meshnet.values import Value
 
 if TYPE_CHECKING:
     from meshnet.http.messages import Routes
+    from meshnet.http.server import HttpServer
     from meshnet.ids import Interface
     from meshnet.report import Report
     from meshnet.settings.options import NodeConfig
@@ -247,7 +249,7 @@ class FeatureSupervisor:
         name = feature.name
         async with feature.run(self) as parts:
             _check_parts(name, parts)
-            with register_routes(parts.routes or {}, self.routes, f"feature {name}"):
+            with _register_routes(parts.routes or {}, self.routes, f"feature {name}"):
                 self._parts[name] = parts
                 self._set_failure(name, "")
                 if not started.done():
@@ -275,6 +277,92 @@ class FeatureSupervisor:
                 if reason
             ],
         )
+
+
+class SharedObject(Generic[T]):
+    """A singleton that several features share: it starts on first use and closes with ``stack``."""
+
+    def __init__(
+        self,
+        make: Callable[[], contextlib.AbstractAsyncContextManager[T]],
+        stack: contextlib.AsyncExitStack,
+    ) -> None:
+        self._make = make
+        self._stack = stack
+        self._starting = asyncio.Lock()
+        self._has_started = asyncio.Event()
+        self.running: T | None = None
+
+    async def start(self) -> T:
+        async with self._starting:
+            if self.running is None:
+                self.running = await self._stack.enter_async_context(self._make())
+                self._has_started.set()
+            return self.running
+
+    async def started(self) -> T:
+        await self._has_started.wait()
+        return await self.start()
+
+
+class _Server(Value):
+    http: HttpServer
+    routes: dict[tuple[str, str], Any]
+    served_at: str
+
+
+class SharedServers:
+    """Runs one HTTP server per listen address, for as long as that address has routes.
+
+    Several features may share an address (``--status-addr``, ``--metrics``).
+    """
+
+    def __init__(self) -> None:
+        self._servers: dict[tuple[str, int], _Server] = {}
+
+    @contextlib.asynccontextmanager
+    async def serve(
+        self, option: str, address: tuple[str, int], routes: Routes
+    ) -> AsyncIterator[str]:
+        """Serve HTTP ``routes`` at ``address`` within the context; yield the bound ``HOST:PORT``.
+
+        Raises a MeshError that names ``option`` if the routes cannot be served.
+        """
+        server = self._servers.get(address)
+        if server is None:
+            server = self._servers[address] = await _start_server(option, address)
+        try:
+            with _register_routes(routes, server.routes, option):
+                yield server.served_at
+        finally:
+            if not server.routes:
+                del self._servers[address]
+                await server.http.stop()
+
+
+@contextlib.contextmanager
+def _register_routes(
+    routes: Routes, table: dict[tuple[str, str], Any], owner: str
+) -> Iterator[None]:
+    """Add HTTP ``routes`` to a server's table within the context. Raises ConfigError on a clash."""
+    for method, path in routes.keys() & table.keys():
+        raise ConfigError(f"{owner}: route {method} {path} is already registered")
+    table.update(routes)
+    try:
+        yield
+    finally:
+        for route in routes:
+            del table[route]
+
+
+async def _start_server(option: str, address: tuple[str, int]) -> _Server:
+    from meshnet.http.server import HttpServer
+
+    bound = listen_tcp(*address, option)
+    routes: dict[tuple[str, str], Any] = {}
+    server = _Server(HttpServer(routes), routes, join_host_port(*bound.getsockname()[:2]))
+    await server.http.start(bound)
+    return server
 
 
 def _get_current_task() -> asyncio.Task[Any]:

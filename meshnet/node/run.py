@@ -8,8 +8,9 @@ import logging
 import signal
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
+from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import wait_first
 from meshnet.features import load
@@ -29,9 +30,14 @@ from meshnet.node.host.overlay_mtu import MtuSelector
 from meshnet.node.host.underlay_monitor import watch_underlay
 from meshnet.node.host_report import find_host_troubles
 from meshnet.node.last_error import clear_error
-from meshnet.node.readiness import announce_readiness
 from meshnet.node.reload import Reloader, get_security_warnings
-from meshnet.node.sd_notify import STOPPING, has_service_manager, notify
+from meshnet.node.sd_notify import (
+    READY,
+    STOPPING,
+    build_status_message,
+    has_service_manager,
+    notify,
+)
 from meshnet.node.state_damage import find_damage_troubles
 from meshnet.node.takeover.predecessor import Predecessor
 from meshnet.node.takeover.successor import Successor
@@ -44,6 +50,10 @@ from meshnet.wire.identity import Identity
 
 if TYPE_CHECKING:
     from meshnet.report import Report, ResetReport
+
+_CONNECT_TIME_S = 2.0
+_MAX_TARGETS_SHOWN = 3
+_STATUS_INTERVAL_S = 5.0
 
 _log = logging.getLogger("meshnet")
 
@@ -238,3 +248,43 @@ async def _wait_until_left(mesh: Mesh, left: asyncio.Event) -> None:
     """Wait until this peer has left the mesh and the features' pre-removal hooks have run."""
     await left.wait()
     await mesh.steps_done()
+
+
+async def announce_readiness(mesh: Mesh, features: FeatureSupervisor) -> NoReturn:
+    """Send ``READY=1`` to the service manager once the features are ready or have timed out.
+
+    The causes of a delay stay in the status line until the node has a link and no trouble.
+    """
+    started_at = clock.now()
+    unready = await features.wait_ready()
+    # A node that did not have to wait, as after a restart, has had no time to connect.
+    isolated = _explain_isolation(mesh) if clock.now() - started_at > _CONNECT_TIME_S else ""
+    texts = _list_possible_causes(mesh) if unready else []
+    if reason := "; ".join(filter(None, [unready, *texts, isolated])):
+        _log.warning("node started with problems", extra={"reason": reason})
+        notify(build_status_message(reason))
+    notify(READY)
+    if reason:
+        while _explain_isolation(mesh) or (unready and _list_possible_causes(mesh)):  # noqa: ASYNC110
+            await asyncio.sleep(_STATUS_INTERVAL_S)
+        notify(build_status_message(""))
+    await asyncio.Event().wait()
+    raise AssertionError("the event is never set")
+
+
+def _list_possible_causes(mesh: Mesh) -> list[str]:
+    """Return the troubles' texts, except for missing kernel features, which delay nothing."""
+    return [each.text for each in mesh.troubles.current() if each.id != "kernel-feature-missing"]
+
+
+def _explain_isolation(mesh: Mesh) -> str:
+    """Return why the node has no link to its configured peers, or "" if it has any link."""
+    rows = mesh.targets()
+    if any(row["state"] == "established" for row in rows):
+        return ""
+    causes = [
+        f"{row['address']}: {row['reason'] or 'no response yet'}"
+        for row in rows
+        if row["given"] and row["state"] != "ourselves" and not row.get("has_left")
+    ]
+    return f"no peer is reachable ({'; '.join(causes[:_MAX_TARGETS_SHOWN])})" if causes else ""

@@ -12,7 +12,7 @@ from meshnet.feature import Feature, Metric, Parts
 from meshnet.features.metrics.exposition import build_metrics_routes
 from meshnet.http.messages import Request
 from meshnet.linux import kernel
-from meshnet.node import feature_supervisor, readiness
+from meshnet.node import feature_supervisor, run
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.node.sd_notify import build_status_message
 from meshnet.settings.setting import Settings
@@ -57,13 +57,13 @@ def test_status_line_clears_although_the_kernel_lacks_a_feature(
 
     async def test() -> None:
         sent: asyncio.Queue[str] = asyncio.Queue()
-        monkeypatch.setattr(readiness, "notify", sent.put_nowait)
+        monkeypatch.setattr(run, "notify", sent.put_nowait)
         config = MeshConfig(listen="127.0.0.1:0", psk=bytes(32))
         async with Mesh(config) as mesh:
             mesh.troubles.tell("test", [kernel.ESP.build_trouble()])
             features = FeatureSupervisor([feature], mesh, Settings({}), contextlib.ExitStack())
             await features.start()
-            announcing = asyncio.create_task(readiness.announce_readiness(mesh, features))
+            announcing = asyncio.create_task(run.announce_readiness(mesh, features))
             assert "ESP" not in await sent.get()
             while await sent.get() != build_status_message(""):
                 pass

@@ -186,7 +186,7 @@ def test_installer_avoids_ranges_that_overlap_host_routes(hosts: list[Host]) -> 
     host.check_output(
         "ip addr add 10.40.0.1/16 dev eth0 && ip route add 10.170.0.0/16 via 192.0.2.2"
     )
-    code = "from meshnet.node.install import networks; print(networks.find_free_range().range)"
+    code = "from meshnet.node.install import installer; print(installer.find_free_range().range)"
     assert host.check_output(f"{sys.executable} -c '{code}'") == "198.18.0.0/15\n"
 
     # A joining host cannot choose another range, because it would reach no other host.

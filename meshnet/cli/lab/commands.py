@@ -5,9 +5,12 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import shutil
 import signal
+import subprocess
 import sys
 import time
+from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -21,7 +24,6 @@ from meshnet.cli.lab.hosts import MAX_HOSTS, OPEN_VSWITCH, LabError, Underlay, c
 from meshnet.cli.lab.impairments import Impairments
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.cli.lab.nat import DEFAULT_KIND, KINDS
-from meshnet.cli.lab.rootless import reexec_in_user_namespace
 from meshnet.cli.lab.topology import TOPOLOGIES
 from meshnet.cli.options import Amount
 
@@ -29,6 +31,9 @@ _FULL_MESH_TIMEOUT_S = 30.0
 _FAST_PATH_TIMEOUT_S = 10.0
 # A handshake takes several round trips and times out after 5 s.
 MAX_DELAY_MS = 500
+
+_UNSHARE = ["unshare", "--user", "--map-root-user", "--net"]
+_TUN = Path("/dev/net/tun")
 
 
 class _HostSelection(click.ParamType[str]):
@@ -152,7 +157,7 @@ def run(
     if fastpath == "ovs":
         check_tools(OPEN_VSWITCH)
     if os.geteuid() != 0:
-        reexec_in_user_namespace()
+        _reexec_in_user_namespace()
     # Clean up on every signal, and handle Ctrl-C even if the shell set it to be ignored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in (signal.SIGTERM, signal.SIGHUP):
@@ -197,6 +202,25 @@ def run(
     log("removed the lab")
     if failed:
         raise LabError(f"{len(failed)} of {len(results)} pairs failed")
+
+
+def _reexec_in_user_namespace() -> NoReturn:
+    """Re-execute this command as root of a new user and network namespace.
+
+    The kernel removes the namespaces with their last process. Raises LabError if not permitted.
+    """
+    if shutil.which("unshare") is None:
+        raise LabError("a rootless lab needs unshare: install util-linux, or run as root")
+    allowed = subprocess.run([*_UNSHARE, "true"], capture_output=True, text=True, check=False)
+    if allowed.returncode != 0:
+        reason = " ".join(allowed.stderr.split())
+        raise LabError(f"this system does not allow user namespaces ({reason}): run as root")
+    if not os.access(_TUN, os.R_OK | os.W_OK):
+        raise LabError(
+            f"no access to {_TUN}: run as root, or allow all users with chmod 666 {_TUN}"
+        )
+    command = [*_UNSHARE, sys.executable, "-m", "meshnet", *sys.argv[1:]]
+    os.execvp(command[0], command)
 
 
 def _parse_hosts(option: str, value: str | None, hosts: int) -> list[int]:

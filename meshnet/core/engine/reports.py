@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from ipaddress import ip_address
 from typing import Literal
 
 from meshnet import report
@@ -9,13 +11,14 @@ from meshnet.core.discovery.target import LEFT_TEXT, DialFailure, Target, Target
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.explain import explain_peer, explain_target, list_attempts
 from meshnet.core.engine.explain_nat import explain_nat, list_checks, report_nat
-from meshnet.core.engine.multicast_report import build_multicast_report
 from meshnet.core.engine.queries import Queries
 from meshnet.core.links.link import Link
+from meshnet.core.multicast.directory import GroupList
+from meshnet.core.multicast.snooper import INHERITED
 from meshnet.core.sessions.peer_state import PeerState
 from meshnet.core.topology.cost import NO_UDP_COST
 from meshnet.core.topology.records import PeerRecord
-from meshnet.ids import Endpoint, PeerName, join_host_port
+from meshnet.ids import Endpoint, PeerName, format_mac, join_host_port
 from meshnet.wire.fast_path import ESP_CIPHER_NAME
 from meshnet.wire.session import Session
 
@@ -59,8 +62,38 @@ class Reporter:
         return rows
 
     def multicast_groups(self) -> report.MulticastReport:
-        """Return the multicast groups with their subscribers."""
-        return build_multicast_report(self._components)
+        """Return the multicast groups with their subscribers: this peer and the reachable ones."""
+        components = self._components
+        table, routes = components.data_path.forwarder.multicast, components.router.routes
+        directory, snooper, records = table.directory, table.snooper, components.records
+        ours, members = (snooper.group_list, snooper.members) if snooper else (GroupList(), {})
+
+        def describe(others: Iterable[PeerName], *, with_us: bool) -> list[report.MulticastPeer]:
+            peers = [peer for peer in others if peer in routes and peer in records]
+            peers += [components.name] if with_us else []
+            rows = sorted((records[peer].nickname, str(peer)) for peer in peers)
+            return [{"name": name, "nickname": nickname} for nickname, name in rows]
+
+        groups = sorted({*directory.subscribers, *members}, key=lambda group: (len(group), group))
+        return {
+            "groups": [
+                {
+                    "group": str(ip_address(group)),
+                    "peers": peers,
+                    "local_macs": sorted(
+                        format_mac(mac) for mac in members.get(group, ()) if mac != INHERITED
+                    ),
+                }
+                for group in groups
+                if (
+                    peers := describe(
+                        directory.subscribers.get(group, ()), with_us=group in members
+                    )
+                )
+            ],
+            "routers": describe(directory.routers, with_us=ours.has_router),
+            "flooded": describe(routes.keys() - directory.complete, with_us=not ours.is_complete),
+        }
 
     def peers(self, now: float) -> list[report.PeerReport]:
         """Return all known peers with their links, which are established if both ends list them."""

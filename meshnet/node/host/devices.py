@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
@@ -36,7 +36,6 @@ from meshnet.linux.routing.multicast_groups import read_host_groups
 from meshnet.linux.watcher import ChangeWatcher, poll
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.cleanup import abbreviate_names
-from meshnet.node.host.drift import find_drift
 from meshnet.node.host.neighbour_overflow import NeighbourOverflowDetector
 from meshnet.node.host.route_pinner import RoutePinner
 from meshnet.ports import FramePort, Offload
@@ -49,6 +48,9 @@ MAX_TAP_MTU = 65521
 ETHERNET_MTU = 1500
 # A network manager that detaches the TAP device as it starts does not restart more often than this.
 _REATTACH_INTERVAL_S = 60.0
+
+# Drift that the node repairs within this time is not reported.
+_DRIFT_GRACE_S = 5.0
 
 _log = logging.getLogger("meshnet")
 
@@ -186,7 +188,7 @@ class HostDevices:
             if device is not None and tap is not None:  # Otherwise the node is stopping.
                 present = [e.cidr for e in entries]
                 desired = [*self._configured, *self._allocated]
-                troubles += find_drift(device, tap, desired, present, self._restore_error)
+                troubles += _find_drift(device, tap, desired, present, self._restore_error)
         return troubles
 
     def _announce(self, mesh: Mesh, link: Link, entries: Sequence[HostAddress]) -> None:
@@ -312,6 +314,42 @@ def open_host_devices(
         if add_address(interface, address) and bridge is not None:
             bridge.added.append(address)
     return HostDevices(port, tap.index, config.addresses, bridge, pinner)
+
+
+def _find_drift(
+    device: Link,
+    tap: Link,
+    desired: Iterable[Interface],
+    present: Iterable[Interface],
+    restore_error: str,
+) -> Iterator[Trouble]:
+    """Yield health warnings for a TAP device off its bridge, and addresses that ``device`` lost.
+
+    ``restore_error`` is the reason, if any, why the node could not restore an address.
+    """
+    if tap.index != device.index and tap.master != device.index:
+        yield Trouble(
+            "off-bridge",
+            f"{tap.name} was removed from the bridge {device.name}, its only path to other hosts",
+            "",
+            "Re-attach it, and configure this host's network manager to ignore it.",
+            f"ip link set {tap.name} master {device.name}",
+            _DRIFT_GRACE_S,
+        )
+    if not device.is_up:
+        return  # `device-down` covers this, and IPv6 addresses are restored once it is up.
+    for address in sorted(set(desired).difference(present), key=str):
+        text = f"{address}, configured with --address, was removed from {device.name}"
+        if restore_error and address.version == 6:
+            text += f"; {restore_error}"
+        yield Trouble(
+            "address-gone",
+            text,
+            str(address.ip),
+            "Add it again, or remove it from the settings and restart the node.",
+            f"ip address add {address} dev {device.name}",
+            _DRIFT_GRACE_S,
+        )
 
 
 def _build_deleted_error(kind: str, device: str) -> TapError:

@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import getpass
+import ipaddress
 import os
+import secrets
+import select
+import stat
+import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -13,9 +19,12 @@ from meshnet.client import Client
 from meshnet.errors import ApiError, ConfigError
 from meshnet.features.docker import DOCKER
 from meshnet.features.ipam import RANGE
-from meshnet.ids import Interface
+from meshnet.features.ipam.ranges import RangeChoice, choose_range, exclude_dependency_routes
+from meshnet.ids import Interface, Network, PeerName
 from meshnet.linux.bridge import is_node_device
 from meshnet.linux.links import find_link
+from meshnet.linux.routing.dependencies import list_dependencies
+from meshnet.linux.routing.local_networks import list_local_networks
 from meshnet.node.host.bridge_name import select_bridge
 from meshnet.node.host.overlay_mtu import read_mtu_record
 from meshnet.node.install import paths
@@ -35,13 +44,6 @@ from meshnet.node.install.file_plan import (
     choose_unit,
     diff_lines,
 )
-from meshnet.node.install.networks import (
-    derive_address,
-    find_free_range,
-    load_peer_name,
-    parse_subnet,
-)
-from meshnet.node.install.passwords import plan_secret_file
 from meshnet.node.install.service import Service, SystemdService, detect_service
 from meshnet.node.install.summary import (
     advise_on_secret_change,
@@ -56,6 +58,9 @@ from meshnet.node.install.summary import (
 from meshnet.report import TroubleReport
 from meshnet.settings.options import NodeConfig
 from meshnet.settings.parsing import AUTO
+from meshnet.settings.text_files import MAX_FILE_BYTES, open_text
+from meshnet.store.state import FileState
+from meshnet.wire.identity import Identity
 
 Echo = Callable[[str], None]
 
@@ -64,6 +69,11 @@ _CONFIG_HEADER = f"""\
 # {paths.PYTHON} -m meshnet.node --help
 """
 _FIXED_PATHS = {"config": paths.SETTINGS, "state-dir": paths.STATE_DIR, "api": paths.API}
+
+# More routes than an Internet router holds.
+_MAX_ROUTES = 10_000_000
+# A program that pipes in a password writes it within this time. Others leave stdin open forever.
+_STDIN_TIMEOUT_S = 2.0
 
 
 class InstallResult(TypedDict):
@@ -240,6 +250,70 @@ def _reject_unsupported_options(changes: dict[str, TomlValue]) -> None:
             raise ConfigError(f"--{name} cannot be changed: an installed node always uses {path}")
 
 
+def plan_secret_file(
+    changes: dict[str, TomlValue], current: dict[str, Any], *, is_first: bool
+) -> PlannedFile | None:
+    """Plan a file for a new mesh password or key, if any, and point the settings at it.
+
+    The secret comes from a file, a pipe or a prompt, or is generated.
+    """
+    for name, path in (("password-file", paths.PASSWORD), ("key-file", paths.KEY)):
+        if name in changes:
+            text = _read_secret(f"--{name}", changes[name])
+            changes[name] = [str(path)]
+            return PlannedFile(path, text, 0o600, is_secret=True)
+    uses_default_file = is_first or str(paths.PASSWORD) in as_list(current.get("password-file"))
+    is_needed = uses_default_file and not paths.PASSWORD.exists()
+    password = ""
+    if "peers" in changes or (is_needed and current.get("peers")):
+        password = _read_password(is_needed=is_needed)
+        if not password and is_needed:
+            raise ConfigError(
+                "the mesh password is missing; use the command that `meshnet join-command` "
+                "prints on a host of the mesh, or --password-file FILE"
+            )
+    elif is_needed:
+        password = secrets.token_hex(16)
+    if password or is_first:  # Otherwise the operator has configured the secret manually.
+        changes["password-file"] = [str(paths.PASSWORD)]
+    if not password:
+        return None
+    return PlannedFile(paths.PASSWORD, f"{password}\n", 0o600, is_secret=True)
+
+
+def _read_secret(option: str, names: object) -> str:
+    """Read the single secret file that an option names; ``-`` is stdin. Raises ConfigError."""
+    if not isinstance(names, list) or len(names) != 1:
+        raise ConfigError(f"{option} takes one file here; list several in the configuration file")
+    if names == ["-"]:
+        return _read_line()
+    with open_text(f"{option} {names[0]}", Path(names[0])) as file:
+        return file.read()
+
+
+def _read_password(*, is_needed: bool) -> str:
+    """Read a password from stdin, prompting only if ``is_needed``. Return "" if there is none."""
+    if sys.stdin is None or sys.stdin.closed:
+        return ""
+    if sys.stdin.isatty():
+        if not is_needed:
+            return ""
+        return getpass.getpass("Mesh password (see `meshnet join-command` on a member): ").strip()
+    if stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode):
+        return ""  # /dev/null
+    if not is_needed and not select.select([sys.stdin], [], [], _STDIN_TIMEOUT_S)[0]:
+        return ""
+    return _read_line().strip()
+
+
+def _read_line() -> str:
+    """Read a secret's line from stdin. Raises ConfigError if it has no end."""
+    line = sys.stdin.readline(MAX_FILE_BYTES)
+    if len(line) == MAX_FILE_BYTES:
+        raise ConfigError("the password or key on stdin is too long: the limit is 1 MiB")
+    return line
+
+
 def _choose_addresses(
     changes: dict[str, TomlValue], current: dict[str, Any], *, has_settings: bool, echo: Echo
 ) -> None:
@@ -250,7 +324,7 @@ def _choose_addresses(
     elif isinstance(requested, list):
         networks = {text: parse_subnet(text) for text in requested}
         if any(networks.values()):
-            peer = load_peer_name()
+            peer = _load_peer_name()
             changes["address"] = [
                 text if network is None else str(derive_address(network, peer))
                 for text, network in networks.items()
@@ -259,6 +333,46 @@ def _choose_addresses(
         if RANGE.name not in changes:
             _check_range(is_joining="peers" in changes, echo=echo)
         changes["address"] = [AUTO]
+
+
+def find_free_range(*, is_founding: bool = False) -> RangeChoice:
+    """Choose an IPAM range that overlaps none of this host's networks. Raises OSError.
+
+    A host that founds a mesh also avoids its dependencies; a joining host pins routes to them.
+    """
+    taken, dependencies = list_local_networks(_MAX_ROUTES), list_dependencies(_MAX_ROUTES)
+    if is_founding:
+        return choose_range(taken, dependencies)
+    return choose_range(exclude_dependency_routes(taken, dependencies))
+
+
+def _load_peer_name() -> PeerName:
+    """Return this host's peer name, creating its identity if necessary. Raises StateError."""
+    with contextlib.suppress(ApiError):
+        return PeerName.parse(Client(paths.API).report()["name"])
+    state = FileState(paths.STATE_DIR, repair=True)
+    try:
+        return Identity.of_seed(state.identity_seed).name
+    finally:
+        state.close()
+
+
+def derive_address(network: Network, peer: PeerName) -> Interface:
+    """Derive a stable host address in ``network`` from a peer's name.
+
+    With 100 hosts in a /12, the probability of a collision is 1 in 200. The node reports one.
+    """
+    number = 1 + int.from_bytes(peer, "big") % max(1, network.num_addresses - 2)
+    return ipaddress.ip_interface((network[number], network.prefixlen))
+
+
+def parse_subnet(text: str) -> Network | None:
+    """Parse ``text`` as a subnet. Return None if it is a host address or is invalid."""
+    try:
+        network = ipaddress.ip_network(text)
+    except ValueError:
+        return None
+    return network if network.num_addresses > 2 else None
 
 
 def _check_range(*, is_joining: bool, echo: Echo) -> None:

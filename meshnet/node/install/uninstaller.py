@@ -23,6 +23,7 @@ from meshnet.features.docker.standby import (
 )
 from meshnet.features.docker.standby_launcher import TransientStandby
 from meshnet.features.docker.teardown import MeshNetwork
+from meshnet.features.firewall.remedies import UFW_COMMENT, UFW_REMOVAL, build_firewalld_removal
 from meshnet.linux.attachments import TARGETS_PATTERN, list_bridge_attachments
 from meshnet.linux.bridge import is_node_device, list_foreign_ports
 from meshnet.linux.links import list_links
@@ -30,7 +31,6 @@ from meshnet.linux.netns import LOCK_DIR, LOCK_PATTERN
 from meshnet.node.install import bundle, paths
 from meshnet.node.install.config_editor import as_list, parse_settings
 from meshnet.node.install.disk import read
-from meshnet.node.install.firewall_config import find_removal_commands
 from meshnet.node.install.service import Service, detect_service
 from meshnet.node.reset import clean_up_peer
 from meshnet.settings.paths import get_error_path
@@ -41,6 +41,9 @@ _POLL_S = 0.05
 _DOCKER_ADVICE = "run `docker network rm NAME`, as such a network stalls the start of dockerd"
 # Remove the configuration last, so that a rerun after an interruption still finds the secrets.
 _CONFIG_FILES = (paths.PASSWORD, paths.KEY, paths.SETTINGS)
+
+_UFW_DIR = Path("/etc/ufw")
+_FIREWALLD_DIR = Path("/etc/firewalld")
 
 
 class UninstallResult(TypedDict):
@@ -102,7 +105,7 @@ def uninstall(
         "removed": list(dict.fromkeys(removed)),
         "left": [] if keep_state else list(dict.fromkeys(map(str, _list_remaining(secrets)))),
         "disconnected": names,
-        "firewall_commands": find_removal_commands(),
+        "firewall_commands": _find_firewall_removal_commands(),
     }
 
 
@@ -125,6 +128,29 @@ def _list_remaining(secrets: list[Path]) -> Iterator[Path]:
         yield from sorted(paths.SETTINGS_DIR.iterdir())
     if paths.DROP_INS.is_dir():
         yield paths.DROP_INS  # These would apply to a future installation too.
+
+
+def _find_firewall_removal_commands() -> dict[str, str]:
+    """Map each firewall that is configured for meshnet to the command that removes that part.
+
+    This reads the saved configuration, which persists while a firewall is disabled.
+    """
+    policies, zones = (
+        {file.stem for file in (_FIREWALLD_DIR / kind).glob("*.xml")}
+        for kind in ("policies", "zones")
+    )
+    commands = {
+        "ufw": UFW_REMOVAL if any(map(_has_own_rule, _UFW_DIR.glob("user*.rules"))) else "",
+        "firewalld": build_firewalld_removal(policies, zones),
+    }
+    return {name: command for name, command in commands.items() if command}
+
+
+def _has_own_rule(file: Path) -> bool:
+    with contextlib.suppress(OSError):
+        # ufw saves a rule's comment in hexadecimal.
+        return f" comment={UFW_COMMENT.encode().hex()}\n".encode() in file.read_bytes()
+    return False
 
 
 def _list_bridges() -> dict[str, list[str]]:

@@ -11,6 +11,7 @@ if that cannot help, so that the failure shows in the pod's status and stalls a 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
@@ -20,11 +21,12 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from meshnet.errors import MeshError, StateError
+from meshnet.client import Client
+from meshnet.errors import ApiError, MeshError, StateError
+from meshnet.features.ipam.reserved_ids import HOST
 from meshnet.features.kubernetes.pod_layout import GRACE_PERIOD_S
 from meshnet.node.pod.init import Child, Init
 from meshnet.node.pod.paths import get_marker_path
-from meshnet.node.pod.probe import NodeProbe
 from meshnet.node.pod.roster import Roster
 from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE
 from meshnet.store.identity import IDENTITY_FILE
@@ -49,6 +51,8 @@ _PARTITION = Trouble(
     advice="Check the port and the firewalls, or undo the rollout. If the change is "
     "deliberate, delete all meshnet pods at once.",
 )
+
+_PROBE_TIMEOUT_S = 2.0
 
 _log = logging.getLogger("meshnet")
 
@@ -310,6 +314,45 @@ class Launcher:
             self._plan.ready_file.touch()
         else:
             self._plan.ready_file.unlink(missing_ok=True)
+
+
+class NodeProbe:
+    """A client for the health of the node behind the host's API socket, which all pods share.
+
+    No method raises ApiError.
+    """
+
+    def __init__(self, api: Path) -> None:
+        self._client = Client(api)
+
+    def has_host_address(self) -> bool:
+        """Return True if the node has joined the mesh's IPAM, so that pods can get addresses."""
+        with contextlib.suppress(ApiError):
+            return bool(self._look_up_host_addresses())
+        return False
+
+    def is_responsive(self, *, is_starting: bool) -> bool:
+        """Return True if the node responds, or if it ``is_starting`` and does not listen yet."""
+        try:
+            self._look_up_host_addresses()
+        except ApiError as error:
+            if error.code == "no_node":
+                return is_starting  # On an overloaded host, the imports alone take long.
+            return error.code != "no_answer"
+        return True
+
+    def list_reachable_peers(self) -> set[str]:
+        """Return the names of the peers to which the node can send frames over UDP.
+
+        The TCP fallback does not count, so that an update which breaks UDP stalls.
+        """
+        with contextlib.suppress(ApiError):
+            return {route["peer"] for route in self._client.report()["routes"] if route["udp"]}
+        return set()
+
+    def _look_up_host_addresses(self) -> object:
+        path = "/v1/ipam/lookup"
+        return self._client.call("GET", path, {"id": HOST}, timeout_s=_PROBE_TIMEOUT_S)["addresses"]
 
 
 def _describe_status(status: int) -> str:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from meshnet.core.gossip.state.replica import Replica
-from meshnet.core.membership.mac_table import PUBLISH_INTERVAL_S
-from meshnet.core.membership.remote_macs import MAX_MACS_PER_PEER
+from meshnet.core.membership.mac_table import MAX_MACS_PER_PEER, PUBLISH_INTERVAL_S
 from meshnet.core.switch.mac_owners import MACS
 from meshnet.core.switch.quarantine import QUARANTINE_S
 from meshnet.core.switch.switch import MAC_AGE_S, SWEEP_INTERVAL_S

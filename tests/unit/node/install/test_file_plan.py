@@ -12,9 +12,8 @@ from pathlib import Path
 import pytest
 
 from meshnet.errors import ConfigError
-from meshnet.node.install import bundle, paths
+from meshnet.node.install import bundle
 from meshnet.node.install.bundle import choose_interpreter
-from meshnet.node.install.config_editor import TomlValue
 from meshnet.node.install.file_plan import (
     PlannedFile,
     build_networkd_config,
@@ -22,8 +21,6 @@ from meshnet.node.install.file_plan import (
     diff_lines,
     pipe_password,
 )
-from meshnet.node.install.passwords import plan_secret_file
-from meshnet.settings.secret_files import read_secrets
 from support.former_release import file_of_first_release
 from support.tree import ROOT
 
@@ -57,31 +54,6 @@ def test_password_is_never_displayed() -> None:
     file = PlannedFile(Path("/etc/meshnet/password"), "hunter2\n", 0o600, is_secret=True)
     assert diff_lines("hunter1\n", file) == []
     assert "hunter2" not in repr(file)
-
-
-def test_password_file_is_decoded_as_the_node_decodes_it(tmp_path: Path) -> None:
-    source = tmp_path / "password"
-    source.write_bytes("hunter2\r\n".encode("utf-16"))
-    file = plan_secret_file({"password-file": [str(source)]}, {}, is_first=True)
-    assert file is not None
-    source.write_text(file.text, encoding="utf-8")
-    source.chmod(0o600)
-    assert read_secrets([("password-file", str(source))]).accepted[0] == "hunter2"
-
-
-def test_existing_password_is_not_replaced_by_a_random_one(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """That would partition a host whose configuration was lost or whose password was pre-copied."""
-    monkeypatch.setattr(paths, "PASSWORD", tmp_path / "password")
-    changes: dict[str, TomlValue] = {}
-    planned = plan_secret_file(changes, {}, is_first=True)
-    assert planned is not None
-    assert planned.path == paths.PASSWORD
-    paths.PASSWORD.write_text("mesh password\n")
-    changes.clear()
-    assert plan_secret_file(changes, {}, is_first=True) is None
-    assert changes == {"password-file": [str(paths.PASSWORD)]}
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from meshnet.testing import (
     settled,
 )
 from meshnet.testing.sim.convergence import CHANNEL, list_convergence_problems
-from meshnet.testing.sim.deliveries import check_frames
+from meshnet.testing.sim.scenario import check_frames
 from meshnet.testing.strategies import fault_schedules
 from support.samples import ethernet, mac
 

@@ -1,8 +1,9 @@
-"""The installer picks a range that is free on the host, and derives addresses from peer names."""
+"""The installer picks a free range, derives addresses from peer names, and plans the password."""
 
 from __future__ import annotations
 
 import ipaddress
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -12,7 +13,10 @@ from meshnet.features.ipam.ranges import DEFAULT_RANGES, choose_range
 from meshnet.ids import PeerName
 from meshnet.linux.routing.dependencies import Dependency, Role
 from meshnet.linux.routing.local_networks import LocalNetwork
-from meshnet.node.install.networks import derive_address, parse_subnet
+from meshnet.node.install import paths
+from meshnet.node.install.config_editor import TomlValue
+from meshnet.node.install.installer import derive_address, parse_subnet, plan_secret_file
+from meshnet.settings.secret_files import read_secrets
 
 
 def taken(*networks: str) -> list[LocalNetwork]:
@@ -80,3 +84,28 @@ def test_derived_address_is_a_stable_host_address(
 )
 def test_subnet_is_distinguished_from_a_host_address(text: str, is_network: bool) -> None:
     assert (parse_subnet(text) is not None) is is_network
+
+
+def test_password_file_is_decoded_as_the_node_decodes_it(tmp_path: Path) -> None:
+    source = tmp_path / "password"
+    source.write_bytes("hunter2\r\n".encode("utf-16"))
+    file = plan_secret_file({"password-file": [str(source)]}, {}, is_first=True)
+    assert file is not None
+    source.write_text(file.text, encoding="utf-8")
+    source.chmod(0o600)
+    assert read_secrets([("password-file", str(source))]).accepted[0] == "hunter2"
+
+
+def test_existing_password_is_not_replaced_by_a_random_one(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """That would partition a host whose configuration was lost or whose password was pre-copied."""
+    monkeypatch.setattr(paths, "PASSWORD", tmp_path / "password")
+    changes: dict[str, TomlValue] = {}
+    planned = plan_secret_file(changes, {}, is_first=True)
+    assert planned is not None
+    assert planned.path == paths.PASSWORD
+    paths.PASSWORD.write_text("mesh password\n")
+    changes.clear()
+    assert plan_secret_file(changes, {}, is_first=True) is None
+    assert changes == {"password-file": [str(paths.PASSWORD)]}

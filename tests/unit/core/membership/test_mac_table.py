@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.core.gossip.state.merkle import EMPTY, MerkleTree
-from meshnet.core.membership.remote_macs import MAX_MACS_PER_PEER, MacLists
+from meshnet.core.membership.mac_table import MAX_MACS_PER_PEER, MacLists
 from meshnet.core.switch.mac_owners import MacOwners, pack_moves
 from meshnet.ids import PeerName
 from meshnet.wire.cursor import MalformedError
