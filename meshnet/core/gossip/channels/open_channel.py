@@ -59,7 +59,6 @@ class OpenChannel(Generic[LatticeT]):
         """The tickets of the last local update and of the last persisted one."""
         self._origin = origin
         self._writer = writer = origin.peer
-        self._on_bad = on_bad
         self._on_ready = on_ready
         self._inline_limit = at_once
         own = fragments.get(writer)
