@@ -124,9 +124,10 @@ class MessageRouter:
         self.drain = drain
         self._messaging = messaging
         self._readers: dict[str, Reader] = {}
-        self._topics = {TOPIC}
+        self._topics = messaging.subscribed_topics
         """The topics that have a reader, plus the RPC topic."""
-        self._busy: set[str] = set()
+        self._topics.add(TOPIC)
+        self._busy = messaging.busy_topics
         self._senders: set[asyncio.Future[str]] = set()
         self._slots = asyncio.Semaphore(MAX_TOTAL_SENDERS)
         self._windows: WeakValueDictionary[tuple[PeerName, str], _SendWindow]
@@ -135,8 +136,6 @@ class MessageRouter:
         """Completion callbacks, keyed by message number."""
         self._rpc: RpcDriver | None = None
         self._closed = False
-        messaging.subscribed_topics = self._topics
-        messaging.busy_topics = self._busy
 
     @property
     def rpc(self) -> RpcDriver:

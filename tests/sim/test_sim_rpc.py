@@ -26,7 +26,7 @@ class RpcDriver:
 
     def __init__(self, host: Host) -> None:
         self.host, self.engine = host, host.engine
-        self.engine.unicast.subscribed_topics = {TOPIC}
+        self.engine.unicast.subscribed_topics.add(TOPIC)
         self._numbers: dict[int, int] = {}
         self._seen = 0
         first_number = int.from_bytes(SeededRng(host.lives)(8), "big")

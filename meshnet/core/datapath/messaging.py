@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Collection
 
 import attrs
 
@@ -78,9 +77,9 @@ class ReliableMessaging:
         self._timers: Timers[int] = Timers()
         self._windows: dict[PeerName, tuple[int, ReplayWindow]] = {}
         self._events: deque[MessageReceived | MessageAnswered] = deque()
-        self.subscribed_topics: Collection[str] = ()
-        """Live view of the topics with local subscribers, set by the owner."""
-        self.busy_topics: Collection[str] = ()
+        self.subscribed_topics: set[str] = set()
+        """Topics with local subscribers. The owner updates this set and the next."""
+        self.busy_topics: set[str] = set()
         """Topics whose subscribers cannot keep up."""
 
     def send(

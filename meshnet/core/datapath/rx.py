@@ -59,6 +59,8 @@ class Receiver:
         sessions: SessionTable,
         counters: Counters,
     ) -> None:
+        # Drivers that start after the engine assign the next three. Each has one provider, and is a
+        # plain attribute instead of a `Signal` because the receive loop reads it.
         self.lanes: PartHandler | None = None
         """Set if this node has workers."""
         self.fast_paths: KernelPaths | None = None

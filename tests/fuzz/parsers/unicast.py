@@ -39,7 +39,8 @@ def check(data: bytes) -> None:
     plan = Plan(data)
     path = DataPath(ALICE.name, Switch(1280), Counters())
     messaging = ReliableMessaging(ALICE.name, _INCARNATION, path.transmitter)
-    messaging.subscribed_topics, messaging.busy_topics = ("quick", "slow"), ("slow",)
+    messaging.subscribed_topics.update(("quick", "slow"))
+    messaging.busy_topics.add("slow")
     pending = {messaging.send(BOB.name, "topic", b"", timeout_s=5.0, now=0.0) for _ in range(2)}
     delivered: set[tuple[PeerName, bytes]] = set()
     while not plan.exhausted:

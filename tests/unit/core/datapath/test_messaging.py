@@ -24,7 +24,7 @@ def create_mesh(count: int = 2, **settings: float) -> list[Host]:
         host.connect(hosts[0])
     cluster.run_until(cluster.meshed, within_s=20)
     for host in hosts:
-        host.engine.unicast.subscribed_topics = {TOPIC}
+        host.engine.unicast.subscribed_topics.add(TOPIC)
     return hosts
 
 
@@ -85,7 +85,7 @@ def test_topic_without_a_subscriber_is_rejected_immediately() -> None:
 
 def test_busy_subscriber_makes_the_sender_retransmit() -> None:
     one, other = create_mesh()
-    other.engine.unicast.busy_topics = {TOPIC}
+    other.engine.unicast.busy_topics.add(TOPIC)
     long_timeout, short_timeout = (
         send(one, other, b"patient", timeout_s=30),
         send(one, other, b"hasty"),
@@ -93,7 +93,7 @@ def test_busy_subscriber_makes_the_sender_retransmit() -> None:
     one.cluster.run_for(6)
     assert get_results(one).keys() == {short_timeout}
     assert "slow" in get_results(one)[short_timeout]
-    other.engine.unicast.busy_topics = ()
+    other.engine.unicast.busy_topics.clear()
     one.cluster.run_for(6)
     assert received(other) == [(one.name, b"patient")]
     assert get_results(one)[long_timeout] == ""
@@ -101,10 +101,10 @@ def test_busy_subscriber_makes_the_sender_retransmit() -> None:
 
 def test_message_older_than_the_window_is_not_reported_as_delivered() -> None:
     one, other = create_mesh()
-    other.engine.unicast.busy_topics = {TOPIC}
+    other.engine.unicast.busy_topics.add(TOPIC)
     long_timeout = send(one, other, b"patient", timeout_s=60)
     one.cluster.run_for(1)
-    other.engine.unicast.busy_topics = ()
+    other.engine.unicast.busy_topics.clear()
     # Skip message numbers: only the newest one advances the window.
     one.engine.unicast._next_number += 20_000
     last = send(one, other, b"last")
@@ -144,7 +144,7 @@ def test_message_is_retransmitted_in_the_next_session() -> None:
     number = send(one, other, b"hello", timeout_s=30)
     one.cluster.run_for(2)
     other.start()
-    other.engine.unicast.subscribed_topics = {TOPIC}
+    other.engine.unicast.subscribed_topics.add(TOPIC)
     one.cluster.run_for(20)
     assert received(other) == [(one.name, b"hello")]
     assert get_results(one) == {number: ""}
@@ -167,7 +167,7 @@ def test_acks_from_another_peer_are_ignored() -> None:
 
 def test_ack_for_another_instance_id_is_ignored() -> None:
     one, other = create_mesh()
-    other.engine.unicast.subscribed_topics = ()
+    other.engine.unicast.subscribed_topics.clear()
     cluster = one.cluster
     cluster.cut(one, other, one_way=True)  # The message never arrives.
     number = send(one, other, b"hello", timeout_s=3)
