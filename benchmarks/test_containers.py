@@ -13,8 +13,8 @@ import pytest
 
 from meshnet import Addresses, Mesh, MeshConfig
 from meshnet.cli.lab.hosts import Underlay
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
 from netns.attaching import AUTO, Box, Host, Site
 from netns.tools import NODE, find_skip_reason, in_namespace, node_arguments, wait_until
 from processes import rss_mib

@@ -25,8 +25,7 @@ import pytest
 
 from meshnet import Mesh, MeshConfig
 from meshnet.cli.lab.hosts import Underlay
-from meshnet.features.endpoints.endpoints import CHANNEL
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import CHANNEL, Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.kubernetes.api.records import parse_pod
 from meshnet.features.kubernetes.pods import describe_pod

@@ -17,20 +17,13 @@ import pytest
 from test_kubernetes_watch import NAMESPACES, NODES, PODS, REPLICAS, build_entry, build_pod
 
 from meshnet.cli.lab.hosts import terminate
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.kubernetes.api.records import parse_pod
 from meshnet.features.kubernetes.pods import describe_pod
-from meshnet.features.policy import messages
+from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, POD, Fact, PodFact, messages
 from meshnet.features.policy.connection import run_enforcer
 from meshnet.features.policy.engine.guards import GROUP_FWD_MASK
-from meshnet.features.policy.messages import (
-    Fact,
-    PodFact,
-    PortFact,
-    Reset,
-    SettingsFact,
-    Status,
-)
+from meshnet.features.policy.messages import PortFact, Reset, SettingsFact, Status
 from netns.attaching import AUTO, Site
 from netns.firewalls import set_br_netfilter
 from netns.policies import attach_labelled, find_enforcer, post_policy, start_hosts, wait_in_force
@@ -273,7 +266,7 @@ def iter_cluster_facts():
         yield Fact(messages.HOST, f"{number:032x}", f"node-{number}")
     for number in range(NAMESPACES):
         name = f"team-{number}"
-        yield Fact(messages.NAMESPACE, name, (("kubernetes.io/metadata.name", name),))
+        yield Fact(NAMESPACE, name, (("kubernetes.io/metadata.name", name),))
     for number in range(PODS):
         pod, entry = parse_pod(build_pod(number)), build_entry(number)
         is_local = number % (PODS // LOCAL_PODS) == 0
@@ -281,7 +274,7 @@ def iter_cluster_facts():
         yield Fact(messages.ENDPOINT, f"{peer}/{number:08x}", pack_slot(describe_pod(entry, pod)))
         ports = (("http", "tcp", 8080),)
         yield Fact(
-            messages.POD,
+            POD,
             pod.uid,
             PodFact(pod.namespace, pod.name, pod.labels, ports, pod.addresses),
         )
@@ -299,7 +292,7 @@ def iter_cluster_facts():
             own = {"matchLabels": dict(pod.labels)}
             peers = [{"podSelector": {}}, {"namespaceSelector": {}, "podSelector": own}]
             spec = ingress(own, {"from": peers, "ports": [{"port": "http"}]})
-            yield Fact(messages.NETWORK_POLICY, f"{pod.namespace}/p{number}", json.dumps(spec))
+            yield Fact(NETWORK_POLICY, f"{pod.namespace}/p{number}", json.dumps(spec))
 
 
 def test_the_enforcers_memory_with_15000_pods(site):

@@ -18,8 +18,7 @@ import pytest
 from test_policy import report_ms
 
 from meshnet.cli.lab.hosts import terminate
-from meshnet.features.endpoints.entry import Entry, Membership
-from meshnet.features.endpoints.index import Slot
+from meshnet.features.endpoints import Entry, Membership, Slot
 from meshnet.features.services import model, syntax
 from meshnet.features.services.balancer.compiler import Compiler
 from meshnet.features.services.directory import Directory

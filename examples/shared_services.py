@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from meshnet import Addresses, Mesh, MeshConfig, Services
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
 
 
 @asynccontextmanager

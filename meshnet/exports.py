@@ -7,15 +7,22 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 
 
-def export_lazily(
+def import_lazily(
     package: str, names_by_module: Mapping[str, Sequence[str]]
-) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
-    """Return a package's ``__getattr__`` and ``__dir__``, which import each name on first use."""
+) -> Callable[[str], object]:
+    """Return a package's ``__getattr__``, which imports each name. A module may be relative."""
 
     def import_name(name: str) -> object:
         for module, names in names_by_module.items():
             if name in names:
-                return getattr(importlib.import_module(module), name)
+                return getattr(importlib.import_module(module, package), name)
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
-    return import_name, lambda: sorted(sys.modules[package].__all__)
+    return import_name
+
+
+def export_lazily(
+    package: str, names_by_module: Mapping[str, Sequence[str]]
+) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
+    """Return a package's ``__getattr__`` and ``__dir__``, which import each name on first use."""
+    return import_lazily(package, names_by_module), lambda: sorted(sys.modules[package].__all__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterable
-from typing import cast
+from typing import Any, cast
 
 import click
 from rich.console import RenderableType
@@ -49,3 +49,15 @@ def _print(value: object, as_json: bool, indent: int | None) -> None:
         click.echo(json.dumps(value, indent=indent))
     else:
         render.show(value)
+
+
+def print_addresses(response: dict[str, Any], as_json: bool) -> None:
+    """Print the addresses in an API response, one per line, and its warnings to stderr."""
+    for warning in response.pop("warnings", ()):
+        click.echo(f"meshnet: warning: {warning}", err=True)
+    if as_json:
+        click.echo(json.dumps(response))
+        return
+    for address in response.get("addresses") or [response.get("address")]:
+        if address:
+            click.echo(address)

@@ -1,4 +1,8 @@
-"""The built-in features, one package each, and the feature loader (docs/guides/features.md)."""
+"""The built-in features, one package each, and the feature loader (docs/guides/features.md).
+
+A package's `__init__` is its interface module: it declares the feature, and states what it offers
+and needs. Other features import nothing else of the package.
+"""
 
 from __future__ import annotations
 

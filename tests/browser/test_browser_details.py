@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
+from meshnet.features.view import Listener
 from meshnet.features.view.facts import (
     MACHINE,
     Backend,
-    Listener,
     MachineFact,
     Process,
     ServiceFact,

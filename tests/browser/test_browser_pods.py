@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from playwright.sync_api import expect
 
-from meshnet.features.attach.labels import POD_NAMESPACE, POD_UID, POD_WORKLOAD
+from meshnet.containers.labels import POD_NAMESPACE, POD_UID, POD_WORKLOAD
 from support.browser import expect_details, rows
 from support.emulated_mesh import EmulatedMesh, Service
 

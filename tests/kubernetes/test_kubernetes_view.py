@@ -13,7 +13,7 @@ from kubernetes.hosts import run, wait_until
 from kubernetes.shop import Shop, list_view_hosts, open_view, run_view_plugin
 from kubernetes.shop_faults import FAULTS, get_fault, misspell_name
 from kubernetes.workloads import build_pod, wait_for_response
-from meshnet.features.attach.labels import POD_NAME
+from meshnet.containers.labels import POD_NAME
 from support.graph_geometry import find_graph_defects
 from support.limits import report_measurement
 from support.matrix import deep_only, sample

@@ -153,7 +153,7 @@ def test_copy_can_import_every_module_that_the_plugin_might(template, tmp_path):
     """This includes modules that no test makes the plugin import."""
     package = Path(standalone.__file__).parent
     ours = [f"meshnet.features.cni.{path.stem}" for path in package.glob("[!_c]*.py")]
-    names = [*ours, "meshnet.features.attach.container_dns", "encodings.idna", "traceback"]
+    names = [*ours, "meshnet.containers.container_dns", "encodings.idna", "traceback"]
     script = tmp_path / "script"
     script.write_text(
         f"{interpreter.build_shebang(template)}\nimport sys\nsys.dont_write_bytecode = True\n"

@@ -9,10 +9,10 @@ from ipaddress import ip_address
 
 import pytest
 
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features import endpoints, policy
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.diagnose import paths, resolver, rpc
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.troubles import Trouble
 from support.service_site import run_with_site

@@ -14,7 +14,7 @@ import pytest
 
 from meshnet import Mesh, MeshConfig, Names
 from meshnet.features.dns import ADDED_NAMES, FEATURE, LISTEN, UPSTREAM, provide_dns_service
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.http.messages import Request
 from meshnet.http.routing import respond

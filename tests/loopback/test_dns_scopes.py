@@ -16,16 +16,15 @@ import dns.rcode
 import pytest
 
 from meshnet import Addresses, Mesh, MeshConfig, Names
-from meshnet.features.dns import FEATURE, change_feed, reachability
-from meshnet.features.dns.policy import MERGE_HOSTS, UNSCOPED
+from meshnet.features.dns import FEATURE, MERGE_HOSTS, UNSCOPED, change_feed
 from meshnet.features.dns.records import MESH_WIDE, build_scope
 from meshnet.features.dns.server import listener
 from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.lookups import LookupTracker
+from meshnet.features.endpoints import Entry, reachability
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
 from meshnet.features.endpoints.listing import list_endpoint_reports
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PLUGIN_PREFIXES
+from meshnet.features.ipam import DOCKER_PREFIX, PLUGIN_PREFIXES
 from meshnet.http.messages import Request
 from meshnet.http.routing import respond
 from meshnet.node.feature_supervisor import FeatureSupervisor

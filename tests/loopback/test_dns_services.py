@@ -17,10 +17,9 @@ from meshnet.features.dns import service_feed
 from meshnet.features.dns.change_feed import ChangeFeed
 from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.sources import NameChannels
-from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
-from meshnet.features.endpoints.entry import Entry, Membership
+from meshnet.features.endpoints import Entry, Membership, ServiceSummary, get_catalog
 from meshnet.features.endpoints.listing import list_endpoint_reports
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
+from meshnet.features.ipam import DOCKER_PREFIX
 from meshnet.features.services.library import Services
 from meshnet.features.services.names import Names
 from meshnet.http.messages import Request

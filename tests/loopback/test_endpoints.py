@@ -14,9 +14,8 @@ from unittest.mock import Mock
 
 from meshnet import Addresses, FileState, Mesh, MeshConfig
 from meshnet.features.attach.store import MAX_RECORDS, AttachmentStore, AttachRequest
-from meshnet.features.endpoints import table
+from meshnet.features.endpoints import Entry, table
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
 from meshnet.linux.attachments import Attachment, parse_alias
 from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.testing import MemoryState

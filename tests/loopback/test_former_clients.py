@@ -13,8 +13,8 @@ import pytest
 
 from meshnet import Addresses, Mesh, MeshConfig
 from meshnet.client import Client
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
 from meshnet.features.kubernetes.api.records import KubernetesPod
 from meshnet.features.kubernetes.pods import describe_pod
 from support.former_release import (

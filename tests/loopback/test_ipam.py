@@ -12,8 +12,8 @@ import pytest
 from meshnet import Mesh, MeshConfig
 from meshnet.aio import clock
 from meshnet.errors import StateError
+from meshnet.features.ipam import AddressInUse
 from meshnet.features.ipam.addresses import Addresses
-from meshnet.features.ipam.allocator import AddressInUse
 from meshnet.testing import MemoryPort, MemoryState
 from support.polling import until
 

@@ -18,10 +18,10 @@ from click.testing import CliRunner
 
 from meshnet import Mesh, MeshConfig
 from meshnet.cli.render import create_console, render_status
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features import endpoints, ipam, kubernetes
 from meshnet.features.attach.commands import ps
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.kubernetes import event_queue, health, lifecycle, node_status, pods
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster

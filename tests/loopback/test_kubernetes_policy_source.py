@@ -15,7 +15,7 @@ from meshnet.features.kubernetes.api.messages import list_resources
 from meshnet.features.kubernetes.cluster import open_cluster
 from meshnet.features.kubernetes.policy import admission
 from meshnet.features.kubernetes.policy.source import PolicySource
-from meshnet.features.policy.messages import NAMESPACE, NETWORK_POLICY, NODE, POD
+from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, NODE, POD
 from support.kubernetes_api import MockApiServer
 from support.kubernetes_hosts import wait_until
 from support.kubernetes_objects import make_namespace, make_network_policy, make_node, make_pod

@@ -14,9 +14,8 @@ import pytest
 
 from meshnet import Addresses, Mesh, MeshConfig
 from meshnet.errors import DeliveryError
+from meshnet.features.endpoints import ContainerStatus, Entry
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.status import ContainerStatus
 from meshnet.features.services.backends import barrier, planner, probes, readiness
 from meshnet.features.services.backends.readiness import Check, Route
 from meshnet.features.services.library import Services

@@ -10,9 +10,8 @@ import pytest
 
 from meshnet import Addresses, Mesh, MeshConfig, Names
 from meshnet.errors import ConfigError
-from meshnet.features.dns import reachability
+from meshnet.features.endpoints import Entry, reachability
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
 from meshnet.ids import mac_of
 from meshnet.testing import MemoryPort, MemoryState
 from support.polling import until

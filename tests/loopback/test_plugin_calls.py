@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features.cni.protocol import (
     CniError,
     get_labels,

@@ -17,10 +17,10 @@ from click.testing import CliRunner
 from meshnet import FileState, Mesh, MeshConfig, Policies
 from meshnet.aio.record_store import RecordStore
 from meshnet.client import Client
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.errors import ApiError, DeliveryError, PolicyError
 from meshnet.feature import bind_routes
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.policy import CHANNEL, TOPIC, commands, lifecycle, responder
 from meshnet.features.policy.messages import Refusal, Status

@@ -8,8 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from meshnet import Addresses, Mesh, MeshConfig
-from meshnet.features.endpoints import endpoints
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import CHANNEL, Entry, endpoints
 from meshnet.features.endpoints.memberships import put_record
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.ipam import BOOK
@@ -104,7 +103,7 @@ def test_a_program_that_has_left_is_removed_without_a_quorum():
 
 async def publish_record(peer, node):
     """Publish an endpoint record of ``peer``, and return the channel of ``node`` that has it."""
-    theirs, table = (each.channel(endpoints.CHANNEL.name, EndpointTable) for each in (peer, node))
+    theirs, table = (each.channel(CHANNEL.name, EndpointTable) for each in (peer, node))
     await theirs.update(put_record, Entry("program", "process", bytes([2] * 6), ()))
     await wait_until(lambda: peer.name in table.value.hosts())
     return table

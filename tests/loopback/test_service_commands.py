@@ -12,9 +12,9 @@ import pytest
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features import services
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.table import EndpointTable
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
+from meshnet.features.ipam import DOCKER_PREFIX
 from meshnet.features.services import hosts, syntax
 from meshnet.features.services.balancer.balancer import Balancer
 from meshnet.features.services.definitions import registry

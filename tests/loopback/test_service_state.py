@@ -9,9 +9,8 @@ from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 from meshnet import Addresses, FileState, Mesh, MeshConfig, Services
+from meshnet.features.endpoints import ContainerStatus, Entry
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.status import ContainerStatus
 from meshnet.features.services.backends.drains import DrainStore
 from meshnet.features.services.model import ServiceId
 from meshnet.features.services.syntax import build_definition

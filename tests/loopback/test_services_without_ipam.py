@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 from meshnet import Addresses, Mesh, MeshConfig, Services
 from meshnet.client import Client
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
 from support.node_process import node
 
 TIMEOUT_S = 60

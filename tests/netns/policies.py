@@ -13,7 +13,7 @@ from pathlib import Path
 
 from meshnet.cli.lab.hosts import UNDERLAY_IPV4
 from meshnet.client import Client
-from meshnet.features.attach.veth import open_veth
+from meshnet.containers.veth import open_veth
 from meshnet.features.cni.handlers import dispatch
 from meshnet.features.cni.protocol import parse_call
 from netns.attaching import AUTO

@@ -8,9 +8,9 @@ from ipaddress import ip_address
 import pytest
 
 from meshnet.client import Client
+from meshnet.containers.veth import open_veth
 from meshnet.core.switch.announce import build_announcement
 from meshnet.core.switch.conflict_detector import DECISIVE_ROUNDS, PROBE_INTERVAL_S
-from meshnet.features.attach.veth import open_veth
 from meshnet.linux.netns import get_netns_path
 from netns import tools
 from netns.attaching import Site

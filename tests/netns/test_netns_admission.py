@@ -34,7 +34,7 @@ async def run(node):
     async def report(_):
         return undescribed
 
-    admission.hooks.append(admit)
+    admission.add_hook(admit)
     admission.set_label_keys(["com.example.operators.tier"])
     observe()  # The ports may have synced before this feature started.
     with admission.on_change.subscribe(observe):

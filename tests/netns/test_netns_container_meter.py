@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.cli.lab.hosts import Namespace, terminate
-from meshnet.features.view.facts import Listener, Process
+from meshnet.features.view import Listener
+from meshnet.features.view.facts import Process
 from meshnet.features.view.usage.container import ContainerMeter
 from meshnet.linux.containers.cgroups import CgroupLocator
 from meshnet.linux.containers.processes import ProcessTable

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from meshnet.containers import container_dns
+from meshnet.containers.targets import Target
 from meshnet.errors import ConfigError
-from meshnet.features.attach import container_dns
-from meshnet.features.attach.targets import Target
 from meshnet.linux import netns, userns
 from meshnet.linux.netns import NetworkNamespace, get_netns_path
 from netns.attaching import AUTO, Site

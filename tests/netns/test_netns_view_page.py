@@ -16,9 +16,9 @@ from playwright.sync_api import expect
 
 from meshnet.cli.lab.hosts import Underlay, terminate
 from meshnet.cli.lab.partitions import port_name
+from meshnet.containers.labels import ContainerDescription
+from meshnet.containers.targets import Target
 from meshnet.features.attach import operations
-from meshnet.features.attach.labels import ContainerDescription
-from meshnet.features.attach.targets import Target
 from netns.attaching import AUTO, Site
 from netns.tools import list_listening_sockets, wait_until
 from support import browser

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.crdt.dots import Origin
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.testing import check_fragment_laws, check_lattice_laws
 from support.samples import ALICE, BOB

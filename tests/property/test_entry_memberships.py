@@ -5,8 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshnet.features.endpoints import READY, Entry, Membership
 from meshnet.features.endpoints.aliases import split_entry
-from meshnet.features.endpoints.entry import READY, Entry, Membership, pack_entry, parse_entry
+from meshnet.features.endpoints.entry import pack_entry, parse_entry
 
 NAMES = st.sampled_from(["web", "api", "db", "Web"])
 PORT = st.integers(0, 65535)

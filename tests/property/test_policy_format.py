@@ -7,13 +7,13 @@ from ipaddress import ip_network
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.features.attach.labels import is_publishable
-from meshnet.features.policy.model import DIRECTIONS, PROTOCOLS, PortRange
+from meshnet.containers.labels import is_publishable
+from meshnet.containers.selectors import PROTOCOLS, PortRange, build_terms
+from meshnet.features.policy.model import DIRECTIONS
 from meshnet.features.policy.native import records
 from meshnet.features.policy.native.listing import join_blocks
 from meshnet.features.policy.native.policy_file import is_valid_name, parse_file
 from meshnet.features.policy.native.specs import GuardsSpec, PolicySpec, RuleSpec, build_table
-from meshnet.features.policy.native.syntax import build_terms
 from meshnet.features.policy.native.toml_writer import format_entry
 
 PIECES = [*"\"'\\,=#[]{}. /:!*aA1é\u00a0\u200b\U0001f600", "label:", "name", "Kind", "::", "'''"]

@@ -7,8 +7,7 @@ from ipaddress import ip_address
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.features.endpoints.entry import Entry, Membership
-from meshnet.features.endpoints.index import Slot
+from meshnet.features.endpoints import Entry, Membership, Slot
 from meshnet.features.services import model
 from meshnet.features.services.balancer.selection import Target, assign_slots
 from meshnet.features.services.definitions.index import RecordIndex

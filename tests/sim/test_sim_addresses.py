@@ -6,8 +6,9 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from meshnet.features.ipam import AddressInUse
 from meshnet.features.ipam.allocations import Allocations, Use
-from meshnet.features.ipam.allocator import AddressInUse, Allocator
+from meshnet.features.ipam.allocator import Allocator
 from meshnet.features.ipam.free_list import FreeList
 from meshnet.features.ipam.messages import AddressRequest, Outcome, OwnersRequest, SpaceRequest
 from meshnet.features.ipam.owner_map import OwnerMap

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.host_entry import HOST_ID, publish_taken_ports
+from meshnet.features.endpoints import HOST_ID, Entry
+from meshnet.features.endpoints.host_entry import publish_taken_ports
 from meshnet.features.services.balancer import rules
 from meshnet.features.services.balancer.published import OtherHosts
 from support.service_world import simulated, wait_until

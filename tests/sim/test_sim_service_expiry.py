@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from meshnet.crdt.record_map import RecordMap
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.services.backends import planner
 from meshnet.features.services.model import ServiceId
 from meshnet.ids import SERVICES

@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.aio.record_store import RecordStore
 from meshnet.errors import ConfigError, MeshError, StateError
-from meshnet.features.ipam.allocator import AddressInUse
+from meshnet.features.ipam import AddressInUse
 from meshnet.features.services.definitions import registry
 from meshnet.features.services.definitions.vips import ORPHAN_GRACE_S
 from meshnet.features.services.model import ServiceId

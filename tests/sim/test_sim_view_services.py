@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints import get_catalog
 from meshnet.features.view.facts import Backend, ServiceFact, ServicePort
 from meshnet.features.view.inventory import Inventory
 from support.service_world import World, simulated

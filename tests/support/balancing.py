@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from ipaddress import ip_address, ip_interface
 
-from meshnet.features.endpoints.entry import Entry, Membership
-from meshnet.features.endpoints.index import Slot
+from meshnet.features.endpoints import Entry, Membership, Slot
 from meshnet.features.services.balancer import rules
 from meshnet.features.services.balancer.compiler import Compiler
 from meshnet.features.services.directory import Directory

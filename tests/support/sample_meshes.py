@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address
 
-from meshnet.features.view.facts import (
-    MACHINE,
-    Listener,
-    MachineFact,
-    Process,
-)
+from meshnet.features.view import Listener
+from meshnet.features.view.facts import MACHINE, MachineFact, Process
 from meshnet.features.view.usage_log import HOST_KEY, Usage
 from support.emulated_mesh import UPTIME_S, EmulatedMesh, Service, get_peer_name
 

@@ -14,7 +14,7 @@ from meshnet import Mesh, MeshConfig
 from meshnet.cli.commands import cli
 from meshnet.errors import ApiError
 from meshnet.features import attach, diagnose, dns, endpoints, ipam, policy, services
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.ids import ENFORCES_POLICY, SUPPORTS_SERVICES
 from meshnet.node.api.server import ApiServer
 from meshnet.node.feature_supervisor import FeatureSupervisor

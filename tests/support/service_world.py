@@ -12,8 +12,8 @@ from ipaddress import ip_network
 
 from meshnet import Addresses, Services
 from meshnet.errors import MeshError
+from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
 from meshnet.features.ipam.allocations import Use
 from meshnet.ids import SUPPORTS_SERVICES, Address
 from meshnet.testing import Cluster, Host

@@ -1,30 +1,68 @@
 """Attaches containers to the mesh with `meshnet attach`; see docs/guides/containers.md.
 
 The node may lack the privilege to enter namespaces, so the command (`operations`) or a plugin
-(`plugin_common`) creates the veth pair and configures its container end (`veth`). The node
+creates the veth pair and configures its container end (`meshnet.containers`). The node
 allocates the addresses (`api`), and then tracks the bridge ports (`ports`, `reconciler`).
+
+- Offers: `provide_admission`, to delay, refuse or observe attachments; `provide_ports`, the table
+  of the containers' bridge ports; `provide_runtime_watcher`, for their runtimes' descriptions;
+  `attach` and `choose_dns_server`, for a driver in the node; and ``POST /v1/attach``, for a plugin.
+- Needs: `dns`, `endpoints`, `firewall`, `ipam`.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from meshnet.errors import MeshError
+from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Node, Parts
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import service_of
 from meshnet.signals import Signal
 
 if TYPE_CHECKING:
-    from meshnet.features.attach.ports import Ports
+    from meshnet.features.attach.api import AttachBody as AttachBody
+    from meshnet.features.attach.api import attach as attach
+    from meshnet.features.attach.nameserver import choose_dns_server as choose_dns_server
+    from meshnet.features.attach.ports import Ports as Ports
     from meshnet.features.attach.runtimes import RuntimeWatcher
-    from meshnet.features.endpoints.entry import Entry
+    from meshnet.features.endpoints import Entry
+    from meshnet.linux.attachments import Attachment
+    from meshnet.linux.links import Link
+else:
+    __getattr__ = import_lazily(
+        __name__,
+        {
+            ".api": ["AttachBody", "attach"],
+            ".nameserver": ["choose_dns_server"],
+            ".ports": ["Ports"],
+        },
+    )
 
 _ROUTES = (("GET", "/v1/attach"), ("POST", "/v1/attach"), ("POST", "/v1/detach"))
 _HANDLE_REQUEST = Lazy("meshnet.features.attach.api:handle_request")
+
+
+class Port(NamedTuple):
+    """The host end of a container's veth pair, and the attachment state in its interface alias."""
+
+    link: Link
+    attachment: Attachment
+
+
+class Preview(NamedTuple):
+    """What is known of an undescribed container.
+
+    If its record ``has_labels``, it lacks only names and addresses. The container may have an
+    unknown address on each of the runtime's ``bridges``, and on Docker's gateway bridge.
+    """
+
+    has_labels: bool = False
+    bridges: tuple[str, ...] = ()
 
 
 class Admission:
@@ -46,6 +84,16 @@ class Admission:
         """Awaited before a container is described, with the id of its record, and with the records
         of the containers that are about to join its network and that declare a service."""
         self._keys_by_feature: dict[str, frozenset[str]] = {}
+
+    def add_hook(
+        self, hook: Callable[[Ports, str], Awaitable[None]], *, is_first: bool = False
+    ) -> None:
+        """Add one of the `hooks` for the node's lifetime, so that an attach fails closed."""
+        self.hooks.insert(0 if is_first else len(self.hooks), hook)
+
+    def set_enforcing(self, is_enforcing: bool) -> None:
+        """Record whether there are policies."""
+        self.is_enforcing = is_enforcing
 
     def set_label_keys(self, keys: Iterable[str], feature: str = "policy") -> None:
         """Replace a feature's `label_keys`. A new key reselects the truncated label sets."""
@@ -129,6 +177,12 @@ def _has_ports(node: Node) -> bool:
     return False
 
 
+def _around_reset() -> AbstractContextManager[object]:
+    from meshnet.containers.container_dns import restore_dns_on_detach
+
+    return restore_dns_on_detach()
+
+
 FEATURE = Feature(
     "attach",
     _run,
@@ -137,5 +191,5 @@ FEATURE = Feature(
         "meshnet.features.attach.commands:detach",
         "meshnet.features.attach.commands:ps",
     ),
-    around_reset=Lazy("meshnet.features.attach.container_dns:restore_dns_on_detach"),
+    around_reset=_around_reset,
 )

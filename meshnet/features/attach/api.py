@@ -11,21 +11,16 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import Literal
 
-from meshnet.errors import ConfigError, MeshError, TapError
-from meshnet.feature import Node, Shared
-from meshnet.features.attach import provide_admission
-from meshnet.features.attach.address_spec import (
+from meshnet.containers.address_spec import (
     AddressSpec,
     InterfaceConfig,
     parse_address_spec,
     parse_subnet,
 )
-from meshnet.features.attach.labels import (
-    find_project,
-    infer_project,
-    is_publishable,
-    select_labels,
-)
+from meshnet.containers.labels import find_project, infer_project, is_publishable, select_labels
+from meshnet.errors import ConfigError, MeshError, TapError
+from meshnet.feature import Node, Shared
+from meshnet.features.attach import provide_admission
 from meshnet.features.attach.members import (
     add_member,
     keep_members,
@@ -38,17 +33,10 @@ from meshnet.features.attach.ports import NO_BRIDGE, Ports, find_bridge
 from meshnet.features.attach.runtimes import RuntimeWatcher, select_local_addresses
 from meshnet.features.attach.store import AttachRequest, Member
 from meshnet.features.dns import DOMAIN, NO_DNS, PORT
-from meshnet.features.dns.hostnames import (
-    explain_unserved_names,
-    is_servable_name,
-    select_names,
-    strip_domain,
-)
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.firewall import provide_firewall
-from meshnet.features.ipam.api import translate_ipam_errors
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
-from meshnet.features.ipam.service import Service
+from meshnet.features.ipam import PORT_ID_PREFIX, Service, translate_ipam_errors
+from meshnet.hostnames import explain_unserved_names, is_servable_name, select_names, strip_domain
 from meshnet.http.messages import Request
 from meshnet.ids import Address, Interface, Network
 from meshnet.linux.attachments import Attachment

@@ -18,8 +18,8 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import MeshError
 from meshnet.features.attach.ports import Ports
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.endpoints import Entry
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.ids import Address, PeerName
 from meshnet.linux import links
 from meshnet.linux.attachments import pack_alias

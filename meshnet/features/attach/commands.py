@@ -11,14 +11,13 @@ from rich.console import Group
 from rich.text import Text
 
 from meshnet.cli.options import node_options, reading_options, watch_option
-from meshnet.cli.output import show
+from meshnet.cli.output import print_addresses, show
 from meshnet.cli.render import Listing, add_row
 from meshnet.client import Client
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD
-from meshnet.features.ipam.commands import print_addresses
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD
 
 if TYPE_CHECKING:
-    from meshnet.features.endpoints.listing import EndpointReport
+    from meshnet.features.endpoints import EndpointReport
 
 _MAX_LISTED_NAMES = 10
 _POD_FIELDS = {"pod": POD_NAME, "namespace": POD_NAMESPACE, "workload": POD_WORKLOAD}
@@ -150,7 +149,7 @@ def _format_names(names: Sequence[str]) -> str:
 
 def _list_detached(client: Client) -> list[Text]:
     """Return a warning for each local container that lost its veth pair in a restart."""
-    from meshnet.features.attach.targets import filter_running
+    from meshnet.containers.targets import filter_running
 
     detached = {} if client.host else client.call("GET", "/v1/attach")["gone"]
     return [

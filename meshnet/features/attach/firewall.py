@@ -9,9 +9,9 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshnet.features.attach.store import AttachmentStore
-from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.firewall.service import FirewallService
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.endpoints import Endpoints
+from meshnet.features.firewall import FirewallService
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.linux import links
 from meshnet.linux.attachments import Attachment
 from meshnet.linux.firewall.container_rules import Containers, build_container_ruleset

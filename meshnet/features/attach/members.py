@@ -13,8 +13,8 @@ from collections.abc import Collection, Sequence
 from meshnet.errors import MeshError
 from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.store import AttachRequest, Member
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.endpoints import Entry
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.linux.attachments import Attachment, read_shared_targets
 
 Members = tuple[Member, ...]

@@ -6,9 +6,8 @@ from collections.abc import Sequence
 
 from meshnet.feature import Node
 from meshnet.features.attach.ports import Ports
-from meshnet.features.dns import LISTEN, NO_DNS, PORT, provide_dns_service
-from meshnet.features.dns.sockets import BindAddress
-from meshnet.features.ipam.reserved_ids import HOST
+from meshnet.features.dns import LISTEN, NO_DNS, PORT, BindAddress, provide_dns_service
+from meshnet.features.ipam import HOST
 from meshnet.ids import Address, Interface
 
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshnet.client import Client
+from meshnet.containers import container_dns
+from meshnet.containers.address_spec import InterfaceConfig
+from meshnet.containers.targets import Target, find_target
+from meshnet.containers.veth import INTERFACE, VethPair, open_veth, translate_errors
 from meshnet.errors import ApiError, ConfigError
-from meshnet.features.attach import container_dns
-from meshnet.features.attach.address_spec import InterfaceConfig
-from meshnet.features.attach.targets import Target, find_target
-from meshnet.features.attach.veth import INTERFACE, VethPair, open_veth, translate_errors
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.linux.attachments import read_shared_targets, write_shared_targets
 

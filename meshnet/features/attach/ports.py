@@ -13,27 +13,27 @@ import re
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterator, KeysView
 from itertools import chain, count
-from typing import NamedTuple
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.containers.labels import POD_NAME, POD_UID
+from meshnet.containers.run_states import RunState, RunStates
+from meshnet.containers.targets import NETNS_DIR
 from meshnet.errors import ConfigError, StateError
 from meshnet.feature import Node
-from meshnet.features.attach import Admission, provide_admission
+from meshnet.features.attach import Admission, Port, Preview, provide_admission
 from meshnet.features.attach.firewall import ContainerFirewall
-from meshnet.features.attach.labels import POD_NAME, POD_UID
 from meshnet.features.attach.store import AttachmentStore, AttachRequest
-from meshnet.features.attach.targets import NETNS_DIR
-from meshnet.features.dns.hostnames import is_valid_name
-from meshnet.features.endpoints import endpoints_of
-from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.run_states import RunState, RunStates
-from meshnet.features.endpoints.status import ContainerStatus
+from meshnet.features.endpoints import ContainerStatus, Endpoints, Entry, endpoints_of
 from meshnet.features.firewall import provide_firewall
-from meshnet.features.ipam import service_of
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PLUGIN_PREFIXES, PORT_ID_PREFIX
-from meshnet.features.ipam.service import Service
+from meshnet.features.ipam import (
+    DOCKER_PREFIX,
+    PLUGIN_PREFIXES,
+    PORT_ID_PREFIX,
+    Service,
+    service_of,
+)
+from meshnet.hostnames import is_valid_name
 from meshnet.ids import Address, Interface
 from meshnet.linux import links
 from meshnet.linux.attachments import (
@@ -52,28 +52,10 @@ NO_BRIDGE = "this node has no bridge: start the node with --address auto or --br
 _HOST_ADDRESS_TIMEOUT_S = 5.0
 # Longer than any update of a port that does not wait for IPAM, such as the node's own repairs.
 _BUSY_PORT_TIMEOUT_S = 5.0
-# Matches a podman container id as shortened by `plugin_common.InterfaceKey.id`. The ids of ctr,
+# Matches a podman container id as shortened by `InterfaceKey.id`. The ids of ctr,
 # nerdctl and Nomad have another form.
 _PODMAN_ID = re.compile(r"/([0-9a-f]{12})-[0-9a-f]+/[^/]+$")
 _CNI_PREFIX, _NETAVARK_PREFIX = PLUGIN_PREFIXES
-
-
-class Port(NamedTuple):
-    """The host end of a container's veth pair, and the attachment state in its interface alias."""
-
-    link: Link
-    attachment: Attachment
-
-
-class Preview(NamedTuple):
-    """What is known of an undescribed container.
-
-    If its record ``has_labels``, it lacks only names and addresses. The container may have an
-    unknown address on each of the runtime's ``bridges``, and on Docker's gateway bridge.
-    """
-
-    has_labels: bool = False
-    bridges: tuple[str, ...] = ()
 
 
 async def open_ports(node: Node) -> Ports:
@@ -259,8 +241,7 @@ class Ports:
             is_in_range = any(each.ip in range_ for each in attachment.addresses)
             is_needed = is_in_range and self.choose_gateway(attachment) is None
         if is_needed:
-            service.host.needs_address = True
-            await service.host.reconcile(_HOST_ADDRESS_TIMEOUT_S)
+            await service.host.require_address(_HOST_ADDRESS_TIMEOUT_S)
 
     def check_port_conflicts(self, requested: Collection[PortMapping], id_: str) -> None:
         """Raise ConfigError if another container already publishes one of these host ports."""

@@ -21,7 +21,7 @@ from meshnet.feature import Node
 from meshnet.features.attach.auditor import AddressAuditor
 from meshnet.features.attach.nameserver import is_dns_server_gone
 from meshnet.features.attach.ports import Ports
-from meshnet.features.ipam.reserved_ids import HOST
+from meshnet.features.ipam import HOST
 from meshnet.linux.attachments import PORT_PREFIX, Attachment
 from meshnet.linux.links import Link
 from meshnet.linux.monitor import Changes

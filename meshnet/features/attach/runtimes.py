@@ -17,25 +17,21 @@ from pathlib import Path
 import attrs
 
 from meshnet.aio.tasks import Tasks, iter_cooperatively
-from meshnet.features.attach.docker_client import (
-    SHORT_ID_CHARACTERS,
-    Container,
-    ContainerEvent,
-    DockerApi,
-)
-from meshnet.features.attach.labels import (
+from meshnet.containers.docker_client import Container, ContainerEvent, DockerApi
+from meshnet.containers.labels import (
     HEALTH_STATES,
+    SHORT_ID_CHARACTERS,
     find_project,
     infer_project,
     may_be_truncated,
     select_labels,
 )
-from meshnet.features.attach.ports import Ports, Preview
-from meshnet.features.attach.watcher import API_GRACE_S, ERRORS, ContainerWatcher
-from meshnet.features.dns.hostnames import select_names
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
-from meshnet.features.ipam.service import Service
+from meshnet.containers.watcher import API_GRACE_S, ERRORS, ContainerWatcher
+from meshnet.features.attach import Preview
+from meshnet.features.attach.ports import Ports
+from meshnet.features.endpoints import Entry
+from meshnet.features.ipam import PLUGIN_PREFIXES, PORT_ID_PREFIX, Service
+from meshnet.hostnames import select_names
 from meshnet.ids import Address
 from meshnet.troubles import Trouble
 

@@ -15,8 +15,8 @@ from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from meshnet.aio.shield import wait_shielded
+from meshnet.containers.address_spec import parse_address_spec
 from meshnet.errors import StateError
-from meshnet.features.attach.address_spec import parse_address_spec
 from meshnet.ids import Address
 from meshnet.linux.attachments import MAX_BRIDGE_PORTS
 from meshnet.linux.firewall.port_mappings import PortMapping

@@ -13,19 +13,19 @@ import click
 
 from meshnet.cli.options import node_options
 from meshnet.client import Client
+from meshnet.containers import plugin_launcher as launcher
+from meshnet.containers.address_spec import parse_subnet
 from meshnet.errors import ConfigError
-from meshnet.features.attach import plugin_launcher as launcher
-from meshnet.features.attach.address_spec import parse_subnet
-from meshnet.features.cni.conflist import (
+from meshnet.features.cni import (
     BIN_DIR,
     CONF_DIR,
     DEFAULT_NETWORK,
     PROGRAM,
-    build_conflist,
     find_conflists,
     get_conflist_name,
     list_configurations,
 )
+from meshnet.features.cni.conflist import build_conflist
 from meshnet.features.cni.protocol import MULTICAST_ROUTE, is_network_name
 
 _QUERY_TIMEOUT_S = 10.0

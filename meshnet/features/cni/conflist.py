@@ -3,35 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
+from meshnet.features.cni import (
+    PROGRAM,
+)
 from meshnet.features.cni.protocol import PUBLISH_PORTS
-
-BIN_DIR, CONF_DIR = Path("/opt/cni/bin"), Path("/etc/cni/net.d")
-PROGRAM = "meshnet-cni"
-DEFAULT_NETWORK = "mesh"
 
 # podman 4 rejects `cniVersion` 1.1.0. Runtimes that support `cniVersions` use the latest of those.
 _VERSION, _VERSIONS = "1.0.0", ["0.4.0", "1.0.0", "1.1.0"]
-_CONFIG_SUFFIXES = (".conf", ".conflist", ".json")
-
-
-def get_conflist_name(network: str = DEFAULT_NETWORK) -> str:
-    """Return a CNI network's conflist file name. The default network sorts first."""
-    is_default = network == DEFAULT_NETWORK
-    return "10-meshnet.conflist" if is_default else f"11-meshnet-{network}.conflist"
-
-
-def find_conflists(conf_dir: Path) -> list[Path]:
-    """Return the CNI network configuration files that meshnet has written."""
-    patterns = map(get_conflist_name, (DEFAULT_NETWORK, "*"))
-    return [path for pattern in patterns for path in sorted(conf_dir.glob(pattern))]
-
-
-def list_configurations(conf_dir: Path) -> list[Path]:
-    """Return all network configuration files, in the order of a runtime. Raises OSError."""
-    paths = (path for path in conf_dir.iterdir() if path.suffix in _CONFIG_SUFFIXES)
-    return sorted(path for path in paths if not path.is_dir())
 
 
 def build_conflist(

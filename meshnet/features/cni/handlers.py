@@ -11,8 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from meshnet.client import Client
-from meshnet.errors import ApiError, ConfigError, MeshError
-from meshnet.features.attach.plugin_common import (
+from meshnet.containers.plugin_common import (
     AttachResult,
     InterfaceKey,
     attach_interface,
@@ -21,7 +20,8 @@ from meshnet.features.attach.plugin_common import (
     print_warnings,
     wait_for_node,
 )
-from meshnet.features.attach.veth import get_link, open_veth, translate_errors
+from meshnet.containers.veth import get_link, open_veth, translate_errors
+from meshnet.errors import ApiError, ConfigError, MeshError
 from meshnet.features.cni import protocol as cni
 from meshnet.features.cni.options import NetworkOptions
 from meshnet.features.cni.outage import record_outage, record_presence
@@ -116,8 +116,8 @@ def _retry_during_restart(attach: Callable[[], AttachResult], client: Client) ->
 
 
 def _set_dns_server(pid: str, server: str, domain: str) -> None:
-    from meshnet.features.attach.container_dns import set_dns_server
-    from meshnet.features.attach.targets import Target
+    from meshnet.containers.container_dns import set_dns_server
+    from meshnet.containers.targets import Target
 
     with contextlib.suppress(ConfigError):  # The file is shared with the host, or read-only.
         set_dns_server(Target.process(pid), server, domain)

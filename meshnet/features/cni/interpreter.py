@@ -23,11 +23,10 @@ from importlib.machinery import SourceFileLoader
 from importlib.util import MAGIC_NUMBER
 from pathlib import Path
 
-import meshnet
 from meshnet.errors import ConfigError
 from meshnet.store.files import sync_directory
 
-_PACKAGE_DIR = Path(meshnet.__file__).parent
+_PACKAGE_DIR = Path(__file__).parents[2]
 # Development tools, and optional extension modules that link to large libraries.
 _OMITTED = re.compile(
     r"test|idlelib|tkinter|turtle.*|lib2to3|distutils|ensurepip|pydoc.*|unittest|venv|sqlite3"

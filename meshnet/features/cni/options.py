@@ -10,14 +10,14 @@ import contextlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from meshnet.errors import ConfigError
-from meshnet.features.attach.address_spec import (
+from meshnet.containers.address_spec import (
     LinkOptions,
     StaticRoute,
     parse_address_spec,
     parse_route,
     parse_subnet,
 )
+from meshnet.errors import ConfigError
 from meshnet.features.cni import protocol as cni
 from meshnet.features.cni.protocol import CniError, Invocation, get_field, get_list
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from meshnet.values import Value
 
 if TYPE_CHECKING:
-    from meshnet.features.attach.plugin_common import AttachResult
+    from meshnet.containers.plugin_common import AttachResult
 
 VERSIONS = ("0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 # Section 5, "Error". Codes from 100 are plugin-specific.
@@ -209,7 +209,7 @@ def get_other_addresses(call: Invocation) -> list[str]:
 
 def get_labels(call: Invocation, label_keys: Sequence[str] = ()) -> dict[str, str]:
     """Return the pod's labels and those in ``args``, ignoring invalid ones (CONVENTIONS.md)."""
-    from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, select_labels
+    from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, select_labels
 
     requested, labels = [], {}
     with contextlib.suppress(CniError):

@@ -19,15 +19,15 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.errors import ConfigError, reason_of
-from meshnet.features.cni import interpreter
-from meshnet.features.cni.conflist import (
+from meshnet.features.cni import (
     BIN_DIR,
     CONF_DIR,
     DEFAULT_NETWORK,
     PROGRAM,
-    build_conflist,
     get_conflist_name,
+    interpreter,
 )
+from meshnet.features.cni.conflist import build_conflist
 from meshnet.features.cni.outage import remove_record
 from meshnet.features.cni.protocol import KUBERNETES
 from meshnet.linux.lock_file import lock_descriptor
@@ -44,7 +44,7 @@ _MODULES = {PROGRAM: "meshnet.features.cni.plugin", LOOPBACK: "meshnet.features.
 _PRELOADED = (
     *_MODULES.values(),
     *("meshnet.features.cni.handlers", "encodings.ascii", "encodings.latin_1"),
-    *("meshnet.features.attach.labels", "meshnet.features.attach.host_ports", "ctypes"),
+    *("meshnet.containers.labels", "meshnet.containers.host_ports", "ctypes"),
 )
 _MARK = "# Installed by meshnet's Kubernetes add-on."
 _SCRIPT = """{shebang}

@@ -2,6 +2,9 @@
 
 The queried node resolves both ends (`resolver`), asks their hosts what only they know (`rpc`,
 `responder`), and passes the results to the sans-IO `checks`.
+
+- Offers: nothing to other features.
+- Needs: `attach`, `dns`, `endpoints`, `ipam`, `kubernetes`, `policy`, `services`, `view`.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from meshnet.errors import PolicyError
@@ -23,12 +22,7 @@ from meshnet.features.diagnose.model import (
     parse_destination,
 )
 from meshnet.features.diagnose.resolver import Resolver
-from meshnet.features.endpoints.endpoints import CHANNEL
-from meshnet.features.endpoints.table import EndpointTable
-from meshnet.features.policy import responder as policy_responder
-from meshnet.features.policy.native.directory import Member
-from meshnet.features.policy.native.hosts import Failure, Hosts
-from meshnet.features.policy.native.judging import judge_flows
+from meshnet.features.policy import FlowJudge, Member
 from meshnet.http.messages import BAD_REQUEST, Refused, Request
 from meshnet.ids import POLICIES, PeerName
 from meshnet.values import Value
@@ -41,29 +35,6 @@ _MAX_END_CHARACTERS = 400
 class _DiagnoseRequest(Value):
     source: str
     destination: str
-
-
-class _PolicyHosts(Hosts):
-    """Queries the hosts' policies, without waiting again for a host that has not responded."""
-
-    def __init__(self, node: Node, evidence: Evidence) -> None:
-        table = node.mesh.channel(CHANNEL.name, EndpointTable).value
-        super().__init__(node.mesh, table, partial(policy_responder.serve_request, node))
-        self._responses = evidence.hosts
-
-    def find_obstacle(self, peer: PeerName) -> Failure | None:
-        response = self._responses.get(peer)
-        if isinstance(response, Finding) and response.cause == "no-response":
-            return Failure("pending", "it did not respond")
-        return super().find_obstacle(peer)
-
-    async def gather(
-        self,
-        peers: Iterable[PeerName],
-        query: Callable[[PeerName], Awaitable[T]],
-        timeout_s: float = TIMEOUT_S,
-    ) -> dict[PeerName, T | Failure]:
-        return await super().gather(peers, query, timeout_s)
 
 
 async def handle_request(node: Node, request: Request) -> DiagnosisReport:
@@ -152,16 +123,16 @@ async def _test_policy(node: Node, evidence: Evidence, protocol: str, port: int)
         return [Finding("ok", "there is no network policy")]
     if not port:
         return [checks.NO_PORT]
-    hosts, members = _PolicyHosts(node, evidence), defaultdict[int, list[Member]](list)
+    failures = ((peer, each) for peer, each in evidence.hosts.items() if isinstance(each, Finding))
+    silent = {peer for peer, each in failures if each.cause == "no-response"}
+    hosts, members = FlowJudge(node, silent, TIMEOUT_S), defaultdict[int, list[Member]](list)
     for workload, addresses, target_port in evidence.targets:
         members[target_port].append(Member(workload.name, workload.peer, addresses))
 
     async def judge(source: Workload) -> list[Finding]:
         member = Member(source.name, source.peer, source.entry.addresses)
         try:
-            return list(
-                checks.check_policy(await judge_flows(hosts, [member], members, protocol, port))
-            )
+            return list(checks.check_policy(await hosts.judge(member, members, protocol, port)))
         except PolicyError as error:
             return [Finding("unknown", str(error), "not-reached")]
 

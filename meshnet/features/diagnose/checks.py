@@ -15,9 +15,9 @@ from meshnet.features.diagnose.rpc import (
     HostState,
     PathState,
 )
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
-from meshnet.features.policy.native.reports import VerdictReport
-from meshnet.features.view.facts import Listener
+from meshnet.features.ipam import DOCKER_PREFIX
+from meshnet.features.policy import VerdictReport
+from meshnet.features.view import Listener
 from meshnet.ids import Address, PeerName
 from meshnet.report import ExplainCause
 from meshnet.troubles import join_names

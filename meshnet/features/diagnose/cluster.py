@@ -8,9 +8,12 @@ from difflib import get_close_matches
 from meshnet.errors import DeliveryError
 from meshnet.feature import Node
 from meshnet.features.diagnose.rpc import ServiceRequest, ServiceResponse
-from meshnet.features.kubernetes import provide_cluster, provide_service_watch
-from meshnet.features.kubernetes.api.services import READY
-from meshnet.features.kubernetes.policy.backends import fetch_backends
+from meshnet.features.kubernetes import (
+    READY,
+    fetch_backends,
+    provide_cluster,
+    provide_service_watch,
+)
 
 # The client waits for 3.5 s.
 _LIST_TIMEOUT_S = 3.0

@@ -7,9 +7,9 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Literal, NamedTuple, TypedDict
 
-from meshnet.features.attach.labels import POD_UID
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.policy.native.syntax import parse_ports
+from meshnet.containers.labels import POD_UID
+from meshnet.containers.selectors import parse_ports
+from meshnet.features.endpoints import Entry
 from meshnet.ids import Address, PeerName
 
 CHECKS = ("name", "endpoint", "path", "mtu", "policy", "backends", "listener")

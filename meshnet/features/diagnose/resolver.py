@@ -11,24 +11,26 @@ from ipaddress import ip_address
 import attrs
 
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, find_project
 from meshnet.feature import Node
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID, find_project
 from meshnet.features.diagnose.checks import report_health, report_unreachable
 from meshnet.features.diagnose.client import query_hosts
 from meshnet.features.diagnose.model import Destination, Finding, Target, Workload, parse_address
 from meshnet.features.diagnose.rpc import ServiceRequest, ServiceResponse
-from meshnet.features.dns import DOMAIN
-from meshnet.features.dns.api import look_up_name
-from meshnet.features.dns.hostnames import is_loopback_name, strip_domain
-from meshnet.features.dns.records import MESH_WIDE, SERVICE, Scope, build_scope
-from meshnet.features.endpoints import endpoints_of
-from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.endpoints.entry import READY, Entry
-from meshnet.features.endpoints.service_lookup import format_service_name, match_services
-from meshnet.features.endpoints.workloads import iter_workloads
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
-from meshnet.features.policy.native.directory import Directory
+from meshnet.features.dns import DOMAIN, SERVICE, Scope, build_scope, look_up_name
+from meshnet.features.endpoints import (
+    READY,
+    Entry,
+    endpoints_of,
+    format_service_name,
+    get_catalog,
+    iter_workloads,
+    match_services,
+)
+from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.policy import Directory
 from meshnet.features.services import provide_services
+from meshnet.hostnames import is_loopback_name, strip_domain
 from meshnet.ids import Address, PeerName
 from meshnet.troubles import join_names
 
@@ -422,7 +424,7 @@ def _select_host(workloads: list[Workload], host: str) -> list[Workload]:
 
 def _build_scope(sources: Sequence[Workload]) -> Scope:
     if not sources:
-        return MESH_WIDE
+        return Scope()
     return build_scope(_get_project(sources[0]), *(each.entry.network for each in sources))
 
 

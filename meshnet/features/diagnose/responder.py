@@ -15,18 +15,13 @@ from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
 from meshnet.features.diagnose.cluster import fetch_service
 from meshnet.features.diagnose.paths import provide_path_meter
-from meshnet.features.endpoints import endpoints_of
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.host_entry import HOST_ID
-from meshnet.features.endpoints.status import ContainerStatus
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.endpoints import HOST_ID, ContainerStatus, Entry, endpoints_of
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.policy import provide_policy
-from meshnet.features.view import provide_failure_log
-from meshnet.features.view.facts import Listener
-from meshnet.features.view.failure_log import UNANSWERED
-from meshnet.features.view.series import compute_step
-from meshnet.features.view.usage.listeners import (
+from meshnet.features.view import (
+    Listener,
     ListenerError,
+    provide_failure_log,
     read_container_listeners,
     read_listeners,
 )
@@ -101,11 +96,9 @@ def _find_unanswered(
         return
     clients = {str(address) for entry in entries for address in entry.addresses}
     now = clock.now()
-    since = now - rpc.UNANSWERED_WINDOW_S
-    for each, series in failures.iter_updated_since(since):
-        if each.outcome == UNANSWERED and each.client in clients and each.port in ports:
-            steps = series.get_range(compute_step(since) + 1, series.last).values()
-            count, age_s = round(sum(value for (value,) in steps)), now - series.updated_at
+    for each, count, updated_at in failures.iter_unanswered(now - rpc.UNANSWERED_WINDOW_S):
+        if each.client in clients and each.port in ports:
+            age_s = now - updated_at
             yield rpc.Unanswered(each.client, each.server, each.protocol, each.port, count, age_s)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.features.view.facts import Listener
+from meshnet.features.view import Listener
 from meshnet.values import Value
 
 MAX_CLIENTS = 8

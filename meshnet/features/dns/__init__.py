@@ -3,24 +3,44 @@
 `sources` reads the names from the mesh, and `index` resolves them for library users (`names`) and
 the `server` process. The node binds the server's sockets and starts it (`service`), and directs
 local clients to it (`rules`, `route`); see docs/guides/dns-server.md.
+
+- Offers: the server's domain and address; `provide_dns_service`, whose service starts the server
+  for containers and emits failed look-ups; `look_up_name`, which resolves a name in a `Scope`; and
+  `Names` and `Resolver`, for a mesh without a node.
+- Needs: `endpoints`, `firewall`, `ipam`.
 """
 
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, suppress
 from ipaddress import IPv4Address, ip_address
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from meshnet.errors import ConfigError
+from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
-from meshnet.features.dns.hostnames import is_valid_name
-from meshnet.features.dns.policy import MERGE_HOSTS, UNSCOPED
-from meshnet.ids import Address, ChannelId, split_host_port
+from meshnet.hostnames import is_valid_name
+from meshnet.ids import Address, ChannelId, join_host_port, split_host_port
 from meshnet.settings.parsing import split_values
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
+    from meshnet.features.dns.api import look_up_name as look_up_name
+    from meshnet.features.dns.names import Names as Names
+    from meshnet.features.dns.names import Resolver as Resolver
+    from meshnet.features.dns.records import SERVICE as SERVICE
+    from meshnet.features.dns.records import Scope as Scope
+    from meshnet.features.dns.records import build_scope as build_scope
     from meshnet.features.dns.service import DnsService
+else:
+    __getattr__ = import_lazily(
+        __name__,
+        {
+            ".api": ["look_up_name"],
+            ".names": ["Names", "Resolver"],
+            ".records": ["SERVICE", "Scope", "build_scope"],
+        },
+    )
 
 ADDED_NAMES = ChannelId("names", "endpoint-table")
 """The channel in which hosts publish manually added names."""
@@ -36,6 +56,21 @@ _MAX_TTL_S = 86400
 
 SocketSpec = tuple[Address | None, int]
 """An (address, port) pair. An address of None stands for the host's overlay addresses."""
+
+
+class BindAddress(NamedTuple):
+    """An IP address and port on which the DNS server listens."""
+
+    address: Address
+    port: int
+
+    def __str__(self) -> str:
+        return join_host_port(str(self.address), self.port)
+
+    @property
+    def store_key(self) -> str:
+        """The key of its sockets in systemd's store, where a name must not contain a colon."""
+        return f"{self.address.packed.hex()}-{self.port}"
 
 
 def _parse_domain(text: str) -> str:
@@ -88,6 +123,18 @@ UPSTREAM: Setting[tuple[SocketSpec, ...]] = Setting(
     parse=_parse_upstreams,
     metavar="ADDRESS[:PORT]",
     default_text="the system's DNS servers",
+)
+
+
+UNSCOPED = Setting(
+    "dns-unscoped",
+    False,
+    "resolve names mesh-wide, instead of in the client's Compose project and network first",
+)
+MERGE_HOSTS = Setting(
+    "dns-merge-hosts",
+    False,
+    "resolve a name that a host and a container share to both, instead of to the container",
 )
 
 

@@ -15,11 +15,9 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import StateError
 from meshnet.feature import Node
-from meshnet.features.dns import DOMAIN, NO_DNS, provide_dns_service
+from meshnet.features.dns import DOMAIN, MERGE_HOSTS, NO_DNS, UNSCOPED, provide_dns_service
 from meshnet.features.dns.change_feed import ChangeFeed
-from meshnet.features.dns.hostnames import check_not_loopback, split_labels, strip_domain
 from meshnet.features.dns.index import Change, NameIndex, State
-from meshnet.features.dns.policy import MERGE_HOSTS, UNSCOPED
 from meshnet.features.dns.records import (
     MESH_WIDE,
     NO_HOST,
@@ -32,9 +30,9 @@ from meshnet.features.dns.records import (
 from meshnet.features.dns.service import DISABLED_MESSAGE, DnsService, ServerState
 from meshnet.features.dns.service_table import parse_derived_name
 from meshnet.features.dns.sources import NameChannels
-from meshnet.features.endpoints import endpoints_of
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.endpoints import Entry, endpoints_of
+from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.hostnames import check_not_loopback, split_labels, strip_domain
 from meshnet.http.messages import BAD_REQUEST, CONFLICT, JSON, Refused, Request, Stream
 from meshnet.http.streams import ANEW, EVENT_STREAM, HEARTBEAT, HEARTBEAT_S, pack_event
 from meshnet.ids import Address

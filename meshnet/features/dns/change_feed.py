@@ -18,24 +18,31 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
 from meshnet.events import ChannelChanged, PeerReachable
 from meshnet.features.dns import ADDED_NAMES
-from meshnet.features.dns.hostnames import is_servable_name
 from meshnet.features.dns.index import Change
-from meshnet.features.dns.reachability import Reachability
 from meshnet.features.dns.records import HOST, STOPPED
 from meshnet.features.dns.service_feed import ServiceFeed
 from meshnet.features.dns.sources import NameChannels
-from meshnet.features.endpoints.aliases import ALIASES
-from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.endpoints.endpoints import CHANNEL
-from meshnet.features.endpoints.entry import READY, Entry
-from meshnet.features.endpoints.stopped import STOPPED_NAMES, build_tombstone
-from meshnet.features.endpoints.table import EndpointTable, decode_slot
-from meshnet.features.ipam import BOOK
-from meshnet.features.ipam.owner_map import OwnerMap, get_range_size
-from meshnet.features.ipam.ownership import compute_segments, list_effective_ranges
-from meshnet.features.ipam.range_map import NO_OWNER
-from meshnet.features.ipam.ranges import Twins
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PLUGIN_PREFIXES
+from meshnet.features.endpoints import (
+    ALIASES,
+    CHANNEL,
+    READY,
+    STOPPED_NAMES,
+    EndpointTable,
+    Entry,
+    Reachability,
+    build_tombstone,
+    decode_slot,
+    get_catalog,
+)
+from meshnet.features.ipam import (
+    BOOK,
+    DOCKER_PREFIX,
+    PLUGIN_PREFIXES,
+    OwnerMap,
+    Twins,
+    iter_intervals,
+)
+from meshnet.hostnames import is_servable_name
 from meshnet.ids import PeerName
 
 # Either batch takes about 1 ms, during which frames are delayed.
@@ -340,10 +347,8 @@ def _encode_record(
 
 
 def _encode_owners(owner_map: OwnerMap, twins: Twins) -> Iterator[list[str]]:
-    for range_ in list_effective_ranges(owner_map):
-        for segment in compute_segments(owner_map[range_], get_range_size(range_)):
-            owner = "" if segment.owner in (None, NO_OWNER) else str(segment.owner)
-            ends = range_[segment.first], range_[segment.last]
-            yield [*(end.packed.hex() for end in ends), owner]
-            if range_.version == 4:
-                yield [*(twins.of(end).packed.hex() for end in ends), owner]
+    for first, last, peer in iter_intervals(owner_map):
+        owner = "" if peer is None else str(peer)
+        yield [first.packed.hex(), last.packed.hex(), owner]
+        if first.version == 4:
+            yield [twins.of(first).packed.hex(), twins.of(last).packed.hex(), owner]

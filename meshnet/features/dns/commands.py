@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING
 import click
 
 from meshnet.cli.options import node_options, reading_options, watch_option
-from meshnet.cli.output import show
+from meshnet.cli.output import print_addresses, show
 from meshnet.cli.render import Listing, add_row
 from meshnet.client import Client
 from meshnet.errors import ApiError
-from meshnet.features.ipam.commands import print_addresses
 
 if TYPE_CHECKING:
     from meshnet.features.dns.api import NameReport

@@ -12,7 +12,6 @@ from ipaddress import ip_address
 from operator import attrgetter, itemgetter
 from typing import Any, Literal, NamedTuple
 
-from meshnet.features.dns.hostnames import Labels, is_valid_name, split_labels
 from meshnet.features.dns.records import (
     ADDED,
     ALIAS,
@@ -36,6 +35,7 @@ from meshnet.features.dns.service_table import (
     parse_derived_name,
     qualify_name,
 )
+from meshnet.hostnames import Labels, is_valid_name, split_labels
 
 Change = tuple[str, Any]
 """A JSON-serialisable (kind, new value) update. Hosts are peer names, and addresses are in hex.

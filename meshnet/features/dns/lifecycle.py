@@ -11,12 +11,11 @@ from meshnet.errors import MeshError
 from meshnet.feature import Lazy, Node, Parts, bind_routes
 from meshnet.features.dns import ADDED_NAMES, DOMAIN, LISTEN, NO_DNS, PORT, provide_dns_service
 from meshnet.features.dns.socket_store import release_inherited_sockets
-from meshnet.features.firewall.dns_usage import provide_dns_usage
-from meshnet.features.ipam import service_of
-from meshnet.features.ipam.reserved_ids import OBSERVED_PREFIX, STATIC
+from meshnet.features.firewall import provide_dns_usage
+from meshnet.features.ipam import OBSERVED_PREFIX, STATIC, service_of
 
 if TYPE_CHECKING:
-    from meshnet.features.ipam.addresses import Addresses
+    from meshnet.features.ipam import Addresses
 
 _ROUTES = {
     ("GET", "/v1/dns"): Lazy("meshnet.features.dns.api:list_names"),

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar
 
-from meshnet.features.dns.hostnames import Labels
+from meshnet.hostnames import Labels
 
 K = TypeVar("K")
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from ipaddress import IPv4Network, collapse_addresses
 
-from meshnet.features.dns import PORT, WELL_KNOWN_ADDRESS
-from meshnet.features.dns.sockets import BindAddress
+from meshnet.features.dns import PORT, WELL_KNOWN_ADDRESS, BindAddress
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import build_matches
 from meshnet.linux.firewall.nftables import TableId

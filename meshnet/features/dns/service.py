@@ -16,8 +16,16 @@ from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, wait_readable
 from meshnet.errors import ConfigError, MeshError, reason_of
 from meshnet.feature import Node
-from meshnet.features.dns import DOMAIN, LISTEN, NO_DNS, PORT, TTL, UPSTREAM, WELL_KNOWN_ADDRESS
-from meshnet.features.dns.hostnames import explain_unserved_names
+from meshnet.features.dns import (
+    DOMAIN,
+    LISTEN,
+    NO_DNS,
+    PORT,
+    TTL,
+    UPSTREAM,
+    WELL_KNOWN_ADDRESS,
+    BindAddress,
+)
 from meshnet.features.dns.route import add_route, delete_route
 from meshnet.features.dns.rules import (
     build_dns_ruleset,
@@ -25,14 +33,12 @@ from meshnet.features.dns.rules import (
     choose_translation_target,
 )
 from meshnet.features.dns.socket_store import release_inherited_sockets
-from meshnet.features.dns.sockets import BindAddress, Sockets
+from meshnet.features.dns.sockets import Sockets
 from meshnet.features.dns.sources import NameChannels
 from meshnet.features.dns.stale_flows import StaleFlowCleaner
-from meshnet.features.firewall import provide_firewall
-from meshnet.features.firewall.service import FirewallService
-from meshnet.features.ipam import service_of
-from meshnet.features.ipam.ranges import Twins
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.firewall import FirewallService, provide_firewall
+from meshnet.features.ipam import PORT_ID_PREFIX, Twins, service_of
+from meshnet.hostnames import explain_unserved_names
 from meshnet.ids import Interface, Network
 from meshnet.linux import resolved
 from meshnet.linux.addresses import HostAddress, host_addresses

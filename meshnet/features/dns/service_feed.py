@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import NamedTuple
 
-from meshnet.features.dns.hostnames import is_servable_name
+from meshnet.containers.labels import DECLARATION_PREFIX
 from meshnet.features.dns.index import Change
 from meshnet.features.dns.records import NO_HOST, SERVICE
-from meshnet.features.endpoints.catalog import ServiceCatalog, ServiceSummary
-from meshnet.features.endpoints.entry import DECLARATION_PREFIX, Entry, find_declared_name
+from meshnet.features.endpoints import Entry, ServiceCatalog, ServiceSummary, find_declared_name
+from meshnet.hostnames import is_servable_name
 
 # A service that has not appeared by then probably never will, for example for an invalid label.
 MAX_EXPECTATION_S = 5.0

@@ -6,10 +6,9 @@ import contextlib
 import errno
 import socket
 from collections.abc import Collection, Iterator
-from typing import NamedTuple
 
-from meshnet.features.dns import socket_store
-from meshnet.ids import Address, join_host_port
+from meshnet.features.dns import BindAddress, socket_store
+from meshnet.ids import Address
 from meshnet.linux.sock_diag import describe_listener
 from meshnet.troubles import Trouble
 
@@ -18,21 +17,6 @@ _RECEIVE_BUFFER_BYTES = 1024 * 1024
 _LISTEN_BACKLOG = 512
 # linux/in.h. The option applies to IPv6 sockets too.
 _IP_FREEBIND = 15
-
-
-class BindAddress(NamedTuple):
-    """An IP address and port on which the DNS server listens."""
-
-    address: Address
-    port: int
-
-    def __str__(self) -> str:
-        return join_host_port(str(self.address), self.port)
-
-    @property
-    def store_key(self) -> str:
-        """The key of its sockets in systemd's store, where a name must not contain a colon."""
-        return f"{self.address.packed.hex()}-{self.port}"
 
 
 class Sockets:

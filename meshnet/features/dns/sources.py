@@ -11,15 +11,18 @@ from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks
 from meshnet.features.dns import ADDED_NAMES
-from meshnet.features.dns.hostnames import check_not_loopback
 from meshnet.features.dns.records import ADDED
-from meshnet.features.endpoints.aliases import ALIASES
-from meshnet.features.endpoints.endpoints import CHANNEL, let_go_of_removed
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.stopped import STOPPED_NAMES, remove_tombstones
-from meshnet.features.endpoints.table import EndpointTable
-from meshnet.features.ipam import BOOK
-from meshnet.features.ipam.owner_map import OwnerMap
+from meshnet.features.endpoints import (
+    ALIASES,
+    CHANNEL,
+    STOPPED_NAMES,
+    EndpointTable,
+    Entry,
+    let_go_of_removed,
+    remove_tombstones,
+)
+from meshnet.features.ipam import BOOK, OwnerMap
+from meshnet.hostnames import check_not_loopback
 from meshnet.ids import Address
 
 # This many IPv6 addresses fit in one entry together with a maximum-length name.

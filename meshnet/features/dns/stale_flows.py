@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import contextlib
 
-from meshnet.features.dns import PORT, WELL_KNOWN_ADDRESS
+from meshnet.features.dns import PORT, WELL_KNOWN_ADDRESS, BindAddress
 from meshnet.features.dns.rules import UNTRANSLATED, build_dns_table_id
-from meshnet.features.dns.sockets import BindAddress
 from meshnet.linux.firewall import conntrack, nftables
 
 

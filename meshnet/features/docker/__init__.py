@@ -5,6 +5,9 @@ container names, so `metadata` reads those from the API. `networks` records the 
 which determine a container's routes. While the node is down, `standby` responds in its place;
 afterwards `restarter` starts the containers that Docker could not, and `lease_collector` releases
 the addresses of those that exited.
+
+- Offers: nothing to other features.
+- Needs: `attach`, `dns`, `endpoints`, `ipam`.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ import click
 
 from meshnet.cli.options import node_options
 from meshnet.client import Client
+from meshnet.containers.address_spec import MULTICAST_OPTION, parse_multicast_option
 from meshnet.errors import ConfigError
-from meshnet.features.attach.address_spec import MULTICAST_OPTION, parse_multicast_option
 from meshnet.features.docker import DRIVER, NETWORK_ROUTE
 from meshnet.linux.resolv_conf import RESOLV_CONF, read_resolver, split_line
 
@@ -111,7 +111,7 @@ def _list_networks() -> dict[str, Any]:
 
 
 def _run_docker(*args: str) -> str:
-    from meshnet.features.attach.targets import run_runtime_cli
+    from meshnet.containers.targets import run_runtime_cli
 
     try:
         return run_runtime_cli("docker", *args)

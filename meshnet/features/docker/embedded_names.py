@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from meshnet.features.attach.docker_client import Container, NetworkEndpoint
+from meshnet.containers.docker_client import Container, NetworkEndpoint
 from meshnet.features.docker.network_driver import get_port_name
 
 # Docker serves no names on its predefined networks.

@@ -8,12 +8,10 @@ from ipaddress import ip_address, ip_network
 from typing import Any
 
 from meshnet.aio import clock
+from meshnet.containers.address_spec import parse_subnet
 from meshnet.errors import ConfigError
 from meshnet.feature import Node
-from meshnet.features.attach import provide_ports
-from meshnet.features.attach.address_spec import parse_subnet
-from meshnet.features.attach.nameserver import choose_dns_server
-from meshnet.features.attach.ports import Ports
+from meshnet.features.attach import Ports, choose_dns_server, provide_ports
 from meshnet.features.docker import DRIVER
 from meshnet.features.docker.leases import (
     find_lease_id,
@@ -25,8 +23,7 @@ from meshnet.features.docker.leases import (
 )
 from meshnet.features.docker.options import iter_unsupported_ipam
 from meshnet.features.docker.standby import GATEWAY_KEY, MAC_KEY, describe_pool
-from meshnet.features.ipam.addresses import Addresses
-from meshnet.features.ipam.api import translate_ipam_errors
+from meshnet.features.ipam import Addresses, translate_ipam_errors
 from meshnet.http.messages import Request
 from meshnet.ids import Address, Network
 from meshnet.values import Value

@@ -9,9 +9,9 @@ from typing import NoReturn
 
 from meshnet.aio import clock
 from meshnet.backoff import compute_backoff_s
+from meshnet.containers.docker_client import API_ERRORS
 from meshnet.errors import StateError
-from meshnet.features.attach.docker_client import API_ERRORS
-from meshnet.features.attach.ports import Ports
+from meshnet.features.attach import Ports
 from meshnet.features.docker import DRIVER
 from meshnet.features.docker.leases import find_lease_id, find_stale_leases, release_lease
 from meshnet.features.docker.networks import create_docker_api

@@ -10,10 +10,9 @@ import asyncio
 import os
 
 from meshnet.aio import clock
-from meshnet.features.attach.ports import Ports
-from meshnet.features.attach.veth import remove_port
-from meshnet.features.ipam.addresses import Addresses
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
+from meshnet.containers.veth import remove_port
+from meshnet.features.attach import Ports
+from meshnet.features.ipam import DOCKER_PREFIX, PORT_ID_PREFIX, Addresses
 from meshnet.ids import Address
 
 # Longer than a busy dockerd takes from requesting an address to recording the endpoint.

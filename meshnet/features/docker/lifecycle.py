@@ -31,7 +31,7 @@ from meshnet.features.docker.standby import (
     evict_standby,
 )
 from meshnet.features.docker.standby_launcher import TransientStandby, is_systemd_service
-from meshnet.features.ipam.allocator import AddressInUse
+from meshnet.features.ipam import AddressInUse
 from meshnet.http.messages import Request
 from meshnet.http.server import HttpServer
 from meshnet.http.unix import bind_unix

@@ -8,9 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NoReturn
 
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.errors import MeshError
-from meshnet.features.attach.docker_client import (
-    SHORT_ID_CHARACTERS,
+from meshnet.containers.docker_client import (
     Container,
     ContainerEvent,
     DockerApi,
@@ -18,17 +16,24 @@ from meshnet.features.attach.docker_client import (
     format_filters,
     parse_endpoints,
 )
-from meshnet.features.attach.labels import Labels, is_publishable, may_be_truncated, select_labels
-from meshnet.features.attach.ports import Ports
-from meshnet.features.attach.watcher import API_GRACE_S, ContainerWatcher
-from meshnet.features.dns.hostnames import explain_unserved_names, select_names
+from meshnet.containers.labels import (
+    DECLARATION_PREFIX,
+    SHORT_ID_CHARACTERS,
+    Labels,
+    is_publishable,
+    may_be_truncated,
+    select_labels,
+)
+from meshnet.containers.watcher import API_GRACE_S, ContainerWatcher
+from meshnet.errors import MeshError
+from meshnet.features.attach import Ports
 from meshnet.features.docker.embedded_names import EmbeddedNames, has_user_network
 from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
 from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.docker.preview import list_member_addresses
-from meshnet.features.endpoints.entry import DECLARATION_PREFIX, Entry
-from meshnet.features.endpoints.table import decode_slot
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
+from meshnet.features.endpoints import Entry, decode_slot
+from meshnet.features.ipam import DOCKER_PREFIX, PORT_ID_PREFIX
+from meshnet.hostnames import explain_unserved_names, select_names
 from meshnet.ids import Address
 from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 from meshnet.troubles import Trouble

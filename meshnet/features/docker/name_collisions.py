@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.troubles import Trouble
 
 # Limits the length of a trouble's text.

@@ -11,13 +11,11 @@ from ipaddress import IPv4Network, ip_interface
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
+from meshnet.containers.address_spec import MULTICAST_OPTION
+from meshnet.containers.veth import INTERFACE, announce_addresses, get_link, remove_port
 from meshnet.errors import ConfigError
 from meshnet.feature import Node
-from meshnet.features.attach import provide_ports
-from meshnet.features.attach.address_spec import MULTICAST_OPTION
-from meshnet.features.attach.api import AttachBody, attach
-from meshnet.features.attach.ports import Ports
-from meshnet.features.attach.veth import INTERFACE, announce_addresses, get_link, remove_port
+from meshnet.features.attach import AttachBody, Ports, attach, provide_ports
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.docker.ipam_driver import IpamDriver, format_create_hint
 from meshnet.features.docker.leases import find_lease_id, generate_lease_id
@@ -38,7 +36,7 @@ from meshnet.features.docker.options import (
 )
 from meshnet.features.docker.preview import ContainerPreviewer, list_requested_ports
 from meshnet.features.docker.standby import ADDRESS_SPACE
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.ids import Address, Interface
 from meshnet.linux import links
 from meshnet.linux.attachments import PORT_PREFIX

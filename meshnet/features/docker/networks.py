@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
 from meshnet.backoff import compute_backoff_s
+from meshnet.containers.address_spec import MULTICAST_OPTION, parse_multicast_option
+from meshnet.containers.docker_client import API_ERRORS, DockerApi
 from meshnet.errors import ConfigError, StateError
-from meshnet.features.attach.address_spec import MULTICAST_OPTION, parse_multicast_option
-from meshnet.features.attach.docker_client import API_ERRORS, DockerApi
 from meshnet.features.docker import DRIVER
 from meshnet.features.docker.options import (
     MTU_OPTION,

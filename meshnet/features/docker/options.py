@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_interface, ip_network
 from typing import Any
 
+from meshnet.containers.address_spec import MULTICAST_OPTION
 from meshnet.errors import ConfigError
-from meshnet.features.attach.address_spec import MULTICAST_OPTION
 
 MTU_OPTION = "com.docker.network.driver.mtu"
 

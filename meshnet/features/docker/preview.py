@@ -16,18 +16,17 @@ from typing import Any
 from urllib.parse import quote
 
 from meshnet.backoff import compute_backoff_s
-from meshnet.errors import StateError
-from meshnet.features.attach.docker_client import (
-    API_ERRORS,
+from meshnet.containers.docker_client import API_ERRORS, DockerApi, format_filters, merge_bindings
+from meshnet.containers.labels import (
     SHORT_ID_CHARACTERS,
-    DockerApi,
-    format_filters,
-    merge_bindings,
+    find_project,
+    is_publishable,
+    select_labels,
 )
-from meshnet.features.attach.labels import find_project, is_publishable, select_labels
-from meshnet.features.attach.ports import Ports, Preview
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.errors import StateError
+from meshnet.features.attach import Ports, Preview
+from meshnet.features.endpoints import Entry
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.ids import Address
 from meshnet.linux import links
 from meshnet.linux.firewall.port_mappings import PortMapping

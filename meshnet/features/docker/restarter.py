@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from meshnet.backoff import compute_backoff_s
-from meshnet.features.attach.docker_client import API_ERRORS, format_filters
+from meshnet.containers.docker_client import API_ERRORS, format_filters
 from meshnet.features.docker import DRIVER
 from meshnet.features.docker.networks import create_docker_api
 from meshnet.features.docker.standby import UNAVAILABLE, is_dockerd_running

@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from typing import NamedTuple
 
+from meshnet.containers.docker_client import API_ERRORS, format_filters
 from meshnet.errors import ApiError
-from meshnet.features.attach.docker_client import API_ERRORS, format_filters
 from meshnet.features.docker import DRIVER
 from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.docker.networks import create_docker_api

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import count, takewhile
 
-from meshnet.features.endpoints.entry import MAX_ENDPOINT_BYTES, MAX_ITEMS, Entry, pack_entry
+from meshnet.features.endpoints import Entry
+from meshnet.features.endpoints.entry import MAX_ENDPOINT_BYTES, MAX_ITEMS, pack_entry
 from meshnet.features.endpoints.table import EndpointTable
-from meshnet.ids import ChannelId, PeerName
+from meshnet.ids import PeerName
 
-ALIASES = ChannelId("endpoint-aliases", EndpointTable.name)
 ALIAS = "alias"
 """The kind of a continuation record."""
 

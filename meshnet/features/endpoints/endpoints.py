@@ -23,27 +23,30 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.errors import MeshError, StateError
 from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
-from meshnet.features.endpoints.aliases import ALIASES, iter_continuations, split_entry
-from meshnet.features.endpoints.entry import Entry, Membership
-from meshnet.features.endpoints.index import EndpointIndex, Slot
-from meshnet.features.endpoints.memberships import put_memberships, put_record
-from meshnet.features.endpoints.status import ContainerStatus
-from meshnet.features.endpoints.stopped import (
+from meshnet.features.endpoints import (
+    ALIASES,
     STOPPED_NAMES,
+    ContainerStatus,
+    Entry,
+    Membership,
+    Slot,
+)
+from meshnet.features.endpoints import CHANNEL as CHANNEL
+from meshnet.features.endpoints.aliases import iter_continuations, split_entry
+from meshnet.features.endpoints.index import EndpointIndex
+from meshnet.features.endpoints.memberships import put_memberships, put_record
+from meshnet.features.endpoints.stopped import (
     add_tombstones,
     build_tombstones,
     expire_tombstones,
     remove_tombstones,
 )
 from meshnet.features.endpoints.table import EndpointTable, decode_slot
-from meshnet.features.ipam import BOOK
-from meshnet.features.ipam.addresses import Addresses
-from meshnet.ids import Address, ChannelId, PeerName, format_mac
+from meshnet.features.ipam import BOOK, Addresses
+from meshnet.ids import Address, PeerName, format_mac
 from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 
-CHANNEL = ChannelId("endpoints", EndpointTable.name)
-"""The channel in which peers publish their endpoints."""
 # Grace period of `address-not-held`: an ownership transfer between hosts completes within it.
 HANDED_OVER_S = 5.0
 # Grace period of `mac-conflict`: a container with a fixed MAC address is replaced within it.

@@ -1,15 +1,19 @@
-"""The record of a host or container, and its wire encoding (docs/internals/wire.md 6.11)."""
+"""The wire encoding of a host's or container's record (docs/internals/wire.md 6.11)."""
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv6Address
-from typing import NamedTuple
 
+from meshnet.containers.labels import COMPOSE_SERVICE_LABELS as COMPOSE_SERVICE_LABELS
+from meshnet.containers.labels import DECLARATION_PREFIX as DECLARATION_PREFIX
 from meshnet.crdt import MalformedError
+from meshnet.features.endpoints import PROGRAM_ID as PROGRAM_ID
+from meshnet.features.endpoints import READY as READY
+from meshnet.features.endpoints import Entry as Entry
+from meshnet.features.endpoints import Membership as Membership
 from meshnet.ids import Address as Address
-from meshnet.values import Value
 from meshnet.wire.cursor import Cursor, pack_text
 from meshnet.wire.packets import MAC_BYTES
 
@@ -21,63 +25,6 @@ MAX_ITEMS = 255
 _PORT = struct.Struct(">?HH")
 _TAKEN_PORT = struct.Struct(">?H")
 _FAMILIES: dict[int, type[Address]] = {4: IPv4Address, 16: IPv6Address}
-
-PROGRAM_ID = "program"
-"""The id of the record of a program that has joined the overlay, and of its IPAM allocation."""
-READY = "ready"
-"""The state of a membership in which the endpoint accepts new connections."""
-DECLARATION_PREFIX = "meshnet.service."
-"""The prefix of the labels by which a container declares a service."""
-COMPOSE_SERVICE_LABELS = ("com.docker.compose.service", "io.podman.compose.service")
-"""Labels that name a container's service within its Compose project."""
-
-
-class Membership(NamedTuple):
-    """An endpoint's state as a backend of the service that has the key ``service``.
-
-    ``ports`` holds whether it is UDP, the service's port and the endpoint's own, for each port that
-    the endpoint's labels declare.
-    """
-
-    service: str
-    state: str
-    reason: str = ""
-    ports: tuple[tuple[bool, int, int], ...] = ()
-
-    @property
-    def service_name(self) -> str:
-        """The service's name without its scope."""
-        return self.service.rpartition("/")[2]
-
-
-class Entry(Value):
-    """A host, container, process or address on the overlay. ``id`` is unique within its host.
-
-    ``kind`` is ``host``, ``container``, ``process`` or ``address``. Without a ``mac``, peers do not
-    proxy ARP/ND for its addresses. ``labels`` are key-value pairs; ``since`` is Unix time.
-    """
-
-    id: str
-    kind: str = "address"
-    mac: bytes = b""
-    addresses: tuple[Address, ...] = ()
-    names: tuple[str, ...] = ()
-    labels: tuple[tuple[str, str], ...] = ()
-    image: str = ""
-    since: int = 0
-    health: str = ""
-    """The health check's status: ``starting``, ``healthy``, ``unhealthy``, or "" without one."""
-    network: str = ""
-    """The name of the runtime's network, which is the outer DNS scope."""
-    project: str = ""
-    """The name of the Compose project, which is the inner DNS scope."""
-    hostname: str = ""
-    local_addresses: tuple[Address, ...] = ()
-    """The container's addresses on a bridge of its own host, such as ``docker_gwbridge``."""
-    memberships: tuple[Membership, ...] = ()
-    """The services that select the endpoint. Only `Endpoints.set_memberships` changes them."""
-    taken_ports: tuple[tuple[bool, int], ...] = ()
-    """The services' published ports that a host leaves to another user: is UDP, and the number."""
 
 
 def find_declared_name(entry: Entry) -> str:

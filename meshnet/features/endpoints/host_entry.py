@@ -7,13 +7,12 @@ import time
 from collections.abc import Iterable
 
 from meshnet.errors import StateError
+from meshnet.features.endpoints import HOST_ID, Entry
 from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import MAX_ITEMS, Entry
-from meshnet.features.ipam.host import HostAddresses
+from meshnet.features.endpoints.entry import MAX_ITEMS
+from meshnet.features.ipam import HostAddresses
 from meshnet.linux.links import find_link
 from meshnet.linux.watcher import ChangeWatcher, poll
-
-HOST_ID = "host"
 
 
 async def publish_host_entry(endpoints: Endpoints, host: HostAddresses) -> None:

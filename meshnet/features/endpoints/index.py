@@ -5,23 +5,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple
 
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry, Slot
 from meshnet.features.endpoints.table import KEY_BYTES
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.ids import PEER_NAME_BYTES, Address, PeerName
 from meshnet.wire.packets import MAC_BYTES
 
 _ADDRESS_BYTES = 1 + 16
 _SLOT_BYTES = PEER_NAME_BYTES + KEY_BYTES
-
-
-class Slot(NamedTuple):
-    """The position of a record in the `EndpointTable`."""
-
-    host: PeerName
-    key: bytes
 
 
 class _SortedRows:

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Literal, NotRequired, TypedDict
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
-from meshnet.features.endpoints.entry import PROGRAM_ID, Entry, Membership
+from meshnet.features.endpoints import PROGRAM_ID, Entry, Membership, ServiceSummary, get_catalog
 from meshnet.ids import PeerName
 from meshnet.report import PeerReport
 

@@ -6,7 +6,8 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from meshnet.crdt.dots import Origin
-from meshnet.features.endpoints.entry import MAX_ITEMS, READY, Entry, Membership, pack_entry
+from meshnet.features.endpoints import READY, Entry, Membership
+from meshnet.features.endpoints.entry import MAX_ITEMS, pack_entry
 from meshnet.features.endpoints.table import EndpointTable
 
 # A change of state must not evict a membership. Room is therefore reserved both for the longest

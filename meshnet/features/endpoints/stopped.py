@@ -10,12 +10,9 @@ import hashlib
 from collections.abc import Iterable
 
 from meshnet.crdt.dots import Origin
+from meshnet.features.endpoints import Entry, Membership
 from meshnet.features.endpoints.aliases import split_entry
-from meshnet.features.endpoints.entry import Entry, Membership
 from meshnet.features.endpoints.table import EndpointTable
-from meshnet.ids import ChannelId
-
-STOPPED_NAMES = ChannelId("stopped-names", EndpointTable.name)
 
 # As many as one bridge has ports, so that all containers of a host can stop at once.
 MAX_TOMBSTONES = 1024

@@ -14,7 +14,8 @@ from typing import Self
 from meshnet.crdt import Lattice, MalformedError
 from meshnet.crdt.base import pack_u64, read_counter
 from meshnet.crdt.dots import Origin
-from meshnet.features.endpoints.entry import Entry, id_in, pack_entry, parse_entry
+from meshnet.features.endpoints import CHANNEL, Entry
+from meshnet.features.endpoints.entry import id_in, pack_entry, parse_entry
 from meshnet.ids import PeerName
 from meshnet.values import Value
 from meshnet.wire.cursor import Cursor
@@ -41,7 +42,7 @@ class EndpointTable(Lattice[HostChanged]):
     """A CRDT that holds the endpoint (host and container) records of all hosts."""
 
     __slots__ = ("_hosts", "_indexes")
-    name = "endpoint-table"
+    name = CHANNEL.type
     needs_sync = False
 
     def __init__(self, hosts: dict[PeerName, _Slots] | None = None) -> None:

@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.features.endpoints.endpoints import CHANNEL
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import CHANNEL, Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.ids import PeerName
 

@@ -1,4 +1,8 @@
-"""The fast path feature, which offloads frame forwarding to the kernel (``--fastpath``)."""
+"""The fast path feature, which offloads frame forwarding to the kernel (``--fastpath``).
+
+- Offers: its settings, and `needs_bridge`.
+- Needs: `workers`.
+"""
 
 from __future__ import annotations
 

@@ -1,19 +1,28 @@
-"""Isolates the overlay, and applies all features' firewall rules (docs/guides/isolation.md)."""
+"""Isolates the overlay, and applies all features' firewall rules (docs/guides/isolation.md).
+
+- Offers: `provide_firewall`, with whose `FirewallService` a feature declares and applies its rules;
+  and `provide_dns_usage`, by which DNS reports the ports that another firewall must accept.
+- Needs: `fastpath`, `ipam`, `workers`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from ipaddress import ip_interface, ip_network
 from typing import TYPE_CHECKING
 
 from meshnet.errors import ConfigError
+from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Metric, Node, Parts
-from meshnet.ids import Network
+from meshnet.ids import Address, Network
 from meshnet.settings.setting import Setting, Settings
+from meshnet.values import Mutable
 
 if TYPE_CHECKING:
-    from meshnet.features.firewall.service import FirewallService
+    from meshnet.features.firewall.service import FirewallService as FirewallService
+else:
+    __getattr__ = import_lazily(__name__, {".service": ["FirewallService"]})
 
 MAX_EXPOSED = 256
 
@@ -57,6 +66,21 @@ def _check_settings(settings: Settings) -> None:
         raise ConfigError("--expose-to needs a TAP device; omit --no-tap")
     if count > MAX_EXPOSED:
         raise ConfigError(f"--expose-to: too many networks ({count}), limit {MAX_EXPOSED}")
+
+
+class DnsUsage(Mutable):
+    """The addresses and ports on which the DNS server listens, or will once it ``is_enabled``.
+
+    An address of None stands for the host's overlay addresses.
+    """
+
+    listen: Sequence[tuple[Address | None, int]] = ()
+    is_enabled: bool = False
+
+
+def provide_dns_usage(_node: Node) -> AbstractAsyncContextManager[DnsUsage]:
+    """Create the record that the DNS feature fills in and that the drop detector reads."""
+    return nullcontext(DnsUsage())
 
 
 @asynccontextmanager

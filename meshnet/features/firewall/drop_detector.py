@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from meshnet.feature import Node
 from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT
-from meshnet.features.firewall.dns_usage import DnsUsage, provide_dns_usage
+from meshnet.features.firewall import DnsUsage, provide_dns_usage
 from meshnet.features.firewall.remedies import (
     DNS,
     ROUTED,

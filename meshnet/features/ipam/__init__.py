@@ -1,25 +1,136 @@
-"""Decentralised IP address management for hosts and containers; see docs/guides/ipam.md."""
+"""Decentralised IP address management for hosts and containers; see docs/guides/ipam.md.
+
+- Offers: `service_of`, whose `Service` has the allocator (`Addresses`) and the host's own addresses
+  (`HostAddresses`); the owners of all addresses (`OwnerMap` in the channel `BOOK`); the reserved
+  allocation ids; and the default ranges, with their paired IPv6 addresses (`Twins`).
+- Needs: no other feature.
+"""
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
-from ipaddress import ip_network
+from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
+from ipaddress import IPv4Network, ip_interface, ip_network
 from typing import TYPE_CHECKING, Literal
 
-from meshnet.errors import ConfigError
+from meshnet.errors import ConfigError, MeshError, StateError
+from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
-from meshnet.ids import ChannelId, Network
+from meshnet.http.messages import BAD_REQUEST, CONFLICT, Refused
+from meshnet.ids import Address, ChannelId, Network
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
-    from meshnet.features.ipam.service import Service
+    from meshnet.features.ipam.addresses import Addresses as Addresses
+    from meshnet.features.ipam.host import HostAddresses as HostAddresses
+    from meshnet.features.ipam.host import find_local_networks as find_local_networks
+    from meshnet.features.ipam.owner_map import OwnerMap as OwnerMap
+    from meshnet.features.ipam.ownership import iter_intervals as iter_intervals
+    from meshnet.features.ipam.ownership import list_effective_ranges as list_effective_ranges
+    from meshnet.features.ipam.ranges import Twins as Twins
+    from meshnet.features.ipam.service import Service as Service
+else:
+    __getattr__ = import_lazily(
+        __name__,
+        {
+            ".addresses": ["Addresses"],
+            ".host": ["HostAddresses", "find_local_networks"],
+            ".owner_map": ["OwnerMap"],
+            ".ownership": ["iter_intervals", "list_effective_ranges"],
+            ".ranges": ["Twins"],
+            ".service": ["Service"],
+        },
+    )
 
+
+# The public API. The other names are for the built-in features, and may change in any release.
+__all__ = ["BOOK", "DEFAULT_SUBNET", "FEATURE", "OWNERS_JOURNAL", "RANGE", "service_of"]
 
 BOOK = ChannelId("addresses", "address-book")
 """The channel in which hosts record which addresses they own."""
 OWNERS_JOURNAL = "ipam-owners"
 """The journal with a backup of what this host has written to that channel."""
+
+# The allocation ids and id prefixes that are reserved for the node. They persist on disk.
+HOST = "host/auto"
+"""The id of the address that IPAM allocated to this host."""
+STATIC = "host/fixed"
+"""The id of the static addresses from ``--address``."""
+PORT_ID_PREFIX = "port/"
+"""The prefix for ports created by `meshnet attach`."""
+DOCKER_PREFIX = PORT_ID_PREFIX + "docker/"
+"""The prefix for ports whose addresses Docker releases, regardless of the port's state."""
+PLUGIN_PREFIXES = (PORT_ID_PREFIX + "cni/", PORT_ID_PREFIX + "podman/")
+"""The prefixes for ports created by the CNI and netavark plugins."""
+OBSERVED_PREFIX = "seen/"
+"""The prefix, followed by a device name, for static addresses observed behind that device."""
+UNDERLAY_PREFIX = "underlay/"
+"""The prefix for addresses that a host uses outside the mesh. An operator may release them."""
+SERVICE_PREFIX = "meshnet.service/"
+"""The prefix for VIPs, followed by ``NETWORK/PROJECT/NAME``. Users may have ids ``service/*``."""
+
+# Weave Net's default first. They avoid ranges common in VPNs and providers: 10.0.0.0/12,
+# 10.96.0.0/12 (Kubernetes services), 172.16.0.0/12 and 192.168.0.0/16 (Docker), and 100.64.0.0/10,
+# which Tailscale drops on all other devices. The last is for hosts that route all of 10.0.0.0/8; it
+# is reserved for benchmarks (RFC 2544), so it is not routed on the Internet.
+DEFAULT_RANGES = tuple(map(IPv4Network, ("10.32.0.0/12", "10.160.0.0/12", "198.18.0.0/15")))
+PAIRED_RANGES = (*DEFAULT_RANGES, IPv4Network("100.96.0.0/12"))
+"""The ranges with paired IPv6 addresses: the defaults, including one that only older meshes use."""
+
+
+class AddressInUse(MeshError):
+    """The requested address is already allocated to another id."""
+
+
+def is_service(id_: str) -> bool:
+    """Return True for the id of a VIP."""
+    return id_.startswith(SERVICE_PREFIX) and id_.count("/") == 3
+
+
+def is_reserved(id_: str) -> bool:
+    """Return True for an id that only the node may allocate to."""
+    is_port = id_.startswith((PORT_ID_PREFIX, OBSERVED_PREFIX))
+    return id_ in (HOST, STATIC) or is_port or is_service(id_)
+
+
+def describe_holder(id_: str) -> str:
+    """Return an allocation's id for a message, or for a VIP, its service's qualified name."""
+    if not is_service(id_):
+        return id_
+    scoped = id_.removeprefix(SERVICE_PREFIX).split("/")
+    return f"the service {'.'.join(filter(None, reversed(scoped)))}"
+
+
+def parse_range(text: Network | str) -> Network:
+    """Parse an address range in CIDR notation. Raises ConfigError if it is invalid."""
+    try:
+        return ip_network(text)
+    except ValueError as error:
+        raise ConfigError(f"{error}: expected a range such as {DEFAULT_RANGES[0]}") from None
+
+
+def parse_address(text: Address | str) -> Address:
+    """Parse an IP address, ignoring any prefix length. Raises ConfigError if it is invalid."""
+    try:
+        return ip_interface(text).ip
+    except ValueError as error:
+        raise ConfigError(f"invalid address {text!r}: expected one such as 10.32.0.7") from error
+
+
+@contextmanager
+def translate_ipam_errors() -> Iterator[None]:
+    """Translate IP allocator exceptions into API error responses with the matching code."""
+    try:
+        yield
+    except AddressInUse as error:
+        raise Refused(CONFLICT, str(error), "address_in_use") from None
+    except TimeoutError as error:
+        raise Refused(CONFLICT, str(error), "no_address") from None
+    except StateError as error:
+        raise Refused(CONFLICT, f"cannot allocate an address: {error}", "not_kept") from None
+    except ValueError as error:
+        raise Refused(BAD_REQUEST, str(error)) from None
 
 
 def _parse_subnet(text: str) -> Network | None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from ipaddress import IPv6Interface
 from typing import Self, TypeVar
@@ -22,9 +21,17 @@ from meshnet.aio.stream import Stream
 from meshnet.aio.tasks import Tasks, watch_events
 from meshnet.errors import ConfigError, DeliveryError, MeshError, StateError
 from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRelayed, PeerRemoved
-from meshnet.features.ipam import BOOK
+from meshnet.features.ipam import (
+    BOOK,
+    DEFAULT_RANGES,
+    PAIRED_RANGES,
+    AddressInUse,
+    is_service,
+    parse_address,
+    parse_range,
+)
 from meshnet.features.ipam.allocations import Use
-from meshnet.features.ipam.allocator import AddressInUse, Allocator, Lost
+from meshnet.features.ipam.allocator import Allocator, Lost
 from meshnet.features.ipam.messages import (
     TOPIC,
     IpamRequest,
@@ -35,9 +42,8 @@ from meshnet.features.ipam.messages import (
 )
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.persistence import OwnerBackup, Persister, load_allocations
-from meshnet.features.ipam.ranges import DEFAULT_RANGES, PAIRED_RANGES, Twins
+from meshnet.features.ipam.ranges import Twins
 from meshnet.features.ipam.reclaim import OwnerReport, Reclaimer
-from meshnet.features.ipam.reserved_ids import is_service
 from meshnet.ids import Address, Network, PeerName
 from meshnet.troubles import Trouble
 from meshnet.wire.cursor import MalformedError
@@ -457,22 +463,6 @@ class Addresses:
         # Otherwise this peer would ask its successor for the addresses in use here.
         self._has_left = True
         await self._remove_peer(self.mesh.name)
-
-
-def parse_range(text: Network | str) -> Network:
-    """Parse an address range in CIDR notation. Raises ConfigError if it is invalid."""
-    try:
-        return ipaddress.ip_network(text)
-    except ValueError as error:
-        raise ConfigError(f"{error}: expected a range such as {DEFAULT_RANGE}") from None
-
-
-def parse_address(text: Address | str) -> Address:
-    """Parse an IP address, ignoring any prefix length. Raises ConfigError if it is invalid."""
-    try:
-        return ipaddress.ip_interface(text).ip
-    except ValueError as error:
-        raise ConfigError(f"invalid address {text!r}: expected one such as 10.32.0.7") from error
 
 
 def _contains(range_: Network, subnet: Network) -> bool:

@@ -26,7 +26,7 @@ import attrs
 
 from meshnet.backoff import compute_backoff_s
 from meshnet.core.timers import earliest
-from meshnet.errors import MeshError
+from meshnet.features.ipam import AddressInUse, describe_holder, is_service
 from meshnet.features.ipam.allocations import Allocations, Use, check_id
 from meshnet.features.ipam.messages import (
     AddressRequest,
@@ -38,7 +38,6 @@ from meshnet.features.ipam.messages import (
 )
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.ownership import Ownership
-from meshnet.features.ipam.reserved_ids import describe_holder, is_service
 from meshnet.ids import Address, Network, PeerName
 from meshnet.values import Value
 
@@ -58,10 +57,6 @@ MAX_SPARE_BACKOFF_S = 60.0
 
 _Key = tuple[PeerName, IpamRequest]
 """Identifies a request by peer and content, excluding the age, which varies between retries."""
-
-
-class AddressInUse(MeshError):
-    """The requested address is already allocated to another id."""
 
 
 class Lost(Value):

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.errors import StateError
 from meshnet.feature import Node
-from meshnet.features.ipam import service_of
-from meshnet.features.ipam.addresses import parse_address, parse_range
+from meshnet.features.ipam import (
+    HOST,
+    STATIC,
+    is_reserved,
+    parse_address,
+    parse_range,
+    service_of,
+    translate_ipam_errors,
+)
 from meshnet.features.ipam.allocations import Use
-from meshnet.features.ipam.allocator import AddressInUse
-from meshnet.features.ipam.reserved_ids import HOST, STATIC, is_reserved
-from meshnet.http.messages import BAD_REQUEST, CONFLICT, Refused, Request
+from meshnet.http.messages import Request
 from meshnet.values import Value
 
 _Handler = Callable[[Node, Request], Awaitable[object]]
@@ -32,21 +35,6 @@ class _AddressRequest(Value):
 
 class _IdRequest(Value):
     id: str
-
-
-@contextmanager
-def translate_ipam_errors() -> Iterator[None]:
-    """Translate IP allocator exceptions into API error responses with the matching code."""
-    try:
-        yield
-    except AddressInUse as error:
-        raise Refused(CONFLICT, str(error), "address_in_use") from None
-    except TimeoutError as error:
-        raise Refused(CONFLICT, str(error), "no_address") from None
-    except StateError as error:
-        raise Refused(CONFLICT, f"cannot allocate an address: {error}", "not_kept") from None
-    except ValueError as error:
-        raise Refused(BAD_REQUEST, str(error)) from None
 
 
 def _translate_errors(handler: _Handler) -> _Handler:

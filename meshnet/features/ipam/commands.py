@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,7 +9,7 @@ import click
 from rich.console import Group
 
 from meshnet.cli.options import node_options, reading_options, watch_option
-from meshnet.cli.output import show
+from meshnet.cli.output import print_addresses, show
 from meshnet.cli.render import Listing, add_row
 from meshnet.client import Client
 from meshnet.report import span
@@ -84,15 +83,3 @@ def release(id_: str, client: Client, as_json: bool) -> None:
 def lookup(id_: str, client: Client, as_json: bool) -> None:
     """Print the addresses allocated to ID on this host."""
     print_addresses(client.call("GET", "/v1/ipam/lookup", {"id": id_}), as_json)
-
-
-def print_addresses(response: dict[str, Any], as_json: bool) -> None:
-    """Print the addresses in an API response, one per line, and its warnings to stderr."""
-    for warning in response.pop("warnings", ()):
-        click.echo(f"meshnet: warning: {warning}", err=True)
-    if as_json:
-        click.echo(json.dumps(response))
-        return
-    for address in response.get("addresses") or [response.get("address")]:
-        if address:
-            click.echo(address)

@@ -11,11 +11,17 @@ from typing import NoReturn
 from meshnet.aio import clock
 from meshnet.errors import ConfigError, MeshError
 from meshnet.feature import Node
-from meshnet.features.ipam import DEFAULT_SUBNET, RANGE
+from meshnet.features.ipam import (
+    DEFAULT_SUBNET,
+    HOST,
+    PORT_ID_PREFIX,
+    RANGE,
+    STATIC,
+    UNDERLAY_PREFIX,
+)
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.ipam.allocations import Use
 from meshnet.features.ipam.ranges import exclude_dependency_routes, find_overlap
-from meshnet.features.ipam.reserved_ids import HOST, PORT_ID_PREFIX, STATIC, UNDERLAY_PREFIX
 from meshnet.ids import Address, Interface
 from meshnet.linux.addresses import given_to
 from meshnet.linux.links import has_ipv6
@@ -82,6 +88,11 @@ class HostAddresses:
         else:
             self._error, self._is_misconfigured = "", False
         self._reconciled.set()
+
+    async def require_address(self, timeout_s: float) -> None:
+        """Allocate an address to the host as `reconcile` does, and keep one from now on."""
+        self.needs_address = True
+        await self.reconcile(timeout_s)
 
     async def wait_assigned(self) -> str:
         """Wait until the host has the address it needs. Return "", or why waiting cannot help."""

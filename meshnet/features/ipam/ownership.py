@@ -382,6 +382,14 @@ def list_effective_ranges(owner_map: OwnerMap) -> list[Network]:
     return found
 
 
+def iter_intervals(owner_map: OwnerMap) -> Iterator[tuple[Address, Address, PeerName | None]]:
+    """Yield the first address, the last one and any known owner of each interval in effect."""
+    for range_ in list_effective_ranges(owner_map):
+        for segment in compute_segments(owner_map[range_], get_range_size(range_)):
+            owner = None if segment.owner == NO_OWNER else segment.owner
+            yield range_[segment.first], range_[segment.last], owner
+
+
 def compute_segments(records: RangeMap, size: int) -> list[Segment]:
     """Partition an IP range of ``size`` addresses into intervals by owning peer, in order.
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface, IPv6Network, ip_network
+from ipaddress import IPv4Address, IPv6Address, IPv6Interface, IPv6Network, ip_network
 from typing import TYPE_CHECKING
 
+from meshnet.features.ipam import DEFAULT_RANGES
 from meshnet.ids import network_id
 from meshnet.values import Value
 
@@ -13,14 +14,6 @@ if TYPE_CHECKING:
     from meshnet.ids import Address, Network
     from meshnet.linux.routing.dependencies import Dependency
     from meshnet.linux.routing.local_networks import LocalNetwork
-
-# Weave Net's default first. They avoid ranges common in VPNs and providers: 10.0.0.0/12,
-# 10.96.0.0/12 (Kubernetes services), 172.16.0.0/12 and 192.168.0.0/16 (Docker), and 100.64.0.0/10,
-# which Tailscale drops on all other devices. The last is for hosts that route all of 10.0.0.0/8; it
-# is reserved for benchmarks (RFC 2544), so it is not routed on the Internet.
-DEFAULT_RANGES = tuple(map(IPv4Network, ("10.32.0.0/12", "10.160.0.0/12", "198.18.0.0/15")))
-PAIRED_RANGES = (*DEFAULT_RANGES, IPv4Network("100.96.0.0/12"))
-"""The ranges with paired IPv6 addresses: the defaults, including one that only older meshes use."""
 
 
 class RangeChoice(Value):
@@ -77,6 +70,7 @@ class Twins:
 
     @property
     def network(self) -> IPv6Network:
+        """The network of all paired addresses."""
         return self.of(IPv4Address(0)).network
 
     def of(self, address: Address) -> IPv6Interface:

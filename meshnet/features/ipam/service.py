@@ -17,7 +17,17 @@ from typing import NoReturn
 from meshnet.aio import clock
 from meshnet.errors import ConfigError, MeshError
 from meshnet.feature import Node
-from meshnet.features.ipam import BOOK, DEFAULT_SUBNET, RANGE
+from meshnet.features.ipam import (
+    BOOK,
+    DEFAULT_RANGES,
+    DEFAULT_SUBNET,
+    HOST,
+    OBSERVED_PREFIX,
+    PAIRED_RANGES,
+    PORT_ID_PREFIX,
+    RANGE,
+    STATIC,
+)
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.ipam.allocations import Use
 from meshnet.features.ipam.host import (
@@ -27,8 +37,7 @@ from meshnet.features.ipam.host import (
     find_local_networks,
 )
 from meshnet.features.ipam.persistence import JOURNAL
-from meshnet.features.ipam.ranges import DEFAULT_RANGES, PAIRED_RANGES, choose_range, find_overlap
-from meshnet.features.ipam.reserved_ids import HOST, OBSERVED_PREFIX, PORT_ID_PREFIX, STATIC
+from meshnet.features.ipam.ranges import choose_range, find_overlap
 from meshnet.ids import Address, Network
 from meshnet.linux.attachments import find_attachments, list_bridge_attachments
 from meshnet.linux.bridge import list_foreign_ports

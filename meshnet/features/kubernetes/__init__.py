@@ -2,6 +2,10 @@
 
 A helper process (`api`) watches the API server, and keeps the node's `cluster` object current. The
 tasks that `lifecycle` starts reconcile the mesh and the cluster with each other.
+
+- Offers: the setting `NODE_NAME`; `provide_cluster`, for the Nodes, the pods and API requests; and
+  `provide_service_watch` and `fetch_backends`, for the cluster's Services.
+- Needs: `attach`, `cni`, `endpoints`, `firewall`, `ipam`, `policy`.
 """
 
 from __future__ import annotations
@@ -13,13 +17,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from meshnet.errors import ConfigError
+from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts
 from meshnet.settings.pod import POD_DIR
 from meshnet.settings.setting import Setting, Settings
 
 if TYPE_CHECKING:
+    from meshnet.features.kubernetes.api.services import READY as READY
     from meshnet.features.kubernetes.cluster import Cluster
-    from meshnet.features.kubernetes.service_watch import ServiceWatch
+    from meshnet.features.kubernetes.policy.backends import fetch_backends as fetch_backends
+    from meshnet.features.kubernetes.service_watch import ServiceWatch as ServiceWatch
+else:
+    __getattr__ = import_lazily(
+        __name__,
+        {
+            ".api.services": ["READY"],
+            ".policy.backends": ["fetch_backends"],
+            ".service_watch": ["ServiceWatch"],
+        },
+    )
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _EXTRA_MODULES = ("httpx2", "msgspec", "yaml")

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from meshnet.errors import ConfigError
-from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR
+from meshnet.features.cni import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes import manifest as manifests
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from meshnet.feature import Node
-from meshnet.features.cni.conflist import PROGRAM, get_conflist_name, list_configurations
+from meshnet.features.cni import PROGRAM, get_conflist_name, list_configurations
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.kubernetes import CNI_CONF_DIR, FEATURE
 from meshnet.linux import kernel, sock_diag

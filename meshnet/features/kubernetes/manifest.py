@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from attrs import frozen
 
 from meshnet.errors import ConfigError
-from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR
+from meshnet.features.cni import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.kubernetes.pod_layout import (
     GRACE_PERIOD_S,

@@ -17,10 +17,7 @@ from itertools import groupby
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively, watch_events
-from meshnet.errors import StateError
-from meshnet.events import ChannelChanged
-from meshnet.feature import Node
-from meshnet.features.attach.labels import (
+from meshnet.containers.labels import (
     POD_NAME,
     POD_NAMESPACE,
     POD_UID,
@@ -29,9 +26,10 @@ from meshnet.features.attach.labels import (
     is_publishable,
     select_labels,
 )
-from meshnet.features.endpoints import endpoints_of
-from meshnet.features.endpoints.endpoints import CHANNEL, Endpoints
-from meshnet.features.endpoints.entry import Entry
+from meshnet.errors import StateError
+from meshnet.events import ChannelChanged
+from meshnet.feature import Node
+from meshnet.features.endpoints import CHANNEL, Endpoints, Entry, endpoints_of
 from meshnet.features.kubernetes.api.messages import PODS
 from meshnet.features.kubernetes.api.records import KubernetesPod
 from meshnet.features.kubernetes.cluster import Cluster

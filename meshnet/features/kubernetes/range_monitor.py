@@ -11,10 +11,8 @@ from ipaddress import ip_network
 
 from meshnet.errors import MeshError
 from meshnet.feature import Node
-from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.ipam import RANGE, service_of
-from meshnet.features.ipam.addresses import Addresses
-from meshnet.features.ipam.host import find_local_networks
+from meshnet.features.endpoints import get_catalog
+from meshnet.features.ipam import RANGE, Addresses, find_local_networks, service_of
 from meshnet.features.kubernetes import ranges
 from meshnet.features.kubernetes.api.errors import ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster
@@ -53,7 +51,7 @@ async def run_range_monitor(node: Node, cluster: Cluster) -> None:
                 if cluster.is_synced:
                     break
             await monitor.poll()
-            get_catalog(node.mesh).cluster_ip_ranges = frozenset(monitor.service_ranges)
+            get_catalog(node.mesh).set_cluster_ip_ranges(monitor.service_ranges)
             interval_s = max(MIN_POLL_INTERVAL_S, len(cluster.nodes) * POLL_S_PER_NODE)
             await asyncio.sleep(interval_s * random.uniform(0.75, 1.0))
     finally:

@@ -8,7 +8,7 @@ from functools import partial
 from ipaddress import IPv4Network, ip_network
 
 from meshnet.errors import ConfigError
-from meshnet.features.ipam.ranges import DEFAULT_RANGES
+from meshnet.features.ipam import DEFAULT_RANGES
 from meshnet.features.kubernetes.objects import Request, fetch_optional
 from meshnet.ids import Network
 from meshnet.troubles import Trouble

@@ -1,4 +1,8 @@
-"""The metrics feature: Prometheus metrics of the node and features (docs/reference/metrics.md)."""
+"""The metrics feature: Prometheus metrics of the node and features (docs/reference/metrics.md).
+
+- Offers: nothing to other features.
+- Needs: `status`.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +35,11 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
         yield Parts()
         return
     from meshnet.features.metrics.exposition import build_metrics_routes
-    from meshnet.features.status.pages import build_health_routes
 
     routes = build_metrics_routes(node.report, node.features, lambda: node.is_ready)
     # A monitor on another host can thus check the health without access to the sensitive report.
     if address != node.settings[status.ADDRESS]:
-        routes = {**routes, **build_health_routes(node.mesh, lambda: node.is_ready)}
+        routes = {**routes, **status.build_health_routes(node.mesh, lambda: node.is_ready)}
     async with node.serve(ADDRESS, address, routes) as served_at:
         _log.info("metrics served", extra={"addr": served_at})
         yield Parts()

@@ -1,4 +1,8 @@
-"""The netavark plugin for podman 5, built on `attach`; see docs/guides/podman.md."""
+"""The netavark plugin for podman 5, built on `attach`; see docs/guides/podman.md.
+
+- Offers: nothing to other features. The plugin calls the API routes of `attach`.
+- Needs: no other feature.
+"""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ import click
 
 from meshnet.cli.options import node_options
 from meshnet.client import Client
-from meshnet.features.attach import plugin_launcher as launcher
+from meshnet.containers import plugin_launcher as launcher
 
 # containers.conf(5): the first of `netavark_plugin_dirs`. The file name is the driver name.
 BIN_DIR, DRIVER = Path("/usr/local/libexec/netavark"), "meshnet"

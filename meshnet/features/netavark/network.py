@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from meshnet.errors import ConfigError
-from meshnet.features.attach.address_spec import (
+from meshnet.containers.address_spec import (
     MIN_MTU,
     MULTICAST_OPTION,
     LinkOptions,
@@ -15,6 +14,7 @@ from meshnet.features.attach.address_spec import (
     parse_route,
     parse_subnet,
 )
+from meshnet.errors import ConfigError
 
 _OPTIONS = ("api", "dns", "mtu", MULTICAST_OPTION, "no_default_route")
 _MAX_SHOWN_CHARACTERS = 60

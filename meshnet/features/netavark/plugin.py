@@ -9,14 +9,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from meshnet.errors import ApiError, ConfigError, MeshError, reason_of, shorten
-from meshnet.features.attach.plugin_common import (
+from meshnet.containers.plugin_common import (
     InterfaceKey,
     attach_interface,
     create_client,
     detach_ports,
     print_warnings,
 )
+from meshnet.errors import ApiError, ConfigError, MeshError, reason_of, shorten
 from meshnet.features.netavark.network import MeshNetwork
 from meshnet.version import __version__
 

@@ -1,34 +1,155 @@
 """Network policy and port guards; see docs/guides/policy.md.
 
-`native` replicates the policies from files, and other features supply more (`sources`). The node's
+`native` replicates the policies from files, and other features supply more (`Source`). The node's
 `service` forwards them with the mesh's endpoints to the `enforcer` process, whose `engine` compiles
 them into nftables rules.
+
+- Offers: `provide_policy`, whose `PolicyService` judges flows on this host and emits each `Denial`;
+  `provide_sources`, for a `Source` of further policies; `FlowJudge`, for the verdicts of other
+  hosts; `Directory` and `build_attributes`, which match selectors against endpoints; and
+  `ProgramEnforcer`, for a mesh without a node.
+- Needs: `attach`, `dns`, `endpoints`, `firewall`, `ipam`.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from ipaddress import IPv4Address
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from meshnet.errors import ConfigError
+from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.ids import POLICIES
 from meshnet.settings.setting import Setting, Settings
+from meshnet.signals import Signal
 
 if TYPE_CHECKING:
-    from meshnet.features.policy.service import PolicyService
+    from meshnet.features.policy.attributes import build_attributes as build_attributes
+    from meshnet.features.policy.flow_judge import FlowJudge as FlowJudge
+    from meshnet.features.policy.native.directory import Directory as Directory
+    from meshnet.features.policy.native.directory import Member as Member
+    from meshnet.features.policy.native.reports import VerdictReport as VerdictReport
+    from meshnet.features.policy.program import ProgramEnforcer as ProgramEnforcer
+    from meshnet.features.policy.service import PolicyService as PolicyService
+else:
+    __getattr__ = import_lazily(
+        __name__,
+        {
+            ".attributes": ["build_attributes"],
+            ".flow_judge": ["FlowJudge"],
+            ".native.directory": ["Directory", "Member"],
+            ".native.reports": ["VerdictReport"],
+            ".program": ["ProgramEnforcer"],
+            ".service": ["PolicyService"],
+        },
+    )
 
 CHANNEL = POLICIES
 """The channel that replicates the native policies."""
 TOPIC = "meshnet.policy"
 """The RPC topic on which a node reports what it enforces."""
 
+MASQUERADED_CLIENT = IPv4Address(0)
+"""As the source of a judged connection, an outside client that another host has masqueraded."""
+
+# The kinds of `Fact` that a `Source` supplies, each with its key and its value.
+POD = "pod"
+"""The UID that the kubelet passes to CNI: `PodFact`. A finished or hostNetwork pod has none."""
+NAMESPACE = "namespace"
+"""Name: the labels, as pairs."""
+NODE = "node"
+"""Peer name: the IP addresses of that peer's Node."""
+NETWORK_POLICY = "network-policy"
+"""``NAMESPACE/NAME``: the object's ``spec``, as JSON text."""
+
 PORT_GUARDS = Setting(
     "port-guards",
     False,
     "bind this host's containers to their own MAC and IP addresses, even without a policy",
 )
+
+
+class PodFact(NamedTuple):
+    """A pod. Each of its named ``ports`` is a name, a protocol in lower case, and a number."""
+
+    namespace: str
+    name: str
+    labels: tuple[tuple[str, str], ...] = ()
+    ports: tuple[tuple[str, str, int], ...] = ()
+    addresses: tuple[str, ...] = ()
+
+
+class Fact(NamedTuple):
+    """Something that the rules depend on has a new ``value``, or is deleted if that is None."""
+
+    kind: str
+    key: str
+    value: Any
+
+
+class Denial(NamedTuple):
+    """Further ``packets`` of a flow that enforced ``policies`` have dropped on this host.
+
+    The enforcer sends it unsolicited. An end that is a workload has its overlay address. ``client``
+    is empty for a source outside the overlay.
+    """
+
+    client: str
+    server: str
+    protocol: str
+    port: int
+    policies: tuple[str, ...]
+    packets: int = 0
+
+
+class Source(Protocol):
+    """A supplier of facts. See `SettingsFact` for ``pod_prefix`` and ``unguarded_namespaces``."""
+
+    @property
+    def has_policies(self) -> bool: ...
+    @property
+    def pod_prefix(self) -> str: ...
+    @property
+    def unguarded_namespaces(self) -> Sequence[str]: ...
+
+    def stream(self) -> AsyncGenerator[Fact | None, None]:
+        """Yield all facts, then None, then each change. If it ends, a new stream is opened.
+
+        A fact is queued for the enforcer before the generator resumes.
+        """
+        ...
+
+    async def list_backends(self, service: str, protocol: str, port: int) -> list[tuple[str, int]]:
+        """Return the address and the port of each backend of a service's port. Raises MeshError."""
+        ...
+
+
+class Sources:
+    """The node's sources, which must be added before the feature ``policy`` starts."""
+
+    def __init__(self) -> None:
+        self.all: list[Source] = []
+        self.on_change: Signal[[], None] = Signal()
+
+    @property
+    def has_policies(self) -> bool:
+        return any(source.has_policies for source in self.all)
+
+    def add(self, source: Source) -> None:
+        if source not in self.all:
+            self.all.append(source)
+
+    def notify(self) -> None:
+        """Report that a source's ``has_policies`` has changed."""
+        self.on_change.emit()
+
+
+@asynccontextmanager
+async def provide_sources(_node: Node) -> AsyncIterator[Sources]:
+    """Create the node's `Sources`, as a resource shared between features."""
+    yield Sources()
 
 
 @asynccontextmanager

@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from functools import lru_cache
 
-from meshnet.features.attach.labels import SERVICE_LABELS
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.policy import model
+from meshnet.containers import selectors
+from meshnet.containers.labels import SERVICE_LABELS
+from meshnet.features.endpoints import Entry
 
 # The replicas of a service share most of their attributes, and the enforcer holds all workloads.
 _MAX_SHARED_VALUES = 4096
@@ -29,13 +29,15 @@ def build_attributes(entry: Entry, nickname: str, *, is_pod: bool) -> dict[str, 
     """Return the attributes of an endpoint on the host ``nickname``, omitting empty ones."""
     labels = dict(entry.labels)
     built_in = {
-        model.KIND: share_values("host" if entry.kind == "host" else "container"),
-        model.IS_POD: share_values("yes" if is_pod else "no"),
-        model.HOST: share_values(nickname.lower()),
-        model.NAME: tuple(name.lower() for name in entry.names),
-        model.NETWORK: share_values(entry.network),
-        model.PROJECT: share_values(entry.project, labels.get(model.PROJECT, "")),
-        model.SERVICE: share_values(*(labels.get(k, "") for k in (model.SERVICE, *SERVICE_LABELS))),
+        selectors.KIND: share_values("host" if entry.kind == "host" else "container"),
+        selectors.IS_POD: share_values("yes" if is_pod else "no"),
+        selectors.HOST: share_values(nickname.lower()),
+        selectors.NAME: tuple(name.lower() for name in entry.names),
+        selectors.NETWORK: share_values(entry.network),
+        selectors.PROJECT: share_values(entry.project, labels.get(selectors.PROJECT, "")),
+        selectors.SERVICE: share_values(
+            *(labels.get(k, "") for k in (selectors.SERVICE, *SERVICE_LABELS))
+        ),
     }
-    attributes = dict(build_attribute(model.LABEL_PREFIX, *label) for label in entry.labels)
+    attributes = dict(build_attribute(selectors.LABEL_PREFIX, *label) for label in entry.labels)
     return attributes | {key: values for key, values in built_in.items() if values}

@@ -13,7 +13,8 @@ from typing import Any
 
 from meshnet.aio.process.helper import HelperProcess
 from meshnet.aio.tasks import Tasks, iter_cooperatively
-from meshnet.features.policy.messages import CODEC, Denial, Request, Response, Started, Status
+from meshnet.features.policy import Denial
+from meshnet.features.policy.messages import CODEC, Request, Response, Started, Status
 
 
 class EnforcerConnection:

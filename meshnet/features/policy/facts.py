@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from typing import TypeVar
 
 from meshnet.aio.mesh import Mesh
-from meshnet.features.attach.ports import Port, Ports, Preview
-from meshnet.features.endpoints.table import EndpointTable, decode_slot
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
-from meshnet.features.policy import messages
-from meshnet.features.policy.messages import Fact, PortFact, SettingsFact
+from meshnet.features.attach import Port, Ports, Preview
+from meshnet.features.endpoints import EndpointTable, decode_slot
+from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.policy import Fact, messages
+from meshnet.features.policy.messages import PortFact, SettingsFact
 from meshnet.ids import PeerName
 
 K = TypeVar("K")

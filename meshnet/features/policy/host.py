@@ -9,12 +9,10 @@ from contextlib import AbstractContextManager
 
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
-from meshnet.features.firewall import provide_firewall
-from meshnet.features.firewall.service import FirewallService
+from meshnet.features.firewall import FirewallService, provide_firewall
 from meshnet.features.ipam import service_of
-from meshnet.features.policy import CHANNEL, FEATURE, PORT_GUARDS
+from meshnet.features.policy import CHANNEL, FEATURE, PORT_GUARDS, Sources
 from meshnet.features.policy.messages import SettingsFact
-from meshnet.features.policy.sources import Sources
 from meshnet.linux.attachments import list_bridge_attachments
 from meshnet.linux.bridge import has_dormant_ports, is_node_device
 from meshnet.linux.firewall.host_firewall import has_policy_tables

@@ -13,13 +13,19 @@ from meshnet.aio.tasks import preload_module, wait_first
 from meshnet.errors import TapError
 from meshnet.feature import Lazy, Node, Parts, bind_routes
 from meshnet.features.attach import provide_admission
-from meshnet.features.policy import CHANNEL, PORT_GUARDS, TOPIC, provide_policy
-from meshnet.features.policy.sources import Sources, provide_sources
+from meshnet.features.policy import (
+    CHANNEL,
+    PORT_GUARDS,
+    TOPIC,
+    Sources,
+    provide_policy,
+    provide_sources,
+)
 from meshnet.linux.bridge import has_dormant_ports
 from meshnet.linux.firewall.host_firewall import has_policy_tables
 
 if TYPE_CHECKING:
-    from meshnet.features.attach.ports import Ports
+    from meshnet.features.attach import Ports
 
 ROUTES = {
     ("GET", "/v1/policy"): Lazy("meshnet.features.policy.api:show_policies"),
@@ -96,7 +102,7 @@ async def _install_gate(node: Node) -> AsyncIterator[None]:
         if error := (await (await shared.start()).commit()).error:
             raise TapError(f"this host cannot apply the network policy: {error}")
 
-    (await node.shared(provide_admission).start()).hooks.append(admit)
+    (await node.shared(provide_admission).start()).add_hook(admit)
     yield
 
 

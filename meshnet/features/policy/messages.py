@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from meshnet.aio.process.messages import MessageCodec
+from meshnet.features.policy import Denial, Fact
 
-# The kinds of `Fact`, each with its key and its value.
+# The kinds of `Fact` that the node itself supplies, each with its key and its value.
 HOST = "host"
 """Peer name: nickname."""
 ENDPOINT = "endpoint"
@@ -21,14 +22,6 @@ NATIVE = "native"
 """A key of the channel ``policies``: its value, decoded as Latin-1."""
 SETTINGS = "settings"
 """An empty key: `SettingsFact`."""
-POD = "pod"
-"""The UID that the kubelet passes to CNI: `PodFact`. A finished or hostNetwork pod has none."""
-NAMESPACE = "namespace"
-"""Name: the labels, as pairs."""
-NODE = "node"
-"""Peer name: the IP addresses of that peer's Node."""
-NETWORK_POLICY = "network-policy"
-"""``NAMESPACE/NAME``: the object's ``spec``, as JSON text."""
 
 
 class PortFact(NamedTuple):
@@ -66,24 +59,6 @@ class SettingsFact(NamedTuple):
     has_guards: bool = False
     pod_prefix: str = ""
     unguarded_namespaces: tuple[str, ...] = ()
-
-
-class PodFact(NamedTuple):
-    """A pod. Each of its named ``ports`` is a name, a protocol in lower case, and a number."""
-
-    namespace: str
-    name: str
-    labels: tuple[tuple[str, str], ...] = ()
-    ports: tuple[tuple[str, str, int], ...] = ()
-    addresses: tuple[str, ...] = ()
-
-
-class Fact(NamedTuple):
-    """Something that the rules depend on has a new ``value``, or is deleted if that is None."""
-
-    kind: str
-    key: str
-    value: Any
 
 
 class Started(NamedTuple):
@@ -154,21 +129,6 @@ class Refusal(NamedTuple):
     policies: tuple[str, ...]
     packets: int = 0
     last_seen: float = 0.0
-
-
-class Denial(NamedTuple):
-    """Further ``packets`` of a flow that enforced ``policies`` have dropped on this host.
-
-    The enforcer sends it unsolicited. An end that is a workload has its overlay address. ``client``
-    is empty for a source outside the overlay.
-    """
-
-    client: str
-    server: str
-    protocol: str
-    port: int
-    policies: tuple[str, ...]
-    packets: int = 0
 
 
 CODEC = MessageCodec(Fact, Started, Reset, Request, Response, Status, Denial)

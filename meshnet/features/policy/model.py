@@ -7,28 +7,21 @@ policy for that direction selects it. It then allows only what some rule of thos
 from __future__ import annotations
 
 from collections.abc import Mapping
-from ipaddress import IPv4Address, ip_address
+from ipaddress import ip_address
 from typing import Literal, NamedTuple
 
+from meshnet.containers.selectors import (
+    IS_POD,
+    KIND,
+    NAME,
+    PortRange,
+)
 from meshnet.ids import Network
 
 Direction = Literal["ingress", "egress"]
 DIRECTIONS: tuple[Direction, ...] = ("ingress", "egress")
-PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
-"""The IP protocol numbers of the protocols that have ports."""
-MAX_PORT = 65535
-MASQUERADED_CLIENT = IPv4Address(0)
-"""As the source of a judged connection, an outside client that another host has masqueraded."""
 
-# The keys of `Workload.attributes`.
-KIND = "kind"
-"""``host`` or ``container``."""
-HOST, NAME, NETWORK, PROJECT, SERVICE = "host", "name", "network", "project", "service"
-"""The values of the first two are in lower case."""
-LABEL_PREFIX = "label:"
-"""Precedes the key of a replicated container label, so that no label can pose as another key."""
-IS_POD = "pod"
-"""``yes`` or ``no``. Only NetworkPolicy selects pods, and only native policies select the rest."""
+# The keys of `Workload.attributes` that only pods have. `containers.selectors` has the others.
 NAMESPACE = "namespace"
 POD_LABEL_PREFIX, NAMESPACE_LABEL_PREFIX = "pod:", "namespace:"
 """Precede the keys of the labels that the Kubernetes API has for a pod and for its namespace."""
@@ -163,14 +156,6 @@ class NodeSelector(NamedTuple):
 
 
 Peer = Selector | NodeSelector | Block
-
-
-class PortRange(NamedTuple):
-    """The ports from ``first`` to ``last`` inclusive, of one of the `PROTOCOLS`."""
-
-    protocol: str
-    first: int = 0
-    last: int = MAX_PORT
 
 
 class NamedPort(NamedTuple):

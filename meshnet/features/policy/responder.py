@@ -14,20 +14,20 @@ from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.rpc import Question
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.containers.selectors import MAX_PORT, PROTOCOLS
 from meshnet.errors import DeliveryError
 from meshnet.feature import Node
 from meshnet.features.ipam import service_of
-from meshnet.features.policy import provide_policy
-from meshnet.features.policy.model import MAX_PORT, PROTOCOLS, Direction, Verdict
+from meshnet.features.policy import provide_policy, provide_sources
+from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.reports import Action
-from meshnet.features.policy.sources import provide_sources
 from meshnet.ids import POLICIES, Address
 from meshnet.values import Value
 
 if TYPE_CHECKING:
     from meshnet.aio.mesh import Mesh
-    from meshnet.features.ipam.addresses import Addresses
+    from meshnet.features.ipam import Addresses
     from meshnet.features.policy.messages import Refusal, Status
 
 # Gossip usually delivers an update within this time. The client then asks again.

@@ -15,16 +15,15 @@ from meshnet.errors import TapError
 from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
 from meshnet.feature import Node
 from meshnet.features.attach import Admission, provide_admission, provide_ports
-from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
-from meshnet.features.endpoints.table import EndpointTable
-from meshnet.features.policy import PORT_GUARDS
+from meshnet.features.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints import EndpointTable
+from meshnet.features.policy import PORT_GUARDS, Denial, Fact, Source, Sources, provide_sources
 from meshnet.features.policy.connection import EnforcerConnection, run_enforcer
 from meshnet.features.policy.facts import FactReader
 from meshnet.features.policy.host import PolicyHost, open_host
-from meshnet.features.policy.messages import Denial, Fact, Refusal, Reset, SettingsFact, Status
+from meshnet.features.policy.messages import Refusal, Reset, SettingsFact, Status
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.native.records import GUARDS_KEY, list_label_keys
-from meshnet.features.policy.sources import Source, Sources, provide_sources
 from meshnet.ids import POLICIES, PeerName
 from meshnet.settings.core import STATE_DIR
 from meshnet.signals import Signal
@@ -279,7 +278,7 @@ class PolicyService:
     def _update_label_keys(self) -> None:
         known, values = self._label_keys, self.store.records.values()
         self._label_keys = {v: known[v] if v in known else list_label_keys(v) for v in values}
-        self._admission.is_enforcing = bool(self.store.records.keys() - {GUARDS_KEY})
+        self._admission.set_enforcing(bool(self.store.records.keys() - {GUARDS_KEY}))
         self._admission.set_label_keys(set().union(*self._label_keys.values()))
 
     async def _wait_until(self, condition: Callable[[], bool], what: str) -> None:

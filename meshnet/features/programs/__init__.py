@@ -2,7 +2,10 @@
 
 The program (`overlay`, `commands`) starts a *peer process* (`peer`), and calls it over a socket
 (`calls`). That process owns a private network namespace (`namespaces`), where it applies the mesh's
-services (`balancer`) and policies (`enforcer`). A node only removes departed programs (`reaper`).
+services and policies. A node only removes departed programs (`reaper`).
+
+- Offers: nothing to other features.
+- Needs: `dns`, `endpoints`, `ipam`, `policy`, `services`.
 """
 
 from __future__ import annotations

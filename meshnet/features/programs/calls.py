@@ -22,7 +22,7 @@ import attrs
 from meshnet.aio.config import MeshConfig, check_config
 from meshnet.aio.process.pidfd import open_pidfd
 from meshnet.errors import ConfigError, JoinError
-from meshnet.features.dns.hostnames import is_servable_name
+from meshnet.hostnames import is_servable_name
 from meshnet.wire.identity import psk_of_password
 
 # The default limit of a Unix datagram (net.core.wmem_default).

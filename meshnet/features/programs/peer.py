@@ -30,17 +30,14 @@ from meshnet.aio.net.sockets import compute_gso_max_bytes
 from meshnet.aio.tasks import wait_first, wait_readable
 from meshnet.errors import ConfigError, JoinError, MeshError, sole
 from meshnet.features.dns import PORT as DNS_PORT
-from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import PROGRAM_ID, Entry
-from meshnet.features.ipam import BOOK
-from meshnet.features.ipam.addresses import Addresses, parse_range
+from meshnet.features.dns import Resolver
+from meshnet.features.endpoints import PROGRAM_ID, Endpoints, Entry
+from meshnet.features.ipam import BOOK, Addresses, parse_range
+from meshnet.features.policy import ProgramEnforcer
 from meshnet.features.programs import calls, namespaces
-from meshnet.features.programs.balancer import ProgramBalancer
-from meshnet.features.programs.enforcer import ProgramEnforcer
 from meshnet.features.programs.namespaces import DEVICE
 from meshnet.features.programs.reaper import remove_departed_programs
-from meshnet.features.programs.resolver import Resolver
-from meshnet.features.services.library import Services
+from meshnet.features.services import ProgramBalancer, Services
 from meshnet.ids import (
     ENFORCES_POLICY,
     PEER_NAME_BYTES,
@@ -144,8 +141,8 @@ class PeerProcess:
         except ValueError as error:
             raise ConfigError(f"invalid labels: {error}") from None
         services = await enter(Services(endpoints, open_socket=self._open_socket))
-        balancer = await enter(ProgramBalancer(services, own, self._notify))
-        enforcer = await enter(ProgramEnforcer(addresses))
+        balancer = await enter(ProgramBalancer(services, DEVICE, own, self._notify))
+        enforcer = await enter(ProgramEnforcer(addresses, DEVICE))
         await enforcer.load()
         await balancer.apply_all()
         for address in own:

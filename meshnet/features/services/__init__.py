@@ -3,6 +3,10 @@
 `definitions` replicates the services and holds their VIPs, and `backends` publishes the state of
 this host's containers. The `directory` joins both for all hosts, and `balancer` writes it to the
 kernel.
+
+- Offers: `provide_services`, for the definitions and backends (`Services`); `provide_balancer`,
+  whose balancer counts rejected connections; and `ProgramBalancer`, for a mesh without a node.
+- Needs: `attach`, `dns`, `endpoints`, `fastpath`, `firewall`, `ipam`, `policy`, `workers`.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from meshnet.errors import DeliveryError
+from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.features.attach import provide_admission
 from meshnet.features.endpoints import endpoints_of
@@ -19,8 +24,13 @@ from meshnet.features.ipam import RANGE
 
 if TYPE_CHECKING:
     from meshnet.features.services.balancer.balancer import Balancer
-    from meshnet.features.services.library import Services
+    from meshnet.features.services.library import Services as Services
+    from meshnet.features.services.program import ProgramBalancer as ProgramBalancer
     from meshnet.settings.setting import Settings
+else:
+    __getattr__ = import_lazily(
+        __name__, {".library": ["Services"], ".program": ["ProgramBalancer"]}
+    )
 
 TOPIC = "meshnet.services"
 """The RPC topic on which a node reports whether it balances a service."""
@@ -62,7 +72,7 @@ async def provide_services(node: Node) -> AsyncIterator[Services]:
     from meshnet.aio.tasks import preload_module
 
     await preload_module("meshnet.features.services.library")
-    from meshnet.features.endpoints.catalog import get_catalog
+    from meshnet.features.endpoints import get_catalog
     from meshnet.features.services.balancer import has_tables
     from meshnet.features.services.library import Services
 

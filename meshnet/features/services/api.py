@@ -12,9 +12,7 @@ from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import DeliveryError, StateError
 from meshnet.feature import Node
 from meshnet.features.dns import DOMAIN
-from meshnet.features.endpoints import endpoints_of
-from meshnet.features.endpoints.catalog import ServiceSummary, get_catalog
-from meshnet.features.endpoints.service_lookup import match_services
+from meshnet.features.endpoints import ServiceSummary, endpoints_of, get_catalog, match_services
 from meshnet.features.services import (
     host_ports,
     hosts,

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-from meshnet.features.endpoints.entry import Entry, Membership
-from meshnet.features.endpoints.index import Slot
+from meshnet.features.endpoints import Entry, Membership, Slot
 from meshnet.features.services import model
 from meshnet.features.services.model import Backend, Service, ServiceId, ServicePort
 from meshnet.ids import Address, PeerName

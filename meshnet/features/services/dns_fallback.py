@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks
-from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints import get_catalog
 from meshnet.features.services.balancer.balancer import Balancer
 
 # Twice what a node waits for its first peer. Only a stalled balancer takes longer.

@@ -10,12 +10,18 @@ from typing import NoReturn, Protocol, Self
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
-from meshnet.features.dns.reachability import Reachability
-from meshnet.features.endpoints.catalog import BackendSummary, ServiceSummary, get_catalog
-from meshnet.features.endpoints.endpoints import CHANNEL, Endpoints
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.index import Slot
-from meshnet.features.endpoints.table import EndpointTable, decode_slot
+from meshnet.features.endpoints import (
+    CHANNEL,
+    BackendSummary,
+    Endpoints,
+    EndpointTable,
+    Entry,
+    Reachability,
+    ServiceSummary,
+    Slot,
+    decode_slot,
+    get_catalog,
+)
 from meshnet.features.services.directory import Directory
 from meshnet.features.services.model import Service, ServiceId
 from meshnet.ids import PeerName

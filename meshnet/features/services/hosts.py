@@ -24,7 +24,7 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.rpc import Question
 from meshnet.errors import DeliveryError
 from meshnet.feature import Node
-from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.endpoints import EndpointTable
 from meshnet.features.services import TOPIC, provide_balancer, provide_services
 from meshnet.features.services.definitions.records import Record, pack_record
 from meshnet.features.services.model import Service, ServiceId

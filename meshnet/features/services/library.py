@@ -12,10 +12,8 @@ import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Self
 
-from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import DECLARATION_PREFIX
-from meshnet.features.endpoints.service_lookup import match_services
+from meshnet.containers.labels import DECLARATION_PREFIX
+from meshnet.features.endpoints import Endpoints, get_catalog, match_services
 from meshnet.features.services import syntax
 from meshnet.features.services.backends.local import LocalBackends
 from meshnet.features.services.definitions.registry import Registry

@@ -20,7 +20,7 @@ from meshnet.ids import SERVICES
 from meshnet.linux.firewall.tables import Ruleset
 
 if TYPE_CHECKING:
-    from meshnet.features.endpoints.entry import Entry
+    from meshnet.features.endpoints import Entry
 
 _ROUTES = {
     ("GET", "/v1/services"): Lazy("meshnet.features.services.api:list_services"),
@@ -93,7 +93,7 @@ async def _work(node: Node) -> None:
 async def _serve_names(node: Node) -> None:
     """Have the DNS of a node without IPAM, which cannot balance, answer with the backends."""
     await node.mesh.wait_for_channel(*SERVICES)
-    from meshnet.features.endpoints.catalog import get_catalog
+    from meshnet.features.endpoints import get_catalog
     from meshnet.features.services.names import CatalogReader
 
     get_catalog(node.mesh).set_balancing(False)
@@ -104,7 +104,7 @@ async def _serve_names(node: Node) -> None:
 async def _wait_for_declaration(node: Node) -> None:
     """Wait until a local container has a label that declares a service."""
     endpoints = await node.shared(endpoints_of).started()
-    from meshnet.features.endpoints.entry import DECLARATION_PREFIX
+    from meshnet.containers.labels import DECLARATION_PREFIX
 
     changed: asyncio.Queue[str] = asyncio.Queue()
     for id_ in endpoints.ids():

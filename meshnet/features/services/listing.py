@@ -8,13 +8,10 @@ from ipaddress import ip_network
 from itertools import product
 
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.features.attach.labels import find_project
-from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.service_lookup import match_services
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
-from meshnet.features.policy.model import NAME
+from meshnet.containers.labels import find_project
+from meshnet.containers.selectors import NAME
+from meshnet.features.endpoints import Endpoints, Entry, get_catalog, match_services
+from meshnet.features.ipam import DOCKER_PREFIX
 from meshnet.features.services import model, reports, syntax
 from meshnet.features.services.backends.labels import find_intended_id, parse_declaration
 from meshnet.features.services.backends.matcher import Term, collect_facts, list_terms

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 from typing import Literal, NamedTuple
 
-from meshnet.features.endpoints import entry
+from meshnet.features.endpoints import READY as READY
 from meshnet.ids import Address, PeerName
 
 Protocol = Literal["tcp", "udp"]
@@ -92,8 +92,7 @@ class Service(NamedTuple):
         return self.vips[:1] + self.twins[:1]
 
 
-# The states that a backend's own host publishes. Any other value also means "not ready".
-READY = entry.READY
+# The states, besides `READY`, that a backend's own host publishes. Any other is not ready.
 STARTING = "starting"
 """The node's check or the runtime's has not passed yet."""
 UNHEALTHY = "unhealthy"

@@ -10,19 +10,16 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import Changes, RecordStore
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.events import ChannelChanged
-from meshnet.features.dns import names
-from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.ipam import BOOK
-from meshnet.features.ipam.owner_map import OwnerMap
-from meshnet.features.ipam.ownership import list_effective_ranges
-from meshnet.features.ipam.ranges import PAIRED_RANGES, Twins
+from meshnet.features import dns
+from meshnet.features.endpoints import get_catalog
+from meshnet.features.ipam import BOOK, PAIRED_RANGES, OwnerMap, Twins, list_effective_ranges
 from meshnet.features.services.definitions.index import RecordIndex
 from meshnet.features.services.follower import summarise_service
 from meshnet.features.services.model import Service, ServiceId
 from meshnet.ids import SERVICES, Network
 
 
-class Names(names.Names):
+class Names(dns.Names):
     """Adds and resolves mesh DNS names without opening a port, as an async context manager.
 
     It shares its records with the mesh's DNS servers, and resolves services as they do. Names are

@@ -10,11 +10,9 @@ import re
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address
 
-from meshnet.features.attach.address_spec import parse_address_spec
-from meshnet.features.dns.hostnames import check_not_loopback, is_valid_name
-from meshnet.features.policy.model import KIND, MAX_PORT
-from meshnet.features.policy.native import syntax as policy_syntax
-from meshnet.features.policy.native.syntax import Terms
+from meshnet.containers import selectors
+from meshnet.containers.address_spec import parse_address_spec
+from meshnet.containers.selectors import KIND, MAX_PORT, Terms
 from meshnet.features.services.model import (
     Definition,
     Protocol,
@@ -22,6 +20,7 @@ from meshnet.features.services.model import (
     ServiceId,
     ServicePort,
 )
+from meshnet.hostnames import check_not_loopback, is_valid_name
 from meshnet.ids import Address, Network
 
 Texts = str | Iterable[str]
@@ -191,7 +190,7 @@ def parse_selector(texts: Texts) -> Terms:
     given = list(_iter_limited("selectors", texts))
     for text in given:
         try:
-            for key, value in policy_syntax.parse_selector(text):
+            for key, value in selectors.parse_selector(text):
                 if terms.setdefault(key, value) != value:
                     raise ValueError("its key is repeated, but a backend must match all selectors")
                 if key == KIND:
@@ -202,7 +201,7 @@ def parse_selector(texts: Texts) -> Terms:
         raise ValueError(f"the selectors have {len(terms)} terms: use at most {MAX_TERMS}")
     if given and not terms:  # Without a term, the service's name would select the backends.
         return ((KIND, "container"),)
-    return policy_syntax.build_terms(terms.items())
+    return selectors.build_terms(terms.items())
 
 
 def parse_vip(text: str) -> Address | Network | None:
@@ -268,7 +267,7 @@ def format_published(published: Iterable[PublishedPort]) -> str:
 
 def format_selector(terms: Terms) -> str:
     """Format a selector. Without terms, the result is empty."""
-    return policy_syntax.format_selector(terms) if terms else ""
+    return selectors.format_selector(terms) if terms else ""
 
 
 def _append_protocol(text: str, protocol: Protocol) -> str:

@@ -1,14 +1,24 @@
-"""The status feature: read-only, unauthenticated HTTP pages for status, report and health."""
+"""The status feature: read-only, unauthenticated HTTP pages for status, report and health.
+
+- Offers: the setting `ADDRESS`, and `build_health_routes`.
+- Needs: no other feature.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from http import HTTPStatus
+from typing import TYPE_CHECKING
 
 from meshnet.feature import Feature, Node, Parts
+from meshnet.http.messages import Answer, Request, Routes
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting
+
+if TYPE_CHECKING:
+    from meshnet.aio.mesh import Mesh
 
 ADDRESS: Setting[tuple[str, int] | None] = Setting(
     "status-addr",
@@ -21,6 +31,17 @@ ADDRESS: Setting[tuple[str, int] | None] = Setting(
 )
 
 _log = logging.getLogger("meshnet")
+
+
+def build_health_routes(mesh: Mesh, is_ready: Callable[[], bool]) -> Routes:
+    """Build the route of the readiness check."""
+
+    async def healthz(_request: Request) -> Answer:
+        if mesh.is_ready and is_ready():
+            return Answer(b"ok\n")
+        return Answer(b"not ready\n", status=HTTPStatus.SERVICE_UNAVAILABLE)
+
+    return {("GET", "/healthz"): healthz}
 
 
 @asynccontextmanager

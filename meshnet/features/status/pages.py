@@ -4,22 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from http import HTTPStatus
 
 from meshnet.aio.mesh import Mesh
+from meshnet.features.status import build_health_routes
 from meshnet.http.messages import Answer, Request, Routes, as_json
 from meshnet.report import Report
-
-
-def build_health_routes(mesh: Mesh, is_ready: Callable[[], bool]) -> Routes:
-    """Build the route of the readiness check."""
-
-    async def healthz(_request: Request) -> Answer:
-        if mesh.is_ready and is_ready():
-            return Answer(b"ok\n")
-        return Answer(b"not ready\n", status=HTTPStatus.SERVICE_UNAVAILABLE)
-
-    return {("GET", "/healthz"): healthz}
 
 
 def build_status_routes(

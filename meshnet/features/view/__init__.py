@@ -4,6 +4,10 @@ Each node's `recorder` keeps a 15-minute `record` of its state (`facts`), its `f
 containers' `usage`, and the flows that `flow_meter` estimates from packet samples. While a page is
 open, the serving node's `collector` streams the records of all hosts to the `server` process, which
 builds the `model` for the `page`. The command in `flows` builds the same model.
+
+- Offers: `provide_failure_log`, for this host's failed connections; and the functions that read the
+  listening sockets of the host or a container.
+- Needs: `attach`, `dns`, `endpoints`, `ipam`, `kubernetes`, `policy`, `services`.
 """
 
 from __future__ import annotations
@@ -12,16 +16,36 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from meshnet.errors import ConfigError
+from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting, Settings
+from meshnet.values import Value
 from meshnet.wire.cursor import is_clean
 
 if TYPE_CHECKING:
     from meshnet.features.view.failure_log import FailureLog
+    from meshnet.features.view.usage.listeners import ListenerError as ListenerError
+    from meshnet.features.view.usage.listeners import (
+        read_container_listeners as read_container_listeners,
+    )
+    from meshnet.features.view.usage.listeners import read_listeners as read_listeners
+else:
+    __getattr__ = import_lazily(
+        __name__,
+        {".usage.listeners": ["ListenerError", "read_container_listeners", "read_listeners"]},
+    )
 
 MAX_LABELS = 32
 MAX_LABEL_CHARACTERS = 255
+
+
+class Listener(Value):
+    """A listening TCP socket, or a bound and unconnected UDP socket."""
+
+    protocol: str
+    address: str
+    port: int
 
 
 def _parse_label(text: str) -> tuple[tuple[str, str], ...]:

@@ -5,6 +5,7 @@ The first segment of a fact's key is its kind. Timestamps use the reporting node
 
 from __future__ import annotations
 
+from meshnet.features.view import Listener
 from meshnet.values import Value
 
 HOST = "host"
@@ -40,14 +41,6 @@ class Process(Value):
 
     name: str
     count: int = 1
-
-
-class Listener(Value):
-    """A listening TCP socket, or a bound and unconnected UDP socket."""
-
-    protocol: str
-    address: str
-    port: int
 
 
 class ContainerFact(Value):

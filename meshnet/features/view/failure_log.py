@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from meshnet.features.view.series import Series, SeriesTable, compute_step
@@ -49,6 +50,13 @@ class FailureLog(SeriesTable[Failure]):
         previous = self.rows.get(failure)
         [so_far] = (previous and previous.get(compute_step(now) + 1)) or [0.0]
         self.merge(failure, Series.build([so_far + count], now))
+
+    def iter_unanswered(self, since: float) -> Iterator[tuple[Failure, int, float]]:
+        """Yield each unanswered flow with its attempts after ``since`` and the time of the last."""
+        for failure, series in self.iter_updated_since(since):
+            if failure.outcome == UNANSWERED:
+                steps = series.get_range(compute_step(since) + 1, series.last).values()
+                yield failure, round(sum(value for (value,) in steps)), series.updated_at
 
     def merge(self, key: Failure, series: Series) -> None:
         """Append to the counts of a failure, and evict its client's oldest beyond the limit."""

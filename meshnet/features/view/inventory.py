@@ -16,8 +16,7 @@ from meshnet.aio.config import DEFAULT_PORT
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.feature import Node
 from meshnet.features.dns import DOMAIN
-from meshnet.features.endpoints import endpoints_of
-from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints import endpoints_of, get_catalog
 from meshnet.features.kubernetes import NODE_NAME, provide_service_watch
 from meshnet.features.view.facts import NETWORK, EndpointFact, Fact, NetworkFact, PeerFact
 from meshnet.features.view.record import Change, FactStore
@@ -26,7 +25,7 @@ from meshnet.settings.core import KEY_FILE, PASSWORD, PASSWORD_FILE
 from meshnet.settings.core import NETWORK as NETWORK_SETTING
 
 if TYPE_CHECKING:
-    from meshnet.features.endpoints.table import EndpointTable
+    from meshnet.features.endpoints import EndpointTable
     from meshnet.features.view.kubernetes_services import KubernetesServiceTracker
     from meshnet.features.view.services import ServiceTracker
 
@@ -166,7 +165,7 @@ def _build_endpoint_key(peer: str, slot: bytes) -> str:
 def _decode_endpoint(peer: str, slot: bytes | None) -> EndpointFact | None:
     if slot is None:
         return None
-    from meshnet.features.endpoints.table import decode_slot
+    from meshnet.features.endpoints import decode_slot
 
     if (entry := decode_slot(slot)) is None:
         return None

@@ -12,7 +12,7 @@ from meshnet.features.view.facts import Backend, ServiceFact, ServicePort
 from meshnet.features.view.record import FactStore
 
 if TYPE_CHECKING:
-    from meshnet.features.kubernetes.service_watch import ServiceWatch
+    from meshnet.features.kubernetes import ServiceWatch
 
 # The view opens without the Services if the API server takes longer. They follow as changes.
 _LIST_TIMEOUT_S = 2.0

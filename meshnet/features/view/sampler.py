@@ -14,7 +14,7 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
-from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints import get_catalog
 from meshnet.features.view import NO_SAMPLING
 from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.flow_meter import FlowMeter

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import ExitStack
 
 from meshnet.aio import clock
-from meshnet.features.endpoints.catalog import BackendSummary, ServiceCatalog, ServiceSummary
+from meshnet.features.endpoints import BackendSummary, ServiceCatalog, ServiceSummary
 from meshnet.features.view.facts import Backend, ServiceFact, ServicePort
 from meshnet.features.view.record import FactStore
 

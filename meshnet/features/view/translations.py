@@ -20,7 +20,7 @@ from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively, wait_readable
 from meshnet.errors import reason_of
 from meshnet.feature import Node
-from meshnet.features.endpoints.catalog import get_catalog
+from meshnet.features.endpoints import get_catalog
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.view.facts import TranslationFact
 from meshnet.features.view.record import MAX_FLOWS, Record

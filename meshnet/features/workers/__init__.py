@@ -1,4 +1,8 @@
-"""The workers feature: additional processes that forward frames (``--workers``)."""
+"""The workers feature: additional processes that forward frames (``--workers``).
+
+- Offers: the setting `WORKERS`.
+- Needs: no other feature.
+"""
 
 from __future__ import annotations
 

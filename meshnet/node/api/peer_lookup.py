@@ -31,8 +31,7 @@ def reject_local_peer(mesh: Mesh, query: str, remedy: str = "see `meshnet status
 def reject_service(mesh: Mesh, query: str) -> None:
     """Raise Refused if ``query`` is the name or VIP of a service, which has no peer of its own."""
     from meshnet.features.dns import DEFAULT_DOMAIN
-    from meshnet.features.endpoints.catalog import get_catalog
-    from meshnet.features.endpoints.service_lookup import format_service_name, match_services
+    from meshnet.features.endpoints import format_service_name, get_catalog, match_services
 
     services = get_catalog(mesh).services
     if keys := match_services(services, query.removesuffix(f".{DEFAULT_DOMAIN}")):

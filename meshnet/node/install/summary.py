@@ -12,9 +12,7 @@ from pathlib import Path
 from meshnet.aio.config import MeshConfig
 from meshnet.client import Client
 from meshnet.errors import ApiError
-from meshnet.features.ipam import RANGE
-from meshnet.features.ipam.ranges import DEFAULT_RANGES
-from meshnet.features.ipam.reserved_ids import HOST
+from meshnet.features.ipam import DEFAULT_RANGES, HOST, RANGE
 from meshnet.ids import Interface
 from meshnet.node.host.overlay_mtu import read_mtu_record
 from meshnet.node.install import paths

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from meshnet.client import Client
 from meshnet.errors import ApiError, MeshError, StateError
-from meshnet.features.ipam.reserved_ids import HOST
+from meshnet.features.ipam import HOST
 from meshnet.features.kubernetes.pod_layout import GRACE_PERIOD_S
 from meshnet.node.pod.init import Child, Init
 from meshnet.node.pod.paths import get_marker_path

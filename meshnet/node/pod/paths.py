@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from meshnet.features.cni.conflist import BIN_DIR, CONF_DIR
+from meshnet.features.cni import BIN_DIR, CONF_DIR
 from meshnet.features.kubernetes.pod_layout import POD_DIR, READY_FILE
 
 

@@ -9,10 +9,11 @@ import json
 from collections.abc import Callable, Iterator
 
 from fuzz.plan import Plan, pack_sized
-from meshnet.features.attach.plugin_common import AttachResult
+from meshnet.containers.plugin_common import AttachResult
 from meshnet.features.cni import protocol as cni
 from meshnet.features.cni.options import NetworkOptions
-from meshnet.features.endpoints.entry import Entry, pack_entry
+from meshnet.features.endpoints import Entry
+from meshnet.features.endpoints.entry import pack_entry
 
 COVERS = ("meshnet.features.cni.protocol", "meshnet.features.cni.options")
 

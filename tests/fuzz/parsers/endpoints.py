@@ -6,7 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_interface
 
-from meshnet.features.endpoints.entry import Entry, Membership, id_in, pack_entry, parse_entry
+from meshnet.features.endpoints import Entry, Membership
+from meshnet.features.endpoints.entry import id_in, pack_entry, parse_entry
 from meshnet.linux.attachments import Attachment, pack_alias, parse_alias
 from meshnet.wire.cursor import MalformedError
 

@@ -13,7 +13,7 @@ from meshnet.features.policy.native.toml_writer import format_entry
 
 COVERS = (
     "meshnet.features.policy.native.policy_file",
-    "meshnet.features.policy.native.syntax",
+    "meshnet.containers.selectors",
     "meshnet.features.policy.native.toml_lines",
 )
 

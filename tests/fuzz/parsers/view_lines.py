@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
+from meshnet.features.view import Listener
 from meshnet.features.view.codec import RecordEncoder, encode_line
-from meshnet.features.view.facts import AddressFact, ContainerFact, Listener
+from meshnet.features.view.facts import AddressFact, ContainerFact
 from meshnet.features.view.failure_log import OUTCOMES, Failure
 from meshnet.features.view.flow_meter import FlowCounter, FlowMeter
 from meshnet.features.view.model.deltas import DeltaEncoder, build_snapshot_at

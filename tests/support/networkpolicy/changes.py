@@ -8,10 +8,10 @@ from functools import partial
 from ipaddress import ip_address
 from random import Random
 
-from meshnet.features.attach.labels import POD_NAMESPACE, POD_UID
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.policy import messages
-from meshnet.features.policy.messages import Fact, PodFact, PortFact
+from meshnet.containers.labels import POD_NAMESPACE, POD_UID
+from meshnet.features.endpoints import Entry
+from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, NODE, POD, Fact, PodFact, messages
+from meshnet.features.policy.messages import PortFact
 from meshnet.features.policy.native.records import GUARDS_KEY
 from support.networkpolicy import generator
 from support.networkpolicy.cases import NODES
@@ -117,16 +117,16 @@ def _list_generators() -> dict[tuple[str, str], Callable[[Random], object]]:
     }
     found |= {(messages.NATIVE, name): _generate_native_policy for name in "abc"}
     for name in ("x/a", "x/b", "y/a", "y/b"):
-        found[messages.NETWORK_POLICY, name] = lambda rng: json.dumps(generator.generate_spec(rng))
-    found |= {(messages.NAMESPACE, name): _generate_labels for name in generator.NAMESPACES[:2]}
+        found[NETWORK_POLICY, name] = lambda rng: json.dumps(generator.generate_spec(rng))
+    found |= {(NAMESPACE, name): _generate_labels for name in generator.NAMESPACES[:2]}
     found |= {(messages.PORT, _IDS[n]): partial(_generate_port, n) for n in range(1, len(_IDS))}
     for node, peer in enumerate(PEERS.values(), 1):
         found[messages.HOST, peer] = lambda rng: rng.choice(("red", "blue"))
-        found[messages.NODE, peer] = lambda rng: tuple(rng.choice(list(NODES.values())).values())
+        found[NODE, peer] = lambda rng: tuple(rng.choice(list(NODES.values())).values())
         for slot in range(len(_IDS)):
             found[messages.ENDPOINT, f"{peer}/{slot:08x}"] = partial(_generate_endpoint, node, slot)
         for slot in _POD_SLOTS:
-            found[messages.POD, f"uid-{node}-{slot}"] = partial(_generate_pod, node, slot)
+            found[POD, f"uid-{node}-{slot}"] = partial(_generate_pod, node, slot)
     return found
 
 

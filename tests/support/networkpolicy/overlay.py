@@ -7,10 +7,11 @@ import json
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
-from meshnet.features.endpoints.entry import Entry, pack_entry
-from meshnet.features.policy import messages
-from meshnet.features.policy.messages import Fact, PodFact, PortFact, SettingsFact
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.features.endpoints import Entry
+from meshnet.features.endpoints.entry import pack_entry
+from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, NODE, POD, Fact, PodFact, messages
+from meshnet.features.policy.messages import PortFact, SettingsFact
 from meshnet.ids import PeerName
 from support.networkpolicy.cases import NODES, Object
 from support.networkpolicy.oracle import Cluster, is_allowed
@@ -59,10 +60,10 @@ def iter_facts(listing: Object, node: str) -> Iterator[Fact]:
     for number, item in enumerate(listing["items"], 1):
         metadata = item["metadata"]
         if item["kind"] == "Namespace":
-            yield Fact(messages.NAMESPACE, metadata["name"], tuple(metadata["labels"].items()))
+            yield Fact(NAMESPACE, metadata["name"], tuple(metadata["labels"].items()))
         elif item["kind"] == "NetworkPolicy":
             name = f"{metadata['namespace']}/{metadata['name']}"
-            yield Fact(messages.NETWORK_POLICY, name, json.dumps(item["spec"]))
+            yield Fact(NETWORK_POLICY, name, json.dumps(item["spec"]))
         elif item["kind"] == "Node":
             yield from iter_node_facts(metadata["name"])
         elif needs_sandbox(item):
@@ -78,7 +79,7 @@ def iter_node_facts(name: str) -> Iterator[Fact]:
     peer, underlay = PEERS[name], tuple(NODES[name].values())
     overlay = tuple(ip_address(OVERLAY_ADDRESSES[each]) for each in underlay)
     yield Fact(messages.HOST, peer, name)
-    yield Fact(messages.NODE, peer, underlay)
+    yield Fact(NODE, peer, underlay)
     yield Fact(messages.ENDPOINT, f"{peer}/{0:08x}", pack_slot(Entry("host", "host", b"", overlay)))
 
 
@@ -93,7 +94,7 @@ def iter_pod_facts(pod: Object, number: int, node: str) -> Iterator[Fact]:
         if "name" in port
     )
     namespace, name, labels = metadata["namespace"], metadata["name"], metadata["labels"]
-    yield Fact(messages.POD, uid, PodFact(namespace, name, tuple(labels.items()), ports, addresses))
+    yield Fact(POD, uid, PodFact(namespace, name, tuple(labels.items()), ports, addresses))
     identity = ((POD_NAME, name), (POD_NAMESPACE, namespace), (POD_UID, uid))
     id_, mac = f"{SETTINGS.pod_prefix}{number}/eth0", b"\2\0" + number.to_bytes(4)
     entry = Entry(id_, "container", mac, tuple(map(ip_address, addresses)), labels=identity)

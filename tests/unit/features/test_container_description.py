@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshnet.features.attach.labels import ContainerDescription, describe_container, infer_project
+from meshnet.containers.labels import ContainerDescription, describe_container, infer_project
 
 
 def describe(state=None, host_config=None, **config):

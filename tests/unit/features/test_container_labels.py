@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.features.attach.labels import extract_image_and_labels, may_be_truncated, select_labels
+from meshnet.containers.labels import extract_image_and_labels, may_be_truncated, select_labels
 
 NEEDED = (
     "com.docker.compose.service",

@@ -9,14 +9,15 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from meshnet.aio.tasks import Tasks
-from meshnet.features.attach import Admission, watcher
-from meshnet.features.attach.docker_client import DockerApi, parse_container
+from meshnet.containers import watcher
+from meshnet.containers.docker_client import DockerApi, parse_container
+from meshnet.features.attach import Admission
 from meshnet.features.docker import lease_collector, metadata
 from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.metadata import MetadataUpdater
 from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
 from meshnet.features.docker.network_driver import get_port_name
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 
 ADDRESSES = {
     name: f"10.32.0.{number}"

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from meshnet.containers import container_dns
+from meshnet.containers.labels import ContainerDescription
+from meshnet.containers.targets import Target
 from meshnet.errors import ConfigError
-from meshnet.features.attach import container_dns
-from meshnet.features.attach.labels import ContainerDescription
-from meshnet.features.attach.targets import Target
 
 ADDRESSES = ["fd00::7/64", "10.32.0.7/12"]
 MESH = ["10.32.0.7", "fd00::7"]

@@ -11,7 +11,7 @@ from meshnet.features.kubernetes.api.records import (
     KubernetesPod,
     parse_pod,
 )
-from meshnet.features.policy.messages import NETWORK_POLICY, POD, PodFact
+from meshnet.features.policy import NETWORK_POLICY, POD, PodFact
 from support.kubernetes_objects import make_pod
 
 WEB = KubernetesPod("shop", "web", "uid-1")

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry
 from meshnet.features.kubernetes.api.records import parse_pod
 from meshnet.features.kubernetes.pods import describe_pod
 from support.kubernetes_objects import make_pod

@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.errors import ConfigError
-from meshnet.features.attach.labels import (
+from meshnet.containers.labels import (
     POD_NAME,
     POD_NAMESPACE,
     POD_UID,
@@ -18,7 +17,9 @@ from meshnet.features.attach.labels import (
     PROJECT_LABELS,
     find_project,
 )
-from meshnet.features.endpoints.entry import Entry, pack_entry, parse_entry
+from meshnet.errors import ConfigError
+from meshnet.features.endpoints import Entry
+from meshnet.features.endpoints.entry import pack_entry, parse_entry
 from meshnet.features.kubernetes import API_SERVER, FEATURE, NODE_NAME
 from meshnet.features.kubernetes.api import messages
 from meshnet.features.kubernetes.api.config import find_server_url, read_credential

@@ -2,7 +2,7 @@
 
 import json
 
-from meshnet.features.attach import plugin_launcher
+from meshnet.containers import plugin_launcher
 from meshnet.features.netavark import FEATURE, commands
 
 

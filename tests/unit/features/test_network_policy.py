@@ -7,15 +7,17 @@ from ipaddress import ip_network
 
 import pytest
 
+from meshnet.containers import selectors
+from meshnet.containers.selectors import PortRange
 from meshnet.features.policy import model
 from meshnet.features.policy.engine.network_policy import translate_policy
-from meshnet.features.policy.model import Block, PortRange, Workload
+from meshnet.features.policy.model import Block, Workload
 
 VALID_RULE = {"ports": [{"port": 80}]}
 
 
 def make_pod(namespace):
-    return Workload("pod", {model.IS_POD: ("yes",), model.NAMESPACE: (namespace,)}, ())
+    return Workload("pod", {selectors.IS_POD: ("yes",), model.NAMESPACE: (namespace,)}, ())
 
 
 @pytest.mark.parametrize(

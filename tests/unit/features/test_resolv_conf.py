@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from meshnet.containers import container_dns, targets
+from meshnet.containers.targets import Target
 from meshnet.errors import ConfigError
-from meshnet.features.attach import container_dns, targets
-from meshnet.features.attach.targets import Target
 from meshnet.linux.resolv_conf import ResolverConfig, parse_resolver, read_system_servers
 
 FILES = [

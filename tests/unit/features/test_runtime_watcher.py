@@ -13,13 +13,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from meshnet.aio.tasks import Tasks
+from meshnet.containers import watcher as watcher_module
+from meshnet.containers.run_states import RunStates
 from meshnet.errors import StateError
 from meshnet.features.attach import Admission, runtimes
-from meshnet.features.attach import watcher as watcher_module
 from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.store import AttachmentStore, AttachRequest
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.run_states import RunStates
+from meshnet.features.endpoints import Entry
 
 CONTAINER = "ab" * 32
 LOCAL_ADDRESS = ip_address("172.18.0.2")

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from meshnet.crdt.dots import Origin
-from meshnet.features.endpoints import stopped
-from meshnet.features.endpoints.entry import Entry
+from meshnet.features.endpoints import Entry, stopped
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from meshnet.features.view.facts import Listener, Process
+from meshnet.features.view import Listener
+from meshnet.features.view.facts import Process
 from meshnet.features.view.usage.damping import MAX_PROCESS_NAMES, OTHER_PROCESSES, ContentsDamper
 
 WEB = Listener("tcp", "0.0.0.0", 50051)

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshnet.features.view import Listener
 from meshnet.features.view.codec import RecordEncoder
 from meshnet.features.view.facts import (
     Backend,
     ContainerFact,
-    Listener,
     ServiceFact,
     ServicePort,
     TranslationFact,

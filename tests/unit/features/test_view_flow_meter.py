@@ -4,7 +4,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from meshnet.features.endpoints.catalog import ServiceCatalog
+from meshnet.features.endpoints import ServiceCatalog
 from meshnet.features.view.flow_meter import MAX_CACHE_ENTRIES, FlowCounter, FlowMeter
 from meshnet.features.view.packets.rates import Plan
 from meshnet.features.view.packets.segment import Segment

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshnet.features.attach.labels import POD_NAMESPACE, POD_UID, POD_WORKLOAD
+from meshnet.containers.labels import POD_NAMESPACE, POD_UID, POD_WORKLOAD
 from meshnet.features.view.model.selectors import compile_selectors
 from meshnet.features.view.model.services import Services
 from support.view_records import FakeCluster

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshnet.features.attach.labels import POD_NAMESPACE, POD_UID
+from meshnet.containers.labels import POD_NAMESPACE, POD_UID
 from meshnet.features.view.facts import ServiceFact
 from meshnet.features.view.model.cluster_state import INVENTORY
 from support.view_records import FakeCluster

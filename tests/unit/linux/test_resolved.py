@@ -7,8 +7,8 @@ from ipaddress import ip_address
 import pytest
 
 from meshnet.errors import TapError
+from meshnet.features.dns import BindAddress
 from meshnet.features.dns.service import HostResolver
-from meshnet.features.dns.sockets import BindAddress
 from meshnet.linux import resolved
 
 LISTEN_ADDRESSES = [BindAddress(ip_address("10.32.0.1"), 53)]

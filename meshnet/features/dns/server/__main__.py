@@ -20,13 +20,13 @@ import uvloop
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.dns import DEFAULT_DOMAIN, PORT, WELL_KNOWN_ADDRESS
-from meshnet.features.dns.hostnames import split_labels
 from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.listener import Listener
 from meshnet.features.dns.server.local_clients import LocalClients
 from meshnet.features.dns.server.lookups import INTERVAL_S, LookupTracker
 from meshnet.features.dns.server.zone import Tally, Zone
+from meshnet.hostnames import split_labels
 from meshnet.ids import join_host_port
 from meshnet.linux.resolv_conf import read_resolver
 

@@ -12,7 +12,6 @@ from functools import partial
 from ipaddress import ip_address, ip_network
 
 from meshnet.features.dns import PORT
-from meshnet.features.dns.hostnames import Labels
 from meshnet.features.dns.server.messages import (
     ID_BYTES,
     MAX_TCP_BYTES,
@@ -31,6 +30,7 @@ from meshnet.features.dns.server.messages import (
 )
 from meshnet.features.dns.server.tcp import frame_message, read_message
 from meshnet.features.dns.server.upstreams import Server, Upstreams
+from meshnet.hostnames import Labels
 from meshnet.ids import Network
 from meshnet.linux.resolv_conf import (
     RESOLVED_STUBS,

@@ -14,7 +14,6 @@ from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
-from meshnet.features.dns.hostnames import MAX_NAME_CHARACTERS, Labels
 from meshnet.features.dns.server.messages import (
     AAAA,
     HEADER_BYTES,
@@ -29,6 +28,7 @@ from meshnet.features.dns.server.messages import (
     is_truncated,
     parse_question,
 )
+from meshnet.hostnames import MAX_NAME_CHARACTERS, Labels
 
 INTERVAL_S = 0.5
 """How often `LookupTracker.collect` must be called."""

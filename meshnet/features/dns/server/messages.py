@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from meshnet.features.dns.hostnames import Labels
+from meshnet.hostnames import Labels
 
 A, NS, SOA, PTR, TXT, AAAA, SRV, OPT = 1, 2, 6, 12, 16, 28, 33, 41
 IXFR, AXFR, ANY = 251, 252, 255

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from meshnet.features.dns.hostnames import Labels
+from meshnet.hostnames import Labels
 from meshnet.ids import join_host_port
 from meshnet.troubles import Trouble
 from meshnet.values import Mutable

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from meshnet.features.dns.hostnames import Labels, split_labels
 from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.records import MESH_WIDE, Scope
 from meshnet.features.dns.server.messages import (
@@ -44,6 +43,7 @@ from meshnet.features.dns.server.messages import (
     parse_reverse_name,
 )
 from meshnet.features.dns.service_table import Target, parse_derived_name
+from meshnet.hostnames import Labels, split_labels
 
 Tally = tuple[str, str]
 """The (query type, result) labels of a counter; docs/reference/dns.md lists them."""

@@ -18,7 +18,7 @@ from meshnet.features.kubernetes.api.records import (
     KubernetesNetworkPolicy,
     KubernetesPod,
 )
-from meshnet.features.policy.messages import NAMESPACE, NETWORK_POLICY, POD, Fact, PodFact
+from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, POD, Fact, PodFact
 
 # The node decodes and forwards a batch of this size in about a millisecond.
 BATCH_BYTES = 8 * 1024

@@ -10,22 +10,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import Tasks
+from meshnet.containers.labels import POD_UID
 from meshnet.crdt.lww import LwwMap
 from meshnet.feature import Node
 from meshnet.features.attach import provide_admission
-from meshnet.features.attach.labels import POD_UID
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.kubernetes import NO_NETWORK_POLICY, UNGUARDED_NAMESPACES, provide_cluster
 from meshnet.features.kubernetes.membership.roster import map_node_addresses, parse_members
 from meshnet.features.kubernetes.membership.service import CHANNEL
 from meshnet.features.kubernetes.policy.admission import PodAdmission
 from meshnet.features.kubernetes.policy.marker import read_marker, write_marker
 from meshnet.features.kubernetes.policy.source import NodeAddresses, PolicySource
-from meshnet.features.policy.sources import provide_sources
+from meshnet.features.policy import provide_sources
 from meshnet.settings.core import STATE_DIR
 
 if TYPE_CHECKING:
-    from meshnet.features.attach.ports import Ports
+    from meshnet.features.attach import Ports
 
 
 @contextlib.asynccontextmanager
@@ -54,7 +54,7 @@ async def provide_source(node: Node) -> AsyncIterator[PolicySource]:
     )
     sources.add(source)
     if is_enabled:  # The policy's own hook then puts the facts in force.
-        admission.hooks.insert(0, partial(_admit_port, PodAdmission(cluster, source)))
+        admission.add_hook(partial(_admit_port, PodAdmission(cluster, source)), is_first=True)
     tasks = Tasks("kubernetes")
     tasks.spawn(_maintain_marker(source, state_dir))
     try:

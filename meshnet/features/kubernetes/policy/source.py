@@ -11,14 +11,14 @@ from typing import Any
 from attrs import Factory, define
 
 from meshnet.aio import clock
-from meshnet.features.attach.plugin_common import InterfaceKey
-from meshnet.features.cni.conflist import DEFAULT_NETWORK
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.containers.plugin_common import InterfaceKey
+from meshnet.features.cni import DEFAULT_NETWORK
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.kubernetes.api import messages
 from meshnet.features.kubernetes.api.messages import NETWORK_POLICIES, WatchStatus
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.policy.backends import fetch_backends
-from meshnet.features.policy.messages import NAMESPACE, NODE, Fact
+from meshnet.features.policy import NAMESPACE, NODE, Fact
 
 NodeAddresses = Mapping[str, tuple[str, ...]]
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from ipaddress import ip_address
 
+from meshnet.features.policy import Denial
 from meshnet.features.policy.engine.engine import PolicyEngine
-from meshnet.features.policy.messages import Denial, Refusal
+from meshnet.features.policy.messages import Refusal
 from meshnet.ids import Address
 
 MAX_DENIALS = 256

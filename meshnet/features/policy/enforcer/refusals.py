@@ -16,13 +16,14 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
+from meshnet.containers.selectors import PROTOCOLS
 from meshnet.errors import MeshError
 from meshnet.features.policy.enforcer.denials import DenialBuffer
 from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.engine.proxies import find_container_port
 from meshnet.features.policy.messages import Refusal
-from meshnet.features.policy.model import DIRECTIONS, PROTOCOLS, Direction
+from meshnet.features.policy.model import DIRECTIONS, Direction
 from meshnet.features.policy.native.records import describe_workload
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import ModelWriter

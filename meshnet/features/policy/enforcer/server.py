@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from meshnet.features.policy import Fact
 from meshnet.features.policy.enforcer.enforcer import MAINTENANCE_INTERVAL_S, Enforcer
 from meshnet.features.policy.enforcer.refusals import RefusalLog
 from meshnet.features.policy.enforcer.secondary_ports import POLL_INTERVAL_S, SecondaryPortFinder
 from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.messages import (
     CODEC,
-    Fact,
     Request,
     Reset,
     Response,

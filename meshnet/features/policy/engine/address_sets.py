@@ -9,15 +9,9 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import count
 
+from meshnet.containers.selectors import PROTOCOLS
 from meshnet.features.policy.engine.index import AnySelector, SelectorIndex, WorkloadIndex
-from meshnet.features.policy.model import (
-    PROTOCOLS,
-    NamedPort,
-    Requirement,
-    Selector,
-    Workload,
-    build_selector,
-)
+from meshnet.features.policy.model import NamedPort, Requirement, Selector, Workload, build_selector
 from meshnet.linux.firewall.incremental.model import SetType, TableModel
 
 Source = AnySelector | NamedPort

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-from meshnet.features.policy import messages, model
+from meshnet.features.policy import NETWORK_POLICY, messages, model
 from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.compiler import Compiler
 from meshnet.features.policy.engine.inventory import Inventory
@@ -49,12 +49,12 @@ class PolicyEngine:
             self._put_settings(SettingsFact(*value))
         elif kind == messages.NATIVE and key == GUARDS_KEY:
             self._guards = Guards() if value is None else parse_guards(value.encode("latin-1"))
-        elif kind in (messages.NATIVE, messages.NETWORK_POLICY) and value is None:
+        elif kind in (messages.NATIVE, NETWORK_POLICY) and value is None:
             self._policies.pop(key, None)
             self.compiler.put_policies(key, ())
         elif kind == messages.NATIVE:
             self._put_policies(key, *parse_policies(key, value.encode("latin-1")))
-        elif kind == messages.NETWORK_POLICY:
+        elif kind == NETWORK_POLICY:
             self._put_policies(key, *translate_policy(key, value))
         else:
             self.inventory.handle_fact(kind, key, value)

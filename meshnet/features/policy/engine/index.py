@@ -8,13 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from meshnet.containers import selectors
 from meshnet.features.policy import model
 from meshnet.features.policy.model import NodeSelector, Requirement, Selector, Workload
 
 AnySelector = Selector | NodeSelector
 
 # Many workloads share the values of these keys, the last one most of all.
-_COMMON_KEYS = (model.NAMESPACE, model.PROJECT, model.NETWORK, model.HOST, model.KIND, model.IS_POD)
+_COMMON_KEYS = (
+    model.NAMESPACE,
+    selectors.PROJECT,
+    selectors.NETWORK,
+    selectors.HOST,
+    selectors.KIND,
+    selectors.IS_POD,
+)
 
 
 def _find_anchor(selector: AnySelector) -> tuple[str, Collection[str]] | None:
@@ -23,7 +31,7 @@ def _find_anchor(selector: AnySelector) -> tuple[str, Collection[str]] | None:
         return commonness, each.key, sorted(each.values or ())
 
     if isinstance(selector, NodeSelector):
-        return model.KIND, ("host",)
+        return selectors.KIND, ("host",)
     listing = (r for r in selector.requirements if r.values is not None and not r.is_negated)
     anchor = min(listing, key=rank, default=None)
     return (anchor.key, anchor.values or ()) if anchor is not None else None

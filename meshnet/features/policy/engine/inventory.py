@@ -10,17 +10,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Any, NamedTuple, TypeVar
 
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
-from meshnet.features.endpoints.entry import PROGRAM_ID, Entry
-from meshnet.features.endpoints.table import decode_slot
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PORT_ID_PREFIX
-from meshnet.features.policy import messages, model
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.features import policy
+from meshnet.features.endpoints import PROGRAM_ID, Entry, decode_slot
+from meshnet.features.ipam import DOCKER_PREFIX, PORT_ID_PREFIX
+from meshnet.features.policy import PodFact, messages, model
 from meshnet.features.policy.attributes import (
     build_attribute,
     build_attributes,
     share_values,
 )
-from meshnet.features.policy.messages import PodFact, PortFact
+from meshnet.features.policy.messages import PortFact
 from meshnet.features.policy.model import (
     BridgePort,
     NamedPort,
@@ -86,12 +86,12 @@ class Inventory:
             case messages.HOST:
                 _store(self._nicknames, key, value)
                 self._changed_hosts.add(key)
-            case messages.NODE:
+            case policy.NODE:
                 _store(self._underlay, key, value and _pack_addresses(value))
                 self._changed_hosts.add(key)
-            case messages.POD:
+            case policy.POD:
                 self._put_pod(key, value and PodFact(*value))
-            case messages.NAMESPACE:
+            case policy.NAMESPACE:
                 prefix = model.NAMESPACE_LABEL_PREFIX
                 labels = dict(build_attribute(prefix, *label) for label in value or ())
                 _store(self._namespaces, key, None if value is None else labels)

@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import ip_network
 from typing import Any
 
+from meshnet.containers import selectors
+from meshnet.containers.selectors import PortRange
 from meshnet.features.policy import model
 from meshnet.features.policy.model import (
     Block,
@@ -19,7 +21,6 @@ from meshnet.features.policy.model import (
     NodeSelector,
     Peer,
     Policy,
-    PortRange,
     Requirement,
     Rule,
     Selector,
@@ -104,7 +105,7 @@ def _translate_pods(peer: _Object, namespace: str) -> Selector:
     else:
         requirements.append(Requirement(model.NAMESPACE))
         requirements += _translate_selector(namespaces, model.NAMESPACE_LABEL_PREFIX)
-    return build_selector(*requirements, **{model.IS_POD: "yes"})
+    return build_selector(*requirements, **{selectors.IS_POD: "yes"})
 
 
 def _translate_selector(selector: _Object, prefix: str) -> Iterator[Requirement]:
@@ -124,14 +125,14 @@ def _translate_selector(selector: _Object, prefix: str) -> Iterator[Requirement]
 def _translate_port(entry: _Object) -> PortRange | NamedPort:
     _check_fields(entry, ("protocol", "port", "endPort"))
     protocol, port = (entry.get("protocol") or "TCP").lower(), entry.get("port")
-    if protocol not in model.PROTOCOLS:
+    if protocol not in selectors.PROTOCOLS:
         raise ValueError(f"unknown protocol {protocol}")
     if port is None:
         return PortRange(protocol)
     if isinstance(port, str):
         return NamedPort(protocol, port)
     ports = PortRange(protocol, int(port), int(entry.get("endPort") or port))
-    if not 0 <= ports.first <= ports.last <= model.MAX_PORT:
+    if not 0 <= ports.first <= ports.last <= selectors.MAX_PORT:
         raise ValueError(f"invalid port range {ports}")
     return ports
 

@@ -11,16 +11,9 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from typing import NamedTuple
 
+from meshnet.containers.selectors import PortRange
 from meshnet.features.policy.engine.address_sets import VERSIONS, pack_service
-from meshnet.features.policy.model import (
-    Block,
-    Peer,
-    Policy,
-    PortRange,
-    Rule,
-    Workload,
-    build_selector,
-)
+from meshnet.features.policy.model import Block, Peer, Policy, Rule, Workload, build_selector
 
 
 class ProxyClients(NamedTuple):

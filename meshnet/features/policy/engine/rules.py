@@ -15,20 +15,17 @@ from ipaddress import collapse_addresses
 from itertools import groupby, product
 from operator import attrgetter
 
+from meshnet.containers.selectors import IS_POD, KIND, MAX_PORT, PortRange
 from meshnet.features.dns import PORT as DNS_PORT
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.policy.engine.address_sets import AddressSets, Source
 from meshnet.features.policy.model import (
     DIRECTIONS,
-    IS_POD,
-    KIND,
-    MAX_PORT,
     Block,
     Direction,
     NamedPort,
     Peer,
     Policy,
-    PortRange,
     Rule,
     Selector,
     Workload,

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from meshnet.containers.selectors import KIND, PortRange
 from meshnet.features.dns import PORT as DNS_PORT
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
+from meshnet.features.policy import MASQUERADED_CLIENT
 from meshnet.features.policy.engine.address_sets import AddressSets, pack_service
 from meshnet.features.policy.engine.compiler import Compiler, Subject
 from meshnet.features.policy.model import (
-    KIND,
-    MASQUERADED_CLIENT,
     Block,
     Direction,
     NamedPort,
     Peer,
-    PortRange,
     Reason,
     Verdict,
     Workload,

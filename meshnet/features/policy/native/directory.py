@@ -10,15 +10,15 @@ from difflib import get_close_matches
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from meshnet.containers import selectors
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
+from meshnet.containers.selectors import Terms, format_selector, parse_selector
 from meshnet.errors import PolicyError
-from meshnet.features.attach.labels import POD_NAME, POD_NAMESPACE, POD_UID
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
-from meshnet.features.policy import model
+from meshnet.features.endpoints import Entry
+from meshnet.features.ipam import PLUGIN_PREFIXES, PORT_ID_PREFIX
 from meshnet.features.policy.attributes import build_attributes
 from meshnet.features.policy.native.reports import MatchReport
 from meshnet.features.policy.native.specs import compile_selector
-from meshnet.features.policy.native.syntax import Terms, format_selector, parse_selector
 from meshnet.ids import Address, PeerName
 
 # Enough to recognise a group, on one line.
@@ -86,7 +86,7 @@ class Directory:
     def find_similar(self, terms: Terms) -> str:
         """Return a service or project that resembles an unknown one in ``terms``, or ""."""
         for key, value in terms:
-            if key in (model.SERVICE, model.PROJECT) and (key, value) not in self._index:
+            if key in (selectors.SERVICE, selectors.PROJECT) and (key, value) not in self._index:
                 known = [each for its_key, each in self._index if its_key == key]
                 if close := get_close_matches(value.lower(), known, 1):
                     return format_selector(((key, close[0]),))
@@ -125,11 +125,11 @@ class Directory:
 
     def _match_name(self, name: str) -> set[int]:
         if "/" in name:
-            keys = (model.LABEL_PREFIX + POD_NAMESPACE, model.LABEL_PREFIX + POD_NAME)
+            keys = (selectors.LABEL_PREFIX + POD_NAMESPACE, selectors.LABEL_PREFIX + POD_NAME)
             return self._match(tuple(zip(keys, name.lower().split("/", 1), strict=True)))
-        hosts = self._match(((model.KIND, "host"), (model.HOST, name.lower())))
-        named = self._match(((model.NAME, name.lower()),))
-        containers = named or self._match(((model.SERVICE, name),))
+        hosts = self._match(((selectors.KIND, "host"), (selectors.HOST, name.lower())))
+        named = self._match(((selectors.NAME, name.lower()),))
+        containers = named or self._match(((selectors.SERVICE, name),))
         if hosts and containers:
             remedy = f"write kind=host,host={name} or {'name' if named else 'service'}={name}"
             raise PolicyError(f"{name!r} names both a host and a container: {remedy}")

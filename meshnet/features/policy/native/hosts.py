@@ -16,7 +16,7 @@ from meshnet.aio.json_codec import load_message, pack_message, read_message
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import RecordStore
 from meshnet.errors import DeliveryError
-from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.endpoints import EndpointTable
 from meshnet.features.policy import TOPIC
 from meshnet.features.policy.native.reports import HostReport, HostState
 from meshnet.features.policy.native.rpc import ConfirmRequest, ConfirmResponse, RefusalsResponse

@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from itertools import chain, product
 from typing import NamedTuple
 
+from meshnet.containers.selectors import parse_ports
 from meshnet.errors import DeliveryError, PolicyError
 from meshnet.features.policy.model import DIRECTIONS, Direction
 from meshnet.features.policy.native.directory import Directory, Member
@@ -23,7 +24,6 @@ from meshnet.features.policy.native.rpc import (
     JudgeRequest,
     JudgeResponse,
 )
-from meshnet.features.policy.native.syntax import parse_ports
 from meshnet.ids import PeerName
 
 _EXPLANATIONS = {

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any, NamedTuple
 
+from meshnet.containers.selectors import BUILT_IN_KEYS, LABEL_PREFIX, Terms, format_selector
 from meshnet.errors import PolicyError
-from meshnet.features.policy.model import LABEL_PREFIX
 from meshnet.features.policy.native import records
 from meshnet.features.policy.native.directory import Directory
 from meshnet.features.policy.native.policy_file import MAX_FILE_BYTES, MAX_POLICIES, PolicyFile
@@ -22,7 +22,6 @@ from meshnet.features.policy.native.specs import (
     PolicySpec,
     build_table,
 )
-from meshnet.features.policy.native.syntax import BUILT_IN_KEYS, Terms, format_selector
 from meshnet.features.policy.native.toml_writer import format_entry
 
 _GUARDS_COME_ON = (

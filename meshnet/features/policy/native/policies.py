@@ -17,10 +17,10 @@ from meshnet.aio.host_calls import (
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.containers.selectors import Terms, format_selector, is_address_like
 from meshnet.errors import PolicyError
-from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
-from meshnet.features.endpoints.table import EndpointTable
-from meshnet.features.endpoints.workloads import iter_workloads
+from meshnet.features.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints import EndpointTable, iter_workloads
 from meshnet.features.policy.native import plan, refusals
 from meshnet.features.policy.native.directory import Directory, Member, summarise_names
 from meshnet.features.policy.native.hosts import Failure, Hosts
@@ -42,7 +42,6 @@ from meshnet.features.policy.native.rpc import BackendsRequest, Call, SubjectsRe
 from meshnet.features.policy.native.service_backends import resolve_backends
 from meshnet.features.policy.native.specs import GUARDS, UNGUARDED, build_table
 from meshnet.features.policy.native.suggestions import Suggester
-from meshnet.features.policy.native.syntax import Terms, format_selector, is_address_like
 from meshnet.ids import POLICIES, PeerName
 
 DEFAULT_TIMEOUT_S = 20.0

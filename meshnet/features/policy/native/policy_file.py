@@ -9,11 +9,11 @@ from collections.abc import Callable, Collection
 from difflib import get_close_matches
 from typing import Any, NamedTuple, TypeVar
 
+from meshnet.containers import selectors
+from meshnet.containers.labels import is_publishable
+from meshnet.containers.selectors import PortRange, Terms
 from meshnet.errors import PolicyError
-from meshnet.features.attach.labels import is_publishable
-from meshnet.features.policy import model
-from meshnet.features.policy.model import Direction, PortRange
-from meshnet.features.policy.native import syntax
+from meshnet.features.policy.model import Direction
 from meshnet.features.policy.native.records import MAX_RECORD_BYTES, pack_guards, pack_policy
 from meshnet.features.policy.native.specs import (
     GUARDS,
@@ -25,7 +25,6 @@ from meshnet.features.policy.native.specs import (
     RuleSpec,
     is_trusted,
 )
-from meshnet.features.policy.native.syntax import Terms
 from meshnet.features.policy.native.toml_lines import KeyPath, find_excessive_line, find_line
 from meshnet.features.policy.native.toml_writer import format_key
 
@@ -137,17 +136,17 @@ def _read_unguarded(value: object) -> tuple[Terms, ...]:
     if not isinstance(value, list):
         cause = f'{UNGUARDED} must be a list of selectors, such as ["name=router"]'
         raise _InvalidValueError((UNGUARDED,), cause)
-    selectors = []
+    parsed = []
     for index, text in enumerate(value):
         terms = _read_subjects((UNGUARDED, index), text)
-        if (model.KIND, "host") in terms:
+        if (selectors.KIND, "host") in terms:
             raise _InvalidValueError((UNGUARDED, index), "a host has no port guard; remove it")
         if not is_trusted(terms):
             cause = f"an image can set any label, so add name=, host= or network= to {text!r}"
             raise _InvalidValueError((UNGUARDED, index), f"{UNGUARDED}: {cause}")
-        selectors.append(terms)
-    _check_size((UNGUARDED,), pack_guards(GuardsSpec(False, tuple(selectors))), "use broader ones")
-    return tuple(dict.fromkeys(selectors))
+        parsed.append(terms)
+    _check_size((UNGUARDED,), pack_guards(GuardsSpec(False, tuple(parsed))), "use broader ones")
+    return tuple(dict.fromkeys(parsed))
 
 
 def is_valid_name(name: str) -> bool:
@@ -169,7 +168,7 @@ def _read_policy(name: str, table: object) -> PolicySpec:
         raise _InvalidValueError((name,), f"invalid policy name {name!r}: expected {expected}")
     _check_keys((name,), table, _POLICY_KEYS)
     if "select" not in table:
-        example = f'select = "service=db", or "{syntax.ALL_CONTAINERS}" for all containers'
+        example = f'select = "service=db", or "{selectors.ALL_CONTAINERS}" for all containers'
         raise _InvalidValueError((name,), f"the policy {name!r} selects nothing; add {example}")
     select = _read_subjects((name, "select"), table["select"])
     rules = {
@@ -186,8 +185,8 @@ def _read_policy(name: str, table: object) -> PolicySpec:
 
 
 def _read_subjects(path: KeyPath, value: object) -> Terms:
-    terms = _read_string(path, value, "selector", syntax.parse_selector)
-    if (model.IS_POD, "yes") in terms:
+    terms = _read_string(path, value, "selector", selectors.parse_selector)
+    if (selectors.IS_POD, "yes") in terms:
         raise _InvalidValueError(path, "a pod cannot be a subject; use a Kubernetes NetworkPolicy")
     return terms
 
@@ -207,7 +206,7 @@ def _read_rules(path: KeyPath, direction: Direction, value: object) -> tuple[Rul
             cause = f"{peer_key} must be one string; write one rule for each peer"
             raise _InvalidValueError((*path, index, peer_key), cause)
         if peer is not None:
-            peer = _read_string((*path, index, peer_key), peer, "peer", syntax.parse_peer)
+            peer = _read_string((*path, index, peer_key), peer, "peer", selectors.parse_peer)
         if ports is not None:
             ports = _read_ports((*path, index, "ports"), ports)
         rules.append(RuleSpec(peer, ports))
@@ -223,7 +222,7 @@ def _read_ports(path: KeyPath, value: object) -> tuple[PortRange, ...]:
 
 
 def _read_port(path: KeyPath, value: object) -> PortRange:
-    return _read_string(path, str(value), "port", syntax.parse_ports)
+    return _read_string(path, str(value), "port", selectors.parse_ports)
 
 
 def _read_string(path: KeyPath, value: object, what: str, parse: Callable[[str], T]) -> T:

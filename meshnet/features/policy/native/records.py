@@ -14,9 +14,9 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from meshnet.features.policy import model
+from meshnet.containers import selectors
+from meshnet.containers.selectors import Terms
 from meshnet.features.policy.model import Direction, Guards, Policy, Workload
-from meshnet.features.policy.native import syntax
 from meshnet.features.policy.native.specs import (
     PEER_KEYS,
     RULES_KEYS,
@@ -27,7 +27,6 @@ from meshnet.features.policy.native.specs import (
     compile_selector,
     is_trusted,
 )
-from meshnet.features.policy.native.syntax import Terms
 
 GUARDS_KEY = "/guards"
 """The key of the port guards' record. A policy's name cannot contain a slash."""
@@ -50,7 +49,7 @@ def _build_rule_fields(direction: Direction, rule: RuleSpec) -> dict[str, object
     if (peer := rule.peer) is not None:
         fields[PEER_KEYS[direction]] = dict(peer) if isinstance(peer, tuple) else str(peer)
     if rule.ports is not None:
-        fields["ports"] = list(map(syntax.format_ports, rule.ports))
+        fields["ports"] = list(map(selectors.format_ports, rule.ports))
     return fields
 
 
@@ -90,13 +89,13 @@ def parse_policy_spec(value: bytes) -> tuple[PolicySpec | None, bool]:
         parsed = [_parse_rule(direction, r) for r in listed] if isinstance(listed, list) else [None]
         rules[direction] = tuple(rule for rule in parsed if rule is not None and is_exact)
         is_understood &= None not in parsed
-    return PolicySpec(syntax.build_terms(known.items()), rules, is_audit is True), is_understood
+    return PolicySpec(selectors.build_terms(known.items()), rules, is_audit is True), is_understood
 
 
 def _parse_terms(fields: object) -> Terms | None:
     if isinstance(fields, dict) and all(isinstance(value, str) for value in fields.values()):
         with suppress(ValueError):
-            return syntax.build_terms(fields.items())
+            return selectors.build_terms(fields.items())
     return None
 
 
@@ -106,9 +105,9 @@ def _parse_rule(direction: Direction, fields: object) -> RuleSpec | None:
         return None
     peer, ports = fields.get(peer_key), fields.get("ports")
     try:
-        peer = syntax.parse_network(peer) if isinstance(peer, str) else _parse_terms(peer)
+        peer = selectors.parse_network(peer) if isinstance(peer, str) else _parse_terms(peer)
         is_list = isinstance(ports, list) and all(isinstance(each, str) for each in ports)
-        ports = tuple(map(syntax.parse_ports, ports or ())) if is_list else None
+        ports = tuple(map(selectors.parse_ports, ports or ())) if is_list else None
     except ValueError:
         return None
     if (peer is None and peer_key in fields) or (not ports and "ports" in fields):
@@ -120,8 +119,8 @@ def parse_guards_spec(value: bytes) -> GuardsSpec:
     """Decode the settings of the port guards, omitting the exemptions that are not valid."""
     fields = _load(value)
     listed = fields.get("unguarded")
-    selectors = filter(None, map(_parse_terms, listed if isinstance(listed, list) else ()))
-    return GuardsSpec(bool(fields.get("guards")), tuple(filter(is_trusted, selectors)))
+    parsed = filter(None, map(_parse_terms, listed if isinstance(listed, list) else ()))
+    return GuardsSpec(bool(fields.get("guards")), tuple(filter(is_trusted, parsed)))
 
 
 def parse_policies(name: str, value: bytes) -> tuple[tuple[Policy, ...], bool]:
@@ -139,13 +138,15 @@ def parse_guards(value: bytes) -> Guards:
 def list_label_keys(value: bytes) -> set[str]:
     """Return the keys of the container labels that the selectors of any record depend on."""
     if (spec := parse_policy_spec(value)[0]) is None:
-        selectors = parse_guards_spec(value).unguarded
+        used = parse_guards_spec(value).unguarded
     else:
-        selectors = (spec.select, *(terms for _, terms in spec.iter_peer_selectors()))
-    keys = {key for terms in selectors for key, _ in terms}
-    labels = {k.removeprefix(model.LABEL_PREFIX) for k in keys if k not in syntax.BUILT_IN_KEYS}
+        used = (spec.select, *(terms for _, terms in spec.iter_peer_selectors()))
+    keys = {key for terms in used for key, _ in terms}
+    labels = {
+        k.removeprefix(selectors.LABEL_PREFIX) for k in keys if k not in selectors.BUILT_IN_KEYS
+    }
     # These two attributes also take their values from the labels of the same name.
-    return labels | (keys & {model.SERVICE, model.PROJECT})
+    return labels | (keys & {selectors.SERVICE, selectors.PROJECT})
 
 
 def describe_workload(workload: Workload) -> str:
@@ -153,12 +154,12 @@ def describe_workload(workload: Workload) -> str:
     attributes = workload.attributes
     keys: tuple[str, ...]
     if workload.is_host:
-        keys = model.HOST, model.KIND
-    elif model.SERVICE in attributes:
-        keys = model.SERVICE, model.PROJECT
+        keys = selectors.HOST, selectors.KIND
+    elif selectors.SERVICE in attributes:
+        keys = selectors.SERVICE, selectors.PROJECT
     else:
-        keys = (model.NAME,)
+        keys = (selectors.NAME,)
     if workload.is_pod or keys[0] not in attributes:
         return ""
     terms = _parse_terms({key: attributes[key][0] for key in keys if key in attributes})
-    return syntax.format_selector(terms) if terms else ""
+    return selectors.format_selector(terms) if terms else ""

@@ -11,13 +11,13 @@ from typing import cast, get_args
 
 from meshnet.aio.json_codec import list_fields, read_message
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.containers.selectors import is_address_like, parse_network, parse_ports
 from meshnet.errors import PolicyError
 from meshnet.features.policy.native import rpc
 from meshnet.features.policy.native.directory import Directory
 from meshnet.features.policy.native.hosts import Failure, Hosts
 from meshnet.features.policy.native.reports import Action, RefusalReport, RefusalsReport
 from meshnet.features.policy.native.rpc import RefusalRow, RefusalsRequest, RefusalsResponse
-from meshnet.features.policy.native.syntax import is_address_like, parse_network, parse_ports
 from meshnet.ids import Network, PeerName
 
 # About 3 MiB of JSON.

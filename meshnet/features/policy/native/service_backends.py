@@ -9,10 +9,13 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import PolicyError
 from meshnet.features.dns import DEFAULT_DOMAIN
-from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.endpoints.entry import READY
-from meshnet.features.endpoints.service_lookup import format_service_name, match_services
-from meshnet.features.endpoints.table import EndpointTable
+from meshnet.features.endpoints import (
+    READY,
+    EndpointTable,
+    format_service_name,
+    get_catalog,
+    match_services,
+)
 from meshnet.features.policy.native.directory import Member
 
 # Limits the length of an error.

@@ -5,9 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from meshnet.containers import selectors
+from meshnet.containers.selectors import (
+    PortRange,
+    Terms,
+    format_peer,
+    format_ports,
+    format_selector,
+)
 from meshnet.features.policy import model
-from meshnet.features.policy.model import Direction, PortRange
-from meshnet.features.policy.native.syntax import Terms, format_peer, format_ports, format_selector
+from meshnet.features.policy.model import Direction
 from meshnet.features.policy.native.toml_writer import format_value
 from meshnet.ids import Network
 
@@ -18,7 +25,7 @@ PEER_KEYS: dict[Direction, str] = {"ingress": "from", "egress": "to"}
 GUARDS, UNGUARDED = "guards", "unguarded"
 """The top-level keys of a policy file that are not policies."""
 # An image can carry any label, including those that set a container's service and project.
-TRUSTED_KEYS = (model.NAME, model.HOST, model.NETWORK)
+TRUSTED_KEYS = (selectors.NAME, selectors.HOST, selectors.NETWORK)
 """The selector keys whose values only the operator of a container controls."""
 
 
@@ -61,9 +68,9 @@ def is_trusted(terms: Terms) -> bool:
 
 def compile_selector(terms: Terms, *, is_subject: bool = False) -> model.Selector:
     """Translate a selector for the engine. A subject is never a pod."""
-    required = [*({model.KIND: "container"} | dict(terms)).items()]
+    required = [*({selectors.KIND: "container"} | dict(terms)).items()]
     if is_subject:
-        required.append((model.IS_POD, "no"))
+        required.append((selectors.IS_POD, "no"))
     return model.build_selector(*(model.Requirement(k, frozenset([v])) for k, v in required))
 
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import count, groupby
 from typing import TypeGuard
 
-from meshnet.features.policy import model
-from meshnet.features.policy.model import DIRECTIONS, PROTOCOLS, Direction, PortRange
-from meshnet.features.policy.native import syntax
+from meshnet.containers import selectors
+from meshnet.containers.selectors import PROTOCOLS, PortRange, Terms
+from meshnet.features.policy.model import DIRECTIONS, Direction
 from meshnet.features.policy.native.listing import join_blocks
 from meshnet.features.policy.native.plan import Stored
 from meshnet.features.policy.native.policy_file import MAX_POLICIES, is_valid_name
@@ -27,7 +27,6 @@ from meshnet.features.policy.native.specs import (
     RuleSpec,
     build_table,
 )
-from meshnet.features.policy.native.syntax import Terms
 from meshnet.features.policy.native.toml_writer import format_comment, format_entry
 from meshnet.ids import Network
 
@@ -51,7 +50,7 @@ class Suggester:
         count_subjects: Callable[[Terms], int],
         ipam_ranges: Iterable[str] = (),
     ) -> None:
-        self._ipam_ranges = list(map(syntax.parse_network, ipam_ranges))
+        self._ipam_ranges = list(map(selectors.parse_network, ipam_ranges))
         self._stored = stored
         self._count_subjects = count_subjects
         self._specs = {n: s for n, s in stored.specs.items() if n not in stored.not_understood}
@@ -74,7 +73,7 @@ class Suggester:
         destination = flow["destination_selector"], flow["destination"]
         subject, peer = (destination, source) if direction == "ingress" else (source, destination)
         try:
-            self._add(flow, direction, subject[0], syntax.parse_peer(peer[0] or peer[1]))
+            self._add(flow, direction, subject[0], selectors.parse_peer(peer[0] or peer[1]))
         except ValueError as error:
             ends = " -> ".join(selector or address for selector, address in (source, destination))
             self._warnings[f"no rule for {ends}: {error}"] = None
@@ -95,11 +94,11 @@ class Suggester:
             _allows(r, peer, *port) for n in names for r in self._specs[n].rules[direction]
         ):
             return  # The policies have changed since the flow was recorded.
-        if port[0] not in PROTOCOLS or not 0 < port[1] <= model.MAX_PORT:
+        if port[0] not in PROTOCOLS or not 0 < port[1] <= selectors.MAX_PORT:
             raise ValueError(f"only a rule without ports allows the protocol {port[0]}")
         if _is_address(peer) and any(peer.network_address in each for each in self._ipam_ranges):
             raise ValueError("IPAM can give that address to another container; write a selector")
-        target = self._choose_policy(names, syntax.parse_selector(subject) if subject else ())
+        target = self._choose_policy(names, selectors.parse_selector(subject) if subject else ())
         self._concerned.add(target)
         self._ports[target, direction, peer].add(port)
         if flow["action"] == "refused":
@@ -127,9 +126,13 @@ class Suggester:
 
     def _is_specific(self, select: Terms, subject: Terms) -> bool:
         keys = dict(select).keys()
-        if model.SERVICE in keys or model.NAME in keys or keys >= {model.KIND, model.HOST}:
+        if (
+            selectors.SERVICE in keys
+            or selectors.NAME in keys
+            or keys >= {selectors.KIND, selectors.HOST}
+        ):
             return True
-        has_label = bool(keys - set(syntax.BUILT_IN_KEYS))
+        has_label = bool(keys - set(selectors.BUILT_IN_KEYS))
         count_subjects = self._count_subjects
         return has_label and count_subjects(select) == count_subjects(_narrow(select, subject))
 
@@ -220,11 +223,11 @@ def _is_address(peer: _Peer) -> TypeGuard[Network]:
 
 def _describe_peer(peer: _Peer) -> str:
     """Format a peer. Any peer sorts first, so that its rule makes the narrower ones redundant."""
-    return "(any)" if peer is None else syntax.format_peer(peer)
+    return "(any)" if peer is None else selectors.format_peer(peer)
 
 
 def _narrow(select: Terms, subject: Terms) -> Terms:
-    return syntax.build_terms((dict(subject) | dict(select)).items())
+    return selectors.build_terms((dict(subject) | dict(select)).items())
 
 
 def _allows(rule: RuleSpec, peer: _Peer, protocol: str, port: int) -> bool:
@@ -232,7 +235,7 @@ def _allows(rule: RuleSpec, peer: _Peer, protocol: str, port: int) -> bool:
     if rule.ports and not any(p == protocol and low <= port <= high for p, low, high in rule.ports):
         return False
     if isinstance(rule.peer, tuple) and isinstance(peer, tuple):
-        is_same_kind = dict(rule.peer).get(model.KIND) == dict(peer).get(model.KIND)
+        is_same_kind = dict(rule.peer).get(selectors.KIND) == dict(peer).get(selectors.KIND)
         return is_same_kind and set(rule.peer) <= set(peer)
     if isinstance(rule.peer, tuple) or not _is_address(peer):
         return rule.peer is None

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.errors import MeshError, reason_of
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.services.backends.expiry import ExpiryGuard
 from meshnet.features.services.backends.labels import Declaration, parse_declaration
 from meshnet.features.services.backends.planner import Candidate, Plan, Planner

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Container
 
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX
+from meshnet.features.endpoints import Endpoints
+from meshnet.features.ipam import DOCKER_PREFIX
 from meshnet.features.services.backends.labels import find_intended_id, parse_declaration
 from meshnet.features.services.model import ServiceId
 from meshnet.ids import SUPPORTS_SERVICES

@@ -9,10 +9,9 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from meshnet.aio.shield import wait_shielded
-from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.status import SHORT_ID_CHARACTERS, ContainerStatus
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.containers.labels import SHORT_ID_CHARACTERS
+from meshnet.features.endpoints import ContainerStatus, Endpoints, Entry
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.ports import JournalPort, StatePort
 
 _MAX_NAMED = 4

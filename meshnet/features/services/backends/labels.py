@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from meshnet.features.attach.labels import UNPUBLISHABLE, Labels, find_project
-from meshnet.features.endpoints.entry import DECLARATION_PREFIX, Entry, find_declared_name
-from meshnet.features.ipam.reserved_ids import DOCKER_PREFIX, PLUGIN_PREFIXES
+from meshnet.containers.labels import DECLARATION_PREFIX, UNPUBLISHABLE, Labels, find_project
+from meshnet.features.endpoints import Entry, find_declared_name
+from meshnet.features.ipam import DOCKER_PREFIX, PLUGIN_PREFIXES
 from meshnet.features.services import syntax
 from meshnet.features.services.model import Definition, ServiceId
 

@@ -15,9 +15,8 @@ import attrs
 
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.errors import StateError
-from meshnet.features.endpoints.entry import Entry, Membership
-from meshnet.features.endpoints.status import ContainerStatus
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.endpoints import ContainerStatus, Entry, Membership
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.services.backends import barrier
 from meshnet.features.services.backends.declarer import Declarer
 from meshnet.features.services.backends.drains import DrainStore, find_records

@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Hashable, Iterable
 from typing import TypeVar
 
-from meshnet.features.attach.labels import POD_UID, find_project
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES
-from meshnet.features.policy.attributes import build_attributes
-from meshnet.features.policy.model import LABEL_PREFIX, NAME
+from meshnet.containers.labels import POD_UID, find_project
+from meshnet.containers.selectors import LABEL_PREFIX, NAME
+from meshnet.features.endpoints import Entry
+from meshnet.features.ipam import PLUGIN_PREFIXES
+from meshnet.features.policy import build_attributes
 from meshnet.features.services.model import Definition, ServiceId
 
 T = TypeVar("T", bound=Hashable)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints import Endpoints
 from meshnet.features.services.directory import Directory
 from meshnet.features.services.model import Definition, Service, ServiceId
 from meshnet.ids import Address, Network

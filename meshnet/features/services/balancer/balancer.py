@@ -15,7 +15,7 @@ from meshnet.errors import MeshError, TapError, reason_of
 from meshnet.events import ChannelChanged, PeerRemoved
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
-from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints import CHANNEL as ENDPOINTS
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.policy import provide_policy
 from meshnet.features.services.balancer import has_tables, published, rules

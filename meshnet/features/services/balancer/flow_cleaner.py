@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.features.endpoints.endpoints import Endpoints
+from meshnet.features.endpoints import Endpoints
 from meshnet.features.services.balancer.compiler import Compiler
 from meshnet.features.services.balancer.flows import FlowJudge, Invalidation, Verdict
 from meshnet.ids import PeerName

@@ -7,9 +7,9 @@ import contextlib
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from meshnet.features.attach.ports import Port, Ports
-from meshnet.features.firewall.service import FirewallService
-from meshnet.features.ipam.reserved_ids import PORT_ID_PREFIX
+from meshnet.features.attach import Port, Ports
+from meshnet.features.firewall import FirewallService
+from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.ids import Interface
 from meshnet.linux import kernel, links
 from meshnet.linux.firewall import forwarding

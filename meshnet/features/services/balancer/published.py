@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import StateError
-from meshnet.features.endpoints.endpoints import Endpoints
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.host_entry import HOST_ID, publish_taken_ports
-from meshnet.features.policy.model import MASQUERADED_CLIENT
+from meshnet.features.endpoints import HOST_ID, Endpoints, Entry, publish_taken_ports
+from meshnet.features.policy import MASQUERADED_CLIENT
 from meshnet.features.services.balancer import rules
 from meshnet.features.services.balancer.compiler import Publication, pack_port
 from meshnet.features.services.model import PublishedPort
@@ -24,8 +22,8 @@ from meshnet.linux.sock_diag import Listener
 from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
-    from meshnet.features.attach.ports import Ports
-    from meshnet.features.policy.service import PolicyService
+    from meshnet.features.attach import Ports
+    from meshnet.features.policy import PolicyService
 
 
 class PortConflicts:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Generic, TypeVar
 
-from meshnet.features.endpoints.index import Slot
+from meshnet.features.endpoints import Slot
 from meshnet.features.services.definitions.records import Record, parse_key, parse_record
 from meshnet.features.services.model import Definition, PublishedPort, ServiceId
 from meshnet.features.services.syntax import is_overlapping

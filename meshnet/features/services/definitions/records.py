@@ -9,8 +9,8 @@ from collections.abc import Callable
 from ipaddress import IPv4Address, ip_address, ip_network
 from typing import NamedTuple, TypeVar
 
+from meshnet.containers.selectors import MAX_PORT
 from meshnet.crdt.base import MAX_VALUE_BYTES
-from meshnet.features.policy.model import MAX_PORT
 from meshnet.features.services.model import (
     Definition,
     Protocol,

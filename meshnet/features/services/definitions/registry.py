@@ -15,12 +15,8 @@ from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import ConfigError, DeliveryError
 from meshnet.events import ChannelChanged, PeerReachable, PeerRelayed
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.index import Slot
-from meshnet.features.ipam import BOOK
-from meshnet.features.ipam.addresses import Addresses
-from meshnet.features.ipam.allocator import AddressInUse
-from meshnet.features.ipam.reserved_ids import SERVICE_PREFIX
+from meshnet.features.endpoints import Entry, Slot
+from meshnet.features.ipam import BOOK, SERVICE_PREFIX, Addresses, AddressInUse
 from meshnet.features.services.definitions.index import RecordIndex
 from meshnet.features.services.definitions.records import (
     Record,

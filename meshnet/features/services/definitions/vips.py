@@ -16,8 +16,7 @@ from typing import NoReturn
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import MeshError
-from meshnet.features.ipam.addresses import Addresses
-from meshnet.features.ipam.reserved_ids import SERVICE_PREFIX, is_service
+from meshnet.features.ipam import SERVICE_PREFIX, Addresses, is_service
 from meshnet.features.services.definitions.index import RecordIndex
 from meshnet.features.services.definitions.records import Record, format_key
 from meshnet.features.services.model import ServiceId

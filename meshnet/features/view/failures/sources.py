@@ -19,7 +19,7 @@ from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.signals import Signal
 
 if TYPE_CHECKING:
-    from meshnet.features.policy.messages import Denial
+    from meshnet.features.policy import Denial
 
 P = ParamSpec("P")
 

@@ -37,7 +37,7 @@ def _convert_window(_context: object, _option: object, text: str) -> float:
 
 
 def _convert_port(_context: object, _option: object, text: str | None) -> tuple[str, range | None]:
-    from meshnet.features.policy.native.syntax import parse_ports
+    from meshnet.containers.selectors import parse_ports
 
     if text is None or (text := text.lower()) in ("tcp", "udp", "icmp", "dns"):
         return text or "", None

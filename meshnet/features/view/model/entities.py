@@ -10,13 +10,7 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple, TypeVar
 
-from meshnet.features.attach.labels import (
-    POD_NAME,
-    POD_NAMESPACE,
-    POD_UID,
-    POD_WORKLOAD,
-    SERVICE_LABELS,
-)
+from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD, SERVICE_LABELS
 from meshnet.features.view.codec import RecordReplica
 from meshnet.features.view.facts import (
     HOST,

@@ -18,7 +18,8 @@ from functools import cached_property
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from meshnet.features.view.facts import ContainerFact, Listener
+from meshnet.features.view import Listener
+from meshnet.features.view.facts import ContainerFact
 from meshnet.features.view.failure_log import DENIED, LOOKUP, NO_BACKEND, REFUSED
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.model.entities import (

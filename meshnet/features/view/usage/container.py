@@ -7,7 +7,8 @@ import math
 from collections import Counter
 
 from meshnet.errors import reason_of
-from meshnet.features.view.facts import ContainerFact, Listener
+from meshnet.features.view import Listener
+from meshnet.features.view.facts import ContainerFact
 from meshnet.features.view.usage.damping import OTHER_PROCESSES, ContentsDamper
 from meshnet.features.view.usage.listeners import (
     ListenerError,

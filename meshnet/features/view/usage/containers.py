@@ -11,11 +11,10 @@ from pathlib import Path
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
+from meshnet.containers.labels import POD_UID
 from meshnet.feature import Node
-from meshnet.features.attach import provide_runtime_watcher
-from meshnet.features.attach.labels import POD_UID
-from meshnet.features.attach.ports import Ports
-from meshnet.features.ipam.reserved_ids import PLUGIN_PREFIXES, PORT_ID_PREFIX
+from meshnet.features.attach import Ports, provide_runtime_watcher
+from meshnet.features.ipam import PLUGIN_PREFIXES, PORT_ID_PREFIX
 from meshnet.features.kubernetes import provide_cluster
 from meshnet.features.view.failure_log import REFUSED
 from meshnet.features.view.record import Record

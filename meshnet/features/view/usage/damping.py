@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from meshnet.features.view.facts import Listener, Process
+from meshnet.features.view import Listener
+from meshnet.features.view.facts import Process
 
 MAX_PROCESS_NAMES = 24
 OTHER_PROCESSES = "(other processes)"

@@ -10,7 +10,7 @@ from itertools import islice, takewhile
 from pathlib import Path
 
 from meshnet.errors import reason_of
-from meshnet.features.view.facts import Listener
+from meshnet.features.view import Listener
 from meshnet.linux.containers.processes import Process, ProcessTable
 from meshnet.linux.containers.pseudo_files import HOST_PROC_DIR, find_number, read_file
 

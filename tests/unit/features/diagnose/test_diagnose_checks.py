@@ -13,8 +13,8 @@ from meshnet.features.diagnose.model import (
     parse_destination,
 )
 from meshnet.features.diagnose.rpc import EndpointState, HostState, PathState, Unanswered
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.view.facts import Listener
+from meshnet.features.endpoints import Entry
+from meshnet.features.view import Listener
 from meshnet.ids import PeerName
 
 

@@ -6,10 +6,11 @@ from ipaddress import ip_address
 
 import pytest
 
+from meshnet.features.policy import Denial
 from meshnet.features.policy.enforcer import denials
 from meshnet.features.policy.enforcer.denials import DenialBuffer
 from meshnet.features.policy.engine.engine import PolicyEngine
-from meshnet.features.policy.messages import Denial, Refusal
+from meshnet.features.policy.messages import Refusal
 from meshnet.features.policy.model import Workload
 from support.networkpolicy.changes import PEER
 from support.networkpolicy.overlay import SETTINGS

@@ -8,8 +8,8 @@ from ipaddress import ip_network
 
 import pytest
 
+from meshnet.containers.selectors import PortRange, parse_selector
 from meshnet.errors import PolicyError
-from meshnet.features.policy.model import PortRange
 from meshnet.features.policy.native.policy_file import (
     MAX_FILE_BYTES,
     MAX_POLICIES,
@@ -17,7 +17,6 @@ from meshnet.features.policy.native.policy_file import (
     parse_file,
 )
 from meshnet.features.policy.native.specs import PolicySpec, RuleSpec
-from meshnet.features.policy.native.syntax import parse_selector
 from support.pages import page
 
 TEXT = """\

@@ -2,10 +2,11 @@
 
 from ipaddress import ip_address
 
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.policy import messages, model
+from meshnet.containers import selectors
+from meshnet.features.endpoints import Entry
+from meshnet.features.policy import POD, PodFact, messages, model
 from meshnet.features.policy.engine.inventory import Inventory
-from meshnet.features.policy.messages import PodFact, PortFact
+from meshnet.features.policy.messages import PortFact
 from support.networkpolicy.overlay import PEERS, SETTINGS, pack_slot
 
 ADDRESS = "10.0.2.1"
@@ -25,7 +26,7 @@ def test_a_port_without_a_record_follows_its_hosts_nickname():
         PortFact(7, "vethm7", "020000000001", (ADDRESS,), 0, False),
     )
     changed = apply(inventory, messages.HOST, PEERS["n1"], "red")
-    assert changed["port/1"].attributes[model.HOST] == ("red",)
+    assert changed["port/1"].attributes[selectors.HOST] == ("red",)
 
 
 def test_a_pod_without_a_uid_follows_its_object_after_another_record_has_listed_its_address():
@@ -34,6 +35,6 @@ def test_a_pod_without_a_uid_follows_its_object_after_another_record_has_listed_
     record = pack_slot(Entry(f"{SETTINGS.pod_prefix}1", addresses=(ip_address(ADDRESS),)))
     for key, value in ((first, record), (second, record), (second, None)):
         apply(inventory, messages.ENDPOINT, key, value)
-    changed = apply(inventory, messages.POD, "uid", PodFact("x", "a", addresses=(ADDRESS,)))
+    changed = apply(inventory, POD, "uid", PodFact("x", "a", addresses=(ADDRESS,)))
     assert changed[first].name == "x/a"
-    assert model.NAMESPACE not in apply(inventory, messages.POD, "uid", None)[first].attributes
+    assert model.NAMESPACE not in apply(inventory, POD, "uid", None)[first].attributes

@@ -4,8 +4,8 @@ from ipaddress import ip_address
 
 import pytest
 
+from meshnet.features.policy import MASQUERADED_CLIENT
 from meshnet.features.policy.engine.engine import PolicyEngine
-from meshnet.features.policy.model import MASQUERADED_CLIENT
 from support.networkpolicy.cases import A, Case, block, build_listing, ingress
 from support.networkpolicy.overlay import PEERS, SETTINGS, iter_facts
 

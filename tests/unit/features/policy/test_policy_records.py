@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from meshnet.features.endpoints.entry import Entry
+from meshnet.containers.selectors import parse_selector
+from meshnet.features.endpoints import Entry
 from meshnet.features.policy.attributes import build_attributes
 from meshnet.features.policy.model import Guards, Workload
 from meshnet.features.policy.native import records
 from meshnet.features.policy.native.policy_file import parse_file
 from meshnet.features.policy.native.specs import compile_selector
-from meshnet.features.policy.native.syntax import parse_selector
 
 GOOD_RULE = {"from": {"service": "api"}, "ports": ["80"]}
 

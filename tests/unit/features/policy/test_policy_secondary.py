@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.features.attach.docker_client import merge_bindings
+from meshnet.containers.docker_client import merge_bindings
+from meshnet.containers.selectors import PortRange
 from meshnet.features.policy.engine.compiler import Compiler
 from meshnet.features.policy.engine.inventory import _merge_secondary
 from meshnet.features.policy.model import (
     BridgePort,
     Guards,
     Policy,
-    PortRange,
     ProxiedPorts,
     Rule,
     SecondaryPort,

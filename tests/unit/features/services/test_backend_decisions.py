@@ -7,12 +7,11 @@ from ipaddress import ip_address, ip_interface
 
 import pytest
 
+from meshnet.containers import run_states
+from meshnet.containers.labels import select_labels
+from meshnet.containers.run_states import RunStates, parse_signal
 from meshnet.features.attach import Admission
-from meshnet.features.attach.labels import select_labels
-from meshnet.features.endpoints import run_states
-from meshnet.features.endpoints.entry import Entry
-from meshnet.features.endpoints.run_states import RunStates, parse_signal
-from meshnet.features.endpoints.status import ContainerStatus
+from meshnet.features.endpoints import ContainerStatus, Entry
 from meshnet.features.services.backends.labels import parse_declaration
 from meshnet.features.services.backends.readiness import (
     CHECK_INTERVAL_S,

@@ -6,8 +6,7 @@ import asyncio
 from ipaddress import ip_address
 from types import SimpleNamespace
 
-from meshnet.features.endpoints.entry import Entry, Membership
-from meshnet.features.endpoints.index import Slot
+from meshnet.features.endpoints import Entry, Membership, Slot
 from meshnet.features.services import FEATURE, health, syntax
 from meshnet.features.services.directory import Directory
 from meshnet.features.services.model import Service, ServiceId

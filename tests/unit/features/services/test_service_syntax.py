@@ -7,8 +7,7 @@ from ipaddress import IPv4Address, ip_address, ip_network
 import pytest
 
 from meshnet.aio.config import DEFAULT_PORT
-from meshnet.features.endpoints.catalog import ServiceSummary
-from meshnet.features.endpoints.service_lookup import match_services
+from meshnet.features.endpoints import ServiceSummary, match_services
 from meshnet.features.services import syntax
 from meshnet.features.services.model import Definition, PublishedPort, ServiceId, ServicePort
 

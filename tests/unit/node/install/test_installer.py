@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.features.ipam.ranges import DEFAULT_RANGES, choose_range
+from meshnet.features.ipam import DEFAULT_RANGES
+from meshnet.features.ipam.ranges import choose_range
 from meshnet.ids import PeerName
 from meshnet.linux.routing.dependencies import Dependency, Role
 from meshnet.linux.routing.local_networks import LocalNetwork

@@ -11,9 +11,7 @@ from typing import Self
 from meshnet.aio import clock
 from meshnet.aio.rpc import Question
 from meshnet.aio.tasks import wait_first
-from meshnet.features.endpoints.catalog import get_catalog
-from meshnet.features.programs.namespaces import DEVICE
-from meshnet.features.programs.remedies import explain_table_error
+from meshnet.features.endpoints import get_catalog
 from meshnet.features.services import TOPIC
 from meshnet.features.services.balancer.compiler import Compiler, pack_port
 from meshnet.features.services.balancer.flow_cleaner import FlowCleaner
@@ -23,6 +21,7 @@ from meshnet.features.services.hosts import wait_for_service
 from meshnet.features.services.library import Services
 from meshnet.features.services.model import ServiceId
 from meshnet.ids import Interface
+from meshnet.linux.firewall.incremental.remedies import explain_table_error
 from meshnet.linux.firewall.incremental.writer import ModelWriter
 
 # No event reports that a backend's host has been unreachable for too long.
@@ -36,10 +35,10 @@ class ProgramBalancer:
     """
 
     def __init__(
-        self, services: Services, own: Sequence[Interface], warn: Callable[[str], None]
+        self, services: Services, device: str, own: Sequence[Interface], warn: Callable[[str], None]
     ) -> None:
         self._services, self._own, self._warn = services, own, warn
-        self._compiler = Compiler(services.directory, services.mesh.name, DEVICE)
+        self._compiler = Compiler(services.directory, services.mesh.name, device)
         self._cleaner = FlowCleaner(self._compiler, services.endpoints, tuple)
         self._others = OtherHosts(services.endpoints)
         self._lock = asyncio.Lock()

@@ -12,7 +12,7 @@ from typing import Any
 
 import attrs
 
-from meshnet.features.endpoints.status import SHORT_ID_CHARACTERS
+from meshnet.containers.labels import SHORT_ID_CHARACTERS
 
 EVENTS = ("kill", "die", "pause", "unpause")
 """The events of Docker's API that `RunStates.handle_event` applies."""

@@ -15,15 +15,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from meshnet.client import Client
+from meshnet.containers.address_spec import DEFAULT_LINK_OPTIONS, InterfaceConfig, LinkOptions
+from meshnet.containers.veth import VethPair, get_link, open_veth, remove_port, translate_errors
 from meshnet.errors import ApiError, ConfigError, shorten
-from meshnet.features.attach.address_spec import DEFAULT_LINK_OPTIONS, InterfaceConfig, LinkOptions
-from meshnet.features.attach.veth import (
-    VethPair,
-    get_link,
-    open_veth,
-    remove_port,
-    translate_errors,
-)
 from meshnet.linux.attachments import PORT_PREFIX
 
 # Long enough for a node to restart during an upgrade; podman does not retry.
@@ -134,7 +128,7 @@ def attach_interface(
         open_veth(namespace, node, key.port, key.interface) as veth,
     ):
         if host_ports:
-            from meshnet.features.attach.host_ports import check_host_ports
+            from meshnet.containers.host_ports import check_host_ports
 
             check_host_ports(host_ports, key.container, node["pid"])
         if veth.exists and not veth.has_expected_peer:  # Stale: the runtime never tore it down.

@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.client import Client
-from meshnet.errors import ConfigError, TapError
-from meshnet.features.attach.address_spec import (
+from meshnet.containers.address_spec import (
     ANNOUNCE_INTERVAL_S,
     DEFAULT_LINK_OPTIONS,
     MIN_MTU,
     InterfaceConfig,
     LinkOptions,
 )
+from meshnet.errors import ConfigError, TapError
 from meshnet.ids import Interface
 from meshnet.linux import links
 from meshnet.linux.addresses import add_address, given_to, host_addresses, remove_our_addresses

@@ -12,9 +12,9 @@ from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import wait_first, wait_readable, watch_events
 from meshnet.errors import TapError
 from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
-from meshnet.features.endpoints.endpoints import CHANNEL as ENDPOINTS
-from meshnet.features.endpoints.table import EndpointTable
-from meshnet.features.ipam.addresses import Addresses
+from meshnet.features.endpoints import CHANNEL as ENDPOINTS
+from meshnet.features.endpoints import EndpointTable
+from meshnet.features.ipam import Addresses
 from meshnet.features.policy import TOPIC
 from meshnet.features.policy.enforcer.enforcer import MAINTENANCE_INTERVAL_S, Enforcer
 from meshnet.features.policy.enforcer.refusals import RefusalLog
@@ -24,9 +24,8 @@ from meshnet.features.policy.facts import FactReader
 from meshnet.features.policy.messages import Refusal, SettingsFact, Status
 from meshnet.features.policy.model import Direction, Verdict
 from meshnet.features.policy.responder import respond
-from meshnet.features.programs.namespaces import DEVICE
-from meshnet.features.programs.remedies import explain_table_error
 from meshnet.ids import POLICIES, PeerName
+from meshnet.linux.firewall.incremental.remedies import explain_table_error
 
 T = TypeVar("T")
 
@@ -34,11 +33,11 @@ T = TypeVar("T")
 class ProgramEnforcer:
     """Enforces the policies that select a program, and answers `meshnet policy`'s queries."""
 
-    def __init__(self, addresses: Addresses) -> None:
+    def __init__(self, addresses: Addresses, device: str) -> None:
         self._addresses = addresses
         self._mesh = mesh = addresses.mesh
         networks = tuple(map(str, (*addresses.ranges, addresses.twins.network)))
-        settings = SettingsFact(DEVICE, networks=networks)
+        settings = SettingsFact(device, networks=networks)
         self._engine = PolicyEngine(str(mesh.name), settings)
         self._reader = FactReader(mesh, settings)
         self._store = RecordStore(mesh, POLICIES)

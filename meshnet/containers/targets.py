@@ -11,14 +11,14 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from meshnet.errors import ConfigError
-from meshnet.features.attach.labels import (
+from meshnet.containers.labels import (
     ContainerDescription,
     describe_container,
     find_user_network,
     is_publishable,
     map_runtime_addresses,
 )
+from meshnet.errors import ConfigError
 from meshnet.linux.containers.hostname import read_hostname
 from meshnet.linux.netns import get_netns_path
 from meshnet.values import Value

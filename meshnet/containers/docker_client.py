@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from typing import Any
 from urllib.parse import quote
 
-from meshnet.features.attach.labels import (
+from meshnet.containers.labels import (
     ContainerDescription,
     describe_container,
     find_user_network,
@@ -26,8 +26,6 @@ from meshnet.values import Value
 
 API_ERRORS = (OSError, ValueError, LookupError, TypeError, AttributeError)
 """The exceptions that an unreachable runtime or a malformed response can cause."""
-SHORT_ID_CHARACTERS = 12
-"""The length to which the runtimes shorten the id of a container or a network."""
 
 # dockerd responds only after it has started all containers that have a restart policy.
 _TIMEOUT_S = 30.0

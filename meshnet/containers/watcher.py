@@ -18,16 +18,16 @@ import attrs
 
 from meshnet.aio.tasks import Tasks
 from meshnet.backoff import compute_backoff_s
-from meshnet.errors import MeshError, reason_of
-from meshnet.features.attach.docker_client import (
+from meshnet.containers import run_states
+from meshnet.containers.docker_client import (
     API_ERRORS,
-    SHORT_ID_CHARACTERS,
     Container,
     ContainerEvent,
     DockerApi,
     parse_event,
 )
-from meshnet.features.endpoints import run_states
+from meshnet.containers.labels import SHORT_ID_CHARACTERS
+from meshnet.errors import MeshError, reason_of
 
 ERRORS = (*API_ERRORS, MeshError)
 """The exceptions that a request to a runtime, or the update of a record, can cause."""

@@ -7,13 +7,16 @@ from collections.abc import Collection, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Any
 
-from meshnet.features.endpoints.entry import COMPOSE_SERVICE_LABELS, DECLARATION_PREFIX
 from meshnet.ids import Address
 from meshnet.values import Value
 from meshnet.wire.cursor import is_clean
 
 Labels = tuple[tuple[str, str], ...]
 
+DECLARATION_PREFIX = "meshnet.service."
+"""The prefix of the labels by which a container declares a service."""
+COMPOSE_SERVICE_LABELS = ("com.docker.compose.service", "io.podman.compose.service")
+"""Labels that name a container's service within its Compose project."""
 SERVICE_LABELS = (
     *COMPOSE_SERVICE_LABELS,
     "com.docker.swarm.service.name",
@@ -29,6 +32,8 @@ POD_UID = "io.kubernetes.pod.uid"
 """The label keys that kubelet uses."""
 POD_WORKLOAD = "meshnet.workload"
 """The label that names a pod's top-level controller, such as ``Deployment/web``."""
+SHORT_ID_CHARACTERS = 12
+"""The length to which the runtimes shorten the id of a container or a network."""
 UNPUBLISHABLE = "(unpublishable)"
 """Replaces a declaring label's value that a record cannot hold, so that the node can report it."""
 

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TextIO
 
+from meshnet.containers.targets import NETNS_DIR, NETNS_ETC_DIR, Target, find_target
 from meshnet.errors import ConfigError, MeshError
-from meshnet.features.attach.targets import NETNS_DIR, NETNS_ETC_DIR, Target, find_target
-from meshnet.features.dns.hostnames import is_loopback_name, is_servable_name
+from meshnet.hostnames import is_loopback_name, is_servable_name
 from meshnet.linux.attachments import find_attachments, read_shared_targets, write_shared_targets
 from meshnet.linux.links import list_links
 from meshnet.linux.resolv_conf import (

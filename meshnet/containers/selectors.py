@@ -1,4 +1,4 @@
-"""Parses and formats the strings in a native policy: selectors, CIDR blocks and ports.
+"""Parses and formats the selectors, CIDR blocks and ports in policies, services and commands.
 
 The parsers raise ValueError with the cause and the remedy. Formatting a result and parsing it again
 gives an equal result.
@@ -10,24 +10,42 @@ import json
 import re
 from collections.abc import Iterable
 from ipaddress import ip_interface
+from typing import NamedTuple
 
-from meshnet.features.attach.labels import is_publishable
-from meshnet.features.policy import model
-from meshnet.features.policy.model import LABEL_PREFIX, MAX_PORT, PROTOCOLS, PortRange
+from meshnet.containers.labels import is_publishable
 from meshnet.ids import Network
+
+PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
+"""The IP protocol numbers of the protocols that have ports."""
+MAX_PORT = 65535
+# The keys of a workload's attributes.
+KIND = "kind"
+"""``host`` or ``container``."""
+HOST, NAME, NETWORK, PROJECT, SERVICE = "host", "name", "network", "project", "service"
+"""The values of the first two are in lower case."""
+LABEL_PREFIX = "label:"
+"""Precedes the key of a replicated container label, so that no label can pose as another key."""
+IS_POD = "pod"
+"""``yes`` or ``no``. Only NetworkPolicy selects pods, and only native policies select the rest."""
+
+
+class PortRange(NamedTuple):
+    """The ports from ``first`` to ``last`` inclusive, of one of the `PROTOCOLS`."""
+
+    protocol: str
+    first: int = 0
+    last: int = MAX_PORT
+
 
 Terms = tuple[tuple[str, str], ...]
 """A selector, as pairs of an attribute's key and value. It omits the default ``kind=container``."""
 
-BUILT_IN_KEYS = (
-    *(model.KIND, model.SERVICE, model.PROJECT, model.NAME),
-    *(model.NETWORK, model.HOST, model.IS_POD),
-)
+BUILT_IN_KEYS = (KIND, SERVICE, PROJECT, NAME, NETWORK, HOST, IS_POD)
 """The keys that do not name a label, in the order in which a selector is printed."""
 ALL_CONTAINERS = "kind=container"
 
-_CHOICES = {model.KIND: ("container", "host"), model.IS_POD: ("yes", "no")}
-_CASELESS_KEYS = (model.KIND, model.IS_POD, model.HOST, model.NAME)
+_CHOICES = {KIND: ("container", "host"), IS_POD: ("yes", "no")}
+_CASELESS_KEYS = (KIND, IS_POD, HOST, NAME)
 _QUOTED = r'"(?:[^"\\]|\\.)*+"'
 _TERM = re.compile(
     rf'\s*+(?P<prefix>(?i:{LABEL_PREFIX}))?\s*+(?P<key>{_QUOTED}|[^=,"]*+)\s*+='
@@ -85,8 +103,8 @@ def build_terms(pairs: Iterable[tuple[str, str]]) -> Terms:
                 "use one rule or policy for each value"
             )
         terms[key] = value
-    if terms.get(model.KIND) == "container":
-        del terms[model.KIND]
+    if terms.get(KIND) == "container":
+        del terms[KIND]
     built_in = [(key, terms.pop(key)) for key in BUILT_IN_KEYS if key in terms]
     return (*built_in, *sorted(terms.items()))
 

@@ -1,0 +1,46 @@
+"""Asks the hosts for their policies' verdicts, on behalf of another feature."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
+from typing import TypeVar
+
+from meshnet.feature import Node
+from meshnet.features.endpoints import CHANNEL, EndpointTable
+from meshnet.features.policy.native.directory import Member
+from meshnet.features.policy.native.hosts import Failure, Hosts
+from meshnet.features.policy.native.judging import judge_flows
+from meshnet.features.policy.native.reports import VerdictReport
+from meshnet.features.policy.responder import serve_request
+from meshnet.ids import PeerName
+
+T = TypeVar("T")
+
+
+class FlowJudge(Hosts):
+    """Queries the hosts' policies within ``timeout_s``, without waiting for the ``silent`` ones."""
+
+    def __init__(self, node: Node, silent: Collection[PeerName], timeout_s: float) -> None:
+        table = node.mesh.channel(CHANNEL.name, EndpointTable).value
+        super().__init__(node.mesh, table, partial(serve_request, node))
+        self._silent, self._timeout_s = silent, timeout_s
+
+    async def judge(
+        self, source: Member, destinations: dict[int, list[Member]], protocol: str, port: int
+    ) -> VerdictReport:
+        """Return the verdicts for ``destinations``, by their own port. Raises PolicyError."""
+        return await judge_flows(self, [source], destinations, protocol, port)
+
+    def find_obstacle(self, peer: PeerName) -> Failure | None:
+        if peer in self._silent:
+            return Failure("pending", "it did not respond")
+        return super().find_obstacle(peer)
+
+    async def gather(
+        self,
+        peers: Iterable[PeerName],
+        query: Callable[[PeerName], Awaitable[T]],
+        timeout_s: float | None = None,
+    ) -> dict[PeerName, T | Failure]:
+        return await super().gather(peers, query, timeout_s or self._timeout_s)
