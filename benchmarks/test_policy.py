@@ -21,9 +21,9 @@ from meshnet.features.endpoints import Entry
 from meshnet.features.kubernetes.api.records import parse_pod
 from meshnet.features.kubernetes.pods import describe_pod
 from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, POD, Fact, PodFact, messages
-from meshnet.features.policy.connection import run_enforcer
 from meshnet.features.policy.engine.guards import GROUP_FWD_MASK
 from meshnet.features.policy.messages import PortFact, Reset, SettingsFact, Status
+from meshnet.features.policy.service import run_enforcer
 from netns.attaching import AUTO, Site
 from netns.firewalls import set_br_netfilter
 from netns.policies import attach_labelled, find_enforcer, post_policy, start_hosts, wait_in_force

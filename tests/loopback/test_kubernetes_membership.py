@@ -19,7 +19,7 @@ from meshnet.aio.mesh import Mesh
 from meshnet.crdt.lww import LwwMap
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.kubernetes import range_monitor
-from meshnet.features.kubernetes.membership import dialler, reclaimer, roster, rotation
+from meshnet.features.kubernetes.membership import dialler, roster, rotation, service
 from meshnet.features.kubernetes.membership.service import CHANNEL
 from meshnet.features.kubernetes.membership.snapshot import (
     read_snapshot,
@@ -54,8 +54,8 @@ def _shorten_timers(monkeypatch: pytest.MonkeyPatch) -> None:
         (rotation, "PAUSE_TROUBLE_DELAY_S", 0.0),
         (dialler, "MIN_PROBE_INTERVAL_S", 0.1),
         (dialler, "MISSING_TROUBLE_DELAY_S", 0.0),
-        (reclaimer, "MIN_INTERVAL_S", 0.05),
-        (reclaimer, "STANDALONE_AFTER_S", 0.1),
+        (service, "MIN_INTERVAL_S", 0.05),
+        (service, "STANDALONE_AFTER_S", 0.1),
         (roster, "STEP_DELAY_S", 0.0),
         (roster, "ORPHAN_GRACE_S", 0.1),
         (roster, "UNREACHABLE_GRACE_S", 0.05),

@@ -9,7 +9,7 @@ import pytest
 
 from meshnet import Addresses, Mesh, MeshConfig
 from meshnet.features.endpoints import CHANNEL, Entry, endpoints
-from meshnet.features.endpoints.memberships import put_record
+from meshnet.features.endpoints.endpoints import put_record
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.features.ipam import BOOK
 from meshnet.features.ipam.owner_map import OwnerMap

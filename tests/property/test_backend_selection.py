@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from meshnet.features.endpoints import Entry, Membership
 from meshnet.features.endpoints.aliases import split_entry
+from meshnet.features.endpoints.endpoints import fit_memberships
 from meshnet.features.endpoints.entry import pack_entry, parse_entry
-from meshnet.features.endpoints.memberships import fit_memberships
 from meshnet.features.services.backends.matcher import Matcher, collect_facts, list_terms
 from meshnet.features.services.model import Service, ServiceId
 from meshnet.features.services.syntax import build_definition

@@ -2,7 +2,7 @@
 
 `sources` reads the names from the mesh, and `index` resolves them for library users (`names`) and
 the `server` process. The node binds the server's sockets and starts it (`service`), and directs
-local clients to it (`rules`, `route`); see docs/guides/dns-server.md.
+local clients to it (`rules`); see docs/guides/dns-server.md.
 
 - Offers: the server's domain and address; `provide_dns_service`, whose service starts the server
   for containers and emits failed look-ups; `look_up_name`, which resolves a name in a `Scope`; and

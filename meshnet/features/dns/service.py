@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import cache, partial
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Network, ip_address, ip_network
 from typing import NoReturn
 
 from meshnet.aio.process.helper import HelperProcess
@@ -26,8 +27,8 @@ from meshnet.features.dns import (
     WELL_KNOWN_ADDRESS,
     BindAddress,
 )
-from meshnet.features.dns.route import add_route, delete_route
 from meshnet.features.dns.rules import (
+    UNTRANSLATED,
     build_dns_ruleset,
     build_dns_table_id,
     choose_translation_target,
@@ -35,14 +36,24 @@ from meshnet.features.dns.rules import (
 from meshnet.features.dns.socket_store import release_inherited_sockets
 from meshnet.features.dns.sockets import Sockets
 from meshnet.features.dns.sources import NameChannels
-from meshnet.features.dns.stale_flows import StaleFlowCleaner
 from meshnet.features.firewall import FirewallService, provide_firewall
 from meshnet.features.ipam import PORT_ID_PREFIX, Twins, service_of
 from meshnet.hostnames import explain_unserved_names
-from meshnet.ids import Interface, Network
+from meshnet.ids import Address, Interface, Network
 from meshnet.linux import resolved
 from meshnet.linux.addresses import HostAddress, host_addresses
+from meshnet.linux.firewall import conntrack, nftables
 from meshnet.linux.links import find_link
+from meshnet.linux.netlink import apply_batch, pack_u32
+from meshnet.linux.routing.routes import (
+    METRIC,
+    PROTO_MESHNET,
+    RT_SCOPE_LINK,
+    RTA_OIF,
+    Route,
+    build_delete_request,
+    build_replace_request,
+)
 from meshnet.linux.watcher import ChangeWatcher, poll
 from meshnet.settings.core import ADDRESS, API
 from meshnet.settings.parsing import AUTO
@@ -54,6 +65,11 @@ DISABLED_MESSAGE = "DNS is disabled on this node: remove no-dns from its options
 
 # Well within the 5 s that clients wait for a response.
 _RETRY_DELAY_S = 1.0
+# linux/rtnetlink.h
+_RTA_PREFSRC = 7
+_ROUTE = Route(
+    IPv4Network(WELL_KNOWN_ADDRESS), priority=METRIC, scope=RT_SCOPE_LINK, protocol=PROTO_MESHNET
+)
 
 
 class HostResolver:
@@ -367,3 +383,43 @@ class DnsService:
         if self._start_error:
             text = f"dns failed to start: {self._start_error}"
             yield Trouble("feature-failed", text, "dns", "Fix the cause. The node keeps retrying.")
+
+
+def add_route(device: str, source: Address) -> None:
+    """Add the route unless it exists. The kernel deletes it with the ``source`` address."""
+    with contextlib.suppress(OSError):  # The device is down; the caller retries periodically.
+        index = socket.if_nametoindex(device)
+        next_hop = (RTA_OIF, pack_u32(index)), (_RTA_PREFSRC, source.packed)
+        apply_batch([build_replace_request(_ROUTE.replaced(next_hop=next_hop))])
+
+
+def delete_route() -> None:
+    """Delete the route if it exists."""
+    with contextlib.suppress(OSError):
+        apply_batch([build_delete_request(_ROUTE)])
+
+
+class StaleFlowCleaner:
+    """Deletes the conntrack entries that keep queries to `WELL_KNOWN_ADDRESS` from the server.
+
+    NAT rules apply only to a flow's first packet. A resolver that reuses one UDP socket, as nginx
+    does, refreshes an entry that predates the rule for ever. The cleaner dumps the conntrack table
+    only for a new server address, or after an untranslated query.
+    """
+
+    def __init__(self) -> None:
+        self._cleaned: tuple[BindAddress, int] | None = None
+
+    def clean(self, interface: str, server: BindAddress) -> None:
+        """Delete the flows to the well-known address that do not reach ``server``. This blocks."""
+        address = WELL_KNOWN_ADDRESS.packed
+
+        def is_stale(flow: conntrack.Flow) -> bool:
+            is_query = flow.original[2:] == (address, PORT)
+            return is_query and flow.reply[:2] != (server.address.packed, server.port)
+
+        with contextlib.suppress(OSError):  # The caller retries periodically.
+            counters = nftables.read_counters(build_dns_table_id("ip", interface))
+            if UNTRANSLATED in counters and (server, counters[UNTRANSLATED]) != self._cleaned:
+                conntrack.delete_flows(is_stale, [address])
+                self._cleaned = server, counters[UNTRANSLATED]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NoReturn
 
 from meshnet.aio.tasks import iter_cooperatively
@@ -28,7 +28,6 @@ from meshnet.containers.watcher import API_GRACE_S, ContainerWatcher
 from meshnet.errors import MeshError
 from meshnet.features.attach import Ports
 from meshnet.features.docker.embedded_names import EmbeddedNames, has_user_network
-from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
 from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.docker.preview import list_member_addresses
 from meshnet.features.endpoints import Entry, decode_slot
@@ -44,6 +43,8 @@ _MAX_LOCAL_ADDRESSES = 16
 # The container's DNS queries wait meanwhile. Its siblings declare their services again on starting.
 _DECLARATION_TIMEOUT_S = 2.0
 _PROJECT_LABEL, _SERVICE_LABEL = "com.docker.compose.project", "com.docker.compose.service"
+# Limits the length of a trouble's text.
+_MAX_NAMED = 8
 
 
 class MetadataUpdater:
@@ -307,3 +308,47 @@ async def _list_unnamed_services(
 
 def _select_declaration(labels: Mapping[str, str]) -> Labels:
     return select_labels({k: v for k, v in labels.items() if k.startswith(DECLARATION_PREFIX)})
+
+
+def find_shared_networks(local: Iterable[Entry]) -> dict[str, list[Entry]]:
+    """Return the containers of each network that has several Compose projects on this host."""
+    by_network: dict[str, list[Entry]] = {}
+    for entry in local:
+        by_network.setdefault(entry.network, []).append(entry)
+    return {
+        network: entries
+        for network, entries in by_network.items()
+        if len({each.project for each in entries}) > 1
+    }
+
+
+def report_collisions(
+    network: str, local: Collection[Entry], mesh_wide: Iterable[Entry], domain: str
+) -> Iterator[Trouble]:
+    """Yield a trouble if a ``local`` container has a name that another local project also uses.
+
+    Docker's embedded resolver answers for all containers of a network on its own host, and forwards
+    only the other queries to the mesh's DNS server, which applies the client's scope.
+    ``mesh_wide`` must include the containers of those projects on all hosts.
+    """
+    holders: dict[str, set[str]] = {}
+    for entry in local:
+        for name in entry.names:
+            holders.setdefault(name.lower(), set()).add(entry.project)
+    clients = {each.project for each in local} - {""}
+    collisions = {
+        (name, entry.project)
+        for entry in mesh_wide
+        if entry.project in clients
+        for name in map(str.lower, entry.names)
+        if holders.get(name, set()) - {entry.project}
+    }
+    if collisions:
+        names = sorted({name for name, _ in collisions})
+        projects = ", ".join(sorted({project for _, project in collisions})[:_MAX_NAMED])
+        text = (
+            f"on network {network}, Docker resolves {', '.join(names[:_MAX_NAMED])} to containers "
+            f"outside the client's Compose project ({projects})"
+        )
+        advice = f"Use {names[0]}.{domain}, or give each project its own network."
+        yield Trouble("docker-name-collision", text, network, advice)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NoReturn, Self
@@ -21,10 +22,12 @@ from meshnet.aio import clock
 from meshnet.aio.channel import Channel
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
+from meshnet.crdt.dots import Origin
 from meshnet.errors import MeshError, StateError
 from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
 from meshnet.features.endpoints import (
     ALIASES,
+    READY,
     STOPPED_NAMES,
     ContainerStatus,
     Entry,
@@ -33,8 +36,8 @@ from meshnet.features.endpoints import (
 )
 from meshnet.features.endpoints import CHANNEL as CHANNEL
 from meshnet.features.endpoints.aliases import iter_continuations, split_entry
+from meshnet.features.endpoints.entry import MAX_ITEMS, pack_entry
 from meshnet.features.endpoints.index import EndpointIndex
-from meshnet.features.endpoints.memberships import put_memberships, put_record
 from meshnet.features.endpoints.stopped import (
     add_tombstones,
     build_tombstones,
@@ -60,6 +63,9 @@ _BATCH_DELAY_FACTOR = 2
 _EXPIRY_INTERVAL_S = 3600.0
 # The other peers refuse a removal until they too have lost their links to a peer that has left.
 _LEAVE_DELAY_S = 0.5
+# A change of state must not evict a membership. Room is therefore reserved both for the longest
+# state, and for the name that a ready membership adds to the record.
+_PADDING = " " * (len("unhealthy") - len(READY))
 
 
 @attrs.define(eq=False, repr=False)
@@ -359,3 +365,41 @@ async def let_go_of_removed(mesh: Mesh, channel: Channel[EndpointTable]) -> None
                 tasks.spawn(let_go(event))
     finally:
         await tasks.cancel_all()
+
+
+def fit_memberships(record: Entry, memberships: Sequence[Membership]) -> tuple[Membership, ...]:
+    """Return the memberships that fit into a record, without displacing any of its names.
+
+    The reasons are omitted first, and then the memberships at the end.
+    """
+
+    def fits(candidates: Sequence[Membership]) -> bool:
+        padded = tuple(
+            each._replace(state=READY, reason=each.reason + _PADDING) for each in candidates
+        )
+        try:
+            pack_entry(record.replaced(memberships=padded))
+        except ValueError:
+            return False
+        return True
+
+    if not memberships or fits(memberships):
+        return tuple(memberships)
+    bare = tuple(each._replace(reason="") for each in memberships[:MAX_ITEMS])
+    return bare[: bisect_left(range(1, len(bare) + 1), True, key=lambda n: not fits(bare[:n]))]
+
+
+def put_record(table: EndpointTable, origin: Origin, record: Entry) -> EndpointTable:
+    """Return a CRDT delta that writes a record, with the memberships of the same container."""
+    current = table.get(origin.peer, record.id)
+    kept = current.memberships if current is not None and current.since == record.since else ()
+    return table.put(origin, record.replaced(memberships=fit_memberships(record, kept)))
+
+
+def put_memberships(
+    table: EndpointTable, origin: Origin, id_: str, memberships: Sequence[Membership]
+) -> EndpointTable:
+    """Return a CRDT delta that replaces the memberships of a record, if that still exists."""
+    if (record := table.get(origin.peer, id_)) is None:
+        return EndpointTable()
+    return table.put(origin, record.replaced(memberships=fit_memberships(record, memberships)))

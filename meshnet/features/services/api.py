@@ -4,17 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping
-from ipaddress import ip_interface
+import os
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from ipaddress import IPv4Address, ip_interface
+from itertools import product
 from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import DeliveryError, StateError
 from meshnet.feature import Node
+from meshnet.features import dns
 from meshnet.features.dns import DOMAIN
-from meshnet.features.endpoints import ServiceSummary, endpoints_of, get_catalog, match_services
+from meshnet.features.endpoints import (
+    Endpoints,
+    ServiceSummary,
+    endpoints_of,
+    get_catalog,
+    match_services,
+)
+from meshnet.features.fastpath import FASTPATH_PORT
+from meshnet.features.ipam import DOCKER_PREFIX, service_of
 from meshnet.features.services import (
-    host_ports,
     hosts,
     listing,
     provide_balancer,
@@ -22,11 +32,13 @@ from meshnet.features.services import (
     reports,
     syntax,
 )
-from meshnet.features.services.backends.diagnosis import diagnose_labels
-from meshnet.features.services.model import Service, ServiceId
+from meshnet.features.services.backends.labels import find_intended_id, parse_declaration
+from meshnet.features.services.model import PublishedPort, Service, ServiceId
+from meshnet.features.workers import WORKERS
 from meshnet.http.json_stream import stream_json
 from meshnet.http.messages import BAD_REQUEST, BUSY, CONFLICT, NOT_FOUND, Refused, Request
-from meshnet.ids import SERVICES
+from meshnet.ids import SERVICES, SUPPORTS_SERVICES
+from meshnet.linux import sock_diag
 from meshnet.troubles import join_names
 from meshnet.values import Value
 
@@ -43,6 +55,7 @@ _FIREWALL_WARNING = (
 )
 
 _Report = Mapping[str, object]
+_PROTOCOLS = ("tcp", "udp")
 
 
 class _ListRequest(Value):
@@ -220,9 +233,9 @@ async def create_service(node: Node, request: Request) -> reports.CreationReport
         publish=body.publish,
     )
     address = syntax.parse_vip(body.address)
-    host_ports.check_node_ports(node, definition.published)
+    check_node_ports(node, definition.published)
     if definition.published:
-        await asyncio.to_thread(host_ports.check_listeners, definition.published)
+        await asyncio.to_thread(check_listeners, definition.published)
     # An invalid request must not start the feature.
     services = await _open(node)
     id_ = await _resolve_scope(node, services, body, id_)
@@ -337,3 +350,75 @@ async def drain_container(node: Node, request: Request) -> reports.DrainReport:
         "services": sorted(map(str, ids)),
         "warnings": warnings,
     }
+
+
+async def diagnose_labels(
+    endpoints: Endpoints, existing: Container[str]
+) -> list[tuple[ServiceId, str]]:
+    """Return the intended service and a warning for each container that fails to declare one.
+
+    ``existing`` has the keys of the mesh's services. The records of unreachable hosts are skipped.
+    """
+    mesh, found = endpoints.mesh, []
+    reachable, capabilities = {mesh.name, *mesh.connected_peers()}, mesh.get_capabilities()
+    async for host, entry in iter_cooperatively(endpoints.listed()):
+        if host not in reachable or (id_ := find_intended_id(entry)) is None:
+            continue
+        if entry.id.startswith(DOCKER_PREFIX) and not entry.names:
+            continue  # Docker has not reported the container's name yet.
+        if id_.key in existing and any(each.ports for each in entry.memberships):
+            continue  # Its host accepts the labels, perhaps because it runs a later release.
+        try:
+            if parse_declaration(entry) is None or id_.key in existing:
+                continue
+        except ValueError as error:
+            cause = f"has invalid labels: {error}"
+        else:
+            if capabilities.get(host, 0) & SUPPORTS_SERVICES:
+                remedy = "has not created it: see `meshnet status` there"
+            elif endpoints.table.is_node(host):
+                remedy = "runs an older release: upgrade that host"
+            else:
+                remedy = "is a library peer that has not created it: open `Services` there"
+            cause = f"declares {id_}, but its host {remedy}"
+        found.append((id_, f"{endpoints.describe(host, entry)} {cause}"))
+    return sorted(found)
+
+
+def check_node_ports(node: Node, published: Sequence[PublishedPort]) -> None:
+    """Raise ValueError for a port that the node uses, or will use once it has containers."""
+    for port in published:
+        for protocol, numbers, purpose in _iter_node_ports(node, port.address):
+            if port.protocol == protocol and port.host_port in numbers:
+                raise _build_refusal(port, f"nodes use that port for {purpose}")
+
+
+def _iter_node_ports(
+    node: Node, address: IPv4Address | None
+) -> Iterator[tuple[str, Sequence[int], str]]:
+    own, settings = int(node.mesh.address.rpartition(":")[2]), node.settings
+    yield "tcp", [own], "their links"
+    yield "udp", range(own, own + settings[WORKERS]), "their sessions"
+    yield "udp", [settings[FASTPATH_PORT] or own + settings[WORKERS]], "the fast path"
+    ipam = node.shared(service_of).running
+    ranges = ipam.addresses.ranges if ipam is not None else ()
+    is_overlay = address == dns.WELL_KNOWN_ADDRESS or any(address and address in r for r in ranges)
+    if address is None or is_overlay:
+        for protocol in _PROTOCOLS:
+            yield protocol, [dns.PORT], "DNS on their overlay addresses"
+
+
+def check_listeners(published: Sequence[PublishedPort]) -> None:
+    """Raise ValueError for a port on which this process listens, as for metrics. This blocks."""
+    own = set(sock_diag.list_socket_inodes(os.getpid()))
+    for protocol in _PROTOCOLS:
+        listeners = [each for each in sock_diag.list_listeners(protocol) if each.inode in own]
+        for port, listener in product(published, listeners):
+            is_same = (port.protocol, port.host_port) == (protocol, listener.port)
+            if is_same and listener.overlaps(port.address or IPv4Address(0)):
+                raise _build_refusal(port, "this node listens on that port")
+
+
+def _build_refusal(port: PublishedPort, cause: str) -> ValueError:
+    remedy = "use another host port or host address"
+    return ValueError(f"cannot publish {syntax.format_published([port])}: {cause}; {remedy}")

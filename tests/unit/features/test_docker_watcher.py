@@ -14,8 +14,11 @@ from meshnet.containers.docker_client import DockerApi, parse_container
 from meshnet.features.attach import Admission
 from meshnet.features.docker import lease_collector, metadata
 from meshnet.features.docker.embedded_names import EmbeddedNames
-from meshnet.features.docker.metadata import MetadataUpdater
-from meshnet.features.docker.name_collisions import find_shared_networks, report_collisions
+from meshnet.features.docker.metadata import (
+    MetadataUpdater,
+    find_shared_networks,
+    report_collisions,
+)
 from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.endpoints import Entry
 

@@ -12,7 +12,7 @@ import pytest
 from meshnet.aio import clock
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.services.balancer import rules
-from meshnet.features.services.balancer.rejections import Rejection, RejectionReader
+from meshnet.features.services.balancer.balancer import Rejection, RejectionReader
 from meshnet.features.view import translations
 from meshnet.features.view.facts import TranslationFact
 from meshnet.features.view.failure_log import Failure

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, Self, TypeVar
 
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
@@ -23,13 +25,15 @@ from meshnet.features.services.balancer.compiler import Compiler, Publication
 from meshnet.features.services.balancer.flow_cleaner import FlowCleaner
 from meshnet.features.services.balancer.flows import Invalidation
 from meshnet.features.services.balancer.host import BalancerHost, Obstacle
-from meshnet.features.services.balancer.inheritance import Inheritance, read_inheritance
-from meshnet.features.services.balancer.rejections import Rejection, RejectionReader
 from meshnet.features.services.model import ServiceId
-from meshnet.ids import Address, Interface
+from meshnet.ids import Address, Interface, Network
 from meshnet.linux import kernel
+from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.snapshot import TableSnapshots
 from meshnet.linux.firewall.incremental.writer import ModelWriter
+from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.service_rules import HAIRPIN_SET, get_hairpin_table_id
+from meshnet.linux.firewall.tables import IP_FAMILIES
 from meshnet.signals import Signal
 from meshnet.troubles import Trouble
 from meshnet.wire.packets import VIP_MAC
@@ -47,6 +51,7 @@ _LINGER_S = 2.0
 _SLICE_S = 0.001
 # A host that has just joined needs a moment to allocate its address.
 _TROUBLE_GRACE_S = 2.0
+_PROTOCOL_NAMES = {number: name for name, number in rules.PROTOCOLS.items()}
 
 
 class Balancer:
@@ -354,3 +359,80 @@ def _write_and_repair(writer: ModelWriter) -> None:
 async def _run_in_thread(function: Callable[[], T]) -> T:
     """Run a function that changes the kernel. A cancellation waits for it, so no write is late."""
     return await wait_shielded(asyncio.ensure_future(asyncio.to_thread(function)))
+
+
+class Inheritance(NamedTuple):
+    """An earlier run's state. ``backends`` holds the packed addresses by frontend key."""
+
+    vips: frozenset[bytes]
+    backends: dict[bytes, set[bytes]]
+    hairpin_ports: frozenset[str]
+    has_published_ports: bool
+    remote_published: frozenset[bytes]
+
+
+def read_inheritance(interface: str) -> Inheritance:
+    """Read the balancer's state from the kernel. A missing or unreadable set counts as empty."""
+    table = rules.get_table_id(interface)
+    backends: dict[bytes, set[bytes]] = {}
+    taken = _read(table, "taken")
+    for name in rules.BACKEND_MAPS:
+        for key, data in _read(table, name).items():
+            if (frontend := key[: -rules.SLOT.size]) not in taken:
+                backends.setdefault(frontend, set()).add(data[: -rules.TARGET_PORT.size])
+    pairs = _read(get_hairpin_table_id(interface), HAIRPIN_SET)
+    return Inheritance(
+        frozenset((*_read(table, "vips4"), *_read(table, "vips6"))),
+        backends,
+        frozenset(pair.partition(b"\0")[0].decode() for pair in pairs),
+        bool(_read(table, "published_backends")),
+        frozenset(_read(table, "remote_published")),
+    )
+
+
+def _read(table: TableId, name: str) -> dict[bytes, bytes]:
+    with contextlib.suppress(OSError):
+        return nftables.read_elements(table, name)
+    return {}
+
+
+class Rejection(NamedTuple):
+    """A client, which is "" outside the overlay, and a VIP's port that has no backend."""
+
+    client: str
+    vip: str
+    protocol: str
+    port: int
+
+
+class RejectionReader:
+    """Turns the counters of the table's ``rejected`` sets into increments."""
+
+    def __init__(self, table: TableId) -> None:
+        self._table = table
+        self._counters: dict[bytes, tuple[int, float]] = {}
+        """The packet count and the remaining lifetime of each element, as last read."""
+
+    def collect(self, overlay: Collection[Network]) -> dict[Rejection, int]:
+        """Return the packets that were rejected since the last call. It blocks on netlink."""
+        counters: dict[bytes, tuple[int, float]] = {}
+        for version in IP_FAMILIES:
+            with contextlib.suppress(OSError):  # The balancer reports a missing table.
+                counters |= nftables.read_element_counters(self._table, f"rejected{version}")
+        found: Counter[Rejection] = Counter()
+        for key, (packets, lifetime_s) in counters.items():
+            known, known_lifetime_s = self._counters.get(key, (0, 0.0))
+            if packets > known:
+                found[_parse_key(key, overlay)] += packets - known
+            elif packets < known or lifetime_s > known_lifetime_s:  # The element was recreated.
+                found[_parse_key(key, overlay)] += packets
+        self._counters = counters
+        return found
+
+
+def _parse_key(key: bytes, overlay: Collection[Network]) -> Rejection:
+    size = (len(key) - rules.PORT.size) // 2
+    client, vip = ip_address(key[:size]), ip_address(key[size : 2 * size])
+    protocol, port = rules.PORT.unpack_from(key, 2 * size)
+    is_inside = any(client in network for network in overlay)
+    return Rejection(str(client) if is_inside else "", str(vip), _PROTOCOL_NAMES[protocol], port)

@@ -1,6 +1,6 @@
 """`policy test` qualifies its verdict for a client that a published port may masquerade."""
 
-from meshnet.features.policy.native.rendering import format_verdict
+from meshnet.features.policy.commands import format_verdict
 
 
 def count_lines(client_host):
