@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
 from meshnet.features import endpoints, policy
-from meshnet.features.diagnose import paths, resolver, rpc
+from meshnet.features.diagnose import resolver, responder, rpc
 from meshnet.features.endpoints import Entry
 from meshnet.features.endpoints.table import EndpointTable
 from meshnet.troubles import Trouble
@@ -23,8 +23,8 @@ HOST_2 = ip_address("10.200.1.2")
 
 @pytest.fixture
 def with_site(tmp_path, monkeypatch):
-    monkeypatch.setattr(paths, "_PROBE_INTERVAL_S", 0)
-    monkeypatch.setattr(paths, "_PROBES", 10)
+    monkeypatch.setattr(responder, "_PROBE_INTERVAL_S", 0)
+    monkeypatch.setattr(responder, "_PROBES", 10)
     return lambda test: run_with_site(tmp_path, test)
 
 
@@ -159,7 +159,7 @@ def test_a_lossy_path_is_degraded(with_site, monkeypatch):
         assert await diagnose(site, "web", "db:80") == {}
 
         is_delivered = itertools.count(1)
-        meter = site.nodes["h2"].shared(paths.provide_path_meter).running
+        meter = site.nodes["h2"].shared(responder.provide_path_meter).running
         states = await asyncio.gather(*map(meter.measure, [site.nodes["h1"].mesh.name] * 3))
         assert [(each.sent, each.lost) for each in states] == [(10, 0)] * 3
         assert next(is_delivered) < 20, "concurrent requests must share one measurement"
@@ -209,8 +209,8 @@ def test_older_and_dead_hosts(with_site, monkeypatch):
         assert site.nodes["h1"].shared(policy.provide_policy).running is None
         assert "\nRetry, or upgrade older.\n" in (await site.run("diagnose web db:80")).stdout
         await older.stop()
-        monkeypatch.setattr(paths, "_PROBE_TIMEOUT_S", 0.01)
-        monkeypatch.setattr(paths, "_HANDSHAKE_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(responder, "_PROBE_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(responder, "_HANDSHAKE_TIMEOUT_S", 0.01)
         await wait_for_faults(site, "db", "web:80", {"endpoint": "failed: host-unreachable"})
         assert await diagnose(site, "web", f"{entry.addresses[0]}:80") == {
             "endpoint": "failed: host-unreachable",

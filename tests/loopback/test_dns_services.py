@@ -13,7 +13,7 @@ from loopback.test_dns_scopes import host, serve_api, until
 from rich.console import Console
 
 from meshnet.features.attach.commands import _build_listing
-from meshnet.features.dns import service_feed
+from meshnet.features.dns import change_feed
 from meshnet.features.dns.change_feed import ChangeFeed
 from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.sources import NameChannels
@@ -131,7 +131,7 @@ def test_ps_shows_services_and_the_states_of_their_backends():
     ids=["labels", "membership"],
 )
 def test_service_is_expected_from_before_its_replica_resolves(fields, outcome, monkeypatch):
-    monkeypatch.setattr(service_feed, "MAX_EXPECTATION_S", 600.0 if outcome == "created" else 0.1)
+    monkeypatch.setattr(change_feed, "MAX_EXPECTATION_S", 600.0 if outcome == "created" else 0.1)
     replica = Entry(DOCKER_PREFIX + "a", "container", b"", (ONE,), ("web",), project="shop")
 
     async def test():

@@ -13,7 +13,7 @@ import pytest
 from meshnet.features.kubernetes.api.errors import KubernetesError
 from meshnet.features.kubernetes.api.messages import list_resources
 from meshnet.features.kubernetes.cluster import open_cluster
-from meshnet.features.kubernetes.policy import admission
+from meshnet.features.kubernetes.policy import lifecycle
 from meshnet.features.kubernetes.policy.source import PolicySource
 from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, NODE, POD
 from support.kubernetes_api import MockApiServer
@@ -30,7 +30,7 @@ class Service:
     def __init__(self, cluster, had_policies):
         self.cluster = cluster
         self.source = PolicySource(cluster, lambda: NODES, lambda: None, had_policies=had_policies)
-        self.admit = admission.PodAdmission(cluster, self.source).admit
+        self.admit = lifecycle.PodAdmission(cluster, self.source).admit
         self.facts, self.snapshots, self.changes = {}, [], []
 
     async def run(self):
@@ -114,8 +114,8 @@ def test_no_fact_vanishes_in_a_relist_or_in_a_restart_of_the_helper(server):
 
 
 def test_pod_waits_for_a_first_policy_that_a_watch_in_backoff_has_missed(server, monkeypatch):
-    monkeypatch.setattr(admission, "WATCH_TIMEOUT_S", 30.0)
-    monkeypatch.setattr(admission, "POD_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(lifecycle, "WATCH_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(lifecycle, "POD_TIMEOUT_S", 30.0)
 
     async def test():
         async with run_service(server) as service:
@@ -135,7 +135,7 @@ def test_pod_waits_for_a_first_policy_that_a_watch_in_backoff_has_missed(server,
             await admitted
             assert (NAMESPACE, "shop") in service.facts
 
-            monkeypatch.setattr(admission, "POD_TIMEOUT_S", 0.01)
+            monkeypatch.setattr(lifecycle, "POD_TIMEOUT_S", 0.01)
             await service.admit("static")
 
             # In an outage, the last known policies hold. But pods must not outrun their policies.
@@ -144,8 +144,8 @@ def test_pod_waits_for_a_first_policy_that_a_watch_in_backoff_has_missed(server,
             await service.admit("new")
             server.fail(403, resource=POLICIES)
             server.start()
-            monkeypatch.setattr(admission, "WATCH_TIMEOUT_S", 0.0)
-            monkeypatch.setattr(admission, "_RETRY_INTERVAL_S", 0.05)
+            monkeypatch.setattr(lifecycle, "WATCH_TIMEOUT_S", 0.0)
+            monkeypatch.setattr(lifecycle, "_RETRY_INTERVAL_S", 0.05)
             await wait_until(lambda: service.cluster.is_watching("pods"))
             with pytest.raises(KubernetesError):
                 await service.admit("new")

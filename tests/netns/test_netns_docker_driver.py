@@ -21,8 +21,8 @@ from netns.bare_host import Host
 from netns.tools import devices, wait_until
 
 # Runs a node that polls Docker's API more often.
-NODE = """from meshnet.features.docker import lease_collector, metadata
-lease_collector._POLL_INTERVAL_S = metadata._POLL_INTERVAL_S = 0.2
+NODE = """from meshnet.features.docker import leases, metadata
+leases._POLL_INTERVAL_S = metadata._POLL_INTERVAL_S = 0.2
 from meshnet.node.__main__ import main
 main()
 """

@@ -26,8 +26,8 @@ pytestmark = [
 ]
 
 # Runs a node that collects leases early and often.
-NODE = """from meshnet.features.docker import lease_collector, leases
-leases._ENDPOINT_GRACE_S, lease_collector._POLL_INTERVAL_S = 1.0, 0.2
+NODE = """from meshnet.features.docker import leases
+leases._ENDPOINT_GRACE_S, leases._POLL_INTERVAL_S = 1.0, 0.2
 from meshnet.node.__main__ import main
 main()
 """

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager
 from difflib import get_close_matches
+from itertools import dropwhile
+from statistics import median
 
 from meshnet.aio import clock
 from meshnet.aio.json_codec import load_message, pack_message, read_message
@@ -14,8 +18,7 @@ from meshnet.errors import DeliveryError, reason_of
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
-from meshnet.features.diagnose.paths import provide_path_meter
-from meshnet.features.diagnose.rpc import ServiceRequest, ServiceResponse
+from meshnet.features.diagnose.rpc import PathState, ServiceRequest, ServiceResponse
 from meshnet.features.endpoints import HOST_ID, ContainerStatus, Entry, endpoints_of
 from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.kubernetes import (
@@ -32,6 +35,7 @@ from meshnet.features.view import (
     read_container_listeners,
     read_listeners,
 )
+from meshnet.ids import PeerName
 from meshnet.linux.containers.interfaces import ContainerInterface, read_container_interface
 from meshnet.linux.containers.processes import ProcessTable
 from meshnet.linux.links import Link, find_link_by_index
@@ -41,6 +45,11 @@ _MAX_LISTENERS = 64
 _HOST_TROUBLES = ("bridge-filtered", "dns-not-listening", "long-packets", "services-not-balanced")
 # The client waits for 3.5 s.
 _LIST_TIMEOUT_S = 3.0
+# This many probes miss a loss of 10 % in 3 % of all runs, and fit in the prober's table.
+_PROBES = 50
+_PROBE_INTERVAL_S = 0.01
+_PROBE_TIMEOUT_S = 1.0
+_HANDSHAKE_TIMEOUT_S = 0.5
 
 
 async def handle_rpc(node: Node, question: Question) -> bytes:
@@ -217,3 +226,47 @@ def _find_similar(keys: Collection[str], query: ServiceRequest) -> str:
     namesakes = [f"{name}.{namespace}" for namespace, name in known if name == query.name]
     close = [f"{name}.{query.namespace}" for name in get_close_matches(query.name, local, 1)]
     return next(iter(namesakes + close), "")
+
+
+class PathMeter:
+    """Runs one measurement per peer at a time, which concurrent requests share.
+
+    Overlapping measurements would evict each other's probes from the prober's table, and report
+    them as lost.
+    """
+
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh = mesh
+        self._locks: defaultdict[PeerName, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._latest: dict[PeerName, tuple[float, PathState]] = {}
+
+    async def measure(self, peer: PeerName) -> PathState:
+        """Return the result of a measurement that ends after this call begins."""
+        requested_at = clock.now()
+        async with self._locks[peer]:
+            if peer not in self._latest or self._latest[peer][0] <= requested_at:
+                state = await self._probe(peer)
+                self._latest[peer] = clock.now(), state
+            return self._latest[peer][1]
+
+    async def _probe(self, peer: PeerName) -> PathState:
+        mesh, probes = self._mesh, []
+        had_session = await mesh.ping(peer, timeout_s=_HANDSHAKE_TIMEOUT_S) is not None
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(_PROBES):
+                probes.append(tasks.create_task(mesh.ping(peer, timeout_s=_PROBE_TIMEOUT_S)))
+                await asyncio.sleep(_PROBE_INTERVAL_S)
+        results = [each.result() for each in probes]
+        rtts_s = [each for each in results if each is not None]
+        if rtts_s and not had_session:  # The probes that preceded the session were never sent.
+            results = list(dropwhile(lambda each: each is None, results))
+        explanation = mesh.explain(peer)
+        causes = {str(each["cause"]): each["text"] for each in explanation["causes"]}
+        has_route, rtt_ms = explanation["route"] is not None, median(rtts_s or [0.0]) * 1e3
+        return PathState(len(results), len(results) - len(rtts_s), causes, has_route, rtt_ms)
+
+
+@asynccontextmanager
+async def provide_path_meter(node: Node) -> AsyncIterator[PathMeter]:
+    """Provide the node's `PathMeter` as a shared resource."""
+    yield PathMeter(node.mesh)

@@ -3,7 +3,7 @@
 Docker calls `ipam_driver` and `network_driver`, which work without Docker's API. It passes them no
 container names, so `metadata` reads those from the API. `networks` records the networks' settings,
 which determine a container's routes. While the node is down, `standby` responds in its place;
-afterwards `restarter` starts the containers that Docker could not, and `lease_collector` releases
+afterwards `restarter` starts the containers that Docker could not, and `leases` releases
 the addresses of those that exited.
 
 - Offers: nothing to other features.

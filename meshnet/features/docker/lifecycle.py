@@ -18,7 +18,7 @@ from meshnet.features.dns import DOMAIN, provide_dns_service
 from meshnet.features.docker import NETWORK_ROUTE
 from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.ipam_driver import IpamDriver
-from meshnet.features.docker.lease_collector import LeaseCollector
+from meshnet.features.docker.leases import LeaseCollector
 from meshnet.features.docker.metadata import MetadataUpdater
 from meshnet.features.docker.network_driver import NetworkDriver
 from meshnet.features.docker.networks import NetworkStore

@@ -2,7 +2,7 @@
 
 dockerd retries each call to an absent plugin for 15 s, and makes several calls per container. The
 standby waits for the node to exit, binds the socket, and exits once a node has replaced it. It
-acknowledges releases, which `lease_collector` carries out later, and refuses allocations.
+acknowledges releases, which `LeaseCollector` carries out later, and refuses allocations.
 
 This file runs as a script and imports only the standard library, because a broken installation is
 one reason for the node to be down. It therefore also defines what it shares with the node.

@@ -14,7 +14,6 @@ from meshnet.features.policy.native.toml_writer import format_entry
 COVERS = (
     "meshnet.features.policy.native.policy_file",
     "meshnet.containers.selectors",
-    "meshnet.features.policy.native.toml_lines",
 )
 
 _VALID = """\

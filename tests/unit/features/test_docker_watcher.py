@@ -12,7 +12,7 @@ from meshnet.aio.tasks import Tasks
 from meshnet.containers import watcher
 from meshnet.containers.docker_client import DockerApi, parse_container
 from meshnet.features.attach import Admission
-from meshnet.features.docker import lease_collector, metadata
+from meshnet.features.docker import leases, metadata
 from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.metadata import (
     MetadataUpdater,
@@ -61,9 +61,9 @@ def test_unused_lease_does_not_socket_activate_a_stopped_dockerd(monkeypatch):
 
     monkeypatch.setattr(DockerApi, "read", read)
     monkeypatch.setattr(DockerApi, "events", lambda _, **__: contextlib.aclosing(until_stopped()))
-    monkeypatch.setattr(lease_collector, "find_stale_leases", lambda *_: {"port/docker/1"})
-    monkeypatch.setattr(lease_collector, "release_lease", AsyncMock())
-    monkeypatch.setattr(lease_collector, "_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(leases, "find_stale_leases", lambda *_: {"port/docker/1"})
+    monkeypatch.setattr(leases, "release_lease", AsyncMock())
+    monkeypatch.setattr(leases, "_POLL_INTERVAL_S", 0)
     monkeypatch.setattr(watcher, "_POLL_INTERVAL_S", 0)
     monkeypatch.setattr(watcher, "_MIN_RECONNECT_DELAY_S", 0)
     monkeypatch.setattr(metadata, "_POLL_INTERVAL_S", 0)
@@ -76,9 +76,7 @@ def test_unused_lease_does_not_socket_activate_a_stopped_dockerd(monkeypatch):
     async def scenario():
         ports = Mock(attached={})
         watching = asyncio.create_task(run_watcher(ports, docker_running))
-        collecting = asyncio.create_task(
-            lease_collector.LeaseCollector(ports, docker_running, 0.0).run()
-        )
+        collecting = asyncio.create_task(leases.LeaseCollector(ports, docker_running, 0.0).run())
         assert await count_requests() > 1
         stopped.set()
         await spin_event_loop()

@@ -6,9 +6,11 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
 from meshnet.containers.labels import POD_UID
 from meshnet.crdt.lww import LwwMap
@@ -16,9 +18,12 @@ from meshnet.feature import Node
 from meshnet.features.attach import provide_admission
 from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.kubernetes import NO_NETWORK_POLICY, UNGUARDED_NAMESPACES, provide_cluster
+from meshnet.features.kubernetes.api import messages
+from meshnet.features.kubernetes.api.errors import KubernetesError
+from meshnet.features.kubernetes.api.messages import NETWORK_POLICIES, PODS, WatchStatus
+from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.membership.roster import map_node_addresses, parse_members
 from meshnet.features.kubernetes.membership.service import CHANNEL
-from meshnet.features.kubernetes.policy.admission import PodAdmission
 from meshnet.features.kubernetes.policy.marker import read_marker, write_marker
 from meshnet.features.kubernetes.policy.source import NodeAddresses, PolicySource
 from meshnet.features.policy import provide_sources
@@ -26,6 +31,15 @@ from meshnet.settings.core import STATE_DIR
 
 if TYPE_CHECKING:
     from meshnet.features.attach import Ports
+
+
+# Longer than the helper takes to give up on a connection.
+WATCH_TIMEOUT_S = 5.0
+# The enforcer starts and receives a large cluster within this time. The kubelet retries after it.
+HANDOVER_TIMEOUT_S = 20.0
+# The kubelet learns of a pod from the same API, so the helper rarely lags by more than a moment.
+POD_TIMEOUT_S = 2.0
+_RETRY_INTERVAL_S = 1.0
 
 
 @contextlib.asynccontextmanager
@@ -77,3 +91,108 @@ async def _maintain_marker(source: PolicySource, state_dir: Path) -> None:
         stored = source.known_presence
         await asyncio.to_thread(write_marker, state_dir, has_policies=stored)
         await source.wait_until(partial(lambda old: source.known_presence != old, stored))
+
+
+class PodAdmission:
+    """Decides when a new pod may get its interface."""
+
+    def __init__(self, cluster: Cluster, source: PolicySource) -> None:
+        self._cluster = cluster
+        self._source = source
+
+    async def admit(self, uid: str) -> None:
+        """Wait until the service has the current policies, the pod ``uid`` and its namespace.
+
+        A pod that the API does not show is admitted, as the engine isolates it until it does.
+        Raises KubernetesError if the cluster may have policies that the service lacks.
+        """
+        source, deadline = self._source, clock.now() + HANDOVER_TIMEOUT_S
+        is_outage = self._predates_outage(uid) or await self._resume_watches()
+        if source.known_presence is False:
+            return
+        if is_outage and source.subscription is not None and source.subscription.is_complete:
+            return  # The last known policies hold, for the pods that were known with them.
+        if not self._cluster.is_watching(NETWORK_POLICIES):
+            raise self._build_error()
+        while source.has_policies and not await self._hand_over(uid, deadline):
+            if clock.now() >= deadline:
+                raise self._build_error()
+
+    def _predates_outage(self, uid: str) -> bool:
+        """Return True in an outage that began after the helper had received the pod ``uid``.
+
+        The policies that the helper has missed are newer than that pod, so it need not wait.
+        """
+        cluster = self._cluster
+        watches = cluster.watches[NETWORK_POLICIES], cluster.watches[PODS]
+        is_outage = all(watch.lists and watch.error for watch in watches)
+        return is_outage and any(pod.uid == uid for pod in cluster.pods.values())
+
+    async def _resume_watches(self) -> bool:
+        """End the watches' backoff, and wait for that of the policies. Return True in an outage.
+
+        The kubelet may reconnect, and start a pod under a new policy, before the backoff expires.
+        """
+        cluster, deadline = self._cluster, clock.now() + WATCH_TIMEOUT_S
+        before = dict(cluster.watches)
+
+        def is_outage() -> bool:
+            resources = (NETWORK_POLICIES, PODS)
+            return all(_has_failed_since(before[r], cluster.watches[r]) for r in resources)
+
+        def is_decided() -> bool:
+            watch = cluster.watches[NETWORK_POLICIES]
+            # A missing permission does not return within the timeout.
+            is_denied = watch.status == HTTPStatus.FORBIDDEN and not self._source.has_policies
+            return (
+                cluster.is_watching(NETWORK_POLICIES)
+                or is_outage()
+                or (is_denied and _has_failed_since(before[NETWORK_POLICIES], watch))
+            )
+
+        while True:
+            if any(watch.error for watch in cluster.watches.values()):
+                cluster.send(messages.Retry())
+            if is_decided() or await self._source.wait_until(is_decided, _RETRY_INTERVAL_S):
+                return is_outage()
+            if clock.now() >= deadline:
+                return False
+
+    async def _hand_over(self, uid: str, deadline: float) -> bool:
+        """Wait until one stream has passed on a pod's facts. Return False if none has."""
+        source = self._source
+
+        def is_streaming() -> bool:
+            found = source.subscription
+            return found is not None and found.is_complete and not found.has_ended
+
+        await source.wait_until(
+            lambda: is_streaming() or not source.has_policies, deadline - clock.now()
+        )
+        if (subscription := source.subscription) is None or not is_streaming():
+            return False
+
+        def is_known() -> bool:
+            pods = self._cluster.pods.values()
+            return any(pod.uid == uid and pod.namespace in subscription.namespaces for pod in pods)
+
+        await source.wait_until(lambda: is_known() or subscription.has_ended, POD_TIMEOUT_S)
+        barrier = source.send_barrier()
+        await source.wait_until(
+            lambda: subscription.barrier >= barrier or subscription.has_ended,
+            deadline - clock.now(),
+        )
+        return subscription.barrier >= barrier
+
+    def _build_error(self) -> KubernetesError:
+        watches = self._cluster.watches
+        errors = (watch.error for watch in (watches[NETWORK_POLICIES], *watches.values()))
+        reason = next(filter(None, errors), "they are still being loaded")
+        return KubernetesError(
+            f"cannot apply the cluster's NetworkPolicies to the pod: {reason}; the kubelet "
+            "retries, and `kubectl describe node` shows this node's troubles"
+        )
+
+
+def _has_failed_since(before: WatchStatus, now: WatchStatus) -> bool:
+    return bool(now.error) and now.failures != before.failures
