@@ -1,7 +1,7 @@
 """The CNI plugin (`plugin`) and its installer, built on `attach`; see docs/guides/cni.md.
 
 - Offers: the paths and names of the plugin's files. The plugin calls the API routes of `attach`.
-- Needs: no other feature.
+- Needs: no import. The plugin calls the node's route ``/v1/attach``.
 """
 
 from __future__ import annotations

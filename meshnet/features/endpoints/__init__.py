@@ -2,7 +2,8 @@
 
 - Offers: `endpoints_of`, whose `Endpoints` publishes this host's records (`Entry`); the records of
   all hosts (`EndpointTable`, `iter_workloads`), and whose of them count (`Reachability`); and the
-  catalog of services (`get_catalog`, `match_services`).
+  catalog of services (`get_catalog`, `match_services`). For the features that write records:
+  tombstones, which reserve a stopped container's names, and `publish_taken_ports`.
 - Needs: `ipam`.
 """
 

@@ -27,6 +27,7 @@ from meshnet.errors import MeshError, StateError
 from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRemoved
 from meshnet.features.endpoints import (
     ALIASES,
+    CHANNEL,
     READY,
     STOPPED_NAMES,
     ContainerStatus,
@@ -34,7 +35,6 @@ from meshnet.features.endpoints import (
     Membership,
     Slot,
 )
-from meshnet.features.endpoints import CHANNEL as CHANNEL
 from meshnet.features.endpoints.aliases import iter_continuations, split_entry
 from meshnet.features.endpoints.entry import MAX_ITEMS, pack_entry
 from meshnet.features.endpoints.index import EndpointIndex
@@ -49,6 +49,8 @@ from meshnet.features.ipam import BOOK, Addresses
 from meshnet.ids import Address, PeerName, format_mac
 from meshnet.signals import Signal
 from meshnet.troubles import Trouble
+
+__all__ = ["CHANNEL", "HANDED_OVER_S", "Endpoints", "let_go_of_removed"]
 
 # Grace period of `address-not-held`: an ownership transfer between hosts completes within it.
 HANDED_OVER_S = 5.0

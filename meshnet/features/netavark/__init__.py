@@ -1,7 +1,7 @@
 """The netavark plugin for podman 5, built on `attach`; see docs/guides/podman.md.
 
 - Offers: nothing to other features. The plugin calls the API routes of `attach`.
-- Needs: no other feature.
+- Needs: no import. The plugin calls the node's route ``/v1/attach``.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from meshnet.linux.firewall.nftables import ElementChange, TableId
 from meshnet.linux.firewall.tables import Table, format_fields, format_list
 from meshnet.ports import FlowDiff
 
-_REMOVED = "another process removed the fast path's nftables rules"
+_REMOVED = "the fast path's nftables rules are unreadable, or another process removed them"
 # A kernel without IPv6 lacks both this directory and inet tables (NF_TABLES_INET).
 _IPV6 = Path("/proc/sys/net/ipv6")
 
