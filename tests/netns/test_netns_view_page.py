@@ -23,7 +23,6 @@ from netns.attaching import AUTO, Site
 from netns.tools import list_listening_sockets, wait_until
 from support import browser
 from support.browser import expect_details, get_positions, open_page, troubles, wait_for_js
-from support.matrix import deep_only
 from support.view_client import run_view
 
 pytestmark = pytest.mark.timeout(300)
@@ -113,7 +112,6 @@ def test_keyboard_search_list_and_groupings(lab, page):
     page.goto(lab.view.address)
 
 
-@deep_only
 def test_relayed_pair_shows_reason_and_highlights_hosts(page):
     expect(troubles(page)).to_have_text([re.compile("host-1")])
     troubles(page).click()
