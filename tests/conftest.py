@@ -22,9 +22,9 @@ gc.set_threshold(20_000)
 _COMMON = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # dev draws a few new examples in each run; ci is deterministic, and prints how to replay a failure;
 # deep is for overnight runs.
-settings.register_profile("dev", _COMMON, max_examples=25)
+settings.register_profile("dev", _COMMON, max_examples=50)
 settings.register_profile(
-    "ci", _COMMON, max_examples=300 if IS_DEEP else 25, derandomize=True, print_blob=True
+    "ci", _COMMON, max_examples=300 if IS_DEEP else 50, derandomize=True, print_blob=True
 )
 settings.register_profile("deep", _COMMON, max_examples=5000, print_blob=True)
 settings.load_profile(

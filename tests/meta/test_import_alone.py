@@ -10,11 +10,8 @@ from functools import partial
 
 import pytest
 
-from support.matrix import IS_DEEP
 from support.tree import module_name, sources
 
-# The import contracts forbid cycles, so the suite tries only a sample of the modules.
-SAMPLE_STEP = 10
 # One interpreter loads the third-party modules, then forks a child for each of our modules. A fresh
 # interpreter per module would take a hundred times as long.
 _TRY_EACH = """
@@ -43,7 +40,6 @@ def test_every_module_can_be_imported_first() -> None:
         name for path in sources("meshnet") if not (name := module_name(path)).endswith("__main__")
     ]
     assert "meshnet.core.engine.engine" in names
-    names = names if IS_DEEP else names[::SAMPLE_STEP]
     cores = len(os.sched_getaffinity(0))
     commands = [[sys.executable, "-c", _TRY_EACH, *names[at::cores]] for at in range(cores)]
     with ThreadPoolExecutor(cores) as pool:

@@ -26,7 +26,6 @@ from meshnet.errors import StateError
 from meshnet.events import ChannelChanged
 from meshnet.testing import Cluster, Host, MemoryState
 from support.channels import ALL_TYPES, fold_from_scratch, get_visible_state, replay
-from support.matrix import IS_DEEP
 
 KEYS = ["a", "b", "c", "d"]
 # A peer whose fragment is repeatedly superseded backs off for up to 64 s before rewriting it.
@@ -192,7 +191,7 @@ class Run:
             assert all(value == values[0] for value in values)
 
 
-@settings(max_examples=40 if IS_DEEP else 10)
+@settings(max_examples=40)
 @given(st.integers(2, 4), st.integers(0, 2**32), st.booleans())
 def test_all_peers_converge_to_equal_values(peers: int, seed: int, eager: bool) -> None:
     with (
