@@ -79,10 +79,15 @@ def _run(options: argparse.Namespace, results: Results) -> None:
     check_tools(*_TOOLS)
     plan = _build_plan(options)
     minutes = estimate_duration_s(plan, options.rounds, options.seconds) / 60
-    if (busy := measure_cpu_utilisation(1.0)) > _MAX_BACKGROUND_LOAD:
-        sys.stderr.write(f"other processes use {busy:.0%} of the CPU: results will be noisy\n")
+    warn_if_busy()
     sys.stderr.write(f"estimated time: {minutes:.0f} minutes; Ctrl-C saves partial results\n")
     measure(plan, options.rounds, options.seconds, results)
+
+
+def warn_if_busy() -> None:
+    """Sample the machine's load for a second, and report it if it would disturb a benchmark."""
+    if (busy := measure_cpu_utilisation(1.0)) > _MAX_BACKGROUND_LOAD:
+        sys.stderr.write(f"other processes use {busy:.0%} of the CPU: results will be noisy\n")
 
 
 def _build_plan(options: argparse.Namespace) -> Plan:
@@ -144,7 +149,7 @@ def _has_tools(row: str) -> bool:
     return True
 
 
-def _build_assignment_parser(metavar: str) -> Callable[[str], tuple[str, str]]:
+def build_assignment_parser(metavar: str) -> Callable[[str], tuple[str, str]]:
     def parse(text: str) -> tuple[str, str]:
         name, separator, value = text.partition("=")
         if not (name and separator and value):
@@ -160,7 +165,7 @@ def _parse_row(text: str) -> str:
     return text
 
 
-def _build_int_parser(minimum: int) -> Callable[[str], int]:
+def build_int_parser(minimum: int) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if (number := int(text)) < minimum:
             raise argparse.ArgumentTypeError(f"must be at least {minimum}")
@@ -186,19 +191,19 @@ def _parse_args() -> argparse.Namespace:
     parser.add_argument("--rows", nargs="+", type=_parse_row, metavar="ROW", help=_ROWS_HELP)
     parser.add_argument(
         "--rounds",
-        type=_build_int_parser(0),
+        type=build_int_parser(0),
         default=9,
         help="number of rounds; 0 only prints the recorded results; default: %(default)s",
     )
     parser.add_argument(
         "--seconds",
-        type=_build_int_parser(1),
+        type=build_int_parser(1),
         default=DEFAULT_TURN_S,
         help="duration of each turn; default: %(default)s",
     )
     parser.add_argument(
         "--build",
-        type=_build_assignment_parser("PATH"),
+        type=build_assignment_parser("PATH"),
         action="append",
         default=[],
         metavar="NAME=PATH",
@@ -206,7 +211,7 @@ def _parse_args() -> argparse.Namespace:
     )
     parser.add_argument(
         "--tunnel",
-        type=_build_assignment_parser("COMMAND"),
+        type=build_assignment_parser("COMMAND"),
         action="append",
         default=[],
         metavar="NAME=COMMAND",

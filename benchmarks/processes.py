@@ -33,6 +33,18 @@ def sent_bytes(pid: int, interface: str) -> int:
     return int(_read(pid, "net/dev").split(f" {interface}:")[1].split()[8])
 
 
+def read_packet_counts(pid: int) -> dict[str, tuple[int, int]]:
+    """Return the received and sent packets of each interface in the process's network namespace."""
+    rows = (line.replace(":", " ").split() for line in _read(pid, "net/dev").splitlines()[2:])
+    return {fields[0]: (int(fields[2]), int(fields[10])) for fields in rows}
+
+
+def read_io_counters(pid: int) -> dict[str, int]:
+    """Return the fields of /proc/PID/io."""
+    rows = (line.split(": ") for line in _read(pid, "io").splitlines())
+    return {name: int(value) for name, value in rows}
+
+
 def list_process_tree(pid: int) -> list[int]:
     """Return the PIDs of a process and all of its descendants."""
     parents = {}

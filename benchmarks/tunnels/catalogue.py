@@ -38,9 +38,6 @@ def _meshnet(name: str, checkout: Path) -> tuple[Tunnel, ...]:
             for driver in ("vxlan", "odp", "ovs")
         ),
         MeshnetNode(f"{name}-containers", checkout=checkout, containers=True),
-        MeshnetNode(
-            f"{name}-containers-vxlan", UNENCRYPTED, trusted, "vxlan", checkout, containers=True
-        ),
     )
 
 
@@ -52,7 +49,6 @@ _ALL: tuple[Tunnel, ...] = (
     Veth(),
     Vxlan(),
     BridgedVxlan(),
-    BridgedVxlan(containers=True),
     OpenVSwitch(),
     *_meshnet("meshnet", THIS_CHECKOUT),
     Floor(),

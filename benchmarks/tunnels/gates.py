@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from tunnels.results import Ratio, Results, summarise_ratios
@@ -119,12 +120,8 @@ GATES = (
     *(_compare(*key, NEWEST_NEBULA, limit) for key, limit in _NEBULA_RATIOS.items()),
     *(_compare(*key, PREVIOUS_RELEASE, 1.0) for key in _MUST_NOT_REGRESS),
     *(
-        _compare(*key, baseline, 0.95, tunnel)
+        _compare(*key, "vxlan-bridge", 0.95, "meshnet-vxlan")
         for key in (("tcp1", "gbit_per_s"), ("http", "requests_per_s"))
-        for tunnel, baseline in (
-            ("meshnet-vxlan", "vxlan-bridge"),
-            ("meshnet-containers-vxlan", "vxlan-containers"),
-        )
     ),
 )
 
@@ -139,10 +136,10 @@ def get_required_tunnels() -> dict[str, list[str]]:
     return found
 
 
-def check(results: Results) -> tuple[str, bool]:
+def check(results: Results, gates: Iterable[Gate] = GATES) -> tuple[str, bool]:
     """Return a verdict line per gate, and True if all passed. An unmeasured gate does not pass."""
     lines, all_passed = [], True
-    for gate in GATES:
+    for gate in gates:
         reason = _explain_missing_result(results, gate)
         if reason or (ratio := _compute_ratio(results, gate)) is None:
             verdict, detail = "NOT MEASURED", f"  {'-':18}{reason or 'no round has both results'}"
@@ -152,7 +149,7 @@ def check(results: Results) -> tuple[str, bool]:
         all_passed &= verdict == "pass"
         (row, tunnel, metric), (other_row, baseline, _) = gate.metric, gate.baseline
         label = f"{tunnel} / {baseline}" if row == other_row else f"{tunnel} / in {other_row}"
-        lines.append(f"{verdict:13}{row:14}{metric:16}{label:30}{detail}\n")
+        lines.append(f"{verdict:13}{row:15}{metric:16}{label:34}{detail}\n")
     return "".join(lines), all_passed
 
 

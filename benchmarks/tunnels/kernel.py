@@ -53,14 +53,9 @@ class Vxlan:
 
 
 class BridgedVxlan:
-    """A VXLAN device attached to a bridge, as containers require.
+    """A VXLAN device attached to a bridge, as containers require. The bridge has the address."""
 
-    The address is on the bridge or, with ``containers``, in a container behind a veth pair.
-    """
-
-    def __init__(self, *, containers: bool = False) -> None:
-        self.name = "vxlan-containers" if containers else "vxlan-bridge"
-        self._containers = containers
+    name = "vxlan-bridge"
 
     def supports(self, condition: Condition) -> bool:
         return condition.is_pair
@@ -78,17 +73,7 @@ class BridgedVxlan:
                 f"link add br0 mtu {mtu} type bridge",
                 f"link set vxlan0 mtu {mtu} master br0 up",
             )
-            if not self._containers:
-                host.configure_device("br0", mtu)
-                continue
-            container = site.create_container(host)
-            host.namespace.ip(
-                f"link add port0 mtu {mtu} type veth"
-                f" peer name eth0 mtu {mtu} netns {container.pid}",
-                "link set port0 master br0 up",
-                "link set br0 up",
-            )
-            container.ip("link set eth0 up", f"addr add {host.inner_cidr} dev eth0")
+            host.configure_device("br0", mtu)
 
     def get_cipher(self, _site: Site) -> str:
         return UNENCRYPTED

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import meshnet
-from meshnet.cli.lab.hosts import OPEN_VSWITCH, LabError, check_tools
+from meshnet.cli.lab.hosts import OPEN_VSWITCH, LabError, Namespace, check_tools
 from meshnet.cli.lab.ovs_instance import has_datapath
 from meshnet.client import Client
 from meshnet.errors import ApiError
@@ -96,7 +96,7 @@ class MeshnetNode:
                     "auto" if self._containers else host.inner_cidr,
                 ),
                 *("--state-dir", str(host.directory / "state"), "--api", str(_api(host))),
-                *(word for pair in options.items() for word in pair),
+                *(word for pair in options.items() for word in pair if word),
                 *([target.endpoint(_PORT)] if host is not target else []),
             )
         path = self._get_expected_path(site.condition)
@@ -104,14 +104,13 @@ class MeshnetNode:
             for other in site.list_peers(host):
                 host.wait(partial(_has_path, host, other, path), f"no {path} path")
         if self._containers:
-            for host in site.hosts:
-                self._attach_container(site, host)
-        self._offloads = [_offloads(_fetch_report(host)) for host in site.hosts]
+            self.attach_containers(site)
+        self._offloads = [_offloads(fetch_report(host)) for host in site.hosts]
 
     def get_cipher(self, site: Site) -> str:
         ciphers = set()
         for host, at_start in zip(site.hosts, self._offloads, strict=True):
-            report = _fetch_report(host)
+            report = fetch_report(host)
             for other in site.list_peers(host):
                 rows = [row for row in report["connections"] if row["nickname"] == other.name]
                 if not rows:
@@ -125,18 +124,24 @@ class MeshnetNode:
                 raise InvalidMeasurementError(f"traffic is not sampled: {reason}")
         return " and ".join(sorted(ciphers))
 
-    def _attach_container(self, site: Site, host: Host) -> None:
-        """Attach a new container, and make its allocated address the host's inner address."""
+    def attach_containers(self, site: Site) -> None:
+        """Attach a container to each host, and make its address the host's inner address."""
+        for host in site.hosts:
+            _, host.inner = self.attach_container(site, host)
+
+    def attach_container(self, site: Site, host: Host, *options: str) -> tuple[Namespace, str]:
+        """Attach a new container, and return its namespace and its allocated address."""
         container = site.create_container(host)
         # The container shares this machine's file system, so its resolv.conf must not be changed.
-        options = ("--no-dns", "--json", "--api", str(_api(host)))
-        command = (*_command(self._checkout, "meshnet"), "attach", str(container.pid), *options)
-        addresses = json.loads(run_program(*host.namespace.command(*command)))["addresses"]
-        host.inner = next(
-            cidr.partition("/")[0]
-            for cidr in addresses
-            if (":" in cidr) == site.condition.ipv6_inside
-        )
+        words = ("attach", str(container.pid), "--no-dns", "--json", *options)
+        cidrs = json.loads(self.run_command(host, *words))["addresses"]
+        cidr = next(each for each in cidrs if (":" in each) == site.condition.ipv6_inside)
+        return container, cidr.partition("/")[0]
+
+    def run_command(self, host: Host, *words: str) -> str:
+        """Run a `meshnet` command on a host, and return its stdout. Raises LabError."""
+        command = (*_command(self._checkout, "meshnet"), *words, "--api", str(_api(host)))
+        return run_program(*host.namespace.command(*command))
 
     def _validate_offloads(self, at_start: set[str], now: set[str], condition: Condition) -> str:
         """Return why the offload state invalidates the measurement, or "" if it is valid.
@@ -175,7 +180,7 @@ def _api(host: Host) -> Path:
     return host.directory / "api.sock"
 
 
-def _fetch_report(host: Host) -> Report:
+def fetch_report(host: Host) -> Report:
     """Fetch the node's report. Raises InvalidMeasurementError if the local API fails."""
     try:
         return Client(_api(host)).report()
@@ -197,7 +202,7 @@ def _has_path(host: Host, other: Host, path: str) -> bool:
     with contextlib.suppress(InvalidMeasurementError):
         return any(
             (row["nickname"], row["state"], row["path"]) == (other.name, "established", path)
-            for row in _fetch_report(host)["connections"]
+            for row in fetch_report(host)["connections"]
         )
     return False
 

@@ -52,7 +52,7 @@ class Results:
         if path.exists():
             self.rows = json.loads(path.read_text(encoding="utf-8"))
 
-    def begin(self, rows: Mapping[str, Iterable[str]], seconds: int) -> None:
+    def begin(self, rows: Mapping[str, Iterable[str]], seconds: float) -> None:
         """Start a new run of these rows. Each row keeps its old results until its first new one."""
         for row, tunnels in rows.items():
             self._pending[row] = {

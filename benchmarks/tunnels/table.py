@@ -14,10 +14,12 @@ _OURS = "meshnet"
 
 def render(results: Results, rows: Iterable[str], baseline: str) -> str:
     """Format the tables with ratios to the tunnel ``baseline``, omitting rows without results."""
-    return "\n".join(_table(results, row, baseline) for row in rows if results.tunnels(row))
+    measured = filter(results.tunnels, rows)
+    return "\n".join(render_row(results, row, ROWS[row].description, baseline) for row in measured)
 
 
-def _table(results: Results, row: str, baseline: str) -> str:
+def render_row(results: Results, row: str, description: str, baseline: str) -> str:
+    """Format the table of one row, which must have results."""
     tunnels = results.tunnels(row)
     medians = {tunnel: results.medians(row, tunnel) for tunnel in tunnels}
     shown = [name for name in METRICS if any(name in found for found in medians.values())]
@@ -41,9 +43,7 @@ def _table(results: Results, row: str, baseline: str) -> str:
         for tunnel in tunnels
     ]
     rounds = max(len(entry["rounds"]) for entry in tunnels.values())
-    title = (
-        f"{row}: {ROWS[row].description}; medians of {rounds} x {results.rows[row]['seconds']} s"
-    )
+    title = f"{row}: {description}; medians of {rounds} x {results.rows[row]['seconds']} s"
     return "\n".join([title, *_align_columns([["", *headers, "cipher"], *lines]), ""])
 
 

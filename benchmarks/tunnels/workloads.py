@@ -28,7 +28,7 @@ _NGINX_CONFIGURATION = """
 daemon off; master_process off; user root; pid {home}/nginx.pid; error_log stderr;
 events {{ worker_connections 1024; }}
 http {{
-  access_log off; keepalive_requests 100000000; open_file_cache max=8;
+  access_log off; keepalive_requests 100000000; keepalive_timeout 900; open_file_cache max=8;
   client_body_temp_path {home}; proxy_temp_path {home}; fastcgi_temp_path {home};
   uwsgi_temp_path {home}; scgi_temp_path {home};
   server {{ listen {endpoint} backlog=1024; root {home}/www; }}
@@ -108,13 +108,17 @@ def measure_http(site: Site, seconds: int, size_bytes: int, *, keep_alive: bool)
     }
 
 
+def write_nginx_configuration(home: Path, endpoint: str, size_bytes: int) -> Path:
+    """Write the files with which nginx serves /page on ``endpoint``; return its configuration."""
+    (home / "www").mkdir(exist_ok=True)
+    (home / "www/page").write_bytes(bytes(size_bytes))
+    path = home / "nginx.conf"
+    path.write_text(_NGINX_CONFIGURATION.format(home=home, endpoint=endpoint))
+    return path
+
+
 def _run_nginx(host: Host, size_bytes: int) -> contextlib.AbstractContextManager[None]:
-    root = host.directory / "www"
-    root.mkdir(exist_ok=True)
-    (root / "page").write_bytes(bytes(size_bytes))
-    path = host.directory / "nginx.conf"
-    endpoint = host.inner_endpoint(_HTTP_PORT)
-    path.write_text(_NGINX_CONFIGURATION.format(home=host.directory, endpoint=endpoint))
+    path = write_nginx_configuration(host.directory, host.inner_endpoint(_HTTP_PORT), size_bytes)
     return run_server(host, "nginx", _HTTP_PORT, "nginx", "-e", "stderr", "-c", str(path))
 
 

@@ -1,0 +1,1 @@
+"""The container networks, loads and rows that `kernel_path.py` compares."""
