@@ -10,9 +10,11 @@ import sys
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
+from meshnet.linux.firewall import conntrack
 from netns import tools
 from netns.attaching import AUTO
 from netns.forged_frames import ACK, FIN, INTERFACE, build_tcp
+from netns.policies import start_hosts
 from netns.routing import (
     BRIDGE_FILTERING,
     FORWARDING,
@@ -436,6 +438,27 @@ def test_no_icmp_error_quotes_a_packet_to_the_tunnel_port(site, version):
     host.namespace.nft(f"flush ruleset\n{rejection}\n")
     wait_for_rules(host, "destination-unreachable")
     wait_until(lambda: not is_quoted(VXLAN_PORT), 10, "the restored filter")
+
+
+def test_tunnel_packets_are_tracked_only_beside_another_firewall(site):
+    one, two = start_hosts(site, "vxlan")
+
+    def list_sources():
+        entries = in_namespace(one.namespace, lambda: list(conntrack.iter_entries()))
+        flows = (each.flow.original for each in entries)
+        return {socket.inet_ntoa(f.source) for f in flows if f.destination_port == VXLAN_PORT}
+
+    def list_tunnel_sources():
+        tools.flush_conntrack(one.namespace)
+        assert tools.pings(one.namespace, two.address())
+        return list_sources()
+
+    wait_until(lambda: not list_tunnel_sources(), 15, "untracked tunnel packets")
+    with udp_socket(site.underlay.hosts[2]) as sender:  # This datagram lacks the mesh's VNI.
+        sender.sendto(bytes(64), (HOST, VXLAN_PORT))
+    wait_until(lambda: list_sources() == {OUTSIDE}, 5, "an entry for the other datagram")
+    one.namespace.nft("table ip own { chain input { type filter hook input priority 0; }; }\n")
+    wait_until(lambda: list_tunnel_sources() == {HOST, Underlay.ipv4(2)}, 15, "tracked packets")
 
 
 def test_fragments_between_ports_with_a_larger_mtu_pass_without_isolation(site):

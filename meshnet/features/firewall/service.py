@@ -10,6 +10,9 @@ from typing import NoReturn
 
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
+from meshnet.features.fastpath import FASTPATH_PORT
+from meshnet.features.workers import WORKERS
+from meshnet.ids import split_host_port
 from meshnet.linux import kernel
 from meshnet.linux.bridge import list_users
 from meshnet.linux.firewall import br_netfilter, nftables
@@ -29,6 +32,7 @@ from meshnet.linux.watcher import DEBOUNCE_S, ChangeWatcher
 from meshnet.settings.core import ADDRESS, NO_MULTICAST_SNOOPING
 from meshnet.signals import Signal
 from meshnet.troubles import Trouble
+from meshnet.wire.fast_path import compute_vni
 
 RulesetBuilder = Callable[[Interfaces, Policy], Ruleset]
 """Builds a feature's rules from the host's interfaces and the operator's settings, in a thread."""
@@ -104,7 +108,8 @@ class FirewallService:
                 await self._update_interfaces()
                 if self.interfaces is not None:
                     builders = list(filter(None, self._builders.values()))
-                    args = self.interfaces, builders, self._get_policy()
+                    policy = self._get_policy()._replace(tunnel=self._get_tunnel())
+                    args = self.interfaces, builders, policy
                     self.outcome = await asyncio.to_thread(self._apply, *args)
             except OSError as error:
                 self._has_new_uplinks, self._error = True, reason_of(error)
@@ -203,6 +208,12 @@ class FirewallService:
     ) -> Outcome | None:
         rulesets = [build(host, policy) for build in builders]
         return self._firewall.apply(host, rulesets, policy)
+
+    def _get_tunnel(self) -> tuple[int, int] | None:
+        """Return the UDP port and the VNI of the fast path, or None if none is open."""
+        mesh, settings = self._mesh, self._node.settings
+        port = settings[FASTPATH_PORT] or split_host_port(mesh.address, None)[1] + settings[WORKERS]
+        return None if mesh.no_fast_path else (port, compute_vni(mesh.config.network))
 
     async def _update_interfaces(self) -> None:
         mesh = self._mesh

@@ -34,7 +34,7 @@ from meshnet.linux.links import build_aux_name
 _EGRESS = """
 chain egress {{
   type nat hook postrouting priority srcnat;
-  {ip} saddr @masqueraded {ip} saddr != @routed oifname != "{bridge}"{unless_exempt} masquerade
+  oifname != "{bridge}" {ip} saddr @masqueraded {ip} saddr != @routed{unless_exempt} masquerade
   ct status dnat {ip} saddr . {ip} daddr @hairpin masquerade
   ct status dnat {ip} daddr @targets jump from_near
 }}
@@ -48,16 +48,17 @@ chain from_near {{
 counter no_leak {{ }}
 chain no_leak {{
   type filter hook postrouting priority srcnat + 20;
+  oifname "{bridge}" accept
   ct direction reply accept
-  {ip} saddr @masqueraded {ip} saddr != @routed oifname != "{bridge}"{unless_exempt} counter name no_leak drop
+  {ip} saddr @masqueraded {ip} saddr != @routed{unless_exempt} counter name no_leak drop
 }}
-chain clamp_mss {{
-  type filter hook forward priority mangle;
+chain forward {{
+  type filter hook forward priority filter;
   iifname "{bridge}" oifname "{bridge}" accept
   iifname "{bridge}" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
   oifname "{bridge}" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
 }}
-"""  # noqa: E501  # An nftables rule is one line.
+"""
 _TRANSLATED = """
   iifname "{bridge}" oifname != "{bridge}" goto extend_timeout
   ct status dnat oifname "{bridge}" goto extend_timeout
@@ -82,10 +83,10 @@ chain from_host {{
 # Without this chain, the whole mesh could then reach loopback-only services: CVE-2020-8558.
 LOOPBACK_GUARD = """
 counter {name} {{ }}
-chain {name} {{
+chain loopback_guard {{
   type filter hook prerouting priority raw;
-  iifname "{bridge}" ip daddr 127.0.0.0/8 counter name {name} drop
-  iifname "{bridge}" ip saddr 127.0.0.0/8 counter name {name} drop
+  ip daddr 127.0.0.0/8 iifname "{bridge}" counter name {name} drop
+  ip saddr 127.0.0.0/8 iifname "{bridge}" counter name {name} drop
 }}
 """
 # br_netfilter bridges a frame that was sent to the host and translated to another container. A
@@ -104,9 +105,9 @@ chain input {{
 """
 # A port in hairpin mode would also receive its own broadcast and multicast frames.
 _REFLECTIONS = """
-chain {chain} {{
+chain reflections {{
   type filter hook forward priority filter;
-  meta pkttype {{ broadcast, multicast }} iifname . oifname @{ports} drop
+  meta pkttype != other meta pkttype {{ broadcast, multicast }} iifname . oifname @{ports} drop
 }}
 """
 # A container on a subnet that lacks routes for the rest of the range reaches it through its
@@ -222,10 +223,10 @@ def _build_bridge_tables(host: Interfaces, containers: Containers) -> Iterator[T
         chains = _DUPLICATES.format(rules="\n".join(rules), mac=mac, tap=host.tap, tunnels=tunnels)
         yield Table(id_, chains, (Set("ports", _NAME, dict.fromkeys(containers.ports, b"")),))
     if containers.hairpin_ports:
-        yield build_reflection_table(id_, "reflections", "hairpin", containers.hairpin_ports)
+        yield build_reflection_table(id_, "hairpin", containers.hairpin_ports)
 
 
-def build_reflection_table(id_: TableId, chain: str, set_: str, ports: Iterable[bytes]) -> Table:
+def build_reflection_table(id_: TableId, set_: str, ports: Iterable[bytes]) -> Table:
     """Build a chain that keeps these packed ports in hairpin mode from getting their own floods."""
     pairs = Set(set_, _NAME * 2, {port * 2: b"" for port in ports})
-    return Table(id_, _REFLECTIONS.format(chain=chain, ports=set_), (pairs,))
+    return Table(id_, _REFLECTIONS.format(ports=set_), (pairs,))

@@ -49,7 +49,7 @@ chain from_outside {{
 }}
 chain forward {{
   type filter hook forward priority filter - 10;
-  oifname "{interface}" iifname != "{interface}" {inbound_scope} goto from_outside
+  iifname != "{interface}" oifname "{interface}" {inbound_scope} goto from_outside
 }}
 """
 _TO_HOST = """
@@ -62,12 +62,27 @@ chain input {{
   {to_host} iifname != {{ "{interface}", "lo" }} goto to_host
 }}
 """
+_BEFORE_CONNTRACK = """
+chain fragments {{ }}
+chain prerouting {{
+  type filter hook prerouting priority -450;
+  ip frag-off & 0x3fff != 0 goto fragments
+  {tunnel} ip daddr @underlay notrack
+}}
+"""
+# Each direction of a tunnel is a flow of its own, which is never established, so its packets would
+# take the slow path through every chain. Only another firewall could need their conntrack state.
+_TUNNEL_OUTPUT = """
+chain output {{
+  type filter hook output priority raw;
+  {tunnel} oifname != "{interface}" notrack
+}}
+"""
 # Conntrack reassembles the fragments that br_netfilter shows it, and the bridge then drops a packet
-# whose fragments exceeded its MTU (br_nf_ip_fragment). The priority precedes reassembly.
+# whose fragments exceeded its MTU (br_nf_ip_fragment). Priority -450 precedes reassembly.
 _BRIDGED_FRAGMENTS = """
 chain fragments {{
-  type filter hook prerouting priority -450;
-  iifname "{interface}" ip frag-off & 0x3fff != 0 {from_overlay} {to_overlay} notrack
+  iifname "{interface}" {from_overlay} {to_overlay} notrack
 }}
 """
 # The policy needs bridged fragments reassembled. The exception covers only the pairs of addresses
@@ -79,8 +94,7 @@ chain bridged_fragments {{
   ip saddr . ip daddr @oversized notrack
 }}
 chain fragments {{
-  type filter hook prerouting priority -450;
-  iifname "{interface}" ip frag-off & 0x3fff != 0 {from_overlay} {to_overlay} goto bridged_fragments
+  iifname "{interface}" {from_overlay} {to_overlay} goto bridged_fragments
 }}
 """
 # A promiscuous bridge clears the conntrack state of the multicast packets that it passes up
@@ -126,12 +140,13 @@ chain exposed {{
 }}
 """
 # With br_netfilter, other bridges' traffic also passes this hook, in and out on the same device.
-# nftables can compare two fields of a packet only through a set.
+# nftables can compare two fields of a packet only through a set. These rules follow the MSS
+# clamping of `container_rules` in the same chain.
 _ONLY_OVERLAY = """
 set bridges {{ typeof iifname . oifname; flags dynamic; }}
 counter only_overlay {{ }}
-chain only_overlay {{
-  type filter hook forward priority filter; policy drop;
+chain forward {{
+  type filter hook forward priority filter;
   iifname "{interface}" {from_overlay} accept
   oifname "{interface}" {to_overlay} accept
   iifname {forwarding_devices} accept
@@ -140,7 +155,7 @@ chain only_overlay {{
   {services} accept
   meta iifkind "bridge" add @bridges {{ iifname . iifname }}
   iifname . oifname @bridges accept
-  counter name only_overlay
+  counter name only_overlay drop
 }}
 """
 _OMITTED = "\0"
@@ -152,12 +167,14 @@ class Policy(NamedTuple):
     Unless it ``is_isolated``, the host's own firewall decides about the other networks. NAT
     applies in neither direction between the overlay and the ``unmasqueraded`` networks. With
     ``routes_ipv6``, the host is the IPv6 gateway of its containers and services too.
+    ``tunnel`` has the UDP port and the VNI of the fast path, if one is open.
     """
 
     exposed: Sequence[Network]
     is_isolated: bool
     unmasqueraded: Sequence[Network] = ()
     routes_ipv6: bool = False
+    tunnel: tuple[int, int] | None = None
 
     def list_routed_versions(self, host: Interfaces) -> list[int]:
         """Return the IP versions in which the host routes for containers and services."""
@@ -186,6 +203,7 @@ class Boundary(Value):
     tracks_fragments: bool
     filters_bridge: bool = False
     unmasqueraded: Sequence[Network] = ()
+    untracked_tunnel: tuple[int, int] | None = None
 
 
 class Routing(NamedTuple):
@@ -214,6 +232,7 @@ def plan_boundary(
     is_exempted = routing.is_needed and routing.is_exempted
     is_suggested = routing.is_needed and survey.drops_forwarded(version) and is_isolated
     is_managed = bool(survey.manager) and host.overlay.kind == "bridge"
+    may_untrack = version == 4 and is_isolated and not survey.has_foreign_rules
     return Boundary(
         version,
         exposed,
@@ -224,6 +243,7 @@ def plan_boundary(
         tracks_fragments=routing.is_needed or survey.has_foreign_rules,
         filters_bridge=routing.filters_bridge,
         unmasqueraded=[each for each in policy.unmasqueraded if each.version == version],
+        untracked_tunnel=policy.tunnel if may_untrack else None,
     )
 
 
@@ -241,6 +261,9 @@ def build_isolation_tables(
     ip, fields = IP_FAMILIES[version], build_matches(host, version, boundary.exposed)
     address = (f"ipv{version}_addr",)
     fields |= _match_vip_ranges(host, version, vip_ranges)
+    tunnel = boundary.untracked_tunnel
+    # The VNI and a reserved byte follow the UDP header and the flags (RFC 7348 section 5).
+    fields["tunnel"] = f"udp dport {tunnel[0]} @th,96,32 {tunnel[1] << 8}" if tunnel else _OMITTED
     fields["to_unmasqueraded"] = _match_networks("daddr", boundary.unmasqueraded)
     fields["from_unmasqueraded"] = _match_networks("saddr", boundary.unmasqueraded)
     # A container can route through the bridge's MAC address even if the bridge has no IP address.
@@ -249,10 +272,12 @@ def build_isolation_tables(
         template += _OUTBOUND * boundary.guards_outbound
         # The DNS server's rules enable conntrack even if no other rule of this table does.
         if version == 4 and host.overlay.kind == "bridge":
+            early = _TUNNEL_OUTPUT if tunnel else ""
             if boundary.filters_bridge:
-                template += _OVERSIZED_FRAGMENTS
+                early += _OVERSIZED_FRAGMENTS
             elif not boundary.tracks_fragments:
-                template += _BRIDGED_FRAGMENTS
+                early += _BRIDGED_FRAGMENTS
+            template += early and _BEFORE_CONNTRACK + early
         if version == 6 and host.overlay.kind == "bridge" and boundary.filters_bridge:
             template += _NEIGHBOUR_DISCOVERY
         scopes = {"inbound_scope": fields["to_overlay"], "outbound_scope": fields["from_overlay"]}
@@ -261,7 +286,9 @@ def build_isolation_tables(
         if template:
             chains = _fill(_COUNTERS + template, **fields, **scopes, mtu=str(host.overlay.mtu))
             sources = Set("masqueraded", address, dict.fromkeys(masqueraded, b""))
-            used = (sources,) if boundary.unmasqueraded and boundary.guards_outbound else ()
+            underlay = host.local.difference(each.packed for each in host.addresses)
+            targets = Set("underlay", address, {each: b"" for each in underlay if len(each) == 4})
+            used = tuple(each for each in (sources, targets) if f"@{each.name} " in chains)
             yield Table(build_table_id(ip, ISOLATION, interface), chains, used)
     if boundary.exposed:
         sets = (Set("masqueraded", address, {}),)

@@ -69,7 +69,7 @@ def build_balancer_ruleset(host: Interfaces, needs: BalancerNeeds) -> Ruleset:
     bridge, tables = host.overlay.name, []
     if needs.hairpin_ports:
         id_, ports = get_hairpin_table_id(bridge), map(pack_ifname, needs.hairpin_ports)
-        tables.append(build_reflection_table(id_, "backend_reflections", HAIRPIN_SET, ports))
+        tables.append(build_reflection_table(id_, HAIRPIN_SET, ports))
     if needs.has_published_ports:
         guard = LOOPBACK_GUARD.format(bridge=bridge, name="service_loopback_guard")
         tables.append(Table(build_table_id("ip", NAT, bridge), guard))

@@ -49,6 +49,7 @@ _TABLE_NAME = re.compile(
 # `nft` cannot escape a quote, and treats a final asterisk as a wildcard.
 _QUOTABLE_NAME = re.compile(r"[\w.:@+=,-]+", re.ASCII)
 _CHAIN_BODY = re.compile(r"^ *chain \w+ \{$(.*?)^ *\}$", re.MULTILINE | re.DOTALL)
+_BASE_CHAIN_HEAD = re.compile(r"^(chain \w+ \{\n) *type .*\n", re.MULTILINE)
 _IFNAMSIZ = 16
 
 
@@ -185,7 +186,11 @@ def format_networks(networks: Iterable[Network]) -> str:
 
 
 def merge_tables(tables: Iterable[Table]) -> dict[TableId, Table]:
-    """Combine the parts of each nftables table, and the elements of sets with the same name."""
+    """Combine the parts of each nftables table, and the elements of sets with the same name.
+
+    Parts that declare the same base chain share it, because each base chain slows every packet on
+    its hook. The rules of the earlier part come first.
+    """
     merged: dict[TableId, Table] = {}
     for table in tables:
         before = merged.get(table.id, Table(table.id, ""))
@@ -194,7 +199,10 @@ def merge_tables(tables: Iterable[Table]) -> dict[TableId, Table]:
             known = sets.get(each.name)
             elements = {**known.elements, **each.elements} if known else each.elements
             sets[each.name] = each.replaced(elements=elements)
-        chains = before.chains + table.chains
+        added = table.chains
+        for head in _BASE_CHAIN_HEAD.finditer(before.chains):
+            added = added.replace(head[0], head[1])
+        chains = before.chains + added
         merged[table.id] = Table(table.id, chains, tuple(sets.values()), is_kept=table.is_kept)
     return merged
 

@@ -125,6 +125,14 @@ def test_parts_of_a_table_share_sets_of_the_same_name():
     assert (table.chains, [set(each.elements) for each in table.sets]) == ("ab", [{b"a", b"b"}])
 
 
+def test_parts_of_a_table_share_a_base_chain_of_the_same_name():
+    chain = "chain {} {{\n  type filter hook forward priority filter;\n  {}\n}}\n"
+    rules = ("shared", "accept"), ("shared", "drop"), ("other", "counter")
+    [table] = merge_tables(Table(TABLE, chain.format(*each)) for each in rules).values()
+    assert table.chains.count(" hook ") == 2
+    assert table.chains.index("accept") < table.chains.index("drop")
+
+
 def test_only_tables_of_an_interface_are_attributed_to_one():
     assert parse_table_interface(build_table_id("ip", "out", "br-a.1")) == "br_a_1"
     for name in ("filter", "meshnet_abcdefab", "meshnet_abcdefab-icmp", "my_meshnet_out_br0"):

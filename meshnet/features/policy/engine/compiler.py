@@ -77,6 +77,7 @@ class Compiler:
         self._outdated: set[str] = set()
         """The keys of the local workloads whose subjects must be rebuilt."""
         self._link_host({})
+        self._link_proxies()
 
     def put_workload(self, key: str, workload: Workload | None) -> None:
         """Add, change or, for None, remove a workload."""
@@ -131,6 +132,7 @@ class Compiler:
         self._chains.refresh(self._changed_policies & self.policies.keys())
         for subject in replaced:
             self._remove_subject(subject)
+        self._link_proxies()
         changed, self._outdated, self._changed_policies = self._outdated, set(), set()
         return changed
 
@@ -233,6 +235,10 @@ class Compiler:
             group = group if group and group.is_enforced else None
             chain = [f"goto {self._chains.get_reverse_name(group)}"] if group else []
             self.filter.put_chain(f"reverse_host_{direction}", chain)
+
+    def _link_proxies(self) -> None:
+        is_used = any(map(self.filter.list_elements, ("proxied", "proxied4", "proxied6")))
+        self.filter.put_chain("if_proxied", ["goto proxied_ports"] if is_used else [])
 
     def _list_elements(self, subject: Subject) -> Iterator[tuple[TableModel, Element]]:
         yield from ((self.filter, element) for element in subject.filter_elements)

@@ -57,7 +57,7 @@ SETS = {
 # shows each port's copy to the filter table, which judges it by its mark. The host's own frames
 # bypass that hook, and need no rule. ICMP, IGMP and ICMPv6 get no mark, as that table exempts them.
 #
-# The first rule of each base chain passes the most common packets with a single lookup.
+# The base chains pass a tunnel's frames without a lookup, and most others with a single one.
 _FLOODED = "ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00"
 SKELETON = f"""
 {build_drop_chains(DROP_REASONS)}
@@ -109,15 +109,17 @@ chain mark_receiver {{
 }}
 chain forward {{
   type filter hook forward priority -300;
-  meta pkttype {{ broadcast, multicast }} goto mark_receiver
+  meta pkttype != other meta pkttype {{ broadcast, multicast }} goto mark_receiver
 }}
 chain prerouting {{
   type filter hook prerouting priority -300;
+  meta iifkind "vxlan" accept
   ether type ip ip protocol tcp iifname . ether saddr . ip saddr @sources4 accept
   iifname vmap @senders
 }}
 chain postrouting {{
   type filter hook postrouting priority -300;
+  meta oifkind "vxlan" accept
   ether type ip oifname . ip daddr @own4 accept
   oifname vmap @receivers
 }}

@@ -93,7 +93,8 @@ _PORT_TESTS = (
 
 # A line with {ip} or {v} is repeated for each IP version, and one with {from_client} or
 # {from_server} for each of the port tests. The chains `host_ingress` and `host_egress`, and their
-# reverse chains, lead to the groups of the host itself.
+# reverse chains, lead to the groups of the host itself. The chain `if_proxied` is empty unless a
+# port is proxied, which spares each packet for the host two lookups.
 #
 # `forward_judged` clears the port's index from the mark, before another firewall interprets it.
 #
@@ -116,7 +117,7 @@ _PORT_TESTS = (
 # address belongs to another container.
 #
 # The base chains test the address or interface first, because they also see every packet of the
-# fast path's tunnels. Each direction of a tunnel is a flow of its own, and so is never established.
+# fast path's tunnels, which is untracked or new, and never established.
 #
 # After a transaction, older kernels validate all groups once for each path from a base chain to a
 # verdict map (nft_table_validate). The base chains therefore accept other traffic first, instead of
@@ -199,14 +200,17 @@ chain ingress {{
   {not_syn} jump pick_up_at_destination
   {ip} daddr vmap @ingress{v}
 }}
-chain prerouting {{
-  type filter hook prerouting priority filter - 10;
-  tcp dport 0 tcp flags & ack == ack {ip} saddr @containers{v} goto probe_reply
-  iifname "{interface}" accept
+chain check_route {{
   iif lo accept
   ct state established,related accept
-  {ip} saddr {overlay} fib daddr oifname "{interface}" fib saddr . iif oif missing goto dropped_misrouted
-  {ip} saddr {overlay} {ip} daddr @containers{v} fib saddr . iif oif missing goto dropped_misrouted
+  fib daddr oifname "{interface}" fib saddr . iif oif missing goto dropped_misrouted
+  {ip} daddr @containers{v} fib saddr . iif oif missing goto dropped_misrouted
+}}
+chain prerouting {{
+  type filter hook prerouting priority filter - 10;
+  th dport 0 tcp flags & ack == ack {ip} saddr @containers{v} goto probe_reply
+  iifname "{interface}" accept
+  {ip} saddr {overlay} goto check_route
 }}
 chain forward_egress {{
   type filter hook forward priority filter - 10;
@@ -227,11 +231,13 @@ chain forward_judged {{
   meta mark & 0xff000000 == {judged} oifname "{interface}" meta mark set {judged}
 }}
 chain translated {{
+  {ip} saddr @containers{v} counter name {picked_up}
+  {ip} daddr @containers{v} counter name {picked_up}
+  ct status snat ct original {ip} saddr vmap @egress{v}
+}}
+chain postrouting {{
   type filter hook postrouting priority srcnat + 10;
-  ct state established,related accept
-  ct state new {not_syn} {ip} saddr @containers{v} counter name {picked_up}
-  ct state new {not_syn} {ip} daddr @containers{v} counter name {picked_up}
-  ct state new ct status snat {not_syn} ct original {ip} saddr vmap @egress{v}
+  ct state new {not_syn} goto translated
 }}
 chain input_egress {{
   type filter hook input priority filter - 10;
@@ -242,12 +248,15 @@ chain input_egress {{
   {not_syn} {from_server} accept
   goto egress
 }}
-chain input_proxied {{
-  type filter hook input priority filter - 8;
+chain proxied_ports {{
   ct state established,related accept
   iif lo accept
   {ip} daddr . meta l4proto . th dport vmap @proxied{v}
   meta l4proto . th dport vmap @proxied
+}}
+chain input_proxied {{
+  type filter hook input priority filter - 8;
+  goto if_proxied
 }}
 chain from_overlay_to_host {{
   jump always_to_host
@@ -262,8 +271,8 @@ chain input_ingress {{
 }}
 chain output {{
   type filter hook output priority filter - 10;
-  ct state established,related accept
   oifname != "{interface}" accept
+  ct state established,related accept
   {to_underlay} accept
   jump always
   ct state invalid tcp flags & (syn | ack) == syn | ack accept

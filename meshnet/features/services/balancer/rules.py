@@ -195,7 +195,7 @@ chain refuse {{
 }}
 chain untranslated {{
   {ip} daddr @vips{v} goto refuse
-  {ip} daddr @retired{v} ct state new tcp flags & syn == 0 reject with tcp reset
+  tcp flags & syn == 0 ct state new {ip} daddr @retired{v} reject with tcp reset
 }}
 chain prerouting {{
   type filter hook prerouting priority -90;
@@ -223,7 +223,7 @@ chain mark_outsider {{
 }}
 chain before_masquerading {{
   type filter hook postrouting priority srcnat - 5;
-  ip daddr @remote_published ct status dnat ct direction original goto mark_outsider
+  ct status dnat ct direction original ip daddr @remote_published goto mark_outsider
 }}
 chain postrouting {{
   type nat hook postrouting priority srcnat + 5;

@@ -33,10 +33,12 @@ _CLIENT_KEYS = {4: ("clients4", ("ipv4_addr",)), 16: ("clients6", ("ipv6_addr",)
 _ETHERTYPES = b"\x08\x00", b"\x86\xdd", b"\x08\x06"
 
 # The priority follows that of br_netfilter, so that a frame has its destination after DNAT. The
-# output hook runs once for each port to which the host's broadcast is flooded.
+# output hook runs once for each port to which the host's broadcast is flooded. The first
+# rule is a shortcut for the most common segments that `tcp4` would not sample.
 _HOOKS = """
 chain prerouting {{
   type filter hook prerouting priority 100;
+  ip length 52 tcp flags & (syn | rst) == 0 tcp doff 8 ip frag-off & 0x1fff == 0 accept
   iifname != @{foreign} goto classify
 }}
 chain output {{
