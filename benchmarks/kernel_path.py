@@ -29,7 +29,8 @@ from tunnels.results import Results
 from tunnels.tunnel import InvalidMeasurementError
 
 _INTERRUPTED = 130
-_TOOLS = (("iperf3", "iperf3"), ("wrk", "wrk"), ("nginx", "nginx"), ("nft", "nftables"))
+_TOOLS = (("iperf3", "iperf3"), ("nft", "nftables"))
+_HTTP_TOOLS = (("wrk", "wrk"), ("nginx", "nginx"))
 # A deployment mostly waits for its nodes.
 _CONCURRENT_DEPLOYMENTS = 3
 
@@ -41,7 +42,8 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         results = Results(options.results or Path(directory, "results.json"))
         try:
-            check_tools(*_TOOLS)
+            has_http = any(ROWS[row].workload.connections for row in options.rows)
+            check_tools(*_TOOLS, *(_HTTP_TOOLS if has_http else ()))
             _run(options, results)
         except KeyboardInterrupt:
             return _INTERRUPTED
@@ -112,7 +114,7 @@ def _parse_args() -> argparse.Namespace:
     )
     parser.add_argument("--only", nargs="+", metavar="NETWORK", help="the networks to measure")
     parser.add_argument(
-        "--rounds", type=build_int_parser(1), default=30, help="default: %(default)s"
+        "--rounds", type=build_int_parser(1), default=40, help="default: %(default)s"
     )
     parser.add_argument(
         "--seconds", type=float, default=0.08, help="duration of each turn; default: %(default)s"

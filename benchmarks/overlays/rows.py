@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from meshnet.cli.lab.hosts import LabError
+from overlays.flood import PACKETS_PER_FLOW
 from overlays.loads import Load, Workload
 from overlays.testbed import CLIENT, LOCAL, REMOTE, Network, Testbed, Traffic
 from tunnels.gates import Gate, MetricRef
@@ -125,7 +126,8 @@ def _validate(row: Row, network: Network, testbed: Testbed, before: Mapping[str,
 def _open_flows(testbeds: Mapping[Load, Testbed]) -> None:
     """Flood all testbeds at once, until each has delivered `FLOOD_FLOWS`. Raises LabError."""
     clients = {load: testbed.containers[CLIENT] for load, testbed in testbeds.items()}
-    goals = {load: client.count_packets()[0] + FLOOD_FLOWS for load, client in clients.items()}
+    packets = FLOOD_FLOWS * PACKETS_PER_FLOW
+    goals = {load: client.count_packets()[0] + packets for load, client in clients.items()}
     for number, load in enumerate(goals):
         load.start_flood(core=-(number % 2))
     deadline = time.monotonic() + _FLOOD_TIMEOUT_S

@@ -15,6 +15,8 @@ from xml.etree import ElementTree
 import pytest
 
 from netns.tools import marked_processes, wait_until
+from overlays.meshnet_networks import MeshnetContainers
+from overlays.testbed import REMOTE, Testbed, Traffic
 from support.matrix import deep_only
 from support.tree import ROOT
 from tunnels.meshnet_node import MeshnetNode
@@ -25,10 +27,12 @@ from tunnels.tunnel import InvalidMeasurementError
 COMMAND = 'ip addr add "$INNER" dev eth0 && exec sleep infinity'
 
 
-def compare(scratch: Path, *arguments: str, mark: str = "") -> subprocess.Popen[str]:
+def compare(
+    scratch: Path, *arguments: str, mark: str = "", script: str = "compare.py"
+) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [
-            *(sys.executable, str(ROOT / "benchmarks/compare.py")),
+            *(sys.executable, str(ROOT / "benchmarks" / script)),
             *("--results", str(scratch / "results.json"), *arguments),
         ],
         stdout=subprocess.PIPE,
@@ -136,3 +140,28 @@ def test_mislabelled_measurement_is_rejected(tunnel: MeshnetNode, reason: str) -
         tunnel.start(site)
         with pytest.raises(InvalidMeasurementError, match=reason):
             tunnel.get_cipher(site)
+
+
+def test_flannel_replica_forwards_between_hosts_and_on_one_host(scratch: Path) -> None:
+    options = ("--rounds", "2", "--only", "flannel", "--rows", "tcp1", "tcp1-local")
+    run = compare(scratch, *options, script="kernel_path.py")
+    _, errors = run.communicate(timeout=100)
+    assert run.returncode == 0, errors
+    results = json.loads((scratch / "results.json").read_text())
+    assert [len(row["tunnels"]["flannel"]["rounds"]) for row in results.values()] == [2, 2], results
+
+
+def test_containers_without_a_policy_are_rejected() -> None:
+    network = MeshnetContainers("meshnet", ROOT, {})
+
+    def is_rejected() -> bool:
+        with pytest.raises(InvalidMeasurementError) as raised:
+            network.validate(testbed, Traffic(REMOTE, True), counters)
+        return "policy" in str(raised.value)
+
+    with Testbed() as testbed:
+        network.deploy(testbed)
+        counters = dict.fromkeys(network.read_counters(testbed), 0) | {"client": 100}
+        assert not is_rejected()  # The client's packets have taken no known path.
+        network.run_command(testbed.hosts[0], "policy", "rm", *testbed.containers)
+        wait_until(is_rejected, 15, "the rejection")
