@@ -1,0 +1,1 @@
+"""Assembles eBPF programs, and loads them and their maps without a compiler or libbpf."""
