@@ -203,7 +203,7 @@ def test_flood_of_refusals_behind_a_vip(tmp_path: Path) -> None:
 
 def test_single_requests_are_sampled_on_a_busy_host(tmp_path: Path) -> None:
     with CpuAccounts() as accounts, Site(tmp_path, 1) as site:
-        host = site.host(1, *AUTO)
+        host = site.host(1, *AUTO, "--flow-cache", "off")  # The stream must reach the sampler.
         accounts.add("node", host.process.pid)
         names = "busy", "new", "keep-alive", "datagram", "db"
         busy, new, keep_alive, datagram, db = (host.attach(site.box(), names=[n]) for n in names)

@@ -110,12 +110,21 @@ def render_status(report: Report) -> Table:
         add_row(table, "", f"skipped {skipped}")
     if refused := report["fastpath"]["refused"]:
         add_row(table, "", f"rejected frames from {refused}")
+    if cache := cast("Mapping[str, Any]", report).get("flow_cache"):
+        add_row(table, "Flow cache", _format_flow_cache(cache))
     drops = ", ".join(f"{count} {reason}" for reason, count in report["data_path"]["drops"].items())
     add_row(table, "Dropped", drops or "none")
     add_row(table, "Version", report["version"])
     if "troubles" not in report:
         _add_list(table, "Warnings", report.get("warnings", []))
     return table
+
+
+def _format_flow_cache(part: Mapping[str, Any]) -> str:
+    if not part["active"]:
+        return f"none: {part['reason']}"
+    text = f"{part['entries']} entries, {part['hits']} hits, {part['misses']} misses"
+    return text + (f"; {part['shortcut_hits']} by shortcut" if part["shortcut_hits"] else "")
 
 
 def _format_dns(part: Mapping[str, Any]) -> str:

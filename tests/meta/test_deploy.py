@@ -84,6 +84,7 @@ def test_unit_grants_only_the_required_capabilities_and_directories() -> None:
     assert unit["Type"] == "notify"
     assert unit["CapabilityBoundingSet"] == unit["AmbientCapabilities"]
     assert set(unit["AmbientCapabilities"].split()) == {
+        "CAP_BPF",
         "CAP_NET_ADMIN",
         "CAP_NET_BIND_SERVICE",
         "CAP_NET_RAW",

@@ -17,6 +17,7 @@ from netns.bare_host import COMMAND, parse_host_address, parse_join_commands
 from netns.naming import has_resolved, start_resolved
 from netns.systemd import SystemdHost, find_skip_reason
 from netns.tools import wait_until
+from support.flow_cache import find_unavailability
 
 OPTIONS = "--docker --bridge meshbr0 --workers 2 --fastpath vxlan --trusted-subnets 192.0.2.0/24"
 # Drops overlay sources on the NIC, so that a container gets a reply only if it is masqueraded.
@@ -26,10 +27,10 @@ DROP_OVERLAY_SOURCES = (
 )
 # dnsmasq forks once it is listening.
 DNSMASQ = "[Service]\nType=forking\nExecStart=/usr/sbin/dnsmasq --conf-file=/dev/null --pid-file="
-# CAP_NET_BIND_SERVICE, CAP_NET_ADMIN and CAP_NET_RAW (linux/capability.h). Seccomp mode 2 is filter
-# mode (proc(5)).
+# CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW and CAP_BPF (linux/capability.h). Seccomp mode 2
+# is filter mode (proc(5)).
 SANDBOX_STATUS = {
-    "CapBnd": f"{1 << 10 | 1 << 12 | 1 << 13:016x}",
+    "CapBnd": f"{1 << 10 | 1 << 12 | 1 << 13 | 1 << 39:016x}",
     "NoNewPrivs": "1",
     "Seccomp": "2",
 }
@@ -117,6 +118,7 @@ def test_all_features_work_within_the_systemd_sandbox(scratch: Path) -> None:
         wait_until(lambda: one.report()["data_path"]["workers"][0]["ready"], 10, "the worker")
         wait_until(lambda: one.report()["connections"][0]["path"] == "fastpath", 10, "VXLAN")
         other.check_output(f"ping -c 3 -i 0.05 -f {parse_host_address(output)}")
+        assert one.report()["flow_cache"]["reason"] == find_unavailability()
         assert one.check_output("cat /proc/sys/net/ipv6/conf/meshbr0/accept_ra") == "0\n"
         assert one.report()["troubles"] == []
 

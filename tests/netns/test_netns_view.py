@@ -40,7 +40,8 @@ def lab(tmp_path_factory):
     """Provide a lab with `web` and `cache` on host 1, and `db` on host 2."""
     with Site(tmp_path_factory.mktemp("v")) as site:
         one = site.host(1, *AUTO, "--label", "site=ams")
-        two = site.host(2, *AUTO, "--view", ":4040", target=1)
+        # This host samples all of a stream, whereas the first one counts it in the flow cache.
+        two = site.host(2, *AUTO, "--view", ":4040", "--flow-cache", "off", target=1)
         made = SimpleNamespace(site=site, one=one, two=two)
         for name, host in (("web", one), ("cache", one), ("db", two)):
             setattr(made, name, host.attach(site.box(), names=[name]))

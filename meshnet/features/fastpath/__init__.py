@@ -31,19 +31,33 @@ FASTPATH_PORT: Setting[int | None] = Setting(
     default_text="the port after the node's own: 6784 with one worker",
     is_live=False,
 )
+TUNNEL_SHORTCUT = Setting(
+    "tunnel-shortcut",
+    False,
+    "let the flow cache add and remove the VXLAN header within --trusted-subnets; experimental",
+    is_live=False,
+)
 
 
 def needs_bridge(settings: Settings) -> bool:
     """Return True if a specific fast path driver is configured, which requires a bridge."""
-    return settings[FASTPATH] not in ("auto", "off")
+    return settings[FASTPATH] not in ("auto", "off") or settings[TUNNEL_SHORTCUT]
 
 
 def _check(settings: Settings) -> None:
-    from meshnet.settings.core import LISTEN, NO_TAP
+    from meshnet.settings.core import LISTEN, NO_TAP, TRUSTED_SUBNETS
 
+    if settings[TUNNEL_SHORTCUT]:
+        if not settings[TRUSTED_SUBNETS]:
+            raise ConfigError("--tunnel-shortcut never encrypts; set --trusted-subnets, or omit it")
+        if settings[FASTPATH] not in ("auto", "vxlan"):
+            driver = settings[FASTPATH]
+            raise ConfigError(f"--tunnel-shortcut needs the driver vxlan; omit --fastpath {driver}")
     if needs_bridge(settings) and settings[NO_TAP]:
-        driver = settings[FASTPATH]
-        raise ConfigError(f"--fastpath {driver} needs a TAP device; omit --no-tap")
+        option = (
+            "tunnel-shortcut" if settings[TUNNEL_SHORTCUT] else f"fastpath {settings[FASTPATH]}"
+        )
+        raise ConfigError(f"--{option} needs a TAP device; omit --no-tap")
     port = settings[FASTPATH_PORT]
     if port is None:
         return
@@ -73,4 +87,6 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
     yield Parts(reloaded=ensure_open)
 
 
-FEATURE = Feature("fastpath", _run, settings=(FASTPATH, FASTPATH_PORT), check=_check)
+FEATURE = Feature(
+    "fastpath", _run, settings=(FASTPATH, FASTPATH_PORT, TUNNEL_SHORTCUT), check=_check
+)

@@ -12,6 +12,7 @@ import struct
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
+from operator import itemgetter
 from typing import NamedTuple
 
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
@@ -152,6 +153,17 @@ class FlowMeter:
         for counter in self.counters:
             counter.add(sizes)
         return [Counter(each) for each in keys]
+
+    def receive_totals(self, totals: Iterable[tuple[bytes, int]]) -> None:
+        """Count the exact (frame header, payload bytes) of traffic that bypasses the sampling."""
+        sizes: list[tuple[str, bool, float]] = []
+        for header, size_bytes in filter(itemgetter(1), totals):
+            signature = self._compute_signature(header)
+            _, flow, is_reverse, _ = self._verdicts.get(signature) or self._judge(header, signature)
+            if flow:
+                sizes.append((flow, is_reverse, size_bytes))
+        for counter in self.counters:
+            counter.add(sizes)
 
     def _compute_signature(self, header: bytes) -> tuple[object, ...]:
         """Return a sample's key in the flow cache, which all connections of a flow share, or ()."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
@@ -15,6 +16,7 @@ from meshnet.aio.tasks import Tasks
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.features.endpoints import get_catalog
+from meshnet.features.flow_cache import iter_cached_traffic
 from meshnet.features.view import NO_SAMPLING
 from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.flow_meter import FlowMeter
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
     from meshnet.features.view.sample_sources import RuleSource, Source
 
 _DeviceState = tuple[Link | None, tuple[Address, ...], frozenset[Network]]
+# Metering this many flows blocks frame forwarding for 1 ms at most.
+_CACHED_FLOWS_PER_BATCH = 100
 _DISABLED_HINT = "Its node runs with --no-sampling: remove that option to see its traffic."
 
 
@@ -187,6 +191,10 @@ class Sampler:
         """Feed all pending packet samples to the flow meter and the failure detector."""
         if self._reader is not None:
             await self._reader.read()
+            cached = iter_cached_traffic(self._node)
+            while batch := list(islice(cached, _CACHED_FLOWS_PER_BATCH)):
+                self.meter.receive_totals(batch)
+                await asyncio.sleep(0)
 
 
 def _remove_stale_rules(device: Link) -> None:

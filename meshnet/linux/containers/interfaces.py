@@ -71,6 +71,12 @@ def _query_link(index: int, selector: bytes = b"") -> dict[int, bytes]:
 
 def find_port_name(bridge: int, mac: bytes) -> str:
     """Return the name of the port on which a bridge has learned ``mac``, or "". Raises OSError."""
+    port = find_link_by_index(index) if (index := find_port_index(bridge, mac)) else None
+    return port.name if port is not None else ""
+
+
+def find_port_index(bridge: int, mac: bytes) -> int:
+    """Return the index of the port on which a bridge has learned ``mac``, or 0. Raises OSError."""
     query = _NEIGHBOUR.pack(socket.AF_BRIDGE, 0, 0, 0, 0)
     query += pack_attr(_NDA_LLADDR, mac) + pack_attr(_NDA_MASTER, pack_u32(bridge))
     try:
@@ -78,7 +84,6 @@ def find_port_name(bridge: int, mac: bytes) -> str:
     except OSError as error:
         # Linux before 5.0 cannot look up a single FDB entry.
         if error.errno in (errno.ENOENT, errno.EOPNOTSUPP):
-            return ""
+            return 0
         raise
-    port = find_link_by_index(_NEIGHBOUR.unpack_from(body)[1])
-    return port.name if port is not None else ""
+    return int(_NEIGHBOUR.unpack_from(body)[1])

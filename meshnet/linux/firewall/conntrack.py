@@ -1,4 +1,4 @@
-"""Lists, follows and deletes connection tracking entries through ctnetlink."""
+"""Lists, follows, changes and deletes connection tracking entries through ctnetlink."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import socket
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache
+from pathlib import Path
 from typing import NamedTuple
 
 from meshnet.linux.netlink import (
@@ -21,6 +22,7 @@ from meshnet.linux.netlink import (
     Flags,
     exchange,
     pack_attr,
+    pack_request,
     parse_attrs,
     request_batch,
 )
@@ -28,16 +30,27 @@ from meshnet.linux.packet_sampler import attach_filter
 from meshnet.wire.packets import build_pseudo_header, insert_checksum
 
 # linux/netfilter/nfnetlink_conntrack.h, linux/netfilter/nf_conntrack_common.h
-_GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2
+_CHANGE, _GET, _DELETE = 1 << 8 | 0, 1 << 8 | 1, 1 << 8 | 2
+_HELPER, _TIMEOUT = 5, 7
 _ORIGINAL, _REPLY, _STATUS, _PROTOINFO, _ID, _ZONE, _STATUS_MASK = 1, 2, 3, 4, 12, 18, 26
-_PROTOINFO_TCP, _TCP_STATE, _TCP_FLAGS_ORIGINAL = 1, 1, 4
+_PROTOINFO_TCP, _TCP_STATE, _TCP_FLAGS_ORIGINAL, _TCP_FLAGS_REPLY = 1, 1, 4, 5
 # ESTABLISHED, FIN_WAIT and CLOSE_WAIT (linux/netfilter/nf_conntrack_tcp.h)
-_OPEN_STATES = b"\3", b"\4", b"\5"
-_TCP_FLAG_BE_LIBERAL = 0x08
+_OPEN_STATES = _ESTABLISHED, _FIN_WAIT, _CLOSE_WAIT = b"\3", b"\4", b"\5"
+_SACK_PERM, _BE_LIBERAL, _DATA_UNACKNOWLEDGED, _MAXACK_SET = 0x02, 0x08, 0x10, 0x20
+_ESTABLISHED_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established")
 _TUPLE_IP, _TUPLE_PROTO = 1, 2
 _IPV4_SOURCE, _IPV4_DESTINATION, _IPV6_SOURCE, _IPV6_DESTINATION = 1, 2, 3, 4
 _PROTO_NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
-_SEEN_REPLY, _DST_NAT = 1 << 1, 1 << 5
+_SEEN_REPLY, _DST_NAT, _SEQ_ADJUST = 1 << 1, 1 << 5, 1 << 6
+_NLMSG_NOOP = 1
+
+HALF_CLOSED_TIMEOUT_S = 3600
+"""The timeout that our rules give a half-closed connection with DNAT."""
+DELETIONS_GROUP = 1 << 31
+"""The nfnetlink group, unused by the kernel, in which `delete_entries` notifies the flow cache.
+
+A subscription to the kernel's own events would add a message to every connection of the host.
+"""
 
 PICKED_UP_HINTS = [
     pack_attr(_TCP_FLAGS_ORIGINAL, bytes((flags, 0)))[:5]
@@ -102,8 +115,23 @@ class Entry(NamedTuple):
 
         tcp_new in Linux then disables the window checks.
         """
-        flags = _read_tcp_info(self.message, _TCP_FLAGS_ORIGINAL)
-        return bool(flags and flags[0] & _TCP_FLAG_BE_LIBERAL)
+        return self.tcp_flags & (_BE_LIBERAL | _SACK_PERM) == _BE_LIBERAL | _SACK_PERM
+
+    @property
+    def is_relaxed(self) -> bool:
+        """True for a TCP connection without window checks, whether picked up or not."""
+        return bool(self.tcp_flags & _BE_LIBERAL)
+
+    @property
+    def tcp_flags(self) -> int:
+        """The IP_CT_TCP_FLAG bits of the original direction, or 0."""
+        return int.from_bytes(_read_tcp_info(self.message, _TCP_FLAGS_ORIGINAL)[:1])
+
+    @property
+    def needs_all_packets(self) -> bool:
+        """True if a helper reads the payload, or if NAT or a SYN proxy shifts sequence numbers."""
+        values = dict(parse_attrs(self.message[NFGENMSG.size :]))
+        return _HELPER in values or bool(int.from_bytes(values[_STATUS]) & _SEQ_ADJUST)
 
     @property
     def is_open(self) -> bool:
@@ -235,6 +263,67 @@ def iter_entries(hints: Collection[bytes] = ()) -> Iterator[Entry]:
             yield Entry(_parse_flow(dict(parse_attrs(response[NFGENMSG.size :]))), response)
 
 
+def find_entry(protocol: int, direction: Direction) -> Entry | None:
+    """Return the default zone's entry that has a tuple in either direction. Raises OSError."""
+    is_ipv4 = len(direction.source) == 4
+    first = _IPV4_SOURCE if is_ipv4 else _IPV6_SOURCE
+    addresses = pack_attr(first, direction.source) + pack_attr(first + 1, direction.destination)
+    ports = pack_attr(_PROTO_NUMBER, bytes((protocol,)))
+    ports += pack_attr(_SOURCE_PORT, direction.source_port.to_bytes(2))
+    ports += pack_attr(_DESTINATION_PORT, direction.destination_port.to_bytes(2))
+    query = NFGENMSG.pack(socket.AF_INET if is_ipv4 else socket.AF_INET6, 0, 0)
+    query += _nest(_ORIGINAL, _nest(_TUPLE_IP, addresses) + _nest(_TUPLE_PROTO, ports))
+    try:
+        [response] = exchange(_GET, Flags.ACK, query, NETLINK_NETFILTER)
+    except FileNotFoundError:
+        return None
+    return Entry(_parse_flow(dict(parse_attrs(response[NFGENMSG.size :]))), response)
+
+
+def relax_tracking(entry: Entry) -> bool:
+    """Let an open TCP connection survive segments that conntrack does not see. Raises OSError.
+
+    Returns False, and changes nothing, unless the connection is open and has had a reply.
+
+    With BE_LIBERAL, conntrack accepts segments outside the window, but does not update its state
+    from them (tcp_in_window in Linux). Two stale flags must therefore be cleared from time to time.
+    MAXACK_SET would invalidate an RST once the sequence number has advanced by 2 GiB, and
+    DATA_UNACKNOWLEDGED would reduce an idle connection's timeout to 300 s. SACK_PERM no longer
+    matters, and is cleared to distinguish the entry from a picked-up one.
+    """
+    values = dict(parse_attrs(entry.message[NFGENMSG.size :]))
+    tcp = dict(parse_attrs(dict(parse_attrs(values.get(_PROTOINFO, b""))).get(_PROTOINFO_TCP, b"")))
+    if (state := tcp.get(_TCP_STATE)) not in _OPEN_STATES or not entry.flow.has_reply:
+        return False
+    mask = _BE_LIBERAL | _MAXACK_SET | _DATA_UNACKNOWLEDGED | _SACK_PERM * (not entry.is_picked_up)
+    kinds = _TCP_FLAGS_ORIGINAL, _TCP_FLAGS_REPLY
+    flags = b"".join(pack_attr(kind, bytes((_BE_LIBERAL, mask))) for kind in kinds)
+    body = NFGENMSG.pack(entry.message[0], 0, 0) + _nest(_ORIGINAL, values[_ORIGINAL])
+    body += _nest(_PROTOINFO, _nest(_PROTOINFO_TCP, flags))
+    if any(tcp[kind][0] & _DATA_UNACKNOWLEDGED for kind in kinds):
+        if state == _ESTABLISHED:
+            body += pack_attr(_TIMEOUT, int(_ESTABLISHED_TIMEOUT.read_bytes()).to_bytes(4))
+        elif state == _CLOSE_WAIT and entry.flow.original[2:] != entry.flow.reply[:2]:
+            body += pack_attr(_TIMEOUT, HALF_CLOSED_TIMEOUT_S.to_bytes(4))
+    exchange(_CHANGE, Flags.ACK, body, NETLINK_NETFILTER)
+    return True
+
+
+def restore_relaxed_timeouts() -> None:
+    """Repeat `relax_tracking` for all entries whose timeout it has reduced. Raises OSError."""
+    wanted = _BE_LIBERAL | _DATA_UNACKNOWLEDGED
+    hints = [
+        pack_attr(kind, bytes((flags, 0)))[:5]
+        for kind in (_TCP_FLAGS_ORIGINAL, _TCP_FLAGS_REPLY)
+        for flags in range(0x80)
+        if flags & (wanted | _SACK_PERM) == wanted
+    ]
+    for entry in iter_entries(hints):
+        if entry.is_relaxed and not entry.is_picked_up:
+            with contextlib.suppress(FileNotFoundError):  # The connection has just ended.
+                relax_tracking(entry)
+
+
 def delete_entries(entries: Iterable[Entry]) -> int:
     """Delete conntrack entries, and return how many of them still existed. Raises OSError.
 
@@ -249,6 +338,9 @@ def delete_entries(entries: Iterable[Entry]) -> int:
         body += b"".join(pack_attr(kind, values[kind]) for kind in (_ID, _ZONE) if kind in values)
         requests.append((_DELETE, int(Flags.ACK), body))
     errors = request_batch(requests, NETLINK_NETFILTER) if requests else {}
+    if requests:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as notifier:
+            notifier.sendto(pack_request(_NLMSG_NOOP, b""), (0, DELETIONS_GROUP))
     for number in set(errors.values()) - {errno.ENOENT}:
         raise OSError(number, os.strerror(number))
     challenge_clients(entries)
@@ -275,6 +367,10 @@ def challenge_clients(entries: Iterable[Entry]) -> None:
                 with contextlib.suppress(OSError):  # The client is unreachable.
                     client = socket.inet_ntop(family := message[0], flow.original.source)
                     open_socket(family).sendto(_build_syn_ack(flow.original), (client, 0))
+
+
+def _nest(kind: int, value: bytes) -> bytes:
+    return pack_attr(kind | NLA_F_NESTED, value)
 
 
 def _read_tcp_info(message: bytes, attribute: int) -> bytes:

@@ -9,6 +9,7 @@ from ipaddress import IPv4Address, IPv6Address, collapse_addresses
 from typing import NamedTuple
 
 from meshnet.ids import Network
+from meshnet.linux.firewall.conntrack import HALF_CLOSED_TIMEOUT_S
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.stale_flows import NatState
 from meshnet.values import Value
@@ -27,7 +28,7 @@ It is in the pool for local use (RFC 2474, section 6). Lower values of that pool
 the TOS bits that old applications set (RFC 1349). A sender gains nothing by forging it.
 """
 HALF_CLOSED_TIMEOUT = """
-ct timeout half_closed {{ protocol tcp; policy = {{ close_wait: 3600 }}; }}
+ct timeout half_closed {{ protocol tcp; policy = {{ close_wait: SECONDS }}; }}
 chain extend_timeout {{
   meta l4proto tcp ct timeout set "half_closed"
 }}
@@ -35,7 +36,7 @@ chain half_closed {{
   type nat hook postrouting priority srcnat - 10;
   {matches}
 }}
-"""
+""".replace("SECONDS", str(HALF_CLOSED_TIMEOUT_S))
 """Keeps the translation of a half-closed connection for an hour, instead of conntrack's minute.
 
 A NAT chain sees only first packets, and must precede those that translate. An entry loses its

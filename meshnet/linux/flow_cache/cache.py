@@ -1,0 +1,279 @@
+"""Loads the flow cache, and admits and removes its entries in a thread of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import select
+import socket
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from meshnet.linux.bpf import syscall
+from meshnet.linux.bpf.assembler import Field
+from meshnet.linux.bpf.syscall import Hook
+from meshnet.linux.containers.interfaces import find_port_index
+from meshnet.linux.firewall import conntrack
+from meshnet.linux.firewall.nftables import NO_SUBSYSTEM
+from meshnet.linux.flow_cache import layout
+from meshnet.linux.flow_cache.invalidation import Invalidator
+from meshnet.linux.flow_cache.layout import MAX_ENTRIES, Candidate, Maps, Pending, Slot, State
+from meshnet.linux.flow_cache.ports import Ports, Programs
+from meshnet.linux.flow_cache.programs import Forwarder, Learner, Program
+from meshnet.linux.flow_cache.table import Entry, Request, Table
+from meshnet.linux.links import find_link_by_index
+
+# A new container causes a dozen notifications.
+_DEBOUNCE_S, _RETRY_S = 0.1, 1.0
+_SWEEP_INTERVAL_S = 5.0
+# Well below the 300 s after which conntrack forgets a connection with unacknowledged data.
+_MAX_IDLE_S = 30.0
+# Admissions take at most this share of a core, on average over the period.
+_CPU_SHARE, _CPU_PERIOD_S = 0.05, 5.0
+# Beyond that share, requests are handled in batches, because each wakeup costs as much as one.
+_BATCH_DELAY_S = 0.1
+# About 450 requests, and a multiple of every page size.
+_REQUEST_QUEUE_BYTES = 64 * 1024
+_LOOPBACK_INDEX = 1
+_SYSCTL = Path("/proc/sys/net")
+
+
+class FlowCache:
+    """The flow cache of the bridge that the device ``tap`` is a port of. Loading raises OSError."""
+
+    def __init__(self, tap: str, *, has_shortcut: bool = False) -> None:
+        self.error = ""
+        """Why the ports could not be examined, which suspends the cache, or an empty string."""
+        self._has_shortcut = has_shortcut
+        self._has_ctnetlink = True
+        self._has_settled_connections = False
+        self._is_stopping = False
+        self._budget_spent_until = self._throttled_until = -math.inf
+        with syscall.Loader() as loader:
+            maps = self._create_maps(loader)
+            syscall.count_programs(_LOOPBACK_INDEX, Hook.INGRESS)  # It fails without tcx.
+            self._table = Table(maps, self._slots)
+            self._ports = Ports(tap, *_load_programs(loader, maps, has_shortcut=has_shortcut))
+            self._invalidator = Invalidator(loader, maps.state, includes_xfrm=has_shortcut)
+            # The sockets outlast the attachments, which would otherwise miss invalidations.
+            loader.callback(self._ports.close)
+            self._stop_fd = os.eventfd(0)
+            loader.callback(os.close, self._stop_fd)
+            self._resources = loader.pop_all()
+
+    def _create_maps(self, loader: syscall.Loader) -> Maps:
+        state, memory = loader.create_shared_array(State.TC_CHANGES_EXAMINED.end, 1)
+        self._state = memory.cast("Q")
+        slot_bytes = (Slot.OUTER if self._has_shortcut else Slot.EGRESS).end
+        slots, self._slots = loader.create_shared_array(slot_bytes, MAX_ENTRIES)
+        candidates, self._candidates = loader.create_shared_array(
+            Candidate.MISSES.end, layout.CANDIDATES
+        )
+        indexes = {
+            each: loader.create_map(
+                syscall.HASH, each.key.size, 4, MAX_ENTRIES, syscall.NO_PREALLOC
+            )
+            for each in layout.FAMILIES
+        }
+        pending = loader.create_map(syscall.PERCPU_ARRAY, 4, Pending.EPOCH.end, 1)
+        self._requests = syscall.RingBuffer(loader, _REQUEST_QUEUE_BYTES)
+        state = state._replace(is_value=True)
+        return Maps(state, indexes, slots, candidates, pending, self._requests.map)
+
+    def read_counters(self) -> dict[str, int]:
+        """Return the packet counts since the start, and the numbers of entries and ports."""
+        has_shortcut, slots = self._has_shortcut, self._slots
+        return {
+            "hits": _sum_field(slots, MAX_ENTRIES, Slot.PACKETS),
+            "misses": _sum_field(self._candidates, layout.CANDIDATES, Candidate.MISSES),
+            "shortcut_hits": _sum_field(slots, MAX_ENTRIES * has_shortcut, Slot.SHORTCUT_PACKETS),
+            "entries": len(self._table.entries),
+            "ports": len(self._ports.by_index),
+        }
+
+    def iter_traffic(self) -> Iterator[tuple[bytes, int]]:
+        """Yield a frame of each flow, and its payload bytes since it was last yielded."""
+        return self._table.iter_traffic()
+
+    def run(self) -> None:
+        """Maintain the cache until `stop` is called, and then remove all entries."""
+        poll, requests = select.poll(), self._requests.map.fd
+        notifications = {each.fileno() for each in self._invalidator.sockets}
+        poll.register(self._stop_fd, select.POLLIN)
+        update_at, sweep_at = 0.0, math.inf
+        while not self._is_stopping:
+            now = time.monotonic()
+            if now >= min(update_at, sweep_at):
+                update_at = math.inf if self._update_ports() else now + _RETRY_S
+            if now >= sweep_at:
+                self._sweep(now)
+                sweep_at = math.inf
+            self._handle_requests()
+            if self._table.free_slots < MAX_ENTRIES:
+                sweep_at = min(sweep_at, now + _SWEEP_INTERVAL_S)
+            now = time.monotonic()
+            resume_at = self._throttled_until if self._throttled_until > now else math.inf
+            poll.register(requests, select.POLLIN if resume_at == math.inf else 0)
+            for fd in notifications:
+                poll.register(fd, select.POLLIN if update_at == math.inf else 0)
+            timeout_s = max(0, min(update_at, sweep_at, resume_at) - now)
+            ready = poll.poll(None if timeout_s == math.inf else timeout_s * 1000)
+            if any(fd in notifications for fd, _ in ready):
+                update_at = min(update_at, time.monotonic() + _DEBOUNCE_S)
+        for entry in list(self._table.entries.values()):
+            self._remove(entry)
+
+    def stop(self) -> None:
+        """Make `run` return. Any thread may call this method."""
+        self._is_stopping = True
+        os.eventfd_write(self._stop_fd, 1)
+
+    def close(self) -> None:
+        """Unload the cache, after `run` has returned. This takes about 20 ms for each port."""
+        self._resources.close()
+
+    def _update_ports(self) -> bool:
+        """Examine the ports, remove the entries of changed ones, and return True on success."""
+        examined, changes = State.TC_CHANGES_EXAMINED.offset // 8, State.TC_CHANGES.offset // 8
+        try:
+            self._invalidator.drain()
+            count = self._state[changes]
+            self._ports.update()
+        except OSError as error:
+            self.error = f"cannot attach to the bridge's ports: {error.strerror}"
+            self._state[examined] = self._state[changes] + 2**32
+            return False
+        for entry in list(self._table.entries.values()):
+            if entry.ports != tuple(map(self._ports.by_index.get, entry.request.port_indexes)):
+                self._remove(entry)
+        self._state[examined], self.error = count, ""
+        if self._ports.by_index and not self._has_settled_connections:
+            self._has_settled_connections = True
+            with contextlib.suppress(OSError):  # A killed node has not removed its entries.
+                conntrack.restore_relaxed_timeouts()
+        return True
+
+    def _handle_requests(self) -> None:
+        if time.monotonic() < self._throttled_until:
+            return
+        for record in self._requests.read():
+            started_at, now = time.thread_time(), time.monotonic()
+            with contextlib.suppress(OSError):  # The flow stays uncached until its next request.
+                self._admit(Request.parse(record), now)
+            cost_s = (time.thread_time() - started_at) / _CPU_SHARE
+            self._budget_spent_until = max(self._budget_spent_until, now - _CPU_PERIOD_S) + cost_s
+            if self._budget_spent_until > now:
+                self._throttled_until = self._budget_spent_until + _BATCH_DELAY_S
+                return
+
+    def _admit(self, request: Request, now: float) -> None:
+        """Create an entry, which the learner validates with the flow's next packet."""
+        table = self._table
+        if (entry := table.entries.get(request.key)) is not None:
+            if entry.request == request and not table.read(entry, Slot.CLOSED_BY):
+                return
+            self._remove(entry)
+        ingress, egress = map(self._ports.by_index.get, request.port_indexes)
+        if ingress is None or egress is None or ingress.is_filtered or not table.free_slots:
+            return
+        # A frame that the bridge has flooded has also left through other ports.
+        if find_port_index(egress.bridge, request.destination_mac) != request.port_indexes[1]:
+            return
+        # The entry must exist first, so that it is closed if a SYN replaces the conntrack entry.
+        entry = table.add(request, (ingress, egress), now)
+        try:
+            table.write(entry, Slot.IS_APPROVED, self._prepare_conntrack(request, egress.bridge))
+        finally:
+            if not table.read(entry, Slot.IS_APPROVED):
+                table.remove(entry, now)
+
+    def _prepare_conntrack(self, request: Request, bridge: int) -> bool:
+        """Relax the tracking of a flow; return False if conntrack must see all its packets."""
+        tracked = self._find_tracked(request)
+        if tracked is None:
+            # A TCP connection may still be tracked, in another conntrack zone.
+            version = 4 if request.family is layout.IPV4 else 6
+            return request.protocol == socket.IPPROTO_UDP or not _may_track(bridge, version)
+        if tracked.needs_all_packets:
+            return False
+        return request.protocol == socket.IPPROTO_UDP or conntrack.relax_tracking(tracked)
+
+    def _find_tracked(self, request: Request) -> conntrack.Entry | None:
+        try:
+            if self._has_ctnetlink:
+                return conntrack.find_entry(request.protocol, request.direction)
+        except OSError as error:
+            if error.errno not in NO_SUBSYSTEM:
+                raise
+            self._has_ctnetlink = False  # Each further attempt would run modprobe.
+        return None
+
+    def _sweep(self, now: float) -> None:
+        """Remove the closed and the idle entries."""
+        table = self._table
+        table.free_removed_slots(now)
+        max_idle_s = _MAX_IDLE_S if table.free_slots > MAX_ENTRIES // 4 else 0
+        for number, entry in enumerate(list(table.entries.values())):
+            if (expiry := table.read(entry, Slot.EXPIRY)) != entry.expiry:
+                entry.expiry, entry.used_at = expiry, now
+            if table.read(entry, Slot.CLOSED_BY) or now - entry.used_at > max_idle_s:
+                self._remove(entry)
+            if number % 100 == 0:
+                time.sleep(0)  # Release the GIL for the forwarding loop.
+
+    def _remove(self, entry: Entry) -> None:
+        """Remove an entry, and undo its effect on the timeout of its conntrack entry."""
+        self._table.remove(entry, time.monotonic())
+        is_reset = self._table.read(entry, Slot.CLOSED_BY) & layout.RST
+        if entry.request.protocol == socket.IPPROTO_TCP and not is_reset:
+            with contextlib.suppress(OSError):
+                tracked = self._find_tracked(entry.request)
+                if tracked is not None and tracked.is_relaxed:
+                    conntrack.relax_tracking(tracked)
+
+
+def describe_error(error: OSError) -> str:
+    """Return why the cache could not be loaded."""
+    if error.errno == errno.EPERM:
+        return "no permission: it needs CAP_BPF and CAP_NET_ADMIN, outside a user namespace"
+    if error.errno in (errno.EINVAL, errno.ENOSYS):
+        return "it needs Linux 6.6 or newer with eBPF and tcx, on x86-64 or arm64"
+    return f"cannot load it: {error.strerror}"
+
+
+def _load_programs(
+    loader: syscall.Loader, maps: Maps, *, has_shortcut: bool
+) -> tuple[Programs, Programs | None, Programs | None]:
+    """Return the programs of a port, of a VXLAN device and of an underlay device."""
+
+    def load(kind: type[Program]) -> list[int]:
+        return [loader.load_program(syscall.SCHED_CLS, kind(maps).build())]
+
+    if not has_shortcut:
+        return {Hook.INGRESS: load(Forwarder), Hook.EGRESS: load(Learner)}, None, None
+    from meshnet.linux.flow_cache import shortcut
+
+    port = {Hook.INGRESS: load(shortcut.Encapsulator), Hook.EGRESS: load(Learner)}
+    tunnel = port | {Hook.INGRESS: load(shortcut.DecapsulationLearner) + port[Hook.INGRESS]}
+    ingress, egress = load(shortcut.Decapsulator), load(shortcut.EncapsulationLearner)
+    return port, tunnel, {Hook.INGRESS: ingress, Hook.EGRESS: egress}
+
+
+def _may_track(bridge: int, version: int) -> bool:
+    """Return True if br_netfilter shows a bridge's packets to a conntrack that is in use."""
+    name = "bridge-nf-call-iptables" if version == 4 else "bridge-nf-call-ip6tables"
+    try:
+        is_in_use = int((_SYSCTL / "netfilter/nf_conntrack_count").read_bytes()) > 0
+        is_host_wide = int((_SYSCTL / "bridge" / name).read_bytes()) > 0
+    except FileNotFoundError:  # Either module is not loaded.
+        return False
+    link = find_link_by_index(bridge)
+    return is_in_use and (is_host_wide or link is None or version in link.filtered_versions)
+
+
+def _sum_field(memory: memoryview, count: int, field: Field) -> int:
+    """Return the sum of a counter over the ``count`` structures in ``memory``."""
+    return sum(memory.cast("Q")[field.offset // 8 :: len(memory) // count // 8]) if count else 0

@@ -1,0 +1,31 @@
+"""The node refuses flow cache options that it cannot obey."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshnet.errors import ConfigError
+from meshnet.node.host.bridge_name import select_bridge
+from support.settings import parse_options
+
+SHORTCUT = "--tunnel-shortcut --trusted-subnets 192.0.2.0/24"
+
+
+@pytest.mark.parametrize(
+    ("options", "conflict"),
+    [
+        ("--flow-cache on --no-tap", "--no-tap"),
+        ("--tunnel-shortcut", "--trusted-subnets"),
+        (f"{SHORTCUT} --flow-cache off", "--flow-cache off"),
+        (f"{SHORTCUT} --fastpath odp", "--fastpath odp"),
+        (f"{SHORTCUT} --fastpath off", "--fastpath off"),
+        (f"{SHORTCUT} --no-tap", "--no-tap"),
+    ],
+)
+def test_conflicting_options_are_refused(options, conflict):
+    with pytest.raises(ConfigError, match=conflict):
+        parse_options(options.split(), {})
+
+
+def test_shortcut_implies_a_bridge():
+    assert select_bridge(parse_options(SHORTCUT.split(), {}))
