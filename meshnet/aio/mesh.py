@@ -653,6 +653,10 @@ class Mesh(HostInterface):
         self._drain()
         return await self._pings.wait_for_reply(probe_id, timeout_s)
 
+    async def wait_idle(self) -> None:
+        """Let waiting frames pass. Await this between short slices of background work."""
+        await (self._driver.wait_idle() if self._driver is not None else asyncio.sleep(0))
+
     def targets(self) -> list[TargetReport]:
         """Return the dial targets: configured addresses and discovered peers."""
         return self._running_engine.reports.targets(clock.now())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 # Lifetime of a cache entry. The switch, sessions and PMTUD learn of traffic at most this late.
 FLOW_CACHE_TTL_S = 0.5
 # More flows than a busy host has within one entry lifetime.
@@ -9,9 +11,16 @@ MAX_CACHED_FLOWS = 1024
 
 
 class CacheEpoch:
-    """A counter that invalidates the flow caches when a session, address, path or MAC changes."""
-
-    __slots__ = ("number",)
+    """Empties the flow caches when a session, address, path or MAC changes."""
 
     def __init__(self) -> None:
-        self.number = 0
+        self._caches: list[dict[Any, Any]] = []
+
+    def create_cache(self) -> dict[Any, Any]:
+        """Return a dictionary whose entries last until the epoch advances."""
+        self._caches.append({})
+        return self._caches[-1]
+
+    def advance(self) -> None:
+        for cache in self._caches:
+            cache.clear()

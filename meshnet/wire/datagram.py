@@ -19,6 +19,8 @@ from meshnet.wire.cursor import MalformedError
 HEADER = struct.Struct(">BBHIQ")
 HEADER_BYTES = HEADER.size
 """The length of `HEADER`."""
+SPLIT_HEADER = struct.Struct(">8sQ")
+"""`HEADER` as the prefix that a session's datagrams of one type share, and the counter."""
 MAC_BYTES = 16
 """The length of each message authentication code (MAC1, MAC2) of a handshake datagram."""
 COOKIE_BYTES = 16

@@ -17,7 +17,7 @@ import nacl
 
 from meshnet.errors import AuthenticationError
 from meshnet.wire.ciphers import CIPHERS, Cipher, CipherId
-from meshnet.wire.datagram import HEADER_BYTES
+from meshnet.wire.datagram import HEADER_BYTES, SPLIT_HEADER
 
 # PyNaCl versions that have these functions with this argument order, and call `sodium_init` on
 # import; without it, libsodium runs its slow reference code. `_self_test` checks the rest.
@@ -33,6 +33,26 @@ _SEAL_LENGTH_ARG, _OPEN_LENGTH_ARG = 3, 4
 _MAX_CACHED_SIZES = 64
 _Calls = list[Sequence[Any]]
 _NO_CALLS: _Calls = []
+
+
+def bind_sealer(cipher: Cipher, key: bytes, scratch: bytearray) -> Callable[[bytes, bytes], bytes]:
+    """Return a function from a header (nonce and associated data) and a plaintext to a datagram.
+
+    It raises ValueError if the ciphertext exceeds ``scratch``, which no other thread may use.
+    """
+    nonce_at, tag_bytes = HEADER_BYTES - cipher.nonce_bytes, cipher.tag_bytes
+    if (bindings := _load_bindings()) is None:
+        return lambda header, text: header + cipher.seal(key, header[nonce_at:], header, text)
+    encrypt, null, max_bytes = bindings.seal[cipher.id], bindings.null, len(scratch) - tag_bytes
+    output, view = bindings.from_buffer(bindings.memory, scratch), memoryview(scratch)
+
+    def seal(header: bytes, plaintext: bytes) -> bytes:
+        if (size := len(plaintext)) > max_bytes:
+            raise ValueError("the plaintext exceeds the buffer")
+        encrypt(output, null, plaintext, size, header, HEADER_BYTES, null, header[nonce_at:], key)
+        return header + view[: size + tag_bytes]
+
+    return seal
 
 
 def seal_one(cipher: Cipher, key: bytes, header: bytes, plaintext: bytes) -> bytes:
@@ -57,6 +77,48 @@ def open_one(cipher: Cipher, key: bytes, header: bytes, sealed: bytes) -> bytes:
     if open_(output, null, null, sealed, len(sealed), header, len(header), nonce, key):
         raise AuthenticationError("the tag does not verify")
     return bytes(plaintext)
+
+
+def bind_opener(
+    cipher: Cipher, key: bytes, sample: bytes, sealed: bytearray, opened: bytearray
+) -> Callable[[int, int, int], int]:
+    """Return a function that decrypts a burst in ``sealed`` to the same offsets in ``opened``.
+
+    It takes the sizes of the burst and its datagrams, and the first counter. It returns the number
+    of datagrams, or 0 unless all are authentic, are consecutive, and have the header ``sample``
+    except for their counters.
+    """
+    if (bindings := _load_bindings()) is None:
+        return open_nothing
+    assert len(opened) >= len(sealed), "libsodium checks no bounds"
+    decrypt, null = bindings.open[cipher.id], bindings.null
+    source = bindings.from_buffer(bindings.memory, sealed)
+    target = bindings.from_buffer(bindings.memory, opened)
+    nonce_at, pack_header = HEADER_BYTES - cipher.nonce_bytes, SPLIT_HEADER.pack
+    prefix, _ = SPLIT_HEADER.unpack(sample)
+    has_header, max_datagrams = sealed.startswith, cipher.max_datagrams
+
+    def open_(size_bytes: int, datagram_bytes: int, first: int) -> int:
+        at, counter = 0, first
+        while at < size_bytes:
+            header, end = pack_header(prefix, counter), at + datagram_bytes
+            size = (end if end < size_bytes else size_bytes) - (body := at + HEADER_BYTES)
+            if size < 0 or not has_header(header, at):
+                return 0
+            nonce = header[nonce_at:]
+            if decrypt(
+                target + body, null, null, source + body, size, header, HEADER_BYTES, nonce, key
+            ):
+                return 0
+            at, counter = end, counter + 1
+        return counter - first if counter <= max_datagrams else 0
+
+    return open_
+
+
+def open_nothing(_size_bytes: int, _datagram_bytes: int, _first: int, /) -> int:
+    """Decline every burst, in place of a result of `bind_opener`."""
+    return 0
 
 
 class Slots:

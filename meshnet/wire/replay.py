@@ -17,45 +17,46 @@ _SPAN_MASK = (1 << _SPAN) - 1
 class ReplayWindow:
     """A sliding anti-replay window of the u64 datagram counters that have been received."""
 
-    __slots__ = ("_counted", "_gap_end", "_missing", "_next")
+    __slots__ = ("_counted", "_gap_end", "_missing", "next_counter")
 
     def __init__(self) -> None:
-        self._next = 0
+        self.next_counter = 0
+        """The counter after the newest. Advancing it accepts the counters that it passes."""
         self._gap_end = 0
-        """All counters from this one up to `_next` have been received."""
+        """All counters from this one up to `next_counter` have been received."""
         self._missing = 0
         """Bit n is set if the counter ``_gap_end - 1 - n`` has not been received."""
         self._counted = 0
 
     def count_gaps(self) -> tuple[int, int]:
         """Return how many counters were passed since the last call, and how many are missing."""
-        start, self._counted = self._counted, self._next
+        start, self._counted = self._counted, self.next_counter
         bits = min(max(self._gap_end - start, 0), _SPAN)
-        return self._next - start, (self._missing & (1 << bits) - 1).bit_count()
+        return self.next_counter - start, (self._missing & (1 << bits) - 1).bit_count()
 
     def is_too_old(self, counter: int) -> bool:
         """Return True if ``counter`` is too old for the anti-replay window to track."""
-        return self._next - counter > _SPAN
+        return self.next_counter - counter > _SPAN
 
     def has_seen(self, counter: int) -> bool:
         """Return True if ``counter`` is a replay or too old. Safe before authentication."""
         if counter >= self._gap_end:
-            return counter < self._next
+            return counter < self.next_counter
         return self.is_too_old(counter) or not self._missing >> self._gap_end - 1 - counter & 1
 
     def is_newest(self, counter: int) -> bool:
         """Return True if the anti-replay window has accepted no counter above ``counter``."""
-        return counter >= self._next - 1
+        return counter >= self.next_counter - 1
 
     def accept(self, counter: int) -> bool:
         """Record ``counter`` and return True, or return False if it is a replay or too old.
 
         Call this only after authentication, so that a forged counter cannot advance the window.
         """
-        if counter == self._next:
-            self._next += 1
+        if counter == self.next_counter:
+            self.next_counter += 1
             return True
-        if counter > self._next:
+        if counter > self.next_counter:
             return self.accept_run(counter, 1)
         if self.has_seen(counter):
             return False
@@ -67,10 +68,10 @@ class ReplayWindow:
 
         Otherwise change nothing and return False; the caller then calls `accept` for each one.
         """
-        if gap := first - self._next:
+        if gap := first - self.next_counter:
             if gap < 0:
                 return False
             older = self._missing << min(first - self._gap_end, _SPAN) & _SPAN_MASK
             self._missing, self._gap_end = older | (1 << min(gap, _SPAN)) - 1, first
-        self._next = first + count
+        self.next_counter = first + count
         return True

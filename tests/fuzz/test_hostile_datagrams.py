@@ -298,7 +298,7 @@ def _snapshot_session(session: Session) -> tuple[object, ...]:
         session.last_received_at,
         session.send_counter,
         session.clear_counter,
-        [(window._next, window._gap_end, window._missing) for window in windows],
+        [(window.next_counter, window._gap_end, window._missing) for window in windows],
     )
 
 

@@ -191,7 +191,7 @@ def test_udp_backlog_gets_one_budget_per_iteration(monkeypatch: pytest.MonkeyPat
         async with local_mesh() as mesh:
             host, _, port = str(mesh.address).rpartition(":")
             with monkeypatch.context() as patch, socket.socket(type=socket.SOCK_DGRAM) as client:
-                patch.setattr(UdpSocket, "has_buffered", True)
+                patch.setattr(mesh._udp, "buffered", [b"read ahead"])
                 patch.setattr(UdpSocket, "receive", lambda _self: reads.append(None))
                 client.sendto(b"x", (host, int(port)))
                 while not reads:

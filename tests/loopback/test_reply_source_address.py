@@ -18,6 +18,7 @@ from meshnet.ids import Endpoint
 from meshnet.ports import Offload
 from meshnet.testing import MemoryPort
 from meshnet.wire.datagram import DatagramType
+from meshnet.wire.offload.rx_buffer import Burst
 
 FIRST, SECOND = "127.0.0.1", "127.0.0.2"
 
@@ -43,9 +44,9 @@ def send_to_server(
     client: socket.socket, server: UdpSocket, host: str, data: bytes = b"call"
 ) -> Endpoint:
     client.sendto(data, (host, server._socket.getsockname()[1]))
-    burst = server.receive()
-    assert burst is not None
-    [(received, source)] = burst.datagrams()
+    read = server.receive()
+    assert read is not None
+    [(received, source)] = Burst(*read).datagrams()
     assert received == data
     assert source == Endpoint(*client.getsockname())
     return source
@@ -81,8 +82,8 @@ def test_datagrams_in_a_burst_keep_their_destination_addresses(
         client.sendto(data, (host, port))
         sent.append((data, host))
     received = []
-    while (burst := server.receive()) is not None:
-        for data, source in burst.datagrams():
+    while (read := server.receive()) is not None:
+        for data, source in Burst(*read).datagrams():
             assert isinstance(source, TaggedEndpoint)
             received.append((data, socket.inet_ntoa(source.local_ip[-4:])))
     assert received == sent

@@ -17,6 +17,7 @@ from meshnet.aio.net.sockets import listen_udp
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.ids import Endpoint
 from meshnet.ports import Offload
+from meshnet.wire.offload.rx_buffer import Burst
 from support.local_node import local_mesh
 
 SIZES = (1, 117, 201, 402, 960, 1200, 1472, 8000)
@@ -43,8 +44,8 @@ def receive_datagrams(udp: UdpSocket, count: int) -> list[tuple[bytes, Endpoint]
     found: list[tuple[bytes, Endpoint]] = []
     deadline = time.monotonic() + 5.0
     while len(found) < count and time.monotonic() < deadline:
-        if (burst := udp.receive()) is not None:
-            found += burst.datagrams()
+        if (read := udp.receive()) is not None:
+            found += Burst(*read).datagrams()
     return found
 
 
@@ -77,12 +78,12 @@ def test_arrival_time_excludes_the_wait_in_the_socket(sockets: list[UdpSocket]) 
     pytest.fail("no arrival time matches the time of sending")
 
 
-def test_empty_datagram_is_counted_and_does_not_block_the_next(sockets: list[UdpSocket]) -> None:
+def test_empty_datagram_is_returned_and_does_not_block_the_next(sockets: list[UdpSocket]) -> None:
     sender, _, receiver = sockets
     sender._socket.sendto(b"", receiver._socket.getsockname())
     sender.send([(b"after", get_endpoint(receiver))])
-    assert receive_datagrams(receiver, 1) == [(b"after", get_endpoint(sender))]
-    assert receiver.empty_received == 1
+    source = get_endpoint(sender)
+    assert receive_datagrams(receiver, 2) == [(b"", source), (b"after", source)]
 
 
 def test_short_datagrams_after_a_longer_one_are_not_merged(sockets: list[UdpSocket]) -> None:
@@ -136,15 +137,13 @@ def test_datagrams_that_gro_does_not_coalesce_are_read_in_a_batch(listen: str) -
     for number, (sender, size) in enumerate(sizes):
         data = bytes((number,)) * size
         sender.sendto(data, to)
-        if data:
-            sent.append((data, Endpoint(host, sender.getsockname()[1])))
+        sent.append((data, Endpoint(host, sender.getsockname()[1])))
     bursts = []
-    while (burst := receiver.receive()) is not None:
-        bursts.append(burst.datagrams())
+    while (read := receiver.receive()) is not None:
+        bursts.append(Burst(*read).datagrams())
     assert [datagram for each in bursts for datagram in each] == sent
     assert len(bursts[0]) > 40
-    assert receiver.empty_received == 1
-    assert not receiver.has_buffered
+    assert not receiver.buffered
     receiver.close()
     for sender in senders:
         sender.close()

@@ -87,7 +87,7 @@ def test_segments_survive_loss_and_reordering_of_other_datagrams(cipher: CipherI
             frames = list(segment_frames(headers, layout, payload, segment_bytes))
             datagrams = split_burst(burst)
             overhead_bytes = HEADERS_OFFSET + len(headers) + tag_bytes
-            per_datagram = (burst.datagram_bytes - overhead_bytes) // segment_bytes
+            per_datagram = (burst[1] - overhead_bytes) // segment_bytes
             for number, datagram in enumerate(datagrams):
                 if not (lossy and rng.random() < 0.1):
                     sent.append(datagram)

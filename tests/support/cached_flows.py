@@ -56,7 +56,7 @@ def send_small(path: DataPath, frames: Sequence[bytes], now: float = 1.0) -> Sen
         if isinstance(item, list):
             return None
         datagrams += split_burst(item)
-    return Sent(item.remote, datagrams)
+    return Sent(item[2], datagrams)
 
 
 class CallCounter:
@@ -91,7 +91,7 @@ class Flow:
         parsed = read_super_frame(self._buffer, super_frame(PAYLOAD), PAYLOAD, SEGMENT_BYTES)
         assert isinstance(parsed, SuperFrame)
         burst = self.path.tx_flows.send(parsed, now)
-        return Sent(burst.remote, split_burst(burst)) if burst is not None else None
+        return Sent(burst[2], split_burst(burst)) if burst is not None else None
 
     def warm_up(self, now: float = 1.0) -> Sent:
         """Send until the flow is cached, and assert that the next send bypasses the switch."""

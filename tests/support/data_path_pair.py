@@ -15,7 +15,7 @@ from meshnet.ids import Endpoint
 from meshnet.wire.ciphers import CipherId
 from meshnet.wire.offload.bundles import Bundle
 from meshnet.wire.offload.run_reader import SegmentRun
-from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
+from meshnet.wire.offload.rx_buffer import Burst, Read, RxBuffer
 from meshnet.wire.offload.segmentation import read_layout, read_nested_layout
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
 from meshnet.wire.offload.virtio import build_virtio_header
@@ -55,7 +55,7 @@ class DataPathEnd:
     ) -> None:
         self.path = DataPath((ALICE if is_alice else BOB).name, Switch(mtu, owners), Counters())
         self.session = session_pair(cipher)[0 if is_alice else 1]
-        self.session.accepts_bundles = True
+        self.session.accepts_bundles = self.session.confirmed = True
         self.path.add_session(self.session)
         self.path.use_session(self.session)
         assert self.session.path_mtu is not None
@@ -67,26 +67,33 @@ class DataPathEnd:
 
     def receive(self, datagrams: Sequence[bytes], source: Endpoint, now: float = 1.0) -> None:
         """Receive datagrams coalesced as by GRO: equal sizes, then at most one shorter datagram."""
+        assert not self.receive_any(datagrams, source, now), "only frames were expected"
+
+    def receive_any(self, datagrams: Sequence[bytes], source: Endpoint, now: float) -> list:
+        """Receive datagrams as `receive` does, and return those that are not data."""
         pending: list[bytes] = []
+        others = []
         for datagram in datagrams:
             size = len(pending[0]) if pending else len(datagram)
             fits = sum(map(len, pending)) + len(datagram) <= 65535
             if len(datagram) > size or (pending and len(pending[-1]) < size) or not fits:
-                self._receive(pending, source, now)
+                others += self._receive(pending, source, now)
                 pending = []
             pending.append(datagram)
         if pending:
-            self._receive(pending, source, now)
+            others += self._receive(pending, source, now)
+        return others
 
-    def _receive(self, datagrams: Sequence[bytes], source: Endpoint, now: float) -> None:
+    def _receive(self, datagrams: Sequence[bytes], source: Endpoint, now: float) -> Sequence:
         frames = receive_burst(self.path, self.build_burst(datagrams, source), now)
-        assert not self.path.rx_flows.control_datagrams, "only frames were expected"
+        others, self.path.rx_flows.control_datagrams = self.path.rx_flows.control_datagrams, ()
         for frame in frames:
-            if isinstance(frame, Bundle):
+            if isinstance(frame, list):
                 self.validate_bundle(frame)
             elif not isinstance(frame, bytes):
                 self.validate_run(frame)
         self.delivered += expand_runs(frames)
+        return others
 
     @staticmethod
     def validate_run(run: SegmentRun) -> None:
@@ -107,9 +114,13 @@ class DataPathEnd:
     delivered: list[bytes]
 
 
+def as_read(burst: Burst) -> Read:
+    return burst.buffer, burst.size_bytes, burst.datagram_bytes, burst.source
+
+
 def receive_burst(path: DataPath, burst: Burst, now: float) -> Sequence[Delivery]:
     """Process a burst and return the frames and runs that the driver would write to the host."""
-    frames = path.rx_flows.receive(burst, now)
+    frames = path.rx_flows.receive(as_read(burst), now)
     return frames if frames is not None else path.runs_to_deliver()
 
 
@@ -151,8 +162,8 @@ def build_datagram_from_bob(bob: DataPathEnd) -> bytes:
 
 def split_burst(burst: SealedBurst) -> list[bytes]:
     """Split a burst into datagrams as UDP GSO does."""
-    step = burst.datagram_bytes
-    return [bytes(burst.data[offset : offset + step]) for offset in range(0, len(burst.data), step)]
+    data, step, _ = burst
+    return [bytes(data[offset : offset + step]) for offset in range(0, len(data), step)]
 
 
 def send_super_frame(path: DataPath, super_frame: SuperFrame, now: float) -> SealedBurst | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 
 from meshnet.ids import Endpoint, network_id
@@ -31,7 +32,9 @@ def rng(seed: object) -> Rng:
     return random.Random(str(seed)).randbytes
 
 
+@functools.cache
 def endpoint(number: int) -> Endpoint:
+    """Return one object for each address, as a node's socket does."""
     return Endpoint(f"10.0.{number // 256}.{number % 256}", 6783)
 
 

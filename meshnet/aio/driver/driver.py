@@ -12,6 +12,7 @@ import contextlib
 import logging
 import math
 import os
+import select
 import socket
 import time
 from collections.abc import Callable, Collection
@@ -37,11 +38,15 @@ from meshnet.ports import FramePort, JournalPort, OffloadPort
 if TYPE_CHECKING:
     from meshnet.aio.driver.fastpath_io import FastPathIO
 
-# Limit reads per loop iteration, so that control traffic is not starved.
-_MAX_BURSTS, _MAX_ITERATION_BYTES = 16, 1024 * 1024
+# Limit reads per loop iteration, so that control traffic is not starved. These hold up to 1 MiB.
+_MAX_BURSTS = 8
 # Datagrams that miss the flow cache are limited by their CPU time instead of their count. An
 # overloaded node must answer hundreds of probes per iteration, but only a few handshakes fit.
 _UNCACHED_BUDGET_S = 0.005
+# A longer read holds several frames or part of a larger message, so more is likely to follow.
+_MAX_LONE_BYTES = 256
+# Background work still progresses if the queues never empty.
+_MAX_BUSY_ITERATIONS = 3
 _DIAL_TIMEOUT_S = 3.0
 # The delay of a drain triggered only by frames: shorter than any deadline that frames set, but long
 # enough to cover many frames.
@@ -97,7 +102,7 @@ class Driver:
         self._frame_port = frame_port
         self.frame_io = _create_frame_io(engine, frame_port, udp)
         self._received_at = 0.0
-        self._receive = engine.data_path.rx_flows.receive
+        self._rx_flows = engine.data_path.rx_flows
         self._journal = JournalWriter(journal, engine, self.drain) if journal is not None else None
         self._on_event = on_event
         self._loop = asyncio.get_running_loop()
@@ -280,45 +285,46 @@ class Driver:
     def _udp_readable(self, udp: UdpSocket) -> None:
         if udp in self._read_handles:
             return  # A second read per iteration would double the budget, and schedule a third.
-        self._reading, now = udp, clock.now()
-        was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
-        all_cached, needs_drain, budget_bytes = True, False, _MAX_ITERATION_BYTES
-        bursts, cpu_deadline = _MAX_BURSTS, 0.0
-        while bursts and (burst := udp.receive()) is not None:
-            if (frames := self._receive(burst, now)) is not None:
-                bursts -= 1
+        self._reading, bursts, cpu_deadline, needs_drain = udp, _MAX_BURSTS, 0.0, False
+        while bursts and (read := udp.receive()) is not None:
+            if (now := clock.now()) >= udp.queue.check_at:
+                udp.queue.limit_delay(now)
+            was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
+            if (frames := self._rx_flows.receive(read, now)) is not None:
                 self.frame_io.deliver(frames)
                 # After a gap, a datagram is probably alone, and the host has often replied already.
-                if udp.is_drained or (was_idle and burst.datagram_count == 1):
+                if (was_idle and read[1] < _MAX_LONE_BYTES) or udp.is_drained:
                     break
+                bursts -= 1
             else:
-                all_cached = False
                 needs_drain |= self._engine.follow_burst(now)
                 self._flush_data()
                 cpu_s = time.thread_time()
                 if cpu_s >= (cpu_deadline := cpu_deadline or cpu_s + _UNCACHED_BUDGET_S):
                     break
-            if (budget_bytes := budget_bytes - burst.size_bytes) <= 0:
-                break
-            was_idle, now = False, clock.now()
-        if now >= udp.queue.check_at:
-            udp.queue.limit_delay(now)
-        if udp.has_buffered:
+        if udp.buffered:
             # The socket may not become readable again for datagrams that are already buffered.
             self._read_handles[udp] = self._loop.call_soon(self._read_buffered, udp)
-        if udp.empty_received:
-            self._engine.counters.datagrams_received += udp.empty_received
-            self._engine.counters.drops[DropReason.TRUNCATED] += udp.empty_received
-            udp.empty_received = 0
         self._frames_readable()
         if needs_drain:
             self.drain()
-        elif not all_cached:
+        elif cpu_deadline:  # A burst has missed the flow cache.
             self._drain_later()
 
     def _read_buffered(self, udp: UdpSocket) -> None:
         del self._read_handles[udp]
         self._udp_readable(udp)
+
+    async def wait_idle(self) -> None:
+        """Yield to the loop until no frame or datagram waits, or overload is evident."""
+        poll = select.poll()
+        for source in (self._udp, self._frame_port, *self._udp.spares.values()):
+            if source is not None and (fd := source.fileno()) >= 0:
+                poll.register(fd, select.POLLIN)
+        for _ in range(_MAX_BUSY_ITERATIONS):
+            await asyncio.sleep(0)
+            if not (self._udp.buffered or poll.poll(0)):
+                return
 
     def _frames_readable(self) -> None:
         try:

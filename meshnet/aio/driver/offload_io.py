@@ -12,7 +12,7 @@ from meshnet.aio.net.udp import UdpSocket
 from meshnet.core.multicast.packets import find_group
 from meshnet.errors import DropReason
 from meshnet.ports import Offload, OffloadPort
-from meshnet.wire.offload.bundles import SEGMENT_HEADERS, Bundle
+from meshnet.wire.offload.bundles import SEGMENT_HEADERS
 from meshnet.wire.offload.coalesce import MAX_UDP_SEGMENTS, MIN_COALESCED_PACKETS, group_packets
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
@@ -22,6 +22,7 @@ from meshnet.wire.offload.virtio import (
     GSO_UDP_L4,
     NO_OFFLOAD_HEADER,
     VIRTIO_HEADER_BYTES,
+    complete_packet,
 )
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ _REJECTED_REASON = "the device rejects coalesced frames"
 # Other traffic is faster in smaller batches, which let the peers and applications work in parallel.
 _MAX_STREAM_PACKETS = 256
 
+_are_segments = frozenset(SEGMENT_HEADERS).issuperset
 _get_gso_type = itemgetter(GSO_TYPE_OFFSET)
 _get_virtio_header = itemgetter(slice(VIRTIO_HEADER_BYTES))
 
@@ -62,22 +64,28 @@ class OffloadIO(PortIO):
         """Consecutive rejections, indexed by `is_udp`."""
 
     def read(self) -> bool:
-        flows, buffer, now = self._flows, self._tx_buffer, clock.now()
+        flows, now = self._flows, clock.now()
         flows.deadlines_changed = False
-        if buffer.is_predicting:
+        if self._tx_buffer.is_predicting:
             self._send_mixed(self._read_scattered(), now)
+            return flows.deadlines_changed or self._udp.has_errors
+        # After a gap, a packet is probably alone again. Sending it at once saves a failed read.
+        if (limit := self._read_limit) == 1 and now - self._read_at <= IDLE_GAP_S:
+            limit = MAX_BURST_FRAMES
+        if not (packets := self._port.read_packets(limit)):
+            return False
+        self._read_at = now
+        if len(packets) == 1:
+            self._read_limit, is_bundle = 1, not packets[0][GSO_TYPE_OFFSET]
         else:
-            # After a gap, a packet is probably alone again. Sending it at once saves a failed read.
-            limit = self._read_limit
-            if limit == 1 and now - self._read_at <= IDLE_GAP_S:
-                limit = MAX_BURST_FRAMES
-            if not (packets := self._port.read_packets(limit)):
-                return False
-            self._read_at, self._read_limit = now, 1 if len(packets) == 1 else MAX_BURST_FRAMES
-            if any(map(_get_gso_type, packets)):
-                self._send_mixed(map(buffer.parse_packet, packets), now)
-            else:
-                self._send_plain(packets, now)
+            self._read_limit = MAX_BURST_FRAMES
+            is_bundle = _are_segments(map(_get_virtio_header, packets))
+        if is_bundle:
+            self._send_bundles(packets, now)
+        elif any(map(_get_gso_type, packets)):
+            self._send_mixed(map(self._tx_buffer.parse_packet, packets), now)
+        else:
+            self._send_plain(packets, now)
         return flows.deadlines_changed or self._udp.has_errors
 
     def send_punted(self, frames: list[bytes], now: float) -> None:
@@ -111,9 +119,7 @@ class OffloadIO(PortIO):
 
     def _send_plain(self, packets: list[bytes], now: float) -> None:
         """Send packets that need no segmentation, coalescing those of UDP flows."""
-        if len(packets) < MIN_COALESCED_PACKETS or SEGMENT_HEADERS.keys() >= set(
-            map(_get_virtio_header, packets)
-        ):
+        if len(packets) < MIN_COALESCED_PACKETS or _are_segments(map(_get_virtio_header, packets)):
             self._send_bundles(packets, now)
             return
         for is_flow, group in group_packets(packets):
@@ -157,29 +163,26 @@ class OffloadIO(PortIO):
             engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
 
     def deliver(self, frames: Sequence[Delivery]) -> None:
-        dropped, write, accepts_runs = 0, self._port.write_pieces, self._accepts_runs
         for frame in frames:
-            if isinstance(frame, Bundle):
-                if accepts_runs[False]:
-                    dropped += self._port.write_packets(frame)
+            if isinstance(frame, list):
+                if self._accepts_runs[False]:
+                    dropped = self._port.write_packets(frame)
                 else:
-                    dropped += self._port.write_frames(frame.frames())
-                continue
-            if isinstance(frame, bytes):
-                dropped += not write((NO_OFFLOAD_HEADER, frame))
-                continue
-            pieces = frame.iovecs()
-            kind = pieces[0][GSO_TYPE_OFFSET]
-            is_udp = kind == GSO_UDP_L4
-            if (accepts_runs[is_udp] or kind == GSO_NONE) and write(pieces):
-                self._runs_rejected[is_udp] = 0
+                    dropped = self._port.write_frames(map(complete_packet, frame))
+            elif isinstance(frame, bytes):
+                dropped = not self._port.write_pieces((NO_OFFLOAD_HEADER, frame))
             else:
-                dropped += self._deliver_singly(frame, is_udp=is_udp)
-        if dropped:
-            self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
+                dropped = self._deliver_run(frame)
+            if dropped:
+                self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
 
-    def _deliver_singly(self, run: SegmentRun, *, is_udp: bool) -> int:
-        """Write a rejected run of TCP/UDP segments to the TAP singly; return the failure count."""
+    def _deliver_run(self, run: SegmentRun) -> int:
+        """Write a run of TCP/UDP segments, singly if it is rejected; return the failure count."""
+        pieces = run.iovecs()
+        is_udp = (kind := pieces[0][GSO_TYPE_OFFSET]) == GSO_UDP_L4
+        if (self._accepts_runs[is_udp] or kind == GSO_NONE) and self._port.write_pieces(pieces):
+            self._runs_rejected[is_udp] = 0
+            return 0
         count = run.frame_count
         dropped = sum(not self._port.write_pieces(pieces) for pieces in run.iovecs_per_frame())
         if self._accepts_runs[is_udp] and dropped < count and count > 1:

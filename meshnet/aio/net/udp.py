@@ -18,7 +18,7 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
 from meshnet.aio.net.gro import GroMonitor
@@ -35,7 +35,7 @@ from meshnet.ports import Offload
 from meshnet.socket_buffers import set_buffer_size
 from meshnet.wire.datagram import DatagramType
 from meshnet.wire.offload.runs import WORD_BYTES
-from meshnet.wire.offload.rx_buffer import MAX_READ_BYTES, Burst, RxBuffer
+from meshnet.wire.offload.rx_buffer import MAX_READ_BYTES, Read, RxBuffer
 
 if TYPE_CHECKING:
     from meshnet.aio.net.recvmmsg import BatchReader
@@ -59,8 +59,6 @@ _MAX_CACHED_CALLS = 1024
 _MIN_COALESCE_BYTES = 512
 # How long to bypass GSO for an endpoint after the kernel rejects it.
 _GSO_BYPASS_S = 60.0
-# Yield to other work after this many empty datagrams.
-_MAX_EMPTY_READS = 64
 _INITIATION = int(DatagramType.INITIATION)
 DISABLED_REASON = "switched off (--offload)"
 _TESTED_DATAGRAMS = (40, 1400)
@@ -68,21 +66,16 @@ _TESTED_DATAGRAMS = (40, 1400)
 
 
 _Outgoing = tuple[bytes | memoryview, Endpoint]
+_SendArguments = tuple[Endpoint, int, Control, SocketAddress]
+"""An endpoint, the most bytes per call, and the arguments of sendmsg for one segment size.
+
+The cache matches the endpoint by identity, because equal ones may differ in source address.
+"""
 
 
 def compute_max_segments(datagram_bytes: int) -> int:
     """Return the maximum number of datagrams of this size in one GSO send."""
     return min(_MAX_SEGMENTS, _MAX_SEND_BYTES // datagram_bytes)
-
-
-class _SendArguments(NamedTuple):
-    """The cached arguments of sendmsg for one endpoint and segment size."""
-
-    endpoint: Endpoint
-    """The cache matches by identity, because equal endpoints may differ in source address."""
-    max_bytes: int
-    control: Control
-    address: SocketAddress
 
 
 class UdpSocket:
@@ -109,10 +102,10 @@ class UdpSocket:
         """Maps each offload to the reason why it is disabled, or to "" if it is in use."""
         self.fallbacks = 0
         """The number of temporary offload fallbacks. The consumer resets it."""
-        self.empty_received = 0
-        """The number of empty datagrams received. The consumer resets it."""
         self.oversized: dict[Endpoint, int] = {}
         """The smallest size that failed with EMSGSIZE per endpoint, until `sync` reports it."""
+        self.has_errors = False
+        """True if `send_burst` has left EMSGSIZE errors or offload fallbacks for `sync`."""
         self.loop_guard = loop_guard or LoopGuard(bound)
         """Finds the endpoints to block because they route via the overlay. Results are cached."""
         self._looping: set[Endpoint] = set()
@@ -130,7 +123,7 @@ class UdpSocket:
         self.is_drained = False
         """True if the last `receive` has already found that no further datagram waits."""
         self._batch_reader: BatchReader | None = None
-        self._buffered: deque[Received] = deque()
+        self.buffered: deque[Received] = deque()
         """Datagrams that were read from the kernel but not yet returned by `receive`."""
         # Set DF and ignore the kernel's path MTU, because ICMP can be forged. `wire.path_mtu`
         # probes the path instead.
@@ -176,13 +169,9 @@ class UdpSocket:
         self.spares[port] = spare
         return spare
 
-    @property
-    def has_errors(self) -> bool:
-        """True if the UDP socket has EMSGSIZE errors or offload fallbacks yet to be reported."""
-        return bool(self.oversized or self.fallbacks)
-
     def sync(self, data_path: DataPath) -> None:
         """Report send errors to ``data_path``, and check GRO against its authentication results."""
+        self.has_errors = False
         if self.oversized:
             data_path.pmtud.on_too_big(self.oversized, clock.now())
             self.oversized.clear()
@@ -221,7 +210,7 @@ class UdpSocket:
             for _ in range(BUFFER_BYTES // MAX_READ_BYTES):
                 data, ancillary, _, address = self._socket.recvmsg(MAX_READ_BYTES, ANCILLARY_BYTES)
                 segment_bytes, local_ip = parse_ancillary(ancillary, len(data))
-                self._buffered.append(Received(data, segment_bytes, address, local_ip))
+                self.buffered.append(Received(data, segment_bytes, address, local_ip))
 
     def invalidate_routes(self) -> None:
         """Invalidate the cached addresses and route checks after a routing change."""
@@ -237,67 +226,57 @@ class UdpSocket:
     def close(self) -> None:
         self._socket.close()
 
-    @property
-    def has_buffered(self) -> bool:
-        """True if datagrams are buffered in user space, though the socket may not be readable."""
-        return bool(self._buffered)
-
-    def receive(self) -> Burst | None:
+    def receive(self) -> Read | None:
         """Return the next burst of consecutive datagrams from one source, or None if none waits.
 
         The burst refers to the socket's receive buffer, and is valid only until the next call.
         """
-        buffer = self._rx_buffer
-        self._was_coalesced = self.is_drained = False
-        for _ in range(_MAX_EMPTY_READS):
-            if self._buffered:
-                # An earlier read returned this, but it did not belong to that burst.
-                data, segment_bytes, address, local_ip = self._buffered.popleft()
-                if not (size := len(data)):
-                    self.empty_received += 1
-                    continue
-                buffer.view[:size] = data
-                endpoint = self._get_endpoint(address, local_ip)
-            else:
-                try:
-                    size, ancillary, _, address = self._socket.recvmsg_into(
-                        self._rx_iovec, ANCILLARY_BYTES
-                    )
-                except BlockingIOError:
-                    return None
-                except OSError:
-                    continue  # A pending ICMP error from an earlier send.
-                if not size:
-                    self.empty_received += 1
-                    continue
-                cached = self._recv_cache.get(key := (address, *ancillary))
-                if cached is None or buffer.memory[0] == _INITIATION:
-                    segment_bytes, local_ip = parse_ancillary(ancillary, 0)
-                    cached = segment_bytes, local_ip, self._get_endpoint(address, local_ip)
-                    if len(self._recv_cache) >= _MAX_CACHED_CALLS:
-                        self._recv_cache.clear()
-                    self._recv_cache[key] = cached
-                segment_bytes, local_ip, endpoint = cached
-                segment_bytes = segment_bytes or size
-                self._was_coalesced = segment_bytes < size
-            if (
-                size >= _MIN_COALESCE_BYTES
-                and size % segment_bytes == 0
-                and segment_bytes % WORD_BYTES == 0  # Others cannot be processed as a batch.
-            ):
-                size = self._extend_burst(size, segment_bytes, address, local_ip)
-            return Burst(buffer, size, segment_bytes, endpoint)
-        return None
+        buffer, self.is_drained = self._rx_buffer, False
+        if self.buffered:
+            # An earlier read returned this, but it did not belong to that burst.
+            data, gro_bytes, address, local_ip = self.buffered.popleft()
+            buffer.view[: (size := len(data))] = data
+            endpoint, self._was_coalesced = self._get_endpoint(address, local_ip), False
+        else:
+            try:
+                size, ancillary, _, address = self._socket.recvmsg_into(
+                    self._rx_iovec, ANCILLARY_BYTES
+                )
+            except OSError:
+                return None  # The queue is empty, or an earlier send has caused an ICMP error.
+            cached = self._recv_cache.get((address, *ancillary))
+            if cached is None or buffer.memory[0] == _INITIATION:
+                cached = self._cache_receive(address, ancillary)
+            gro_bytes, local_ip, endpoint = cached
+            self._was_coalesced = gro_bytes > 0
+        datagram_bytes = gro_bytes or size or 1
+        if (
+            size >= _MIN_COALESCE_BYTES
+            and size % datagram_bytes == 0
+            and datagram_bytes % WORD_BYTES == 0  # Others cannot be processed as a batch.
+        ):
+            size = self._extend_burst(size, datagram_bytes, address, local_ip)
+        return buffer, size, datagram_bytes, endpoint
+
+    def _cache_receive(
+        self, address: SocketAddress, ancillary: Control
+    ) -> tuple[int, bytes, Endpoint]:
+        gro_bytes, local_ip = parse_ancillary(ancillary, 0)
+        entry = gro_bytes, local_ip, self._get_endpoint(address, local_ip)
+        if len(self._recv_cache) >= _MAX_CACHED_CALLS:
+            self._recv_cache.clear()
+        self._recv_cache[address, *ancillary] = entry
+        return entry
 
     def _extend_burst(
         self, at: int, datagram_bytes: int, source: SocketAddress, local_ip: bytes
     ) -> int:
         """Read more matching datagrams into the buffer at ``at``; return the new end offset."""
-        buffer, empty = self._rx_buffer, 0
+        buffer = self._rx_buffer
         is_single = at == datagram_bytes
         while at % datagram_bytes == 0 and at <= MAX_READ_BYTES:
-            if self._buffered:
-                data, segment_bytes, address, next_local_ip = self._buffered.popleft()
+            if self.buffered:
+                data, segment_bytes, address, next_local_ip = self.buffered.popleft()
                 size = len(data)
                 buffer.view[at : at + size] = data
             else:
@@ -306,39 +285,31 @@ class UdpSocket:
                     more, others = self._batch_reader.extend_burst(
                         self.fileno(), at, datagram_bytes, source, local_ip
                     )
-                    self._buffered.extend(others)
+                    self.buffered.extend(others)
+                    self.is_drained = not (more or others)
                     return at + more
                 try:
                     size, ancillary, _, address = self._socket.recvmsg_into(
                         (buffer.view[at:],), ANCILLARY_BYTES
                     )
-                except BlockingIOError:
+                except OSError:
                     self.is_drained = True
                     break
-                except OSError:
-                    if (empty := empty + 1) == _MAX_EMPTY_READS:
-                        break
-                    continue
                 cached = self._recv_cache.get((address, *ancillary))
                 segment_bytes, next_local_ip = (
                     cached[:2] if cached else parse_ancillary(ancillary, 0)
                 )
                 segment_bytes = segment_bytes or size
                 self._was_coalesced |= segment_bytes < size
-            if not size:
-                self.empty_received += 1
-                if (empty := empty + 1) == _MAX_EMPTY_READS:
-                    break
-                continue
             if (
                 address != source
                 or next_local_ip != local_ip
-                or segment_bytes > datagram_bytes
+                or not 0 < segment_bytes <= datagram_bytes
                 or segment_bytes < min(datagram_bytes, size)
             ):
                 # A burst may end with one shorter datagram, but not with several.
                 data = bytes(buffer.view[at : at + size])
-                self._buffered.appendleft(Received(data, segment_bytes, address, next_local_ip))
+                self.buffered.appendleft(Received(data, segment_bytes, address, next_local_ip))
                 break
             at += size
             if size < _MIN_COALESCE_BYTES:
@@ -374,7 +345,7 @@ class UdpSocket:
         """Send contiguous datagrams to one UDP address, and return the number that failed."""
         data, datagram_bytes, endpoint = burst
         cached = self._send_cache.get((endpoint, datagram_bytes * (len(data) > datagram_bytes)))
-        if cached is not None and cached.endpoint is endpoint:
+        if cached is not None and cached[0] is endpoint:
             _, max_bytes, control, address = cached
             try:
                 while len(data) > max_bytes:
@@ -386,10 +357,12 @@ class UdpSocket:
             else:
                 return 0
         if (spare := self.spares.get(get_local_port(endpoint))) is not None:
-            return spare.send_burst(burst)
-        size, failed = datagram_bytes * compute_max_segments(datagram_bytes), 0
-        for at in range(0, len(data), size):
-            failed += self._send_segments((data[at : at + size],), datagram_bytes, endpoint)
+            failed = spare.send_burst(burst)
+        else:
+            size, failed = datagram_bytes * compute_max_segments(datagram_bytes), 0
+            for at in range(0, len(data), size):
+                failed += self._send_segments((data[at : at + size],), datagram_bytes, endpoint)
+        self.has_errors = bool(self.oversized or self.fallbacks)
         return failed
 
     def _send_segments(
@@ -415,9 +388,7 @@ class UdpSocket:
                 gso_errno = error.errno
             else:
                 max_bytes = datagram_bytes * compute_max_segments(datagram_bytes)
-                self._cache_send(
-                    datagram_bytes, _SendArguments(endpoint, max_bytes, control, address)
-                )
+                self._cache_send(datagram_bytes, (endpoint, max_bytes, control, address))
                 return 0
         failed = sum(
             self._send_one(chunk[at : at + datagram_bytes], endpoint)
@@ -437,7 +408,7 @@ class UdpSocket:
     def _send_one(self, datagram: bytes | memoryview, endpoint: Endpoint) -> int:
         try:
             control, address = self._send_to(endpoint, (datagram,), _build_ttl_control(endpoint))
-            self._cache_send(0, _SendArguments(endpoint, _MAX_SEND_BYTES, control, address))
+            self._cache_send(0, (endpoint, _MAX_SEND_BYTES, control, address))
         except OSError as error:
             if error.errno != errno.EMSGSIZE:
                 return 1  # A full buffer or a missing route: count the datagram as lost.
@@ -449,7 +420,7 @@ class UdpSocket:
     def _cache_send(self, segment_bytes: int, arguments: _SendArguments) -> None:
         if len(self._send_cache) >= _MAX_CACHED_CALLS:
             self._send_cache.clear()
-        self._send_cache[arguments.endpoint, segment_bytes] = arguments
+        self._send_cache[arguments[0], segment_bytes] = arguments
 
     def _send_to(
         self, endpoint: Endpoint, buffers: Sequence[bytes | memoryview], control: Control

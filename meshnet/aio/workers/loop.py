@@ -39,16 +39,16 @@ def run_worker(
         reported, report_at = _snapshot_counters(worker), clock.now() + REPORT_INTERVAL_S
         while True:
             deadline = min(worker.next_deadline() or report_at, report_at)
-            wait_s = 0.0 if udp.has_buffered else max(0.0, deadline - clock.now())
+            wait_s = 0.0 if udp.buffered else max(0.0, deadline - clock.now())
             ready = {fd for fd, _ in poll.poll(wait_s)}
-            if udp.fileno() in ready or udp.has_buffered:
+            if udp.fileno() in ready or udp.buffered:
                 for _ in range(_MAX_BURSTS):
-                    if (burst := udp.receive()) is None:
+                    if (read := udp.receive()) is None:
                         break
                     now = clock.now()
                     if now >= udp.queue.check_at:
                         udp.queue.limit_delay(now)
-                    if (frames := receive(burst, now)) is not None:
+                    if (frames := receive(read, now)) is not None:
                         frame_io.deliver(frames)
                         continue
                     worker.finish_burst(now)

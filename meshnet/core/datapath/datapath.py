@@ -97,8 +97,7 @@ class DataPath:
         self.sessions.remove(session)
         self.stop_using(session)
         # Cached flows reference the session, and would keep its keys in memory.
-        self.tx_flows.clear()
-        self.rx_flows.clear()
+        self.switch.epoch.advance()
 
     def use_session(self, session: Session) -> None:
         """Make ``session`` the encrypted session on which datagrams are sent to its peer."""

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, groupby
-from typing import cast
+from itertools import groupby
 
-from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.interfaces import Broadcaster
 from meshnet.core.datapath.multicast import MulticastTable, Recipients
@@ -20,7 +18,7 @@ from meshnet.core.switch.address_conflicts import ClaimTable
 from meshnet.core.switch.announce import ALL_PEERS, Announcer, build_rarp_announcement
 from meshnet.core.switch.arp_proxy import ArpProxy, Neighbours
 from meshnet.core.switch.conflict_detector import ConflictDetector
-from meshnet.core.switch.ethernet import HEADER_BYTES, MAC_BYTES
+from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.core.switch.quarantine import Quarantine
 from meshnet.core.switch.storm import StormControl
 from meshnet.core.switch.switch import Switch, Verdict
@@ -29,10 +27,9 @@ from meshnet.core.timers import earliest
 from meshnet.errors import DropReason
 from meshnet.events import Event, FloodLimited, LoopSuspected
 from meshnet.ids import Address, PeerName, format_mac
-from meshnet.wire.datagram import PART_HEADER, PART_HEADER_BYTES, PartType
-from meshnet.wire.offload.bundles import Bundle, find_segment_header
+from meshnet.wire.offload.bundles import Bundle
 from meshnet.wire.offload.run_reader import SegmentRun
-from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER
+from meshnet.wire.offload.virtio import complete_packet
 from meshnet.wire.packets import VIP_MAC
 from meshnet.wire.session import Session
 
@@ -45,9 +42,7 @@ _DROP_REASONS = {
 # Every peer relays a broadcast, so announcements share one. This many fit in any path MTU.
 ANNOUNCEMENTS_PER_BROADCAST = 8
 
-_FRAME, _SEGMENT, _PAD = int(PartType.FRAME), int(PartType.SEGMENT), int(PartType.PAD)
 _MACS_BYTES = 2 * MAC_BYTES
-_unpack_part_header = PART_HEADER.unpack_from
 
 Delivery = bytes | Bundle | SegmentRun
 """A frame for the local segment, or several frames in a form that is cheap to write."""
@@ -95,11 +90,6 @@ class Forwarder:
         self._events: deque[Event] = deque()
         self._frames: list[Delivery] = []
         self._max_frame_bytes = switch.max_frame_bytes
-        self._local_flows: dict[bytes, PeerName] = {}
-        """Cache of frames known to be local: MAC address pair -> sending peer."""
-        self._local_flows_expire_at = 0.0
-        self._local_flows_epoch = 0
-        self._epoch = switch.epoch
 
     # Frames from the local segment.
 
@@ -239,74 +229,20 @@ class Forwarder:
 
     # Frames from peers.
 
-    def extract_local_frames(
-        self, plaintexts: Iterable[bytes], peer: PeerName, now: float
-    ) -> Bundle | None:
-        """Return the frames of decrypted datagrams if all are known to be local, or else None."""
-        local_flows = self._get_local_flows(now)
-        bundle, frame_bytes, max_bytes = Bundle(), 0, self._max_frame_bytes
-        for plaintext in plaintexts:
-            end, size = 0, len(plaintext)
-            while (start := end + PART_HEADER_BYTES) <= size:
-                kind, length = _unpack_part_header(plaintext, end)
-                end = start + length
-                if kind == _SEGMENT:
-                    header = find_segment_header(frame := plaintext[start:end])
-                elif kind == _PAD:
-                    continue
-                elif kind == _FRAME and length >= HEADER_BYTES:
-                    header, frame = NO_OFFLOAD_HEADER, plaintext[start:end]
-                else:
-                    return None
-                if header is None or length > max_bytes:
-                    return None
-                if local_flows.get(frame[:_MACS_BYTES]) != peer and not (
-                    end <= size and self._renew_local_flow(frame, peer, now)
-                ):
-                    return None
-                bundle.append(header + frame)
-                frame_bytes += length
-            if end != size:
-                return None
-        counters = self.counters
-        counters.frames_received += len(bundle)
-        counters.frame_bytes_received += frame_bytes
-        return bundle
-
-    def _get_local_flows(self, now: float) -> dict[bytes, PeerName]:
-        if now >= self._local_flows_expire_at or self._local_flows_epoch != self._epoch.number:
-            self._local_flows.clear()
-            self._local_flows_expire_at = now + FLOW_CACHE_TTL_S
-            self._local_flows_epoch = self._epoch.number
-        return self._local_flows
-
-    def _renew_local_flow(self, frame: bytes, peer: PeerName, now: float) -> bool:
-        """Cache a flow and return True if it is local, and the switch has nothing new to learn."""
-        if frame[0] & 1:
-            return self._is_known_stream(frame, peer, now)
-        switch = self.switch
-        if (
-            not switch.has_learned(frame[MAC_BYTES:_MACS_BYTES], peer)
-            or switch.from_peer(frame, peer, now) is not Verdict.LOCAL
-        ):
-            return False
-        self._cache_local_flow(frame, peer, now)
-        return True
-
-    def _is_known_stream(self, frame: bytes, peer: PeerName, now: float) -> bool:
-        """Return True for subscribed multicast from which the switch has nothing new to learn.
-
-        The result is not cached, because other groups and reports share the MAC addresses.
-        """
+    def is_known_local(self, frame: bytes, peer: PeerName, now: float) -> bool:
+        """Return True for a frame that needs only delivery: it has a local recipient, and a source
+        that the switch has already learned."""
+        switch, is_multicast = self.switch, frame[0] & 1
         return (
-            self.multicast.is_subscribed(frame, now)
-            and self.switch.has_learned(frame[MAC_BYTES:_MACS_BYTES], peer)
-            and self.switch.from_peer(frame, peer, now) is Verdict.FLOOD
+            (not is_multicast or self.multicast.is_subscribed(frame, now))
+            and switch.has_learned(frame[MAC_BYTES:_MACS_BYTES], peer)
+            and switch.from_peer(frame, peer, now)
+            is (Verdict.FLOOD if is_multicast else Verdict.LOCAL)
         )
 
-    def queue_for_delivery(self, *frames: Delivery) -> None:
+    def queue_for_delivery(self, bundle: Bundle) -> None:
         """Queue frames that are known to be local for delivery to the TAP device."""
-        self._frames += frames
+        self._frames.append(bundle)
 
     def receive_from_peer(self, frame: bytes, peer: PeerName, now: float) -> None:
         """Check a frame from ``peer`` against the switch and queue it for local delivery."""
@@ -325,9 +261,7 @@ class Forwarder:
         elif verdict is Verdict.GUARDED:
             self._quarantine_frame(frame, peer, now)
             return
-        elif verdict is Verdict.LOCAL:
-            self._cache_local_flow(frame, peer, now)
-        else:
+        elif verdict is not Verdict.LOCAL:
             counters.drops[_DROP_REASONS[verdict]] += 1
             return
         self._frames.append(frame)
@@ -341,15 +275,12 @@ class Forwarder:
         is_subscribed = self.multicast.is_subscribed(headers, now)
         return is_subscribed or self.may_flood(peer, count, frame_bytes, now, headers)
 
-    def _cache_local_flow(self, frame: bytes, peer: PeerName, now: float) -> None:
-        if len(local_flows := self._get_local_flows(now)) >= MAX_CACHED_FLOWS:
-            local_flows.clear()
-        local_flows[frame[:_MACS_BYTES]] = peer
-
-    def receive_run(self, session: Session, run: SegmentRun | None, now: float) -> bool:
+    def receive_run(
+        self, session: Session, run: SegmentRun | None, now: float, *, is_local: bool = False
+    ) -> bool:
         """Queue a peer's run of TCP/UDP segments for the TAP device; count None as malformed.
 
-        Return True if the cache knows it to be local, in which case nothing else has changed.
+        Return False if it is dropped. The switch does not see a run that ``is_local``.
         """
         counters, peer = self.counters, session.peer
         if run is None:
@@ -358,25 +289,21 @@ class Forwarder:
         session.was_used = True
         headers, _, _, payload_bytes, segment_bytes = run
         count = -(-payload_bytes // segment_bytes)
-        is_cached = self._get_local_flows(now).get(headers[:_MACS_BYTES]) == peer
-        is_cached = is_cached or self._is_known_stream(headers, peer, now)
         if len(headers) + min(segment_bytes, payload_bytes) > self._max_frame_bytes:
             counters.drops[DropReason.OVERSIZED_FRAME] += count
             return False
-        if not is_cached and not self._admit_run(run, peer, now):
+        if not is_local and not self._admit_run(run, peer, now):
             return False
         self._frames.append(run)
         counters.frames_received += count
         counters.frame_bytes_received += count * len(headers) + payload_bytes
-        return is_cached
+        return True
 
     def _admit_run(self, run: SegmentRun, peer: PeerName, now: float) -> bool:
         """Check a run of segments against the switch; return True if it is to be delivered."""
         counters, count = self.counters, run.frame_count
         verdict = self.switch.from_peer(run.headers, peer, now)
-        if verdict is Verdict.LOCAL:
-            self._cache_local_flow(run.headers, peer, now)
-        elif verdict is Verdict.FLOOD:
+        if verdict is Verdict.FLOOD:
             frame_bytes = len(run.headers) + run.payload_bytes // count
             if not self._may_deliver(peer, count, frame_bytes, now, run.headers):
                 counters.drops[DropReason.STORM] += count
@@ -385,7 +312,7 @@ class Forwarder:
             for frame in run.frames():
                 self._quarantine_frame(frame, peer, now)
             return False
-        else:
+        elif verdict is not Verdict.LOCAL:
             counters.drops[_DROP_REASONS[verdict]] += count
             return False
         return True
@@ -550,7 +477,10 @@ class Forwarder:
 
 def expand_runs(frames: Sequence[Delivery]) -> Sequence[bytes]:
     """Expand bundles and runs of TCP/UDP segments into complete individual Ethernet frames."""
-    if all(type(frame) is bytes for frame in frames):
-        return cast(Sequence[bytes], frames)
-    expanded = ([frame] if isinstance(frame, bytes) else frame.frames() for frame in frames)
-    return list(chain.from_iterable(expanded))
+    expanded: list[bytes] = []
+    for frame in frames:
+        if isinstance(frame, bytes):
+            expanded.append(frame)
+        else:
+            expanded += map(complete_packet, frame) if isinstance(frame, list) else frame.frames()
+    return expanded

@@ -38,8 +38,8 @@ class MulticastTable:
         self.snooper = snooper
         self._switch = switch
         self._sessions = sessions
-        self._cache: dict[bytes, Recipients | None] = {}
-        self._versions = (0, 0)
+        self._cache: dict[bytes, Recipients | None] = switch.epoch.create_cache()
+        self._version = 0
         self._expires_at = 0.0
         self._peers: AbstractSet[PeerName] = frozenset()
         self._incomplete: AbstractSet[PeerName] = frozenset()
@@ -48,13 +48,12 @@ class MulticastTable:
         """Return the recipients of a local frame, or None if it is flooded like a broadcast."""
         if (group := find_group(frame)) is None or self._may_be_looping(frame, now):
             return None
-        versions = self._switch.epoch.number, self.directory.version
         if (
-            versions != self._versions
+            self.directory.version != self._version
             or now >= self._expires_at
-            or len(self._cache) >= MAX_CACHED_FLOWS
+            or not 0 < len(self._cache) < MAX_CACHED_FLOWS
         ):
-            self._versions, self._expires_at = versions, now + FLOW_CACHE_TTL_S
+            self._version, self._expires_at = self.directory.version, now + FLOW_CACHE_TTL_S
             self._cache.clear()
             reachable = self._switch.owners.reachable
             routed = reachable if self._sessions.is_partial_mesh else ()

@@ -14,6 +14,8 @@ from meshnet.wire.session import Session
 # MTU probe IDs have the top bit set and end with the probed size. Other probe IDs are sequential.
 _MTU_PROBE_FLAG = 1 << 63
 _PROBE_SIZE_MASK = 0xFFFF
+MAX_UNPROBED_BYTES = MIN_DATAGRAM_BYTES[False] - HEADER_BYTES
+"""A longer plaintext starts path MTU discovery."""
 
 
 def is_mtu_probe(probe_id: int) -> bool:
@@ -44,12 +46,12 @@ class PathMtuDiscovery:
         """Reset the path MTU of a session whose peer has roamed."""
         session.path_mtu = None
         self.attach(session, None)
-        self._epoch.number += 1
+        self._epoch.advance()
 
     def on_sent(self, session: Session, plaintext_bytes: int, now: float) -> None:
         """Record a send attempt on a session; a large payload starts path MTU discovery."""
         path = session.path_mtu
-        if path is not None and plaintext_bytes > MIN_DATAGRAM_BYTES[False] - HEADER_BYTES:
+        if path is not None and plaintext_bytes > MAX_UNPROBED_BYTES:
             path.use(now)
             self._searches[path] = session
 
@@ -64,7 +66,8 @@ class PathMtuDiscovery:
         if (path := session.path_mtu) is not None:
             size_bytes = path.size_bytes
             path.on_probe_ack(probe_id & _PROBE_SIZE_MASK, now)
-            self._epoch.number += path.size_bytes != size_bytes
+            if path.size_bytes != size_bytes:
+                self._epoch.advance()
 
     def on_too_big(self, rejected_sizes: Mapping[Endpoint, int], now: float) -> None:
         """Lower the path MTU to UDP addresses for which the local device rejected a datagram."""
@@ -76,7 +79,7 @@ class PathMtuDiscovery:
                 and remote in rejected_sizes
             ):
                 path.on_too_big(rejected_sizes[remote], now)
-                self._epoch.number += 1
+                self._epoch.advance()
 
     def next_deadline(self) -> float | None:
         return earliest(*(path.next_deadline() for path in self._searches))
@@ -90,7 +93,8 @@ class PathMtuDiscovery:
             probe_bytes = path.probe_due(
                 now, rtt_s=session.rtt_s, last_received_at=last_received_at
             )
-            self._epoch.number += path.size_bytes != size_bytes
+            if path.size_bytes != size_bytes:
+                self._epoch.advance()
             if probe_bytes is not None:
                 self._send(session, _build_probe(probe_bytes, session.cipher.tag_bytes), now)
             if path.next_deadline() is None:

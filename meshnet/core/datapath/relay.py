@@ -53,17 +53,16 @@ class BatchRelay:
         return self._seal(buffer, size_bytes, stride, hop, route, now)
 
     def encapsulate_bundle(
-        self, bursts: Iterable[tuple[bytes, int]], peer: PeerName, hop: Session, now: float
+        self, bursts: Iterable[list[bytes]], peer: PeerName, hop: Session, now: float
     ) -> list[SealedBurst]:
-        """Encapsulate bursts of encrypted datagrams, each given with its datagram size."""
-        buffer, prefix, sealed = self._bundle_buffer, bytes(compute_prefix_bytes(hop)), []
-        for data, size in bursts:
-            spaced = prefix + prefix.join(
-                [data[at : at + size] for at in range(0, len(data), size)]
-            )
+        """Encapsulate bursts of encrypted datagrams, in which only the last may be shorter."""
+        buffer, prefix = self._bundle_buffer, bytes(compute_prefix_bytes(hop))
+        sealed: list[SealedBurst] = []
+        for datagrams in bursts:
+            spaced, size = prefix + prefix.join(datagrams), len(datagrams[0])
             buffer.view[: len(spaced)] = spaced
             burst = self.encapsulate(buffer, len(spaced), len(prefix) + size, peer, hop, now)
-            sealed.append(SealedBurst(bytes(burst[0]), *burst[1:]))
+            sealed.append((bytes(burst[0]), *burst[1:]))
         return sealed
 
     @cached_property
@@ -87,6 +86,7 @@ class BatchRelay:
             transmitter.counters.drops[DropReason.RELAY_RATE] += count
             return True
         transmitter.counters.datagrams_relayed += count
+        transmitter.expect_response(hop, now)
         route = HopHeader(route.source, route.destination, route.hops_left - 1, route.inner_bytes)
         self._relayed = self._seal(burst.buffer, size_bytes, burst.datagram_bytes, hop, route, now)
         return True
@@ -101,19 +101,18 @@ class BatchRelay:
         now: float,
     ) -> SealedBurst:
         assert isinstance(hop.remote, Endpoint), "a next hop is reached directly"
-        self._transmitter.expect_response(hop, now)
         self._transmitter.pmtud.on_sent(hop, stride, now)
         self._transmitter.counters.datagrams_sent += -(-size_bytes // stride)
         data = buffer.view[:size_bytes]
         if hop.accepts_relayed and size_bytes == stride:  # A lone datagram may be unaligned.
             inner = bytes(data[-route.inner_bytes :])
-            return SealedBurst(seal_relayed(hop, route, inner), stride, hop.remote)
+            return seal_relayed(hop, route, inner), stride, hop.remote
         if hop.accepts_relayed:
             seal_hop_headers(buffer, size_bytes, stride, hop, route)
-            return SealedBurst(data, stride, hop.remote)
+            return data, stride, hop.remote
         header = RELAY_HEADER.pack(*route[:3])
         starts = range(compute_prefix_bytes(hop), size_bytes, stride)
         parts = [
             pack_part(PartType.RELAY, header + data[at : at + route.inner_bytes]) for at in starts
         ]
-        return SealedBurst(b"".join([hop.seal(part + _PAD) for part in parts]), stride, hop.remote)
+        return b"".join([hop.seal(part + _PAD) for part in parts]), stride, hop.remote

@@ -28,8 +28,7 @@ from meshnet.wire.datagram import (
     pack_part,
     parse_parts,
 )
-from meshnet.wire.inplace_aead import open_one
-from meshnet.wire.offload.bundles import Bundle, complete_segment
+from meshnet.wire.offload.bundles import complete_segment
 from meshnet.wire.offload.relayed import HopHeader, compute_prefix_bytes, parse_hop_header
 from meshnet.wire.offload.run_reader import read_run
 from meshnet.wire.session import Session
@@ -70,6 +69,8 @@ class Receiver:
 
         The driver sets this if it has receive timestamps. It is called only for probes and acks.
         """
+        self.deliver_cached: Callable[[bytes, bytes, Remote, float], bool] = lambda *_: False
+        """Given a header and a plaintext, returns True if the flow cache has taken its frames."""
         self.messages: list[tuple[PeerName, PartType, bytes]] = []
         """Received MESSAGE and MESSAGE_ACK parts, with their senders."""
         self.traversal: list[tuple[Session, bytes]] = []
@@ -116,8 +117,7 @@ class Receiver:
             if len(datagram) < HEADER_BYTES:
                 drops[DropReason.TRUNCATED] += 1
             elif datagram[0] == DatagramType.DATA:
-                if frames := self.receive_data(datagram, source, now):
-                    self._forwarder.queue_for_delivery(frames)
+                self.receive_data(datagram, source, now)
             elif datagram[0] == DatagramType.CLEAR_DATA:
                 self._receive_clear(datagram, source, now)
             elif datagram[0] == DatagramType.RELAYED:
@@ -126,46 +126,43 @@ class Receiver:
                 others.append((datagram, source))
         return others
 
-    def lookup_session(self, index: int, count: int, now: float) -> Session | None:
-        """Return the unexpired session for a receiver index, or count drops and return None."""
+    def find_established(self, header: bytes, source: Remote, now: float) -> Session | None:
+        """Return the session of a data datagram, unless it would raise an event or be dropped."""
+        kind, flags, reserved, index, _counter = HEADER.unpack(header)
+        session = self._by_index.get(index)
+        # A peer could multiply its cache entries by varying the unused fields.
+        if session is None or now >= session.expires_at or flags or reserved:
+            return None
+        if kind == DatagramType.CLEAR_DATA:
+            return session if session.clear_with == source else None
+        is_data = kind in (DatagramType.DATA, DatagramType.RELAYED)
+        is_up = session.confirmed and not session.given_up
+        return session if is_data and is_up and not _may_roam(session, source) else None
+
+    def lookup_session(self, index: int, now: float) -> Session | None:
+        """Return the unexpired session for a receiver index, or count a drop and return None."""
         session = self._by_index.get(index)
         if session is None:
-            self._counters.drops[DropReason.UNKNOWN_SESSION] += count
+            self._counters.drops[DropReason.UNKNOWN_SESSION] += 1
         elif now >= session.expires_at:
-            self._counters.drops[DropReason.EXPIRED_KEY] += count
+            self._counters.drops[DropReason.EXPIRED_KEY] += 1
             return None
         return session
 
-    def receive_data(self, datagram: bytes, source: Remote, now: float) -> Bundle | None:
-        """Decrypt and process a direct or relayed DATA datagram.
-
-        Return its Ethernet frames if all are known to be local; else dispatch its payload and
-        return None.
-        """
+    def receive_data(self, datagram: bytes, source: Remote, now: float) -> None:
+        """Decrypt and process a direct or relayed DATA datagram."""
         _type, _flags, _reserved, index, counter = HEADER.unpack_from(datagram)
-        session = self._by_index.get(index)
-        if session is None or now >= session.expires_at:
-            self.lookup_session(index, 1, now)  # Counts the drop.
-            return None
+        if (session := self.lookup_session(index, now)) is None:
+            return
         try:
-            header, sealed = datagram[:HEADER_BYTES], datagram[HEADER_BYTES:]
-            payload = open_one(session.cipher, session.receive_key, header, sealed)
+            payload = session.open(datagram)
         except AuthenticationError:
             self._counters.drops[DropReason.BAD_TAG] += 1
-            return None
-        if not self.accept_counter(session, counter):
-            return None
-        if source is session.remote and session.confirmed and not session.given_up:
-            session.last_received_at, has_event = now, False
-        else:
-            has_event = self.mark_received(session, source, counter, now)
-        if not has_event and (
-            frames := self._forwarder.extract_local_frames((payload,), session.peer, now)
-        ):
-            session.was_used = session.frame_came = True
-            return frames
-        self.receive_payload(session, payload, source, now)
-        return None
+            return
+        if self.accept_counter(session, counter):
+            self._mark_received(session, source, counter, now)
+            if not self.deliver_cached(datagram[:HEADER_BYTES], payload, source, now):
+                self.receive_payload(session, payload, source, now)
 
     def accept_counter(self, session: Session, counter: int) -> bool:
         """Return True if a datagram's nonce counter is within the key's limit and not replayed."""
@@ -177,36 +174,30 @@ class Receiver:
             return True
         return False
 
-    def mark_received(self, session: Session, source: Remote, counter: int, now: float) -> bool:
-        """Record a valid datagram as proof of liveness. Return True if a session event resulted."""
-        has_event = source is not session.remote and self._roam(session, source, counter)
+    def _mark_received(self, session: Session, source: Remote, counter: int, now: float) -> None:
+        """Record a valid datagram as proof of liveness."""
+        if isinstance(source, Endpoint) and _may_roam(session, source):
+            self._roam(session, source, counter)
         session.last_received_at = now
         if session.given_up:
             self.revived.append(session)
-            has_event = True
         if not session.confirmed:
-            session.confirmed = has_event = True
+            session.confirmed = True
             self.confirmed.append(session)
-        return has_event
 
-    def _roam(self, session: Session, source: Remote, counter: int) -> bool:
+    def _roam(self, session: Session, source: Endpoint, counter: int) -> None:
         """Roam the session to the source of its newest datagram, such as after NAT rebinding.
 
         Only the newest datagram counts (RFC 9000 section 9.3), or a reordered one would restore the
-        old address. A session never switches between direct and relayed, and only the relay vouches
-        for the source that it names. There is no path validation (RFC 9000 section 8.2): it costs
-        an RTT, and only an attacker who can already drop all traffic could redirect the session.
+        old address. There is no path validation (RFC 9000 section 8.2): it costs an RTT, and only
+        an attacker who can already drop all traffic could redirect the session.
         """
-        if not isinstance(source, Endpoint) or not isinstance(session.remote, Endpoint):
-            return False
         if source == session.remote:
-            session.remote = source  # Keep this object, so the next check is an identity test.
+            session.remote = source  # It may name another local address to reply from.
         elif session.window.is_newest(counter):
             session.remote = source
             self._transmitter.pmtud.reset(session)
             self.roamed.append(session)
-            return True
-        return False
 
     def receive_payload(
         self,
@@ -341,7 +332,7 @@ class Receiver:
     def _receive_relayed(self, datagram: bytes, source: Endpoint, now: float) -> None:
         """Authenticate the hop header of a RELAYED datagram, and process the inner datagram."""
         _type, _flags, _reserved, index, counter = HEADER.unpack_from(datagram)
-        if (session := self.lookup_session(index, 1, now)) is None:
+        if (session := self.lookup_session(index, now)) is None:
             return
         prefix_bytes = compute_prefix_bytes(session)
         try:
@@ -352,7 +343,7 @@ class Receiver:
             self._counters.drops[DropReason.BAD_TAG] += 1
             return
         if self.accept_counter(session, counter):
-            self.mark_received(session, source, counter, now)
+            self._mark_received(session, source, counter, now)
             self.receive_inner(route, datagram[prefix_bytes:], session.peer, now)
 
     def receive_inner(
@@ -363,8 +354,7 @@ class Receiver:
         if size != route.inner_bytes or size < HEADER_BYTES or inner[0] != DatagramType.DATA:
             drops[DropReason.MALFORMED_PART] += 1
         elif route.destination == self._our_name:
-            if frames := self.receive_data(inner, route.source, now):
-                self._forwarder.queue_for_delivery(frames)
+            self.receive_data(inner, route.source, now)
         elif route.hops_left == 0:
             drops[DropReason.HOP_LIMIT] += 1
         elif not (
@@ -381,19 +371,12 @@ class Receiver:
     def _receive_clear(self, datagram: bytes, source: Endpoint, now: float) -> None:
         """Process an unencrypted datagram, which cannot confirm a session or make it roam."""
         _type, _flags, _reserved, index, counter = HEADER.unpack_from(datagram)
-        session = self.lookup_clear_session(index, source, 1, now)
-        if session is not None and self.accept_clear_counter(session, counter):
+        if (session := self.lookup_session(index, now)) is None:
+            return
+        if session.clear_with != source:
+            self._counters.drops[DropReason.UNTRUSTED] += 1
+        elif self.accept_clear_counter(session, counter):
             self.receive_clear_parts(session, datagram[HEADER_BYTES:], now)
-
-    def lookup_clear_session(
-        self, index: int, source: Endpoint, count: int, now: float
-    ) -> Session | None:
-        """Return the session trusting plaintext from ``source``, or count drops and return None."""
-        session = self.lookup_session(index, count, now)
-        if session is not None and session.clear_with != source:
-            self._counters.drops[DropReason.UNTRUSTED] += count
-            return None
-        return session
 
     def accept_clear_counter(self, session: Session, counter: int) -> bool:
         """Return True if the counter of an unencrypted datagram is not a replay."""
@@ -404,10 +387,6 @@ class Receiver:
 
     def receive_clear_parts(self, session: Session, plaintext: bytes, now: float) -> None:
         """Deliver the Ethernet frames in an unencrypted datagram, and drop its other contents."""
-        if frames := self._forwarder.extract_local_frames((plaintext,), session.peer, now):
-            session.was_used = True
-            self._forwarder.queue_for_delivery(frames)
-            return
         try:
             parts = parse_parts(plaintext)
         except MalformedError:
@@ -421,3 +400,9 @@ class Receiver:
                 self._forwarder.receive_run(session, read_run(body), now)
             elif part_type != PartType.PAD:
                 self._counters.drops[DropReason.UNTRUSTED] += 1
+
+
+def _may_roam(session: Session, source: Remote) -> bool:
+    """A session never switches between direct and relayed: only a relay vouches for its source."""
+    remote = session.remote
+    return source is not remote and isinstance(source, Endpoint) and isinstance(remote, Endpoint)

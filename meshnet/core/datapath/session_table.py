@@ -63,7 +63,7 @@ class SessionTable:
         elif type(previous.remote) is not type(session.remote):
             self._path_changed(session.peer)
         self.by_peer[session.peer] = session
-        self.epoch.number += 1
+        self.epoch.advance()
         return previous
 
     def stop_using(self, session: Session) -> bool:
@@ -71,7 +71,7 @@ class SessionTable:
         if self.by_peer.get(session.peer) is not session:
             return False
         del self.by_peer[session.peer]
-        self.epoch.number += 1
+        self.epoch.advance()
         self._path_changed(session.peer)
         return True
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.pmtud import PathMtuDiscovery
@@ -48,17 +47,11 @@ Datagram = tuple[bytes, Endpoint]
 """A UDP payload and its destination or source address."""
 SendTunnelled = Callable[[PeerName, bytes, float], bool]
 """Sends a relayed datagram to a neighbour over TCP, or returns False without a tunnel."""
+SealedBurst = tuple[bytes | memoryview, int, Endpoint]
+"""Contiguous datagrams, the size of all except the last, and their destination.
 
-
-class SealedBurst(NamedTuple):
-    """Contiguous datagrams for one address, all of the same size except the last.
-
-    ``data`` may reference a shared buffer, so send it before the next read or receive.
-    """
-
-    data: bytes | memoryview
-    datagram_bytes: int
-    remote: Endpoint
+The data may reference a shared buffer, so send it before the next read or receive.
+"""
 
 
 class Transmitter:

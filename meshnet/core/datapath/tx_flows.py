@@ -9,25 +9,37 @@ share a flow, which has the name of that peer in place of the MAC addresses.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
+from operator import add
 from typing import TYPE_CHECKING, TypeVar
 
 from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.datapath.multicast import Recipients
+from meshnet.core.datapath.pmtud import MAX_UNPROBED_BYTES
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import RELAYED_BUNDLE_BYTES, SealedBurst, Transmitter
 from meshnet.core.switch.ethernet import MAC_BYTES
 from meshnet.core.switch.switch import Verdict
 from meshnet.ids import Endpoint, PeerName
-from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER, PART_HEADER_BYTES, PartType
+from meshnet.wire.datagram import (
+    HEADER_BYTES,
+    PART_HEADER,
+    PART_HEADER_BYTES,
+    SPLIT_HEADER,
+    PartType,
+)
 from meshnet.wire.fragmentation import fragment_evenly
+from meshnet.wire.inplace_aead import bind_sealer
 from meshnet.wire.offload.bundles import (
-    BundleBuffer,
     compute_bundle_capacity,
     fill_datagrams,
     is_segment,
+    list_part_headers,
+    pad_to_bursts,
 )
 from meshnet.wire.offload.relayed import compute_prefix_bytes, compute_relayed_room
 from meshnet.wire.offload.runs import (
@@ -39,11 +51,13 @@ from meshnet.wire.offload.runs import (
 )
 from meshnet.wire.offload.segmentation import TCP
 from meshnet.wire.offload.virtio import (
+    NEEDS_CHECKSUM,
     NO_OFFLOAD_HEADER,
     PREFIX_BYTES,
     VIRTIO_HEADER_BYTES,
     complete_packet,
 )
+from meshnet.wire.path_mtu import MAX_DATAGRAM_BYTES
 from meshnet.wire.session import Session
 
 if TYPE_CHECKING:
@@ -51,7 +65,7 @@ if TYPE_CHECKING:
 
 _MACS_BYTES = 2 * MAC_BYTES
 _FRAME, _SEGMENT = int(PartType.FRAME), int(PartType.SEGMENT)
-_pack_part_header = PART_HEADER.pack
+_pack_header, _pack_part_header = SPLIT_HEADER.pack, PART_HEADER.pack
 KeyT = TypeVar("KeyT")
 FlowT = TypeVar("FlowT", bound="_Flow")
 
@@ -67,56 +81,61 @@ def _fragment_oversized(session: Session, parts: list[bytes], max_bytes: int) ->
 
 
 class _Flow:
-    """A transmit flow cache entry for Ethernet frames between two MAC addresses."""
+    """A transmit flow cache entry: the path of the frames between two MAC addresses."""
 
-    __slots__ = (
-        "capacity_bytes",
-        "counter_limit",
-        "epoch",
-        "expires_at",
-        "hop",
-        "is_clear",
-        "keeps_partial",
-        "largest_sent_bytes",
-        "max_frame_bytes",
-        "session",
-    )
-
-    def __init__(self, session: Session, hop: Session | None, epoch: int, now: float) -> None:
+    def __init__(self, session: Session, hop: Session | None, now: float) -> None:
         self.session = session
         self.hop = hop
         """The session with the next hop, if the peer is reached through a relay."""
         self.is_clear = session.is_clear
-        self.keeps_partial = False
-        """True if the frames travel as SEGMENT parts, with a partial checksum."""
-        room_bytes = session.room_bytes if hop is None else compute_relayed_room(session, hop)
-        self.capacity_bytes = compute_bundle_capacity(room_bytes)
-        self.max_frame_bytes = self.capacity_bytes - PART_HEADER_BYTES
         self.counter_limit = session.cipher.max_datagrams
-        self.epoch = epoch
         self.expires_at = min(now + FLOW_CACHE_TTL_S, session.expires_at)
-        self.largest_sent_bytes = 0
-        """The size of the largest bundle sent so far."""
 
-    def is_stale(self, epoch: int, now: float) -> bool:
+    def is_stale(self, now: float) -> bool:
         """Return True if the entry must be looked up again. The unicast paths inline this."""
         return (
             now >= self.expires_at
-            or self.epoch != epoch
             or self.session.send_counter >= self.counter_limit
             or (self.hop is not None and self.hop.spent(now))
         )
 
 
+class _BundleFlow(_Flow):
+    """A transmit flow cache entry for packets with one virtio header that need no segmentation."""
+
+    def __init__(
+        self, session: Session, hop: Session | None, packet: bytes, max_bytes: int, now: float
+    ) -> None:
+        super().__init__(session, hop, now)
+        part_type = _SEGMENT if session.accepts_bundles and is_segment(packet) else _FRAME
+        self.needs_checksum = part_type == _FRAME and bool(packet[0] & NEEDS_CHECKSUM)
+        room_bytes = session.room_bytes if hop is None else compute_relayed_room(session, hop)
+        self.capacity_bytes = compute_bundle_capacity(room_bytes)
+        can_fragment = hop is not None and hop.accepts_relayed and session.accepts_bundles
+        if not can_fragment:
+            max_bytes = min(max_bytes, self.capacity_bytes - PART_HEADER_BYTES)
+        self.part_headers = list_part_headers(part_type, max_bytes)
+        """Indexed by the length of a packet. The flow cannot carry a longer one."""
+        self.max_lone_bytes = 0 if hop is not None or self.is_clear else self.capacity_bytes
+        """The largest bundle that is one encrypted, direct datagram."""
+        self.max_unreported_bytes = MAX_UNPROBED_BYTES
+        """A larger bundle is news to path MTU discovery."""
+        self.prefix, _ = SPLIT_HEADER.unpack(session.take_counters(0, clear=self.is_clear)[0])
+        self.seal: Callable[[bytes, bytes], bytes] = add
+        """Given a header and a plaintext, returns the datagram."""
+
+
+_Bundles = dict[Session, tuple[_BundleFlow, list[bytes]]]
+"""The parts that wait for encryption, by session."""
+
+
 class _SuperFlow(_Flow):
     """A transmit flow cache entry for TCP super-frames with one MAC pair and segment layout."""
 
-    __slots__ = ("run_bytes", "segment_bytes", "views")
-
     def __init__(
-        self, session: Session, hop: Session | None, views: DatagramViews, epoch: int, now: float
+        self, session: Session, hop: Session | None, views: DatagramViews, now: float
     ) -> None:
-        super().__init__(session, hop, epoch, now)
+        super().__init__(session, hop, now)
         self.views = views
         self.run_bytes = views.geometry.run_bytes
         self.segment_bytes = views.geometry.segment_bytes
@@ -136,24 +155,20 @@ class TxFlowCache:
         self._transmitter = transmitter
         self._batch_relay = batch_relay
         self._by_peer = sessions.by_peer
-        self._epoch = forwarder.switch.epoch
         self._max_frame_bytes = forwarder.switch.max_frame_bytes
         self._counters = transmitter.counters
-        self._bundle_buffer = BundleBuffer()
+        self._ciphertext = bytearray(MAX_DATAGRAM_BYTES[False])
         self.deadlines_changed = False
         """Set when deadlines may have changed. Reset by the driver."""
-        self._flows: dict[bytes, _Flow] = {}
+        epoch = forwarder.switch.epoch
+        self._flows: dict[bytes, _BundleFlow] = epoch.create_cache()
         """Keyed by the first `PREFIX_BYTES` of a packet, which include both MAC addresses."""
-        self._super_flows: dict[tuple[bytes, DatagramViews, int], _SuperFlow] = {}
+        self._super_flows: dict[tuple[bytes, DatagramViews, int], _SuperFlow] = epoch.create_cache()
         """Keyed by MAC addresses and buffer layout, because streams with several layouts mix.
 
         The key includes the original segment size, because the layout for another path may have
         shrunk the segments, which would change the boundaries of UDP datagrams.
         """
-
-    def clear(self) -> None:
-        self._flows.clear()
-        self._super_flows.clear()
 
     def send_packets(self, packets: Iterable[bytes], now: float) -> list[SealedBurst | list[bytes]]:
         """Encrypt packets that need no segmentation, in one bundle per peer.
@@ -161,44 +176,48 @@ class TxFlowCache:
         Return bursts, and lists of frames for `Forwarder`, in the order in which to send them.
         """
         output: list[SealedBurst | list[bytes]] = []
-        bundles: dict[Session, tuple[_Flow, list[bytes]]] = {}
-        prefix = flow = parts = None
+        bundles: _Bundles = {}
+        prefix = None
         for packet in packets:
             if packet[:PREFIX_BYTES] != prefix:
-                flow, parts = self._flows.get(prefix := packet[:PREFIX_BYTES]), None
+                flow = self._flows.get(prefix := packet[:PREFIX_BYTES])
                 if (
                     flow is None
                     or now >= flow.expires_at
-                    or flow.epoch != self._epoch.number
                     or flow.session.send_counter >= flow.counter_limit
                     or (flow.hop is not None and flow.hop.spent(now))
                 ):
                     if self._bundle_multicast(packet, bundles, now):
                         prefix = None  # The next packet may be for another group.
                         continue
-                    flow = self._create_flow(packet, now)
-            size = len(packet) - VIRTIO_HEADER_BYTES
-            if flow is None or size > flow.max_frame_bytes:
-                while bundles:
-                    output += self._seal_bundle(*bundles.popitem()[1], now)
-                if not output or not isinstance(uncached := output[-1], list):
-                    output.append(uncached := [])
-                uncached.append(complete_packet(packet))
-                parts = None
-                continue
-            if parts is None:
+                    if (flow := self._create_flow(packet, now)) is None:
+                        self._decline(packet, bundles, output, now)
+                        prefix = None
+                        continue
                 parts = bundles.setdefault(flow.session, (flow, []))[1]
-            if flow.keeps_partial:
-                parts.append(_pack_part_header(_SEGMENT, size) + packet[VIRTIO_HEADER_BYTES:])
-            else:
-                parts.append(_pack_part_header(_FRAME, size) + complete_packet(packet))
+                part_headers, needs_checksum = flow.part_headers, flow.needs_checksum
+            frame = complete_packet(packet) if needs_checksum else packet[VIRTIO_HEADER_BYTES:]
+            try:
+                parts.append(part_headers[len(packet)] + frame)
+            except IndexError:
+                self._decline(packet, bundles, output, now)
+                prefix = None
         for flow, parts in bundles.values():
             output += self._seal_bundle(flow, parts, now)
         return output
 
-    def _bundle_multicast(
-        self, packet: bytes, bundles: dict[Session, tuple[_Flow, list[bytes]]], now: float
-    ) -> bool:
+    def _decline(
+        self, packet: bytes, bundles: _Bundles, output: list[SealedBurst | list[bytes]], now: float
+    ) -> None:
+        """Leave a packet to `Forwarder`, after the bundles that precede it."""
+        while bundles:
+            if (bundle := bundles.popitem()[1])[1]:
+                output += self._seal_bundle(*bundle, now)
+        if not output or not isinstance(uncached := output[-1], list):
+            output.append(uncached := [])
+        uncached.append(complete_packet(packet))
+
+    def _bundle_multicast(self, packet: bytes, bundles: _Bundles, now: float) -> bool:
         """Add a packet to the bundle of each subscriber. Return False if it needs the slow path."""
         frame = packet[VIRTIO_HEADER_BYTES:]
         if (recipients := self._find_recipients(frame, now)) is None:
@@ -217,12 +236,12 @@ class TxFlowCache:
             self._forwarder.send_copies(flooded, (frame,), now)
         return True
 
-    def _get_subscriber_flow(self, peer: PeerName, packet: bytes, now: float) -> _Flow | None:
+    def _get_subscriber_flow(self, peer: PeerName, packet: bytes, now: float) -> _BundleFlow | None:
         """Return the multicast flow to ``peer``, or None if it cannot carry this packet."""
         flow = self._flows.get(peer)
-        if flow is None or flow.is_stale(self._epoch.number, now):
+        if flow is None or flow.is_stale(now):
             flow = self._create_flow(packet, now, peer)
-        fits = flow is not None and len(packet) - VIRTIO_HEADER_BYTES <= flow.max_frame_bytes
+        fits = flow is not None and len(packet) < len(flow.part_headers)
         return flow if fits else None
 
     def _find_recipients(self, headers: bytes, now: float) -> Recipients | None:
@@ -234,44 +253,51 @@ class TxFlowCache:
         self.deadlines_changed |= bool(switch.unannounced or recipients.flooded)
         return recipients
 
-    def _seal_bundle(self, flow: _Flow, parts: list[bytes], now: float) -> list[SealedBurst]:
-        session, counters, joined = flow.session, self._counters, b"".join(parts)
-        size_bytes, capacity_bytes, hop = len(joined), flow.capacity_bytes, flow.hop
-        remote = (hop or session).remote  # Equal endpoints may differ in source.
-        assert isinstance(remote, Endpoint), "the first hop is reached directly"
-        if size_bytes > flow.largest_sent_bytes:
-            # Report the whole size, so that discovery probes for an MTU that fits more frames.
-            flow.largest_sent_bytes = size_bytes
-            self.deadlines_changed = True
-            self._transmitter.pmtud.on_sent(hop or session, size_bytes, now)
-        if session.unanswered_since <= session.last_received_at:
-            self._expect_response(session, now)
-        counters.frames_sent += len(parts)
-        counters.frame_bytes_sent += size_bytes - PART_HEADER_BYTES * len(parts)
-        seal = session.write_clear if flow.is_clear else session.seal
-        if size_bytes <= capacity_bytes and hop is None:
-            counters.datagrams_sent += 1
-            return [SealedBurst(datagram := seal(joined), len(datagram), remote)]
-        # A later hop may have a smaller MTU than the first, and would have to fragment.
-        fill_bytes = capacity_bytes if hop is None else min(capacity_bytes, RELAYED_BUNDLE_BYTES)
-        if hop is not None and max(map(len, parts)) > capacity_bytes:
+    def _seal_bundle(self, flow: _BundleFlow, parts: list[bytes], now: float) -> list[SealedBurst]:
+        session, counters, plaintext = flow.session, self._counters, b"".join(parts)
+        if (size_bytes := len(plaintext)) > flow.max_unreported_bytes:
+            # A full bundle makes discovery probe for an MTU that fits more frames.
+            flow.max_unreported_bytes, self.deadlines_changed = sys.maxsize, True
+            self._transmitter.pmtud.on_sent(flow.hop or session, size_bytes, now)
+        self._expect_response(session, now)
+        counters.frames_sent += (count := len(parts))
+        counters.frame_bytes_sent += size_bytes - PART_HEADER_BYTES * count
+        if size_bytes > flow.max_lone_bytes:
+            return self._seal_bursts(flow, parts, now)
+        counter = session.send_counter
+        session.send_counter = counter + 1
+        counters.datagrams_sent += 1
+        datagram = flow.seal(_pack_header(flow.prefix, counter), plaintext)
+        return [(datagram, len(datagram), session.remote)]  # type: ignore[list-item]  # It is direct.
+
+    def _seal_bursts(self, flow: _BundleFlow, parts: list[bytes], now: float) -> list[SealedBurst]:
+        session, hop, capacity_bytes = flow.session, flow.hop, flow.capacity_bytes
+        if hop is None:
+            plaintexts = fill_datagrams(parts, capacity_bytes)
+        else:  # A later hop may have a smaller MTU than the first, and would have to fragment.
             parts = list(_fragment_oversized(session, parts, capacity_bytes))
-        plaintexts = fill_datagrams(parts, fill_bytes)
+            plaintexts = fill_datagrams(parts, min(capacity_bytes, RELAYED_BUNDLE_BYTES))
         if session.accepts_bundles and len(plaintexts) > 1:
-            bursts = self._bundle_buffer.seal(
-                session, plaintexts, capacity_bytes, clear=flow.is_clear
-            )
+            bursts = pad_to_bursts(plaintexts, capacity_bytes)
         else:
-            bursts = [(each, len(each)) for each in map(seal, plaintexts)]
+            bursts = [[each] for each in plaintexts]
+        _, first = session.take_counters(len(plaintexts), clear=flow.is_clear)
+        sealed = []
+        for burst in bursts:
+            headers = map(_pack_header, repeat(flow.prefix), range(first, first + len(burst)))
+            sealed.append([*map(flow.seal, headers, burst)])
+            first += len(burst)
         if hop is not None:
-            self.deadlines_changed = True  # A response from the next hop may now be expected.
-            return self._batch_relay.encapsulate_bundle(bursts, session.peer, hop, now)
-        counters.datagrams_sent += len(plaintexts)
-        return [SealedBurst(data, stride, remote) for data, stride in bursts]
+            self._expect_response(hop, now)
+            return self._batch_relay.encapsulate_bundle(sealed, session.peer, hop, now)
+        remote = session.remote
+        assert isinstance(remote, Endpoint), "a flow without a next hop is direct"
+        self._counters.datagrams_sent += len(plaintexts)
+        return [(b"".join(each), len(each[0]), remote) for each in sealed]
 
     def _create_flow(
         self, packet: bytes, now: float, subscriber: PeerName | None = None
-    ) -> _Flow | None:
+    ) -> _BundleFlow | None:
         peer = subscriber or self._forwarder.lookup_destination(packet[VIRTIO_HEADER_BYTES:], now)
         session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
         if session is None or session.spent(now):
@@ -280,11 +306,9 @@ class TxFlowCache:
         if (first_hop := hop or session).path_mtu is None or first_hop.spent(now):
             return None
         self._transmitter.expect_response(session, now)
-        flow = _Flow(session, hop, self._epoch.number, now)
-        flow.keeps_partial = session.accepts_bundles and is_segment(packet)
-        can_fragment = hop is not None and hop.accepts_relayed and session.accepts_bundles
-        if can_fragment or flow.max_frame_bytes > self._max_frame_bytes:
-            flow.max_frame_bytes = self._max_frame_bytes
+        flow = _BundleFlow(session, hop, packet, self._max_frame_bytes, now)
+        if not flow.is_clear:
+            flow.seal = bind_sealer(session.cipher, session.send_key, self._ciphertext)
         self._insert(self._flows, subscriber or packet[:PREFIX_BYTES], flow)
         return flow
 
@@ -295,6 +319,8 @@ class TxFlowCache:
 
     def _expect_response(self, session: Session, now: float) -> None:
         """Restart peer failure detection after a response, as this frame may be the last sent."""
+        if session.unanswered_since > session.last_received_at:
+            return
         if session.is_watched:
             session.unanswered_since = now  # No deadline changes, so the driver need not act.
         else:
@@ -348,7 +374,6 @@ class TxFlowCache:
         if (
             flow is None
             or now >= flow.expires_at
-            or flow.epoch != self._epoch.number
             or flow.session.send_counter >= flow.counter_limit
             or (flow.hop is not None and flow.hop.spent(now))
         ):
@@ -356,8 +381,7 @@ class TxFlowCache:
                 return None
             views = flow.views
         session, run_bytes = flow.session, flow.run_bytes
-        if session.unanswered_since <= session.last_received_at:
-            self._expect_response(session, now)
+        self._expect_response(session, now)
         missing_bytes = -payload_bytes % run_bytes
         count = (payload_bytes + missing_bytes) // run_bytes
         views.write(headers, count, *session.take_counters(count, clear=flow.is_clear))
@@ -369,13 +393,13 @@ class TxFlowCache:
         counters.frame_bytes_sent += frames * len(headers) + payload_bytes
         size_bytes = count * views.stride - missing_bytes
         if flow.hop is not None:
-            self.deadlines_changed = True  # A response from the next hop may now be expected.
+            self._expect_response(flow.hop, now)
             return self._batch_relay.encapsulate(
                 views.wire, size_bytes, views.stride, session.peer, flow.hop, now
             )
         assert isinstance(session.remote, Endpoint), "a flow without a next hop is direct"
         counters.datagrams_sent += count
-        return SealedBurst(views.wire.view[:size_bytes], views.stride, session.remote)
+        return views.wire.view[:size_bytes], views.stride, session.remote
 
     def _create_super_flow(
         self, super_frame: SuperFrame, now: float, subscriber: PeerName | None
@@ -392,7 +416,7 @@ class TxFlowCache:
             return None
         views = super_frame.lay_out_for(limits)
         self._transmitter.expect_response(session, now)
-        flow = _SuperFlow(session, hop, views, self._epoch.number, now)
+        flow = _SuperFlow(session, hop, views, now)
         key = subscriber or headers[:_MACS_BYTES], views, super_frame.segment_bytes
         self._insert(self._super_flows, key, flow)
         return flow

@@ -183,7 +183,8 @@ class Router:
         """Apply the changed routes to next hops, neighbour selection and sessions."""
         self._set_next_hops(sorted({*self._table.changed, *self._without_udp}), now)
         self._tunnels.set_needed(set(filter(self._needs_tunnel, self._without_udp)), now)
-        self._session_table.epoch.number += bool(self._table.changed)
+        if self._table.changed:
+            self._session_table.epoch.advance()
         self.changed_routes |= dict.fromkeys(self._table.changed)
         changed, self._changed = self._changed | dict.fromkeys(self._table.changed), {}
         self._table.changed.clear()

@@ -85,7 +85,7 @@ class TraversalTransport:
     def open_check(self, datagram: bytes, now: float) -> tuple[Session, bytes] | None:
         """Return the session and plaintext of a CHECK datagram, or count a drop and return None."""
         _type, _flags, _reserved, index, counter = HEADER.unpack_from(datagram)
-        if (session := self._receiver.lookup_session(index, 1, now)) is None:
+        if (session := self._receiver.lookup_session(index, now)) is None:
             return None
         try:
             plaintext = session.open(datagram)

@@ -122,7 +122,7 @@ class SessionManager:
             for session in state.sessions:
                 if session.clear_with is not None and session.clear_with not in trusted:
                     session.clear_with = None
-                    self._data_path.sessions.epoch.number += 1
+                    self._data_path.sessions.epoch.advance()
                     if session is state.unconfirmed:
                         # The peer is about to send unencrypted frames on it, which we would drop.
                         self._data_path.remove_session(session)

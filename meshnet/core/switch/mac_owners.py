@@ -98,7 +98,7 @@ class MacOwners(dict[bytes, PeerName | None]):
                 self.moved[mac] = owner
             self[mac] = owner
         self.version += 1
-        self.epoch.number += 1
+        self.epoch.advance()
         if self.changed is not None:
             self.changed[mac] = None
 

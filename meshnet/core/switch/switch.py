@@ -156,7 +156,7 @@ class Switch:
         """Flush the MAC addresses learned from ``peer``, which may reappear elsewhere."""
         self._table = {mac: entry for mac, entry in self._table.items() if entry[0] != peer}
         self._changes += 1
-        self.epoch.number += 1
+        self.epoch.advance()
 
     def sweep(self, now: float) -> None:
         """Remove aged-out MAC table entries. Call this every `SWEEP_INTERVAL_S`."""
@@ -164,7 +164,7 @@ class Switch:
             mac: entry for mac, entry in self._table.items() if now - entry[1] <= MAC_AGE_S
         }
         self._changes += 1
-        self.epoch.number += 1
+        self.epoch.advance()
 
     def _check(self, frame: bytes) -> Verdict | None:
         if len(frame) < HEADER_BYTES:
@@ -187,7 +187,7 @@ class Switch:
             and len(self.unannounced) < MAX_MACS
         ):
             self.unannounced[mac] = None
-            self.epoch.number += 1
+            self.epoch.advance()
         # The latest frame wins immediately, on any port, because that is how a move appears.
         old = self._table.get(mac)
         if old is None:
@@ -205,7 +205,7 @@ class Switch:
     def _record_move(self, mac: bytes, now: float) -> None:
         self.moves += 1
         self._changes += 1
-        self.epoch.number += 1
+        self.epoch.advance()
         moves, since = self._move_history.pop(mac, (0, now))
         if now - since > FLAPPING_WINDOW_S:
             moves, since = 0, now

@@ -65,11 +65,14 @@ class CachedSwitch(Switch):
                 self._locations[mac] = peer
         for mac in removed:
             self._locations.pop(mac, None)
-        self.epoch.number += 1
+        self.epoch.advance()
 
     def is_at(self, mac: bytes, location: PeerName | None) -> bool:
         """Return True if the worker's MAC table cache has ``mac`` at the given location."""
         return mac in self._locations and self._locations[mac] == location
+
+    def has_learned(self, mac: bytes, peer: PeerName) -> bool:
+        return self.is_at(mac, peer)
 
     def find_lane_peer(self, mac: bytes) -> PeerName | None:
         """Return the peer that has ``mac``, if this worker process has a session with that peer."""

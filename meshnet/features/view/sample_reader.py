@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NoReturn
 
 from meshnet.aio import clock
@@ -24,8 +24,10 @@ from meshnet.ticks import compute_tick_delay
 # Read samples in batches, because a wakeup costs as much as processing 20 samples.
 _BATCH_DELAY_S = 1.0
 _WATCHED_BATCH_DELAY_S = 0.25
-# Processing this many samples blocks frame forwarding for 1 ms at most.
-_BATCH_SIZE = 100
+# A batch starts only while no frame waits. One that arrives meanwhile waits for 0.3 ms at most.
+_BATCH_SIZE = 32
+# The kernel tail-drops on overflow, so this many last samples represent the dropped ones.
+_TAIL_SIZE = 4 * _BATCH_SIZE
 # Data samples wait until the rates are collected, unless this many may indicate an overload.
 _MAX_DATA_BACKLOG = DATA_CAPACITY // 2
 _Receiver = Callable[[list[tuple[bytes, int]], float], list[Counter[bytes]]]
@@ -39,6 +41,7 @@ class _Channel:
         socket: SampleSocket | LogSocket,
         budgets: Sequence[Budget],
         set_plans: Callable[[Sequence[Plan]], None],
+        wait_idle: Callable[[], Awaitable[None]],
     ) -> None:
         self.plans = [Plan() for _ in budgets]
         """The plans that the kernel applies."""
@@ -47,6 +50,7 @@ class _Channel:
         """The samples that the kernel had counted, but not yet written, at the last drain."""
         self._planners = [RatePlanner(budget, clock.now()) for budget in budgets]
         self._set_plans = set_plans
+        self._wait_idle = wait_idle
 
     async def drain(self, receive: _Receiver, *, is_current: bool = True) -> bool:
         """Pass the queued samples to ``receive``. Return False if the kernel has dropped any.
@@ -58,18 +62,17 @@ class _Channel:
         totals: list[Counter[bytes]] = []
         self._unread = queued
         while self._unread:
+            await self._wait_idle()
             count = self._unread % _BATCH_SIZE or _BATCH_SIZE
             samples = self.socket.read(count)
             self._unread -= len(samples)
-            # The kernel tail-drops on overflow, so the last batch represents the dropped samples.
-            counts = receive(samples, 1.0 if self._unread else 1 + dropped / count)
+            is_tail = self._unread < _TAIL_SIZE
+            counts = receive(samples, 1 + is_tail * dropped / min(queued, _TAIL_SIZE))
             for total, more in zip(totals, counts, strict=False):
                 total.update(more)
             totals = totals or counts
             if len(samples) < count:
                 break
-            if self._unread:
-                await asyncio.sleep(0)
         for planner, total in zip(self._planners, totals, strict=False):
             if total and is_current:
                 planner.record(total, 1 + dropped / queued)
@@ -96,6 +99,7 @@ class SampleReader:
         meter: FlowMeter,
         reporter: AttemptReporter,
         is_watched: Callable[[], bool],
+        wait_idle: Callable[[], Awaitable[None]],
     ) -> None:
         self.restore_error = ""
         """Why the sampling rules could not be restored after their loss, or an empty string."""
@@ -106,8 +110,8 @@ class SampleReader:
         self._detector = FailureDetector(meter.add_listener, reporter.is_same_server)
         self._lock = asyncio.Lock()
         self._channels = [
-            _Channel(source.data, filters.DATA_BUDGETS, source.set_data_plans),
-            _Channel(source.control, filters.CONTROL_BUDGETS, source.set_control_plans),
+            _Channel(source.data, filters.DATA_BUDGETS, source.set_data_plans, wait_idle),
+            _Channel(source.control, filters.CONTROL_BUDGETS, source.set_control_plans, wait_idle),
         ]
 
     async def close(self) -> None:

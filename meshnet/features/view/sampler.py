@@ -159,7 +159,9 @@ class Sampler:
             )
             return
         reporter = AttemptReporter(self._node, self._failures)
-        self._reader = SampleReader(source, self.meter, reporter, lambda: self.watchers > 0)
+        self._reader = SampleReader(
+            source, self.meter, reporter, lambda: self.watchers > 0, self._mesh.wait_idle
+        )
         self._index, self.since, self._inactive_reason = device.index, clock.now(), ""
         self._tasks.spawn(self._reader.run())
 

@@ -21,7 +21,7 @@ from meshnet.wire.offload.runs import (
     WORD_BYTES,
     pack_sequence,
 )
-from meshnet.wire.offload.rx_buffer import Burst
+from meshnet.wire.offload.rx_buffer import Burst, Plaintexts, RxBuffer
 from meshnet.wire.offload.segmentation import (
     MAX_HEADERS_BYTES,
     TCP,
@@ -157,19 +157,20 @@ class _Prediction(NamedTuple):
 
 
 class RunReader:
-    """Reads the decrypted bursts of one flow, which share a buffer, datagram size and trailer."""
+    """Reads the decrypted bursts of one flow, which share a datagram size and a cipher."""
 
-    def __init__(self, trailer_bytes: int) -> None:
-        self._trailer_bytes = trailer_bytes
+    def __init__(self, tag_bytes: int) -> None:
+        self._tag_bytes = tag_bytes
+        self._buffer: RxBuffer | None = None
         self._prediction: _Prediction | None = None
 
-    def read(self, burst: Burst, number: int, count: int) -> list[SegmentRun | list[bytes] | None]:
+    def read(self, burst: Burst, number: int, count: int) -> list[SegmentRun | Plaintexts | None]:
         """Return the contents of datagrams with consecutive counters, coalescing their segments.
 
-        Other datagrams are returned as lists of plaintexts, and a malformed run as None.
+        Other datagrams are returned as `Plaintexts`, and a malformed run as None.
         """
         view, step, end = burst.buffer.view, burst.datagram_bytes, number + count
-        items: list[SegmentRun | list[bytes] | None] = []
+        items: list[SegmentRun | Plaintexts | None] = []
         while number < end:
             start = number * step + RUN_HEADER_OFFSET
             if view[start] == _RUN:
@@ -178,17 +179,21 @@ class RunReader:
                 continue
             others = burst.buffer.read_column(start, end * step, step).find(_RUN)
             stop = end if others < 0 else number + others
-            items.append(burst.plaintexts(number, stop, self._trailer_bytes))
+            items.append(burst.find_plaintexts(number, stop, self._tag_bytes))
             number = stop
         return items
 
     def _read_run(self, burst: Burst, number: int, end: int, start: int) -> SegmentRun | None:
         """Return the run from datagram ``number``, at ``start``, up to at most ``end``."""
         view, step, found = burst.buffer.view, burst.datagram_bytes, self._prediction
-        if found is None or found.signature_format.unpack_from(view, start) != found.signature:
+        if (
+            found is None
+            or burst.buffer is not self._buffer
+            or found.signature_format.unpack_from(view, start) != found.signature
+        ):
             if (found := self._predict(burst, start)) is None:
                 return None
-            self._prediction = found
+            self._prediction, self._buffer = found, burst.buffer
         shape, _, _, payloads, run_bytes, max_datagrams, number_step = found
         missing_bytes = step - burst.last_bytes
         # The last datagram may end before its payload offset.
@@ -206,11 +211,12 @@ class RunReader:
     def _predict(self, burst: Burst, start: int) -> _Prediction | None:
         """Parse the RUN part at ``start``. Return None if it is malformed."""
         view, step = burst.buffer.view, burst.datagram_bytes
-        stop = min(start - RUN_HEADER_OFFSET + step, burst.size_bytes) - self._trailer_bytes
+        trailer_bytes = self._tag_bytes + burst.gap_bytes
+        stop = min(start - RUN_HEADER_OFFSET + step, burst.size_bytes) - trailer_bytes
         if (shape := _read_shape(view[start:stop])) is None:
             return None
         payload_offset = RUN_HEADER_OFFSET + shape.payload_offset
-        if (run_bytes := step - self._trailer_bytes - payload_offset) <= 0:
+        if (run_bytes := step - trailer_bytes - payload_offset) <= 0:
             return None
         segments, rest = divmod(run_bytes, shape.segment_bytes)
         signature_format = _compile_signature(shape.layout, shape.headers_offset)

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from operator import sub
+from typing import NamedTuple
 
 from meshnet.ids import Endpoint
 from meshnet.wire.ciphers import Cipher
@@ -34,6 +35,8 @@ class RxBuffer(SlotBuffer):
         # A burst's last datagram has a whole slot, however short it is.
         self.memory = memory or bytearray(3 * (MAX_READ_BYTES + 1))
         super().__init__(memoryview(self.memory)[offset:])
+        self.opened = bytearray(0 if offset else len(self.memory))
+        """The target for decrypting a burst without destroying it."""
         self._offset = offset
         self._shifted: dict[int, RxBuffer] = {}
 
@@ -46,6 +49,27 @@ class RxBuffer(SlotBuffer):
         if (shifted := self._shifted.get(offset)) is None:
             shifted = self._shifted[offset] = RxBuffer(self.memory, offset)
         return shifted
+
+
+class Plaintexts(NamedTuple):
+    """Consecutive decrypted datagrams in a buffer, each followed by ``trailer_bytes``."""
+
+    memory: memoryview
+    start: int
+    end: int
+    datagram_bytes: int
+    trailer_bytes: int
+
+    def copy(self) -> list[bytes]:
+        memory, start, end, step, trailer_bytes = self
+        return [
+            bytes(memory[at + HEADER_BYTES : min(at + step, end) - trailer_bytes])
+            for at in range(start, end, step)
+        ]
+
+
+Read = tuple[RxBuffer, int, int, Endpoint]
+"""The arguments of a `Burst`. Most reads are processed without creating one."""
 
 
 class Burst:
@@ -79,7 +103,7 @@ class Burst:
     def datagrams(self) -> list[tuple[bytes, Endpoint]]:
         """Return a copy of each datagram in the received burst, with the source address."""
         view, step = self.buffer.view[: self.size_bytes - self.gap_bytes], self.datagram_bytes
-        starts, size = range(0, self.size_bytes, step), step - self.gap_bytes
+        starts, size = range(0, self.size_bytes or 1, step), step - self.gap_bytes
         return [(bytes(view[offset : offset + size]), self.source) for offset in starts]
 
     def strip_prefixes(self, prefix_bytes: int) -> Burst:
@@ -101,9 +125,9 @@ class Burst:
     def first_counter(self) -> int | None:
         """The first nonce counter of a one-session datagram burst if consecutive, else None."""
         step, unaligned = divmod(self.datagram_bytes, WORD_BYTES)
-        if unaligned or self.last_bytes < HEADER_BYTES:
-            return None
         count, words = self.datagram_count, self.buffer.words
+        if (unaligned and count > 1) or self.last_bytes < HEADER_BYTES:
+            return None
         end = count * step
         kinds, counters = words[:end:step].tobytes(), words[1:end:step].tobytes()
         first = int.from_bytes(counters[:WORD_BYTES])
@@ -123,14 +147,11 @@ class Burst:
             self.last_bytes - overhead_bytes,
         )
 
-    def plaintexts(self, first: int, end: int, trailer_bytes: int) -> list[bytes]:
-        """Return a copy of the plaintext of each decrypted datagram from ``first`` to ``end``."""
-        step = self.datagram_bytes
-        data = bytes(
-            self.buffer.view[first * step : min(end * step, self.size_bytes) - trailer_bytes]
-        )
-        size = step - HEADER_BYTES - trailer_bytes
-        return [data[start : start + size] for start in range(HEADER_BYTES, len(data) + 1, step)]
+    def find_plaintexts(self, first: int, end: int, tag_bytes: int) -> Plaintexts:
+        """Locate the plaintexts of the decrypted datagrams from ``first`` to ``end``."""
+        step, trailer_bytes = self.datagram_bytes, tag_bytes + self.gap_bytes
+        end_offset = min(end * step, self.size_bytes)
+        return Plaintexts(self.buffer.view, first * step, end_offset, step, trailer_bytes)
 
     def iter_counter_ranges(self, without: Sequence[int]) -> Iterator[tuple[int, int, int]]:
         """Yield (index, count, counter) per datagram range with consecutive nonce counters.

@@ -45,7 +45,7 @@ COVERS = (
     "meshnet.core.datapath.rx:Receiver.receive_datagrams",
     "meshnet.core.datapath.rx:Receiver.receive_data",
     "meshnet.core.datapath.rx:Receiver._receive_clear",
-    "meshnet.core.datapath.rx:Receiver.lookup_clear_session",
+    "meshnet.core.datapath.rx:Receiver.lookup_session",
     "meshnet.core.datapath.rx:Receiver.receive_clear_parts",
     "meshnet.core.datapath.rx:Receiver.receive_payload",
     "meshnet.core.datapath.rx:Receiver._receive_relayed",

@@ -41,7 +41,7 @@ def send(end, frames):
             end.path.receive_frames(item, 1.0)
             calls += [(remote, [datagram]) for datagram, remote in end.path.datagrams_to_send()]
         else:
-            calls.append((item.remote, split_burst(item)))
+            calls.append((item[2], split_burst(item)))
     return calls
 
 

@@ -14,7 +14,7 @@ import pytest
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
 from meshnet.testing import Cluster, Host
 from meshnet.wire.offload.run_reader import SegmentRun
-from meshnet.wire.offload.rx_buffer import Burst, RxBuffer
+from meshnet.wire.offload.rx_buffer import Burst, Read, RxBuffer
 from meshnet.wire.offload.segmentation import TCP, UDP
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
 from meshnet.wire.packets import internet_checksum
@@ -78,15 +78,18 @@ def test_relayed_super_frame_arrives_complete(protocol: int) -> None:
     assert middle.engine.counters.datagrams_sent - before < segments + 20, "none is fragmented"
 
 
+def read_burst(datagrams: Sequence[bytes], source: Host) -> Read:
+    buffer, data = RxBuffer(), b"".join(datagrams)
+    buffer.view[: len(data)] = data
+    return buffer, len(data), len(datagrams[0]), source.address
+
+
 def deliver_burst(
     at: Host, datagrams: Sequence[bytes], source: Host
 ) -> tuple[list[bytes], list[bytes]]:
     """Deliver datagrams as one GRO burst. Return the batched and the individual output."""
-    buffer, data = RxBuffer(), b"".join(datagrams)
-    buffer.view[: len(data)] = data
-    engine, now = at.engine, at.cluster.now
-    burst = Burst(buffer, len(data), len(datagrams[0]), source.address)
-    assert engine.data_path.rx_flows.receive(burst, now) is None, "the flow is not cached yet"
+    engine, now, read = at.engine, at.cluster.now, read_burst(datagrams, source)
+    assert engine.data_path.rx_flows.receive(read, now) is None, "no frame is for the relay"
     engine.follow_burst(now)
     relayed_datagrams = engine.data_path.batch_relay.pop_relayed()
     batched = split_burst(relayed_datagrams) if relayed_datagrams is not None else []
@@ -117,7 +120,7 @@ def test_relay_forwards_a_burst_in_place(lost: tuple[int, ...]) -> None:
         one.engine.data_path, read_into_new_buffer(headers, payload), one.cluster.now
     )
     assert burst is not None
-    assert burst.remote == middle.address
+    assert burst[2] == middle.address
     datagrams = split_burst(burst)
     assert max(lost, default=0) < len(datagrams)
     sent = [each for number, each in enumerate(datagrams) if number not in lost]
@@ -126,9 +129,11 @@ def test_relay_forwards_a_burst_in_place(lost: tuple[int, ...]) -> None:
     assert not individual
     assert [len(each) for each in relayed_datagrams] == [len(each) for each in sent]
     assert middle.engine.counters.datagrams_relayed == relayed + len(sent)
-    assert deliver_burst(other, relayed_datagrams, middle) == ([], [])
+    read = read_burst(relayed_datagrams, middle)
+    runs = receive_burst(other.engine.data_path, Burst(*read), one.cluster.now)
+    assert other.engine.data_path.batch_relay.pop_relayed() is None
+    assert not other.engine.datagrams_to_send()
     assert not middle.engine.counters.drops
-    runs = other.engine.data_path.runs_to_deliver()
     assert all(isinstance(run, SegmentRun) for run in runs)
     assert len(runs) <= 1 + len(lost), "consecutive segments are coalesced"
     received = b"".join(b"".join(run.payload) for run in runs if isinstance(run, SegmentRun))

@@ -219,7 +219,7 @@ def test_one_buffer_alternates_between_encrypted_and_unencrypted_flows() -> None
     bob.session.clear_with = endpoint(1)
     for clear in (False, True, True, False, False, True):
         alice.session.clear_with = agreed_with if clear else None
-        alice.path.sessions.epoch.number += 1
+        alice.path.sessions.epoch.advance()
         datagrams = send_super_frame(alice)
         kinds = {HEADER.unpack_from(datagram)[0] for datagram in datagrams}
         assert kinds == {DatagramType.CLEAR_DATA if clear else DatagramType.DATA}

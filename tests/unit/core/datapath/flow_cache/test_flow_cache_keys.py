@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.errors import DropReason
 from meshnet.wire.session import Session
 from support.cached_flows import CIPHER, WITHIN_TTL_S, Flow, FlowReceiver, add_peer_session
-from support.data_path_pair import DataPathEnd
+from support.data_path_pair import DataPathEnd, as_read
 from support.object_counts import collect_reachable_ids
 from support.samples import ALICE, BOB, endpoint
 
@@ -54,7 +54,9 @@ def test_first_frame_under_new_keys_confirms_the_session(arrival: FlowReceiver) 
     assert sent is not None
     first = sent.datagrams[:1] if arrival.flow.is_small else sent.datagrams
     burst = arrival.build_burst(first)
-    assert arrival.path.rx_flows.receive(burst, 1.0) is None, "the driver must handle the event"
+    assert arrival.path.rx_flows.receive(as_read(burst), 1.0) is None, (
+        "the driver must handle the event"
+    )
     assert arrival.path.receiver.confirmed == [rekeyed]
     arrival.path.frames_to_deliver()
     assert arrival.receive() == count

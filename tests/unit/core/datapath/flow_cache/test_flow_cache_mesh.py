@@ -141,7 +141,7 @@ def test_next_frame_uses_the_current_best_route() -> None:
             assert hop is not None
             assert sent.to == hop.remote
             next_hops += [sent.to] if sent.to != next_hops[-1] else []
-        path.tx_flows.clear()  # Ensure that the next frame finds a freshly cached flow.
+        path.switch.epoch.advance()  # Ensure that the next frame finds a freshly cached flow.
         flow.send(cluster.now)
         cluster.run_for(WITHIN_TTL_S)
     assert len(next_hops) == 2

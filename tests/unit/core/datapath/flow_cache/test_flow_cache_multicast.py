@@ -40,7 +40,7 @@ def test_direct_relayed_and_flooded_peers_each_get_every_frame_once(is_coalesced
             bursts = flows.send_packets([*packets, NO_OFFLOAD_HEADER + other], cluster.now)
         for burst in bursts:
             for datagram in split_burst(burst):
-                cluster.carry_datagram(source, datagram, burst.remote)
+                cluster.carry_datagram(source, datagram, burst[2])
         source.drain()
         cluster.run_for(0.05)
     assert direct.frames == relayed.frames == frames
