@@ -16,6 +16,7 @@ from meshnet.linux import links
 from meshnet.linux.bpf import syscall
 from meshnet.linux.bpf.assembler import Assembler
 from meshnet.linux.firewall import conntrack, nftables
+from meshnet.linux.flow_cache.cache import FlowCache
 from meshnet.linux.flow_cache.layout import MAX_ENTRIES
 from meshnet.linux.shaping import limit_rate
 from netns.attaching import AUTO, Site
@@ -165,6 +166,23 @@ def test_cached_frame_is_dropped_on_another_port(lab):
             for _ in range(2):
                 owner.send(frame)
         assert connection.far.recv(100) == marker
+
+
+def test_other_subscribers_receive_whole_notifications(site):
+    namespace, links_and_addresses = site.box(), 0x1 | 0x10
+
+    def subscribe_and_load():
+        subscriber = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)
+        subscriber.bind((0, links_and_addresses))
+        return subscriber, FlowCache("none")
+
+    subscriber, cache = in_namespace(namespace, subscribe_and_load)
+    with subscriber, contextlib.closing(cache):
+        subscriber.settimeout(TIMEOUT_S)
+        for command in ("ip link set lo alias new", "ip addr add 192.0.2.9 dev lo"):
+            assert_succeeds(namespace.run(*command.split()))
+            message = subscriber.recv(2**16)
+            assert len(message) == struct.unpack_from("=I", message.ljust(4))[0]
 
 
 def test_refused_and_flooded_flows_get_no_entry(lab):

@@ -79,7 +79,7 @@ _UNREPLIED_FILTER = b"".join(
         (0x40, 0, 0, 4),  # A = the status
         (0x54, 0, 0, _DST_NAT | _SEEN_REPLY),
         (0x15, 0, 1, _DST_NAT),
-        (0x06, 0, 0, _MAX_EVENT_BYTES),
+        (0x06, 0, 0, 2**32 - 1),  # Truncation would also affect the other subscribers.
         (0x06, 0, 0, 0),
     )
 )

@@ -25,6 +25,9 @@ _LINKS, _NEIGHBOURS_AND_FDB, _TC, _IPV4_ADDRESSES = 0x1, 0x4, 0x8, 0x10
 _IPV4_ROUTES_AND_RULES, _IPV6_ADDRESSES_AND_ROUTES = 0x40 | 0x80, 0x100 | 0x400
 _NFTABLES = 1 << 6
 _XFRM_STATES_AND_POLICIES = 0x4 | 0x8
+# A filter's result is the length to keep. Any smaller one would also truncate the message for the
+# host's other subscribers, which receive the same skb.
+_WHOLE_MESSAGE = -1
 
 
 class Invalidator:
@@ -58,7 +61,7 @@ class Invalidator:
         program.move(R0, self._state)
         for counter in counters:
             program.add_atomically(R0[counter], 1)
-        program.exit(int(wakes))  # The number of bytes to queue.
+        program.exit(_WHOLE_MESSAGE if wakes else 0)
         fd = self._loader.load_program(SOCKET_FILTER, program.assemble())
         try:
             subscriber = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
