@@ -178,6 +178,7 @@ def test_gro_is_disabled_temporarily_when_it_corrupts_datagrams() -> None:
                 await left.receive()
                 assert b._udp is not None
                 b._udp._socket = CorruptingGroSocket(fileno=b._udp._socket.detach())
+                b._driver._watch(b._udp)
                 payload = random.Random(1).randbytes(50_000)
                 headers = super_frame(payload, to=TO, source=FROM)
                 async with asyncio.timeout(20):
@@ -191,6 +192,7 @@ def test_gro_is_disabled_temporarily_when_it_corrupts_datagrams() -> None:
                         got += (await right.receive())[len(headers) :]
                     b._udp._gro._enable_at = 0.0  # Skip the one-minute delay.
                     b._udp._socket = socket.socket(fileno=b._udp._socket.detach())
+                    b._driver._watch(b._udp)
                     while b.report()["data_path"]["offloads"]["gro"] != "on":
                         left.send_joined(headers, payload, SEGMENT)
                         await asyncio.sleep(0.01)

@@ -46,6 +46,14 @@ def count_lines(wake_up):
 
 async def measure(frames):
     """Return the lines of the cheapest transmit and receive wake-ups, which hit the caches."""
+    readers, loop = {}, asyncio.get_running_loop()
+    add_reader = loop.add_reader
+
+    def record_reader(fd, reader, *arguments):
+        readers[fd] = reader
+        add_reader(fd, reader, *arguments)
+
+    loop.add_reader = record_reader
     with MemoryOffloadPort() as left, MemoryOffloadPort() as right:
         async with local_mesh(port=left) as one, local_mesh(one.address, port=right) as other:
             await other.wait_connected()
@@ -57,8 +65,8 @@ async def measure(frames):
                 expected = counters.frames_received + len(frames)
                 for frame in frames:
                     MemoryPort.send(left, frame.as_tap_read())
-                sent = count_lines(one._driver._frames_readable)
-                received = count_lines(lambda: other._driver._udp_readable(other._udp))
+                sent = count_lines(readers[left.fileno()])
+                received = count_lines(readers[other._udp.fileno()])
                 if counters.frames_received == expected:
                     counts.append((sent, received))
                 for _ in frames:
@@ -69,7 +77,7 @@ async def measure(frames):
 
 @pytest.mark.parametrize(
     ("frames", "max_sent", "max_received"),
-    [(PING, 65, 95), (REQUESTS, 112, 180), (RESPONSES, 162, 200)],
+    [(PING, 65, 78), (REQUESTS, 112, 155), (RESPONSES, 162, 178)],
     ids=["ping", "requests", "responses"],
 )
 def test_lines_per_wake_up_are_bounded(frames, max_sent, max_received):

@@ -16,10 +16,11 @@ import select
 import socket
 import time
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from meshnet.aio import clock
-from meshnet.aio.driver.frame_io import IDLE_GAP_S, FrameIO, PortIO
+from meshnet.aio.driver.frame_io import FrameIO, PortIO
 from meshnet.aio.driver.offload_io import OffloadIO
 from meshnet.aio.net.acceptor import Acceptor
 from meshnet.aio.net.resolver import ResolveError, Resolver
@@ -43,8 +44,6 @@ _MAX_BURSTS = 8
 # Datagrams that miss the flow cache are limited by their CPU time instead of their count. An
 # overloaded node must answer hundreds of probes per iteration, but only a few handshakes fit.
 _UNCACHED_BUDGET_S = 0.005
-# A longer read holds several frames or part of a larger message, so more is likely to follow.
-_MAX_LONE_BYTES = 256
 # Background work still progresses if the queues never empty.
 _MAX_BUSY_ITERATIONS = 3
 _DIAL_TIMEOUT_S = 3.0
@@ -101,7 +100,6 @@ class Driver:
         self._spare_ports = engine.nat.ports.open
         self._frame_port = frame_port
         self.frame_io = _create_frame_io(engine, frame_port, udp)
-        self._received_at = 0.0
         self._rx_flows = engine.data_path.rx_flows
         self._journal = JournalWriter(journal, engine, self.drain) if journal is not None else None
         self._on_event = on_event
@@ -141,7 +139,7 @@ class Driver:
     async def start(self) -> None:
         try:
             self._acceptor.start()
-            self._loop.add_reader(self._udp.fileno(), self._udp_readable, self._udp)
+            self._watch(self._udp)
             if self._frame_port is not None:
                 self._loop.add_reader(self._frame_port.fileno(), self._frames_readable)
         except BaseException:
@@ -278,24 +276,25 @@ class Driver:
             spare.close()
         for port in ports - self._spare_ports:
             with contextlib.suppress(OSError):  # The engine's next attempt draws another port.
-                spare = self._udp.open_spare(port)
-                self._loop.add_reader(spare.fileno(), self._udp_readable, spare)
+                self._watch(self._udp.open_spare(port))
         self._spare_ports = ports
 
+    def _watch(self, udp: UdpSocket) -> None:
+        write, read_rest = self.frame_io.write_bundle, partial(self._udp_readable, udp)
+        reader = udp.bind_reader(self._rx_flows, write, self._frames_readable, read_rest)
+        self._loop.add_reader(udp.fileno(), reader)
+
     def _udp_readable(self, udp: UdpSocket) -> None:
+        """Process the bursts that are not cached bundles, and any that follow them."""
         if udp in self._read_handles:
             return  # A second read per iteration would double the budget, and schedule a third.
         self._reading, bursts, cpu_deadline, needs_drain = udp, _MAX_BURSTS, 0.0, False
         while bursts and (read := udp.receive()) is not None:
             if (now := clock.now()) >= udp.queue.check_at:
                 udp.queue.limit_delay(now)
-            was_idle, self._received_at = now - self._received_at > IDLE_GAP_S, now
             if (frames := self._rx_flows.receive(read, now)) is not None:
                 self.frame_io.deliver(frames)
-                # After a gap, a datagram is probably alone, and the host has often replied already.
-                if (was_idle and read[1] < _MAX_LONE_BYTES) or udp.is_drained:
-                    break
-                bursts -= 1
+                bursts = 0 if udp.is_drained else bursts - 1
             else:
                 needs_drain |= self._engine.follow_burst(now)
                 self._flush_data()

@@ -9,6 +9,7 @@ from meshnet.aio import clock
 from meshnet.core.datapath.forwarding import Delivery, expand_runs
 from meshnet.errors import DropReason
 from meshnet.ports import FramePort, Offload
+from meshnet.wire.offload.bundles import Bundle
 
 if TYPE_CHECKING:
     from meshnet.core.engine.engine import Engine
@@ -16,8 +17,6 @@ if TYPE_CHECKING:
 
 # Limit each burst, so that control traffic is not starved. 64 frames take about 1 ms.
 MAX_BURST_FRAMES = 64
-# A frame that arrives after this much idle time is usually alone, such as a ping.
-IDLE_GAP_S = 0.001
 
 
 class PortIO:
@@ -41,6 +40,10 @@ class PortIO:
 
     def deliver(self, frames: Sequence[Delivery]) -> None:
         """Write Ethernet frames received from peers to the host's network device."""
+
+    def write_bundle(self, bundle: Bundle) -> None:
+        """Deliver the frames of one bundle."""
+        self.deliver((bundle,))
 
 
 class FrameIO(PortIO):

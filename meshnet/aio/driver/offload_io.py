@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from math import inf
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
-from meshnet.aio.driver.frame_io import IDLE_GAP_S, MAX_BURST_FRAMES, PortIO
-from meshnet.aio.net.udp import UdpSocket
+from meshnet.aio.driver.frame_io import MAX_BURST_FRAMES, PortIO
+from meshnet.aio.net.udp import IDLE_GAP_S, UdpSocket
 from meshnet.core.multicast.packets import find_group
 from meshnet.errors import DropReason
 from meshnet.ports import Offload, OffloadPort
-from meshnet.wire.offload.bundles import SEGMENT_HEADERS
+from meshnet.wire.offload.bundles import SEGMENT_HEADERS, Bundle
 from meshnet.wire.offload.coalesce import MAX_UDP_SEGMENTS, MIN_COALESCED_PACKETS, group_packets
 from meshnet.wire.offload.run_reader import SegmentRun
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
@@ -55,9 +56,9 @@ class OffloadIO(PortIO):
         self._coalesce_buffer = TxBuffer(engine.data_path.switch.overlay_mtu)
         """The buffer for frames coalesced here; super-frames from the device use `_tx_buffer`."""
         self._flows = engine.data_path.tx_flows
-        self._read_at = 0.0
-        self._read_limit = 1
-        """The most packets to read next, or 1 if the last packet was alone."""
+        self._read_limit = MAX_BURST_FRAMES
+        self._alone_at = 0.0
+        """If the last packet was alone, the time after which the next one probably is too."""
         self._accepts_runs = [not port.offloads.get(each) for each in (Offload.TSO, Offload.USO)]
         """Indexed by `is_udp`. A device that emits no super-frames may not accept them either."""
         self._runs_rejected = [0, 0]
@@ -68,24 +69,19 @@ class OffloadIO(PortIO):
         flows.deadlines_changed = False
         if self._tx_buffer.is_predicting:
             self._send_mixed(self._read_scattered(), now)
-            return flows.deadlines_changed or self._udp.has_errors
         # After a gap, a packet is probably alone again. Sending it at once saves a failed read.
-        if (limit := self._read_limit) == 1 and now - self._read_at <= IDLE_GAP_S:
-            limit = MAX_BURST_FRAMES
-        if not (packets := self._port.read_packets(limit)):
-            return False
-        self._read_at = now
-        if len(packets) == 1:
-            self._read_limit, is_bundle = 1, not packets[0][GSO_TYPE_OFFSET]
-        else:
+        elif packets := self._port.read_packets(1 if now > self._alone_at else self._read_limit):
             self._read_limit = MAX_BURST_FRAMES
-            is_bundle = _are_segments(map(_get_virtio_header, packets))
-        if is_bundle:
-            self._send_bundles(packets, now)
-        elif any(map(_get_gso_type, packets)):
-            self._send_mixed(map(self._tx_buffer.parse_packet, packets), now)
-        else:
-            self._send_plain(packets, now)
+            if len(packets) == 1:
+                self._alone_at, is_bundle = now + IDLE_GAP_S, not packets[0][GSO_TYPE_OFFSET]
+            else:
+                self._alone_at, is_bundle = inf, _are_segments(map(_get_virtio_header, packets))
+            if is_bundle:
+                self._send_bundles(packets, now)
+            elif any(map(_get_gso_type, packets)):
+                self._send_mixed(map(self._tx_buffer.parse_packet, packets), now)
+            else:
+                self._send_plain(packets, now)
         return flows.deadlines_changed or self._udp.has_errors
 
     def send_punted(self, frames: list[bytes], now: float) -> None:
@@ -163,18 +159,24 @@ class OffloadIO(PortIO):
             engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
 
     def deliver(self, frames: Sequence[Delivery]) -> None:
+        dropped = 0
         for frame in frames:
             if isinstance(frame, list):
-                if self._accepts_runs[False]:
-                    dropped = self._port.write_packets(frame)
-                else:
-                    dropped = self._port.write_frames(map(complete_packet, frame))
+                self.write_bundle(frame)
             elif isinstance(frame, bytes):
-                dropped = not self._port.write_pieces((NO_OFFLOAD_HEADER, frame))
+                dropped += not self._port.write_pieces((NO_OFFLOAD_HEADER, frame))
             else:
-                dropped = self._deliver_run(frame)
-            if dropped:
-                self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
+                dropped += self._deliver_run(frame)
+        if dropped:
+            self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
+
+    def write_bundle(self, bundle: Bundle) -> None:
+        if self._accepts_runs[False]:
+            dropped = self._port.write_packets(bundle)
+        else:
+            dropped = self._port.write_frames(map(complete_packet, bundle))
+        if dropped:
+            self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
 
     def _deliver_run(self, run: SegmentRun) -> int:
         """Write a run of TCP/UDP segments, singly if it is rejected; return the failure count."""

@@ -17,7 +17,7 @@ import errno
 import socket
 import struct
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
@@ -40,6 +40,8 @@ from meshnet.wire.offload.rx_buffer import MAX_READ_BYTES, Read, RxBuffer
 if TYPE_CHECKING:
     from meshnet.aio.net.recvmmsg import BatchReader
     from meshnet.core.datapath.datapath import DataPath
+    from meshnet.core.datapath.rx_flows import RxFlowCache
+    from meshnet.wire.offload.bundles import Bundle
 
 # Missing from the socket module: linux/in.h, linux/in6.h, linux/udp.h.
 _IP_MTU_DISCOVER = 10
@@ -59,6 +61,11 @@ _MAX_CACHED_CALLS = 1024
 _MIN_COALESCE_BYTES = 512
 # How long to bypass GSO for an endpoint after the kernel rejects it.
 _GSO_BYPASS_S = 60.0
+IDLE_GAP_S = 0.001
+"""A frame that arrives after this much idle time is usually alone, such as a ping."""
+# Limits a wake-up to 1 MiB, so that control traffic is not starved.
+_MAX_BUNDLE_BURSTS = 16
+_UNKNOWN_SOURCE = 0, b"", Endpoint("", 0)
 _INITIATION = int(DatagramType.INITIATION)
 DISABLED_REASON = "switched off (--offload)"
 _TESTED_DATAGRAMS = (40, 1400)
@@ -120,6 +127,8 @@ class UdpSocket:
         self._rx_iovec = (self._rx_buffer.view,)
         self._recv_cache: dict[tuple[object, ...], tuple[int, bytes, Endpoint]] = {}
         """Maps recvmsg's address and ancillary data to GRO size or 0, local IP and endpoint."""
+        self._declined: tuple[int, Control, int, SocketAddress] | None = None
+        """The result of a read that the function of `bind_reader` has left in the buffer."""
         self.is_drained = False
         """True if the last `receive` has already found that no further datagram waits."""
         self._batch_reader: BatchReader | None = None
@@ -226,6 +235,50 @@ class UdpSocket:
     def close(self) -> None:
         self._socket.close()
 
+    def bind_reader(
+        self,
+        cache: RxFlowCache,
+        write: Callable[[Bundle], object],
+        finish: Callable[[], None],
+        read_rest: Callable[[], None],
+    ) -> Callable[[], None]:
+        """Return the socket's wake-up function, which writes cached bundles and then finishes.
+
+        At any other burst it calls ``read_rest`` instead, whose first `receive` returns that burst.
+        It is a closure because each object that a wake-up touches costs a CPU cache miss.
+        """
+        read, iovec, words = self._socket.recvmsg_into, self._rx_iovec, self._rx_buffer.words
+        sources, flows, buffered, queue = self._recv_cache, cache.flows, self.buffered, self.queue
+        bursts, received_at = range(_MAX_BUNDLE_BURSTS), 0.0
+
+        def read_bundles() -> None:
+            nonlocal received_at
+            if buffered:
+                return read_rest()
+            for _ in bursts:
+                try:
+                    size, ancillary, _, address = message = read(iovec, ANCILLARY_BYTES)
+                except OSError:
+                    break
+                gro_bytes, _, source = sources.get((address, *ancillary), _UNKNOWN_SOURCE)
+                if (
+                    (now := clock.now()) >= queue.check_at
+                    or (size >= _MIN_COALESCE_BYTES and not gro_bytes and not size % WORD_BYTES)
+                    or (flow := flows.get(words[0])) is None
+                    or not (bundle := flow.receive(size, gro_bytes or size, source, now))
+                ):
+                    self._declined = message
+                    return read_rest()
+                write(bundle)
+                idle_s, received_at = now - received_at, now
+                if gro_bytes:
+                    cache.verified = True
+                elif idle_s > IDLE_GAP_S and len(bundle) == 1:
+                    break  # The frame is probably alone, and the host has often replied already.
+            return finish()
+
+        return read_bundles
+
     def receive(self) -> Read | None:
         """Return the next burst of consecutive datagrams from one source, or None if none waits.
 
@@ -238,12 +291,12 @@ class UdpSocket:
             buffer.view[: (size := len(data))] = data
             endpoint, self._was_coalesced = self._get_endpoint(address, local_ip), False
         else:
+            message, self._declined = self._declined, None
             try:
-                size, ancillary, _, address = self._socket.recvmsg_into(
-                    self._rx_iovec, ANCILLARY_BYTES
-                )
+                message = message or self._socket.recvmsg_into(self._rx_iovec, ANCILLARY_BYTES)
             except OSError:
                 return None  # The queue is empty, or an earlier send has caused an ICMP error.
+            size, ancillary, _, address = message
             cached = self._recv_cache.get((address, *ancillary))
             if cached is None or buffer.memory[0] == _INITIATION:
                 cached = self._cache_receive(address, ancillary)

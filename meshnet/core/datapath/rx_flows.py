@@ -1,27 +1,23 @@
-"""Receive flow cache: the short path for the frames of established sessions.
+"""Receive flow cache: looks up each flow once, and processes its bursts of datagrams as a whole.
 
-An entry records a session whose datagrams raise no event, and the MAC addresses that it is known to
-deliver locally. It expires quickly, or when the `CacheEpoch` advances. `Receiver` handles whatever
-the cache declines, frame by frame, and with the same result.
+An entry expires quickly, or when the `CacheEpoch` advances. `Receiver` handles whatever the cache
+declines, frame by frame, and with the same result.
 """
 
 from __future__ import annotations
 
-import struct
 import sys
 from collections.abc import Sequence
 
-from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.datapath.forwarding import Delivery, Forwarder
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.rx import Receiver
+from meshnet.core.datapath.rx_flow import RxFlow
 from meshnet.core.datapath.tx import Datagram
-from meshnet.core.switch import ethernet
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
-from meshnet.wire.datagram import HEADER_BYTES, PART_HEADER, DatagramType, PartType
-from meshnet.wire.inplace_aead import bind_opener, open_nothing
-from meshnet.wire.offload.bundles import VIRTIO_HEADERS, Bundle, match_segment
+from meshnet.wire.datagram import HEADER_BYTES, DatagramType, PartType
+from meshnet.wire.inplace_aead import bind_opener
 from meshnet.wire.offload.relayed import (
     HOP_HEADER_BYTES,
     compute_prefix_bytes,
@@ -32,37 +28,10 @@ from meshnet.wire.offload.relayed import (
 from meshnet.wire.offload.run_reader import RunReader, SegmentRun
 from meshnet.wire.offload.runs import WORD_BYTES
 from meshnet.wire.offload.rx_buffer import Burst, Plaintexts, Read
-from meshnet.wire.offload.virtio import NO_OFFLOAD_HEADER
 from meshnet.wire.session import Session
 
-_FRAME, _SEGMENT, _PAD = int(PartType.FRAME), int(PartType.SEGMENT), int(PartType.PAD)
-_MACS_BYTES, _MIN_FRAME_BYTES = 2 * ethernet.MAC_BYTES, ethernet.HEADER_BYTES
-_PART_HEADER_BYTES = PART_HEADER.size
-_Plaintexts = tuple[bytes | bytearray | memoryview, int, int, int, int]
-"""The fields of `Plaintexts`, which are quicker to create as a plain tuple."""
 # The streams of one peer use only a few datagram sizes.
 _MAX_READERS = 8
-# A part's header, and the MAC addresses if it is a frame.
-_unpack_part = struct.Struct(f"{PART_HEADER.format}{_MACS_BYTES}s").unpack_from
-
-
-class _Flow:
-    """A receive flow cache entry for the datagrams of one type, session and source."""
-
-    def __init__(self, session: Session, source: Remote, kind: int, now: float) -> None:
-        self.session = session
-        self.source = source
-        self.is_clear = is_clear = kind == DatagramType.CLEAR_DATA
-        self.is_relayed = kind == DatagramType.RELAYED
-        self.window = session.clear_window if is_clear else session.window
-        self.tag_bytes = 0 if is_clear else session.cipher.tag_bytes
-        overhead_bytes = compute_prefix_bytes(session) if self.is_relayed else self.tag_bytes
-        self.min_bytes = HEADER_BYTES + overhead_bytes
-        self.expires_at = min(now + FLOW_CACHE_TTL_S, session.expires_at)
-        self.open = open_nothing
-        """See `bind_opener`. Only direct, encrypted datagrams are opened in this way."""
-        self.readers: dict[int, RunReader] = {}
-        """Keyed by the datagram sizes that have needed batch processing."""
 
 
 def _get_word(header: bytes) -> int:
@@ -83,12 +52,10 @@ class RxFlowCache:
         self._receiver = receiver
         self._forwarder = forwarder
         self._batch_relay = batch_relay
-        self._max_frame_bytes = forwarder.switch.max_frame_bytes
         self._counters = forwarder.counters
-        self._flows: dict[int, _Flow] = forwarder.switch.epoch.create_cache()
+        self.flows: dict[int, RxFlow] = forwarder.switch.epoch.create_cache()
         """Keyed by the first word of the header."""
-        self._local: dict[bytes, _Flow] = forwarder.switch.epoch.create_cache()
-        """Maps both MAC addresses of a frame to the flow that may deliver it without a lookup."""
+        self._local: dict[bytes, RxFlow] = forwarder.switch.epoch.create_cache()
         receiver.deliver_cached = self._deliver_plaintext
 
     def receive(self, read: Read, now: float) -> Sequence[Delivery] | None:
@@ -97,7 +64,7 @@ class RxFlowCache:
         On None, drain all data path outputs. Consume either result before the next receive.
         """
         buffer, size, step, source = read
-        flow = self._flows.get(buffer.words[0])
+        flow = self.flows.get(buffer.words[0])
         if flow is None or flow.source is not source or now >= flow.expires_at:
             header = buffer.view[:HEADER_BYTES].tobytes()
             if (flow := self._create_flow(header, source, now)) is None:
@@ -105,93 +72,38 @@ class RxFlowCache:
                 return None
             if header[0] == DatagramType.DATA:
                 cipher, key = flow.session.cipher, flow.session.receive_key
+                flow.opened = buffer.opened
                 flow.open = bind_opener(cipher, key, header, buffer.memory, buffer.opened)
-        # Bundles that arrive in sequence are decrypted into another buffer, and are accepted only
-        # if all their frames are local. Any other burst can therefore start afresh.
-        if (
-            step not in flow.readers
-            and (count := flow.open(size, step, flow.window.next_counter))
-            and (bundle := self._extract(flow, (buffer.opened, 0, size, step, flow.tag_bytes), now))
-        ):
-            flow.window.next_counter += count
-            flow.session.frame_came, flow.session.last_received_at = True, now
-            self._counters.datagrams_received += count
-            if count > 1:
-                self.verified = True
+        if bundle := flow.receive(size, step, source, now):
             return (bundle,)
         return self._receive_batch(Burst(*read), flow, now)
-
-    def _extract(self, flow: _Flow, plaintexts: _Plaintexts, now: float) -> Bundle | None:
-        """Return and count the frames of bundles, or None unless all are valid and local."""
-        memory, start, end, step, trailer_bytes = plaintexts
-        bundle, frame_bytes, admitted, max_bytes = [], 0, None, self._max_frame_bytes
-        while start < end:
-            at, start = start + HEADER_BYTES, start + step
-            stop = (start if start < end else end) - trailer_bytes
-            while at < stop:
-                kind, length, macs = _unpack_part(memory, at)
-                frame = memory[(at := at + _PART_HEADER_BYTES) : (at := at + length)]
-                if kind == _SEGMENT and (segment := match_segment(frame)):
-                    bundle.append(VIRTIO_HEADERS[segment.lastindex] + frame)
-                elif kind == _PAD:
-                    continue
-                elif kind == _FRAME and length >= _MIN_FRAME_BYTES:
-                    bundle.append(NO_OFFLOAD_HEADER + frame)
-                else:
-                    return None
-                if length > max_bytes:
-                    return None
-                if macs != admitted:
-                    if self._local.get(macs) is flow:
-                        admitted = macs
-                    elif at > stop or not self._admit(flow, bytes(frame), now):
-                        return None
-                frame_bytes += length
-            if at > stop:
-                return None
-        counters = self._counters
-        counters.frames_received += len(bundle)
-        counters.frame_bytes_received += frame_bytes
-        return bundle
-
-    def _admit(self, flow: _Flow, frame: bytes, now: float) -> bool:
-        """Return True if a frame is for the local segment and teaches the switch nothing new."""
-        if not self._forwarder.is_known_local(frame, flow.session.peer, now):
-            return False
-        flow.session.was_used = True
-        # Multicast is not cached, because other groups and reports share its MAC addresses.
-        if not frame[0] & 1:
-            if len(self._local) >= MAX_CACHED_FLOWS:
-                self._local.clear()
-            self._local[frame[:_MACS_BYTES]] = flow
-        return True
 
     def _deliver_plaintext(self, header: bytes, text: bytes, source: Remote, now: float) -> bool:
         """Queue a bundle that `Receiver` has decrypted: a relayed one, or one out of sequence."""
         if (flow := self._find_flow(header, source, now)) is None:
             return False
-        size = len(memory := header + text + header)  # `_unpack_part` reads beyond a short part.
-        if bundle := self._extract(flow, (memory, 0, size, size, HEADER_BYTES), now):
+        size = len(memory := header + text + header)  # `extract` reads beyond a short part.
+        if bundle := flow.extract(memory, 0, size, size, HEADER_BYTES, now):
             flow.session.frame_came = True
             self._forwarder.queue_for_delivery(bundle)
         return bool(bundle)
 
-    def _find_flow(self, header: bytes, source: Remote, now: float) -> _Flow | None:
+    def _find_flow(self, header: bytes, source: Remote, now: float) -> RxFlow | None:
         """Return a valid flow. Only `receive` creates direct ones, as they need its buffer."""
-        flow, is_direct = self._flows.get(word := _get_word(header)), isinstance(source, Endpoint)
+        flow, is_direct = self.flows.get(word := _get_word(header)), isinstance(source, Endpoint)
         if flow is not None and now < flow.expires_at:
             if flow.source is source or (flow.source == source and not is_direct):
                 return flow
-            del self._flows[word]  # The session may have roamed.
+            del self.flows[word]  # The session may have roamed.
         return None if is_direct else self._create_flow(header, source, now)
 
-    def _create_flow(self, header: bytes, source: Remote, now: float) -> _Flow | None:
+    def _create_flow(self, header: bytes, source: Remote, now: float) -> RxFlow | None:
         if (session := self._receiver.find_established(header, source, now)) is None:
             return None
-        if (previous := self._flows.get(word := _get_word(header))) is not None:
+        if (previous := self.flows.get(word := _get_word(header))) is not None:
             previous.readers.clear()  # They are large, and `_local` may still refer to the flow.
-        flow = self._flows[word] = _Flow(session, source, header[0], now)
-        return flow
+        self.flows[word] = RxFlow(session, source, header[0], self._forwarder, self._local, now)
+        return self.flows[word]
 
     def _receive_individually(self, burst: Burst, source: Remote, now: float) -> None:
         if isinstance(source, Endpoint):
@@ -202,15 +114,16 @@ class RxFlowCache:
 
     # Batches, which are decrypted in place: runs of segments, relayed datagrams, bursts with gaps.
 
-    def _receive_batch(self, burst: Burst, flow: _Flow, now: float) -> Sequence[Delivery] | None:
+    def _receive_batch(self, burst: Burst, flow: RxFlow, now: float) -> Sequence[Delivery] | None:
         """Process a direct or decapsulated burst with a few operations on all its datagrams."""
         session, count = flow.session, burst.datagram_count
+        overhead_bytes = compute_prefix_bytes(session) if flow.is_relayed else flow.tag_bytes
         is_clear_bundle = flow.is_clear and burst.buffer.view[HEADER_BYTES] != PartType.RUN
         if (
             # A lone datagram may have any size, and each size has its set-up cost.
             (count == 1 and not is_clear_bundle and burst.datagram_bytes not in flow.readers)
             or ((first := burst.first_counter) is None and not burst.is_uniform)
-            or burst.last_bytes - burst.gap_bytes < flow.min_bytes
+            or burst.last_bytes - burst.gap_bytes < HEADER_BYTES + overhead_bytes
         ):
             self._receive_individually(burst, flow.source, now)
             return None
@@ -244,7 +157,7 @@ class RxFlowCache:
         return self._forwarder.runs_to_deliver() if is_cached and self.verified else None
 
     def _select_valid(
-        self, burst: Burst, flow: _Flow, failed: Sequence[int]
+        self, burst: Burst, flow: RxFlow, failed: Sequence[int]
     ) -> list[tuple[int, int]]:
         """Return the valid (index, count) datagram ranges in a burst with gaps or bad datagrams."""
         receiver, session, accepted = self._receiver, flow.session, list[tuple[int, int]]()
@@ -259,17 +172,14 @@ class RxFlowCache:
                 accepted += [(index + n, 1) for n in range(count) if accept(session, counter + n)]
         return accepted
 
-    def _dispatch(self, item: SegmentRun | Plaintexts | None, flow: _Flow, now: float) -> bool:
+    def _dispatch(self, item: SegmentRun | Plaintexts | None, flow: RxFlow, now: float) -> bool:
         """Queue a result of `RunReader.read`; return True if it held only known local frames."""
         session, forwarder = flow.session, self._forwarder
         if not isinstance(item, Plaintexts):
             session.frame_came |= not flow.is_clear
-            is_local = item is not None and (
-                self._local.get(item.headers[:_MACS_BYTES]) is flow
-                or self._admit(flow, item.headers, now)
-            )
+            is_local = item is not None and flow.is_local(item.headers, now)
             return forwarder.receive_run(session, item, now, is_local=is_local) and is_local
-        if bundle := self._extract(flow, item, now):
+        if bundle := flow.extract(*item, now):
             session.frame_came |= not flow.is_clear
             forwarder.queue_for_delivery(bundle)
             return True

@@ -259,7 +259,10 @@ class TxFlowCache:
             # A full bundle makes discovery probe for an MTU that fits more frames.
             flow.max_unreported_bytes, self.deadlines_changed = sys.maxsize, True
             self._transmitter.pmtud.on_sent(flow.hop or session, size_bytes, now)
-        self._expect_response(session, now)
+        if not session.is_watched:
+            self._expect_response(session, now)
+        elif session.unanswered_since <= session.last_received_at:
+            session.unanswered_since = now
         counters.frames_sent += (count := len(parts))
         counters.frame_bytes_sent += size_bytes - PART_HEADER_BYTES * count
         if size_bytes > flow.max_lone_bytes:
