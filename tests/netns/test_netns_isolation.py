@@ -440,7 +440,10 @@ def test_no_icmp_error_quotes_a_packet_to_the_tunnel_port(site, version):
     wait_until(lambda: not is_quoted(VXLAN_PORT), 10, "the restored filter")
 
 
-def test_tunnel_packets_are_tracked_only_beside_another_firewall(site):
+@pytest.mark.parametrize("other", ["nftables", "legacy-nat"])
+def test_tunnel_packets_are_tracked_only_beside_another_firewall(site, other):
+    if other == "legacy-nat" and site.box().run("sh", "-c", "iptables-legacy -t nat -S").returncode:
+        pytest.skip("not on this machine: iptables-legacy, or its tables in the kernel")
     one, two = start_hosts(site, "vxlan")
 
     def list_sources():
@@ -457,7 +460,11 @@ def test_tunnel_packets_are_tracked_only_beside_another_firewall(site):
     with udp_socket(site.underlay.hosts[2]) as sender:  # This datagram lacks the mesh's VNI.
         sender.sendto(bytes(64), (HOST, VXLAN_PORT))
     wait_until(lambda: list_sources() == {OUTSIDE}, 5, "an entry for the other datagram")
-    one.namespace.nft("table ip own { chain input { type filter hook input priority 0; }; }\n")
+    if other == "nftables":
+        one.namespace.nft("table ip own { chain input { type filter hook input priority 0; }; }\n")
+    else:
+        command = "iptables-legacy -t nat -A POSTROUTING -o eth0 -j MASQUERADE"
+        tools.assert_succeeds(one.namespace.run(*command.split()))
     wait_until(lambda: list_tunnel_sources() == {HOST, Underlay.ipv4(2)}, 15, "tracked packets")
 
 

@@ -86,9 +86,10 @@ def read_change_token(interface: Link) -> object:
 
 
 def digest_legacy_tables() -> object:
-    """Return a value that changes with the filter rules of iptables-legacy."""
+    """Return a value that changes with iptables-legacy's filter rules and list of IPv4 tables."""
     try:
-        return tuple(map(_digest_legacy_table, filter(iptables.is_legacy_in_use, IP_FAMILIES)))
+        digests = map(_digest_legacy_table, filter(iptables.is_legacy_in_use, IP_FAMILIES))
+        return *digests, *iptables.list_legacy_tables(4)
     except OSError:  # The table has changed while it was read.
         return object()
 

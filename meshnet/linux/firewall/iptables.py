@@ -51,11 +51,16 @@ class Backend(NamedTuple):
         return is_nft == (self.kind == "nft")
 
 
-def is_legacy_in_use(version: int) -> bool:
-    """Return True if iptables-legacy has a filter table, whose changes cause no notification."""
+def list_legacy_tables(version: int) -> list[bytes]:
+    """Return the names of iptables-legacy's tables, whose changes cause no notification."""
     with contextlib.suppress(OSError):
-        return b"filter" in _LEGACY_TABLES[version].read_bytes()
-    return False
+        return _LEGACY_TABLES[version].read_bytes().split()
+    return []
+
+
+def is_legacy_in_use(version: int) -> bool:
+    """Return True if iptables-legacy has a filter table."""
+    return b"filter" in list_legacy_tables(version)
 
 
 def list_backends(tables: Collection[TableId]) -> list[Backend]:

@@ -232,7 +232,8 @@ def plan_boundary(
     is_exempted = routing.is_needed and routing.is_exempted
     is_suggested = routing.is_needed and survey.drops_forwarded(version) and is_isolated
     is_managed = bool(survey.manager) and host.overlay.kind == "bridge"
-    may_untrack = version == 4 and is_isolated and not survey.has_foreign_rules
+    is_shared = survey.has_foreign_rules or survey.has_legacy_tables
+    may_untrack = version == 4 and is_isolated and not is_shared
     return Boundary(
         version,
         exposed,

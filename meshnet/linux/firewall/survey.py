@@ -32,6 +32,8 @@ class Survey(Value):
     is_ufw_enabled: bool = False
     has_foreign_rules: bool = True
     legacy_digest: object = None
+    has_legacy_tables: bool = False
+    """True if iptables-legacy has any IPv4 table, such as only `nat`."""
 
     @property
     def manager(self) -> Literal["ufw", "firewalld", ""]:
@@ -97,6 +99,7 @@ def survey_firewall(previous: Survey | None = None) -> Survey:
         is_ufw_enabled=any(_UFW_JUMP in chains[each] and _has_ufw_rules(each) for each in chains),
         has_foreign_rules=inspection.has_foreign_rules(),
         legacy_digest=digest,
+        has_legacy_tables=bool(iptables.list_legacy_tables(4)),
     )
 
 
