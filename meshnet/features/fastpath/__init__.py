@@ -39,9 +39,14 @@ TUNNEL_SHORTCUT = Setting(
 )
 
 
+def select_driver(settings: Settings) -> str:
+    """Return the value of ``--fastpath`` that is in effect."""
+    return "vxlan" if settings[TUNNEL_SHORTCUT] else settings[FASTPATH]
+
+
 def needs_bridge(settings: Settings) -> bool:
     """Return True if a specific fast path driver is configured, which requires a bridge."""
-    return settings[FASTPATH] not in ("auto", "off") or settings[TUNNEL_SHORTCUT]
+    return select_driver(settings) not in ("auto", "off")
 
 
 def _check(settings: Settings) -> None:

@@ -9,7 +9,7 @@ from meshnet import ovs
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import FastPathError
 from meshnet.feature import Node
-from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT, TUNNEL_SHORTCUT
+from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT, select_driver
 from meshnet.features.workers import WORKERS
 from meshnet.ids import split_host_port
 from meshnet.linux import kernel
@@ -35,8 +35,7 @@ async def open_fast_path(node: Node) -> None:
 
     own_port = split_host_port(mesh.address, None)[1]
     port = settings[FASTPATH_PORT] or own_port + settings[WORKERS]
-    driver = "vxlan" if settings[TUNNEL_SHORTCUT] else settings[FASTPATH]
-    path = await _open_driver(mesh, driver, port)
+    path = await _open_driver(mesh, select_driver(settings), port)
     missing = _list_missing_features(path, mesh.no_fast_path)
     mesh.troubles.tell("fastpath.kernel", [each.build_trouble(OPT_OUT_ADVICE) for each in missing])
 

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from meshnet.aio.tasks import wait_readable
 from meshnet.features import metrics, status
-from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT
+from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT, select_driver
 from meshnet.features.workers import WORKERS
 from meshnet.settings import core
 from meshnet.settings.setting import Setting, Settings
@@ -38,14 +38,14 @@ _MAX_DESCRIPTORS = 8
 _LAYOUT = "1"
 _DATA_PATH_SETTINGS: tuple[Setting[Any], ...] = (
     *(core.NETWORK, core.LISTEN, core.TRUSTED_SUBNETS, core.MTU, core.OFFLOAD),
-    *(core.TAP, core.NO_TAP, core.BRIDGE, core.ADDRESS, WORKERS, FASTPATH, FASTPATH_PORT),
+    *(core.TAP, core.NO_TAP, core.BRIDGE, core.ADDRESS, WORKERS, FASTPATH_PORT),
 )
 
 
 def describe_data_path(settings: Settings) -> dict[str, str]:
     """Return the settings that must be equal for a successor to inherit the devices."""
     values = {setting.name: repr(settings[setting]) for setting in _DATA_PATH_SETTINGS}
-    return {"layout": _LAYOUT, **values}
+    return {"layout": _LAYOUT, FASTPATH.name: repr(select_driver(settings)), **values}
 
 
 def get_spare_path(api: Path, lock: os.stat_result) -> Path:

@@ -6,6 +6,7 @@ import pytest
 
 from meshnet.errors import ConfigError
 from meshnet.node.host.bridge_name import select_bridge
+from meshnet.node.takeover.protocol import describe_data_path
 from support.settings import parse_options
 
 SHORTCUT = "--tunnel-shortcut --trusted-subnets 192.0.2.0/24"
@@ -29,3 +30,11 @@ def test_conflicting_options_are_refused(options, conflict):
 
 def test_shortcut_implies_a_bridge():
     assert select_bridge(parse_options(SHORTCUT.split(), {}))
+
+
+@pytest.mark.parametrize(("driver", "is_inherited"), [("auto", False), ("vxlan", True)])
+def test_successor_with_the_shortcut_inherits_only_the_driver_vxlan(driver, is_inherited):
+    options = f"--trusted-subnets 192.0.2.0/24 --fastpath {driver}".split()
+    predecessor = describe_data_path(parse_options(options, {}).settings)
+    successor = describe_data_path(parse_options([*options, "--tunnel-shortcut"], {}).settings)
+    assert (predecessor == successor) == is_inherited
