@@ -7,8 +7,10 @@ import contextlib
 import socket
 import sys
 
-_LONG_FLOW_ONE_IN, _LONG_FLOW_PACKETS = 64, 16
+_LONG_FLOW_ONE_IN, _LONG_FLOW_PACKETS = 256, 128
 PACKETS_PER_FLOW = 1 + (_LONG_FLOW_PACKETS - 1) / _LONG_FLOW_ONE_IN
+# The cache ignores a datagram with less.
+_PAYLOAD = bytes(8)
 
 if __name__ == "__main__":
     for source_port in range(20_000, 30_000):
@@ -17,4 +19,4 @@ if __name__ == "__main__":
             for port in range(1024, 65536):
                 with contextlib.suppress(OSError):
                     for _ in range(1 if port % _LONG_FLOW_ONE_IN else _LONG_FLOW_PACKETS):
-                        sender.sendto(b"", (sys.argv[1], port))
+                        sender.sendto(_PAYLOAD, (sys.argv[1], port))
