@@ -31,6 +31,8 @@ _NLA_TYPE_MASK = 0x3FFF
 
 NFGENMSG = struct.Struct(">BBH")
 """The header of each nfnetlink message: family, version and resource."""
+TCMSG = struct.Struct("=BxxxiIII")
+"""The header of each tc message: family, interface index, handle, parent and info."""
 _MESSAGE = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
 _ERROR = struct.Struct("=i")

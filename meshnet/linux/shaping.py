@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 
 from meshnet.linux.links import Link
-from meshnet.linux.netlink import Flags, exchange, pack_attr, pack_str, pack_u32
+from meshnet.linux.netlink import TCMSG, Flags, exchange, pack_attr, pack_str, pack_u32
 
 # linux/rtnetlink.h, linux/pkt_sched.h
 _RTM_NEWQDISC = 36
@@ -14,8 +14,6 @@ _TCA_TBF_PARMS, _TCA_TBF_RATE64, _TCA_TBF_BURST = 1, 4, 6
 _ROOT, _HANDLE = 0xFFFFFFFF, 0x10000
 _LINKLAYER_ETHERNET = 1
 _MAX_U32 = 2**32 - 1
-# family, interface index, handle, parent, info
-_TC = struct.Struct("=BxxxiIII")
 # struct tc_tbf_qopt without a peak rate: link layer, rate, queue limit
 _TBF = struct.Struct("=xB6xI12xI8x")
 # By default, the bucket holds the tokens of this time, and at least those of one GSO packet.
@@ -35,5 +33,5 @@ def limit_rate(link: Link, rate_bytes_per_s: int, burst_bytes: int = 0) -> None:
     options = pack_attr(_TCA_TBF_PARMS, parameters)
     options += pack_attr(_TCA_TBF_RATE64, struct.pack("=Q", rate_bytes_per_s))
     options += pack_attr(_TCA_TBF_BURST, pack_u32(burst_bytes))
-    header = _TC.pack(0, link.index, _HANDLE, _ROOT, 0) + pack_attr(_TCA_KIND, pack_str("tbf"))
+    header = TCMSG.pack(0, link.index, _HANDLE, _ROOT, 0) + pack_attr(_TCA_KIND, pack_str("tbf"))
     exchange(_RTM_NEWQDISC, Flags.REPLACE, header + pack_attr(_TCA_OPTIONS, options))

@@ -8,6 +8,7 @@ import signal
 import socket
 import struct
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -18,6 +19,7 @@ from meshnet.linux.bpf.assembler import Assembler
 from meshnet.linux.firewall import conntrack, nftables
 from meshnet.linux.flow_cache.cache import FlowCache
 from meshnet.linux.flow_cache.layout import MAX_ENTRIES
+from meshnet.linux.flow_cache.ports import MAX_PORTS
 from meshnet.linux.shaping import limit_rate
 from netns.attaching import AUTO, Site
 from netns.balancing import create_service, list_addresses, start_hosts
@@ -106,6 +108,19 @@ def run_tc(host, arguments):
 
 def find_port(host, box):
     return in_namespace(host.namespace, lambda: links.find_link(box.port))
+
+
+@contextlib.contextmanager
+def foreign_tcx_programs(host, *boxes):
+    (program := Assembler()).exit(-1)  # TCX_NEXT
+    with syscall.Loader() as loader:
+        fd = loader.load_program(syscall.SCHED_CLS, program.assemble())
+        for box in boxes:
+            attach = partial(
+                syscall.attach_program, fd, find_port(host, box).index, syscall.Hook.INGRESS
+            )
+            loader.callback(os.close, in_namespace(host.namespace, attach))
+        yield
 
 
 def set_offloads(devices, state):
@@ -199,6 +214,56 @@ def test_refused_and_flooded_flows_get_no_entry(lab):
         with pytest.raises(BlockingIOError):
             receiver.recv(100)
     assert read_counter(lab.one) == hits
+
+
+def test_mirrored_flow_reaches_its_receiver_and_the_mirror(lab):
+    mirror = attach_labelled(lab.one, lab.site.box(), name="mirror")
+    rule = f"ip daddr {lab.near.address} udp dport {SERVER_PORT} dup to {mirror.address}"
+    assert lab.one.namespace.run("ping", "-c1", "-w5", mirror.address).returncode == 0
+    with (
+        foreign_rule(lab.one, rule, family="ip"),
+        Connection(lab.client, lab.near) as connection,
+        Capture(mirror, "ethmesh") as capture,
+    ):
+        for _ in range(40):
+            connection.exchange(1)
+            time.sleep(0.01)
+        assert sum(len(each) > 1000 for each in capture.frames()) == 40
+
+
+def test_rule_keeps_selecting_a_class_of_the_qdisc(lab):
+    port = lab.near.port
+    run_tc(lab.one, f"qdisc add dev {port} root handle 1: htb")
+    try:
+        run_tc(lab.one, f"class add dev {port} parent 1: classid 1:5 htb rate 100mbit")
+        with (
+            foreign_rule(lab.one, f'udp dport {SERVER_PORT} meta priority set "1:5"'),
+            Connection(lab.client, lab.near) as connection,
+        ):
+            for _ in range(20):
+                connection.exchange(10)
+                time.sleep(0.02)
+        statistics = run_tc(lab.one, f"-s class show dev {port}").split()
+        assert int(statistics[statistics.index("pkt") - 1]) >= 200
+    finally:
+        run_tc(lab.one, f"qdisc del dev {port} root")
+
+
+def test_port_without_offloads_delivers_no_super_frames(lab):
+    server = attach_labelled(lab.one, lab.site.box(), name="without-offloads")
+    set_offloads([(lab.client, "ethmesh")], "on")
+    set_offloads([(lab.one.namespace, server.port), (server, "ethmesh")], "off")
+    with Connection(lab.client, server, "tcp") as connection:
+
+        def is_cached_and_segmented():
+            hits = read_counter(lab.one)
+            with Capture(server, "ethmesh") as capture:
+                connection.exchange(size=10_000)
+                sizes = list(map(len, capture.frames()))
+            return max(sizes) <= 1514 and read_counter(lab.one) - hits > len(sizes) / 2
+
+        connection.warm_up(lab.one)
+        wait_until(is_cached_and_segmented, TIMEOUT_S, "cached segments")
 
 
 class TestConntrack:
@@ -348,17 +413,9 @@ class TestInvalidation:
                 assert flow.is_delivered()
             return read_counter(lab.one) > hits
 
-        (program := Assembler()).exit(-1)  # TCX_NEXT
-        index = find_port(lab.one, lab.client).index
-        with syscall.Loader() as loader:
-            arguments = loader.load_program(syscall.SCHED_CLS, program.assemble()), index
-            link = in_namespace(
-                lab.one.namespace, lambda: syscall.attach_program(*arguments, syscall.Hook.INGRESS)
-            )
-            loader.callback(os.close, link)
+        with foreign_tcx_programs(lab.one, lab.client):
             # The kernel sends no notification, so the node finds the program at its next sweep.
             wait_until(lambda: not is_bypassed(), TIMEOUT_S, "the end of the hits")
-        lab.one.namespace.ip("link set lo alias examine-the-ports")
         flow.warm_up(lab.one)
 
     def test_port_that_reuses_an_interface_index(self, lab):
@@ -460,7 +517,7 @@ def test_flood_of_flows_displaces_no_established_flow(site, busy_flows):
 
         def fill():
             for port in range(10_000, 10_000 + busy_flows):
-                for _ in range(8):
+                for _ in range(128):
                     flood.sendto(bytes(8), (server.address, port))
                 connection.exchange(port % 100 == 0)
             return read_counter(host, "entries") >= min(busy_flows, MAX_ENTRIES)
@@ -471,6 +528,58 @@ def test_flood_of_flows_displaces_no_established_flow(site, busy_flows):
             connection.exchange()
         with Connection(client, server, "tcp") as late:
             late.download(2**24)
+
+
+def test_only_busy_flows_are_admitted_after_a_surge_of_short_ones(site):
+    host = site.host(1, *AUTO)
+    client, server = host.attach(site.box()), host.attach(site.box())
+
+    def send_short_flows(ports):
+        """Return the number of entries that the flows have added."""
+        before = read_counter(host, "entries")
+        with udp_socket(client) as sender:
+            for port in ports:
+                for _ in range(16):
+                    sender.sendto(bytes(8), (server.address, port))
+        time.sleep(0.3)
+        return read_counter(host, "entries") - before
+
+    wait_until(lambda: send_short_flows(range(10_000, 10_300)), TIMEOUT_S, "the first entries")
+    wait_until(lambda: not send_short_flows(range(10_000, 10_300)), 10, "a higher threshold")
+    with Connection(client, server) as connection:
+        connection.warm_up(host)
+
+
+def test_cache_resumes_once_other_programs_have_left_the_ports(site):
+    """A predecessor that exits slowly leaves such programs."""
+    host = site.host(1, *AUTO)
+    client, server = (attach_labelled(host, site.box()) for _ in range(2))
+    assert host.stop() == 0
+    with Connection(client, server) as connection:
+        with foreign_tcx_programs(host, client, server):
+            host.start()
+            wait_until(lambda: read_counter(host, "ports") >= 3, TIMEOUT_S, "the programs")
+            for _ in range(10):
+                connection.exchange()
+                time.sleep(0.1)
+            assert not read_counter(host)
+        connection.warm_up(host)
+
+
+@deep_only
+def test_ports_beyond_the_limit_take_the_bridge(site):
+    host = site.host(1, *AUTO)
+    client = host.attach(site.box())
+    commands = (f"link add p{n} master meshbr0 type veth peer q{n}" for n in range(MAX_PORTS))
+    (batch := site.directory / "batch").write_text("\n".join(commands))
+    host.namespace.ip(f"-batch {batch}")
+    server = host.attach(site.box())
+    wait_until(lambda: read_counter(host, "ports") >= MAX_PORTS, 60, "the programs")
+    with Connection(client, server) as connection:
+        for _ in range(10):
+            connection.exchange()
+            time.sleep(0.05)
+    assert (read_counter(host, "ports"), read_counter(host)) == (MAX_PORTS, 0)
 
 
 class TestUnavailable:

@@ -15,12 +15,12 @@ import struct
 import sys
 from collections.abc import Iterator
 
-from meshnet.linux.bpf.assembler import MapReference
+from meshnet.linux.bpf.assembler import Field, MapReference
 
 _SYSCALL_NUMBERS = {"x86_64": 321, "aarch64": 280}
 # linux/bpf.h
 _MAP_CREATE, _MAP_UPDATE, _MAP_DELETE, _PROG_LOAD, _PROG_QUERY, _LINK_CREATE = 0, 2, 3, 5, 16, 28
-HASH, ARRAY, PERCPU_ARRAY, _RINGBUF = 1, 2, 6, 27
+HASH, _ARRAY, PERCPU_ARRAY, _RINGBUF = 1, 2, 6, 27
 NO_PREALLOC, _MMAPABLE = 1 << 0, 1 << 10
 SOCKET_FILTER, SCHED_CLS = 1, 3
 _RECORD_HEADER_BYTES, _RECORD_BUSY = 8, 1 << 31
@@ -64,11 +64,6 @@ class Loader(contextlib.ExitStack):
         self.callback(os.close, fd)
         return MapReference(fd)
 
-    def create_shared_array(self, value_bytes: int, size: int) -> tuple[MapReference, memoryview]:
-        """Create an array, and map it into this process for as long as the view exists."""
-        array = self.create_map(ARRAY, 4, value_bytes, size, _MMAPABLE)
-        return array, memoryview(mmap.mmap(array.fd, value_bytes * size))
-
     def load_program(self, kind: int, code: bytes) -> int:
         """Return a program's descriptor. If the verifier rejects it, the error has the reason."""
         arguments = kind, len(code) // 8, code, _LICENCE
@@ -84,6 +79,31 @@ class Loader(contextlib.ExitStack):
             raise
         self.callback(os.close, fd)
         return fd
+
+
+class SharedArray:
+    """An array of ``count`` structures, whose memory this process shares with the programs."""
+
+    def __init__(self, loader: Loader, value_bytes: int, count: int = 1) -> None:
+        self.map = loader.create_map(_ARRAY, 4, value_bytes, count, _MMAPABLE)
+        self._value_bytes = value_bytes
+        self._memory = memoryview(mmap.mmap(self.map.fd, value_bytes * count))
+
+    def read(self, field: Field, index: int = 0) -> int:
+        """Read a field with one aligned load, which cannot see half of a concurrent increment."""
+        return self._locate(field, index).cast("Q" if field.size == 8 else "I")[0]
+
+    def write(self, field: Field, value: int | bytes, index: int = 0) -> None:
+        data = value if isinstance(value, bytes) else value.to_bytes(field.size, "little")
+        self._locate(field, index)[:] = data
+
+    def compute_total(self, counter: Field) -> int:
+        """Return the sum of a 64-bit field over all structures."""
+        return sum(self._memory.cast("Q")[counter.offset // 8 :: self._value_bytes // 8])
+
+    def _locate(self, field: Field, index: int) -> memoryview:
+        start = index * self._value_bytes + field.offset
+        return self._memory[start : start + field.size]
 
 
 class RingBuffer:

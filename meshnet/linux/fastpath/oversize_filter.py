@@ -17,7 +17,7 @@ import struct
 from typing import NamedTuple
 
 from meshnet.core.switch.ethernet import HEADER_BYTES, VLAN_TAG_BYTES
-from meshnet.linux.netlink import Flags, exchange, pack_attr, pack_str
+from meshnet.linux.netlink import TCMSG, Flags, exchange, pack_attr, pack_str
 
 # linux/rtnetlink.h, linux/pkt_sched.h, linux/pkt_cls.h, linux/tc_act/tc_mirred.h
 _RTM_NEWQDISC = 36
@@ -37,10 +37,8 @@ _TCA_MIRRED_PARMS = 2
 _EGRESS_REDIRECT = 1
 _ACT_STOLEN = 4
 _ETH_P_ALL = 3
-_PRIORITY = 1
+OVERSIZE_PRIORITY = 1
 
-# family, interface index, handle, parent, info
-_TC = struct.Struct("=BxxxiIII")
 # index, capabilities, verdict, reference count, bind count, mirred action, interface index
 _MIRRED = struct.Struct("=IIiiiiI")
 # linux/filter.h: code, jump if true, jump if false, operand
@@ -79,7 +77,7 @@ def add_oversize_filter(device: int, tap: int, overlay_mtu: int, *, ignore_df: b
     With ``ignore_df``, redirect all oversized IP packets, including GSO super-frames. Raises
     OSError, with ENOENT if the kernel lacks the tc modules.
     """
-    qdisc = _TC.pack(0, device, _CLSACT_HANDLE, _CLSACT, 0)
+    qdisc = TCMSG.pack(0, device, _CLSACT_HANDLE, _CLSACT, 0)
     exchange(_RTM_NEWQDISC, Flags.REPLACE, qdisc + pack_attr(_TCA_KIND, pack_str("clsact")))
     program = build_program(overlay_mtu, ignore_df=ignore_df)
     redirect = _MIRRED.pack(0, 0, _ACT_STOLEN, 0, 0, _EGRESS_REDIRECT, tap)
@@ -88,11 +86,11 @@ def add_oversize_filter(device: int, tap: int, overlay_mtu: int, *, ignore_df: b
     options = pack_attr(_TCA_BPF_OPS_LEN, struct.pack("=H", len(program) // _INSTRUCTION.size))
     options += pack_attr(_TCA_BPF_OPS, program)
     options += pack_attr(_TCA_BPF_ACT, pack_attr(1, action))
-    info = _PRIORITY << 16 | socket.htons(_ETH_P_ALL)
+    info = OVERSIZE_PRIORITY << 16 | socket.htons(_ETH_P_ALL)
     exchange(
         _RTM_NEWTFILTER,
         Flags.REPLACE,
-        _TC.pack(0, device, 1, _EGRESS, info)
+        TCMSG.pack(0, device, 1, _EGRESS, info)
         + pack_attr(_TCA_KIND, pack_str("bpf"))
         + pack_attr(_TCA_OPTIONS, options),
     )
@@ -100,7 +98,7 @@ def add_oversize_filter(device: int, tap: int, overlay_mtu: int, *, ignore_df: b
 
 def remove_oversize_filter(device: int) -> None:
     """Remove the tc filter that redirects a device's oversized packets. Raises OSError."""
-    qdisc = _TC.pack(0, device, _CLSACT_HANDLE, _CLSACT, 0)
+    qdisc = TCMSG.pack(0, device, _CLSACT_HANDLE, _CLSACT, 0)
     exchange(_RTM_DELQDISC, Flags.ACK, qdisc + pack_attr(_TCA_KIND, pack_str("clsact")))
 
 

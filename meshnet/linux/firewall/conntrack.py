@@ -125,18 +125,18 @@ class Entry(NamedTuple):
     @property
     def tcp_flags(self) -> int:
         """The IP_CT_TCP_FLAG bits of the original direction, or 0."""
-        return int.from_bytes(_read_tcp_info(self.message, _TCP_FLAGS_ORIGINAL)[:1])
+        return int.from_bytes(_parse_tcp_info(self.message).get(_TCP_FLAGS_ORIGINAL, b"")[:1])
 
     @property
     def needs_all_packets(self) -> bool:
         """True if a helper reads the payload, or if NAT or a SYN proxy shifts sequence numbers."""
-        values = dict(parse_attrs(self.message[NFGENMSG.size :]))
+        values = _parse_message(self.message)
         return _HELPER in values or bool(int.from_bytes(values[_STATUS]) & _SEQ_ADJUST)
 
     @property
     def is_open(self) -> bool:
         """True for a TCP connection that is established or half-closed."""
-        return _read_tcp_info(self.message, _TCP_STATE) in _OPEN_STATES
+        return _parse_tcp_info(self.message).get(_TCP_STATE) in _OPEN_STATES
 
 
 class Translation(NamedTuple):
@@ -260,7 +260,7 @@ def iter_entries(hints: Collection[bytes] = ()) -> Iterator[Entry]:
     query = NFGENMSG.pack(0, 0, 0)
     for response in exchange(_GET, Flags.DUMP, query, NETLINK_NETFILTER, chunk_filter=has_hint):
         if has_hint(response):
-            yield Entry(_parse_flow(dict(parse_attrs(response[NFGENMSG.size :]))), response)
+            yield Entry(_parse_flow(_parse_message(response)), response)
 
 
 def find_entry(protocol: int, direction: Direction) -> Entry | None:
@@ -277,7 +277,7 @@ def find_entry(protocol: int, direction: Direction) -> Entry | None:
         [response] = exchange(_GET, Flags.ACK, query, NETLINK_NETFILTER)
     except FileNotFoundError:
         return None
-    return Entry(_parse_flow(dict(parse_attrs(response[NFGENMSG.size :]))), response)
+    return Entry(_parse_flow(_parse_message(response)), response)
 
 
 def relax_tracking(entry: Entry) -> bool:
@@ -291,8 +291,7 @@ def relax_tracking(entry: Entry) -> bool:
     DATA_UNACKNOWLEDGED would reduce an idle connection's timeout to 300 s. SACK_PERM no longer
     matters, and is cleared to distinguish the entry from a picked-up one.
     """
-    values = dict(parse_attrs(entry.message[NFGENMSG.size :]))
-    tcp = dict(parse_attrs(dict(parse_attrs(values.get(_PROTOINFO, b""))).get(_PROTOINFO_TCP, b"")))
+    values, tcp = _parse_message(entry.message), _parse_tcp_info(entry.message)
     if (state := tcp.get(_TCP_STATE)) not in _OPEN_STATES or not entry.flow.has_reply:
         return False
     mask = _BE_LIBERAL | _MAXACK_SET | _DATA_UNACKNOWLEDGED | _SACK_PERM * (not entry.is_picked_up)
@@ -331,10 +330,10 @@ def delete_entries(entries: Iterable[Entry]) -> int:
     """
     entries, requests = list(entries), []
     for _, message in entries:
-        values = dict(parse_attrs(message[NFGENMSG.size :]))
+        values = _parse_message(message)
         # The id spares a new connection with the same tuple.
         body = NFGENMSG.pack(message[0], 0, 0)
-        body += pack_attr(_ORIGINAL | NLA_F_NESTED, values[_ORIGINAL])
+        body += _nest(_ORIGINAL, values[_ORIGINAL])
         body += b"".join(pack_attr(kind, values[kind]) for kind in (_ID, _ZONE) if kind in values)
         requests.append((_DELETE, int(Flags.ACK), body))
     errors = request_batch(requests, NETLINK_NETFILTER) if requests else {}
@@ -363,7 +362,7 @@ def challenge_clients(entries: Iterable[Entry]) -> None:
 
         for flow, message in entries:
             has_dnat = flow.original[2:] != flow.reply[:2]
-            if has_dnat and _read_tcp_info(message, _TCP_STATE) in _OPEN_STATES:
+            if has_dnat and _parse_tcp_info(message).get(_TCP_STATE) in _OPEN_STATES:
                 with contextlib.suppress(OSError):  # The client is unreachable.
                     client = socket.inet_ntop(family := message[0], flow.original.source)
                     open_socket(family).sendto(_build_syn_ack(flow.original), (client, 0))
@@ -373,11 +372,13 @@ def _nest(kind: int, value: bytes) -> bytes:
     return pack_attr(kind | NLA_F_NESTED, value)
 
 
-def _read_tcp_info(message: bytes, attribute: int) -> bytes:
-    value = message[NFGENMSG.size :]
-    for kind in (_PROTOINFO, _PROTOINFO_TCP, attribute):
-        value = dict(parse_attrs(value)).get(kind, b"")
-    return value
+def _parse_message(message: bytes) -> dict[int, bytes]:
+    return dict(parse_attrs(message[NFGENMSG.size :]))
+
+
+def _parse_tcp_info(message: bytes) -> dict[int, bytes]:
+    protocols = dict(parse_attrs(_parse_message(message).get(_PROTOINFO, b"")))
+    return dict(parse_attrs(protocols.get(_PROTOINFO_TCP, b"")))
 
 
 def _build_syn_ack(original: Direction) -> bytes:

@@ -9,14 +9,14 @@ import os
 import select
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from meshnet.linux.bpf import syscall
-from meshnet.linux.bpf.assembler import Field
-from meshnet.linux.bpf.syscall import Hook
+from meshnet.linux.bpf.syscall import Hook, SharedArray
 from meshnet.linux.containers.interfaces import find_port_index
 from meshnet.linux.firewall import conntrack
+from meshnet.linux.firewall.inspection import is_bridge_filtered
 from meshnet.linux.firewall.nftables import NO_SUBSYSTEM
 from meshnet.linux.flow_cache import layout
 from meshnet.linux.flow_cache.invalidation import Invalidator
@@ -31,6 +31,10 @@ _DEBOUNCE_S, _RETRY_S = 0.1, 1.0
 _SWEEP_INTERVAL_S = 5.0
 # Well below the 300 s after which conntrack forgets a connection with unacknowledged data.
 _MAX_IDLE_S = 30.0
+# An admission costs as much as a hundred cached packets save. While many flows request one, the
+# threshold therefore rises, and short connections no longer crowd out the busy flows.
+_MIN_PACKETS, _MIN_PACKETS_UNDER_LOAD = 8, 128
+_MAX_REQUESTS_PER_SWEEP, _LOAD_HOLD_S = 512, 60.0
 # Admissions take at most this share of a core, on average over the period.
 _CPU_SHARE, _CPU_PERIOD_S = 0.05, 5.0
 # Beyond that share, requests are handled in batches, because each wakeup costs as much as one.
@@ -38,7 +42,8 @@ _BATCH_DELAY_S = 0.1
 # About 450 requests, and a multiple of every page size.
 _REQUEST_QUEUE_BYTES = 64 * 1024
 _LOOPBACK_INDEX = 1
-_SYSCTL = Path("/proc/sys/net")
+_CONNTRACK_COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
+_UNEXAMINED = 2**64 - 1
 
 
 class FlowCache:
@@ -51,7 +56,8 @@ class FlowCache:
         self._has_ctnetlink = True
         self._has_settled_connections = False
         self._is_stopping = False
-        self._budget_spent_until = self._throttled_until = -math.inf
+        self._budget_spent_until = self._throttled_until = self._loaded_until = -math.inf
+        self._requests_since_sweep = 0
         with syscall.Loader() as loader:
             maps = self._create_maps(loader)
             syscall.count_programs(_LOOPBACK_INDEX, Hook.INGRESS)  # It fails without tcx.
@@ -65,13 +71,11 @@ class FlowCache:
             self._resources = loader.pop_all()
 
     def _create_maps(self, loader: syscall.Loader) -> Maps:
-        state, memory = loader.create_shared_array(State.TC_CHANGES_EXAMINED.end, 1)
-        self._state = memory.cast("Q")
-        slot_bytes = (Slot.OUTER if self._has_shortcut else Slot.EGRESS).end
-        slots, self._slots = loader.create_shared_array(slot_bytes, MAX_ENTRIES)
-        candidates, self._candidates = loader.create_shared_array(
-            Candidate.MISSES.end, layout.CANDIDATES
-        )
+        self._state = SharedArray(loader, State.MIN_PACKETS.end)
+        self._state.write(State.MIN_PACKETS, _MIN_PACKETS)
+        last_field = Slot.OUTER if self._has_shortcut else Slot.SHORTCUT_PACKETS
+        self._slots = SharedArray(loader, last_field.end, MAX_ENTRIES)
+        self._candidates = SharedArray(loader, Candidate.MISSES.end, layout.CANDIDATES)
         indexes = {
             each: loader.create_map(
                 syscall.HASH, each.key.size, 4, MAX_ENTRIES, syscall.NO_PREALLOC
@@ -80,16 +84,15 @@ class FlowCache:
         }
         pending = loader.create_map(syscall.PERCPU_ARRAY, 4, Pending.EPOCH.end, 1)
         self._requests = syscall.RingBuffer(loader, _REQUEST_QUEUE_BYTES)
-        state = state._replace(is_value=True)
-        return Maps(state, indexes, slots, candidates, pending, self._requests.map)
+        state, slots = self._state.map._replace(is_value=True), self._slots.map
+        return Maps(state, indexes, slots, self._candidates.map, pending, self._requests.map)
 
     def read_counters(self) -> dict[str, int]:
         """Return the packet counts since the start, and the numbers of entries and ports."""
-        has_shortcut, slots = self._has_shortcut, self._slots
         return {
-            "hits": _sum_field(slots, MAX_ENTRIES, Slot.PACKETS),
-            "misses": _sum_field(self._candidates, layout.CANDIDATES, Candidate.MISSES),
-            "shortcut_hits": _sum_field(slots, MAX_ENTRIES * has_shortcut, Slot.SHORTCUT_PACKETS),
+            "hits": self._slots.compute_total(Slot.PACKETS),
+            "misses": self._candidates.compute_total(Candidate.MISSES),
+            "shortcut_hits": self._slots.compute_total(Slot.SHORTCUT_PACKETS),
             "entries": len(self._table.entries),
             "ports": len(self._ports.by_index),
         }
@@ -100,29 +103,22 @@ class FlowCache:
 
     def run(self) -> None:
         """Maintain the cache until `stop` is called, and then remove all entries."""
-        poll, requests = select.poll(), self._requests.map.fd
-        notifications = {each.fileno() for each in self._invalidator.sockets}
-        poll.register(self._stop_fd, select.POLLIN)
         update_at, sweep_at = 0.0, math.inf
         while not self._is_stopping:
             now = time.monotonic()
+            # A sweep also examines the ports, because the kernel announces no tcx programs.
             if now >= min(update_at, sweep_at):
                 update_at = math.inf if self._update_ports() else now + _RETRY_S
             if now >= sweep_at:
                 self._sweep(now)
                 sweep_at = math.inf
             self._handle_requests()
-            if self._table.free_slots < MAX_ENTRIES:
+            is_idle = not self._requests_since_sweep and self._table.free_slots == MAX_ENTRIES
+            if not is_idle or self._state.read(State.MIN_PACKETS) > _MIN_PACKETS:
                 sweep_at = min(sweep_at, now + _SWEEP_INTERVAL_S)
-            now = time.monotonic()
-            resume_at = self._throttled_until if self._throttled_until > now else math.inf
-            poll.register(requests, select.POLLIN if resume_at == math.inf else 0)
-            for fd in notifications:
-                poll.register(fd, select.POLLIN if update_at == math.inf else 0)
-            timeout_s = max(0, min(update_at, sweep_at, resume_at) - now)
-            ready = poll.poll(None if timeout_s == math.inf else timeout_s * 1000)
-            if any(fd in notifications for fd, _ in ready):
-                update_at = min(update_at, time.monotonic() + _DEBOUNCE_S)
+            notifiers = self._invalidator.sockets if update_at == math.inf else []
+            if self._wait(min(update_at, sweep_at), notifiers):
+                update_at = time.monotonic() + _DEBOUNCE_S
         for entry in list(self._table.entries.values()):
             self._remove(entry)
 
@@ -135,21 +131,36 @@ class FlowCache:
         """Unload the cache, after `run` has returned. This takes about 20 ms for each port."""
         self._resources.close()
 
+    def _wait(self, deadline: float, notifiers: Iterable[socket.socket]) -> bool:
+        """Sleep until there is work, and return True if one of ``notifiers`` is readable."""
+        poll, now = select.poll(), time.monotonic()
+        watched = {each.fileno() for each in notifiers}
+        for fd in (self._stop_fd, *watched):
+            poll.register(fd, select.POLLIN)
+        if self._throttled_until > now:
+            deadline = min(deadline, self._throttled_until)
+        else:
+            poll.register(self._requests.map.fd, select.POLLIN)
+        ready = poll.poll(None if deadline == math.inf else max(0, deadline - now) * 1000)
+        return any(fd in watched for fd, _ in ready)
+
     def _update_ports(self) -> bool:
         """Examine the ports, remove the entries of changed ones, and return True on success."""
-        examined, changes = State.TC_CHANGES_EXAMINED.offset // 8, State.TC_CHANGES.offset // 8
+        before = self._ports.by_index
         try:
             self._invalidator.drain()
-            count = self._state[changes]
+            tc_changes = self._state.read(State.TC_CHANGES)
             self._ports.update()
         except OSError as error:
             self.error = f"cannot attach to the bridge's ports: {error.strerror}"
-            self._state[examined] = self._state[changes] + 2**32
+            self._state.write(State.TC_CHANGES_EXAMINED, _UNEXAMINED)
             return False
-        for entry in list(self._table.entries.values()):
-            if entry.ports != tuple(map(self._ports.by_index.get, entry.request.port_indexes)):
-                self._remove(entry)
-        self._state[examined], self.error = count, ""
+        if changed := {i for i, port in before.items() if port != self._ports.by_index.get(i)}:
+            for entry in list(self._table.entries.values()):
+                if not changed.isdisjoint(entry.port_indexes):
+                    self._remove(entry)
+        self._state.write(State.TC_CHANGES_EXAMINED, tc_changes)
+        self.error = ""
         if self._ports.by_index and not self._has_settled_connections:
             self._has_settled_connections = True
             with contextlib.suppress(OSError):  # A killed node has not removed its entries.
@@ -161,6 +172,10 @@ class FlowCache:
             return
         for record in self._requests.read():
             started_at, now = time.thread_time(), time.monotonic()
+            self._requests_since_sweep += 1
+            if self._requests_since_sweep == _MAX_REQUESTS_PER_SWEEP:
+                self._state.write(State.MIN_PACKETS, _MIN_PACKETS_UNDER_LOAD)
+                self._loaded_until = now + _LOAD_HOLD_S
             with contextlib.suppress(OSError):  # The flow stays uncached until its next request.
                 self._admit(Request.parse(record), now)
             cost_s = (time.thread_time() - started_at) / _CPU_SHARE
@@ -183,19 +198,19 @@ class FlowCache:
         if find_port_index(egress.bridge, request.destination_mac) != request.port_indexes[1]:
             return
         # The entry must exist first, so that it is closed if a SYN replaces the conntrack entry.
-        entry = table.add(request, (ingress, egress), now)
-        try:
-            table.write(entry, Slot.IS_APPROVED, self._prepare_conntrack(request, egress.bridge))
-        finally:
-            if not table.read(entry, Slot.IS_APPROVED):
-                table.remove(entry, now)
+        entry = table.add(request, egress, now)
+        with contextlib.suppress(OSError):
+            if self._prepare_conntrack(request, egress.bridge):
+                table.approve(entry)
+                return
+        table.remove(entry, now)
 
     def _prepare_conntrack(self, request: Request, bridge: int) -> bool:
         """Relax the tracking of a flow; return False if conntrack must see all its packets."""
         tracked = self._find_tracked(request)
         if tracked is None:
             # A TCP connection may still be tracked, in another conntrack zone.
-            version = 4 if request.family is layout.IPV4 else 6
+            version = request.family.version
             return request.protocol == socket.IPPROTO_UDP or not _may_track(bridge, version)
         if tracked.needs_all_packets:
             return False
@@ -212,7 +227,10 @@ class FlowCache:
         return None
 
     def _sweep(self, now: float) -> None:
-        """Remove the closed and the idle entries."""
+        """Remove the closed and the idle entries, and restore the threshold after a load."""
+        self._requests_since_sweep = 0
+        if now >= self._loaded_until:
+            self._state.write(State.MIN_PACKETS, _MIN_PACKETS)
         table = self._table
         table.free_removed_slots(now)
         max_idle_s = _MAX_IDLE_S if table.free_slots > MAX_ENTRIES // 4 else 0
@@ -264,16 +282,9 @@ def _load_programs(
 
 def _may_track(bridge: int, version: int) -> bool:
     """Return True if br_netfilter shows a bridge's packets to a conntrack that is in use."""
-    name = "bridge-nf-call-iptables" if version == 4 else "bridge-nf-call-ip6tables"
     try:
-        is_in_use = int((_SYSCTL / "netfilter/nf_conntrack_count").read_bytes()) > 0
-        is_host_wide = int((_SYSCTL / "bridge" / name).read_bytes()) > 0
-    except FileNotFoundError:  # Either module is not loaded.
+        is_in_use = int(_CONNTRACK_COUNT.read_bytes()) > 0
+    except FileNotFoundError:  # The module is not loaded.
         return False
     link = find_link_by_index(bridge)
-    return is_in_use and (is_host_wide or link is None or version in link.filtered_versions)
-
-
-def _sum_field(memory: memoryview, count: int, field: Field) -> int:
-    """Return the sum of a counter over the ``count`` structures in ``memory``."""
-    return sum(memory.cast("Q")[field.offset // 8 :: len(memory) // count // 8]) if count else 0
+    return is_in_use and (link is None or is_bridge_filtered(link, version))

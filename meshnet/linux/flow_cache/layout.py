@@ -14,7 +14,8 @@ PORT, HOP_LIMIT = Field(0, 4), Field(4, 1)
 QUADRANTS = Field(5, 1)
 """The two highest bits of TCP's sequence and acknowledgement numbers; see `relax_tracking`."""
 FRAME, IP = 6, 20
-MACS, ETHERTYPE, TRAFFIC_CLASS = Field(FRAME, 12), Field(18, 2), Field(IP, 4)
+MACS, DESTINATION_MAC, SOURCE_MAC = Field(FRAME, 12), Field(FRAME, 6), Field(FRAME + 6, 6)
+ETHERTYPE, TRAFFIC_CLASS = Field(FRAME + 12, 2), Field(IP, 4)
 CONTEXT = Field(0, 24)
 """The part of a header that rules may test, but that is not in its key."""
 
@@ -22,6 +23,7 @@ CONTEXT = Field(0, 24)
 class Family(NamedTuple):
     """The header of an IP version. Constants are in the byte order of a little-endian load."""
 
+    version: int
     ethertype: int
     class_mask: int
     """Selects the version and the DSCP in `TRAFFIC_CLASS`."""
@@ -51,12 +53,26 @@ class Family(NamedTuple):
 
 
 IPV4 = Family(
-    *(0x0008, 0xFCFF, Field(IP + 9, 1), Field(IP + 8, 1), (Field(IP + 4, 4), Field(IP + 10, 2))),
-    *(Field(IP + 8, 16), Field(IP + 12, 4), Field(IP + 16, 4)),
+    version=4,
+    ethertype=0x0008,
+    class_mask=0xFCFF,
+    protocol=Field(IP + 9, 1),
+    hop_limit=Field(IP + 8, 1),
+    varying=(Field(IP + 4, 4), Field(IP + 10, 2)),  # The id, DF and the checksum
+    key=Field(IP + 8, 16),
+    source=Field(IP + 12, 4),
+    destination=Field(IP + 16, 4),
 )
 IPV6 = Family(
-    *(0xDD86, 0xC0FF, Field(IP + 6, 1), Field(IP + 7, 1), (Field(IP + 4, 2),)),
-    *(Field(IP + 4, 40), Field(IP + 8, 16), Field(IP + 24, 16)),
+    version=6,
+    ethertype=0xDD86,
+    class_mask=0xC0FF,
+    protocol=Field(IP + 6, 1),
+    hop_limit=Field(IP + 7, 1),
+    varying=(Field(IP + 4, 2),),  # The payload length
+    key=Field(IP + 4, 40),
+    source=Field(IP + 8, 16),
+    destination=Field(IP + 24, 16),
 )
 FAMILIES = IPV4, IPV6
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10
@@ -84,8 +100,9 @@ class Slot:
     IS_APPROVED, ACTION, MAX_FRAME_BYTES = Field(36, 4), Field(40, 4), Field(44, 4)
     MARK, IS_TRANSLATED, CHECKSUM_DELTA = Field(48, 4), Field(52, 4), Field(56, 4)
     INGRESS, EGRESS = Field(64, CONTEXT.size), Field(88, HEADER_BYTES)
+    SHORTCUT_PACKETS = Field(152, 8)
     # Only a cache with the tunnel shortcut has the remaining fields.
-    OUTER_EXPIRY, OUTER_EPOCH, SHORTCUT_PACKETS = Field(152, 8), Field(160, 8), Field(168, 8)
+    OUTER_EXPIRY, OUTER_EPOCH = Field(160, 8), Field(168, 8)
     OUTER = Field(176, 56)
     """The underlay device and the encapsulation, in the layout of a header."""
 
@@ -108,6 +125,8 @@ class State:
     """The counters of changes. No entry is renewed until the node has examined all tc changes."""
 
     EPOCH, TC_CHANGES, TC_CHANGES_EXAMINED = Field(0, 8), Field(8, 8), Field(16, 8)
+    MIN_PACKETS = Field(24, 8)
+    """The packets within a second that make a flow request an entry. A power of two."""
 
 
 MAX_ENTRIES = 4096

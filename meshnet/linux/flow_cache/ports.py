@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import array
 import contextlib
 import errno
+import fcntl
 import os
+import socket
 import struct
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,11 +16,14 @@ from typing import NamedTuple
 from meshnet.linux.addresses import host_addresses
 from meshnet.linux.bpf.syscall import Hook, attach_program, count_programs
 from meshnet.linux.bridge import is_node_device
+from meshnet.linux.fastpath.oversize_filter import OVERSIZE_PRIORITY
 from meshnet.linux.flow_cache.layout import Action
 from meshnet.linux.links import VETH, Link
 from meshnet.linux.monitor import LinkCache
-from meshnet.linux.netlink import Flags, exchange, pack_attr, pack_str
+from meshnet.linux.netlink import TCMSG, Flags, exchange, pack_attr, pack_str
 
+MAX_PORTS = 256
+"""Each port takes two descriptors, and prolongs the node's exit by two RCU grace periods."""
 # The cache leaves a NIC that is a port of the bridge alone.
 _PORT_KINDS = VETH, "tun", "vxlan", "openvswitch"
 # linux/rtnetlink.h, linux/pkt_sched.h
@@ -25,10 +31,8 @@ _RTM_GETQDISC, _RTM_GETTFILTER = 38, 46
 _CLSACT = 0xFFFFFFF1
 _FILTER_PARENTS = {Hook.INGRESS: 0xFFFFFFF2, Hook.EGRESS: 0xFFFFFFF3}
 _NO_QUEUE = pack_attr(1, pack_str("noqueue"))
-# The priority of `fastpath.oversize_filter`, which matches no packet that takes the shortcut.
-_OVERSIZE_PRIORITY = 1
-# family, interface index, handle, parent, info
-_TC = struct.Struct("=BxxxiIII")
+# linux/sockios.h, linux/ethtool.h
+_SIOCETHTOOL, _ETHTOOL_GTSO = 0x8946, 0x1E
 
 Programs = Mapping[Hook, Sequence[int]]
 """The descriptors of the programs that a device gets, in the order of their execution."""
@@ -77,7 +81,8 @@ class Ports:
         # The host's own traffic is never cached, so it need not pay for the programs.
         if tap and any(link is not tap and not is_node_device(link) for link in members):
             self._tap_index = tap.index
-            for link in members:
+            members.sort(key=lambda link: (not is_node_device(link), link.index))
+            for link in members[:MAX_PORTS]:
                 with _suppress_deletion():
                     ports[link.index] = self._update_port(link, tap)
             used = {*ports, *self._update_underlay(links, tap.master, ports)}
@@ -94,9 +99,10 @@ class Ports:
         action, mtu = Action.TRANSMIT, link.mtu
         if Hook.EGRESS not in shared and qdiscs <= {_CLSACT}:
             filters = self._list_filters(link.index, Hook.EGRESS)
-            if has_shortcut and filters <= {_OVERSIZE_PRIORITY}:
+            # The oversize filter matches no packet that takes the shortcut.
+            if has_shortcut and filters <= {OVERSIZE_PRIORITY}:
                 action, mtu = Action.ENCAPSULATE, tap.mtu
-            elif link.peer_netns_id is not None and not filters:
+            elif link.peer_netns_id is not None and not filters and _has_tso(link):
                 action = Action.TO_PEER
         return Port(link.master, mtu, action, is_filtered)
 
@@ -136,9 +142,9 @@ class Ports:
         """Return the priorities of a device's tc filters."""
         if _CLSACT not in self._qdiscs.get(index, ()):
             return set()
-        query = _TC.pack(0, index, 0, _FILTER_PARENTS[hook], 0)
+        query = TCMSG.pack(0, index, 0, _FILTER_PARENTS[hook], 0)
         responses = exchange(_RTM_GETTFILTER, Flags.DUMP, query)
-        return {_TC.unpack_from(each)[4] >> 16 for each in responses}
+        return {TCMSG.unpack_from(each)[4] >> 16 for each in responses}
 
     def _detach(self, index: int) -> None:
         for link in self._attachments.pop(index, ()):
@@ -153,11 +159,20 @@ class Ports:
 
 def _list_qdiscs() -> dict[int, set[int]]:
     parents = defaultdict(set)
-    for response in exchange(_RTM_GETQDISC, Flags.DUMP, bytes(_TC.size)):
-        _, index, _, parent, _ = _TC.unpack_from(response)
-        if not response.startswith(_NO_QUEUE, _TC.size):
+    for response in exchange(_RTM_GETQDISC, Flags.DUMP, bytes(TCMSG.size)):
+        _, index, _, parent, _ = TCMSG.unpack_from(response)
+        if not response.startswith(_NO_QUEUE, TCMSG.size):
             parents[index].add(parent)
     return parents
+
+
+def _has_tso(link: Link) -> bool:
+    """Return False if a veth must segment or checksum packets, or if its peer runs XDP."""
+    value = array.array("I", (_ETHTOOL_GTSO, 0))
+    request = struct.pack("16sP16x", link.name.encode(), value.buffer_info()[0])
+    with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as s:
+        fcntl.ioctl(s, _SIOCETHTOOL, request)
+    return bool(value[1])
 
 
 @contextlib.contextmanager

@@ -48,8 +48,6 @@ from meshnet.linux.flow_cache.layout import (
 
 LIFETIME_NS = 10**9
 """Conntrack, the FDB and all rules see a packet of each cached flow at least this often."""
-MIN_PACKETS = 8
-"""The packets within a second that make a flow worth an entry. A power of two."""
 
 
 class Helper(enum.IntEnum):
@@ -78,8 +76,9 @@ class Purpose(enum.IntEnum):
 class Skb:
     """The fields of struct __sk_buff (linux/bpf.h)."""
 
-    LEN, MARK, PROTOCOL, VLAN_PRESENT = R6[Field(0, 4)], *(R6[Field(n, 4)] for n in (8, 16, 20))
-    INGRESS_IFINDEX, IFINDEX, TC_INDEX, GSO_SIZE = (R6[Field(n, 4)] for n in (36, 40, 44, 176))
+    LEN, MARK, PROTOCOL = R6[Field(0, 4)], R6[Field(8, 4)], R6[Field(16, 4)]
+    VLAN_PRESENT, PRIORITY, INGRESS_IFINDEX = R6[Field(20, 4)], R6[Field(32, 4)], R6[Field(36, 4)]
+    IFINDEX, TC_INDEX, GSO_SIZE = R6[Field(40, 4)], R6[Field(44, 4)], R6[Field(176, 4)]
 
 
 SKB, SLOT, PENDING = R6, R7, R8
@@ -90,6 +89,8 @@ HEADER = STACK[Field(-80, 80)]
 INDEX, ALL_HEADER_BYTES = STACK[Field(-84, 4)], STACK[Field(-88, 4)]
 _REVERSED = STACK[Field(-152, layout.HEADER_BYTES)]
 
+_TCP_SEQUENCE_MSB, _TCP_ACK_MSB = Field(4, 1), Field(8, 1)
+_TCP_DATA_OFFSET, _TCP_FLAGS, _TCP_WINDOW = Field(12, 1), Field(13, 1), Field(14, 2)
 _TCX_NEXT = -1
 _RECOMPUTE_CSUM, _PSEUDO_HEADER, _MARK_MANGLED_0 = 0x01, 0x10, 0x20
 _HASH_MULTIPLIER = 0x61C88647
@@ -141,12 +142,12 @@ class Program(Assembler):
         self.move(FLAGS, 0)
         with self.unless(HEADER[family.protocol], "==", socket.IPPROTO_UDP):
             self.jump_if(HEADER[family.protocol], "!=", socket.IPPROTO_TCP, self.done)
-            self.move(FLAGS, HEADER[family.locate_transport(13, 1)])
+            self.move(FLAGS, HEADER[family.locate_transport(*_TCP_FLAGS)])
             self.compute(FLAGS, "^=", ACK)
             self.compute(FLAGS, "&=", ACK | SYN | FIN | RST)
-            self.move(R0, HEADER[family.locate_transport(4, 1)])
+            self.move(R0, HEADER[family.locate_transport(*_TCP_SEQUENCE_MSB)])
             self.compute(R0, "&=", 0xC0)
-            self.move(R3, HEADER[family.locate_transport(8, 1)])
+            self.move(R3, HEADER[family.locate_transport(*_TCP_ACK_MSB)])
             self.compute(R3, ">>=", 6)
             self.compute(R0, "|=", R3)
             self.move(HEADER[layout.QUADRANTS], R0)
@@ -241,7 +242,7 @@ class Forwarder(Program):
         """Count, translate and redirect the packet."""
         self.move(R3, 8)
         with self.unless(HEADER[family.protocol], "==", socket.IPPROTO_UDP):
-            self.move(R3, HEADER[family.locate_transport(12, 1)])
+            self.move(R3, HEADER[family.locate_transport(*_TCP_DATA_OFFSET)])
             self.compute(R3, ">>=", 4)
             self.compute(R3, "<<=", 2)
         self.compute(R3, "+=", family.ports.offset - FRAME)
@@ -300,7 +301,7 @@ class Forwarder(Program):
         self.jump_if(FLAGS, "!=", 0, self.done)
         # Conntrack shortens its timeout after a zero window, so it must also see the next segment.
         with self.unless(HEADER[family.protocol], "==", socket.IPPROTO_UDP):
-            self.jump_if(HEADER[family.locate_transport(14, 2)], "==", 0, self.done)
+            self.jump_if(HEADER[family.locate_transport(*_TCP_WINDOW)], "==", 0, self.done)
         self.jump_if(is_known, "!=", 0, tagged)
         self.compute(digest, "&=", 2**31 - 1)
         with self.unless(candidate[Candidate.TAG], "==", digest):
@@ -311,8 +312,9 @@ class Forwarder(Program):
         self.move(digest, R3)
         self.compute(R3, "+=", 1)
         self.move(candidate[Candidate.PACKETS], R3)
-        self.jump_if(R3, "<", MIN_PACKETS, self.done)
         self.jump_if(R3, "&", digest, self.done)
+        self.move(R0, self.maps.state)
+        self.jump_if(R3, "<", R0[State.MIN_PACKETS], self.done)
         self.place(tagged)
         self.tag(Purpose.BRIDGING, self.done)
         self.move(PENDING[Pending.INGRESS][family.header], HEADER[family.header])
@@ -331,9 +333,11 @@ class Learner(Program):
             self.parse(family)
             with self.unless(FLAGS, "==", 0):
                 self._close_reverse_entry(family)
-            # The forwarder repeats only bridging and NAT, but neither routing nor mangling.
-            for field in (layout.HOP_LIMIT, layout.TRAFFIC_CLASS, family.protocol):
+            # The forwarder repeats only bridging and NAT, but neither routing nor mangling. A
+            # copy that a rule mirrors (TEE) has the tag too, but the bridge's source MAC address.
+            for field in layout.HOP_LIMIT, layout.TRAFFIC_CLASS, layout.SOURCE_MAC, family.protocol:
                 self.jump_if(HEADER[field], "!=", ingress[field], self.done)
+            self.jump_if(Skb.PRIORITY, "!=", 0, self.done)  # A rule has selected a qdisc's class.
             self.jump_if(HEADER[Field(FRAME, 1)], "&", 1, self.done)  # It is multicast.
             self.find_slot(family, ingress, request)
             self.jump_if(SLOT[Slot.CLOSED_BY], "!=", 0, request)

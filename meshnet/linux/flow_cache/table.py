@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple, Self
 
 from meshnet.linux.bpf.assembler import Field
-from meshnet.linux.bpf.syscall import delete_element, update_element
+from meshnet.linux.bpf.syscall import SharedArray, delete_element, update_element
 from meshnet.linux.firewall.conntrack import Direction
 from meshnet.linux.flow_cache import layout
 from meshnet.linux.flow_cache.layout import IPV4, IPV6, MAX_ENTRIES, Family, Maps, Pending, Slot
@@ -29,9 +29,10 @@ class Request(NamedTuple):
 
     @classmethod
     def parse(cls, record: bytes) -> Self:
-        family = IPV4 if read_number(record, layout.ETHERTYPE) == IPV4.ethertype else IPV6
-        headers = (_cut(_cut(record, h), family.header) for h in (Pending.INGRESS, Pending.EGRESS))
-        return cls(family, next(headers), next(headers), read_number(record, Pending.MARK))
+        family = IPV4 if _read_number(record, layout.ETHERTYPE) == IPV4.ethertype else IPV6
+        ingress = _cut(record[Pending.INGRESS.offset :], family.header)
+        egress = _cut(record[Pending.EGRESS.offset :], family.header)
+        return cls(family, ingress, egress, _read_number(record, Pending.MARK))
 
     @property
     def key(self) -> bytes:
@@ -39,15 +40,15 @@ class Request(NamedTuple):
 
     @property
     def protocol(self) -> int:
-        return read_number(self.ingress, self.family.protocol)
+        return _read_number(self.ingress, self.family.protocol)
 
     @property
     def port_indexes(self) -> tuple[int, int]:
-        return read_number(self.ingress, layout.PORT), read_number(self.egress, layout.PORT)
+        return _read_number(self.ingress, layout.PORT), _read_number(self.egress, layout.PORT)
 
     @property
     def destination_mac(self) -> bytes:
-        return _cut(self.egress, layout.MACS)[:6]
+        return _cut(self.egress, layout.DESTINATION_MAC)
 
     @property
     def direction(self) -> Direction:
@@ -60,7 +61,7 @@ class Request(NamedTuple):
     def build_frame(self) -> bytes:
         """Return the start of a frame between DNAT and SNAT, without lengths and checksums."""
         frame, family = bytearray(self.egress), self.family
-        for field in (Field(layout.FRAME + 6, 6), family.source, family.locate_transport(0, 2)):
+        for field in (layout.SOURCE_MAC, family.source, family.locate_transport(0, 2)):
             frame[field.offset : field.end] = _cut(self.ingress, field)
         return bytes(frame[layout.FRAME :]) + bytes(16)
 
@@ -68,8 +69,8 @@ class Request(NamedTuple):
 class Entry:
     """The node's record of a slot in use."""
 
-    def __init__(self, request: Request, ports: tuple[Port, Port], slot: int, now: float) -> None:
-        self.request, self.ports, self.slot = request, ports, slot
+    def __init__(self, request: Request, slot: int, now: float) -> None:
+        self.request, self.port_indexes, self.slot = request, request.port_indexes, slot
         self.frame = request.build_frame()
         self.used_at, self.expiry = now, 0
         self.reported_bytes = 0
@@ -78,12 +79,11 @@ class Entry:
 
 
 class Table:
-    """Assigns the slots in ``memory``. Methods raise OSError."""
+    """Assigns the ``slots`` to flows. Methods raise OSError."""
 
-    def __init__(self, maps: Maps, memory: memoryview) -> None:
+    def __init__(self, maps: Maps, slots: SharedArray) -> None:
         self.entries: dict[bytes, Entry] = {}
-        self._maps, self._memory = maps, memory
-        self._slot_bytes = len(memory) // MAX_ENTRIES
+        self._maps, self._slots = maps, slots
         self._free = list(range(MAX_ENTRIES))
         self._removed: deque[Entry] = deque()
         """The entries whose slots a program may still be reading."""
@@ -93,17 +93,17 @@ class Table:
     def free_slots(self) -> int:
         return len(self._free)
 
-    def add(self, request: Request, ports: tuple[Port, Port], now: float) -> Entry:
+    def add(self, request: Request, egress_port: Port, now: float) -> Entry:
         """Create an entry that is neither approved nor valid."""
-        entry = Entry(request, ports, self._free[-1], now)
+        entry = Entry(request, self._free[-1], now)
         entry.reported_bytes = self.read(entry, Slot.PAYLOAD_BYTES)
         family, ingress, egress, mark = request
         # The sum of 16-bit words equals the whole number modulo 0xffff (RFC 1071).
-        old, new = (read_number(each, family.addresses) for each in (ingress, egress))
+        old, new = (_read_number(each, family.addresses) for each in (ingress, egress))
         values: dict[Field, int | bytes] = {
             **dict.fromkeys((Slot.EXPIRY, Slot.CLOSED_BY, Slot.IS_APPROVED), 0),
-            Slot.ACTION: ports[1].action,
-            Slot.MAX_FRAME_BYTES: ports[1].mtu + _ETHERNET_BYTES,
+            Slot.ACTION: egress_port.action,
+            Slot.MAX_FRAME_BYTES: egress_port.mtu + _ETHERNET_BYTES,
             Slot.MARK: mark,
             Slot.IS_TRANSLATED: ingress[layout.FRAME :] != egress[layout.FRAME :],
             Slot.CHECKSUM_DELTA: (new - old) % 0xFFFF,
@@ -111,11 +111,15 @@ class Table:
             Slot.EGRESS: egress.ljust(Slot.EGRESS.size, b"\0"),
         }
         for field, value in values.items():
-            self.write(entry, field, value)
+            self._slots.write(field, value, entry.slot)
         update_element(self._maps.indexes[family], request.key, struct.pack("=I", entry.slot))
         self._free.pop()
         self.entries[request.key] = entry
         return entry
+
+    def approve(self, entry: Entry) -> None:
+        """Let the learner validate an entry."""
+        self._slots.write(Slot.IS_APPROVED, 1, entry.slot)
 
     def remove(self, entry: Entry, now: float) -> None:
         entry.used_at = now
@@ -142,17 +146,10 @@ class Table:
             yield entry.frame, size_bytes
 
     def read(self, entry: Entry, field: Field) -> int:
-        start = entry.slot * self._slot_bytes + field.offset
-        # One aligned load cannot see half of a concurrent increment.
-        return self._memory[start : start + field.size].cast("Q" if field.size == 8 else "I")[0]
-
-    def write(self, entry: Entry, field: Field, value: int | bytes) -> None:
-        start = entry.slot * self._slot_bytes + field.offset
-        data = value if isinstance(value, bytes) else value.to_bytes(field.size, "little")
-        self._memory[start : start + field.size] = data
+        return self._slots.read(field, entry.slot)
 
 
-def read_number(data: bytes, field: Field) -> int:
+def _read_number(data: bytes, field: Field) -> int:
     return int.from_bytes(_cut(data, field), "little")
 
 
