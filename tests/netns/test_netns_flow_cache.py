@@ -19,7 +19,7 @@ from meshnet.linux.bpf.assembler import Assembler
 from meshnet.linux.firewall import conntrack, nftables
 from meshnet.linux.flow_cache.cache import FlowCache
 from meshnet.linux.flow_cache.layout import MAX_ENTRIES
-from meshnet.linux.flow_cache.ports import MAX_PORTS
+from meshnet.linux.flow_cache.ports import Ports
 from meshnet.linux.shaping import limit_rate
 from netns.attaching import AUTO, Site
 from netns.balancing import create_service, list_addresses, start_hosts
@@ -566,20 +566,23 @@ def test_cache_resumes_once_other_programs_have_left_the_ports(site):
         connection.warm_up(host)
 
 
-@deep_only
-def test_ports_beyond_the_limit_take_the_bridge(site):
-    host = site.host(1, *AUTO)
-    client = host.attach(site.box())
-    commands = (f"link add p{n} master meshbr0 type veth peer q{n}" for n in range(MAX_PORTS))
-    (batch := site.directory / "batch").write_text("\n".join(commands))
-    host.namespace.ip(f"-batch {batch}")
-    server = host.attach(site.box())
-    wait_until(lambda: read_counter(host, "ports") >= MAX_PORTS, 60, "the programs")
-    with Connection(client, server) as connection:
-        for _ in range(10):
-            connection.exchange()
-            time.sleep(0.05)
-    assert (read_counter(host, "ports"), read_counter(host)) == (MAX_PORTS, 0)
+def test_ports_beyond_the_limit_get_no_programs(site, monkeypatch):
+    monkeypatch.setattr("meshnet.linux.flow_cache.ports.MAX_PORTS", 2)
+    namespace, names = site.box(), ("first", "second", "third")
+    veths = (f"link add {name} master br0 type veth" for name in names)
+    namespace.ip("link add br0 type bridge", *veths)
+    (program := Assembler()).exit(-1)  # TCX_NEXT
+
+    def count_programs():
+        with syscall.Loader() as loader:
+            fd = loader.load_program(syscall.SCHED_CLS, program.assemble())
+            ports = Ports("first", {hook: [fd] for hook in syscall.Hook}, None, None)
+            loader.callback(ports.close)
+            ports.update()
+            indexes = (links.find_link(name).index for name in names)
+            return [syscall.count_programs(each, syscall.Hook.INGRESS) for each in indexes]
+
+    assert in_namespace(namespace, count_programs) == [1, 1, 0]
 
 
 class TestUnavailable:
