@@ -19,6 +19,7 @@ from meshnet.cli.lab.hosts import Underlay
 from netns import forged_frames, multicast
 from netns.attaching import Site
 from netns.balancing import list_addresses
+from netns.cached_probes import cache_frames
 from netns.deployment import PORT, PUBLISHED_SERVICE, Conversations, Deployment, take_over
 from netns.fast_path import split_ip_frame
 from netns.forged_frames import INTERFACE
@@ -76,6 +77,7 @@ class DefaultsContract:
         """Keep connections open, directly and through VIPs, and fail if one ends or leaks."""
         targets = [(lab.api, address, PORT) for address in list_addresses(lab.db)]
         targets += [(lab.api, vip, 80) for vip in lab.db_vips]
+        cacheable = len(targets)  # The cache leaves a host's own connections to the bridge.
         targets += [(lab.hosts[1].namespace, lab.web_vips[0], 80)]
         with (
             Capture(lab.site.underlay.hub) as wires,
@@ -92,9 +94,11 @@ class DefaultsContract:
                 assert not wires.has(inside.marker)
 
             check()
+            inside.warm_up(lab.hosts, cacheable)
             yield check
             lab.wait_for_path()
             check()
+            inside.warm_up(lab.hosts, cacheable)
 
     def test_nodes_start_without_a_warning(self, lab):
         assert lab.list_warnings() == []
@@ -161,8 +165,12 @@ class DefaultsContract:
     def test_port_guards_drop_forged_frames(self, lab):
         sender, target, victim = map(forged_frames.read_identity, (lab.web, lab.stranger, lab.api))
         forged = os.urandom(forged_frames.MARKER_BYTES)
+        for box, identity in (lab.web, sender), (lab.api, victim):
+            frames = forged_frames.build_flow_frames(identity, target, bytes(len(forged)))
+            cache_frames(lab.hosts, box, lab.stranger, frames.values())
         with Capture(lab.stranger, INTERFACE) as capture, raw_socket(lab.web, INTERFACE) as wire:
             for frame in (
+                *forged_frames.build_flow_frames(victim, target, forged).values(),
                 *forged_frames.build_forged_frames(sender, target, forged, victim=victim).values(),
                 *forged_frames.build_disguised_frames(sender, target, forged).values(),
             ):

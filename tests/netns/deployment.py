@@ -14,6 +14,7 @@ import contextlib
 import os
 import re
 import threading
+from functools import partial
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.settings.options import EXIT_REPLACED
@@ -23,6 +24,7 @@ from netns.policies import attach_labelled, post_policy, wait_in_force
 from netns.routing import publish
 from netns.services import TIMEOUT_S, Backend
 from netns.tools import MARKER_BYTES, PASSWORD, tcp_connection, wait_until
+from support.flow_cache import warm_up
 
 PORT = 8080
 PUBLISHED_SERVICE = (Underlay.ipv4(2), 8000)
@@ -107,7 +109,7 @@ class Conversations(contextlib.ExitStack):
         self._connections = [
             self.enter_context(tcp_connection(client, *at, 90)) for client, *at in targets
         ]
-        self._stopped = threading.Event()
+        self._lock, self._stopped = threading.Lock(), threading.Event()
         pool = self.enter_context(concurrent.futures.ThreadPoolExecutor(1))
         self._running = pool.submit(self._run)
         self.callback(self._stopped.set)
@@ -119,10 +121,19 @@ class Conversations(contextlib.ExitStack):
         if self._running.done():
             self._running.result()
 
+    def warm_up(self, hosts, count):
+        """Put the first ``count`` connections into the flow caches of ``hosts``."""
+        with self._lock:
+            warm_up(hosts, *(partial(self._exchange, [each]) for each in self._connections[:count]))
+
     def _run(self):
         while not self._stopped.wait(_EXCHANGE_INTERVAL_S):
-            for connection in self._connections:
-                connection.sendall(self.marker)
-            for connection in self._connections:
-                assert connection.recv(1024), f"{connection} was closed"
+            with self._lock:
+                self._exchange(self._connections)
             self._rounds += 1
+
+    def _exchange(self, connections):
+        for connection in connections:
+            connection.sendall(self.marker)
+        for connection in connections:
+            assert connection.recv(1024), f"{connection} was closed"

@@ -51,6 +51,15 @@ def build_honest_frames(sender: Identity, target: Identity, marker: bytes) -> di
     }
 
 
+def build_flow_frames(sender: Identity, target: Identity, marker: bytes) -> dict[str, bytes]:
+    """Return a frame of each flow that the flow cache can hold for the two containers."""
+    unicast = target.mac + sender.mac
+    return {
+        f"IPv4 flow from {sender.ipv4}": unicast + build_udp(sender.ipv4, target.ipv4, marker),
+        f"IPv6 flow from {sender.ipv6}": unicast + build_udp(sender.ipv6, target.ipv6, marker),
+    }
+
+
 def build_disguised_frames(sender: Identity, target: Identity, marker: bytes) -> dict[str, bytes]:
     """Return frames that br_netfilter does not pass to the IP hooks."""
     unicast, packet = target.mac + sender.mac, build_udp(sender.ipv4, target.ipv4, marker)

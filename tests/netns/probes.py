@@ -48,6 +48,7 @@ class Probe(NamedTuple):
 
     The client binds to ``source`` if that is set, and dials ``via`` if DNAT leads to the server.
     A UDP probe and its echo have ``size_bytes``. ``name`` identifies the probe in a failure.
+    Attempts with the same ``source_port`` belong to one UDP flow.
     """
 
     client: Namespace
@@ -59,10 +60,16 @@ class Probe(NamedTuple):
     via: tuple[str, int] | None = None
     size_bytes: int = 4
     name: str = ""
+    source_port: int = 0
 
     def __repr__(self) -> str:
         client = self.name or self.source or getattr(self.client, "addresses", self.client.pid)
         return f"<{client} -> {self.address} {self.port}/{self.protocol}>"
+
+
+def allocate_source_port(client: Namespace) -> int:
+    """Return a port that no recent probe of ``client`` has used."""
+    return next(_SOURCE_PORTS[client])
 
 
 def list_probes(client, server, port=80, protocols=("tcp", "udp"), **fields) -> list[Probe]:
@@ -197,7 +204,7 @@ class Prober(contextlib.ExitStack):
     def _dial(self, probe: Probe, attempt: Round) -> None:
         destination, token = probe.via or (probe.address, probe.port), next(_TOKENS)
         client = attempt.enter_context(self._open(probe.client, destination[0], probe.protocol))
-        port = next(_SOURCE_PORTS[probe.client])
+        port = probe.source_port or allocate_source_port(probe.client)
         self._in_flight[token] = attempt, probe
         attempt.callback(self._in_flight.pop, token)
         try:

@@ -13,6 +13,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import itertools
+import select
 import socket
 import termios
 import threading
@@ -21,11 +23,13 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 from netns.tools import TIMEOUT_SCALE, in_namespace, tcp_connection, udp_socket, wait_until
+from support.flow_cache import MIN_DATAGRAM_BYTES, warm_up
 
 IDLE, PUSH, HALF_CLOSED, UPLOAD, DOWNLOAD, UDP = KINDS = (
     *("idle", "server speaks next", "half-closed"),
     *("upload", "download", "udp"),
 )
+QUIET = IDLE, PUSH, HALF_CLOSED
 CONTINUES, RESET, STALLS = "continues", "is reset", "stalls"
 """The outcomes. A connection is reset only if its client is told, and otherwise it stalls."""
 
@@ -35,6 +39,7 @@ _STALL_S = 1.0
 _STEP_S = 0.02 * TIMEOUT_SCALE**2
 # SO_ERROR also returns soft errors, such as EHOSTUNREACH after a failed ARP resolution.
 _RESETS = errno.ECONNRESET, errno.EPIPE
+_REPLY_TIMEOUT_S = 1.0
 _CHUNK_BYTES = 8192
 _PATTERN = bytes(range(251)) * (2 + _CHUNK_BYTES // 251)
 
@@ -70,8 +75,28 @@ class _Stream:
 
     def step(self):
         if size := _CHUNK_BYTES if self._is_bulk else max(self._goal - self._sent, 0):
-            with self._catch(self._sender):
-                self._sent += self._sender.send(_PATTERN[self._sent % 251 :][:size])
+            self._send(size)
+        self._receive()
+
+    def exchange(self):
+        """Send one segment, and wait for its acknowledgement."""
+        self._send(1)
+        deadline = time.monotonic() + _REPLY_TIMEOUT_S
+        while self._received < self._sent or not self._is_acknowledged():
+            if time.monotonic() > deadline:
+                return
+            self._receive()
+            self._receiver.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+            time.sleep(0)
+
+    def _is_acknowledged(self):
+        return not any(fcntl.ioctl(self._sender, termios.TIOCOUTQ, bytes(4)))
+
+    def _send(self, size):
+        with self._catch(self._sender):
+            self._sent += self._sender.send(_PATTERN[self._sent % 251 :][:size])
+
+    def _receive(self):
         with self._catch(self._receiver):
             while data := self._receiver.recv(_CHUNK_BYTES):
                 assert _PATTERN.startswith(data, self._received % 251), "the stream is corrupt"
@@ -83,9 +108,7 @@ class _Stream:
         if self._is_reset:
             return RESET
         # The acknowledgement proves that the other direction works too.
-        is_acknowledged = self._is_bulk or not any(
-            fcntl.ioctl(self._sender, termios.TIOCOUTQ, bytes(4))
-        )
+        is_acknowledged = self._is_bulk or self._is_acknowledged()
         return CONTINUES if self._received >= self._goal and is_acknowledged else STALLS
 
     @contextlib.contextmanager
@@ -109,16 +132,29 @@ class _Flow:
     def probe(self):
         self._round, self.outcome = self._round + 1, STALLS
 
-    def step(self):
+    def step(self, timeout_s=0):
+        datagram = self._round.to_bytes(MIN_DATAGRAM_BYTES)
         with contextlib.suppress(OSError):  # The queue is empty, or an ICMP error has arrived.
-            self._client.send(self._round.to_bytes(4))
+            self._client.send(datagram)
+        _wait_readable(self._server, timeout_s)
         with contextlib.suppress(OSError):
             while True:
-                self._server.sendto(*self._server.recvfrom(4))
+                self._server.sendto(*self._server.recvfrom(len(datagram)))
+        _wait_readable(self._client, timeout_s)
         with contextlib.suppress(OSError):
             while True:
-                if self._client.recv(4) == self._round.to_bytes(4):
+                if self._client.recv(len(datagram)) == datagram:
                     self.outcome = CONTINUES
+
+    def exchange(self):
+        """Send one datagram, and wait for its echo."""
+        self.step(_REPLY_TIMEOUT_S)
+
+
+def _wait_readable(end, timeout_s):
+    if timeout_s:
+        (poll := select.poll()).register(end, select.POLLIN)
+        poll.poll(timeout_s * 1000)
 
 
 class Standing(contextlib.ExitStack):
@@ -127,7 +163,8 @@ class Standing(contextlib.ExitStack):
     def __init__(self, routes: dict[str, Route], kinds=KINDS):
         super().__init__()
         self._lock, self._stopped = threading.Lock(), threading.Event()
-        self._servers, self._connections = {}, {}
+        self._routes, self._servers, self._connections = routes, {}, {}
+        self._kinds = kinds
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(self.close)
             for name, route in routes.items():
@@ -136,6 +173,21 @@ class Standing(contextlib.ExitStack):
             self.callback(self._stopped.set)
             self.expect(lambda *_: {CONTINUES})
             cleanup.pop_all()
+
+    def warm_up(self, hosts, *names):
+        """Put a connection of each kind over the named routes into the flow caches of ``hosts``.
+
+        The connections of the `QUIET` kinds stay uncached. Each gets a twin, of the kind
+        "cached KIND", which is quiet again afterwards.
+        """
+        with self._lock:
+            exchanges = []
+            for name, kind in itertools.product(names, self._kinds):
+                key = name, f"cached {kind}" if kind in QUIET else kind
+                if key not in self._connections:
+                    self._connections[key] = self._open(self._routes[name], kind)
+                exchanges.append(self._connections[key].exchange)
+            warm_up(hosts, *exchanges)
 
     def expect(self, list_outcomes, timeout_s=TIMEOUT_S):
         """Send new data, and wait until each connection has one of ``list_outcomes(route, kind)``.

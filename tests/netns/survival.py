@@ -13,6 +13,7 @@ import contextlib
 import re
 import socket
 import tempfile
+import time
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from netns.policies import attach_labelled, post_policy, wait_in_force
 from netns.routing import publish
 from netns.standing import CONTINUES, RESET, STALLS, TIMEOUT_S, UDP, Route, Standing
 from netns.tools import flush_conntrack, in_namespace, wait_until
+from support.flow_cache import CACHE_OFF, LIFETIME_S
 from support.former_release import THIRD_RELEASE
 from support.tree import PACKAGE
 
@@ -76,6 +78,7 @@ class Scene:
         self.server = self._attach_server()
         self.mapped = getattr(lab, "published", None) or publish(lab.site, self.hosts[0])
         self._policy, self._vips = None, []
+        self._cache_options = (CACHE_OFF,) * (CACHE_OFF in self.hosts[0].options)
         self._undo = contextlib.ExitStack()
 
     def check(self, operation, *, has_service=True):
@@ -92,9 +95,15 @@ class Scene:
             if release := setup.get("release"):
                 self._undo.callback(self._switch_release, CURRENT_RELEASE)
                 self._switch_release(self.lab.site.unpack_release(release))
-            with Standing(self.list_routes()) as standing:
+            with Standing(routes := self.list_routes()) as standing:
+                # The flow cache holds only connections between containers.
+                cacheable = [name for name, route in routes.items() if route.client is self.client]
+                if not release:
+                    standing.warm_up(self.hosts, *cacheable)
                 perform(self)
                 standing.expect(list_outcomes, MAX_OUTAGE_S + TIMEOUT_S)
+                if cells[DIRECT] == "continues":
+                    standing.warm_up(self.hosts, DIRECT)
 
     def list_routes(self):
         routes = {}
@@ -169,6 +178,7 @@ class Scene:
     def flush_conntrack(self):
         for host in self.hosts:
             flush_conntrack(host.namespace)
+        time.sleep(LIFETIME_S)  # Until then, the flow cache hides the flush.
 
     def restart(self, options=None):
         for number, host in enumerate(self.hosts):
@@ -179,7 +189,7 @@ class Scene:
 
     def upgrade(self):
         for host in self.hosts:
-            host.release = CURRENT_RELEASE
+            host.release, host.options = CURRENT_RELEASE, host.options + self._cache_options
             take_over(host)
         wait_in_force(self.hosts)
 
@@ -204,6 +214,9 @@ class Scene:
 
     def _switch_release(self, release):
         for host in (each for each in self.hosts if each.release != release):
+            # A former release does not know the flow cache's option.
+            host.options = tuple(each for each in host.options if each != CACHE_OFF)
+            host.options += () if release else self._cache_options
             host.switch_release(release)
         self.lab.wait_for_path()
         wait_in_force(self.hosts)

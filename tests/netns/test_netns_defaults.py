@@ -3,6 +3,7 @@
 import socket
 
 from netns.defaults import DefaultsContract
+from support.flow_cache import CACHE_OFF
 from support.matrix import deep_only
 
 
@@ -14,3 +15,10 @@ class TestUserSpace(DefaultsContract):
     @classmethod
     def prepare(cls, site):
         return ("--fastpath", "off")
+
+
+@deep_only
+class TestUserSpaceWithoutCache(TestUserSpace):
+    @classmethod
+    def prepare(cls, site):
+        return (*super().prepare(site), CACHE_OFF)

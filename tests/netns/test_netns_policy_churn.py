@@ -3,6 +3,9 @@
 Each host has one workload of each role. A replacement keeps the role and the addresses, so the
 prober already targets it while it is being attached. Every version of the policies isolates the
 servers and the jailed clients, whichever tier they are in.
+
+Besides new connections, the prober keeps sending forbidden UDP flows, which the flow cache of one
+end's host may hold. Allowed connections stay open and cached throughout.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ from netns.policies import (
     wait_in_force,
 )
 from netns.probes import TIMEOUT_S, Prober, list_probes
+from netns.standing import CONTINUES, Route, Standing
 from netns.tools import wait_until
+from support.flow_cache import CACHE_OPTIONS, MIN_DATAGRAM_BYTES, has_cache, read_counter
 from support.kubernetes_objects import make_namespace, make_node, make_pod
 from support.matrix import IS_DEEP, deep_only, sample
 from support.networkpolicy.cases import build_object, egress, ingress
@@ -50,6 +55,8 @@ LAG_S = 0.4
 PROBE_INTERVAL_S = 0.005
 # A probe counts if it arrives while this many later rounds are sent.
 OPEN_ROUNDS = 12
+# It is below the source ports of the other probes.
+FLOW_SOURCE_PORT = 10_999
 
 
 @attrs.define(eq=False)
@@ -81,6 +88,8 @@ class Churn:
     def __init__(self, site, hosts, rng):
         self.site, self.hosts, self.rng = site, hosts, rng
         self.history = []
+        self.cached_steps = 0
+        """The number of steps during which a node's flow cache was hit."""
         self.allowed_tier, self.generations = "a", itertools.count()
         self.write_policies()
         wait_in_force(hosts)
@@ -99,17 +108,42 @@ class Churn:
     def list_forbidden_probes(self):
         return self.list_probes("stranger", "server", 80) + self.list_probes("jailed", "friend", 80)
 
+    def list_forbidden_flows(self):
+        return [
+            probe._replace(source_port=FLOW_SOURCE_PORT, size_bytes=MIN_DATAGRAM_BYTES)
+            for probe in self.list_forbidden_probes()
+            if probe.protocol == "udp"
+        ]
+
+    def attach_standing_ends(self):
+        """Return allowed routes between isolated workloads that no action replaces."""
+        ends = zip((self.hosts[0], *self.hosts), ("server", "jailed", "jailed"), strict=True)
+        boxes = []
+        for host, role in ends:
+            boxes.append(self.site.box())
+            self.attach(Workload(host, role, "a", boxes[-1]))
+        client, *servers = boxes
+        routes = (Route(client, each, (each.address, 80), 80) for each in servers)
+        return dict(zip(("local", "remote"), routes, strict=True))
+
+    def read_hits(self):
+        running = (host for host in self.hosts if host.process.poll() is None)
+        return {host.process.pid: read_counter(host) for host in running}
+
     def list_actions(self):
         changes = [self.replace, self.relabel, self.change_policies] * 2
         return [*changes, self.replace_while_enforcer_lags, self.kill_enforcer, self.kill_node]
 
     def run(self, steps):
         """Shuffle the actions instead of drawing them, so that a short run includes each."""
+        hits = self.read_hits()
         while len(self.history) < steps:
             actions = self.list_actions()
             for action in self.rng.sample(actions, len(actions)):
                 self.history.append(action.__name__)
                 action()
+                before, hits = hits, self.read_hits()
+                self.cached_steps += any(hits[pid] > before.get(pid, 0) for pid in hits)
         for host in self.hosts:
             self.revive(host)
 
@@ -156,8 +190,8 @@ class Churn:
 
 
 class NativeChurn(Churn):
-    def __init__(self, site, data_path, rng):
-        super().__init__(site, start_hosts(site, data_path), rng)
+    def __init__(self, site, data_path, rng, *options):
+        super().__init__(site, start_hosts(site, data_path, *options), rng)
 
     def attach(self, workload):
         addresses = workload.box.addresses[:1]
@@ -184,12 +218,12 @@ class NativeChurn(Churn):
 
 
 class KubernetesChurn(Churn):
-    def __init__(self, site, data_path, rng):
+    def __init__(self, site, data_path, rng, *options):
         self._server, self._policy_names = start_api_server(site), set()
         self._server.put(make_namespace("default"))
         for number in (1, 2):
             self._server.put(make_node(f"n{number}", Underlay.ipv4(number)))
-        options = DATA_PATHS[data_path]
+        options += DATA_PATHS[data_path]
         hosts = [start_kubernetes_host(site, self._server, number, *options) for number in (1, 2)]
         super().__init__(site, hosts, rng)
 
@@ -272,7 +306,8 @@ def probe_continuously(churn):
         rounds = collections.deque()
         with Prober() as prober:
             while not is_stopped.is_set():
-                rounds.append((prober.start(churn.list_forbidden_probes()), len(churn.history)))
+                probes = churn.list_forbidden_probes() + churn.list_forbidden_flows()
+                rounds.append((prober.start(probes), len(churn.history)))
                 prober.poll(PROBE_INTERVAL_S)
                 if len(rounds) > OPEN_ROUNDS:
                     retire(*rounds.popleft())
@@ -288,15 +323,26 @@ def probe_continuously(churn):
             running.result()
 
 
+def warm_up_connections(standing, hosts):
+    standing.warm_up(hosts[:1], "local")
+    standing.warm_up(hosts, "remote")
+
+
+@pytest.mark.parametrize("cache", CACHE_OPTIONS)
 @pytest.mark.parametrize("seed", sample(range(4), 1))
 @pytest.mark.parametrize("kind", [NativeChurn, pytest.param(KubernetesChurn, marks=deep_only)])
-def test_a_forbidden_connection_never_succeeds_during_churn(site, kind, seed):
+def test_a_forbidden_connection_never_succeeds_during_churn(site, kind, seed, cache):
     data_path = list(DATA_PATHS)[(seed + (kind is NativeChurn)) % 2]
-    churn = kind(site, data_path, Random(seed))
-    with probe_continuously(churn) as leaks:
-        churn.run(STEPS)
-        wait_in_force(churn.hosts)
-    assert leaks == []
+    churn = kind(site, data_path, Random(seed), *cache)
+    with Standing(churn.attach_standing_ends()) as standing:
+        warm_up_connections(standing, churn.hosts)
+        with probe_continuously(churn) as leaks:
+            churn.run(STEPS)
+            wait_in_force(churn.hosts)
+        assert leaks == []
+        assert bool(churn.cached_steps) == has_cache(churn.hosts[0])
+        standing.expect(lambda *_: {CONTINUES})
+        warm_up_connections(standing, churn.hosts)
 
     other_tiers = set(TIERS) - {churn.allowed_tier}
     with Prober() as prober:

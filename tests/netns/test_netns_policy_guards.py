@@ -1,4 +1,7 @@
-"""The port guards stop forged frames, from the same host and from another."""
+"""The port guards stop forged frames, from the same host and from another.
+
+The flows whose addresses a forged frame has are in the flow cache when the frame is sent.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,13 @@ import pytest
 
 from meshnet.cli.lab.hosts import terminate
 from netns import forged_frames
+from netns.cached_probes import cache_frames
 from netns.forged_frames import (
     INTERFACE,
     LLDP_ADDRESS,
     MARKER_BYTES,
     build_disguised_frames,
+    build_flow_frames,
     build_honest_frames,
     build_udp,
     read_identity,
@@ -24,6 +29,7 @@ from netns.policies import DATA_PATHS, attach_labelled, post_policy, start_hosts
 from netns.probes import TIMEOUT_S, Probe, Prober, list_probes
 from netns.routing import FORWARDING, add_network, receive_all
 from netns.tools import Capture, raw_socket, set_sysctls, udp_socket, wait_until
+from support.flow_cache import CACHE_OPTIONS
 from support.matrix import deep_only
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
@@ -47,8 +53,9 @@ class Shop:
         self.open = self.clients[0]
         """A container that no policy isolates."""
         self.identities = {b: read_identity(b) for b in (self.db, *self.clients, *self.senders)}
+        self.victim = self.clients[1]
         self.build_forged_frames = partial(
-            forged_frames.build_forged_frames, victim=self.identities[self.clients[1]]
+            forged_frames.build_forged_frames, victim=self.identities[self.victim]
         )
         self.all_builders = (build_honest_frames, build_disguised_frames, self.build_forged_frames)
 
@@ -64,6 +71,20 @@ class Shop:
                 marker = os.urandom(MARKER_BYTES)
                 frames[kind] = build(*ends, marker)[kind], marker
         return frames
+
+    def build_copied_frames(self, _sender, target, marker):
+        """Return frames that differ from the victim's own only in their port of the bridge."""
+        return build_flow_frames(self.identities[self.victim], target, marker)
+
+    def build_spoofed_frames(self, sender, target, marker):
+        """Return frames with the victim's IP addresses, which move no MAC address."""
+        spoofed = self.identities[self.victim]._replace(mac=sender.mac)
+        return build_flow_frames(spoofed, target, marker)
+
+    def cache_flows(self, sender, target, build=build_flow_frames):
+        is_local = sender is self.senders[0]
+        frames = (frame for frame, _ in self.build_frames(sender, target, [build]).values())
+        cache_frames(self.hosts[:1] if is_local else self.hosts, sender, target, frames)
 
     def assert_delivered(self, target, *builders):
         for sender in self.senders:
@@ -83,14 +104,23 @@ class Shop:
             assert list(missing) == []
 
     def assert_dropped(self, target, *builders, senders=()):
+        """Cache the allowed flows that the frames resemble, and assert that no frame arrives."""
+        if self.build_forged_frames in builders:
+            builders += (self.build_copied_frames,)
         for sender in senders or self.senders:
-            frames = self.build_frames(sender, target, builders)
-            with Capture(target, INTERFACE) as capture, raw_socket(sender, INTERFACE) as wire:
-                for _ in range(ROUNDS):
-                    for frame, _ in frames.values():
-                        wire.send(frame)
-                    self.flush(sender, wire)
-                assert [kind for kind, (_, marker) in frames.items() if capture.has(marker)] == []
+            if build_honest_frames not in builders:
+                self.cache_flows(sender, target)
+            self.cache_flows(self.victim, target)
+            self.assert_none_arrives(sender, target, builders)
+
+    def assert_none_arrives(self, sender, target, builders):
+        frames = self.build_frames(sender, target, builders)
+        with Capture(target, INTERFACE) as capture, raw_socket(sender, INTERFACE) as wire:
+            for _ in range(ROUNDS):
+                for frame, _ in frames.values():
+                    wire.send(frame)
+                self.flush(sender, wire)
+            assert [kind for kind, (_, marker) in frames.items() if capture.has(marker)] == []
 
     def flush(self, sender, wire):
         """Wait until a unicast and a broadcast have followed the earlier frames to host 1."""
@@ -127,9 +157,10 @@ def attach_manually(site, shop):
     return box
 
 
+@pytest.mark.parametrize("cache", CACHE_OPTIONS)
 @pytest.mark.parametrize("data_path", DATA_PATHS)
-def test_no_forged_frame_passes_with_a_policy_and_each_passes_without(site, data_path):
-    shop = Shop(site, data_path)
+def test_no_forged_frame_passes_with_a_policy_and_each_passes_without(site, data_path, cache):
+    shop = Shop(site, data_path, *cache)
     manual = attach_manually(site, shop)
     shop.apply(POLICY)
     shop.assert_dropped(shop.db, *shop.all_builders)
@@ -142,6 +173,14 @@ def test_no_forged_frame_passes_with_a_policy_and_each_passes_without(site, data
             allowed=[p for each in shop.clients for p in list_probes(each, shop.db, 5432)],
             refused=[p for each in shop.senders for p in list_probes(each, shop.db, 5432)],
         )
+
+    # An audited policy lets the senders put forbidden and spoofed flows into the cache.
+    for sender in shop.senders:
+        shop.apply(POLICY + "audit = true")
+        for build in (builders := (build_flow_frames, shop.build_spoofed_frames)):
+            shop.cache_flows(sender, shop.db, build)
+        shop.apply(POLICY)
+        shop.assert_none_arrives(sender, shop.db, builders)
 
     shop.apply("")
     for target in (shop.db, shop.open):

@@ -2,6 +2,8 @@
 
 The nodes watch a mock API server, and CNI ADD attaches the pods with the addresses of the truth
 table. The Nodes' addresses are on the underlay, so a node reaches a pod from another address.
+
+Each case also judges flows that the flow cache has forwarded under the preceding case.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from random import Random
 import pytest
 
 from netns.attaching import Site
+from netns.cached_probes import CachedFlows
 from netns.policies import (
     DATA_PATHS,
     count_subjects,
@@ -23,6 +26,7 @@ from netns.policies import (
 from netns.probes import TIMEOUT_S, Probe, Prober
 from netns.routing import FORWARDING
 from netns.tools import set_sysctls, wait_until
+from support.flow_cache import CACHE_OPTIONS
 from support.kubernetes_objects import make_namespace
 from support.matrix import IS_DEEP, deep_only
 from support.networkpolicy import cases, generator, oracle
@@ -41,20 +45,22 @@ MASQUERADE = """table ip6 test {
 class PodCluster:
     """Two Kubernetes nodes and an outsider, whose pods and policies follow a listing."""
 
-    def __init__(self, site, data_path):
+    def __init__(self, site, data_path, *options):
         self._site, self._server = site, start_api_server(site)
         self._objects, self._pods, self._markers = {}, {}, itertools.count()
         self._holders = {}
         self._build_underlay()
-        for item in cases.build_listing(Case("", "", {}, {}))["items"]:
+        listing = cases.build_listing(Case("", "", {}, {}))
+        for item in listing["items"]:
             if item["kind"] not in RESOURCES:
                 self._server.put(item)
-        self._hosts = {name: self._start_host(int(name[1:]), data_path) for name in NODES}
+        self._hosts = {name: self._start_host(int(name[1:]), data_path, options) for name in NODES}
         wait_for_data_path(list(self._hosts.values()), data_path)
         self._server.put(make_namespace("markers"))
         for number in (1, 2):
             marker = cases.build_pod(f"markers/on-n{number}", number, 200, {"app": "marker"})
             self._attach(self._server.put(marker))
+        self.load(listing)
 
     def _build_underlay(self):
         ends = dict(zip([*NODES, *OUTSIDE], self._site.underlay.hosts, strict=True))
@@ -76,11 +82,11 @@ class PodCluster:
             set_sysctls(ends[name], f"{FORWARDING}=1", "net.ipv6.conf.all.forwarding=1")
             ends[name].nft(MASQUERADE)
 
-    def _start_host(self, number, data_path):
+    def _start_host(self, number, data_path, more_options):
         addressing = ("--bridge", "meshbr0", "--ipalloc-range", "10.0.0.0/16")
         addressing += ("--address", f"10.0.0.{number}/16", "--address", f"fd00::{number}/64")
         options = [f"--expose-to={address}" for address in OUTSIDE["out"].values()]
-        options += DATA_PATHS[data_path]
+        options += (*DATA_PATHS[data_path], *more_options)
         options += ("--trusted-subnets", "192.168.0.0/24", "--trusted-subnets", "fd00:1::/64") * (
             data_path == "vxlan"
         )
@@ -105,7 +111,7 @@ class PodCluster:
                 stored = self._server.put(item)
                 if key[0] == "pods" and needs_sandbox(item):
                     self._pods[key] = self._attach(stored), stored
-        self._objects = wanted
+        self._objects, self._judge = wanted, oracle.Cluster(listing)
         self._wait_for_marker()
 
     def _wait_for_marker(self):
@@ -138,40 +144,68 @@ class PodCluster:
         bound = "" if is_node else source
         return Probe(client, server, destination, port, protocol.lower(), bound, name=source)
 
+    def allows(self, probe):
+        """Return the oracle's verdict on a UDP probe between two pods."""
+        return oracle.is_allowed(self._judge, probe.source, probe.address, probe.port, "UDP")
+
+    def list_allowed_flows(self, ports):
+        """Map each allowed UDP probe between the pods that all cases have to their hosts."""
+        flows = {}
+        for pair, port in itertools.product(itertools.permutations(cases.PODS, 2), ports):
+            hosts = {self._hosts[pod["spec"]["nodeName"]] for pod in pair}
+            for source, destination in zip(*(pod["status"]["podIPs"] for pod in pair), strict=True):
+                flows[self.build_probe(source["ip"], destination["ip"], "UDP", port)] = hosts
+        return {probe: hosts for probe, hosts in flows.items() if self.allows(probe)}
+
 
 @pytest.fixture(scope="module", params=DATA_PATHS)
 def data_path(request):
     return request.param
 
 
-@pytest.fixture(scope="module")
-def cluster(data_path, tmp_path_factory, podman_socket):
+@pytest.fixture(scope="module", params=CACHE_OPTIONS)
+def cluster(request, data_path, tmp_path_factory, podman_socket):
     with Site(tmp_path_factory.mktemp("o")) as site:
-        yield PodCluster(site, data_path)
+        yield PodCluster(site, data_path, *request.param)
 
 
 def assert_verdicts(cluster, case, connections):
-    """Load a case, and wait until exactly those of its connections pass that should."""
-    cluster.load(cases.build_listing(case))
+    """Load a case, and wait until exactly those of its connections pass that should.
+
+    Returns the number of cached flows that the case has refused.
+    """
+    with Prober() as prober:
+        ports = sorted({int(probe.split()[1]) for probe in case.blocked})
+        cached = CachedFlows(prober, cluster.list_allowed_flows(ports), Random(case.name))
+        cluster.load(cases.build_listing(case))
+        try:
+            refused = cached.check(cluster.allows)
+            prober.expect(*sort_probes(cluster, case, connections))
+        except AssertionError as error:
+            raise AssertionError(f"{case.rule}: {case.name}: {error}") from None
+    return len(refused)
+
+
+def sort_probes(cluster, case, connections):
+    """Return the probes of the allowed connections, and those of the refused ones."""
     ends, probes = cases.list_ends(case), {True: [], False: []}
     for source, destination, protocol, port, family, is_allowed in connections:
         addresses = ends[source][family], ends[destination][family]
         probes[is_allowed].append(cluster.build_probe(*addresses, protocol, port))
-    with Prober() as prober:
-        try:
-            prober.expect(allowed=probes[True], refused=probes[False])
-        except AssertionError as error:
-            raise AssertionError(f"{case.rule}: {case.name}: {error}") from None
+    return probes[True], probes[False]
 
 
-@deep_only(cases=["vxlan"])
+@deep_only(cases=["cache-vxlan"])
 def test_the_truth_table_holds_for_real_packets(cluster):
     one_per_rule = {case.rule: case for case in CASES}.values()
+    refused_flows = 0
     for case in CASES if IS_DEEP else one_per_rule:
-        assert_verdicts(cluster, case, cases.list_connections(case))
+        refused_flows += assert_verdicts(cluster, case, cases.list_connections(case))
+    assert refused_flows
 
 
 def test_random_policies_give_the_oracles_verdicts_for_real_packets(cluster, data_path):
+    refused_flows = 0
     for seed in range(200 if IS_DEEP else 5):
         rng = Random(f"{data_path} {seed}")
         policies = {name: [generator.generate_spec(rng) for _ in range(2)] for name in cases.TEAMS}
@@ -189,4 +223,5 @@ def test_random_policies_give_the_oracles_verdicts_for_real_packets(cluster, dat
             )
             for a, b, protocol, port, v, _ in cases.list_connections(case)
         ]
-        assert_verdicts(cluster, case, connections)
+        refused_flows += assert_verdicts(cluster, case, connections)
+    assert refused_flows

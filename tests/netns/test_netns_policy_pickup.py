@@ -22,7 +22,7 @@ from netns.forged_frames import ACK, FIN, INTERFACE, RST, SYN, build_tcp, read_i
 from netns.policies import attach_labelled, find_enforcer, post_policy, start_hosts, wait_in_force
 from netns.probes import TIMEOUT_S, Probe, Prober
 from netns.routing import BRIDGE_FILTERING, FORWARDING
-from netns.standing import CONTINUES, DOWNLOAD, HALF_CLOSED, IDLE, PUSH, STALLS, Route, Standing
+from netns.standing import CONTINUES, DOWNLOAD, IDLE, PUSH, QUIET, STALLS, Route, Standing
 from netns.tools import (
     Capture,
     flush_conntrack,
@@ -102,7 +102,6 @@ accept = []
 connect = [{{ to = "{CACHE}/32", ports = [54, "54/udp"] }}]
 """
 TABLE = "meshnet_policy_meshbr0"
-QUIET = IDLE, PUSH, HALF_CLOSED
 
 
 class Lab:
@@ -203,6 +202,8 @@ def test_the_first_policy_keeps_allowed_connections_and_cuts_the_others(lab, tra
         "forbidden, from the allowed port": route(lab.stranger, lab.db, 23, 5432),
     }
     with Standing(routes, QUIET) as standing:
+        standing.warm_up(lab.hosts, "to a low port", "forbidden client", "forbidden egress")
+        standing.warm_up(lab.hosts[:1], "forbidden client of a high port")
         lab.apply(POLICY + HOSTS_POLICY)
         standing.expect(judge_by_name)
         refused = lab.list_refused()

@@ -8,8 +8,9 @@ import pytest
 from meshnet.cli.lab.hosts import Underlay
 from netns.policies import DATA_PATHS
 from netns.standing import CONTINUES, HALF_CLOSED, Route, Standing
-from netns.survival import POLICY, SurvivalContract
+from netns.survival import DIRECT, POLICY, VIP, SurvivalContract
 from netns.tools import set_sysctls
+from support.flow_cache import CACHE_OFF
 from support.matrix import deep_only
 
 pytestmark = pytest.mark.usefixtures("podman_socket")
@@ -41,9 +42,11 @@ class TestUserSpace(SurvivalContract):
         egress = Route(scene.mapped, scene.lab.outside, (Underlay.ipv4(3), 7002), 7002)
         routes = scene.list_routes() | {"egress": egress}
         with Standing(routes, [HALF_CLOSED]) as standing:
+            standing.warm_up(scene.hosts, DIRECT, VIP)
             time.sleep(2)
             standing.expect(lambda *_: {CONTINUES})
         with Standing(routes, [HALF_CLOSED]) as standing:
+            standing.warm_up(scene.hosts, DIRECT, VIP)
             scene.restart()
             standing.expect(lambda *_: {CONTINUES})  # A segment renews the timeout.
             time.sleep(2)
@@ -52,3 +55,8 @@ class TestUserSpace(SurvivalContract):
         listing = json.loads(scene.hosts[0].namespace.run("nft", "-j", "list", "ruleset").stdout)
         timeouts = [row["ct timeout"] for row in listing["nftables"] if "ct timeout" in row]
         assert {each["policy"]["close_wait"] for each in timeouts} == {3600}
+
+
+@deep_only
+class TestUserSpaceWithoutCache(TestUserSpace):
+    options = (*TestUserSpace.options, CACHE_OFF)
