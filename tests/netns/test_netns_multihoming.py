@@ -39,9 +39,8 @@ def test_reply_source_follows_a_floating_address(host: str, version: int) -> Non
                 destination,
             )
             client.sendto(b"call", (destination, port))
-            burst = wait_until(server.receive, 5, "a request")
-            assert burst is not None
-            return burst.source
+            *_, source = wait_until(server.receive, 5, "a request")
+            return source
 
         def send_replies(source: Endpoint) -> str:
             assert server.send([(bytes(700), source)] * 2) == 0
