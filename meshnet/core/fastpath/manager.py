@@ -456,7 +456,8 @@ class FastPaths:
             self._transmitter.expect_response_since(peer, since)
         if path.health.check_timeout(now, session.rtt_s):
             path.path_mtu = self._transmitter.pmtud.measure(session, now) or path.path_mtu
-            reason = f"heartbeats time out: {self._diagnose_timeout(path, theirs)}"
+            cause = "the peer may be down; otherwise " * was_healthy
+            reason = f"heartbeats time out: {cause}{self._diagnose_timeout(path, theirs)}"
             self._fall_back(peer, path, reason, was_healthy)
             if was_healthy and peer in self._holds:
                 self._release(peer)

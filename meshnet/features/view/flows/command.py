@@ -68,7 +68,7 @@ def _convert_port(_context: object, _option: object, text: str | None) -> tuple[
     show_default=True,
     metavar="DURATION",
     callback=_convert_window,
-    help="Only flows seen within this time, from 15s to 15m.",
+    help="Only flows seen within this time, from 15s to 15m. Rates are means over it.",
 )
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new ones, until Ctrl-C.")
 @node_options
