@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from ipaddress import ip_address, ip_network
-from typing import Any
+from typing import Any, NamedTuple
 
 from kubernetes.cluster import NODE_NAMES, Cluster, get_lan_range, get_pod_range
 from kubernetes.hosts import CommandError, Host, run, wait_until
@@ -37,17 +37,38 @@ def is_ready(resource: dict[str, Any]) -> bool:
     return get_condition(resource, "Ready").get("status") == "True"
 
 
+class Daemon(NamedTuple):
+    """The add-on's daemon on a node, as the host that `support.flow_cache` expects."""
+
+    add_on: AddOn
+    name: str
+
+    @property
+    def namespace(self) -> Host:
+        return self.add_on.cluster.host(self.name)
+
+    @property
+    def options(self) -> tuple[str, ...]:
+        return self.add_on.options
+
+    def report(self) -> Any:
+        return self.add_on.call(self.name, "/v1/report")
+
+
 class AddOn:
     """The add-on on a cluster. Methods that take a node expect its name."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
+        self.options: tuple[str, ...] = ()
+        """The options of the manifest that was applied last."""
         self._shipped_pod: dict[str, Any] | None = None
 
     def apply(self, *options: str) -> None:
         """Apply the admission policy, and the shipped manifest or the one for these options."""
         manifest = render_manifest(*options) if options else MANIFEST.read_text()
         self.cluster.apply(ADMISSION_POLICY.read_text(), manifest)
+        self.options = options
         if not options and self._shipped_pod is None:
             self._shipped_pod = self.cluster.get(*DAEMON_SET)["spec"]["template"]["spec"]
 
@@ -55,6 +76,12 @@ class AddOn:
         """Apply a manifest, and wait for its pods. To save time, all nodes update concurrently."""
         self.apply(*options)
         self._finish_rollout_concurrently()
+
+    def use_options(self, *options: str) -> None:
+        """Install the manifest for these options unless it is in use, and wait for the mesh."""
+        if options != self.options:
+            self.install(*options)
+            self.wait_until_connected()
 
     def restart(self) -> None:
         """Replace the pods of all nodes concurrently."""
@@ -84,6 +111,7 @@ class AddOn:
         elif json.loads(found)["spec"]["template"]["spec"] != self._shipped_pod:
             self._patch({"template/spec": self._shipped_pod})
             self._finish_rollout_concurrently()
+        self.options = ()
         self.wait_until_connected()
 
     def wait_for_rollout(self) -> None:
@@ -119,6 +147,10 @@ class AddOn:
             return client.call(method, path, body)
         except MeshError as error:
             raise CommandError(f"{method} {path} failed on {node}: {error}") from error
+
+    def list_daemons(self, *pods: Any) -> list[Daemon]:
+        """Return the daemon of each node that has one of the pods."""
+        return [Daemon(self, name) for name in sorted({pod.node.name for pod in pods})]
 
     def list_troubles(self, node: str) -> set[str]:
         return {trouble["id"] for trouble in list_own_troubles(self.call(node, "/v1/report"))}

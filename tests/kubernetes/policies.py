@@ -11,8 +11,11 @@ from typing import Any
 from kubernetes.cluster import Cluster
 from kubernetes.workloads import Pod
 from netns.probes import Probe, Prober
+from support.flow_cache import MIN_DATAGRAM_BYTES
 
 _PORT = 81
+# It is below the source ports of the other probes.
+_FLOW_SOURCE_PORT = 10_999
 _ROUND_S = 0.05
 
 
@@ -52,7 +55,7 @@ def assert_isolation(cluster: Cluster, pods: dict[str, Pod]) -> Iterator[None]:
     def probe_until_stopped() -> set[Probe]:
         leaked: set[Probe] = set()
         while not stopped.is_set():
-            with prober.start(refused) as attempt:
+            with prober.start(refused + flows) as attempt:
                 prober.poll(_ROUND_S)
             leaked |= attempt.arrived
         return leaked
@@ -61,6 +64,9 @@ def assert_isolation(cluster: Cluster, pods: dict[str, Pod]) -> Iterator[None]:
     # A node reaches only its own pods, so these probes depend on n2's rules alone.
     n3, c = cluster.host("n3"), pods["c"]
     refused += [Probe(n3, c, address, _PORT, name="n3") for address in c.addresses]
+    # The flow cache of c's node holds this flow, which only b's node forbids.
+    flow = {"source_port": _FLOW_SOURCE_PORT, "size_bytes": MIN_DATAGRAM_BYTES}
+    flows = [each._replace(**flow) for each in list_probes("cb") if each.protocol == "udp"]
     stopped = threading.Event()
     cluster.apply(*STANDARD_POLICIES)
     try:

@@ -5,12 +5,19 @@ Each test checks all IP families of the cluster.
 
 from __future__ import annotations
 
+import contextlib
 import json
+import socket
+import struct
+import time
+from functools import partial
 from ipaddress import ip_address, ip_network
+from pathlib import Path
 
 import pytest
 
 from kubernetes.addon import DEFAULT_NODES
+from kubernetes.cached import SERVICE_PORT, expose_pods
 from kubernetes.cluster import PROXY_MODES, get_node_address, get_outside_address, get_pod_range
 from kubernetes.hosts import CommandError, map_concurrently, wait_until
 from kubernetes.traffic import Capture
@@ -22,6 +29,9 @@ from kubernetes.workloads import (
     get_cluster_ip,
     wait_for_response,
 )
+from netns.cached import Connection
+from support.flow_cache import CACHE_OPTIONS, LIFETIME_S, expect_hits, warm_up
+from support.matrix import IS_DEEP
 
 # The columns are client, target, backend and source. {a} is a pod's address, {a_service} its
 # ClusterIP, {n1} a node's underlay address, and {n1_overlay} its address on the mesh. Pods a and b
@@ -52,6 +62,10 @@ IPV4_ONLY_PATHS = {"hostPort from its node's loopback"}
 _ICMP, _TCP, _FRAGMENT, _ICMPV6 = 1, 6, 44, 58
 _ECHO_REQUEST = 128
 _IPTABLES = {4: "iptables", 6: "ip6tables"}
+# After 2 GiB, a sequence number that conntrack has recorded appears to lie in the future.
+_LOCAL_TRANSFER_BYTES, _REMOTE_TRANSFER_BYTES = 2**31 + 2**27 if IS_DEEP else 2**25, 2**23
+# An entry of the flow cache expires after a second, and the node removes it within 40 s.
+_IDLE_S = 42 if IS_DEEP else LIFETIME_S
 
 
 class Network:
@@ -199,6 +213,52 @@ def test_dns_answers_queries_over_each_family(network):
 @pytest.mark.parametrize("path", PATHS)
 def test_path(network, path):
     network.check(path)
+
+
+@pytest.fixture(params=CACHE_OPTIONS)
+def cache(request, network, shared_add_on):
+    shared_add_on.use_options(*request.param)
+    yield
+    shared_add_on.use_options()
+
+
+def read_conntrack_timeout_s(node, connection):
+    lines = Path(f"/proc/{node.pid}/net/nf_conntrack").read_text().splitlines()
+    ports = f"sport={connection.near.getsockname()[1]} dport={SERVICE_PORT} "
+    return min(int(each.split()[4]) for each in lines if ports in each and " tcp " in each)
+
+
+@pytest.mark.usefixtures("cache")
+def test_cached_connections_to_a_cluster_ip_survive_transfers_and_idling(network, shared_add_on):
+    """kube-proxy does not translate, or drops, a segment that conntrack finds invalid."""
+    client, *servers = (network.pods[name] for name in "abc")
+    sizes, idle = (_LOCAL_TRANSFER_BYTES, _REMOTE_TRANSFER_BYTES), []
+
+    def connect(server, cluster_ip, protocol):
+        connection = Connection(client, server, protocol, cluster_ip, SERVICE_PORT)
+        warm_up(daemons, partial(stack.enter_context(connection).exchange, 1))
+        return connection
+
+    with expose_pods(network.cluster, client, *servers) as found, contextlib.ExitStack() as stack:
+        for server, cluster_ips, size_bytes in zip(servers, found, sizes, strict=True):
+            daemons = shared_add_on.list_daemons(client, server)
+            for cluster_ip in cluster_ips:
+                connect(server, cluster_ip, "udp").close()
+                idle.append(connect(server, cluster_ip, "tcp"))
+                idle[-1].download(2**20)
+                busy = connect(server, cluster_ip, "tcp")
+                with expect_hits(*daemons):
+                    busy.download(size_bytes)
+                busy.far.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                busy.far.close()
+                with pytest.raises(ConnectionResetError):
+                    busy.near.recv(1)
+        time.sleep(_IDLE_S)
+        for connection in idle:
+            if IS_DEEP:  # With unacknowledged data, conntrack's timeout would be 300 s.
+                assert read_conntrack_timeout_s(client.node, connection) > 300
+            connection.download(2**16)
+            connection.exchange()
 
 
 def test_local_traffic_policy_excludes_nodes_without_a_backend(network):

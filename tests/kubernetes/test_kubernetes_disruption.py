@@ -9,16 +9,32 @@ import signal
 import pytest
 
 from kubernetes.addon import DEFAULT_NODES, get_condition
+from kubernetes.cached import assert_cached_connections_survive, expose_pods
 from kubernetes.hosts import wait_until
 from kubernetes.policies import assert_isolation
 from kubernetes.traffic import MARKER, Capture, Stream
-from kubernetes.workloads import start_pod, wait_for_response
+from kubernetes.workloads import ensure_standard_pods, start_pod, wait_for_response
+from support.flow_cache import CACHE_OPTIONS
 from support.matrix import deep_only
 
 
-@pytest.fixture
-def isolation(add_on, pods):
-    with assert_isolation(add_on.cluster, pods):
+@pytest.fixture(scope="module")
+def cluster_ip(shared_add_on):
+    """The ClusterIP of the pod c in the cluster's last family."""
+    shared_add_on.restore()
+    pods = ensure_standard_pods(shared_add_on.cluster)
+    with expose_pods(shared_add_on.cluster, pods["a"], pods["c"]) as [addresses]:
+        yield addresses[-1]
+
+
+@pytest.fixture(params=CACHE_OPTIONS)
+def isolation(request, add_on, pods, cluster_ip):
+    """Probe forbidden connections, and keep allowed ones open in the flow cache."""
+    add_on.use_options(*request.param)
+    with (
+        assert_isolation(add_on.cluster, pods),
+        assert_cached_connections_survive(add_on, pods, cluster_ip),
+    ):
         yield
 
 
@@ -119,9 +135,10 @@ def test_rolling_update_resets_no_connection_and_keeps_the_nodes_ready(add_on, p
 
 
 @deep_only
-def test_rolling_update_loses_no_packet_on_the_fast_path(add_on, pods):
+def test_rolling_update_loses_no_packet_on_the_fast_path(add_on, pods, cluster_ip):
     add_on.use_fast_path()
     # Trusted traffic is unencrypted, which also proves that a capture can detect plaintext.
     with Capture(add_on.cluster.hub, "n1") as underlay, Stream(pods["a"], pods["c"]):
         wait_until(lambda: underlay.count_containing(MARKER), "plaintext on the underlay")
-    assert roll_out_under_traffic(add_on, pods) == []
+    with assert_cached_connections_survive(add_on, pods, cluster_ip):
+        assert roll_out_under_traffic(add_on, pods) == []

@@ -9,6 +9,7 @@ import yaml
 from click.testing import CliRunner
 
 from kubernetes.addon import ADMISSION_POLICY, DEFAULT_NODES, MANIFEST, get_condition
+from kubernetes.cached import CachedConnections, expose_pods
 from kubernetes.hosts import CommandError, run, wait_until
 from kubernetes.images import ENGINES, build_former_image
 from kubernetes.traffic import Stream
@@ -139,8 +140,16 @@ def test_helm_adopts_the_applied_manifest_without_replacing_a_pod(add_on, helm):
     assert read_secret(cluster)[0] == data
 
 
+@pytest.fixture
+def cluster_ip(cluster, pods):
+    with expose_pods(cluster, pods["a"], pods["c"]) as [addresses]:
+        yield addresses[0]
+
+
 @deep_only
-def test_upgrade_from_and_rollback_to_0_2_keep_the_key_and_connections(add_on, image, pods, helm):
+def test_upgrade_from_and_rollback_to_0_2_keep_the_key_and_connections(
+    add_on, image, pods, cluster_ip, helm
+):
     cluster = add_on.cluster
     former = build_former_image(image, THIRD_RELEASE, cluster.scratch)
     cluster.load_image("localhost/meshnet:former", former)
@@ -149,13 +158,20 @@ def test_upgrade_from_and_rollback_to_0_2_keep_the_key_and_connections(add_on, i
     add_on.wait_until_connected()
     check_network_condition(cluster)
     secret = read_secret(cluster)
-    with Stream(pods["a"], pods["c"]) as first, Stream(pods["d"], pods["a"]) as second:
+    with (
+        Stream(pods["a"], pods["c"]) as first,
+        Stream(pods["d"], pods["a"]) as second,
+        CachedConnections(add_on, pods, cluster_ip) as standing,
+    ):
         for command in (("upgrade", "meshnet", CHART, "--reset-values"), ("rollback", "meshnet")):
             daemons = set(map(add_on.find_node_pid, DEFAULT_NODES))
             helm(*command)
             add_on.wait_for_rollout()
             first.wait_until_flowing()
             second.wait_until_flowing()
+            standing.assert_all_continue()
+            if command[0] == "upgrade":  # Release 0.2 then inherits cached connections.
+                standing.warm_up_all()
             assert daemons.isdisjoint(map(add_on.find_node_pid, DEFAULT_NODES))
             assert read_secret(cluster) == secret
             check_network_condition(cluster)

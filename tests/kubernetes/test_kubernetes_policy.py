@@ -2,7 +2,8 @@
 
 The truth table's cases supply the policies, which all apply to one set of pods. `make deep` runs
 all cases, and otherwise one case runs for each rule. Each case is probed in all IP families of the
-cluster, and its ipBlocks are translated into each of them in turn.
+cluster, and its ipBlocks are translated into each of them in turn. It also judges flows that the
+flow cache has forwarded under the preceding policies.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import re
 import resource
 from ipaddress import ip_address, ip_network
 from itertools import groupby, product
+from random import Random
 
 import pytest
 
@@ -20,7 +22,9 @@ from kubernetes.hosts import CommandError, wait_until
 from kubernetes.images import BUSYBOX_IMAGE
 from kubernetes.policies import build_policy
 from kubernetes.workloads import ALL_FAMILIES, build_pod, ensure_standard_pods, locate_pod
+from netns.cached_probes import CachedFlows
 from netns.probes import Probe, Prober
+from support.flow_cache import CACHE_OPTIONS
 from support.matrix import IS_DEEP
 from support.networkpolicy import cases, oracle
 
@@ -99,8 +103,9 @@ def get_key(item):
 class Network:
     """The live objects of the namespaces x and y, and the ends of the connections."""
 
-    def __init__(self, cluster, prober):
-        self.cluster, self.prober = cluster, prober
+    def __init__(self, add_on, prober):
+        cluster = add_on.cluster
+        self.add_on, self.cluster, self.prober = add_on, cluster, prober
         self.families = cluster.families
         self.objects = cluster.get("namespaces,nodes,pods,services", "--all-namespaces")
         pods = {get_key(each): each for each in self.objects if each["kind"] == "Pod"}
@@ -117,6 +122,7 @@ class Network:
             for namespace, name in (("x", "new"), ("y", "a"))
         ]
         assert {*map(len, self.first_attempts)} == {len(self.families)}, self.first_attempts
+        self._set_judge(cluster.get("networkpolicies", "--all-namespaces"))
 
     def get_address(self, end, family):
         if end in self.pods:
@@ -130,7 +136,22 @@ class Network:
         text = json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
         text = IPV4_CIDR.sub(lambda match: self._translate_cidr(match[0], family), text)
         output = self.cluster.kubectl("replace", "--filename=-", "--output=json", stdin=text)
-        return oracle.Cluster({"items": [*self.objects, *parse_objects(output)]})
+        self._set_judge(parse_objects(output))
+        return self._judge
+
+    def allows(self, probe):
+        """Return the oracle's verdict on a UDP probe between two pods."""
+        return oracle.is_allowed(self._judge, probe.source, probe.address, probe.port, "UDP")
+
+    def list_allowed_flows(self):
+        """Map each allowed UDP probe between two pods, also by ClusterIP, to their daemons."""
+        flows = {}
+        for family in self.families:
+            for probe, client, server in self.list_probes("UDP", 80, family):
+                if client != server and {client, server} <= self.pods.keys():
+                    flow = probe._replace(source=self.get_address(client, family))
+                    flows[flow] = self.add_on.list_daemons(probe.client, probe.server)
+        return {probe: daemons for probe, daemons in flows.items() if self.allows(probe)}
 
     def list_probes(self, protocol, port, family):
         """Yield each connection to a port, with the source and destination that a policy judges."""
@@ -157,6 +178,9 @@ class Network:
                 probe = build(OUTSIDE, server, via, f"by {node}'s {service} NodePort")
                 # kube-proxy masquerades the client, but only after that node's own rules.
                 yield probe, OUTSIDE if node == own else node, server
+
+    def _set_judge(self, policies):
+        self._judge = oracle.Cluster({"items": [*self.objects, *policies]})
 
     def _translate_cidr(self, cidr, family):
         """Return the block that has the role on this cluster that ``cidr`` has in the cases."""
@@ -187,8 +211,13 @@ def parse_objects(text):
         text = text[end:]
 
 
+@pytest.fixture(scope="module", params=CACHE_OPTIONS)
+def cache(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def prober():
+def prober(cache):
     """A prober, whose sockets may exceed the common soft limit of 1,024 open files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -198,10 +227,11 @@ def prober():
 
 
 @pytest.fixture(scope="module")
-def network(shared_add_on, prober):
+def network(shared_add_on, cache, prober):
     """The pods, which start together with the cluster's first policy. It isolates all of x."""
     cluster = shared_add_on.cluster
     shared_add_on.restore()
+    shared_add_on.use_options(*cache)
     targets = ensure_standard_pods(cluster)["d"].addresses
     outside = [ip_network(OUTSIDE_ADDRESSES[family]) for family in cluster.families]
     for address in outside:
@@ -222,7 +252,7 @@ def network(shared_add_on, prober):
     ]
     try:
         cluster.apply(*namespaces, *accounts, *policies, *pods, *build_services())
-        yield wait_until(lambda: Network(cluster, prober), "the pods of the cases")
+        yield wait_until(lambda: Network(shared_add_on, prober), "the pods of the cases")
     finally:
         for namespace in cases.TEAMS:
             kinds = "pods,services,networkpolicies"
@@ -251,7 +281,9 @@ def test_case(network, case):
     has_blocks = IPV4_CIDR.search(json.dumps(case.policies))
     ports = {tuple(probe.split()[:2]) for probe in case.blocked}
     for block_family in network.families if has_blocks else network.families[:1]:
+        cached = CachedFlows(network.prober, network.list_allowed_flows(), Random(case.name))
         judge, probes = network.replace_policies(case.policies, block_family), {True: [], False: []}
+        cached.check(network.allows)
         for (protocol, port), family in product(ports, network.families):
             for probe, *ends in network.list_probes(protocol, int(port), family):
                 addresses = (network.get_address(end, family) for end in ends)
