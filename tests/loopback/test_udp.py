@@ -15,6 +15,7 @@ from meshnet.aio import clock
 from meshnet.aio.driver.driver import _MAX_BURSTS
 from meshnet.aio.net.sockets import listen_udp
 from meshnet.aio.net.udp import UdpSocket
+from meshnet.errors import DropReason
 from meshnet.ids import Endpoint
 from meshnet.ports import Offload
 from meshnet.wire.offload.rx_buffer import Burst
@@ -84,6 +85,19 @@ def test_empty_datagram_is_returned_and_does_not_block_the_next(sockets: list[Ud
     sender.send([(b"after", get_endpoint(receiver))])
     source = get_endpoint(sender)
     assert receive_datagrams(receiver, 2) == [(b"", source), (b"after", source)]
+
+
+def test_empty_datagram_is_counted_as_truncated() -> None:
+    async def test() -> None:
+        async with local_mesh() as mesh:
+            host, _, port = mesh.address.rpartition(":")
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+                client.sendto(b"", (host, int(port)))
+            await mesh.wait_idle()
+            counters = mesh._running_engine.counters
+            assert (counters.datagrams_received, counters.drops) == (1, {DropReason.TRUNCATED: 1})
+
+    asyncio.run(test())
 
 
 def test_short_datagrams_after_a_longer_one_are_not_merged(sockets: list[UdpSocket]) -> None:

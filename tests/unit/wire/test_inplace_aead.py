@@ -11,7 +11,7 @@ import pytest
 from meshnet.wire import inplace_aead
 from meshnet.wire.ciphers import CIPHERS, CipherId
 from meshnet.wire.datagram import HEADER_BYTES
-from meshnet.wire.inplace_aead import create_slots, open_one, seal_one
+from meshnet.wire.inplace_aead import bind_opener, create_slots, open_one, seal_one
 from meshnet.wire.session import Session
 from support.samples import session_pair
 
@@ -69,6 +69,18 @@ def test_slots_retain_no_key_after_use(cipher: CipherId) -> None:
     reachable = find_reachable(slots)
     assert any(each is memory for each in reachable), "the search must reach libsodium's buffers"
     assert not [each for each in reachable if isinstance(each, bytes | bytearray) and key in each]
+
+
+def test_opener_pins_its_buffers() -> None:
+    """libsodium would otherwise write to freed memory."""
+    sender, _ = session_pair()
+    buffers = bytearray(datagram := sender.seal(b"text")), bytearray(len(datagram))
+    open_ = bind_opener(sender.cipher, sender.send_key, datagram[:HEADER_BYTES], *buffers)
+    for buffer in buffers:
+        with pytest.raises(BufferError):
+            buffer.clear()
+    assert open_(len(datagram), len(datagram), 0) == 1
+    assert buffers[1].startswith(b"text", HEADER_BYTES)
 
 
 def test_concurrent_threads_do_not_interfere() -> None:

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 from meshnet.errors import DropReason
 from meshnet.wire.session import Session
-from support.cached_flows import CIPHER, WITHIN_TTL_S, Flow, FlowReceiver, add_peer_session
+from support.cached_flows import (
+    CIPHER,
+    WITHIN_TTL_S,
+    CallCounter,
+    Flow,
+    FlowReceiver,
+    add_peer_session,
+)
 from support.data_path_pair import DataPathEnd, as_read
 from support.object_counts import collect_reachable_ids
-from support.samples import ALICE, BOB, endpoint
+from support.samples import ALICE, BOB, endpoint, flip
 
 
 def test_next_frame_uses_the_new_keys_after_a_rekey(flow: Flow) -> None:
     assert flow.warm_up().index == 2
-    add_peer_session(flow.path, BOB, endpoint(2), 11)
+    add_peer_session(flow.path, BOB, endpoint, flip(2), 11)
     sent = flow.send()
     assert sent is not None
     assert sent.index == 12
@@ -106,3 +113,19 @@ def test_counters_beyond_the_limit_are_dropped(arrival: FlowReceiver) -> None:
         arrival.receive()
     assert arrival.receive() == 0
     assert arrival.drops.keys() == {DropReason.EXPIRED_KEY}
+
+
+def test_datagram_after_a_loss_still_bypasses_the_switch(arrival: FlowReceiver) -> None:
+    count = arrival.warm_up()
+    lookups = CallCounter(arrival.path.switch, "from_peer")
+    arrival.flow.send()
+    assert (arrival.receive(), lookups.count) == (count, 0)
+
+
+def test_varying_the_unused_header_fields_creates_no_entries(arrival: FlowReceiver) -> None:
+    """A peer could otherwise pin the views of a thousand entries."""
+    arrival.warm_up()
+    [datagram, *_] = arrival.flow.send().datagrams
+    for bit in range(8, 32):
+        arrival.path.rx_flows.receive(as_read(arrival.build_burst([flip(datagram, bit)])), 1.0)
+    assert len(arrival.path.rx_flows.flows) == 1
