@@ -53,8 +53,9 @@ build_kernel() {
   unpack "$work/busybox" busybox-static
   [ -e "$work/kernel/lib" ] || ln -s usr/lib "$work/kernel/lib"
   release=$(ls "$work/kernel/lib/modules")
-  # The guests have none of this hardware, whose drivers are most of the package.
-  rm -rf "$work/kernel/lib/modules/$release"/kernel/{sound,drivers/{gpu,media,scsi,infiniband,net/{ethernet,wireless}}}
+  # Apart from an e1000, the guests have none of this hardware, whose drivers are most of the package.
+  find "$work/kernel/lib/modules/$release"/kernel/drivers/net/ethernet -type f ! -name 'e1000.ko*' -delete
+  rm -rf "$work/kernel/lib/modules/$release"/kernel/{sound,drivers/{gpu,media,scsi,infiniband,net/wireless}}
   depmod -b "$work/kernel" "$release"
 
   mkdir -p "$root" "$initramfs"/{bin,modules,share}

@@ -39,7 +39,7 @@ def start_hosts(site, data_path="user", *options):
 
 
 def wait_for_data_path(hosts, data_path):
-    expected = ["fastpath" if data_path == "vxlan" else "direct"] * (len(hosts) - 1)
+    expected = ["direct" if data_path == "user" else "fastpath"] * (len(hosts) - 1)
 
     def is_in_use():
         return all([row["path"] for row in h.report()["connections"]] == expected for h in hosts)

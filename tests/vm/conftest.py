@@ -3,6 +3,7 @@
 A test that requests the fixture `kernel` runs in a guest: in the suite on Debian 12's kernel, and
 under `make deep` on those of Debian 11, 12 and 13, or only on the last if it is `deep_only`. The
 variable KERNELS names other releases. Any other test runs on the host, and boots its own guest.
+A module's `NIC_MODELS` gives its guests NICs.
 """
 
 from __future__ import annotations
@@ -102,7 +103,9 @@ def _find_machine(item: pytest.Item) -> Machine | None:
     """Return the guest that runs a test, or None if this process does."""
     if IS_GUEST or _HERE not in item.path.parents or "kernel" not in item.fixturenames:
         return None
-    return Machine(item.callspec.params["kernel"])
+    return Machine(
+        item.callspec.params["kernel"], nic_models=getattr(item.module, "NIC_MODELS", ())
+    )
 
 
 def _list_modules() -> Iterator[Path]:

@@ -2,7 +2,7 @@
 
     cd tests; python -m vm.machine trixie ../.venv/bin/meshnet lab run --check
 
-The guest has no network device, and cannot modify the host's files: its root is a tmpfs overlay.
+The guest reaches no network, and cannot modify the host's files: its root is a tmpfs overlay.
 Without KVM it has a virtual clock, which advances by 1 ns per instruction, and in real time while
 the guest is idle. The product's timeouts therefore hold however slow the emulation is.
 """
@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from meshnet.cli.lab.hosts import Namespace
 from support.guests import SHARE_VARIABLE, Guest, stream_console
 
 PARTS = Path(sys.prefix, "engines/vm")
@@ -35,7 +36,7 @@ _ARCHITECTURES = {
 }
 # QEMU caches translated code by its address, so fixed addresses make a new process twice as fast.
 _KERNEL_OPTIONS = "quiet panic=-1 mitigations=off nokaslr norandmaps no_timer_check"
-_INHERITED = ("PATH", "LD_LIBRARY_PATH", "OVS_PKGDATADIR", "XTABLES_LIBDIR", "DEEP")
+_INHERITED = ("PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "OVS_PKGDATADIR", "XTABLES_LIBDIR", "DEEP")
 
 # The initramfs runs this script with busybox, after it has mounted the shared directory.
 _INIT = """
@@ -81,6 +82,8 @@ class Machine(NamedTuple):
     suite: str
     architecture: str = "amd64"
     root: Path = Path("/")
+    nic_models: tuple[str, ...] = ()
+    """The guest has two NICs of each of these QEMU devices, which are connected to each other."""
 
     @property
     def part(self) -> str:
@@ -112,7 +115,7 @@ def run_in_guest(
     others by 9p, which takes real time, and so stalls a node that imports a module. The kernel logs
     to the file ``kernel`` in the shared directory. The guest is killed when the block exits.
     """
-    with tempfile.TemporaryDirectory(prefix="meshnet-vm-") as name:
+    with tempfile.TemporaryDirectory(prefix="meshnet-vm-") as name, contextlib.ExitStack() as stack:
         share = Path(name)
         variables = {key: os.environ[key] for key in _INHERITED if key in os.environ}
         variables[SHARE_VARIABLE] = name
@@ -128,9 +131,13 @@ def run_in_guest(
             archive.add(machine.root, ".", recursive=False)  # busybox rejects an empty archive.
             for path in sorted({each.resolve() for each in preloaded}):
                 archive.add(path, path.relative_to(machine.root.resolve()))
+        qemu = _build_qemu_command(machine, share)
+        if machine.nic_models:
+            namespace = stack.enter_context(contextlib.closing(Namespace()))
+            qemu = namespace.command(*qemu, *_connect_nics(namespace, machine.nic_models))
         with (share / "console").open("ab") as console:
             process = subprocess.Popen(
-                ["setpriv", "--pdeathsig", "KILL", *_build_qemu_command(machine, share)],
+                ["setpriv", "--pdeathsig", "KILL", *qemu],
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=subprocess.STDOUT,
@@ -159,6 +166,19 @@ def _build_qemu_command(machine: Machine, share: Path) -> list[str]:
         *("-virtfs", f"local,mount_tag=modules,path={kernel}/modules,{read_only}"),
         *("-virtfs", f"local,mount_tag=share,path={share},security_model=none"),
     ]
+
+
+def _connect_nics(namespace: Namespace, models: Sequence[str]) -> Iterator[str]:
+    """Bridge two TAP devices for each model, and yield the QEMU options for their NICs.
+
+    With any other backend, QEMU's virtio device offers no offloads.
+    """
+    for number, model in enumerate(models):
+        namespace.ip(f"link add wire{number} up type bridge mcast_snooping 0")
+        for tap in (f"tap{number}a", f"tap{number}b"):
+            namespace.ip(f"tuntap add {tap} mode tap", f"link set {tap} master wire{number} up")
+            yield from ("-netdev", f"tap,id={tap},ifname={tap},script=no,downscript=no")
+            yield from ("-device", f"{model},netdev={tap},romfile=")
 
 
 def _can_use_kvm() -> bool:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import re
 import socket
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from meshnet.wire.key_lifetime import REJECT_AFTER_S
+from netns.cached import Connection
 from netns.defaults import DefaultsContract
 from netns.diagnosis import DiagnosisContract
 from netns.fast_path import start_private_switch
 from netns.survival import Scene, SurvivalContract
 from netns.tools import wait_until
+from support.flow_cache import CACHE_OFF, has_cache
 from support.matrix import deep_only
+from vm.checks import assert_no_kernel_warning
 
 pytestmark = pytest.mark.usefixtures("kernel")
 
@@ -32,6 +34,17 @@ class EspContract(DefaultsContract):
     def test_auto_selects_the_driver(self, lab):
         assert [host.report()["fastpath"]["driver"] for host in lab.hosts] == [self.driver] * 2
 
+    def test_flow_cache_is_hit_or_status_says_why(self, lab):
+        with Connection(lab.api, lab.stranger, "tcp") as connection:
+            if has_cache(lab.hosts[0]):
+                connection.warm_up(*lab.hosts)
+                return
+            connection.exchange()
+        status = lab.hosts[0].report()["flow_cache"]
+        assert (status["active"], status["hits"]) == (False, 0)
+        assert ("--flow-cache" if CACHE_OFF in lab.hosts[0].options else "6.6") in status["reason"]
+        assert status["reason"] in " ".join(lab.hosts[0].run_cli("status").stdout.split())
+
     @deep_only
     def test_rekey_loses_no_connection(self, lab, talks):
         before = list_spis(lab)
@@ -45,8 +58,7 @@ class EspContract(DefaultsContract):
         scene.check("The first policy is applied")
 
     def test_kernel_logs_no_warning(self, lab):
-        log = subprocess.run(["dmesg"], capture_output=True, text=True, check=True).stdout
-        assert not re.search("WARNING:|BUG:|Call Trace:", log), log
+        assert_no_kernel_warning()
 
 
 @deep_only
@@ -72,6 +84,15 @@ class TestDatapath(DiagnosisContract, EspContract):
     """An ordinary host. The diagnoses replace the deployment's policy, and so run last."""
 
     driver = "odp"
+
+
+@deep_only
+class TestWithoutFlowCache(EspContract):
+    driver = "odp"
+
+    @classmethod
+    def prepare(cls, site):
+        return (CACHE_OFF,)
 
 
 @deep_only
