@@ -59,8 +59,9 @@ class FlowCache:
         self._budget_spent_until = self._throttled_until = self._loaded_until = -math.inf
         self._requests_since_sweep = 0
         with syscall.Loader() as loader:
+            # This fails without tcx. Before Linux 5.11, RLIMIT_MEMLOCK denies the maps with EPERM.
+            syscall.count_programs(_LOOPBACK_INDEX, Hook.INGRESS)
             maps = self._create_maps(loader)
-            syscall.count_programs(_LOOPBACK_INDEX, Hook.INGRESS)  # It fails without tcx.
             self._table = Table(maps, self._slots)
             self._ports = Ports(tap, *_load_programs(loader, maps, has_shortcut=has_shortcut))
             self._invalidator = Invalidator(loader, maps.state, includes_xfrm=has_shortcut)
