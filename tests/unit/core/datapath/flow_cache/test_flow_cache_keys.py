@@ -19,7 +19,7 @@ from support.samples import ALICE, BOB, endpoint, flip
 
 def test_next_frame_uses_the_new_keys_after_a_rekey(flow: Flow) -> None:
     assert flow.warm_up().index == 2
-    add_peer_session(flow.path, BOB, endpoint, flip(2), 11)
+    add_peer_session(flow.path, BOB, endpoint(2), 11)
     sent = flow.send()
     assert sent is not None
     assert sent.index == 12
