@@ -430,6 +430,11 @@ def parse_link_name(body: bytes) -> str:
     return parse_str(dict(parse_attrs(body[_LINK.size :])).get(_IFLA_IFNAME, b""))
 
 
+def parse_link_index(body: bytes) -> int:
+    """Return the interface index in an rtnetlink link message."""
+    return int(_LINK.unpack_from(body)[2])
+
+
 def is_isolated_port_message(body: bytes) -> bool:
     """Return True if an rtnetlink message describes an isolated bridge port."""
     port = dict(parse_attrs(body[_LINK.size :])).get(_IFLA_PROTINFO, b"")

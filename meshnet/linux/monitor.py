@@ -19,6 +19,7 @@ from meshnet.linux.links import (
     is_bridge_feature_change,
     is_isolated_port_message,
     list_links,
+    parse_link_index,
     parse_link_name,
 )
 from meshnet.linux.netlink import NETLINK_ROUTE, parse_attrs, parse_messages
@@ -74,6 +75,8 @@ class Changes(Value):
     may_stack: bool = False
     rules: bool = False
     route_devices: frozenset[int] = frozenset()
+    indexes: frozenset[int] = frozenset()
+    """The indexes of ``devices``, which identify a renamed one."""
 
     def __bool__(self) -> bool:
         return self.addresses or self.missed or self.rules or bool(self.routes or self.devices)
@@ -114,6 +117,7 @@ class ChangeSocket:
         devices: set[str] = set()
         isolated: set[str] = set()
         route_devices: set[int] = set()
+        indexes: set[int] = set()
         for _ in range(_MAX_READS):
             try:
                 data = self._socket.recv(_RECEIVE_BYTES)
@@ -134,6 +138,7 @@ class ChangeSocket:
                         route_devices.update(output_devices)
                 if kind in (_RTM_NEWLINK, _RTM_DELLINK) and (link := _parse_link_change(body)):
                     devices.add(link.name)
+                    indexes.add(parse_link_index(body))
                     may_stack = may_stack or link.may_stack
                     if link.is_isolated:
                         isolated.add(link.name)
@@ -142,6 +147,7 @@ class ChangeSocket:
             may_stack=may_stack,
             rules=rules,
             route_devices=frozenset(route_devices),
+            indexes=frozenset(indexes),
         )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
+import time
 from ipaddress import ip_address
 from random import Random
 
@@ -129,10 +130,9 @@ def test_the_guards_follow_a_renamed_port_and_a_saved_ruleset_loads_without_the_
 
     client = attach_labelled(host, site.box())
     client.ip(f"addr add 10.46.0.9/32 dev {INTERFACE}")
-    changes = "down", "name renamed"
-    host.namespace.ip(
-        *(f"link set {client.port} {each}" for each in changes), "link set renamed up"
-    )
+    host.namespace.ip(f"link set {client.port} down")
+    time.sleep(0.5)  # The node must notice the rename itself, which does not state the former name.
+    host.namespace.ip(f"link set {client.port} name renamed", "link set renamed up")
     forged = list_probes(client, web, protocols=["udp"], source="10.46.0.9")[:1]
     with Prober() as prober:
         prober.expect(list_probes(client, web)[:2], forged + list_probes(client, db))

@@ -138,6 +138,10 @@ class Ports:
         """Return the names of the ports that have the attachment ``id_``; usually at most one."""
         return list(self._names_by_id.get(id_, ()))
 
+    def find_name(self, index: int) -> str | None:
+        """Return the name under which the port with this interface index is known, or None."""
+        return self._names_by_index.get(index)
+
     def find_route_claimant(self, claim: str) -> str | None:
         """Return the name of the port whose attachment has this route claim, or None."""
         return self._names_by_claim.get(claim)

@@ -72,6 +72,7 @@ class PortReconciler:
     def _record_changes(self, changes: Changes) -> bool:
         ports, bridge = self._ports, self._node.mesh.interface
         names = {n for n in changes.devices if n.startswith(PORT_PREFIX) or n in ports.attached}
+        names.update(filter(None, map(ports.find_name, changes.indexes)))  # It may be renamed.
         if changes.addresses or bridge in changes.devices:
             names.add(bridge)
         self._changed |= names

@@ -90,6 +90,7 @@ def overflow_error() -> OSError:
     return OSError(errno.ENOBUFS, os.strerror(errno.ENOBUFS))
 
 
+INDEXES = frozenset({0})
 VETH = frozenset({"veth1"})
 NETWORK: Network = ipaddress.ip_network("192.0.2.0/24")
 
@@ -103,9 +104,14 @@ NETWORK: Network = ipaddress.ip_network("192.0.2.0/24")
         ([message(DELADDR) + message(NEWLINK)], Changes(True, (), False)),
         (
             [message(kind, device(f"mesh{kind}")) for kind in (NEWLINK, DELLINK)],
-            Changes(False, (), False, frozenset({"mesh16", "mesh17"}), may_stack=True),
+            Changes(
+                False, (), False, frozenset({"mesh16", "mesh17"}), may_stack=True, indexes=INDEXES
+            ),
         ),
-        ([message(NEWLINK, device("veth1", "veth"))], Changes(False, (), False, VETH)),
+        (
+            [message(NEWLINK, device("veth1", "veth"))],
+            Changes(False, (), False, VETH, indexes=INDEXES),
+        ),
         ([message(DELRULE)], Changes(False, (), False, rules=True)),
         (
             [
