@@ -284,11 +284,13 @@ class Driver:
         reader = udp.bind_reader(self._rx_flows, write, self._frames_readable, read_rest)
         self._loop.add_reader(udp.fileno(), reader)
 
-    def _udp_readable(self, udp: UdpSocket) -> None:
+    def _udp_readable(self, udp: UdpSocket, bundle_bursts: int = 0) -> None:
         """Process the bursts that are not cached bundles, and any that follow them."""
         if udp in self._read_handles:
             return  # A second read per iteration would double the budget, and schedule a third.
-        self._reading, bursts, cpu_deadline, needs_drain = udp, _MAX_BURSTS, 0.0, False
+        # Both loops share the limit. A burst of bundles has at most half the size of these.
+        bursts = max(1, _MAX_BURSTS - (bundle_bursts + 1) // 2)
+        self._reading, cpu_deadline, needs_drain = udp, 0.0, False
         while bursts and (read := udp.receive()) is not None:
             if (now := clock.now()) >= udp.queue.check_at:
                 udp.queue.limit_delay(now)

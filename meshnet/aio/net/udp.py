@@ -240,11 +240,12 @@ class UdpSocket:
         cache: RxFlowCache,
         write: Callable[[Bundle], object],
         finish: Callable[[], None],
-        read_rest: Callable[[], None],
+        read_rest: Callable[[int], None],
     ) -> Callable[[], None]:
         """Return the socket's wake-up function, which writes cached bundles and then finishes.
 
-        At any other burst it calls ``read_rest`` instead, whose first `receive` returns that burst.
+        At any other burst it calls ``read_rest`` instead, with the number of bursts done so far.
+        The next `receive` then returns that burst.
         It is a closure because each object that a wake-up touches costs a CPU cache miss.
         """
         read, iovec, words = self._socket.recvmsg_into, self._rx_iovec, self._rx_buffer.words
@@ -254,8 +255,8 @@ class UdpSocket:
         def read_bundles() -> None:
             nonlocal received_at
             if buffered:
-                return read_rest()
-            for _ in bursts:
+                return read_rest(0)
+            for done in bursts:
                 try:
                     size, ancillary, _, address = message = read(iovec, ANCILLARY_BYTES)
                 except OSError:
@@ -268,7 +269,7 @@ class UdpSocket:
                     or not (bundle := flow.receive(size, gro_bytes or size, source, now))
                 ):
                     self._declined = message
-                    return read_rest()
+                    return read_rest(done)
                 write(bundle)
                 idle_s, received_at = now - received_at, now
                 if gro_bytes:

@@ -196,7 +196,7 @@ class Sampler:
             cached = iter_cached_traffic(self._node)
             while batch := list(islice(cached, _CACHED_FLOWS_PER_BATCH)):
                 self.meter.receive_totals(batch)
-                await asyncio.sleep(0)
+                await self._mesh.wait_idle()
 
 
 def _remove_stale_rules(device: Link) -> None:
