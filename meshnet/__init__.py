@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from meshnet import events as events
     from meshnet.aio.channel import Channel as Channel
     from meshnet.aio.config import MeshConfig as MeshConfig
+    from meshnet.aio.members.commands import generate_recovery_key as generate_recovery_key
     from meshnet.aio.mesh import Mesh as Mesh
     from meshnet.aio.process.helper import HelperProcess as HelperProcess
     from meshnet.features.ipam.addresses import Addresses as Addresses
@@ -42,6 +43,7 @@ _MODULE_BY_NAME = {
     "__version__": "meshnet.version",
     "errors": "meshnet.errors",
     "events": "meshnet.events",
+    "generate_recovery_key": "meshnet.aio.members.commands",
     "join": "meshnet.features.programs.overlay",
 }
 
@@ -61,6 +63,7 @@ __all__ = [
     "__version__",
     "errors",
     "events",
+    "generate_recovery_key",
     "join",
 ]
 

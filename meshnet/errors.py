@@ -65,6 +65,19 @@ class PolicyError(ConfigError):
         self.line = line
 
 
+class MembershipError(ConfigError):
+    """A request about a locked mesh was refused, and nothing was changed.
+
+    ``code`` is ``not_locked``, ``already_locked``, ``not_admin``, ``unknown_member``,
+    ``needs_recovery_key``, ``wrong_recovery_key``, ``unprepared``, ``not_synced``, ``roster_full``
+    or ``bad_request``.
+    """
+
+    def __init__(self, text: str, code: str = "bad_request") -> None:
+        super().__init__(text)
+        self.code = code
+
+
 class LocalProtocolError(MeshError):
     """The caller misused the API, such as by using a closed link or sending an oversized record."""
 
@@ -155,6 +168,8 @@ class CloseCode(enum.IntEnum):
     SHUTDOWN = 10
     TOO_MANY_LINKS = 11
     UNNEEDED_LINK = 12
+    NOT_A_MEMBER = 13
+    JOIN_DEFERRED = 14
 
     @property
     def text(self) -> str:
@@ -175,6 +190,8 @@ _CLOSE_TEXTS = {
     CloseCode.SHUTDOWN: "peer is shutting down",
     CloseCode.TOO_MANY_LINKS: "too many links (the refusing end has reached its --conn-limit)",
     CloseCode.UNNEEDED_LINK: "link not needed (neither end requires it; see --degree)",
+    CloseCode.NOT_A_MEMBER: "not a member (one end is not admitted to the locked mesh)",
+    CloseCode.JOIN_DEFERRED: "join deferred (no admin has redeemed the token yet)",
 }
 
 NO_PASSWORD_TEXT = "wrong password (this node has none: set --password-file or --key-file)"

@@ -244,6 +244,24 @@ class FastPathChanged(Value):
     reason: str
 
 
+class JoinRequested(Value):
+    """``host`` has asked for admission on the pending link ``link``, with an open invitation."""
+
+    link: int
+    host: PeerName
+    request: bytes
+
+
+class MembersChanged(Value):
+    """The roster of a locked mesh changed; `Mesh.members` gives the details.
+
+    ``joined`` and ``left`` are empty if only a role or an invitation has changed.
+    """
+
+    joined: tuple[PeerName, ...]
+    left: tuple[PeerName, ...]
+
+
 class PeerReachable(Value):
     """Frames flow to and from ``peer``, and its nickname, if it has one, is known."""
 
@@ -314,6 +332,8 @@ Event = (
     | FloodLimited
     | LoopSuspected
     | FastPathChanged
+    | JoinRequested
+    | MembersChanged
 )
 """Any event that the engine emits to its driver."""
 
@@ -325,5 +345,6 @@ MeshEvent = (
     | TroubleBegan
     | TroubleEnded
     | ChannelChanged
+    | MembersChanged
 )
 """Any event that `meshnet.Mesh.events` yields."""

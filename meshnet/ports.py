@@ -325,6 +325,20 @@ class StatePort(Protocol):
         ...
 
 
+@runtime_checkable
+class OwnedState(Protocol):
+    """An optional part of a `StatePort`, with which a locked peer stays locked after a restart."""
+
+    @property
+    def owner(self) -> bytes | None:
+        """The public key of the mesh's owner, or None if the peer has never enforced a roster."""
+        ...
+
+    def keep_owner(self, owner: bytes) -> None:
+        """Durably replace the owner. Raises StateError."""
+        ...
+
+
 MAX_JOURNAL_RECORD_BYTES = 2**24
 """The size limit of one record, 4096 pages. Larger data must be split across records."""
 

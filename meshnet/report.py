@@ -436,6 +436,75 @@ class ResetReport(TypedDict):
     devices: NotRequired[list[str]]
 
 
+class MemberReport(TypedDict):
+    """A member of a locked mesh, with the ``nickname`` that its admission has bound.
+
+    ``state`` is ``gone`` for a member without a peer record. ``admitted_by`` is the name of the
+    admitting admin, and ``invitation`` an invitation's ID; either may be empty.
+    """
+
+    name: str
+    nickname: str
+    role: Literal["admin", "member"]
+    state: Literal["self", "reachable", "unreachable", "gone"]
+    admitted_by: str
+    invitation: str
+
+
+class InvitationReport(TypedDict):
+    """An open invitation. ``expires_at`` (a Unix time) and ``uses`` are null if unlimited."""
+
+    id: str
+    issuer: str
+    expires_at: int | None
+    uses: int | None
+    used: int
+
+
+class MembersReport(TypedDict):
+    """The roster. ``owner`` is empty without one; ``locked`` is true if this host enforces it.
+
+    ``role`` is this host's: ``none`` if it has not been admitted. ``evicted`` counts hosts.
+    """
+
+    owner: str
+    locked: bool
+    role: Literal["admin", "member", "evicted", "none"]
+    members: list[MemberReport]
+    invitations: list[InvitationReport]
+    evicted: int
+
+
+class HostReport(TypedDict):
+    """A host that a membership command concerns. ``reason`` says what is wrong with it, if any."""
+
+    name: str
+    nickname: str
+    reason: str
+
+
+class LockReport(TypedDict):
+    """The result of `Mesh.lock`: the ``admitted`` peers, and those that have not confirmed it."""
+
+    owner: str
+    recovery_key: str
+    admitted: list[HostReport]
+    unconfirmed: list[HostReport]
+
+
+class EvictionReport(TypedDict):
+    """The result of `Mesh.evict`.
+
+    ``invitations`` are the IDs that it closed. ``kept`` are the members that stay, although an
+    evicted host or a closed invitation admitted them. ``unconfirmed`` may not have heard of it.
+    """
+
+    evicted: list[HostReport]
+    invitations: list[str]
+    kept: list[HostReport]
+    unconfirmed: list[HostReport]
+
+
 class Reloaded(TypedDict):
     """The result of a settings reload. ``unchanged`` lists changed options that need a restart.
 

@@ -95,6 +95,10 @@ class MeshConfig:
     - ``nat_traversal``: whether this peer punches holes through NATs, and helps others to do so.
     - ``multicast_snooping``: send IGMP and MLD queries to the frame port, and receive only the
       groups that it reports. By default, the port receives every group.
+    - ``owner``: the public half of a locked mesh's recovery key. Without a password, or once the
+      mesh is locked, only members can link. A state remembers the owner from then on.
+    - ``token``: the result of `Mesh.invite`, with which this peer joins a locked mesh. It includes
+      the owner, and is unused once this peer is a member.
     """
 
     nickname: str = ""
@@ -119,6 +123,8 @@ class MeshConfig:
     nat_traversal: bool = True
     multicast_snooping: bool = False
     force_tcp: bool = False
+    owner: str | None = None
+    token: str | None = field(default=None, repr=False)
 
     def __attrs_post_init__(self) -> None:
         self._check_types()
@@ -175,6 +181,7 @@ class MeshConfig:
             raise ConfigError(f"at most {MAX_PEERS} peer addresses can be configured")
         self.listen_address()
         self.subnets()
+        self.parse_owner()
         for peer in self.peers:
             parse_peer(peer)
         for address in self.advertise:
@@ -198,7 +205,8 @@ class MeshConfig:
         for name in ("nickname", "network"):
             self._check_type(name, "a string", str)
         self._check_type("listen", "a string such as ':6783'", str)
-        self._check_type("password", "a string or None", str, NoneType)
+        for name in ("password", "owner", "token"):
+            self._check_type(name, "a string or None", str, NoneType)
         self._check_type("psk", "bytes or None", bytes, NoneType)
         self._check_list_type("also_accept", "passwords (str) and psks (bytes)", str, bytes)
         for name in ("advertise", "peers", "trusted_subnets"):
@@ -239,8 +247,23 @@ class MeshConfig:
 
     @property
     def is_open(self) -> bool:
-        """True if no secret is configured, so that anyone who can reach this peer may join."""
-        return self.password is None and self.psk is None
+        """True without a secret or an owner, so that anyone who can reach this peer may join."""
+        return all(each is None for each in (self.password, self.psk, self.owner, self.token))
+
+    def parse_owner(self) -> bytes | None:
+        """Return the owner's public key from ``owner`` or ``token``, or None without either."""
+        if self.owner is None and self.token is None:
+            return None
+        from meshnet.wire.tokens import parse_owner, parse_token
+
+        try:
+            owner = parse_owner(self.owner) if self.owner is not None else None
+            token = parse_token(self.token) if self.token is not None else None
+        except ValueError as error:
+            raise ConfigError(f"invalid owner or token: {error}") from None
+        if token is not None and owner not in (None, token.owner):
+            raise ConfigError("the token belongs to a mesh with another owner; remove one of them")
+        return token.owner if token is not None else owner
 
     def subnets(self) -> tuple[Network, ...]:
         """Return the parsed trusted subnets, in which peers may exchange unencrypted frames."""
@@ -262,9 +285,16 @@ def check_config(config: object) -> MeshConfig:
     return config
 
 
-def merge_reload(old: MeshConfig, new: MeshConfig) -> tuple[MeshConfig, list[str]]:
-    """Return the configuration after a reload, and the changed settings that need a restart."""
+def merge_reload(
+    old: MeshConfig, new: MeshConfig, owner: bytes | None = None
+) -> tuple[MeshConfig, list[str]]:
+    """Return the configuration after a reload, and the changed settings that need a restart.
+
+    A running mesh can gain an ``owner``, but can neither change nor lose it.
+    """
     fixed = {name: getattr(old, name) for name in _FIXED_SETTINGS}
+    if owner is not None and new.parse_owner() not in (owner, old.parse_owner()):
+        fixed |= {"owner": old.owner, "token": old.token}
     ignored = [name for name, value in fixed.items() if getattr(new, name) != value]
     return evolve(new, **fixed), ignored
 

@@ -24,10 +24,12 @@ from meshnet.events import (
     FastPathChanged,
     FloodLimited,
     IdentityConflict,
+    JoinRequested,
     LinkEstablished,
     LinkLost,
     LinkRefused,
     LoopSuspected,
+    MembersChanged,
     MessageAnswered,
     MessageReceived,
     MtuDiffered,
@@ -117,8 +119,13 @@ class EventLog:
                 message = "fast path in use" if is_up else "fast path not in use"
                 why = {"reason": reason} if reason else {}
                 self._log_rate_limited(message, {"peer": peer.short, **why})
+            case MembersChanged(joined, left):
+                for message, peers in (("member admitted", joined), ("member evicted", left)):
+                    for peer in peers:
+                        self._log_rate_limited(message, {"peer": peer.short})
             case (
                 ProbeAnswered()
+                | JoinRequested()
                 | MessageReceived()
                 | MessageAnswered()
                 | ChannelChanged()

@@ -12,7 +12,14 @@ from meshnet.aio.stream import Stream
 from meshnet.core.engine.engine import Engine
 from meshnet.core.engine.peer_status import PeerStatusTracker
 from meshnet.core.topology.records import TOPOLOGY
-from meshnet.events import ChannelChanged, Event, MeshEvent, PeerRemoved, TroubleBegan
+from meshnet.events import (
+    ChannelChanged,
+    Event,
+    MembersChanged,
+    MeshEvent,
+    PeerRemoved,
+    TroubleBegan,
+)
 from meshnet.troubles import Trouble
 
 
@@ -44,7 +51,7 @@ class EventStreams:
             return
         if not self._streams:
             self._stop_tracking()
-        elif isinstance(event, ChannelChanged):
+        elif isinstance(event, ChannelChanged | MembersChanged):
             self.publish(event)
         elif isinstance(event, PeerRemoved):
             # Publish once per peer: its other channels are removed with or before its record.

@@ -18,7 +18,8 @@ from meshnet.aio.driver.driver import Driver
 from meshnet.aio.engine_config import PskCache, build_engine_config, compute_advertised
 from meshnet.aio.event_log import EventLog
 from meshnet.aio.event_streams import EventStreams
-from meshnet.aio.host_interface import NOT_STARTED, HostInterface
+from meshnet.aio.host_interface import NOT_STARTED
+from meshnet.aio.members.interface import MemberInterface
 from meshnet.aio.messaging import MessageRouter, Reader, check_peer_name
 from meshnet.aio.net.route_lookup import is_local_host, set_fwmark
 from meshnet.aio.net.sockets import listen
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
     import socket
 
     from meshnet.aio.channel import Channel
+    from meshnet.aio.members.service import Members
     from meshnet.aio.rpc import Answer, Handler
     from meshnet.aio.workers.pool import Process, StartWorker, WorkerPool
     from meshnet.core.discovery.target import TargetHistory
@@ -80,7 +82,7 @@ _log.addHandler(logging.NullHandler())
 _started_generations: WeakKeyDictionary[StatePort, int] = WeakKeyDictionary()
 
 
-class Mesh(HostInterface):
+class Mesh(MemberInterface):
     """One peer of the overlay: maintains links and sessions, and forwards the frames of ``port``.
 
     Use it as an async context manager, or call `start` and `stop`. Without ``state``, each start
@@ -178,6 +180,7 @@ class Mesh(HostInterface):
             self._engine = Engine(settings, os.urandom, clock.now(), is_local_host=is_local_host)
             self._router = MessageRouter(self._engine.unicast, self._drain)
             self._engine.load(records, clock.now())
+            await self._restore_owner(config, state)
             for peer in config.peers:
                 self._engine.connect(*parse_peer(peer), clock.now())
             unusable = connect_persisted(state, self._engine) if state is not None else []
@@ -187,6 +190,7 @@ class Mesh(HostInterface):
             await self._driver.start()
             self.troubles.start(self._engine, udp, self._port)
         except BaseException:
+            await self._stop_members()
             self._driver = self._engine = None
             listener.close()
             udp.close()
@@ -234,6 +238,7 @@ class Mesh(HostInterface):
             finally:
                 await driver.stop()
         finally:
+            await self._stop_members()
             if self._persisted is not None:
                 await self._persisted.stop()
 
@@ -258,12 +263,14 @@ class Mesh(HostInterface):
         """Apply a new configuration, and return the changed settings that need a restart.
 
         ``password``, ``psk``, ``also_accept``, ``advertise``, ``trusted_subnets`` and ``peers``
-        apply immediately. Omitted peers are dropped as by `forget`; other connections stay up.
+        apply immediately, as do a first ``owner`` and a ``token``. Omitted peers are dropped as
+        by `forget`; other connections stay up.
         """
         old = self.config
-        config, needs_restart = merge_reload(old, check_config(config))
+        config, needs_restart = merge_reload(old, check_config(config), self._owner_key)
         psks = await self.psk_cache.derive(config)
         engine = self._running_engine
+        await self._reload_owner(config)
         engine.set_psks(psks, clock.now())
         if config.trusted_subnets != old.trusted_subnets:
             engine.set_trusted_subnets(config.subnets(), clock.now())
@@ -525,7 +532,7 @@ class Mesh(HostInterface):
 
     def nicknames(self) -> dict[PeerName, str]:
         """Return the nickname, or else the short name, of every known peer, including this one."""
-        known = self._running_engine.views.nicknames() | {self.name: self.config.nickname}
+        known = self._running_engine.views.nicknames()
         return {peer: nickname or peer.short for peer, nickname in known.items()}
 
     def connected_peers(self) -> list[PeerName]:
@@ -633,6 +640,14 @@ class Mesh(HostInterface):
         if self._removal_hooks is not None:
             await self._removal_hooks.wait_idle()
 
+    async def _create_members(self, owner: bytes, config: MeshConfig) -> Members:
+        from meshnet.aio.members.service import Members
+
+        def release(peer: PeerName) -> Awaitable[None]:
+            return self._hooks.before_removal.run(peer)
+
+        return await Members.open(self, self._running_engine, owner, config, self._drain, release)
+
     @property
     def _hooks(self) -> RemovalHooks:
         engine = self._running_engine
@@ -720,6 +735,8 @@ class Mesh(HostInterface):
             self._waits.wake()
         elif isinstance(event, LinkLost) and self._engine is not None:
             self._waits.handle_link_lost(self._engine)
+        if self._members is not None:
+            self._members.receive(event)
         self._changed.set()
         self._counts.count(event)
         self.troubles.receive(event)

@@ -55,7 +55,7 @@ def build_report(
         "network": mesh.config.network,
         "version": __version__,
         "troubles": mesh.troubles.report(),
-        "open": mesh.config.is_open,
+        "open": mesh.config.is_open and engine.parts.gate is None,
         "secrets": sum(secret is not None for secret in mesh.config.secrets),
         "listen": mesh.address,
         "addresses": [str(endpoint) for endpoint in engine.own_state.endpoints],

@@ -25,6 +25,7 @@ from meshnet.store.identity import IDENTITY_FILE, load_seed
 from meshnet.store.journal import FileJournal
 from meshnet.store.journal_format import UnknownFormatError
 from meshnet.store.journal_names import check_journal_name
+from meshnet.store.owner import read_owner, write_owner
 from meshnet.store.pins import PINS_FILE, parse_pin_records
 from meshnet.store.target_notes import TARGET_NOTES_FILE, parse_target_notes
 
@@ -110,6 +111,7 @@ class FileState:
             is_new = not (directory / IDENTITY_FILE).exists()
             self.identity_seed = load_seed(directory, repair=repair)
             self.incarnation, self.generation = self._advance_generation(is_new=is_new)
+            self.owner = read_owner(directory)
             self.targets = self._load("targets.json", _parse_targets) or ()
             self.absent_s = self._load("absences.json", _parse_absences) or {}
             if repair:  # The readers of these files ignore a damaged one, and then overwrite it.
@@ -187,6 +189,11 @@ class FileState:
         """Persist how long each of these peers has been unreachable. Raises StateError."""
         self._write_json("absences.json", dict(absent_s))
         self.absent_s = dict(absent_s)
+
+    def keep_owner(self, owner: bytes) -> None:
+        """Persist the owner whose roster this peer enforces. Raises StateError."""
+        write_owner(self.directory, owner)
+        self.owner = owner
 
     def _write_json(self, name: str, value: object) -> None:
         path = self.directory / name

@@ -41,6 +41,8 @@ HEADER_BYTES = SIZE_BYTES + 1
 MAX_RECORD_BYTES = 65535 - noise.TAG_BYTES - 1
 TUNNEL = 1 << 0
 """The capability bit with which a dialler opens a tunnel instead of a link (section 3.8)."""
+ROSTER = 1 << 1
+"""The capability bit of a peer that has an owner, and so exchanges rosters (section 8.3)."""
 
 # Limits buffering for unauthenticated sources. Message 2, the longest, is 32 + 48 + 48 + 16 bytes.
 MAX_HANDSHAKE_FRAME_BYTES = 1024
@@ -120,6 +122,9 @@ class LinkProtocol:
     def __init__(self, config: LinkConfig, *, dialler: bool, rng: Rng, serial: int = 0) -> None:
         self.state = LinkState.HELLO
         self.serial = serial
+        self.capabilities = config.capabilities
+        self.matched_psk = b""
+        """The PSK with which the handshake has completed."""
         self._config = config
         self._psks = config.psks
         self._dialler = dialler
@@ -335,6 +340,7 @@ class LinkProtocol:
             self._send_handshake(handshake, self._build_payload())
         if not handshake.finished:
             return
+        self.matched_psk = handshake.psk or b""
         split = handshake.split()
         self._send = noise.CipherState(split.send_key)
         self._receive = noise.CipherState(split.receive_key)

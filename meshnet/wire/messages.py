@@ -31,6 +31,8 @@ class MessageType(enum.IntEnum):
     """A request to remove a fragment, naming the peer that issued it (section 6.7)."""
     DATAGRAMS = 12
     """Relayed DATA datagrams. Only a tunnel carries this message (section 3.8)."""
+    ROSTER = 13
+    """A step of a locked mesh's roster exchange (section 8.3)."""
 
 
 GOSSIP_MESSAGES = frozenset(

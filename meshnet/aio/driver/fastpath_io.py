@@ -70,6 +70,7 @@ class FastPathIO:
             now=clock.now(),
         )
         self._paths.adopt(held, clock.now())
+        self._paths.close_forbidden(engine.parts.permits, clock.now())
         self._totals = Totals()
         self._counters: dict[str, int] = {}
         self._failure = ""

@@ -130,6 +130,10 @@ class TreeBroadcaster:
         """The store of each sender's broadcast encryption keys. Callers must not modify it."""
         return self._keys
 
+    def forget_source(self, source: PeerName) -> None:
+        """Stop accepting the broadcasts of a peer whose record is gone."""
+        self._keys.forget_source(source)
+
     def get_next_hops(
         self, source: PeerName, previous_hop: PeerName | None, now: float
     ) -> list[PeerName]:

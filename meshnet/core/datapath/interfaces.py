@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from meshnet.errors import DropReason
@@ -43,6 +43,9 @@ class KernelPaths(PartHandler, Protocol):
 
     def schedule_check(self, now: float) -> None:
         """Schedule a fast-path check, as a change of trusted subnets may require encryption."""
+
+    def close_forbidden(self, permits: Callable[[PeerName], bool], now: float) -> None:
+        """Close the tunnels of the peers that a locked mesh no longer permits."""
 
     def next_deadline(self) -> float: ...
 

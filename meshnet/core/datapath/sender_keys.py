@@ -73,6 +73,9 @@ class SenderKeys:
             del self._keys[next(iter(self._keys))]
         self._keys[source] = keys
 
+    def forget_source(self, source: PeerName) -> None:
+        self._keys.pop(source, None)
+
     def expire(self, now: float) -> None:
         for source, keys in list(self._keys.items()):
             fresh = {key_id: key for key_id, key in keys.items() if now < key.expires_at}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.broadcast import TreeBroadcaster
@@ -37,9 +38,12 @@ from meshnet.core.switch.switch import Switch
 from meshnet.core.topology.cost import LinkCosts
 from meshnet.crdt.dots import Origin
 from meshnet.events import Event
-from meshnet.ids import ChannelId
+from meshnet.ids import ChannelId, PeerName
 from meshnet.ports import Rng
 from meshnet.wire.handshake import BUNDLES, HOP_HEADERS, NAT_TRAVERSAL
+
+if TYPE_CHECKING:
+    from meshnet.core.roster.gate import RosterGate
 
 # Each incarnation reserves as many handshake counters as fragment sequence numbers, and 2^24
 # incarnations fit in 64 bits. The counters therefore always increase, although the state on disk is
@@ -65,6 +69,8 @@ class Components:
         self.config = config
         self.name = config.identity.name
         self.counters = Counters()
+        self.gate: RosterGate | None = None
+        """The roster's gate, if the mesh has an owner."""
         self._network_id = config.network_id
         local_health = LocalHealth()
         self.targets = Targets(self.name, rng)
@@ -113,6 +119,7 @@ class Components:
             is_alive=lambda peer: self.membership.is_alive(peer),
             ephemeral_channels=BUILTIN_CHANNELS,
             estimate_response_s=local_health.estimate_response_s,
+            may_write=self._may_write,
         )
         self.macs = MacTable(self.name, mac_owners, self.data_path.forwarder, self.gossip)
         # Each start has its own dot origin, so a cloned or restored disk never reuses a dot.
@@ -150,7 +157,9 @@ class Components:
         )
         self.pruner = LinkPruner(self.name, self.links, self.neighbours, self.records)
         leases = Leases(config.peer_lease_s, config.absent_s, rng)
-        self.membership = Membership(self.name, self.records, self.linked, self.gossip, leases)
+        self.membership = Membership(
+            self.name, self.records, self.linked, self.gossip, leases, self.permits
+        )
         self.router = Router(
             self.name,
             self.records,
@@ -197,3 +206,16 @@ class Components:
         self.is_loading = False
         """True while state changes are being replayed from the journal."""
         self.is_stopping = False
+
+    def use_psks(self, psks: tuple[bytes, ...], now: float) -> None:
+        """Offer the first PSK and accept all, and redial the peers that have rejected this one."""
+        self.targets.retry_rejected(now)
+        self.links.use_psks(psks)
+        self.sessions.use_psks(psks)
+
+    def permits(self, peer: PeerName) -> bool:
+        """Return True unless the mesh is locked, and ``peer`` is not a member."""
+        return self.gate is None or self.gate.permits(peer)
+
+    def _may_write(self, _channel: ChannelId, writer: PeerName) -> bool:
+        return self.permits(writer)

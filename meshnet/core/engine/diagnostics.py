@@ -63,7 +63,11 @@ _SHOW_AGE_AFTER_S = 60.0
 _REJECTION_ADVICE: dict[CloseCode | None, str] = {
     CloseCode.OTHER_NETWORK: "Set the same --network on both hosts.",
     CloseCode.OTHER_VERSION: "Upgrade meshnet on the host with the older version.",
-    CloseCode.WRONG_PASSWORD: "Use the same password or key file on both hosts.",
+    CloseCode.WRONG_PASSWORD: (
+        "Use the same password or key file on both hosts. To join a locked mesh, use a token from "
+        "`meshnet invite` instead."
+    ),
+    CloseCode.NOT_A_MEMBER: "Run `meshnet members` on an admin, and invite the missing host.",
     CloseCode.TOO_MANY_LINKS: "Raise --conn-limit on the remote host.",
 }
 _DEFAULT_REJECTION_ADVICE = "Compare the password, network name and version on both hosts."

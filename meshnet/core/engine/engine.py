@@ -42,7 +42,10 @@ from meshnet.wire.datagram import DatagramType
 
 if TYPE_CHECKING:
     from meshnet.core.engine.reports import Reporter
+    from meshnet.core.engine.roster_handler import RosterHandler
+    from meshnet.core.roster.rules import Roster
     from meshnet.core.switch.arp_proxy import Neighbours
+    from meshnet.wire.roster_messages import Join
 
 # Other peers' changes are persisted this often, so they survive a power loss of the whole mesh.
 PERSIST_INTERVAL_S = 30.0
@@ -91,6 +94,8 @@ class Engine:
         self._timers.set(_Task.SWEEP, now + SWEEP_INTERVAL_S)
         self._timers.set(_Task.PERSIST, now + PERSIST_INTERVAL_S)
         self._now = now
+        self._psks = config.psks
+        self._roster_handler: RosterHandler | None = None
 
     # Inputs: users.
 
@@ -129,9 +134,22 @@ class Engine:
         Existing links and sessions continue, but can rekey only with a PSK that is accepted at that
         time. Peers that rejected us are redialled.
         """
-        self.parts.targets.retry_rejected(now)
-        self.links.use_psks(psks)
-        self._sessions.use_psks(psks)
+        self._psks = psks
+        if self._roster_handler is None:
+            self.parts.use_psks(psks, now)
+        else:
+            self._roster_handler.set_psks(psks, now)
+
+    def use_roster(self, roster: Roster, now: float, join: Join | None = None) -> None:
+        """Give the mesh an owner. Call this at most once, and at a start directly after `load`.
+
+        ``roster`` holds the persisted records, and ``join`` is this host's request for admission.
+        The roster is enforced once it has a lock record, or at once if there is no password.
+        """
+        from meshnet.core.engine.roster_handler import RosterHandler
+
+        self._roster_handler = RosterHandler(self.parts, roster, join)
+        self._roster_handler.set_psks(self._psks, now)
 
     def set_trusted_subnets(self, subnets: Iterable[Network], now: float) -> None:
         """Allow unencrypted frames with consenting peers in ``subnets``; encrypt all others."""
@@ -263,6 +281,8 @@ class Engine:
     def link_writable(self, link_id: LinkId, writable: bool, now: float) -> None:
         """Report whether a link can accept more bytes without buffering them (backpressure)."""
         self._now = now
+        if self.parts.gate is not None:
+            self.parts.gate.set_writable(link_id, writable, now)
         if (peer := self.links.get_peer(link_id)) is not None:
             self.gossip.set_writable(peer, writable)
         else:
@@ -358,6 +378,8 @@ class Engine:
         if self.parts.liveness.was_suspended(now):
             self.path_changed(now)
         self.links.handle_timer(now)
+        if self.parts.gate is not None:
+            self.parts.gate.handle_timer(now)
         routes_due = self._route_updates.poll(now)
         for task in self._timers.pop_due(now):
             if task is _Task.SWEEP:
@@ -431,6 +453,8 @@ class Engine:
         """Return the next event, or None if there is none."""
         if self.parts.events:
             return self.parts.events.popleft()
+        if self.parts.gate is not None and self.parts.gate.events:
+            return self.parts.gate.events.popleft()
         sources = (self.links, self._sessions, self.data_path, self.unicast, self.parts.macs)
         for part in (self.own_state, *sources):
             if (event := part.next_event()) is not None:
@@ -443,7 +467,9 @@ class Engine:
 
     def next_deadline(self) -> float | None:
         """Return when the engine's next timer is due, or None if no timer is pending."""
+        gate = self.parts.gate
         return earliest(
+            self._now if gate is not None and gate.has_more_to_send else None,
             self._timers.next_deadline(),
             self._route_updates.due_at,
             self.own_state.next_deadline(),

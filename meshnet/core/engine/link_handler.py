@@ -85,6 +85,8 @@ class LinkHandler:
 
     def link_keepalive_due(self, peer: PeerName, now: float) -> None:
         components = self._components
+        if components.gate is not None:
+            components.gate.send_digest(components.linked[peer])
         components.gossip.send_digest(peer)
         if components.liveness.link_keepalive_due(peer, now):
             components.local_state.costs_changed(now)

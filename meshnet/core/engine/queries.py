@@ -73,8 +73,17 @@ class Queries:
         return {remote.host for remote in remotes if isinstance(remote, Endpoint)}
 
     def nicknames(self) -> dict[PeerName, str]:
-        """Return the nickname of every peer whose gossiped peer record is known."""
-        return {peer: record.nickname for peer, record in self._components.records.items()}
+        """Return the nickname of this peer, and of every peer whose peer record is known.
+
+        In a locked mesh, that is the admitted nickname, or "" if several members have it.
+        """
+        components = self._components
+        announced = {peer: record.nickname for peer, record in components.records.items()}
+        announced[components.name] = components.config.nickname
+        if components.gate is None or not components.gate.is_enforcing:
+            return announced
+        unique = components.gate.roster.unique_nicknames
+        return {peer: unique.get(peer, "") for peer in announced}
 
     def get_capabilities(self) -> dict[PeerName, int]:
         """Return the capability bits that each known peer has set, without the engine's own."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import attrs
 
@@ -368,6 +368,13 @@ class FastPaths:
             self._release(peer)
         for peer in list(self._paths):
             self._remove(peer, now, "this node is stopping")
+
+    def close_forbidden(self, permits: Callable[[PeerName], bool], now: float) -> None:
+        """Close the tunnels, even held ones, of the peers that a locked mesh no longer permits."""
+        for peer in [peer for peer in self._holds if not permits(peer)]:
+            self._release(peer)
+        for peer in [peer for peer in self._paths if not permits(peer)]:
+            self._remove(peer, now, "the peer is not a member")
 
     def _request_holds(self, until: float, now: float) -> None:
         """Send the hold request to each peer that has a session and has not acknowledged it."""

@@ -28,6 +28,10 @@ class Link:
     outbound: bool
     target_id: int | None
     authenticated: LinkAuthenticated | None = None
+    pending: LinkAuthenticated | None = None
+    """The peer's identity while a `LinkGate` holds the link back; it is then half-open."""
+    is_vouched_for: bool = False
+    """True if that peer is a member or has a valid token, and so gets more time."""
     opened_at: float = 0.0
     last_received_at: float = 0.0
     ping: tuple[bytes, float] | None = None

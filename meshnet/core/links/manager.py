@@ -27,6 +27,7 @@ from meshnet.ports import Rng
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.link import (
     KEYS_EXPIRED,
+    ROSTER,
     TUNNEL,
     LinkAuthenticated,
     LinkClosed,
@@ -68,6 +69,7 @@ _PERSISTENT_CODES = {
     CloseCode.WRONG_PASSWORD,
     CloseCode.BAD_IDENTITY,
     CloseCode.SAME_IDENTITY,
+    CloseCode.NOT_A_MEMBER,
 }
 
 
@@ -132,6 +134,19 @@ class LinkOwner(Protocol):
         """Handle a link message other than ping or pong. Raising MalformedError closes the link."""
 
 
+class LinkGate(Protocol):
+    """The authority that decides which authenticated peers may link, in a locked mesh."""
+
+    def link_authenticated(self, link: Link, now: float) -> None:
+        """Handle a pending link; call `LinkManager.establish` for it, now or later, or close it."""
+
+    def link_closed(self, link: Link) -> None:
+        """Handle the end of any link."""
+
+    def receive(self, link: Link, message: bytes, now: float) -> None:
+        """Handle a ROSTER message. Raising MalformedError closes the link."""
+
+
 class _Task(TimerKey):
     HANDSHAKE_TIMEOUT = 1
     CHECK = 2
@@ -160,6 +175,7 @@ class LinkManager:
         self._limit = limit
         self._rng = rng
         self._admission = LinkAdmission()
+        self._gate: LinkGate | None = None
         self._links: dict[LinkId, Link] = {}
         self._by_peer: dict[PeerName, Link] = {}
         # Links that may have bytes to send. Every input drains these, so avoid scanning all.
@@ -188,6 +204,11 @@ class LinkManager:
         self._config = self._config.replaced(psks=psks)
         for link in self._links.values():
             link.protocol.use_psks(psks)
+
+    def use_gate(self, gate: LinkGate) -> None:
+        """Keep each later link pending until ``gate`` establishes it."""
+        self._gate = gate
+        self._config = self._config.replaced(capabilities=self._config.capabilities | ROSTER)
 
     def opened(self, link_id: LinkId, remote: Endpoint, target_id: int | None, now: float) -> None:
         """Register a TCP connection, dialled for ``target_id`` or inbound if that is None."""
@@ -298,7 +319,12 @@ class LinkManager:
     def _receive_record(self, link: Link, plaintext: bytes, now: float) -> None:
         try:
             kind, body = parse_message(plaintext)
-            if kind is MessageType.PING:
+            if kind is MessageType.ROSTER:
+                if self._gate is not None and not link.is_tunnel:
+                    self._gate.receive(link, body, now)
+            elif link.pending is not None:
+                raise MalformedError("a pending link carries only roster messages")
+            elif kind is MessageType.PING:
                 self.send_on(link, MessageType.PONG, body)
             elif kind is MessageType.PONG:
                 self._receive_pong(link, body, now)
@@ -315,11 +341,21 @@ class LinkManager:
             self.owner.link_ponged(link.peer, rtt_s, now)
 
     def _authenticated(self, link: Link, identity: LinkAuthenticated, now: float) -> None:
-        link.authenticated = identity
+        link.pending = identity
         round_trips = 3 if link.outbound else 2  # The dialler also awaits the first record.
         link.handshake_rtt_s = min((now - link.opened_at) / round_trips, MAX_HANDSHAKE_RTT_S)
-        self._timers.cancel((_Task.HANDSHAKE_TIMEOUT, link.id))
         link.is_tunnel |= not link.outbound and bool(identity.capabilities & TUNNEL)
+        if self._gate is None or link.is_tunnel:
+            self.establish(link, now)
+        else:
+            self._gate.link_authenticated(link, now)
+
+    def establish(self, link: Link, now: float) -> None:
+        """Start using a pending link, unless it is a duplicate or exceeds the link limit."""
+        identity = link.pending
+        assert identity is not None, "the link has completed its Noise handshake"
+        link.authenticated, link.pending = identity, None
+        self._timers.cancel((_Task.HANDSHAKE_TIMEOUT, link.id))
         if link.is_tunnel:
             self._schedule_check(link, floor_to_second(now + LINK_KEEPALIVE_S))
             self.owner.tunnel_up(link, now)
@@ -375,7 +411,7 @@ class LinkManager:
             target = self._targets.get(link.target_id) if link.target_id is not None else None
             is_slow = target is not None and target.close_code is code
             can_wait = now + HANDSHAKE_TIMEOUT_S <= link.opened_at + LINK_TIMEOUT_S
-            if can_wait and (is_progressing or is_overloaded or is_slow):
+            if can_wait and (is_progressing or is_overloaded or is_slow or link.is_vouched_for):
                 self._timers.set((task, link.id), now + HANDSHAKE_TIMEOUT_S)
             else:
                 self.close(link, code, "handshake timed out", now)
@@ -458,6 +494,8 @@ class LinkManager:
             self._timers.cancel((task, link.id))
         self._ended.append(LinkOutput(link.id, link.protocol.data_to_send(), close=True))
         peer = link.peer
+        if self._gate is not None:
+            self._gate.link_closed(link)
         if link.is_tunnel:
             self.owner.tunnel_down(link, reason, now)
         elif peer is not None and self._by_peer.get(peer) is link:

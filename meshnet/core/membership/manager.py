@@ -8,7 +8,7 @@ could remove each new record as it appears.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from meshnet.core.gossip.state.removals import PERMANENT_CHANNELS
 from meshnet.core.gossip.sync.exchange import Gossip
@@ -28,6 +28,7 @@ class Membership:
     """Decides which peers are alive, and removes those that are not.
 
     ``records`` and ``linked`` are live views of the peer records and of our own links.
+    ``permits`` returns False for a peer that a locked mesh excludes.
     """
 
     def __init__(
@@ -37,6 +38,7 @@ class Membership:
         linked: Collection[PeerName],
         gossip: Gossip,
         leases: Leases,
+        permits: Callable[[PeerName], bool],
     ) -> None:
         self.leases = leases
         self.on_lease_expired: Signal[[PeerName], None] = Signal()
@@ -48,6 +50,7 @@ class Membership:
         self._records = records
         self._linked = linked
         self._gossip = gossip
+        self._permits = permits
         # Computed lazily: links change often, and removals are rare.
         self._present: frozenset[PeerName] | None = None
 
@@ -60,7 +63,7 @@ class Membership:
         if self._present is None:
             announced = {name: record.links for name, record in self._records.items()}
             self._present = find_present_peers(self._our_name, self._linked, announced)
-        return peer in self._present
+        return peer in self._present and (peer == self._our_name or self._permits(peer))
 
     def update_reachable(self, reachable: Collection[PeerName], now: float) -> None:
         """Update membership leases and pending peer removals from the peers that have a route."""

@@ -20,6 +20,7 @@ class MemoryState:
         self.generation = 1
         self.targets: tuple[str, ...] = ()
         self.absent_s: dict[str, float] = {}
+        self.owner: bytes | None = None
         self.journal = MemoryJournal()
         self._feature_journals: dict[str, MemoryJournal] = {}
         self._closed = False
@@ -49,6 +50,9 @@ class MemoryState:
 
     def keep_absent_s(self, absent_s: Mapping[str, float]) -> None:
         self.absent_s = dict(absent_s)
+
+    def keep_owner(self, owner: bytes) -> None:
+        self.owner = owner
 
     def close(self) -> None:
         self._closed = True

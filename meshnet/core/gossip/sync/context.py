@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from meshnet.core.gossip.state.events import GossipEvent, Ignored
 from meshnet.core.gossip.state.fragments import Head
@@ -18,8 +18,16 @@ from meshnet.ids import ChannelId, PeerName
 class SyncContext:
     """The replica, neighbours, fetches and event queue shared by the gossip components."""
 
-    def __init__(self, network_id: bytes, ephemeral_channels: Collection[ChannelId]) -> None:
+    def __init__(
+        self,
+        network_id: bytes,
+        ephemeral_channels: Collection[ChannelId],
+        may_write: Callable[[ChannelId, PeerName], bool],
+    ) -> None:
         self.network_id = network_id
+        self.may_write = may_write
+        self.has_refused = False
+        """True if a head was ignored for its writer, which a later roster may permit."""
         self.replica = Replica(system_channels=ephemeral_channels)
         self.removals = Removals()
         self.superseded = SupersededFragments()

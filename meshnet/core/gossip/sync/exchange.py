@@ -35,7 +35,7 @@ from meshnet.core.gossip.state.codec import (
 from meshnet.core.gossip.state.events import GossipEvent
 from meshnet.core.gossip.state.fragments import Fragment
 from meshnet.core.gossip.state.merkle import MerkleTree
-from meshnet.core.gossip.state.removals import parse_removal
+from meshnet.core.gossip.state.removals import PERMANENT_CHANNELS, parse_removal
 from meshnet.core.gossip.state.signer import HeadSigner
 from meshnet.core.gossip.sync.applier import Applier
 from meshnet.core.gossip.sync.confirmations import Confirmations
@@ -72,6 +72,7 @@ class Gossip:
     directly. ``is_alive(peer)`` is true if the mesh sees the peer, whose fragments others then
     cannot remove. In ``ephemeral_channels`` the local fragment is rebuilt at every start.
     ``estimate_response_s(now)`` is the time that a round trip takes because of local load.
+    Heads and removals count only if ``may_write(channel, signer)`` is true.
     """
 
     def __init__(
@@ -85,8 +86,9 @@ class Gossip:
         is_alive: Callable[[PeerName], bool],
         ephemeral_channels: Collection[ChannelId] = (),
         estimate_response_s: Callable[[float], float] = lambda _now: 0.0,
+        may_write: Callable[[ChannelId, PeerName], bool] = lambda _channel, _writer: True,
     ) -> None:
-        context = self._context = SyncContext(network_id, ephemeral_channels)
+        context = self._context = SyncContext(network_id, ephemeral_channels, may_write)
         self.replica = context.replica
         self.removals = context.removals
         self._neighbours = context.neighbours
@@ -174,6 +176,25 @@ class Gossip:
         """Fetch removed state fragments again if the peers that wrote them turn out to be alive."""
         if self._remover.revive():
             self._may_have_output = True
+
+    def drop_forbidden(self) -> None:
+        """Delete and stop fetching the other peers' fragments that ``may_write`` now forbids.
+
+        Those in permanent channels stay, frozen. Peer records go last, as for any removed peer.
+        """
+        context, us = self._context, self._signer.writer
+        for key in [key for key in context.fetches if not context.may_write(*key)]:
+            context.fetches.discard(key)
+        forbidden = [key for key, _ in self.replica if not context.may_write(*key)]
+        for key in sorted(forbidden, key=lambda key: key[0] in self._signer.ephemeral_channels):
+            if key[1] != us and key[0] not in PERMANENT_CHANNELS:
+                self._remover.discard(key, us)
+
+    def fetch_permitted(self) -> None:
+        """Walk the neighbours' indexes, if ``may_write`` has refused a head since the last call."""
+        if self._context.has_refused:
+            self._context.has_refused, self._may_have_output = False, True
+            self._context.sync_with_others(None)
 
     # Neighbours.
 

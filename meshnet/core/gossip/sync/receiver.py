@@ -104,6 +104,9 @@ class Receiver:
         if stored is not None and stored.head.raw == head.raw:
             neighbour.mark_known(key, stored)
             return
+        if not self._context.may_write(channel, head.writer):
+            self._context.has_refused = True
+            return
         if self._remover.is_removed(channel, head):
             neighbour.removals_due[key] = None
             neighbour.compared.clear()  # Resend the removal if the neighbour rejects it for now.

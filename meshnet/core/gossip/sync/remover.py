@@ -12,6 +12,7 @@ from meshnet.core.gossip.state.removals import (
     Removal,
     verify_removal,
 )
+from meshnet.core.gossip.state.replica import FragmentId
 from meshnet.core.gossip.state.signer import HeadSigner
 from meshnet.core.gossip.sync.context import SyncContext
 from meshnet.core.gossip.sync.neighbour import Neighbour, pop_first
@@ -37,6 +38,16 @@ class Remover:
         if fragment is not None and channel not in PERMANENT_CHANNELS:
             self._apply(self._signer.sign_removal(channel, fragment.head), None, now)
 
+    def discard(self, key: FragmentId, by: PeerName) -> None:
+        """Delete a fragment from this replica alone, because each peer decides so for itself."""
+        context, stored = self._context, self._replica.get(*key)
+        context.superseded.discard(key)
+        self._replica.remove(*key)
+        for neighbour in context.neighbours.values():
+            neighbour.forget(key)
+        if stored is not None:
+            context.events.append(Removed(*key, by, stored.tree))
+
     def revive(self) -> bool:
         """Void the removals of live peers' replicated state and resync; return True if any."""
         void = [removal.key for removal in self._removals if not self._is_valid(removal)]
@@ -61,6 +72,8 @@ class Remover:
         channel, head, key = removal.channel, removal.head, removal.key
         if channel in PERMANENT_CHANNELS:
             return  # Release 0.1 issues such removals in good faith, so they are not counted.
+        if not self._context.may_write(channel, removal.by):
+            return
         stored, active = self._replica.get(*key), self._context.fetches.get(key)
         if stored is None and active is None:
             return  # Peers that have the fragment receive the removal from others.
@@ -99,16 +112,12 @@ class Remover:
     def _apply(self, removal: Removal, source: Neighbour | None, now: float) -> None:
         context, key = self._context, removal.key
         self._removals.add(removal, now)
-        context.superseded.discard(key)
-        active, stored = context.fetches.get(key), self._replica.get(*key)
+        active = context.fetches.get(key)
         if active is not None and removal.covers(active.fetch.head):
             context.fetches.discard(key)
-        self._replica.remove(*key)
+        self.discard(key, removal.by)
         for neighbour in context.neighbours.values():
-            neighbour.forget(key)
             if neighbour is not source:
                 neighbour.removals_due[key] = None
                 if len(neighbour.removals_due) > MAX_REMOVALS:
                     pop_first(neighbour.removals_due)  # The store has evicted that removal too.
-        if stored is not None:
-            context.events.append(Removed(*key, removal.by, stored.tree))

@@ -1,0 +1,297 @@
+"""Runs a roster: persists its records, and serves the RPCs that redeem tokens and confirm records.
+
+wire.md section 8.5 specifies the RPCs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import enum
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, NoReturn, Protocol, Self
+
+from meshnet.aio import clock
+from meshnet.aio.config import MeshConfig
+from meshnet.aio.members.persistence import RosterJournal
+from meshnet.aio.persistence.journal import RETRY_S
+from meshnet.aio.state_waits import poll_until
+from meshnet.aio.troubles import Troubles
+from meshnet.core.engine.engine import Engine
+from meshnet.core.roster.decisions import list_redeemers, redeem
+from meshnet.core.roster.rules import Roster
+from meshnet.core.roster.troubles import find_roster_troubles
+from meshnet.errors import AuthenticationError, DeliveryError, MeshError, StateError
+from meshnet.events import Event, JoinRequested, MembersChanged
+from meshnet.ids import PEER_NAME_BYTES, TRANSIENT, PeerName
+from meshnet.ports import StatePort
+from meshnet.troubles import Trouble
+from meshnet.wire.crypto import HASH_BYTES
+from meshnet.wire.cursor import Cursor, MalformedError
+from meshnet.wire.roster import Admission, Eviction, Record, sign_record
+from meshnet.wire.roster_messages import (
+    Join,
+    JoinRefusal,
+    parse_join,
+    parse_refusal,
+    sign_join,
+    verify_join,
+)
+from meshnet.wire.tokens import parse_token
+
+if TYPE_CHECKING:
+    from meshnet.aio.rpc import Answer, Handler, Question
+
+TOPIC = "meshnet.roster"
+# Long enough for a session on demand and a disk sync, and short enough for an operator.
+RPC_TIMEOUT_S = 4.0
+# The joins that a member forwards at a time. Further hosts retry.
+MAX_FORWARDED_JOINS = 64
+# A larger record exceeds an RPC request, and arrives by flooding alone.
+_MAX_CARRIED_BYTES = 60 * 1024
+_MAX_CONCURRENT_CALLS = 64
+
+_log = logging.getLogger("meshnet")
+
+
+class _Call(enum.IntEnum):
+    REDEEM = 1
+    CONFIRM = 2
+
+
+class MeshPort(Protocol):
+    """The part of `Mesh` that `Members` uses."""
+
+    troubles: Troubles
+
+    @property
+    def state(self) -> StatePort | None: ...
+    def ask(
+        self, peer: PeerName, topic: str, question: bytes = b"", *, timeout_s: float = 10.0
+    ) -> Answer: ...
+    def answer(self, topic: str, handler: Handler) -> AbstractAsyncContextManager[None]: ...
+
+
+class Members:
+    """The driver of an engine's roster gate. Create it with `open`, and end it with `stop`.
+
+    ``release`` runs the hooks that precede a peer's removal.
+    """
+
+    def __init__(
+        self,
+        mesh: MeshPort,
+        engine: Engine,
+        journal: RosterJournal,
+        drain: Callable[[], None],
+        release: Callable[[PeerName], Awaitable[None]],
+    ) -> None:
+        assert engine.parts.gate is not None, "`open` has passed the roster to the engine"
+        self.gate = engine.parts.gate
+        self.engine = engine
+        self.release = release
+        self.signing = asyncio.Lock()
+        """Held from a decision until its record is merged, so that no decision misses another."""
+        self._mesh = mesh
+        self._journal = journal
+        self._drain = drain
+        self._stack = contextlib.AsyncExitStack()
+        self._joins: set[asyncio.Task[None]] = set()
+        self._has_news = asyncio.Event()
+        self._has_news.set()
+        self._saver = asyncio.create_task(self._save_continuously())
+
+    @classmethod
+    async def open(
+        cls,
+        mesh: MeshPort,
+        engine: Engine,
+        owner: bytes,
+        config: MeshConfig,
+        drain: Callable[[], None],
+        release: Callable[[PeerName], Awaitable[None]],
+    ) -> Self:
+        """Load the roster of ``owner``, and pass it to the engine. Raises StateError."""
+        roster = Roster(owner, engine.name)
+        journal = await RosterJournal(mesh.state, roster).load()
+        engine.use_roster(roster, clock.now(), _build_join(engine, config))
+        members = cls(mesh, engine, journal, drain, release)
+        await members._stack.enter_async_context(mesh.answer(TOPIC, members._serve))
+        mesh.troubles.follow("mesh.roster", members._find_troubles)
+        return members
+
+    async def stop(self) -> None:
+        """Stop serving, and persist the remaining records."""
+        await self._stack.aclose()
+        for task in (tasks := [self._saver, *self._joins]):
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        with contextlib.suppress(StateError):
+            await self.save()
+
+    def use_token(self, config: MeshConfig) -> None:
+        """Join with the token of a reloaded configuration, if this host is not a member."""
+        if (join := _build_join(self.engine, config)) != self.gate.join:
+            self.gate.join, self.gate.join_refusal = join, None
+        self._has_news.set()  # Without its password, the host starts to enforce the roster.
+
+    def receive(self, event: Event) -> None:
+        """Handle an event of the engine."""
+        if isinstance(event, MembersChanged):
+            self._has_news.set()
+        elif isinstance(event, JoinRequested):
+            task = asyncio.create_task(self._forward_join(event))
+            self._joins.add(task)
+            task.add_done_callback(self._joins.discard)
+
+    def _find_troubles(self) -> list[Trouble]:
+        troubles = list(find_roster_troubles(self.gate, self.engine.config.nickname))
+        if error := self._journal.error:
+            text = f"recent changes to the roster will be lost on restart: {error}"
+            advice = "Free space on the disk of --state-dir, or replace it."
+            troubles.append(Trouble("disk", text, "", advice))
+        return troubles
+
+    # Persistence.
+
+    async def publish(self, records: Sequence[Record]) -> None:
+        """Persist records that this host has signed, and then flood them. Raises StateError."""
+        await self._journal.write(records, keeps_owner=True)
+        self.gate.add_records(records, clock.now())
+        written = {record.id for record in records}
+        self.gate.unsaved = [record for record in self.gate.unsaved if record.id not in written]
+        self._drain()
+
+    async def save(self) -> None:
+        """Persist all received records. Raises StateError."""
+        records, self.gate.unsaved = self.gate.unsaved, []
+        try:
+            await self._journal.write(records, keeps_owner=self.gate.is_enforcing)
+        except asyncio.CancelledError:
+            self.gate.unsaved += records
+            raise
+
+    async def _save_continuously(self) -> NoReturn:
+        while True:
+            await self._has_news.wait()
+            self._has_news.clear()
+            reported = self._journal.error
+            try:
+                await self.save()
+            except StateError as error:
+                if str(error) != reported:
+                    _log.error("journal refused", extra={"reason": str(error)})
+                self._has_news.set()
+                await asyncio.sleep(RETRY_S)
+
+    # Clients.
+
+    async def confirm(
+        self, peers: Iterable[PeerName], record: Record | None = None
+    ) -> dict[PeerName, str]:
+        """Ask peers to confirm that they have this owner, and have persisted ``record``, if any.
+
+        Returns the reason for each peer that has not confirmed.
+        """
+        request, slots = bytes((_Call.CONFIRM,)), asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
+        if record is not None:
+            # A lock must not overtake the admissions that are flooded ahead of it.
+            is_carried = isinstance(record.body, Eviction) and len(record.raw) <= _MAX_CARRIED_BYTES
+            request += record.id + (record.raw if is_carried else b"")
+        reachable = set(self.engine.views.reachable_peers())
+
+        async def ask(peer: PeerName) -> tuple[PeerName, str]:
+            if peer not in reachable:
+                return peer, "it is unreachable"
+            try:
+                async with slots:
+                    owner = await self._mesh.ask(peer, TOPIC, request, timeout_s=RPC_TIMEOUT_S)
+            except DeliveryError as error:
+                return peer, "it has no owner" if error.code == error.NO_HANDLER else str(error)
+            return peer, "" if owner == self.gate.roster.owner else "it has another owner"
+
+        results = await asyncio.gather(*map(ask, peers))
+        return {peer: reason for peer, reason in results if reason}
+
+    async def _forward_join(self, event: JoinRequested) -> None:
+        """Have an admin redeem the token of a pending link's host, and pass the result on."""
+        roster, join = self.gate.roster, parse_join(event.request, event.host)
+        reachable: Collection[PeerName] = {roster.our_name, *self.engine.views.reachable_peers()}
+        admins = list_redeemers(roster, join.invitation)
+        refusal = JoinRefusal.NO_ADMIN
+        for admin in filter(reachable.__contains__, admins):
+            if len(self._joins) > MAX_FORWARDED_JOINS or join.host in roster.members:
+                break
+            with contextlib.suppress(MeshError, MalformedError):
+                if len(response := await self._request_admission(admin, event)) > 1:
+                    self.gate.receive_records([response], clock.now())
+                else:
+                    refusal = parse_refusal(response)
+            if not (refusal.is_transient or refusal is JoinRefusal.ROSTER_FULL):
+                break
+        self.gate.refuse_join(event.link, refusal, clock.now())
+        self._drain()
+
+    async def _request_admission(self, admin: PeerName, event: JoinRequested) -> bytes:
+        if admin == self.engine.name:
+            return await self._redeem(parse_join(event.request, event.host))
+        request = bytes((_Call.REDEEM,)) + event.host + event.request
+        return await self._mesh.ask(admin, TOPIC, request, timeout_s=RPC_TIMEOUT_S)
+
+    # Server.
+
+    async def _serve(self, request: Question) -> bytes:
+        cursor = Cursor(request.payload)
+        try:
+            call = cursor.read_u8()
+            if call == _Call.REDEEM:
+                host = PeerName(cursor.read_bytes(PEER_NAME_BYTES))
+                verify_join(join := parse_join(cursor.read_rest(), host), self.gate.roster.owner)
+                return await self._redeem(join)
+            if call != _Call.CONFIRM:
+                raise MalformedError(f"unknown call {call}")
+            if cursor.remaining:
+                await self._store(cursor.read_bytes(HASH_BYTES), cursor.read_rest())
+        except (MalformedError, AuthenticationError) as error:
+            raise DeliveryError(f"malformed request: {error}") from None
+        return self.gate.roster.owner
+
+    async def _redeem(self, join: Join) -> bytes:
+        """Return the admission of a host, or else the byte of a `JoinRefusal`."""
+        roster = self.gate.roster
+        async with self.signing:
+            if join.host not in roster.members:  # A retry consumes no further use.
+                decision = redeem(roster, join, int(time.time()))
+                if not isinstance(decision, Admission):
+                    return bytes((decision,))
+                record = sign_record(self.engine.config.identity, roster.owner, decision)
+                try:
+                    await self.publish([record])
+                except StateError:
+                    return bytes((JoinRefusal.NOT_PERSISTED,))
+            # An eviction may have closed the invitation during the write.
+            admission = roster.members.get(join.host)
+            return admission.raw if admission is not None else bytes((JoinRefusal.CLOSED,))
+
+    async def _store(self, record_id: bytes, raw: bytes) -> None:
+        """Return once a record counts here, and is on disk. Raises MeshError."""
+        if raw and record_id not in self.gate.roster.records:
+            self.gate.receive_records([raw], clock.now())
+            self._drain()
+        try:
+            async with asyncio.timeout(RPC_TIMEOUT_S / 2):
+                await poll_until(lambda: record_id in self.gate.roster.records)
+        except TimeoutError:
+            raise DeliveryError("the record has not reached it, or does not count there") from None
+        await self.save()
+
+
+def _build_join(engine: Engine, config: MeshConfig) -> Join | None:
+    if config.token is None:
+        return None
+    # Replicas of a program share their nickname, and each start has a new identity.
+    nickname = "" if engine.config.capabilities & TRANSIENT else config.nickname
+    return sign_join(parse_token(config.token), engine.name, nickname)

@@ -1,0 +1,85 @@
+"""What an admin signs: the admission for a token, and the eviction with its keep list."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from meshnet.core.roster.rules import MAX_RECORDS_PER_ADMIN, Roster, get_invitation
+from meshnet.ids import PeerName
+from meshnet.wire.roster import Admission, Eviction
+from meshnet.wire.roster_messages import Join, JoinRefusal
+
+
+def is_full(roster: Roster) -> bool:
+    """Return True if this admin must stop admitting, to leave room for its evictions."""
+    return roster.usage[roster.our_name] >= MAX_RECORDS_PER_ADMIN // 2
+
+
+def check_join(roster: Roster, join: Join) -> JoinRefusal | None:
+    """Return the reason for which any member can refuse an authentic request, if there is one."""
+    if join.host in roster.evicted:
+        return JoinRefusal.EVICTED
+    if roster.is_closed(join.invitation):
+        return JoinRefusal.CLOSED
+    return None if join.invitation in roster.invitations else JoinRefusal.UNKNOWN_INVITATION
+
+
+def list_redeemers(roster: Roster, invitation: bytes) -> list[PeerName]:
+    """Return the admins that may redeem an invitation, in the order in which to ask them.
+
+    Only its issuer redeems a counted one, so the count needs no consensus. All members ask in the
+    same order, so that one admin usually sees every claim of a nickname.
+    """
+    record = roster.invitations.get(invitation)
+    if record is None:
+        return []
+    return [record.signer] if get_invitation(record).uses else sorted(roster.admins)
+
+
+def redeem(roster: Roster, join: Join, unix_time_s: int) -> Admission | JoinRefusal:
+    """Decide on the authentic request of a host that is not a member.
+
+    The caller must persist and merge an admission before the next call.
+    """
+    if (refusal := check_join(roster, join)) is not None:
+        return refusal
+    if roster.our_name not in list_redeemers(roster, join.invitation):
+        return JoinRefusal.NO_ADMIN
+    record = roster.invitations[join.invitation]
+    invitation = get_invitation(record)
+    if 0 < invitation.expires_at <= unix_time_s:
+        return JoinRefusal.EXPIRED
+    if invitation.uses and roster.count_uses()[invitation.key] >= invitation.uses:
+        return JoinRefusal.USED_UP
+    if _get_label(join.nickname) in map(_get_label, roster.group_by_nickname()):
+        return JoinRefusal.NICKNAME_TAKEN
+    if is_full(roster):
+        return JoinRefusal.ROSTER_FULL
+    return Admission(join.host, join.nickname, join.invitation, record.signer, unix_time_s)
+
+
+def _get_label(nickname: str) -> str:
+    """Return the part of a nickname that names its host in DNS."""
+    return nickname.partition(".")[0].lower() or nickname
+
+
+def find_invitations(roster: Roster, hosts: Collection[PeerName]) -> set[bytes]:
+    """Return the invitations with which these hosts were admitted."""
+    bodies = (record.body for host in hosts for record in roster.find_about(host))
+    return {body.invitation for body in bodies if isinstance(body, Admission) and body.invitation}
+
+
+def build_eviction(
+    roster: Roster, hosts: Collection[PeerName], invitations: Collection[bytes]
+) -> Eviction:
+    """Build the end of hosts and invitations, which keeps all that this host has seen of them."""
+    ended: set[bytes] = {*hosts, *invitations}
+    keep = set()
+    for record in roster.records.values():
+        match record.body:
+            case Admission(host, _, invitation, issuer) if host not in ended:
+                if not ended.isdisjoint((record.signer, issuer, invitation)):
+                    keep.add(record.id)
+            case Eviction() if record.signer in ended:
+                keep.add(record.id)
+    return Eviction(frozenset(hosts), frozenset(invitations), frozenset(keep))

@@ -1,0 +1,382 @@
+"""The roster exchange, which lets only members link, and informs them first (wire.md section 8.3).
+
+After Noise, a link is *pending*: it counts as half-open, and carries only roster messages.
+
+1. Both ends send their digest. If the digests differ, each sends its credential.
+2. An end that then regards the other as a member sends its record IDs, and gets what it lacks.
+3. Each end sends ACCEPT after those records. The link is up after both ACCEPTs.
+
+On an established link, new records are flooded, and the digests repeat with each keepalive. A
+tunnel needs no exchange, because it is accepted only beside an established link.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+import attrs
+
+from meshnet.core.links.link import Link, LinkId
+from meshnet.core.links.manager import LinkManager
+from meshnet.core.roster.decisions import check_join
+from meshnet.core.roster.outbox import Outbox
+from meshnet.core.roster.rules import MAX_OWN_ADMISSIONS, Roster, RosterChange
+from meshnet.errors import AuthenticationError, CloseCode
+from meshnet.events import JoinRequested, MembersChanged
+from meshnet.ids import PeerName
+from meshnet.wire.cursor import MalformedError
+from meshnet.wire.link import ROSTER
+from meshnet.wire.messages import MessageType
+from meshnet.wire.roster import MAX_RECORD_BYTES, Record, parse_record
+from meshnet.wire.roster_messages import (
+    Join,
+    JoinRefusal,
+    RosterMessage,
+    pack_join,
+    parse_batch,
+    parse_ids,
+    parse_join,
+    parse_refusal,
+    parse_roster_message,
+    verify_join,
+)
+from meshnet.wire.tokens import derive_roster_psk
+
+# The memory for partly received records, which all pending links share.
+MAX_PENDING_BYTES = 4 * 1024 * 1024
+# The records that do not count, of a peer that is not a member. Each may cost an evaluation of the
+# roster. An honest credential has at most the lapsed admissions of the link's two ends.
+MAX_VOID_RECORDS = 2 * MAX_OWN_ADMISSIONS
+# The messages per link and engine step, so that backpressure applies in between.
+_MESSAGES_PER_STEP = 16
+
+
+@attrs.define(eq=False, repr=False)
+class _Exchange:
+    """The state of the roster exchange on one link."""
+
+    link: Link
+    peer: PeerName
+    outbox: Outbox
+    sent_digest: bytes = b""
+    their_digest: bytes | None = None
+    compared: bytes = b""
+    """Both digests at the last exchange of IDs. They stay different if a quota is exceeded."""
+    shared_ids: set[bytes] = attrs.field(factory=set)
+    """The IDs received so far that this host has too."""
+    partial: bytearray = attrs.field(factory=bytearray)
+    void_records: int = 0
+    is_writable: bool = True
+    join: Join | None = None
+    has_credential: bool = False
+    """True once the peer's credential has arrived, or its digest has shown it to be unnecessary."""
+    is_accepting: bool = False
+    """True once both ends are known to be members."""
+    is_informed: bool = False
+    """True once the records that the peer lacks are queued. ACCEPT follows them."""
+    sent_accept: bool = False
+    received_accept: bool = False
+
+
+class RosterGate:
+    """Holds links back until both ends know each other as members, and replicates the roster.
+
+    ``join`` is this host's request for admission. ``on_change`` runs after each change, once the
+    links of former members have been closed.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        links: LinkManager,
+        on_change: Callable[[RosterChange, float], None],
+        join: Join | None,
+    ) -> None:
+        self.roster = roster
+        self.psk = derive_roster_psk(roster.owner)
+        self.requires_lock = False
+        """True if a password suffices until the roster has a lock record."""
+        self.join = join
+        self.join_refusal: JoinRefusal | None = None
+        """The latest reason why ``join`` was refused."""
+        self.unsaved: list[Record] = []
+        """The new records, which the driver takes and persists after `MembersChanged`."""
+        self.events: deque[MembersChanged | JoinRequested] = deque()
+        self._links = links
+        self._on_change = on_change
+        self._exchanges: dict[LinkId, _Exchange] = {}
+        self._ready: dict[LinkId, _Exchange] = {}
+        """The writable exchanges that have more to send."""
+
+    @property
+    def is_enforcing(self) -> bool:
+        """True unless this host still lets in every peer that knows its password."""
+        return self.roster.is_locked or not self.requires_lock
+
+    def permits(self, peer: PeerName) -> bool:
+        """Return True if ``peer`` may take part in the mesh."""
+        return peer in self.roster.members or not self.is_enforcing
+
+    def add_records(self, records: Iterable[Record], now: float) -> None:
+        """Merge and flood records that are known to be authentic."""
+        self._merge(records, None, now)
+
+    def receive_records(self, encoded: Iterable[bytes], now: float) -> None:
+        """Verify, merge and flood records that arrived by RPC. Raises MalformedError."""
+        records = [parse_record(raw, self.roster.owner) for raw in encoded]
+        self._merge(self.roster.select_valid(records), None, now)
+
+    def refuse_join(self, link_id: LinkId, refusal: JoinRefusal, now: float) -> None:
+        """Answer `JoinRequested` with a refusal. An admission needs only `receive_records`."""
+        exchange = self._exchanges.get(link_id)
+        if exchange is not None and not self._trusts(exchange):
+            self._send(exchange, RosterMessage.JOIN_REFUSED, bytes((refusal,)))
+            self._close_join(exchange.link, refusal, f"{exchange.peer.short} is not admitted", now)
+
+    def check_links(self, now: float) -> None:
+        """Close the links that the roster forbids, and continue the exchanges that it unblocks."""
+        for link in list(self._links.by_peer.values()):
+            exchange = self._exchanges.get(link.id)
+            if self.is_enforcing and (exchange is None or exchange.their_digest is None):
+                self._refuse(link, "the other end does not enforce the roster (--owner)", now)
+        for exchange in list(self._exchanges.values()):
+            self._advance(exchange, now)
+
+    # The `LinkGate` interface.
+
+    def link_authenticated(self, link: Link, now: float) -> None:
+        identity = link.pending
+        assert identity is not None, "the link has completed its Noise handshake"
+        if identity.capabilities & link.protocol.capabilities & ROSTER:
+            exchange = self._open(link, identity.peer)
+            if self.join is not None and self.roster.our_name not in self.roster.members:
+                self._send(exchange, RosterMessage.JOIN, pack_join(self.join))
+            self._send_digest(exchange)
+        elif self.is_enforcing or link.protocol.matched_psk == self.psk:
+            self._refuse(link, "the other end does not enforce the roster (--owner)", now)
+        else:
+            self._links.establish(link, now)
+
+    def link_closed(self, link: Link) -> None:
+        self._exchanges.pop(link.id, None)
+        self._ready.pop(link.id, None)
+
+    def receive(self, link: Link, message: bytes, now: float) -> None:
+        kind, body = parse_roster_message(message)
+        if (exchange := self._exchanges.get(link.id)) is None:
+            assert link.peer is not None, "every pending link has an exchange"
+            exchange = self._open(link, link.peer)
+        match kind:
+            case RosterMessage.DIGEST:
+                self._receive_digest(exchange, body)
+            case RosterMessage.RECORDS:
+                self._receive_batch(exchange, parse_batch(body), now)
+            case RosterMessage.PART | RosterMessage.LAST_PART:
+                self._receive_part(exchange, body, now, is_last=kind is RosterMessage.LAST_PART)
+            case RosterMessage.CREDENTIAL_END:
+                exchange.has_credential = True
+            case RosterMessage.IDS | RosterMessage.LAST_IDS:
+                self._receive_ids(exchange, body, is_last=kind is RosterMessage.LAST_IDS)
+            case RosterMessage.ACCEPT:
+                exchange.received_accept = True
+            case RosterMessage.JOIN:
+                self._receive_join(exchange, parse_join(body, exchange.peer), now)
+            case RosterMessage.JOIN_REFUSED if self.join is not None and link.pending is not None:
+                self.join_refusal = parse_refusal(body)
+                self._close_join(link, self.join_refusal, "this host is not admitted", now)
+        self._advance(exchange, now)
+
+    # Other inputs from the engine.
+
+    def send_digest(self, link: Link) -> None:
+        """Start anti-entropy on an established link, unless records are still queued for it."""
+        exchange = self._exchanges.get(link.id)
+        if exchange is None and link.peer is not None:
+            exchange = self._open(link, link.peer)  # The link predates an end's owner.
+        if exchange is not None and not exchange.outbox:
+            self._send_digest(exchange)
+
+    def set_writable(self, link_id: LinkId, writable: bool, now: float) -> None:
+        if (exchange := self._exchanges.get(link_id)) is not None:
+            exchange.is_writable = writable
+            self._advance(exchange, now)
+
+    @property
+    def has_more_to_send(self) -> bool:
+        """True if `handle_timer` is due."""
+        return bool(self._ready)
+
+    def handle_timer(self, now: float) -> None:
+        for exchange in list(self._ready.values()):
+            self._advance(exchange, now)
+
+    # Received messages.
+
+    def _receive_digest(self, exchange: _Exchange, digest: bytes) -> None:
+        roster, is_first = self.roster, exchange.their_digest is None
+        exchange.their_digest = digest
+        if exchange.link.pending is None:
+            if is_first:  # This end's earlier digests arrived before the peer had an owner.
+                exchange.is_informed = True
+                self._send_digest(exchange)
+            is_new = roster.digest != digest and exchange.compared != roster.digest + digest
+            if is_new and not exchange.outbox.messages:
+                exchange.compared = roster.digest + digest
+                exchange.outbox.add_ids(roster.records)
+        elif not is_first:
+            raise MalformedError("second roster digest on a pending link")
+        elif digest == exchange.sent_digest:
+            exchange.has_credential = True
+        else:
+            exchange.outbox.add(roster.list_credential(exchange.peer))
+            exchange.outbox.messages.append((RosterMessage.CREDENTIAL_END, b""))
+
+    def _receive_part(self, exchange: _Exchange, part: bytes, now: float, *, is_last: bool) -> None:
+        exchange.partial += part
+        if len(exchange.partial) > MAX_RECORD_BYTES:
+            raise MalformedError("oversized roster record")
+        if is_last:
+            raw, exchange.partial = bytes(exchange.partial), bytearray()
+            self._receive_batch(exchange, [raw], now)
+            return
+        pending = [each for each in self._exchanges.values() if each.link.pending is not None]
+        if sum(len(each.partial) for each in pending) > MAX_PENDING_BYTES:
+            largest = max(pending, key=lambda each: (not self._trusts(each), len(each.partial)))
+            reason = "evicted: pending links buffer too many roster records"
+            self._links.close(largest.link, CloseCode.TIMEOUT, reason, now)
+
+    def _receive_batch(self, exchange: _Exchange, encoded: list[bytes], now: float) -> None:
+        records = [parse_record(raw, self.roster.owner) for raw in encoded]
+        self._merge(self.roster.select_valid(records), exchange, now)
+        if not self._trusts(exchange):
+            exchange.void_records += sum(each.id not in self.roster.records for each in records)
+            if exchange.void_records > MAX_VOID_RECORDS:
+                self._refuse(exchange.link, "its roster records do not count", now)
+
+    def _receive_ids(self, exchange: _Exchange, body: bytes, *, is_last: bool) -> None:
+        if not self._trusts(exchange):
+            raise MalformedError("a peer that is not a member requests the roster")
+        records = self.roster.records
+        exchange.shared_ids.update(filter(records.__contains__, parse_ids(body)))
+        if is_last:
+            shared, exchange.shared_ids = exchange.shared_ids, set()
+            exchange.outbox.add(record for id_, record in records.items() if id_ not in shared)
+            exchange.is_informed = True
+
+    def _receive_join(self, exchange: _Exchange, join: Join, now: float) -> None:
+        if exchange.join is not None or exchange.their_digest is not None:
+            raise MalformedError("JOIN is not the first roster message")
+        try:
+            verify_join(join, self.roster.owner)
+        except AuthenticationError:
+            raise MalformedError("JOIN does not verify") from None
+        exchange.join = join
+        if self._trusts(exchange):
+            return  # The admission is in the credential.
+        if (refusal := check_join(self.roster, join)) is not None:
+            self.refuse_join(exchange.link.id, refusal, now)
+        else:
+            exchange.link.is_vouched_for = True
+            self.events.append(JoinRequested(exchange.link.id, join.host, pack_join(join)))
+
+    # Progress.
+
+    def _merge(self, records: Iterable[Record], source: _Exchange | None, now: float) -> None:
+        change = self.roster.merge(records)
+        if not change.records:
+            return
+        self.unsaved += change.records
+        self.events.append(MembersChanged(change.joined, change.left))
+        counting = [record for record in change.records if record.id in self.roster.records]
+        for exchange in self._exchanges.values():
+            if exchange is not source and exchange.is_informed and self._trusts(exchange):
+                exchange.outbox.add(counting)
+        self.check_links(now)
+        self._on_change(change, now)
+
+    def _advance(self, exchange: _Exchange, now: float) -> None:
+        """Take the next step of an exchange, and send what the link has room for."""
+        link = exchange.link
+        if link.id not in self._exchanges:
+            return
+        is_pending = link.pending is not None
+        if is_pending and exchange.has_credential and not exchange.is_accepting:
+            self._start_accepting(exchange)
+        if (obstacle := self._find_obstacle(exchange)) is not None:
+            if exchange.is_accepting or not is_pending:
+                # The credential has the eviction of either end.
+                exchange.outbox = Outbox(self.roster.owner_name)
+                exchange.outbox.add(self.roster.list_credential(exchange.peer))
+            self._flush(exchange)
+            self._refuse(link, obstacle, now)
+            return
+        self._flush(exchange)
+        if is_pending and exchange.is_accepting and exchange.is_informed:
+            if not (exchange.sent_accept or exchange.outbox):
+                exchange.sent_accept = True
+                self._send(exchange, RosterMessage.ACCEPT, b"")
+            if exchange.sent_accept and exchange.received_accept:
+                self._links.establish(link, now)
+
+    def _find_obstacle(self, exchange: _Exchange) -> str | None:
+        """Return why a link cannot come up or stay up, or None if it can or may yet."""
+        is_pending, roster = exchange.link.pending is not None, self.roster
+        if is_pending and not exchange.has_credential:
+            return None
+        if not self._trusts(exchange):
+            is_joining = is_pending and exchange.join is not None and not exchange.is_accepting
+            state = "was evicted" if exchange.peer in roster.evicted else "is not a member"
+            return None if is_joining else f"{exchange.peer.short} {state}"
+        if not self.permits(roster.our_name):
+            is_joining = is_pending and self.join is not None and not exchange.is_accepting
+            state = "was evicted" if roster.our_name in roster.evicted else "is not a member"
+            return None if is_joining else f"this host {state}"
+        return None
+
+    def _start_accepting(self, exchange: _Exchange) -> None:
+        roster = self.roster
+        if not (self._trusts(exchange) and self.permits(roster.our_name)):
+            return
+        exchange.is_accepting = exchange.link.is_vouched_for = True
+        has_changed = roster.digest != exchange.sent_digest
+        if exchange.their_digest == exchange.sent_digest:  # Neither end sends its IDs.
+            exchange.is_informed = True
+            exchange.outbox.add(roster.records.values() if has_changed else ())
+        else:
+            # Either end may have been admitted since the credential was sent.
+            exchange.outbox.add(roster.list_credential(exchange.peer) if has_changed else ())
+            exchange.outbox.add_ids(roster.records)
+
+    def _flush(self, exchange: _Exchange) -> None:
+        for _ in range(_MESSAGES_PER_STEP):
+            if exchange.outbox and exchange.is_writable:
+                self._send(exchange, *exchange.outbox.pop())
+        if exchange.outbox and exchange.is_writable:
+            self._ready[exchange.link.id] = exchange
+        else:
+            self._ready.pop(exchange.link.id, None)
+
+    def _trusts(self, exchange: _Exchange) -> bool:
+        """Return True if the peer is a member, or has proved a password that still suffices."""
+        if exchange.peer in self.roster.members:
+            return True
+        return not self.is_enforcing and exchange.link.protocol.matched_psk != self.psk
+
+    def _open(self, link: Link, peer: PeerName) -> _Exchange:
+        exchange = self._exchanges[link.id] = _Exchange(link, peer, Outbox(self.roster.owner_name))
+        return exchange
+
+    def _send_digest(self, exchange: _Exchange) -> None:
+        exchange.sent_digest = self.roster.digest
+        self._send(exchange, RosterMessage.DIGEST, exchange.sent_digest)
+
+    def _send(self, exchange: _Exchange, kind: RosterMessage, body: bytes) -> None:
+        self._links.send_on(exchange.link, MessageType.ROSTER, bytes((kind,)) + body)
+
+    def _refuse(self, link: Link, reason: str, now: float) -> None:
+        self._links.close(link, CloseCode.NOT_A_MEMBER, reason, now)
+
+    def _close_join(self, link: Link, refusal: JoinRefusal, subject: str, now: float) -> None:
+        code = CloseCode.JOIN_DEFERRED if refusal.is_transient else CloseCode.NOT_A_MEMBER
+        self._links.close(link, code, f"{subject}: {refusal.text}", now)
