@@ -23,6 +23,7 @@ try:
     from meshnet.node.last_error import record_error
     from meshnet.node.logs import start_logging
     from meshnet.node.run import run
+    from meshnet.settings.core import TOKEN
     from meshnet.settings.options import EXIT_FAILURE, EXIT_USAGE, NodeConfig, fail, parse_options
 finally:
     gc.freeze()
@@ -33,8 +34,10 @@ _log = logging.getLogger("meshnet")
 
 
 def main() -> None:
+    environment = dict(os.environ)
+    os.environ.pop(TOKEN.variable, None)  # No child process may inherit it.
     try:
-        config = parse_options(sys.argv[1:], os.environ, load)
+        config = parse_options(sys.argv[1:], environment, load)
         check_architecture(os.uname().machine, sys.byteorder)
     except MeshError as error:
         # A file that is missing or still empty may be ready after a restart.
@@ -49,7 +52,7 @@ def main() -> None:
     # the default loop, and costs 2 MiB of memory.
     runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
     try:
-        status = runner.run(run(config, _reread_config))
+        status = runner.run(run(config, lambda: _reread_config(environment)))
     except MeshError as error:
         _arm_exit_timer(EXIT_FAILURE)
         record_error(config.api, str(error))
@@ -77,8 +80,8 @@ def _arm_exit_timer(status: int) -> None:
     timer.start()
 
 
-def _reread_config() -> NodeConfig:
-    config = parse_options(sys.argv[1:], os.environ, load)
+def _reread_config(environment: dict[str, str]) -> NodeConfig:
+    config = parse_options(sys.argv[1:], environment, load)
     _log_warnings(config)
     return config
 

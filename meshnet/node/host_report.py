@@ -42,7 +42,7 @@ def build_node_report(mesh: Mesh, networks: Sequence[Interface] = ()) -> Report:
 def find_host_troubles(mesh: Mesh, known: LinkCache | None = None) -> list[Trouble]:
     """Return the health warnings about this host's settings, routes and devices."""
     troubles = []
-    if mesh.config.is_open:
+    if mesh.config.is_open and not mesh.is_locked:
         advice = "Configure the same --password-file or --key-file on all hosts."
         troubles.append(Trouble("open-network", "no password is set: anyone may join", "", advice))
     if warnings := get_password_warnings(mesh):

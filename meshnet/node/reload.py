@@ -12,6 +12,7 @@ from meshnet.aio.mesh import Mesh
 from meshnet.errors import ConfigError
 from meshnet.node.feature_supervisor import FeatureSupervisor
 from meshnet.node.sd_notify import READY, build_reloading_message, notify
+from meshnet.settings.core import OWNER, TOKEN
 from meshnet.settings.options import NodeConfig
 
 if TYPE_CHECKING:
@@ -20,10 +21,13 @@ if TYPE_CHECKING:
 _log = logging.getLogger("meshnet")
 
 
-def get_security_warnings(config: MeshConfig) -> list[str]:
-    """Return warnings if the configuration allows open access or unencrypted frames."""
+def get_security_warnings(config: MeshConfig, *, is_locked: bool) -> list[str]:
+    """Return warnings if the configuration allows open access or unencrypted frames.
+
+    ``is_locked`` is True if the node enforces a roster, which its state alone can make it do.
+    """
     warnings = []
-    if config.is_open:
+    if config.is_open and not is_locked:
         warnings.append("the network is open: anyone may join; set a password")
     if config.trusted_subnets:
         warnings.append("frames to peers in trusted subnets are not encrypted")
@@ -69,8 +73,9 @@ class Reloader:
         except ConfigError as error:
             _log.error("reload refused; nothing has changed", extra={"reason": str(error)})
             raise
-        old, warned = self.config, get_security_warnings(self._mesh.config)
-        await self._mesh.reload(new.mesh)
+        mesh, old = self._mesh, self.config
+        warned = get_security_warnings(mesh.config, is_locked=mesh.is_locked)
+        unchanged = await mesh.reload(new.mesh)
         if new.log_level != old.log_level:
             logging.getLogger().setLevel(new.log_level.upper())
         settings = old.settings.reloaded(new.settings)
@@ -82,13 +87,16 @@ class Reloader:
             settings=settings,
         )
         failures = await self._features.apply_config(self.config) if self._features else []
-        warnings = [*failures, *get_security_warnings(self._mesh.config)]
+        warnings = [*failures, *get_security_warnings(mesh.config, is_locked=mesh.is_locked)]
         for warning in warnings:
             if warning not in warned:
                 _log.warning(warning)
         _log.info("settings reloaded")
         # This includes changes from earlier reloads that still await a restart.
         names = [setting.name for setting in settings.changed(new.settings)]
+        # A running node can neither change nor lose its owner, which a locked one remembers anyway.
+        if not mesh.is_locked or new.mesh.parse_owner() is not None:
+            names += [each.name for each in (OWNER, TOKEN) if each.name in unchanged]
         if names:
             reason = f"restart required to apply: {', '.join(names)}"
             _log.warning("settings not changed", extra={"reason": reason})

@@ -217,7 +217,7 @@ async def _serve(
             text = f"ignoring unknown environment variables: {names}"
             advice = "Correct or unset them, then restart meshnet."
             mesh.troubles.tell("node.variables", [Trouble("ignored-variables", text, "", advice)])
-        for warning in get_security_warnings(config.mesh):
+        for warning in get_security_warnings(config.mesh, is_locked=mesh.is_locked):
             _log.warning(warning)
         waits = [
             stop.wait(),

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
 from meshnet.errors import ConfigError
 from meshnet.settings.conversion import SettingValues, convert_value, suggest
-from meshnet.settings.core import CONFIG, PEERS
+from meshnet.settings.core import CONFIG, PEERS, TOKEN
 from meshnet.settings.setting import Setting
 from meshnet.version import __version__
 
@@ -28,6 +29,8 @@ the file. In an environment variable, separate multiple values with commas or sp
 _END_OF_OPTIONS = "--"
 _ESCAPE = "\0"
 """Prefix that hides a value from argparse's option matching. No real argument contains NUL."""
+# A token or a recovery key (wire/tokens.py), as opposed to the name of a file that holds one.
+_CREDENTIAL = r"(?i)meshnet-(token|recovery)-[a-z2-7]{32}"
 
 
 class UsageError(ConfigError):
@@ -50,6 +53,7 @@ def parse_command_line(arguments: Sequence[str], table: Sequence[Setting[Any]]) 
 
     Raises UsageError for an invalid command line. Exits with 0 after ``--help`` or ``--version``.
     """
+    refuse_credentials(arguments)
     options, others = _parse(arguments, table, add_help=True)
     peers: SettingValues = []
     for argument in others:
@@ -60,6 +64,16 @@ def parse_command_line(arguments: Sequence[str], table: Sequence[Setting[Any]]) 
             known = ["--help", "--version", *(each.option for each in table if each is not PEERS)]
             raise UsageError(f"unknown option {name}{suggest(name, known)}")
     return peers + options
+
+
+def refuse_credentials(arguments: Sequence[str]) -> None:
+    """Raise UsageError for a token or a recovery key, before another error can quote it."""
+    for argument in arguments:
+        if argument.partition("=")[0] == TOKEN.option or re.search(_CREDENTIAL, argument):
+            raise UsageError(
+                "a token or recovery key must not be an argument, which all local users can see; "
+                f"pass a token with --token-file FILE or {TOKEN.variable}"
+            )
 
 
 def parse_early_options(arguments: Sequence[str], needed: Sequence[Setting[Any]]) -> SettingValues:

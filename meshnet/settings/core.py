@@ -114,6 +114,26 @@ KEY_FILE: Setting[tuple[str, ...]] = Setting(
     "read a pre-shared key from this file instead of using a password; see `meshnet genkey`",
     metavar="FILE",
 )
+# It has no parser, whose error would quote a recovery key that was passed by mistake.
+OWNER: Setting[str | None] = Setting(
+    "owner",
+    None,
+    "owner of a locked mesh, as `meshnet lock` prints it; with a password or key, it prepares this "
+    "host for the lock",
+)
+TOKEN: Setting[str | None] = Setting(
+    "token",
+    None,
+    "token from `meshnet invite` that admits this host to a locked mesh; refused on the command "
+    "line, which all local users can see",
+    is_secret=True,
+)
+TOKEN_FILE: Setting[str | None] = Setting(
+    "token-file",
+    None,
+    "read the token from the first non-empty line of this file",
+    metavar="FILE",
+)
 TRUSTED_SUBNETS: Setting[tuple[str, ...]] = Setting(
     "trusted-subnets",
     (),
@@ -286,6 +306,8 @@ FEATURE: Setting[tuple[str, ...]] = Setting(
 
 SECRETS = (PASSWORD, PASSWORD_FILE, KEY_FILE)
 """The settings that hold secrets. A source that sets any of them overrides all of them."""
+TOKENS = (TOKEN, TOKEN_FILE)
+"""The settings that supply a token. A source that sets either overrides both."""
 
 CORE: tuple[Setting[Any], ...] = tuple(
     each for each in list(globals().values()) if isinstance(each, Setting)

@@ -15,7 +15,7 @@ from meshnet.linux.links import MAX_NAME_BYTES
 from meshnet.settings import core
 from meshnet.settings.command_line import UsageError
 from meshnet.settings.parsing import AUTO
-from meshnet.settings.secret_files import check_passwords, read_secrets
+from meshnet.settings.secret_files import check_passwords, read_secrets, read_token
 from meshnet.settings.setting import Settings
 from meshnet.settings.sources import (
     FeatureLoader,
@@ -102,6 +102,7 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         raise ConfigError("--force-tcp needs the TCP fallback; remove --no-tcp-fallback")
     secrets = read_secrets(merged.secrets)
     offered, *others = secrets.accepted or (None,)
+    token_warnings: list[str] = []
     mesh = MeshConfig(
         nickname=settings[core.NICKNAME],
         network=settings[core.NETWORK],
@@ -111,6 +112,8 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         password=offered if isinstance(offered, str) else None,
         psk=offered if isinstance(offered, bytes) else None,
         also_accept=others,
+        owner=settings[core.OWNER],
+        token=read_token(settings[core.TOKEN], settings[core.TOKEN_FILE], token_warnings),
         trusted_subnets=settings[core.TRUSTED_SUBNETS],
         mtu=settings[core.MTU],
         discovery=not settings[core.NO_DISCOVERY],
@@ -142,6 +145,7 @@ def build_config(merged: MergedSettings, environment: Mapping[str, str]) -> Node
         warnings=(
             *merged.warnings,
             *secrets.warnings,
+            *token_warnings,
             *check_passwords(mesh.secrets),
             *check_prefix_lengths(addresses),
         ),

@@ -1,4 +1,4 @@
-"""Loads passwords and keys from options and files. A node offers the first one to its peers."""
+"""Loads passwords, keys and tokens from options and files. A node offers its first secret."""
 
 from __future__ import annotations
 
@@ -50,6 +50,16 @@ def read_secrets(options: Iterable[tuple[str, str]]) -> Secrets:
     capacity = max(MAX_SECRETS - len(accepted), 0)
     accepted += [each for each in dict.fromkeys(unstripped) if each not in accepted][:capacity]
     return Secrets(tuple(accepted), sources, tuple(warnings))
+
+
+def read_token(token: str | None, file: str | None, warnings: list[str]) -> str | None:
+    """Return ``token``, or else the token in ``file``, and extend ``warnings``.
+
+    Raises ConfigError.
+    """
+    if token is not None and file is not None:
+        raise ConfigError("both a token and a token file are set; remove one of them")
+    return token if file is None else str(_read_secret("token-file", file, warnings))
 
 
 def _name_sources(secrets: list[str | bytes], files: dict[str | bytes, str]) -> tuple[str, ...]:
@@ -124,8 +134,10 @@ def _read_secret(option: str, value: str, warnings: list[str]) -> str | bytes:
     where, path = f"{name} {value}", Path(value)
     with open_text(where, path) as file:
         warnings += check_permissions(where, path, file)
-        line = _find_first_line(where, file)
-    return line if option == "password-file" else _parse_key(where, line)
+        # White space is a valid password, but not a token.
+        lines = (each for each in file if each.lstrip(BYTE_ORDER_MARK).strip())
+        line = _find_first_line(where, lines if option == "token-file" else file)
+    return _parse_key(where, line) if option == "key-file" else line
 
 
 def _parse_key(where: str, line: str) -> bytes:

@@ -20,7 +20,7 @@ from meshnet.settings.conversion import (
     split_repeated,
     suggest,
 )
-from meshnet.settings.core import CONFIG, CORE, FEATURE, PASSWORD, SECRETS
+from meshnet.settings.core import CONFIG, CORE, FEATURE, PASSWORD, SECRETS, TOKENS
 from meshnet.settings.setting import Setting, Settings
 from meshnet.values import Value
 
@@ -110,9 +110,11 @@ def read_sources(
     given: dict[str, SourcedValue] = {}
     secrets: tuple[tuple[str, str], ...] = ()
     for pairs, source in sources:
+        for group in (SECRETS, TOKENS):
+            if any(setting in group for setting, _ in pairs):
+                for setting in group:
+                    given.pop(setting.name, None)
         if any(setting in SECRETS for setting, _ in pairs):
-            for setting in SECRETS:
-                given.pop(setting.name, None)
             secrets = tuple((s.name, text) for s, texts in pairs if s in SECRETS for text in texts)
         values = merge_values(pairs)
         for setting, _ in pairs:

@@ -89,6 +89,7 @@ def test_a_bare_off_disables_the_fast_path():
         ({"mtu": 1300}, "mtu"),
         ({"cniBinDir": "bin"}, "cniBinDir"),
         ({"env": {"MESHNET_PASSWORD": "secret"}}, "MESHNET_PASSWORD"),
+        ({"env": {"MESHNET_OWNER": "meshnet-owner-a"}}, "MESHNET_OWNER"),
         ({"args": ["--nickname=a"]}, "args"),
     ],
 )

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from meshnet.errors import ConfigError
 from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts
+from meshnet.settings.core import OWNER, TOKENS
 from meshnet.settings.pod import POD_DIR
 from meshnet.settings.setting import Setting, Settings
 
@@ -41,6 +42,8 @@ else:
     )
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+NOT_LOCKABLE = "the Kubernetes add-on does not support a locked mesh"
+"""Every Node can replace the add-on's Secret, so the cluster proves nothing about a host's key."""
 _EXTRA_MODULES = ("httpx2", "msgspec", "yaml")
 
 
@@ -138,6 +141,8 @@ def _check_settings(settings: Settings) -> None:
         for each in _DEPENDENT_SETTINGS:
             if settings[each] != each.default:
                 raise ConfigError(f"{each.option} requires {NODE_NAME.option}: set both or neither")
+    elif given := [each for each in (OWNER, *TOKENS) if settings[each] is not None]:
+        raise ConfigError(f"{given[0].option} cannot be used: {NOT_LOCKABLE}; remove it")
     elif not all(map(find_spec, _EXTRA_MODULES)):
         raise ConfigError(
             f"{NODE_NAME.option} requires the API client: "

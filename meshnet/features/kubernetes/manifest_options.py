@@ -9,7 +9,7 @@ from typing import Any
 from meshnet.errors import ConfigError
 from meshnet.features import load
 from meshnet.features.ipam import RANGE
-from meshnet.features.kubernetes import FEATURE
+from meshnet.features.kubernetes import FEATURE, NOT_LOCKABLE
 from meshnet.features.kubernetes.pod_layout import METRICS_PORT, STATUS_PORT
 from meshnet.ids import split_host_port
 from meshnet.settings import core
@@ -27,6 +27,9 @@ _REFUSED = {
     "password": f"the manifest would contain it in plain text; {_USE_SECRET}",
     "password-file": f"the pod cannot read this file; {_USE_SECRET}",
     "key-file": f"the pod cannot read this file; {_USE_SECRET}",
+    "owner": NOT_LOCKABLE,
+    "token": NOT_LOCKABLE,
+    "token-file": NOT_LOCKABLE,
     "config": "the pod cannot read this file; pass its settings as options",
     "nickname": f"{_PER_HOST}; each peer has the name of its Node",
     "advertise": f"{_PER_HOST}; peers use the addresses of the Nodes",

@@ -22,13 +22,13 @@ class _InstallCommand(click.Command):
     """A command whose help also lists the node options that `meshnet install` accepts."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from meshnet.settings.core import API, CONFIG, PASSWORD, PEERS, STATE_DIR
+        from meshnet.settings.core import API, CONFIG, PASSWORD, PEERS, STATE_DIR, TOKEN
         from meshnet.settings.sources import collect_settings
 
         super().format_options(ctx, formatter)
         rows = []
         for setting in collect_settings(load()):
-            if setting not in (API, CONFIG, PASSWORD, PEERS, STATE_DIR):
+            if setting not in (API, CONFIG, PASSWORD, PEERS, STATE_DIR, TOKEN):
                 value = "" if setting.kind is bool else f" {setting.value_name}"
                 rows.append((setting.option + value, setting.help_with_default))
         with formatter.section("Node options"):
