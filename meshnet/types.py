@@ -8,6 +8,7 @@
 `Engine` and `OpenChannel` are handles of the test kit; the types of their members are private.
 """
 
+from meshnet.aio.members.commands import RecoveryKey
 from meshnet.aio.messaging import Reader
 from meshnet.aio.process.supervisor import Process, ProcessReport
 from meshnet.aio.rpc import Answer, Handler, Question
@@ -83,6 +84,7 @@ __all__ = [
     "PublishedPort",
     "Question",
     "Reader",
+    "RecoveryKey",
     "RefusalReport",
     "RefusalsReport",
     "ReplayWindow",

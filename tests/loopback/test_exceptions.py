@@ -26,6 +26,7 @@ from meshnet.errors import (
     JoinError,
     ListenError,
     LocalProtocolError,
+    MembershipError,
     MeshError,
     PolicyError,
     RemoteProtocolError,
@@ -130,9 +131,18 @@ def send_to_topic_without_reader(_directory: Path) -> None:
     asyncio.run(asyncio.wait_for(send(), 30))
 
 
+def invite_without_lock(_directory: Path) -> None:
+    async def invite() -> None:
+        async with Mesh(MeshConfig(listen="127.0.0.1:0")) as mesh:
+            await mesh.invite()
+
+    asyncio.run(asyncio.wait_for(invite(), 30))
+
+
 CASES: list[tuple[type[MeshError], Callable[[Path], None]]] = [
     (ConfigError, parse_invalid_setting),
     (PolicyError, parse_faulty_policy_file),
+    (MembershipError, invite_without_lock),
     (LocalProtocolError, send_oversized_record),
     (RemoteProtocolError, receive_foreign_protocol),
     (AuthenticationError, open_tampered_datagram),

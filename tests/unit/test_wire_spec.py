@@ -283,7 +283,7 @@ def test_every_drop_reason_is_listed() -> None:
     assert [row["name"] for row in rows] == [reason.value for reason in DropReason]
 
 
-CONSTANTS = find_table("8", "constant", "value", "module")
+CONSTANTS = find_table("9", "constant", "value", "module")
 
 
 def test_no_constant_is_listed_twice() -> None:

@@ -50,6 +50,11 @@ MESH_SECTIONS = [
         "remove_peer steps_done",
     ),
     (
+        "Membership",
+        "A locked mesh admits and evicts peers individually.",
+        "lock invite members evict promote is_locked check_peers require_admin",
+    ),
+    (
         "Diagnostics",
         "`meshnet.report` describes the results.",
         "ping report connections targets explain explain_address troubles",
