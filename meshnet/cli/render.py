@@ -406,6 +406,18 @@ def add_row(table: Table | Listing, *cells: str | Text) -> None:
     table.add_row(*(cell if isinstance(cell, Text) else Text(cell) for cell in cells))
 
 
+def create_grid(*first_row: str) -> Table:
+    """Create a table of labels and values, as in `meshnet status`."""
+    table = Table.grid(padding=(0, _GAP))
+    add_row(table, *first_row)
+    return table
+
+
+def format_role(role: str) -> str:
+    """Describe this host's role in a locked mesh."""
+    return {"none": "not admitted"}.get(role, role)
+
+
 def _format_access(report: Report) -> Text:
     if report["open"]:
         return Text("OPEN: no password, anyone may join (traffic is encrypted)", "bold red")

@@ -37,6 +37,7 @@ BUILT_IN = (
     "metrics",
     "view",
     "diagnose",
+    "members",
     "flow_cache",  # It takes long to stop, and the features before it serve in the meantime.
     "firewall",  # Last, so that it knows which features have rules from an earlier run.
 )

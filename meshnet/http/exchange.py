@@ -13,6 +13,7 @@ import h11
 
 from meshnet.http.messages import BAD_REQUEST, BODY_TOO_LONG, Answer, Refused, Request, Stream
 from meshnet.http.streams import EVENT_STREAM
+from meshnet.http.unix import read_credentials
 
 _MAX_HEADER_BYTES = 16 * 1024
 _MAX_FIELDS = 1000
@@ -57,7 +58,9 @@ class Exchange:
         if body is None or self._head is None:
             return None
         self._is_read = True
-        return _build_request(self._head, body)
+        connection = self._writer.get_extra_info("socket")
+        uid = read_credentials(connection)[0] if connection.family == socket.AF_UNIX else None
+        return _build_request(self._head, body).replaced(uid=uid)
 
     async def _read_whole(self) -> bytes | None:
         """Read the request to its end, and return the body, or None on early disconnect."""

@@ -67,7 +67,8 @@ STATUSES = frozenset(_CODES)
 class Request(Value):
     """An HTTP request. ``values`` holds all values of each query parameter, ``query`` the last.
 
-    Both omit empty values; ``blank`` names the query parameters that have no other.
+    Both omit empty values; ``blank`` names the query parameters that have no other. ``uid`` is the
+    client's user ID on a Unix socket, and None for a request from the network or another node.
     """
 
     method: str
@@ -79,6 +80,7 @@ class Request(Value):
     host: str = ""
     accept_encoding: str = ""
     blank: tuple[str, ...] = ()
+    uid: int | None = None
 
     @property
     def query(self) -> dict[str, str]:

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable
+from contextvars import ContextVar
 
 from meshnet.http.exchange import Exchange
 from meshnet.http.messages import BUSY, FAILED, Answer, Refused, Request, Routes, Stream, as_json
@@ -30,6 +31,13 @@ _MAX_IGNORED_BYTES = 16 * 1024
 _TIMEOUT_S = 10.0
 
 _log = logging.getLogger("meshnet")
+
+_handler_timeout: ContextVar[asyncio.Timeout] = ContextVar("handler_timeout")
+
+
+def extend_timeout(timeout_s: float) -> None:
+    """Give the calling route handler ``timeout_s`` from now, instead of `HANDLER_TIMEOUT_S`."""
+    _handler_timeout.get().reschedule(asyncio.get_running_loop().time() + timeout_s)
 
 
 class HttpServer:
@@ -117,11 +125,14 @@ class HttpServer:
             message = f"{MAX_ACTIVE_REQUESTS} requests are in progress; retry later"
             return build_error_response(Refused(BUSY, message))
         self._move_to(self._active)
+        started = asyncio.get_running_loop().time()
         try:
-            async with asyncio.timeout(HANDLER_TIMEOUT_S):
+            async with asyncio.timeout_at(started + HANDLER_TIMEOUT_S) as timeout:
+                _handler_timeout.set(timeout)
                 response = await self._respond(self._routes, request)
         except TimeoutError:
-            message = f"{request.path} timed out after {HANDLER_TIMEOUT_S:g} s"
+            limit_s = (timeout.when() or started) - started
+            message = f"{request.path} timed out after {limit_s:.3g} s"
             return build_error_response(Refused(FAILED, message))
         if isinstance(response, Stream) and len(self._streams) >= MAX_STREAMS:
             await response.parts.aclose()

@@ -1,15 +1,17 @@
-"""Binds listening Unix sockets, replacing stale ones."""
+"""Binds listening Unix sockets, replacing stale ones, and identifies their clients."""
 
 from __future__ import annotations
 
 import os
 import socket
 import stat
+import struct
 from pathlib import Path
 
 from meshnet.errors import ListenError
 
 _API_ADVICE = "choose another with --api"
+_CREDENTIALS = struct.Struct("=iII")
 
 
 def bind_unix(path: Path, what: str = "API", advice: str = _API_ADVICE) -> socket.socket:
@@ -38,6 +40,13 @@ def bind_unix(path: Path, what: str = "API", advice: str = _API_ADVICE) -> socke
         bound.close()
         raise
     return bound
+
+
+def read_credentials(connection: socket.socket) -> tuple[int, int]:
+    """Return the user ID and the primary group ID of a Unix socket's client."""
+    raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _pid, uid, gid = _CREDENTIALS.unpack(raw)
+    return uid, gid
 
 
 def remove_stale(path: Path, what: str = "API", advice: str = _API_ADVICE) -> None:

@@ -26,17 +26,19 @@ from support.node_process import environment
 _API_CLIENTS = {
     *("connect", "connections", "diagnose", "dns", "explain", "forget", "ipam", "multicast"),
     *("peers", "ping", "policy", "ps", "reload", "report", "rmpeer", "service", "status"),
-    "targets",
+    *("evict", "invite", "lock", "members", "promote", "targets"),
 }
 
 
-def run_cli(*arguments: str | Path, **variables: str) -> subprocess.CompletedProcess[str]:
+def run_cli(
+    *arguments: str | Path, stdin: str = "", **variables: str
+) -> subprocess.CompletedProcess[str]:
     """Run a command with ``variables`` as its only MESHNET_* variables, and capture its output."""
     words, wanted = [*map(str, arguments)], environment() | variables
     if IS_DEEP or words[0] not in _API_CLIENTS:
         return subprocess.run(
             [sys.executable, "-m", "meshnet", *words],
-            stdin=subprocess.DEVNULL,
+            input=stdin,
             capture_output=True,
             text=True,
             timeout=30,
@@ -46,7 +48,7 @@ def run_cli(*arguments: str | Path, **variables: str) -> subprocess.CompletedPro
     changes = dict.fromkeys(os.environ.keys() - wanted.keys()) | variables
     with mock.patch.object(sys, "argv", ["meshnet", *words]):
         command = click.Command("meshnet", callback=main)
-        result = CliRunner().invoke(command, env=changes, catch_exceptions=False)
+        result = CliRunner().invoke(command, input=stdin, env=changes, catch_exceptions=False)
     return subprocess.CompletedProcess(words, result.exit_code, result.stdout, result.stderr)
 
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from meshnet import Mesh
-from meshnet.features import attach, dns, docker, endpoints, ipam, policy, services, view
+from meshnet.features import attach, dns, docker, endpoints, ipam, members, policy, services, view
 from meshnet.ids import ENFORCES_POLICY, SUPPORTS_SERVICES
 from meshnet.settings.core import STATE_DIR
 from meshnet.wire.ciphers import CipherId
@@ -16,7 +16,7 @@ from support.local_node import local_mesh, run_local_node
 
 _PSK = bytes(32)
 _FEATURES = [
-    each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach, docker, view)
+    each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach, docker, view, members)
 ]
 
 

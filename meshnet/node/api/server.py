@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import os
 import socket
-import struct
 from collections import ChainMap
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import cached_property, partial
@@ -18,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshnet.aio.mesh import Mesh
-from meshnet.http.unix import bind_unix
+from meshnet.http.unix import bind_unix, read_credentials
 from meshnet.ids import PeerName
 from meshnet.node.host_report import build_node_report
 
@@ -34,7 +33,6 @@ TOPIC = "meshnet.api"
 """The RPC topic for proxied API requests; see `meshnet.node.api.proxy`."""
 
 _TIMEOUT_S = 10.0
-_CREDENTIALS = struct.Struct("=iII")
 
 
 class ApiServer:
@@ -134,6 +132,5 @@ class ApiServer:
 
 
 def _is_authorised(connection: socket.socket, path: Path) -> bool:
-    raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _pid, uid, gid = _CREDENTIALS.unpack(raw)
+    uid, gid = read_credentials(connection)
     return uid in (0, os.geteuid()) or gid == path.stat().st_gid

@@ -1,0 +1,284 @@
+"""``meshnet lock``, ``invite``, ``members``, ``evict`` and ``promote``."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.console import Group
+
+from meshnet.cli import render
+from meshnet.cli.options import node_options, reading_options, watch_option
+from meshnet.cli.output import print_warnings, show
+from meshnet.client import Client
+from meshnet.errors import ApiError
+from meshnet.features.members import TIMEOUT_S
+from meshnet.features.members.recovery_key import has_terminal, key_file_option, read_recovery_key
+from meshnet.report import EvictionReport, HostReport, MembersReport, span
+from meshnet.settings.parsing import build_duration_parser
+
+_EXIT_UNCONFIRMED = 3
+_KEY_ADVICE = (
+    "Store the recovery key offline now: no host stores it, and it is not shown again.\n"
+    "You need it to promote a host and to evict an admin."
+)
+_NEXT_STEPS = """Nothing has changed yet. To lock the mesh:
+1. Set the owner on every host, including this one:
+     meshnet install --owner {owner}
+   On a node that is not installed, set `owner` in its configuration, and run `meshnet reload`.
+2. Run `meshnet lock` here again, and enter the recovery key."""
+
+
+def _post(client: Client, route: str, **body: object) -> Any:
+    # The node's timeout expires first, so that its error gets through.
+    return client.call("POST", f"/v1/members/{route}", body, timeout_s=TIMEOUT_S + 5)
+
+
+def _describe(row: HostReport) -> str:
+    return f"{row['nickname']} ({row['name'][:8]})" if row["nickname"] else row["name"]
+
+
+def _warn_of_unconfirmed(rows: Sequence[HostReport]) -> None:
+    print_warnings(f"{_describe(row)} has not confirmed: {row['reason']}" for row in rows)
+
+
+@click.command()
+@click.option("--yes", "-y", is_flag=True, help="Admit the listed peers without asking.")
+@click.option("--force", is_flag=True, help="Cut off unprepared peers until they have the owner.")
+@key_file_option
+@node_options
+def lock(yes: bool, force: bool, key_file: Path | None, client: Client, as_json: bool) -> None:
+    """Lock the mesh, so that only invited hosts can join.
+
+    The first run prints the recovery key, and locks a single host. In a mesh with peers, set the
+    printed owner on every host, and run the command again. This host becomes an admin.
+    """
+    roster: MembersReport = client.call("GET", "/v1/members")
+    if roster["locked"] and roster["members"]:
+        raise ApiError("the mesh is already locked; see `meshnet members`", "already_locked")
+    key = read_recovery_key(key_file, "locking the mesh") if roster["owner"] or key_file else None
+    peers: list[HostReport] = _post(client, "check")["peers"]
+    if peers and not roster["owner"]:
+        _prepare_migration(client, key, peers, force, as_json)
+        return
+    if peers:
+        _confirm_peers(peers, yes, force, as_json)
+    is_new = key is None
+    key = key or _print_new_key([], as_json)[0]
+    names = [row["name"] for row in peers]
+    try:
+        result = _post(client, "lock", recovery_key=key, force=force, peers=names)
+    except ApiError as error:
+        if is_new and error.code == "not_synced":
+            raise ApiError(f"{error}; discard the printed recovery key", error.code) from None
+        raise
+    if not as_json:
+        click.echo(f"Locked the mesh with {len(peers) + 1} member(s); this host is an admin.")
+        click.echo("To add a host, run `meshnet invite`.")
+        if client.report()["secrets"]:
+            click.echo("Delete the password on every host: `meshnet install --delete-password`.")
+    elif not is_new:
+        show(lambda: result, as_json)
+    _warn_of_unconfirmed(result["unconfirmed"])
+
+
+def _print_new_key(peers: Sequence[HostReport], as_json: bool) -> tuple[str, str]:
+    """Generate and print a recovery key, before anything depends on it. Return it and its owner."""
+    from meshnet.aio.members.commands import generate_recovery_key
+
+    key, owner = generate_recovery_key()
+    try:
+        if sys.stdout is None:  # click would discard the key silently.
+            raise OSError(0, "stdout is closed")
+        if as_json:
+            show(lambda: {"recovery_key": key, "owner": owner, "unprepared": peers}, as_json)
+        else:
+            click.echo(f"Recovery key  {key}\nOwner         {owner}\n\n{_KEY_ADVICE}\n")
+    except OSError as error:
+        raise ApiError(f"cannot print the recovery key: {error.strerror}; not locked") from None
+    return key, owner
+
+
+def _prepare_migration(
+    client: Client, key: str | None, peers: Sequence[HostReport], force: bool, as_json: bool
+) -> None:
+    """Print a new recovery key and the next steps for a mesh that has peers, but no owner."""
+    if client.report()["open"]:
+        raise ApiError(
+            "cannot lock an open mesh with peers, because a host with an owner and no password "
+            "disconnects from all others at once; set the same password on every host first"
+        )
+    if force or key is not None:
+        raise ApiError(
+            "this host has peers, but no owner; run `meshnet install --owner OWNER` on every host "
+            "first (`meshnet lock` without options prints a new recovery key and its owner)"
+        )
+    _, owner = _print_new_key(peers, as_json)
+    if not as_json:
+        click.echo(_NEXT_STEPS.format(owner=owner))
+
+
+def _confirm_peers(peers: Sequence[HostReport], yes: bool, force: bool, as_json: bool) -> None:
+    """List the peers that a lock admits. Raises unless they are prepared and confirmed."""
+    if not as_json:
+        table = render.Listing("NAME", "NICKNAME", "PREPARED")
+        for row in peers:
+            state = f"no: {row['reason']}" if row["reason"] else "yes"
+            render.add_row(table, row["name"], row["nickname"] or "-", state)
+        render.show(table)
+    if not force and (unprepared := [_describe(row) for row in peers if row["reason"]]):
+        remedy = "set the owner there, remove lost hosts with `meshnet rmpeer`, or use --force"
+        text = f"not locked, because hosts are unprepared ({remedy}): {', '.join(unprepared)}"
+        raise ApiError(text, "unprepared")
+    if not yes:
+        if as_json or not has_terminal():
+            raise ApiError("not locked: review the peers, and confirm their admission with --yes")
+        click.confirm("Admit these hosts, and lock the mesh?", abort=True, err=True)
+
+
+def _parse_expiry(text: str) -> float | None:
+    return None if text == "never" else build_duration_parser("90s, 30m, 1h, 7d, or never")(text)
+
+
+def _parse_uses(text: str) -> int | None:
+    if text != "unlimited" and not (text.isascii() and text.isdigit()):
+        raise ValueError("expected a number, or unlimited")
+    return None if text == "unlimited" else int(text)
+
+
+@click.command()
+@click.option(
+    "--expires",
+    "expires_s",
+    type=_parse_expiry,
+    default="1h",
+    metavar="DURATION|never",
+    help="How long the token is valid (default: 1h).",
+)
+@click.option(
+    "--uses",
+    type=_parse_uses,
+    default="1",
+    metavar="N|unlimited",
+    help="How many hosts the token admits (default: 1).",
+)
+@node_options
+def invite(expires_s: float | None, uses: int | None, client: Client, as_json: bool) -> None:
+    """Print the command that adds a host to a locked mesh.
+
+    Run it on an admin. The command contains a secret token. Only this admin redeems a token with
+    limited uses, so it must be running when the new host joins.
+    """
+    result = _post(client, "invite", expires_s=expires_s, uses=uses)
+    if as_json:
+        show(lambda: result, as_json)
+    else:
+        expiry = "never expires" if expires_s is None else f"expires in {span(expires_s)}"
+        hosts = "any number of hosts" if uses is None else f"{uses} host(s)"
+        click.echo(f"Invitation {result['id']} admits {hosts}, and {expiry}.", err=True)
+        click.echo(result["next_host"])
+    if not result["addresses"]:
+        print_warnings(["this host advertises no address; replace ADDRESS with any member's"])
+
+
+@click.command()
+@watch_option
+@reading_options
+def members(client: Client, as_json: bool, watch_s: float | None) -> None:
+    """List a locked mesh's members, their roles, and the open invitations."""
+
+    def fetch() -> object:
+        roster = client.call("GET", "/v1/members")
+        return roster if as_json else _render_roster(roster)
+
+    show(fetch, as_json, watch_s)
+
+
+def _render_roster(roster: MembersReport) -> object:
+    if not roster["owner"]:
+        return "the mesh is not locked; `meshnet lock` locks it"
+    heading = render.create_grid("Owner", roster["owner"])
+    if not roster["locked"]:
+        return Group(heading, "the mesh is not locked yet; `meshnet lock` locks it")
+    render.add_row(heading, "This host", render.format_role(roster["role"]))
+    nicknames = {row["name"]: row["nickname"] for row in roster["members"]}
+    hosts = render.Listing("NAME", "NICKNAME", "ROLE", "STATE", "ADMITTED BY", "INVITATION")
+    for row in roster["members"]:
+        admin = nicknames.get(row["admitted_by"]) or row["admitted_by"][:8]
+        cells = row["name"], row["nickname"], row["role"], row["state"], admin, row["invitation"]
+        render.add_row(hosts, *(cell or "-" for cell in cells))
+    invitations = render.Listing("INVITATION", "ISSUER", "USED", "EXPIRES")
+    for each in roster["invitations"]:
+        issuer, at = nicknames.get(each["issuer"]) or each["issuer"][:8], each["expires_at"]
+        used = f"{each['used']} of {each['uses'] or 'unlimited'}"
+        expiry = "never" if at is None else f"in {span(max(0.0, at - time.time()))}"
+        render.add_row(invitations, each["id"], issuer, used, expiry)
+    return Group(heading, "", hosts, *(("", invitations) if roster["invitations"] else ()))
+
+
+@click.command()
+@click.argument("hosts", nargs=-1, metavar="[HOST]...")
+@click.option("--keep-invitation", is_flag=True, help="Leave the hosts' invitations open.")
+@click.option("--gone", is_flag=True, help="Evict the members that have no peer record.")
+@click.option(
+    "--invitation", "invitations", multiple=True, metavar="ID", help="Close an invitation."
+)
+@click.option("--force", is_flag=True, help="Evict although this host has no link to the mesh.")
+@key_file_option
+@node_options
+def evict(key_file: Path | None, client: Client, as_json: bool, **body: Any) -> None:
+    """Evict hosts from a locked mesh permanently, and close their invitations.
+
+    Run it on an admin. HOST is an admitted nickname, a peer name, or a name prefix of at least 8
+    digits. Evicting an admin needs the recovery key. The exit status is 3 if a member has not
+    confirmed the eviction.
+    """
+    if not (body["hosts"] or body["gone"]):
+        if not body["invitations"]:
+            raise click.UsageError("Missing HOST, --gone or --invitation.")
+        if body["keep_invitation"]:
+            raise click.UsageError("--keep-invitation needs HOST or --gone.")
+    key = read_recovery_key(key_file, "this eviction") if key_file is not None else None
+    try:
+        result: EvictionReport = _post(client, "evict", recovery_key=key, **body)
+    except ApiError as error:
+        if error.code != "needs_recovery_key":
+            raise
+        key = read_recovery_key(None, "evicting an admin")
+        result = _post(client, "evict", recovery_key=key, **body)
+    if as_json:
+        show(lambda: result, as_json)
+    else:
+        lines = [f"evicted {_describe(row)}" for row in result["evicted"]]
+        lines += [f"closed invitation {id_}" for id_ in result["invitations"]]
+        if result["kept"]:
+            lines.append("These hosts were admitted through them, and stay members; review them:")
+            lines += [f"  {_describe(row)}" for row in result["kept"]]
+        click.echo("\n".join(lines) or "nothing to evict")
+    if result["unconfirmed"]:
+        _warn_of_unconfirmed(result["unconfirmed"])
+        print_warnings(["such a member applies the eviction when it links to an informed host"])
+        raise SystemExit(_EXIT_UNCONFIRMED)
+
+
+@click.command()
+@click.argument("host_name", metavar="HOST")
+@key_file_option
+@node_options
+def promote(host_name: str, key_file: Path | None, client: Client, as_json: bool) -> None:
+    """Make a member of a locked mesh an admin.
+
+    Run it on any member, with the recovery key. HOST may be this host.
+    """
+    if not client.call("GET", "/v1/members")["locked"]:  # Do not prompt for a key in vain.
+        raise ApiError("the mesh is not locked; run `meshnet lock` first", "not_locked")
+    key = read_recovery_key(key_file, "promoting a host")
+    row = _post(client, "promote", member=host_name, recovery_key=key)
+    if as_json:
+        show(lambda: row, as_json)
+    else:
+        click.echo(f"{_describe(row)} is an admin")

@@ -1,0 +1,299 @@
+"""Tests of `meshnet lock`, `invite`, `members`, `evict` and `promote`, and of their routes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shlex
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import wraps
+from ipaddress import ip_interface
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+
+from meshnet import Mesh, generate_recovery_key
+from meshnet.client import Client
+from meshnet.errors import ApiError
+from meshnet.features import members
+from meshnet.features.kubernetes import NODE_NAME
+from meshnet.http import exchange, server
+from meshnet.settings.core import ADDRESS
+from support.cli import run_cli
+from support.local_node import local_mesh, run_local_node
+from support.polling import until
+
+PSK = bytes(range(32))
+KEY, OWNER = generate_recovery_key()
+
+
+class Site:
+    """Meshes in this process, each with a local API, by nickname."""
+
+    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
+        self.meshes: dict[str, Mesh] = {}
+        self._directory = directory
+        self._stack = stack
+
+    async def add(self, name: str, settings: Any = None, **config: Any) -> Mesh:
+        """Start a host that dials the first one."""
+        mesh = local_mesh(*list(self.meshes.values())[:1], **{"nickname": name, **config})
+        self.meshes[name] = await self._stack.enter_async_context(mesh)
+        node = run_local_node(mesh, self._directory / name, [members.FEATURE], settings or {})
+        await self._stack.enter_async_context(node)
+        return mesh
+
+    async def lock(self, *names: str) -> None:
+        """Lock a mesh on the admin "a", and admit ``names`` with one reusable token."""
+        admin = await self.add("a")
+        await admin.lock(KEY)
+        token = await admin.invite(uses=None)
+        for name in names:
+            await self.add(name, token=token)
+        await self.connect()
+
+    async def connect(self) -> None:
+        for mesh in self.meshes.values():
+            await mesh.wait_connected(len(self.meshes) - 1, timeout_s=30)
+
+    async def run(self, name: str, *words: str, stdin: str = "", status: int = 0) -> Any:
+        done = await asyncio.to_thread(
+            run_cli, *words, "--api", self._directory / name, stdin=stdin
+        )
+        assert done.returncode == status, done
+        return json.loads(done.stdout) if "--json" in words else done
+
+    async def call(self, name: str, method: str, path: str, /, **body: Any) -> Any:
+        """Return a route's response, or else its error code."""
+        try:
+            return await asyncio.to_thread(Client(self._directory / name).call, method, path, body)
+        except ApiError as error:
+            return error.code
+
+
+@asynccontextmanager
+async def open_site(directory: Path) -> AsyncIterator[Site]:
+    async with asyncio.timeout(90), AsyncExitStack() as stack:
+        yield Site(directory, stack)
+
+
+def in_event_loop(test: Any) -> Any:
+    return wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
+
+
+def get_roles(mesh: Mesh) -> dict[str, str]:
+    return {row["nickname"]: row["role"] for row in mesh.members()["members"]}
+
+
+@in_event_loop
+async def test_single_host_locks_with_the_key_that_it_prints_once(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        mesh = await site.add("a")
+        output = (await site.run("a", "lock")).stdout
+        assert output.count("meshnet-recovery-") == 1
+        assert mesh.members()["owner"] in output
+        assert (mesh.is_locked, get_roles(mesh)) == (True, {"a": "admin"})
+        await site.run("a", "promote", "a", stdin=output)
+        assert "meshnet-recovery-" not in (await site.run("a", "lock", status=1)).stdout
+
+
+@in_event_loop
+async def test_key_is_printed_before_the_node_locks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lock_and_fail(self: Mesh, *args: Any, **options: Any) -> None:
+        await lock(self, *args, **options)
+        raise ApiError("the response is lost")
+
+    lock = Mesh.lock
+    monkeypatch.setattr(Mesh, "lock", lock_and_fail)
+    async with open_site(tmp_path) as site:
+        mesh = await site.add("a")
+        printed = await site.run("a", "lock", "--json", status=1)
+        await mesh.promote("a", printed["recovery_key"])
+
+
+@in_event_loop
+async def test_open_mesh_with_peers_gets_no_recovery_key(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        await site.add("a")
+        await site.add("b")
+        await site.connect()
+        done = await site.run("a", "lock", status=1)
+        assert (done.stdout, "password" in done.stderr) == ("", True)
+
+
+@in_event_loop
+async def test_migration_needs_the_key_prepared_peers_and_a_confirmation(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        a, b = await site.add("a", psk=PSK), await site.add("b", psk=PSK)
+        await site.connect()
+        await site.run("a", "lock", "--force", status=1)
+        printed = await site.run("a", "lock", "--json")
+        key, owner = printed["recovery_key"], printed["owner"]
+        assert [row["nickname"] for row in printed["unprepared"]] == ["b"]
+        assert a.members()["owner"] == ""
+        await a.reload(attrs.evolve(a.config, owner=owner))
+        await site.run("a", "lock", "--yes", stdin=key, status=1)
+        await b.reload(attrs.evolve(b.config, owner=owner))
+        await site.run("a", "lock", "--yes", status=1)
+        await site.run("a", "lock", "--yes", stdin=KEY, status=1)
+        assert str(b.name) in (await site.run("a", "lock", stdin=key, status=1)).stdout
+        assert not a.is_locked
+        result = await site.run("a", "lock", "--yes", "--json", stdin=key)
+        assert ([row["nickname"] for row in result["admitted"]], result["unconfirmed"]) == (
+            ["b"],
+            [],
+        )
+        assert "recovery_key" not in result
+        assert (b.is_locked, get_roles(b)) == (True, {"a": "admin", "b": "member"})
+
+
+@in_event_loop
+async def test_lock_admits_no_peer_that_joined_after_the_listing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def check_and_add_peer(self: Mesh) -> Any:
+        rows = await check_peers(self)
+        await site.add("late", psk=PSK, owner=OWNER)
+        await site.connect()
+        return rows
+
+    check_peers = Mesh.check_peers
+    monkeypatch.setattr(Mesh, "check_peers", check_and_add_peer)
+    async with open_site(tmp_path) as site:
+        a = await site.add("a", psk=PSK, owner=OWNER)
+        await site.add("unprepared", psk=PSK)
+        await site.connect()
+        await site.run("a", "lock", "--yes", "--force", stdin=KEY)
+        assert get_roles(a) == {"a": "admin", "unprepared": "member"}
+
+
+@in_event_loop
+async def test_invite_prints_the_addresses_and_options_of_the_mesh(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        settings = {ADDRESS.name: (ip_interface("10.9.0.1/24"),)}
+        advertise = ("localhost:6783", "127.0.0.2")
+        mesh = await site.add("a", settings, network="my net", mtu=1300, advertise=advertise)
+        await mesh.lock()
+        _, token, *words = shlex.split((await site.run("a", "invite")).stdout)
+        assert token.startswith("meshnet-token-")
+        assert words == [
+            *("|", "meshnet", "install", "localhost", mesh.address.replace(".1:", ".2:")),
+            *("--address=10.9.0.0/24", "--network=my net", "--mtu=1300"),
+        ]
+        result = await site.run("a", "invite", "--expires=never", "--uses=unlimited", "--json")
+        rows = {row["id"]: row for row in (await site.run("a", "members", "--json"))["invitations"]}
+        assert result["id"] in (await site.run("a", "members")).stdout
+        assert (rows[result["id"]]["expires_at"], rows.pop(result["id"])["uses"]) == (None, None)
+        assert [(row["uses"], bool(row["expires_at"])) for row in rows.values()] == [(1, True)]
+        await site.run("a", "evict", "--invitation", result["id"])
+        for option in ("--uses=-1", "--uses=many", "--expires=1", "--expires=soon"):
+            await site.run("a", "invite", option, status=2)
+        for option in ("--uses=0", "--expires=0s"):
+            await site.run("a", "invite", option, status=1)
+        assert mesh.members()["invitations"] == list(rows.values())
+
+
+@in_event_loop
+async def test_evict_lists_the_kept_hosts_and_reports_a_missing_confirmation(
+    tmp_path: Path,
+) -> None:
+    async with open_site(tmp_path) as site:
+        await site.lock("b", "c", "d", "e")
+        a, e = site.meshes["a"], site.meshes["e"].name
+        await site.run("a", "evict", status=2)
+        await site.run("a", "evict", "--invitation=x", "--keep-invitation", status=2)
+        result = await site.run("a", "evict", "b", "--keep-invitation", "--json")
+        assert (result["invitations"], result["kept"]) == ([], [])
+        await site.meshes["e"].stop()
+        await until(lambda: e not in a.connected_peers())
+        done = await site.run("a", "evict", "c", status=3)
+        assert re.findall(r"^  (\w) ", done.stdout, re.M) == ["d", "e"]
+        assert e.short in done.stderr
+        assert get_roles(site.meshes["d"]).keys() == {"a", "d", "e"}
+        assert a.members()["invitations"] == []
+
+
+@in_event_loop
+async def test_recovery_key_comes_from_stdin_or_a_file_in_any_editors_format(
+    tmp_path: Path,
+) -> None:
+    async with open_site(tmp_path) as site:
+        await site.lock("b")
+        file, text = tmp_path / "key", f"\r\n\r\n{KEY}\r\n\r\n"
+        for content in (
+            text.encode("utf-8-sig"),
+            text.encode("utf-16"),
+            f"{KEY[:40]}\n{KEY[40:]}".encode(),
+        ):
+            file.write_bytes(content)
+            await site.run("b", "promote", "b", "--recovery-key-file", str(file))
+        done = await site.run("b", "promote", "b", "--recovery-key-file", KEY, status=1)
+        assert KEY not in done.stderr
+        await site.run("b", "evict", "a", status=1)
+        await site.run("b", "evict", "a", stdin=generate_recovery_key().secret, status=1)
+        await site.run("b", "evict", "a", stdin=f"\ufeff{text}")
+        assert get_roles(site.meshes["b"]) == {"b": "admin"}
+
+
+@in_event_loop
+async def test_routes_return_the_codes_of_membership_errors(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        await site.lock("b")
+        for code, host, route, body in [
+            ("not_admin", "b", "invite", {}),
+            ("already_locked", "a", "lock", {"recovery_key": KEY}),
+            ("bad_request", "a", "lock", {}),
+            ("bad_request", "a", "lock", {"recovery_key": KEY, "peers": ["b"]}),
+            ("unknown_member", "a", "evict", {"hosts": ["z"]}),
+            ("wrong_recovery_key", "b", "promote", {"member": "b", "recovery_key": "x"}),
+        ]:
+            assert await site.call(host, "POST", f"/v1/members/{route}", **body) == code
+
+
+@in_event_loop
+async def test_only_a_privileged_local_client_makes_an_admin_sign(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_site(tmp_path) as site:
+        await site.lock("b")
+        roster = site.meshes["a"].members()
+        paths = [f"/v1/members/{name}" for name in ("check", "lock", "invite", "evict", "promote")]
+        for path in paths:
+            assert await site.call("b", "POST", f"{path}?host=a") == "forbidden"
+            assert await site.call("b", "GET", path, host="a") == "method_not_allowed"
+        monkeypatch.setattr(exchange, "read_credentials", lambda _connection: (54321, 0))
+        for path in paths:
+            assert await site.call("a", "POST", path) == "forbidden"
+        assert await site.call("a", "GET", "/v1/members") == roster
+
+
+@in_event_loop
+async def test_kubernetes_node_refuses_to_lock(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        mesh = await site.add("a", {NODE_NAME.name: "node-1"})
+        assert (await site.run("a", "lock", status=1)).stdout == ""
+        assert await site.call("a", "POST", "/v1/members/lock", recovery_key=KEY) == "conflict"
+        assert not mesh.is_locked
+
+
+@in_event_loop
+async def test_slow_members_do_not_time_a_route_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def check_slowly(_self: Mesh) -> list[object]:
+        await asyncio.sleep(0.3)
+        return []
+
+    async with open_site(tmp_path) as site:
+        await site.add("a")
+        await site.call("a", "POST", "/v1/members/check")  # This imports the handler.
+        monkeypatch.setattr(Mesh, "check_peers", check_slowly)
+        monkeypatch.setattr(server, "HANDLER_TIMEOUT_S", 0.2)
+        monkeypatch.setattr("meshnet.aio.tasks.preload_module", lambda _name: asyncio.sleep(0))
+        assert await site.call("a", "POST", "/v1/members/check") == {"peers": []}
