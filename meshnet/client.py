@@ -36,6 +36,7 @@ from meshnet.report import (
     span,
 )
 from meshnet.settings.paths import (
+    ENABLED_UNIT,
     SERVICE_API,
     SERVICE_UNIT,
     default_api_path,
@@ -204,7 +205,8 @@ class Client:
             if path != self.path and Client(path).answers:
                 advice = "select it with --api" if os.access(path, os.W_OK) else "use sudo"
                 return f", but there is one at {path}: {advice}"
-        if self.path == SERVICE_API and os.path.exists(SERVICE_UNIT):  # noqa: PTH110  # Never raises.
+        # Unlike Path.exists, this never raises. The Debian package has its unit elsewhere.
+        if self.path == SERVICE_API and any(map(os.path.exists, (SERVICE_UNIT, ENABLED_UNIT))):
             return ": its service is not running; see `systemctl status meshnet`"
         return (
             ": select one with --api, or start one as root with `meshnet install` (a service) "

@@ -12,7 +12,7 @@ import click
 
 from meshnet.client import Client
 from meshnet.errors import ApiError, ConfigError
-from meshnet.settings.paths import list_fallback_api_paths
+from meshnet.settings.paths import PACKAGE_DIR, list_fallback_api_paths
 from meshnet.store.files import commit_temp, write_temp
 
 _MARK = "# A plug-in of meshnet. It runs the program that the node runs."
@@ -76,11 +76,15 @@ def print_removed(paths: list[Path], as_json: bool) -> None:
 def remove_if_uninstalled(script: Path, *others: Path) -> Iterator[None]:
     """Delete a plugin's files if the block removes the interpreter that its launcher uses.
 
-    Otherwise every container started after `meshnet uninstall` would fail.
+    Otherwise every container started after `meshnet uninstall` would fail. That command keeps the
+    interpreter of the Debian package, but its launchers must go too.
     """
     python = read_interpreter(script)
     had_interpreter = python is not None and python.exists()
+    context = click.get_current_context(silent=True)
+    is_uninstall = context is not None and context.command.name == "uninstall"
+    is_packaged = is_uninstall and python is not None and python.is_relative_to(PACKAGE_DIR)
     yield
-    if python is not None and had_interpreter and not python.exists():
+    if python is not None and had_interpreter and (is_packaged or not python.exists()):
         for path in remove_files(*others, script):
             click.echo(f"removed {path}", err=True)  # Standard output may hold JSON.

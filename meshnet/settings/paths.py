@@ -8,6 +8,9 @@ from pathlib import Path
 _SOCKET = Path("meshnet", "meshnet.sock")
 SERVICE_API = "/run" / _SOCKET
 SERVICE_UNIT = Path("/etc/systemd/system/meshnet.service")
+ENABLED_UNIT = SERVICE_UNIT.parent / "multi-user.target.wants" / SERVICE_UNIT.name
+PACKAGE_DIR = Path("/usr/lib/meshnet")
+"""The Python environment of the Debian package."""
 
 
 def default_api_path() -> Path:

@@ -22,10 +22,11 @@ from typing import Any
 
 import meshnet
 from meshnet.errors import ConfigError
+from meshnet.node.install.origin import record_origin
 from meshnet.node.install.paths import (
+    BUNDLE_DIR,
     COMMAND,
     DISTRIBUTION,
-    PROGRAM,
     PYTHON,
     SHIPPED_UNIT,
     STANDBY,
@@ -34,8 +35,8 @@ from meshnet.node.install.paths import (
 from meshnet.version import __version__
 
 _PACKAGE = Path(meshnet.__file__).parent
-_STAGING_DIR = PROGRAM.with_name(PROGRAM.name + ".new")
-_BACKUP_DIR = get_backup_path(PROGRAM)
+_STAGING_DIR = BUNDLE_DIR.with_name(BUNDLE_DIR.name + ".new")
+_BACKUP_DIR = get_backup_path(BUNDLE_DIR)
 _MANIFEST_NAME = "made-by-meshnet-install.json"
 _TRANSIENT_DIRS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 _DIST_INFO = f"{DISTRIBUTION.replace('-', '_')}-{__version__}.dist-info"
@@ -49,7 +50,7 @@ import sys
 try:
     from meshnet.__main__ import main
 except ImportError:
-    sys.exit("meshnet: the system's Python has changed; run as root: {PROGRAM}/repair")
+    sys.exit("meshnet: the system's Python has changed; run as root: {BUNDLE_DIR}/repair")
 main()
 """
 
@@ -88,8 +89,10 @@ class Bundle:
 
     def build(self) -> None:
         """Copy meshnet to a staging directory, as a node may be running from the installed copy."""
-        if PROGRAM.exists() and not contains_meshnet():
-            raise ConfigError(f"{PROGRAM} exists and is not a meshnet installation; move it away")
+        if BUNDLE_DIR.exists() and not contains_meshnet():
+            raise ConfigError(
+                f"{BUNDLE_DIR} exists and is not a meshnet installation; move it away"
+            )
         shutil.rmtree(_STAGING_DIR, ignore_errors=True)
         try:
             self._write(_STAGING_DIR)
@@ -102,14 +105,7 @@ class Bundle:
 
         If the process is killed meanwhile, at least one of the two versions remains on disk.
         """
-        _delete(_BACKUP_DIR)
-        try:
-            if os.path.lexists(PROGRAM):
-                PROGRAM.rename(_BACKUP_DIR)
-            _STAGING_DIR.rename(PROGRAM)
-        except OSError as error:  # For example, it is a mount point.
-            raise ConfigError(f"cannot replace {PROGRAM}: {error.strerror}") from error
-        _delete(_BACKUP_DIR)
+        _swap_in_staged()
 
     def _write(self, root: Path) -> None:
         packages = root / _site_packages()
@@ -135,9 +131,20 @@ class Bundle:
         shutil.copy(_PACKAGE / "node/install" / SHIPPED_UNIT.name, root)
         shutil.copy(_PACKAGE / "features/docker/standby.py", root / STANDBY.name)
         write_wheel(root, packages)
+        record_origin(root)
         # The service cannot write here, so it would otherwise recompile everything at each start.
         subprocess.run(
-            [root / "bin/python", "-m", "compileall", "-qq", "-s", root, "-p", PROGRAM, packages],
+            [
+                root / "bin/python",
+                "-m",
+                "compileall",
+                "-qq",
+                "-s",
+                root,
+                "-p",
+                BUNDLE_DIR,
+                packages,
+            ],
             stdin=subprocess.DEVNULL,
             check=False,
         )
@@ -152,8 +159,29 @@ class Bundle:
         return digest.hexdigest()
 
 
+def replace_with_link(target: Path) -> None:
+    """Replace the install directory with a symlink to ``target``. Raises ConfigError."""
+    try:
+        _delete(_STAGING_DIR)
+        _STAGING_DIR.symlink_to(target)
+    except OSError as error:
+        raise ConfigError(f"cannot write {_STAGING_DIR}: {error.strerror}") from error
+    _swap_in_staged()
+
+
+def _swap_in_staged() -> None:
+    _delete(_BACKUP_DIR)
+    try:
+        if os.path.lexists(BUNDLE_DIR):
+            BUNDLE_DIR.rename(_BACKUP_DIR)
+        _STAGING_DIR.rename(BUNDLE_DIR)
+    except OSError as error:  # For example, it is a mount point.
+        raise ConfigError(f"cannot replace {BUNDLE_DIR}: {error.strerror}") from error
+    _delete(_BACKUP_DIR)
+
+
 def _read_manifest() -> Any:
-    return json.loads((PROGRAM / _MANIFEST_NAME).read_text(encoding="utf-8"))
+    return json.loads((BUNDLE_DIR / _MANIFEST_NAME).read_text(encoding="utf-8"))
 
 
 def _format_build(manifest: Mapping[str, str]) -> str:
@@ -179,9 +207,9 @@ def choose_interpreter(running: Path, system: Path, *, allow_transient: bool) ->
 
 def contains_meshnet() -> bool:
     """Return True if the install directory holds meshnet, from the installer or in a virtualenv."""
-    if (PROGRAM / _MANIFEST_NAME).exists():
+    if (BUNDLE_DIR / _MANIFEST_NAME).exists():
         return True
-    return any(PROGRAM.glob("lib/python3*/site-packages/meshnet*"))
+    return any(BUNDLE_DIR.glob("lib/python3*/site-packages/meshnet*"))
 
 
 def is_runnable() -> bool:
@@ -197,7 +225,7 @@ def is_runnable() -> bool:
 
 def remove() -> bool:
     """Remove the installed and staged copies of meshnet. Return True if anything was removed."""
-    candidates = [_STAGING_DIR, _BACKUP_DIR, *([PROGRAM] if contains_meshnet() else [])]
+    candidates = [_STAGING_DIR, _BACKUP_DIR, *([BUNDLE_DIR] if contains_meshnet() else [])]
     found = [path for path in candidates if path.exists()]
     for path in found:
         _delete(path)

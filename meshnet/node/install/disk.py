@@ -41,9 +41,14 @@ def write(file: PlannedFile) -> None:
         raise ConfigError(f"cannot write {file.path}: {error.strerror}") from error
 
 
+def is_command_linked() -> bool:
+    """Return True if the symlink in PATH is the one that `link_command` creates."""
+    return paths.LINK.is_symlink() and paths.LINK.readlink() == paths.BUNDLE_DIR / "bin/meshnet"
+
+
 def link_command() -> bool | None:
     """Symlink `meshnet` into PATH; return False if already linked, None if the name is taken."""
-    if paths.LINK.is_symlink() and paths.LINK.readlink() == paths.COMMAND:
+    if paths.IS_PACKAGED or is_command_linked():
         return False
     if os.path.lexists(paths.LINK):
         return None

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
+from meshnet.settings.paths import ENABLED_UNIT as ENABLED_UNIT
+from meshnet.settings.paths import PACKAGE_DIR as PACKAGE_DIR
 from meshnet.settings.paths import SERVICE_API, SERVICE_UNIT
 
 DISTRIBUTION = "meshnet-ethernet"
 """The distribution name. On PyPI, `meshnet` is an unrelated project."""
 
-PROGRAM = Path("/opt/meshnet")
+BUNDLE_DIR = Path("/opt/meshnet")
+"""The directory to which the installer copies a meshnet that is not from the Debian package."""
+PACKAGE_COMMAND = Path("/usr/bin/meshnet")
+IS_PACKAGED = Path(sys.prefix).resolve() == PACKAGE_DIR
+"""True if this process runs from the Debian package, which also supplies the node's unit."""
+
+PROGRAM = PACKAGE_DIR if IS_PACKAGED else BUNDLE_DIR
 PYTHON = PROGRAM / "bin/python"
 COMMAND = PROGRAM / "bin/meshnet"
 LINK = Path("/usr/local/bin/meshnet")

@@ -21,6 +21,7 @@ from meshnet.node.install.paths import (
     API,
     LOG,
     NETWORKD,
+    PACKAGE_DIR,
     PID,
     PYTHON,
     SETTINGS,
@@ -93,7 +94,7 @@ class SystemdService:
                 raise ApiError(f"the service failed to start: {_read_journal_error()}")
 
     def stop(self) -> None:
-        if UNIT.exists():
+        if UNIT.exists() or PACKAGE_DIR.exists():  # The package has its own unit.
             _systemctl("stop", _NAME)
 
     def start_standby(self, *, restart: bool) -> None:

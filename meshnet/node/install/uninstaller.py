@@ -30,7 +30,8 @@ from meshnet.linux.links import list_links
 from meshnet.linux.netns import LOCK_DIR, LOCK_PATTERN
 from meshnet.node.install import bundle, paths
 from meshnet.node.install.config_editor import as_list, parse_settings
-from meshnet.node.install.disk import read
+from meshnet.node.install.disk import is_command_linked, read
+from meshnet.node.install.package import is_package_being_removed
 from meshnet.node.install.service import Service, detect_service
 from meshnet.node.reset import clean_up_peer
 from meshnet.settings.paths import get_error_path
@@ -75,10 +76,12 @@ def uninstall(
     if names := sorted(set(containers.values())):
         echo(f"These containers will be disconnected from the mesh: {', '.join(names)}")
         confirm()
-    if keep_state:
+    # A mesh network stalls dockerd without the standby, which dpkg is about to delete.
+    can_keep_standby = not is_package_being_removed()
+    if keeps_networks := keep_state and can_keep_standby:
         for network in networks:
             echo(f"keeping Docker network {network.name}")
-    removed = _remove_docker_networks(networks, echo) if networks and not keep_state else []
+    removed = _remove_docker_networks(networks, echo) if networks and not keeps_networks else []
     has_networks = has_unlisted or len(removed) < len(networks)
     secrets = [] if keep_state else list_secret_files()
     if manager.is_running:
@@ -91,7 +94,7 @@ def uninstall(
         if users := [port for port in bridges[name] if port not in containers]:
             echo(f"removing bridge {name} disconnected its ports: {', '.join(users)}")
     removed += map(str, _remove_files(secrets, keep_state=keep_state, purge=purge))
-    if has_networks and paths.STANDBY.exists():
+    if has_networks and can_keep_standby and paths.STANDBY.exists():
         manager.keep_standby()
         echo(
             f"keeping {paths.PROGRAM} for its Docker standby, as a mesh network stalls dockerd "
@@ -272,10 +275,10 @@ def _remove_files(secrets: list[Path], *, keep_state: bool, purge: bool) -> Iter
 def _remove_program() -> Iterator[Path]:
     """Remove the program and what refers to it. This command may be running from it."""
     yield from _unlink(_list_unit_files(paths.STANDBY_UNIT))
-    if paths.LINK.is_symlink() and paths.LINK.readlink() == paths.COMMAND:
+    if is_command_linked():
         yield from _unlink([paths.LINK])
     if bundle.remove():
-        yield paths.PROGRAM
+        yield paths.BUNDLE_DIR
 
 
 def _list_unit_files(unit: Path) -> list[Path]:

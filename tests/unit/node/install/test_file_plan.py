@@ -123,7 +123,7 @@ def test_new_bundle_replaces_the_installed_one(
     existing: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     program_dir, new, old = (tmp_path / name for name in ("program", "new", "old"))
-    monkeypatch.setattr(bundle, "PROGRAM", program_dir)
+    monkeypatch.setattr(bundle, "BUNDLE_DIR", program_dir)
     monkeypatch.setattr(bundle, "_STAGING_DIR", new)
     monkeypatch.setattr(bundle, "_BACKUP_DIR", old)
     elsewhere = tmp_path / "elsewhere"
