@@ -13,7 +13,7 @@ import click
 from meshnet.cli.render import Listing, add_row, show
 from meshnet.errors import ConfigError
 from meshnet.features import load
-from meshnet.node.install.paths import PROGRAM
+from meshnet.node.install.paths import IS_PACKAGED, PROGRAM
 
 _NODE_OPTIONS = f"{__name__}.options"
 
@@ -22,17 +22,22 @@ class _InstallCommand(click.Command):
     """A command whose help also lists the node options that `meshnet install` accepts."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from meshnet.settings.core import API, CONFIG, PASSWORD, PEERS, STATE_DIR, TOKEN
-        from meshnet.settings.sources import collect_settings
-
         super().format_options(ctx, formatter)
-        rows = []
-        for setting in collect_settings(load()):
-            if setting not in (API, CONFIG, PASSWORD, PEERS, STATE_DIR, TOKEN):
-                value = "" if setting.kind is bool else f" {setting.value_name}"
-                rows.append((setting.option + value, setting.help_with_default))
         with formatter.section("Node options"):
-            formatter.write_dl(rows)
+            formatter.write_dl(list_node_options())
+
+
+def list_node_options() -> list[tuple[str, str]]:
+    """Return the usage and the help of each node option that `meshnet install` accepts."""
+    from meshnet.settings.core import API, CONFIG, PASSWORD, PEERS, STATE_DIR, TOKEN
+    from meshnet.settings.sources import collect_settings
+
+    rows = []
+    for setting in collect_settings(load()):
+        if setting not in (API, CONFIG, PASSWORD, PEERS, STATE_DIR, TOKEN):
+            value = "" if setting.kind is bool else f" {setting.value_name}"
+            rows.append((setting.option + value, setting.help_with_default))
+    return rows
 
 
 @click.command(
@@ -190,8 +195,12 @@ def _discard(_line: str) -> None:
 
 def _get_invocation() -> list[str]:
     """Return the command that invokes meshnet, for use in the join command."""
-    if Path(sys.prefix) == PROGRAM:
-        return [".venv/bin/meshnet"]  # The README's path: a joining host has no installed copy yet.
+    from meshnet.node.install.origin import find_original_invocation
+
+    if IS_PACKAGED:
+        return ["meshnet"]
+    if Path(sys.prefix) == PROGRAM:  # A joining host has no installed copy yet.
+        return [find_original_invocation() or ".venv/bin/meshnet"]
     program = Path(sys.argv[0])
     if program.name != "meshnet":
         return [sys.executable, "-m", "meshnet"]

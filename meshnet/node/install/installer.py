@@ -42,6 +42,8 @@ from meshnet.node.install.file_plan import (
     choose_unit,
     diff_lines,
 )
+from meshnet.node.install.origin import find_other_build
+from meshnet.node.install.package import Package
 from meshnet.node.install.service import Service, SystemdService, detect_service
 from meshnet.node.install.summary import (
     advise_on_secret_change,
@@ -115,7 +117,7 @@ def install(
     files.append(PlannedFile(paths.SETTINGS, text, 0o600))
     manager = detect_service()
     if isinstance(manager, SystemdService):
-        files.append(_plan_unit(echo))
+        files += _plan_unit(echo)
         if manager.has_networkd and config.tap is not None:
             networkd_config = build_networkd_config(config.tap, find_managed_bridge(config))
             files.append(PlannedFile(paths.NETWORKD, networkd_config))
@@ -125,6 +127,8 @@ def install(
         changed += _apply_standby(manager, echo, is_wanted=config.settings[DOCKER])
     if is_unchanged := not changed and not restart:
         echo("Nothing to change.")
+    if other_build := find_other_build():
+        echo(f"This host has another build of meshnet; to switch to it, run: {other_build} install")
     echo(f"The node is running; {manager.boot_note}.")
     if "peers" in changes and config.mesh.peers:  # This overrides an earlier `meshnet forget`.
         with contextlib.suppress(ApiError):
@@ -405,12 +409,13 @@ def _validate(settings: PlannedFile, secret: PlannedFile | None) -> NodeConfig:
             raise ConfigError(str(error).replace(name, str(paths.SETTINGS_DIR))) from None
 
 
-def _plan_unit(echo: Echo) -> PlannedFile:
+def _plan_unit(echo: Echo) -> list[PlannedFile]:
+    """Plan the node's unit, unless the Debian package supplies it."""
     new = (Path(__file__).parent / paths.SHIPPED_UNIT.name).read_text(encoding="utf-8")
-    text = choose_unit(read(paths.UNIT), read(paths.SHIPPED_UNIT), new)
+    text = choose_unit(read(paths.UNIT), read(paths.BUNDLE_DIR / paths.SHIPPED_UNIT.name), new)
     if text != new:
         echo(f"Keeping the edited {paths.UNIT}; the shipped version is {paths.SHIPPED_UNIT}")
-    return PlannedFile(paths.UNIT, text)
+    return [] if paths.IS_PACKAGED else [PlannedFile(paths.UNIT, text)]
 
 
 def _apply(
@@ -422,7 +427,8 @@ def _apply(
         raise ConfigError(
             "a node not started by `meshnet install` is running on this host; stop it first"
         )
-    program = Bundle(protects_home=isinstance(manager, SystemdService))
+    protects_home = isinstance(manager, SystemdService)
+    program = Package() if paths.IS_PACKAGED else Bundle(protects_home=protects_home)
     changed = [file for file in files if read(file.path) != file.text]
     names = [str(file.path) for file in changed]
     has_program = program.is_installed
