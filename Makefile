@@ -4,7 +4,7 @@ MAKEFLAGS += --no-print-directory
 SHELL := /bin/bash
 
 .DEFAULT_GOAL := help
-.PHONY: help demo image test test-system deep fuzz check-fresh bench lint format docs clean
+.PHONY: help demo image deb dist lock test test-system deep fuzz check-fresh bench lint format docs clean
 
 help: ## List the targets
 	@sed -nE 's/^([a-z-]+):.* ## (.*)/\1\t\2/p' $(MAKEFILE_LIST) | awk -F '\t' '{ printf "make %-12s %s\n", $$1, $$2 }'
@@ -23,6 +23,17 @@ image: ## Build the container image: make image [IMAGE=localhost/meshnet:VERSION
 	@[ -n '$(BUILDER)' ] || { echo 'make image needs podman or docker: please install one of them' >&2; exit 1; }
 	BUILDAH_FORMAT=docker $(BUILDER) build $(BUILD_OPTIONS) $(if $(BASE),--build-arg 'BASE=$(BASE)') -t '$(IMAGE)' -f deploy/Containerfile .
 
+deb: ## Build the Debian package of HEAD for this host in dist/, or for others: make deb [RELEASES='12 13'] [ARCHITECTURES='amd64 arm64']
+	@tools/dist.sh deb
+
+dist: ## Build all files of a release from HEAD in dist/; it takes the variables of deb and image
+	@rm -rf dist
+	@RELEASES='$(or $(RELEASES),12 13)' ARCHITECTURES='$(or $(ARCHITECTURES),amd64 arm64)' BUILDER='$(BUILDER)' IMAGE='$(IMAGE)' \
+	  tools/dist.sh python deb kubernetes sbom image checksums
+
+lock: ## Update the lock files in deploy/locks after a change of pyproject.toml; UPGRADE=1 moves to the newest versions
+	@tools/dist.sh lock
+
 test: ## Run the linters, and the tests that need no container runtime, second kernel or browser
 	@tools/bootstrap.sh test
 	@tools/engines.sh test
@@ -33,7 +44,7 @@ test-system: ## Run the tests that use real kernels, container runtimes, Kuberne
 	@tools/engines.sh system
 	@tools/run-tests.sh system
 
-deep: ## Run the full matrices, about three hours: the newest Python, all simulation seeds, 100,000 IPAM simulations, 20 GB across rekeys, every path MTU, every host firewall, every fast path under User-Mode Linux and on Debian's kernels, arm64, services on both data paths, 10,000 NetworkPolicy clusters, 100 pods, Kubernetes in each IP family and with kubeadm (root). Or simulate seeds: make deep SEEDS=1..3000 [PEERS=50]
+deep: ## Run the full matrices, about four hours: the newest Python, all simulation seeds, 100,000 IPAM simulations, 20 GB across rekeys, every path MTU, every host firewall, the packages on Debian 12 and 13, a soak test, every fast path under User-Mode Linux and on Debian's kernels, arm64, services on both data paths, 10,000 NetworkPolicy clusters, 100 pods, Kubernetes in each IP family and with kubeadm (root). Or simulate seeds: make deep SEEDS=1..3000 [PEERS=50]
 	@tools/bootstrap.sh test
 	@if [ -n "$(SEEDS)" ]; then \
 	  cd tests && PYTHONPATH=../benchmarks ../.venv/bin/python -m support.deep $(SEEDS) \
@@ -43,6 +54,7 @@ deep: ## Run the full matrices, about three hours: the newest Python, all simula
 	  tools/newest-python.sh && \
 	  tools/deps.sh deep && tools/engines.sh deep && \
 	  tools/vm.sh kernel-{bullseye,trixie,bookworm-arm64} nft-forky && tools/vm-root.sh arm64 && \
+	  tools/debian-root.sh bookworm && tools/debian-root.sh trixie && \
 	  DEEP=1 .venv/bin/pytest tests/netns && \
 	  DEEP=1 .venv/bin/pytest tests/uml && \
 	  DEEP=1 .venv/bin/pytest tests/vm && \
@@ -83,5 +95,5 @@ docs: ## Regenerate the tables of options and metrics in docs/, and build the AP
 	@echo 'meshnet: the API reference is in build/api/index.html'
 
 clean: ## Remove the virtualenv, build products and caches
-	@rm -rf .venv build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks .import_linter_cache
+	@rm -rf .venv build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks .import_linter_cache
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that a purpose lacks: tools/deps.sh demo|test|system|deep
+# Installs the Debian packages that a purpose lacks: tools/deps.sh dist|demo|test|system|deep
+#   dist    the tools that `make deb` and `make dist` need, except a container runtime
 #   demo    the tools that `make demo` needs
 #   test    also the small tools that tests use; tools/engines.sh unpacks the large ones
 #   system  also a browser, QEMU, mmdebstrap for tools/kubernetes.sh, and cpio for tools/vm.sh
@@ -48,11 +49,12 @@ lacking() {
 }
 
 case ${1:-} in
+  dist) wanted=python3-venv ;;
   demo) wanted=$demo_tools ;;
   test) wanted="$demo_tools $test_tools" ;;
   system) wanted="$demo_tools $test_tools $system_tools" ;;
   deep) wanted="$demo_tools $test_tools $system_tools qemu-system-arm" ;;
-  *) die 'usage: tools/deps.sh demo|test|system|deep' ;;
+  *) die 'usage: tools/deps.sh dist|demo|test|system|deep' ;;
 esac
 
 # shellcheck disable=SC2086  # word splitting is intended

@@ -3,7 +3,7 @@
 #   test    Open vSwitch, promtool, systemd-analyze
 #   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
 #           keepalived, Avahi, the Kubernetes test cluster (tools/kubernetes.sh), and Debian's kernel and nft (tools/vm.sh)
-#   deep    what `system` unpacks, and the parts of the cluster that kubeadm creates
+#   deep    what `system` unpacks, the parts of the cluster that kubeadm creates, and actionlint
 #   bench   what `system` unpacks, and HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
@@ -134,7 +134,7 @@ fi
 # The parts are prepared concurrently, because each spends much of its time downloading.
 if is_root; then
   parts=(programs helm host-root image-base)
-  [ "$1" != deep ] || parts+=(kubeadm proxy-base)
+  [ "$1" != deep ] || parts+=(kubeadm proxy-base actionlint)
   for part in "${parts[@]}"; do
     tools/kubernetes.sh "$part" || say "could not prepare $part for Kubernetes; the tests that need it are skipped" >&2 &
   done

@@ -6,6 +6,7 @@
 #   image-base  the root file system that replaces debian:trixie-slim as the base of deploy/Containerfile
 #   kubeadm     kubeadm, from the same sources as Kubernetes
 #   proxy-base  the root file system of kube-proxy's image in the cluster that kubeadm creates
+#   actionlint  the linter of the release workflow, and ShellCheck, from the same sources as Helm
 # tools/engines.sh calls it. A part appears only when it is complete, and a part that exists is kept.
 
 # shellcheck source=tools/lib.sh
@@ -13,7 +14,7 @@
 # shellcheck source=tools/lend.sh
 . "$repo/tools/lend.sh"
 
-parts='programs|helm|host-root|image-base|kubeadm|proxy-base'
+parts='programs|helm|host-root|image-base|kubeadm|proxy-base|actionlint'
 [[ ${1:-} =~ ^($parts)$ ]] || die "usage: tools/kubernetes.sh $parts"
 part=$repo/.venv/engines/kubernetes/$1
 [ ! -e "$part" ] || exit 0
@@ -112,5 +113,6 @@ case $1 in
   image-base) build_image_base ;;
   kubeadm) fetch_programs "kubernetes-node=$version" kubeadm ;;
   proxy-base) build_proxy_base ;;
+  actionlint) fetch_programs 'actionlint shellcheck' actionlint shellcheck ;;
 esac
 mv -T "$root" "$part"

@@ -2,9 +2,9 @@
 # Copies this host's network and package index configuration into a temporary bare root. Source it after lib.sh. It
 # writes nothing outside that root.
 
-# The pip, TLS and proxy variables that are passed through unchanged.
+# The pip, uv, TLS and proxy variables that are passed through unchanged.
 lent_variables='PIP_INDEX_URL PIP_EXTRA_INDEX_URL PIP_NO_INDEX PIP_FIND_LINKS PIP_TRUSTED_HOST PIP_CERT
-PIP_CLIENT_CERT PIP_PROXY PIP_DEFAULT_TIMEOUT PIP_RETRIES PIP_CONFIG_FILE
+PIP_CLIENT_CERT PIP_PROXY PIP_DEFAULT_TIMEOUT PIP_RETRIES PIP_CONFIG_FILE UV_DEFAULT_INDEX UV_INDEX
 SSL_CERT_FILE SSL_CERT_DIR REQUESTS_CA_BUNDLE CURL_CA_BUNDLE
 http_proxy https_proxy no_proxy HTTP_PROXY HTTPS_PROXY NO_PROXY ALL_PROXY'
 

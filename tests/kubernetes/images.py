@@ -7,6 +7,7 @@ import fcntl
 import hashlib
 import io
 import json
+import os
 import platform
 import shutil
 import subprocess
@@ -46,7 +47,7 @@ exec /usr/bin/etcd --unsafe-no-fsync "$@"
 """
 # podman's configuration and storage are private to one build. With chroot isolation, it needs
 # neither cgroups nor a network of its own.
-_BUILD = """
+_PREPARE_PODMAN = """
 mount -t tmpfs tmpfs /run
 mkdir etc etc-work cache
 mount -t overlay -o "lowerdir=/etc,upperdir=$PWD/etc,workdir=$PWD/etc-work" overlay /etc
@@ -76,7 +77,10 @@ while read -r variable; do set -- "$@" "--change=ENV=$variable"; done <"$base/le
 while read -r path; do options="$options -v $path:$path:ro"; done <"$base/lent/directories"
 tar -C "$base" -cf base.tar .
 podman import --quiet "$@" base.tar localhost/base
-make -C "$repository" image BUILDER=podman BASE=localhost/base BUILD_OPTIONS="$options"
+set -- BUILDER=podman BASE=localhost/base BUILD_OPTIONS="$options"
+"""
+_BUILD = """
+make -C "$repository" image "$@"
 podman save --quiet --format docker-dir --output image "$image"
 """
 
@@ -195,10 +199,14 @@ def build_meshnet_image(scratch: Path, *, quick: bool = False) -> Image:
 
     With ``quick``, reuse any build that has the same Containerfile and dependencies, and add the
     work tree's package as a layer. Files that were deleted since that build remain in the image.
+    The variable CLUSTER_IMAGE names an archive of `make dist` to use instead.
     """
+    if archive := os.environ.get("CLUSTER_IMAGE"):
+        return read_archive(Path(archive), scratch)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     project["optional-dependencies"].pop("dev")
-    recipe = _hash((ROOT / "deploy/Containerfile").read_text(), project)
+    inputs = ("Containerfile", "locks/build.txt", "locks/runtime.txt")
+    recipe = _hash([(ROOT / "deploy" / name).read_text() for name in inputs], project)
     paths = sorted(path for path in ROOT.glob("meshnet/**/*") if "__pycache__" not in path.parts)
     source = _hash(
         [(path.relative_to(ROOT), path.read_bytes()) for path in paths if path.is_file()]
@@ -226,10 +234,31 @@ def build_former_image(image: Image, commit: str, scratch: Path) -> Image:
         return _add_package(image, package, scratch)
 
 
+def read_archive(archive: Path, scratch: Path) -> Image:
+    """Read the image in an archive of `podman save` or `docker save`."""
+    with tempfile.TemporaryDirectory(dir=scratch) as directory:
+        run("tar", "-C", directory, "-xf", archive)
+        [manifest] = json.loads(Path(directory, "manifest.json").read_text())
+        assert MESHNET_IMAGE in manifest["RepoTags"], f"{archive} has another version"
+        config = json.loads(Path(directory, manifest["Config"]).read_text())
+        layers = [scratch / each.removeprefix("sha256:") for each in config["rootfs"]["diff_ids"]]
+        for name, layer in zip(manifest["Layers"], layers, strict=True):
+            shutil.copy(Path(directory, name), layer)
+    return Image(config, tuple(layers))
+
+
+def run_with_podman(script: str, repository: Path, directory: Path | str) -> None:
+    """Run a shell script in ``directory``, with a private podman that has the image's base.
+
+    The script gets $repository, $image, and the variables for make in "$@".
+    """
+    arguments = (_BASE, repository, MESHNET_IMAGE, UPDATE_LINKER_CACHE)
+    _run_confined("env", "-C", directory, "sh", "-ec", _PREPARE_PODMAN + script, "sh", *arguments)
+
+
 def _run_builder(build: Path, scratch: Path) -> None:
     with tempfile.TemporaryDirectory(dir=scratch) as directory:
-        arguments = (_BASE, ROOT, MESHNET_IMAGE, UPDATE_LINKER_CACHE)
-        _run_confined("env", "-C", directory, "sh", "-ec", _BUILD, "sh", *arguments)
+        run_with_podman(_BUILD, ROOT, directory)
         # The scratch directory may be on another file system, where a move is not atomic.
         shutil.rmtree(_BUILDS / "partial", ignore_errors=True)
         shutil.move(Path(directory, "image"), _BUILDS / "partial")

@@ -41,6 +41,12 @@ def unpack(commit: str, directory: Path) -> Path:
     return directory
 
 
+def unpack_project(commit: str, directory: Path) -> None:
+    """Extract what pip needs to install the release at ``commit`` into ``directory``."""
+    files = ("meshnet", "pyproject.toml", "README.md", "LICENSE")
+    ZipFile(BytesIO(_git("archive", "--format=zip", commit, *files))).extractall(directory)
+
+
 def environment_of_release(commit: str) -> dict[str, str]:
     """Return an environment in which Python imports the release at ``commit``.
 

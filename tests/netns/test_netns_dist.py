@@ -1,0 +1,121 @@
+"""The files that `make deb` and `make dist` build."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from kubernetes import images
+from meshnet.version import __version__
+from support.checkout import Checkout
+from support.matrix import deep_only
+from support.tree import ROOT
+
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("dpkg-deb"), reason="not on this machine: no dpkg-deb"),
+    pytest.mark.timeout(1500),
+]
+
+LOCK = (ROOT / "deploy/locks/runtime.txt").read_text()
+PINS = set(re.findall(r"^([\w.-]+)==(\S+)", LOCK, re.M))
+
+
+def read_output(*command, **options):
+    return subprocess.check_output(command, text=True, **options)
+
+
+def hash_files(directory):
+    return {each.name: hashlib.sha256(each.read_bytes()).digest() for each in directory.iterdir()}
+
+
+def test_package_for_another_platform_has_the_expected_layout(tmp_path):
+    checkout, root = Checkout(tmp_path / "checkout"), tmp_path / "root"
+    dist = checkout.build(tmp_path / "dist", "deb", RELEASES="13", ARCHITECTURES="arm64")
+    package = dist / f"meshnet_{__version__}-1+deb13_arm64.deb"
+    subprocess.run(["dpkg-deb", "--raw-extract", package, root], check=True)
+    assert sorted(each.name for each in root.iterdir()) == ["DEBIAN", "usr"]
+    for name in (
+        "bin/meshnet",
+        "lib/meshnet/docker-standby.py",
+        "lib/meshnet/lib/python3.13/site-packages/meshnet/features/view/page",
+        "share/man/man1/meshnet.1.gz",
+        "share/man/man1/meshnet-policy-apply.1.gz",
+        "share/bash-completion/completions/meshnet",
+        "share/zsh/vendor-completions/_meshnet",
+        "share/fish/vendor_completions.d/meshnet.fish",
+    ):
+        assert (root / "usr" / name).exists(), name
+
+    # ELF has the machine at offset 18, and 183 is EM_AARCH64.
+    assert {each.read_bytes()[18] for each in root.rglob("*.so")} == {183}
+    bundled = {tuple(each.stem.lower().split("-")) for each in root.rglob("*.dist-info")}
+    pins = {(name.replace("-", "_"), version) for name, version in PINS}
+    assert bundled - pins == {("meshnet_ethernet", __version__)}
+    for unit in root.rglob("*.service"):
+        assert "/opt" not in unit.read_text()
+        for path in re.findall(r"/(usr/lib/meshnet/[\w./-]+)", unit.read_text()):
+            assert os.path.lexists(root / path), path
+
+    (checkout.directory / "README.md").write_text("an uncommitted change")
+    with pytest.raises(subprocess.CalledProcessError):
+        checkout.build(tmp_path / "refused", "deb")
+
+
+@deep_only
+def test_make_dist_builds_every_file_reproducibly(tmp_path):
+    if not (shutil.which("podman") and (images.ENGINES / "image-base").exists()):
+        pytest.skip("podman or the image's base is missing: run tools/engines.sh system")
+    checkout = Checkout(tmp_path / "checkout")
+    (tmp_path / "podman").mkdir()
+    images.run_with_podman(
+        'make -C "$repository" dist "$@"', checkout.directory, tmp_path / "podman"
+    )
+    dist = checkout.directory / "dist"
+    first = hash_files(dist)
+    assert read_output("sha256sum", "--check", "SHA256SUMS", cwd=dist).count("OK") == len(first) - 1
+    assert len(list(dist.glob("*.deb"))) == 4
+
+    [archive] = dist.glob(f"meshnet-image-{__version__}-*.tar.gz")
+    image = images.read_archive(archive, tmp_path)
+    assert image.config["config"]["Healthcheck"]["Test"] == ["CMD", "meshnet", "status"]
+    listing = read_output("tar", "-tf", image.layers[-1]).lower()
+    for name, version in PINS:
+        is_locked = f"/{name.replace('-', '_')}-{version}.dist-info" in listing
+        assert is_locked or f"/{name.replace('-', '_')}-" not in listing, name
+    assert f"/meshnet_ethernet-{__version__}.dist-info" in listing
+
+    sbom = json.loads((dist / f"meshnet-{__version__}.cdx.json").read_text())
+    assert {(each["name"], each["version"]) for each in sbom["components"]} == PINS
+    assert sbom["metadata"]["component"]["version"] == __version__
+    helm = images.ENGINES / "helm/usr/bin/helm"
+    for manifest in (
+        read_output(helm, "template", "--namespace=meshnet", dist / f"meshnet-{__version__}.tgz"),
+        (dist / f"meshnet-{__version__}.yaml").read_text(),
+    ):
+        assert images.MESHNET_IMAGE in manifest
+
+    # The second build has another directory, time, umask, time zone and locale.
+    clone = tmp_path / "clone"
+    checkout.git("clone", "--quiet", ".", str(clone))
+    (clone / ".venv").symlink_to(sys.prefix)
+    variables = {"RELEASES": "12 13", "ARCHITECTURES": "amd64 arm64", "TZ": "JST-9", "LC_ALL": "C"}
+    command = [clone / "tools/dist.sh", "python", "deb", "kubernetes", "sbom"]
+    subprocess.run(command, env=os.environ | variables, umask=0o077, check=True)
+    del first[archive.name], first["SHA256SUMS"]
+    assert hash_files(clone / "dist") == first
+
+
+@deep_only
+def test_release_workflow_passes_actionlint():
+    programs = images.ENGINES / "actionlint/usr/bin"
+    if not programs.exists():
+        pytest.skip("actionlint is missing: run tools/engines.sh deep")
+    command = [programs / "actionlint", f"-shellcheck={programs / 'shellcheck'}"]
+    subprocess.run([*command, *ROOT.glob(".github/workflows/*.yml")], check=True)

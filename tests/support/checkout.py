@@ -1,0 +1,52 @@
+"""A git repository with a copy of the work tree, from which tools/dist.sh builds releases."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from meshnet.version import __version__
+from support.tree import ROOT
+
+LATER_VERSION = f"{int(__version__.partition('.')[0]) + 1}.0.0"
+"""A version that dpkg, pipx and uv all sort after the current one."""
+
+_BUILD_INPUTS = ("meshnet", "deploy", "tools", "LICENSE", "Makefile", "README.md", "pyproject.toml")
+_IDENTITY = ("-c", "user.name=Release Manager", "-c", "user.email=release@meshnet.example")
+
+
+class Checkout:
+    """A repository in ``directory``, with one commit that has the work tree's build inputs."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+        names = subprocess.check_output([*listing, *_BUILD_INPUTS, ".*ignore"], cwd=ROOT, text=True)
+        for name in names.split("\0"):
+            if (ROOT / name).is_file():
+                (directory / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy2(ROOT / name, directory / name, follow_symlinks=False)
+        (directory / ".venv").symlink_to(sys.prefix)  # All builds share the tools.
+        self.git("init", "--quiet")
+        self._commit()
+
+    def git(self, *arguments: str) -> None:
+        subprocess.run(["git", *_IDENTITY, *arguments], cwd=self.directory, check=True)
+
+    def commit_later_version(self) -> None:
+        file = self.directory / "meshnet/version.py"
+        file.write_text(file.read_text().replace(f'"{__version__}"', f'"{LATER_VERSION}"'))
+        self._commit()
+
+    def _commit(self) -> None:
+        self.git("add", "--all")
+        self.git("commit", "--quiet", "--no-gpg-sign", "--message=Release")
+
+    def build(self, output: Path, *steps: str, **variables: str) -> Path:
+        """Run steps of tools/dist.sh with more environment variables; move dist/ to ``output``."""
+        command = [self.directory / "tools/dist.sh", *steps]
+        subprocess.run(command, env=os.environ | variables, check=True)
+        return Path(shutil.move(self.directory / "dist", output))

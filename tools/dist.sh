@@ -1,0 +1,207 @@
+#!/usr/bin/env bash
+# Builds the files of a release from HEAD in dist/: tools/dist.sh STEP...
+#   python      the sdist and the wheel
+#   deb         a package for each of the Debian RELEASES and ARCHITECTURES, by default for those of this host
+#   kubernetes  the manifests and the Helm chart
+#   sbom        the software bill of materials
+#   image       the container image IMAGE for this host's architecture, which BUILDER builds
+#   checksums   SHA256SUMS, of all files in dist/
+#   lock        builds nothing, but updates deploy/locks from the work tree
+# docs/guides/releasing.md describes the files.
+
+# shellcheck source=tools/lib.sh
+. "$(dirname "$0")/lib.sh"
+
+steps='python|deb|kubernetes|sbom|image|checksums|lock'
+for step in "${@:-}"; do
+  [[ $step =~ ^($steps)$ ]] || die "usage: tools/dist.sh $steps..."
+  [[ $step != image || -n ${BUILDER:-} ]] || die 'the image needs podman or docker: please install one of them'
+done
+
+# The Python and the glibc of each Debian release.
+declare -A pythons=([12]=3.11 [13]=3.13) glibcs=([12]=2.36 [13]=2.40) machines=([amd64]=x86_64 [arm64]=aarch64)
+
+umask 022
+export LC_ALL=C.UTF-8 TZ=UTC
+unset PYTHONPATH
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+log=$work/log src=$work/src dist=$repo/dist
+
+# Each version of the lock files gets its own environment, so concurrent builds of different commits do not collide.
+tools=$repo/.venv/dist/$(cat deploy/locks/{runtime,tools}.txt | sha256sum | cut -c 1-12)
+uv=$tools/bin/uv
+
+install_tools() {
+  mkdir -p "${tools%/*}"
+  exec {lock}>"$tools.lock"
+  flock "$lock"
+  if [ ! -e "$tools/.complete" ]; then
+    tools/deps.sh dist
+    say 'installing the build tools into .venv/dist'
+    "$PYTHON" -m venv --clear "$tools"
+    sed -n '/^uv==/,/# via/p' deploy/locks/tools.txt >"$work/uv.txt"
+    quietly "$log" "$tools/bin/pip" install --require-hashes -r "$work/uv.txt"
+    # The man pages and the completions are generated from the commands, which import the dependencies.
+    for name in tools runtime; do
+      quietly "$log" "$uv" pip install --python "$tools" --require-hashes --only-binary :all: -r "deploy/locks/$name.txt"
+    done
+    touch "$tools/.complete"
+  fi
+  exec {lock}>&-
+}
+
+export_commit() {
+  git rev-parse -q --verify HEAD >/dev/null || die 'a release is built from a commit: run this in a git clone'
+  [ -z "$(git status --porcelain --untracked-files=no)" ] ||
+    die 'a release is built from HEAD, but the work tree has changes: commit or stash them'
+  mkdir -p "$src" "$dist"
+  git -c tar.umask=022 archive HEAD | tar -x -C "$src"
+  version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' "$src/meshnet/version.py")
+  # https://reproducible-builds.org/specs/source-date-epoch/
+  SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
+  export SOURCE_DATE_EPOCH
+}
+
+# pack DIRECTORY MEMBER: prints a gzipped archive that depends only on the names, modes and contents of the files.
+pack() { tar -C "$1" -c --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner --format=gnu "$2" | gzip -9n; }
+
+# Builds the sdist, and from it the wheel, in $work/python.
+run_backend() {
+  [ ! -e "$work/python" ] || return 0
+  install_tools
+  quietly "$log" "$uv" build --python "$tools" --build-constraints "$src/deploy/locks/build.txt" --require-hashes \
+    --out-dir "$work/python" "$src"
+}
+
+build_python() {
+  local sdist
+  run_backend
+  cp "$work"/python/*.whl "$dist"
+  # setuptools ignores SOURCE_DATE_EPOCH in an sdist.
+  sdist=$(basename "$work"/python/*.tar.gz .tar.gz)
+  tar -x -C "$work" -f "$work/python/$sdist.tar.gz"
+  pack "$work" "$sdist" >"$dist/$sdist.tar.gz"
+}
+
+build_deb() {
+  local release architecture host_release
+  command -v dpkg-deb >/dev/null || die 'the Debian package needs dpkg-deb: please install dpkg'
+  host_release=$(. /etc/os-release && echo "${VERSION_ID:-unstable}")
+  for release in ${RELEASES:=$host_release}; do
+    [ -n "${pythons[$release]:-}" ] ||
+      die "there is no package for release $release: set RELEASES to a Debian release (${!pythons[*]}), or use pipx"
+  done
+  for architecture in ${ARCHITECTURES:=$(dpkg --print-architecture)}; do
+    [ -n "${machines[$architecture]:-}" ] ||
+      die "there is no package for $architecture: set ARCHITECTURES to ${!machines[*]}, or use pipx"
+  done
+  run_backend
+  quietly "$log" env -i SOURCE_DATE_EPOCH="$SOURCE_DATE_EPOCH" PATH="$PATH" PYTHONPATH="$src" \
+    "$tools/bin/python" -B "$src/tools/command_docs.py" "$work/share"
+  rm -f "$dist"/meshnet_*.deb
+  for release in $RELEASES; do
+    for architecture in $ARCHITECTURES; do build_one_deb "$release" "$architecture"; done
+  done
+}
+
+# build_one_deb RELEASE ARCHITECTURE: runs no program of the target, so any host can build any package.
+build_one_deb() {
+  local python=${pythons[$1]} glibc=${glibcs[$1]} deb_version=${version/-/\~}-1+deb$1
+  local root=$work/deb-$1-$2 templates=$src/deploy/debian
+  local program=$root/usr/lib/meshnet docs=$root/usr/share/doc/meshnet
+  local packages=$program/lib/python$python/site-packages
+
+  quietly "$log" "$uv" pip install --python "$tools" --target "$packages" --link-mode copy --require-hashes --only-binary :all: \
+    --python-version "$python" --python-platform "${machines[$2]}-manylinux_${glibc/./_}" -r "$src/deploy/locks/runtime.txt"
+  "$tools/bin/python" -m zipfile -e "$work"/python/*.whl "$packages"
+  # The dependencies' scripts name the build's interpreter. dpkg, not pip, owns the files that RECORD lists.
+  rm -rf "${packages:?}"/{bin,.lock} "$packages"/*.dist-info/RECORD
+  find "$packages" -type f -exec chmod 644 {} +
+
+  mkdir -p "$program/bin" "$docs" "$root"/{DEBIAN,usr/bin,usr/lib/systemd/system}
+  ln -s "../../../bin/python$python" "$program/bin/python"
+  printf '%s\n' 'home = /usr/bin' 'include-system-site-packages = false' >"$program/pyvenv.cfg"
+  install "$templates/meshnet" "$program/bin"
+  ln -s ../lib/meshnet/bin/meshnet "$root/usr/bin/meshnet"
+  install "$packages/meshnet/node/install/podman-restart.sh" "$program/podman-restart"
+  install -m 644 "$packages/meshnet/features/docker/standby.py" "$program/docker-standby.py"
+  sed -i -f "$templates/units.sed" "$packages"/meshnet/node/install/*.service
+  cp "$packages/meshnet/node/install/meshnet.service" "$root/usr/lib/systemd/system"
+  ln -s ../systemd/system/meshnet.service "$program/meshnet.service"
+  rm "$packages"/meshnet/node/install/*.sh
+
+  cp -r "$work/share/." "$root/usr/share"
+  gzip -9n "$root"/usr/share/man/man1/*
+  cp "$templates/copyright" "$docs"
+  install -D -m 644 "$templates/lintian-overrides" "$root/usr/share/lintian/overrides/meshnet"
+  local maintainer=${MAINTAINER:-$(git log -1 --format='%cn <%ce>')}
+  printf 'meshnet (%s) stable; urgency=medium\n\n  * Build meshnet %s from commit %s.\n\n -- %s  %s\n' "$deb_version" \
+    "$version" "$(git rev-parse HEAD | cut -c 1-12)" "$maintainer" "$(date -R -d "@$SOURCE_DATE_EPOCH")" |
+    gzip -9n >"$docs/changelog.Debian.gz"
+
+  install "$templates"/{postinst,prerm,postrm} "$root/DEBIAN"
+  (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
+  # The sum of the sizes in KiB, as in deb-substvars(5). That of du would depend on the file system.
+  cat - "$templates/control" >"$root/DEBIAN/control" <<END
+Package: meshnet
+Version: $deb_version
+Architecture: $2
+Maintainer: $maintainer
+Installed-Size: $(find "$root/usr" -printf '%y %s\n' | awk '{ n += $1 == "d" ? 1 : int(($2 + 1023) / 1024) } END { print n }')
+Depends: python$python, libc6 (>= $glibc), iproute2, nftables
+END
+  # dpkg-deb lowers only the times that are later than SOURCE_DATE_EPOCH.
+  find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
+  quietly "$log" dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$dist"
+}
+
+build_kubernetes() {
+  cp "$src/deploy/kubernetes/meshnet.yaml" "$dist/meshnet-$version.yaml"
+  for name in admission-policy cleanup; do cp "$src/deploy/kubernetes/$name.yaml" "$dist/meshnet-$name-$version.yaml"; done
+  pack "$src/deploy/helm" meshnet >"$dist/meshnet-$version.tgz"
+}
+
+build_sbom() {
+  install_tools
+  # cyclonedx-py reads no dynamic version.
+  sed "s/^dynamic = .*/version = \"$version\"/" "$src/pyproject.toml" >"$src/static.toml"
+  quietly "$log" env -C "$src" "$tools/bin/cyclonedx-py" requirements --output-reproducible --pyproject static.toml \
+    --output-file "$dist/meshnet-$version.cdx.json" deploy/locks/runtime.txt
+}
+
+build_image() {
+  local architecture
+  make -C "$src" image
+  architecture=$($BUILDER image inspect --format '{{.Architecture}}' "$IMAGE")
+  $BUILDER save "$IMAGE" | gzip -n >"$work/image.tar.gz"
+  mv "$work/image.tar.gz" "$dist/meshnet-image-$version-$architecture.tar.gz"
+}
+
+build_checksums() {
+  rm -f "$dist/SHA256SUMS"
+  (cd "$dist" && sha256sum -- *) >"$work/SHA256SUMS"
+  mv "$work/SHA256SUMS" "$dist"
+}
+
+update_locks() {
+  local compile=("$uv" pip compile --quiet --universal --generate-hashes --python-version 3.11 --only-binary :all:
+    --custom-compile-command 'make lock' ${UPGRADE:+--upgrade})
+  install_tools
+  "${compile[@]}" --extra kubernetes pyproject.toml -o deploy/locks/runtime.txt
+  "${compile[@]}" --group build -o deploy/locks/build.txt
+  # The tools share an environment with the dependencies.
+  "${compile[@]}" --group dist --constraints deploy/locks/runtime.txt -o deploy/locks/tools.txt
+}
+
+if [[ " $* " == *' lock '* ]]; then
+  [ $# = 1 ] || die 'the step lock must run alone: commit its result before you build'
+  update_locks
+  exit 0
+fi
+export_commit
+for step; do
+  say "building $step"
+  "build_$step"
+done
+say "the files are in $dist"
