@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Unpacks a Debian 12 without a compiler into .venv/engines/vm/root-ARCHITECTURE: tools/vm-root.sh ARCHITECTURE
-# It has a minimal system, and what the README's `apt-get install` line adds to that. tests/vm/test_vm_arm64.py boots it.
+# It has a minimal system, and what the installation guide's `apt-get` line for pip adds to that.
+# tests/vm/test_vm_arm64.py boots it.
 # The root appears only when it is complete, and is rebuilt when this script or that line changes.
 
 # shellcheck source=tools/lib.sh
@@ -10,7 +11,7 @@
 
 [[ ${1:-} =~ ^[a-z0-9]+$ ]] || die 'usage: tools/vm-root.sh ARCHITECTURE'
 suite=bookworm part=$repo/.venv/engines/vm/root-$1
-packages=$(sed -n 's/.*apt-get install -y //p' README.md)
+packages=$(sed -n 's/^apt-get update && apt-get install -y //p' docs/guides/installation.md)
 stamp=$(cat tools/vm-root.sh - <<<"$packages" | sha256sum)
 [ "$(cat "$part/.stamp" 2>/dev/null)" != "$stamp" ] || exit 0
 
@@ -26,7 +27,7 @@ root=$work/root
 
 say "unpacking Debian $suite for $1 into .venv/engines/vm"
 apt_acquire_settings >"$work/apt.conf"
-# The README's line installs recommended packages too, so a compiler among them would show. The kernel loads modules
+# The guide's line installs recommended packages too, so a compiler among them would show. The kernel loads modules
 # with kmod.
 # shellcheck disable=SC2016  # mmdebstrap passes the root to its hooks as $1.
 quietly "$work/log" mmdebstrap --mode=root --variant=extract --architectures="$1" --skip=check/qemu \

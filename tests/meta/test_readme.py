@@ -29,7 +29,7 @@ def test_first_block_runs_the_demo_and_both_test_suites() -> None:
 
 def test_second_block_installs_a_host() -> None:
     """tools/readme-hosts.sh selects this block by its position, and runs it on bare hosts."""
-    assert get_block("sh", 1).splitlines()[-1] == ".venv/bin/meshnet install"
+    assert get_block("sh", 1).splitlines()[-1] == "meshnet install"
 
 
 @pytest.mark.parametrize("name", ["README.md", "docs/README.md"])

@@ -122,7 +122,7 @@ def test_getting_started_commands_work_as_documented(bare_hosts: list[BareHost])
     documented = parse_join_commands(re.findall(r"```text\n(.*?)```", page, re.S)[0])
 
     # The package is already installed here, so only the last command is run.
-    assert install.splitlines()[-1] == ".venv/bin/meshnet install"
+    assert install.splitlines()[-1] == "meshnet install"
     output = parse_join_commands(first.check_output(f"{COMMAND} install"))
     assert [line.split()[0] for line in output] == [line.split()[0] for line in documented]
     second.check_output(" && ".join(output))

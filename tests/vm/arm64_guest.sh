@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs in the guest of test_vm_arm64.py, in a clone: tests/vm/arm64_guest.sh SETUP INSTALL
-# SETUP and INSTALL are the README's commands. Two hosts in namespaces share the installed program, but no state.
+# SETUP and INSTALL are the installation guide's commands. Two hosts in namespaces share the installed program, but no state.
 
 set -euo pipefail
 setup=$1 install=$2

@@ -1,4 +1,4 @@
-"""The README's installation works on arm64 without a compiler, and two nodes pass traffic."""
+"""The installation with pip works on arm64 without a compiler, and two nodes pass traffic."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 
 from support.guests import stream_console
 from support.matrix import deep_only
+from support.pages import page, section
 from support.requirements import list_requirements
 from support.tree import ROOT
 from vm.machine import PARTS, Machine, run_in_guest
@@ -46,14 +47,15 @@ def copy_work_tree(clone: Path) -> None:
 
 
 def read_installation() -> tuple[str, str]:
-    """Return the README's commands for every host, and its command for the first host."""
-    block = re.findall(r"^```sh\n(.*?)\n```", (ROOT / "README.md").read_text(), re.M | re.S)[1]
+    """Return the guide's commands for every host, and its command for the first host."""
+    text = section(page("guides/installation.md"), "Install from a virtual environment")
+    [block] = re.findall(r"^```sh\n(.*?)\n```", text, re.M | re.S)
     setup, _, install = block.rpartition("\n")
     return setup, install
 
 
 @pytest.mark.timeout(3600)
-def test_readme_installation_passes_traffic_with_a_policy_and_a_service(tmp_path: Path) -> None:
+def test_pip_installation_passes_traffic_with_a_policy_and_a_service(tmp_path: Path) -> None:
     machine = Machine("bookworm", "arm64", tmp_path / "root")
     if reason := machine.find_skip_reason():
         pytest.skip(reason)
