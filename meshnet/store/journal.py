@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -47,16 +48,22 @@ class _CorruptJournalError(StateError):
 class FileJournal:
     """A crash-safe, append-only journal in files. The caller must hold its directory's lock."""
 
-    def __init__(self, directory: Path, *, repair: bool = False) -> None:
+    def __init__(
+        self, directory: Path, *, repair: bool = False, version: int = journal_format.VERSION
+    ) -> None:
         """Open or create the journal in ``directory``. Raises StateError.
 
         On return, all `records` are durable, including an append that the last run did not sync.
         With ``repair``, damaged files are set aside instead of being an error, and a full or
         read-only disk fails only the writes, each of which first retries the rest of the opening.
+        The file is converted to the format ``version``.
         """
         self._path = directory / "journal"
         self._snapshot_path = directory / "snapshot"
         self._repair = repair
+        self._version = version
+        self._header_lock = threading.Lock()
+        """Held while the file is replaced or its header changes."""
         self._descriptor: int | None = None
         self._failure: str | None = None
         self._is_read_only = False
@@ -133,7 +140,23 @@ class FileJournal:
         self._end += sum(map(len, group))
         self._record_synced_bytes()
 
+    def set_version(self, version: int) -> None:
+        """Durably convert the file to the format ``version``, in any thread. Raises StateError."""
+        with self._header_lock:
+            self._version = version
+            try:
+                # The journal's own descriptor belongs to the thread that appends.
+                with self._path.open("r+b", buffering=0) as file:
+                    write_all(file.fileno(), bytes((version,)), journal_format.VERSION_OFFSET)
+                    os.fdatasync(file.fileno())
+            except OSError as error:
+                raise self._build_io_error("write", error) from error
+
     def compact(self, records: Sequence[bytes]) -> None:
+        with self._header_lock:
+            self._compact(records)
+
+    def _compact(self, records: Sequence[bytes]) -> None:
         self._ensure_writable()
         self._get_descriptor(repair=True)
         marker = os.urandom(journal_format.MARKER_BYTES)
@@ -143,7 +166,7 @@ class FileJournal:
         try:
             # Write both files first, so that a full disk leaves the state unchanged.
             write_temp(self._snapshot_path, *snapshot)
-            write_temp(self._path, journal_format.pack_header(journal_format.JOURNAL_MAGIC, header))
+            write_temp(self._path, self._pack_header(header))
         except OSError as error:
             with contextlib.suppress(OSError):
                 discard_temp(self._snapshot_path)
@@ -225,6 +248,8 @@ class FileJournal:
         # After a failed sync in the last run, the last group may exist only in page cache that is
         # marked clean. Rewrite it to force it to disk.
         write_all(self._descriptor, data[groups.last : groups.end], groups.last)
+        if data[journal_format.VERSION_OFFSET] != self._version:
+            write_all(self._descriptor, bytes((self._version,)), journal_format.VERSION_OFFSET)
         os.fdatasync(self._descriptor)
         self._record_synced_bytes()
 
@@ -244,8 +269,10 @@ class FileJournal:
         """Ensure that a journal exists that follows snapshot number ``follows`` (0: none)."""
         if self._read_journal(follows) is None:
             header = journal_format.FileHeader(follows, os.urandom(journal_format.MARKER_BYTES))
-            data = journal_format.pack_header(journal_format.JOURNAL_MAGIC, header)
-            write_durably(self._path, data)
+            write_durably(self._path, self._pack_header(header))
+
+    def _pack_header(self, header: journal_format.FileHeader) -> bytes:
+        return journal_format.pack_header(journal_format.JOURNAL_MAGIC, header, self._version)
 
     def _read_journal(self, follows: int) -> bytes | None:
         """Return the journal that follows snapshot number ``follows``, or None if there is none.

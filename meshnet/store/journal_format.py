@@ -18,6 +18,13 @@ from meshnet.values import Value
 JOURNAL_MAGIC = b"meshjrnl"
 SNAPSHOT_MAGIC = b"meshsnap"
 VERSION = 1
+LOCKED_VERSION = 2
+"""The format of a locked peer's main journal, which releases that cannot enforce a roster refuse.
+
+It differs only in the byte at `VERSION_OFFSET`, which is therefore replaced atomically. The
+header's checksum is always that of format 1.
+"""
+VERSION_OFFSET = 11
 MARKER_BYTES = 8
 CHECKSUM_BYTES = 8
 
@@ -63,9 +70,9 @@ class Groups(Value):
     """The start offset of the last valid group, or 0 if there is none."""
 
 
-def pack_header(magic: bytes, header: FileHeader) -> bytes:
-    packed = _HEADER.pack(magic, VERSION, header.sequence, header.marker)
-    return packed + _checksum(packed, b"")
+def pack_header(magic: bytes, header: FileHeader, version: int = VERSION) -> bytes:
+    checksum = _checksum(_HEADER.pack(magic, VERSION, header.sequence, header.marker))
+    return _HEADER.pack(magic, version, header.sequence, header.marker) + checksum
 
 
 def parse_header(magic: bytes, data: bytes) -> FileHeader:
@@ -75,13 +82,14 @@ def parse_header(magic: bytes, data: bytes) -> FileHeader:
     found, version, sequence, marker = _HEADER.unpack_from(data)
     if found != magic:
         raise CorruptFileError("damaged: invalid magic number")
-    if version != VERSION:
+    if version != VERSION and (magic, version) != (JOURNAL_MAGIC, LOCKED_VERSION):
         raise UnknownFormatError(
             f"in format {version}, which this version of meshnet does not support"
         )
-    if _checksum(data[: _HEADER.size], b"") != data[_HEADER.size : HEADER_BYTES]:
+    header = FileHeader(sequence, marker)
+    if pack_header(magic, header, version) != data[:HEADER_BYTES]:
         raise CorruptFileError("damaged: header checksum mismatch")
-    return FileHeader(sequence, marker)
+    return header
 
 
 def pack_group(marker: bytes, sequence: int, records: Sequence[bytes]) -> bytes:

@@ -23,7 +23,7 @@ from meshnet.store.damage import keep_damaged
 from meshnet.store.files import create_directory, read_file, sync_directory, write_durably
 from meshnet.store.identity import IDENTITY_FILE, load_seed
 from meshnet.store.journal import FileJournal
-from meshnet.store.journal_format import UnknownFormatError
+from meshnet.store.journal_format import LOCKED_VERSION, VERSION, UnknownFormatError
 from meshnet.store.journal_names import check_journal_name
 from meshnet.store.owner import read_owner, write_owner
 from meshnet.store.pins import PINS_FILE, parse_pin_records
@@ -159,7 +159,10 @@ class FileState:
                 except OSError as error:
                     if not self._repair:  # Otherwise the journal's first write creates it.
                         raise StateError(f"cannot create {directory}: {error.strerror}") from error
-                journal = self._journals[directory] = FileJournal(directory, repair=self._repair)
+                is_locked = self.owner is not None and directory == self.directory
+                journal = self._journals[directory] = FileJournal(
+                    directory, repair=self._repair, version=LOCKED_VERSION if is_locked else VERSION
+                )
             return journal
 
     def close(self) -> None:
@@ -192,6 +195,8 @@ class FileState:
 
     def keep_owner(self, owner: bytes) -> None:
         """Persist the owner whose roster this peer enforces. Raises StateError."""
+        # Releases 0.1 and 0.2 ignore the owner's file, and would start as an open network.
+        self.journal.set_version(LOCKED_VERSION)
         write_owner(self.directory, owner)
         self.owner = owner
 

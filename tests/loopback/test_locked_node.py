@@ -36,6 +36,7 @@ async def take_over(node, admin, nickname):
     node.spawn("--take-over")
     assert await asyncio.to_thread(old.wait, TIMEOUT_S) == EXIT_REPLACED
     await node.wait_for(lambda report: report["connections"])
+    await admin.wait_connected(timeout_s=TIMEOUT_S)
     await until(lambda: [admin.nicknames().get(p) for p in admin.connected_peers()] == [nickname])
 
 
@@ -48,7 +49,7 @@ def test_a_reloaded_token_admits_a_node_that_then_stays_locked_without_any_setti
             settings = {"nickname": "one", "peers": [admin.address], "log_level": "debug"}
             node.configure(token_file=node.write("token", closed), **settings)
             await node.start()
-            await node.wait_for(lambda report: "not-admitted" in list_troubles(report))
+            await until(lambda: node.client.targets()[0]["state"] == "failed")
             node.write("token", token := await admin.invite())
             assert node.client.reload() == {"unchanged": [], "warnings": []}
             await until(admin.connected_peers)
@@ -69,7 +70,7 @@ def test_a_reloaded_token_admits_a_node_that_then_stays_locked_without_any_setti
     asyncio.run(run())
 
 
-@deep_only(cases=["takeover"])
+@deep_only
 @pytest.mark.parametrize("change", ["reload", "takeover"])
 def test_a_running_node_gains_an_owner(node, change):
     async def run():
@@ -79,7 +80,7 @@ def test_a_running_node_gains_an_owner(node, change):
             settings["key_file"] = node.write("key", KEY_TEXT)
             node.configure(**settings)
             await node.start()
-            await until(lambda: len(admin.nicknames()) == 2)
+            await admin.wait_connected(timeout_s=TIMEOUT_S)
             assert [row["reason"] for row in await admin.check_peers()] != [""]
             node.configure(owner=key.owner, **settings)
             if change == "reload":

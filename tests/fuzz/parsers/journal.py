@@ -91,6 +91,7 @@ def seeds() -> Iterator[bytes]:
         yield start + head[:-1]
         yield start + b"another" + head[7:]
         yield start + head[:8] + b"\0\0\0\2" + head[12:]
+        yield start + head[:8] + b"\0\0\0\3" + head[12:]
         records = b"\2" + pack_sized(b"first") + pack_sized(b"second")
         generated = bytes((kind | _GENERATED,)) + (
             records if kind else b"\2" + records + b"\1" + pack_sized(b"x")

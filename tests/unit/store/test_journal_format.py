@@ -109,7 +109,7 @@ def test_length_beyond_the_end_of_the_file_is_not_read() -> None:
     assert form.parse_journal(journal).end == form.HEADER_BYTES
 
 
-@pytest.mark.parametrize("version", [0, 2])
+@pytest.mark.parametrize("version", [0, 3])
 def test_unknown_format_version_is_named_in_the_error(version: int) -> None:
     changed = bytearray(WHOLE)
     changed[8:12] = version.to_bytes(4, "big")

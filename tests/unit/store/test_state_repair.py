@@ -128,7 +128,7 @@ def test_truncation_is_reported_without_a_recorded_length(directory: Path) -> No
 
 def test_journal_of_a_later_release_is_not_repaired(directory: Path) -> None:
     content = bytearray((directory / "journal").read_bytes())
-    content[11] = 2
+    content[11] = 3
     (directory / "journal").write_bytes(content)
     with FileState(directory, repair=True) as state, pytest.raises(StateError):
         _ = state.journal
