@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from meshnet.errors import ConfigError
 from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts
-from meshnet.settings.core import OWNER, TOKENS
 from meshnet.settings.pod import POD_DIR
 from meshnet.settings.setting import Setting, Settings
 
@@ -137,6 +136,8 @@ async def provide_service_watch(node: Node) -> AsyncIterator[ServiceWatch]:
 
 
 def _check_settings(settings: Settings) -> None:
+    from meshnet.settings.core import OWNER, TOKENS
+
     if not settings[NODE_NAME]:
         for each in _DEPENDENT_SETTINGS:
             if settings[each] != each.default:
