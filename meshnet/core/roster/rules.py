@@ -84,6 +84,11 @@ class Roster:
         groups = self.group_by_nickname().values()
         return {group[0]: self.get_nickname(group[0]) for group in groups if len(group) == 1}
 
+    @cached_property
+    def taken_nicknames(self) -> frozenset[str]:
+        """The members' nicknames, in lower case."""
+        return frozenset(self.group_by_nickname())
+
     @property
     def stored(self) -> dict[bytes, Record]:
         """All records that this host must persist, by ID."""
@@ -143,7 +148,7 @@ class Roster:
                 self._retained[id_] = record
                 added += [] if id_ in self.records else [record]
         if added:
-            for cached in ("digest", "unique_nicknames"):
+            for cached in ("digest", "unique_nicknames", "taken_nicknames"):
                 vars(self).pop(cached, None)
         return RosterChange(tuple(added), tuple(sorted(joined)), tuple(sorted(left)))
 
