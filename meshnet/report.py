@@ -14,6 +14,8 @@ ConnectionState = Literal["established", "connecting", "retrying", "failed", "ou
 """The state of a connection; `ourselves` means that the address leads to this peer."""
 TargetState = Literal["established", "connecting", "retrying", "failed", "ourselves", "resting"]
 """The state of a dial target; a `resting` peer is reachable through others, and needs no link."""
+Role = Literal["admin", "member", "evicted", "none"]
+"""A host's role in a locked mesh; `none` means that it has not been admitted."""
 
 
 class PeerConnection(TypedDict):
@@ -41,11 +43,13 @@ class PeerReport(TypedDict):
 
     ``overlay_addresses`` are its host's addresses, without containers, as learned from ARP and
     neighbour discovery. A released address stays listed until the peer restarts. ``version`` is
-    empty if the peer's release does not announce it.
+    empty if the peer's release does not announce it. ``role`` is null unless the mesh is locked;
+    ``nickname`` is then the admitted one.
     """
 
     name: str
     nickname: str
+    role: NotRequired[Role | None]
     version: NotRequired[str]
     reachable: bool
     gone: GoneReport | None
@@ -161,6 +165,10 @@ class ExplainCause(enum.StrEnum):
     """The address leads to this node itself."""
     LINK_REFUSED = "link_refused"
     """TCP connected, but one end refused the link."""
+    NOT_A_MEMBER = "not_a_member"
+    """The mesh is locked, and one end is not a member of it."""
+    JOIN_DEFERRED = "join_deferred"
+    """No admin has redeemed this host's token yet, and this host keeps trying."""
     LINK_LOST = "link_lost"
     """The link was lost, and the peer is being redialled."""
     CONN_LIMIT = "conn_limit"
@@ -370,12 +378,27 @@ class RouteNote(TypedDict):
     is_wrong: bool
 
 
+class MembershipReport(TypedDict):
+    """A summary of the roster. ``locked`` is true if this host enforces it, and has a ``role``.
+
+    ``members`` counts the members that are not ``admins``, and ``invitations`` the open ones.
+    """
+
+    locked: bool
+    role: Role | None
+    admins: int
+    members: int
+    invitations: int
+    evicted: int
+
+
 class Report(TypedDict):
     """A node's full status report.
 
     ``open`` means that no password is set, so anyone may join. ``secrets`` is the number of
     accepted passwords and keys. ``addresses`` are the advertised underlay addresses.
     ``overlay_addresses`` are the host's addresses on ``interface``, the TAP device or its bridge.
+    ``membership`` is present if the mesh has an owner.
 
     Only a node, not an embedded `Mesh`, provides ``overlay_networks`` (the overlay addresses with
     prefix lengths), ``warnings`` (suspicious settings) and ``route_notes`` (underlay destinations
@@ -392,6 +415,7 @@ class Report(TypedDict):
     open: bool
     secrets: int
     secret_sources: NotRequired[list[str]]
+    membership: NotRequired[MembershipReport]
     listen: str
     addresses: list[str]
     tap: str
@@ -418,11 +442,15 @@ class Pong(TypedDict):
 
 
 class RemovedReport(TypedDict):
-    """One peer that `rmpeer` removed, and the number of its replicated ``entries`` deleted."""
+    """One peer that `rmpeer` removed, and the number of its replicated ``entries`` deleted.
+
+    ``is_member`` is true if the peer is still a member of a locked mesh, and so may return.
+    """
 
     name: str
     nickname: str
     entries: int
+    is_member: NotRequired[bool]
 
 
 class ResetReport(TypedDict):
@@ -469,7 +497,7 @@ class MembersReport(TypedDict):
 
     owner: str
     locked: bool
-    role: Literal["admin", "member", "evicted", "none"]
+    role: Role
     members: list[MemberReport]
     invitations: list[InvitationReport]
     evicted: int
@@ -513,6 +541,20 @@ class Reloaded(TypedDict):
 
     unchanged: list[str]
     warnings: list[str]
+
+
+def describe_role(role: Role) -> str:
+    """Return a role as the complement of "this host is"."""
+    return {"admin": "an admin", "member": "a member", "none": "not admitted"}.get(role, role)
+
+
+def describe_membership(part: MembershipReport) -> str:
+    """Summarise the lock, this host's role and the roster's counts in one line."""
+    if part["role"] is None:
+        return "not locked yet; this host has the owner, and is prepared for `meshnet lock`"
+    counts = f"admins {part['admins']}, other members {part['members']}, "
+    counts += f"open invitations {part['invitations']}, evicted {part['evicted']}"
+    return f"locked; this host is {describe_role(part['role'])}; {counts}"
 
 
 def span(seconds: float) -> str:

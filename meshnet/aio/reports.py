@@ -48,7 +48,7 @@ def build_report(
     fast_path: FastPathReport,
 ) -> Report:
     """Assemble the full status report of a running mesh."""
-    return {
+    report: Report = {
         "ready": mesh.is_ready,
         "name": str(engine.name),
         "nickname": mesh.config.nickname,
@@ -72,6 +72,11 @@ def build_report(
         "data_path": data_path,
         "fastpath": fast_path,
     }
+    if engine.parts.gate is not None:
+        from meshnet.aio.members.reports import summarise_roster
+
+        report["membership"] = summarise_roster(engine, engine.parts.gate.roster)
+    return report
 
 
 def build_control_report(engine: Engine, counts: EventCounts) -> ControlReport:

@@ -22,6 +22,7 @@ from meshnet.report import (
     Report,
     TargetReport,
     TroubleReport,
+    describe_membership,
     span,
 )
 
@@ -69,6 +70,8 @@ def render_status(report: Report) -> Table:
     _add_troubles(table, report)
     add_row(table, "Network", report["network"])
     add_row(table, "Access", _format_access(report))
+    if (membership := report.get("membership")) is not None:
+        add_row(table, "Membership", describe_membership(membership))
     add_row(table, "Listening", f"{report['listen']} (TCP and UDP)")
     add_row(table, "Advertised", ", ".join(report["addresses"]) or "no address")
     tap = report["tap"] or "none"
@@ -225,7 +228,8 @@ def _list_reasons(report: Report) -> list[str]:
 
 def render_peers(report: Report) -> Listing:
     """Render the `meshnet peers` table of all known peers."""
-    table = Listing("NAME", "NICKNAME", "OVERLAY ADDRESS", "REACHABLE", "DOWN", "VERSION")
+    heading = ("ROLE",) if any(peer.get("role") for peer in report["peers"]) else ()
+    table = Listing("NAME", "NICKNAME", *heading, "OVERLAY ADDRESS", "REACHABLE", "DOWN", "VERSION")
     for peer in report["peers"]:
         suffix = " (this node)" if peer["name"] == report["name"] else ""
         reachable = "yes" if peer["reachable"] else "no"
@@ -233,7 +237,8 @@ def render_peers(report: Report) -> Listing:
         known = _exclude_link_local(peer.get("overlay_addresses", []))
         nickname, addresses = peer["nickname"] + suffix, ", ".join(known) or "-"
         version, absence = peer.get("version") or "unknown", _format_absence(peer["gone"])
-        add_row(table, peer["name"], nickname, addresses, reachable, absence, version)
+        role = (peer.get("role") or "-",) if heading else ()
+        add_row(table, peer["name"], nickname, *role, addresses, reachable, absence, version)
     return table
 
 
@@ -244,9 +249,12 @@ def _exclude_link_local(addresses: Sequence[str]) -> list[str]:
 def format_removal(row: RemovedReport) -> str:
     """Format the result of `meshnet rmpeer` for one peer."""
     name = row["nickname"] or row["name"]
-    if not row["entries"]:
-        return f"{name}: no entries to remove"
-    return f"{name}: removed, {row['entries']} entries deleted"
+    text = (
+        f"removed, {row['entries']} entries deleted" if row["entries"] else "no entries to remove"
+    )
+    if row.get("is_member"):
+        text += f"; it stays a member until an admin runs `meshnet evict {row['name']}`"
+    return f"{name}: {text}"
 
 
 def _format_absence(row: GoneReport | None) -> str:
@@ -413,12 +421,11 @@ def create_grid(*first_row: str) -> Table:
     return table
 
 
-def format_role(role: str) -> str:
-    """Describe this host's role in a locked mesh."""
-    return {"none": "not admitted"}.get(role, role)
-
-
 def _format_access(report: Report) -> Text:
+    if "membership" in report and report["membership"]["locked"]:
+        return Text(
+            "members only" + ("; a password or key is still set" if report["secrets"] else "")
+        )
     if report["open"]:
         return Text("OPEN: no password, anyone may join (traffic is encrypted)", "bold red")
     text = f"password or key ({report['secrets']} accepted)"

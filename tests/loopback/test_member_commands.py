@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import pty
 import re
+import select
 import shlex
+import subprocess
+import sys
+import termios
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
 from functools import wraps
 from ipaddress import ip_interface
 from pathlib import Path
@@ -22,10 +28,13 @@ from meshnet.errors import ApiError
 from meshnet.features import members
 from meshnet.features.kubernetes import NODE_NAME
 from meshnet.http import exchange, server
+from meshnet.ids import TRANSIENT
 from meshnet.settings.core import ADDRESS
+from meshnet.testing import MemoryState
 from support.cli import run_cli
 from support.local_node import local_mesh, run_local_node
-from support.polling import until
+from support.node_process import environment, get, node_command
+from support.polling import block_until, until
 
 PSK = bytes(range(32))
 KEY, OWNER = generate_recovery_key()
@@ -297,3 +306,110 @@ async def test_slow_members_do_not_time_a_route_out(
         monkeypatch.setattr(server, "HANDLER_TIMEOUT_S", 0.2)
         monkeypatch.setattr("meshnet.aio.tasks.preload_module", lambda _name: asyncio.sleep(0))
         assert await site.call("a", "POST", "/v1/members/check") == {"peers": []}
+
+
+@in_event_loop
+async def test_no_member_poses_under_another_members_nickname(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        await site.lock("victim")
+        a, victim = site.meshes["a"], site.meshes["victim"].name
+        token, state = await a.invite(uses=None), MemoryState()
+        async with local_mesh(a, nickname="renamed", token=token, state=state) as before:
+            await before.wait_connected()
+        state = state.next_life()
+        renamed = await site.add("renamed", nickname="victim", token=token, state=state)
+        programs = [
+            await site.add(f"program-{n}", nickname=nickname, token=token, capabilities=TRANSIENT)
+            for n, nickname in enumerate(("victim", "worker", str(victim)))
+        ]
+        await site.connect()
+        assert a.find_peers("victim") == a.find_peers(str(victim)) == [victim]
+        assert a.find_peers("renamed") == [renamed.name]
+        assert a.find_peers("worker") == [programs[1].name]
+        report = a.report()
+        for key, rows in (("name", report["peers"]), ("peer", report["connections"])):
+            assert [row[key] for row in rows if row["nickname"] == "victim"] == [str(victim)]
+        assert a.explain(renamed.name)["nickname"] == "renamed"
+
+
+def test_life_cycle_of_a_locked_mesh_of_node_processes(tmp_path: Path) -> None:
+    def start(name: str, *options: str) -> subprocess.Popen[bytes]:
+        command = node_command(tmp_path / name, "--nickname", name, "--log-level=debug", *options)
+        log = stack.enter_context((tmp_path / f"{name}.log").open("w"))
+        process = stack.enter_context(subprocess.Popen(command, stderr=log, env=environment()))
+        stack.callback(process.terminate)
+        block_until(lambda: Client(tmp_path / name / "api.sock").answers, timeout_s=60)
+        return process
+
+    def run(name: str, *words: str, status: int = 0) -> str:
+        done = run_cli(*words, "--api", tmp_path / name / "api.sock")
+        assert done.returncode == status, done
+        return done.stdout
+
+    with ExitStack() as stack:
+        start("a", "--metrics=127.0.0.1:0")
+        client = Client(tmp_path / "a/api.sock")
+        block_until(lambda: client.report()["ready"])
+        assert "membership" not in client.report()
+        assert "ROLE" not in run("a", "peers")
+        key = json.loads(run("a", "lock", "--json"))["recovery_key"]
+        _, token, _, _, _, address = shlex.split(run("a", "invite"))
+        events = stack.enter_context(closing(client.follow("/v1/events")))
+        next(events)
+        (tmp_path / "token").touch(0o600)
+        (tmp_path / "token").write_text(token)
+        b = start("b", f"--token-file={tmp_path / 'token'}", address)
+        [name] = next(each for each in events if each.name == "members_changed").value["joined"]
+        block_until(lambda: sum(row["reachable"] for row in client.report()["peers"]) == 2)
+
+        assert {row["nickname"]: row["role"] for row in client.report()["peers"]} == {
+            "a": "admin",
+            "b": "member",
+        }
+        assert "ROLE" in run("a", "peers")
+        assert re.search(r"^Membership +locked", run("b", "status"), re.M)
+        assert "open-network" not in run("a", "status")
+        run("a", "invite")
+        served = re.search(r"metrics served addr=(\S+)", (tmp_path / "a.log").read_text())
+        assert served is not None
+        assert set(get(served[1], "/metrics")[2].splitlines()) >= {
+            *("meshnet_locked 1.0", "meshnet_invitations_open 1.0", "meshnet_hosts_evicted 0.0"),
+            *('meshnet_members{role="admin"} 1.0', 'meshnet_members{role="member"} 1.0'),
+        }
+
+        assert key not in run_at_terminal(tmp_path / "b/api.sock", key, "promote", "a")
+        b.terminate()
+        block_until(lambda: any(row["gone"] for row in client.report()["peers"]))
+        assert f"meshnet evict {name}" in run("a", "rmpeer", "b")
+        assert name[:8] in run("a", "evict", "--gone")
+        assert client.report()["membership"] == {
+            "locked": True,
+            "role": "admin",
+            "admins": 1,
+            "members": 0,
+            "invitations": 1,
+            "evicted": 1,
+        }
+    for path in filter(Path.is_file, tmp_path.rglob("*")):
+        assert key.encode() not in path.read_bytes(), path
+        assert path.suffix != ".log" or token not in path.read_text()
+
+
+def run_at_terminal(api: Path, typed: str, *words: str) -> str:
+    """Run a command at a terminal, respond to its prompt, and return what the terminal shows."""
+    ours, theirs = pty.openpty()
+    command = [sys.executable, "-m", "meshnet", *words, "--api", str(api)]
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), theirs)
+    # The new session has no controlling terminal, so the prompt cannot use that of the test run.
+    with subprocess.Popen(command, **streams, env=environment(), start_new_session=True) as process:
+        os.close(theirs)
+        shown = b""
+        with suppress(OSError):  # EIO means that the command has exited.
+            while select.select([ours], [], [], 60)[0]:
+                was_prompted, shown = b":" in shown, shown + os.read(ours, 4096)
+                if b":" in shown and not was_prompted:
+                    block_until(lambda: not termios.tcgetattr(ours)[3] & termios.ECHO)
+                    os.write(ours, f"{typed}\n".encode())
+        os.close(ours)
+    assert process.returncode == 0, shown
+    return shown.decode()

@@ -41,6 +41,25 @@ def test_node_imports_no_fast_path_driver_until_it_opens_one() -> None:
     assert {name for name in loaded if name.startswith(prefixes)} == {"meshnet.ovs.stale_tunnels"}
 
 
+def test_node_without_an_owner_imports_no_roster_module() -> None:
+    code = """
+import asyncio, sys, meshnet.node.run, meshnet.features.metrics.table
+from meshnet import Mesh, MeshConfig
+
+async def report():
+    async with Mesh(MeshConfig(listen="127.0.0.1:0")) as mesh:
+        mesh.report()
+
+meshnet.features.load()
+asyncio.run(report())
+print(*sys.modules)
+"""
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert [name for name in loaded if "roster" in name or ".members." in name] == [
+        "meshnet.aio.members.interface"
+    ]
+
+
 @pytest.mark.parametrize(
     "module",
     [

@@ -208,6 +208,9 @@ class EmulatedMesh:
     def change_host(self, name: str, **changes: object) -> None:
         self._change(self.records[name].facts, HOST, 0.0, **changes)
 
+    def set_role(self, name: str, role: str) -> None:
+        self._change(self.inventory, f"peer/{get_peer_name(name)}", 0.0, role=role)
+
     def change_network(self, *, ago_s: float = 0.0, **changes: object) -> None:
         self._change(self.inventory, NETWORK, ago_s, **changes)
 

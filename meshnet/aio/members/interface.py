@@ -17,7 +17,7 @@ from meshnet.ports import FramePort, OwnedState, StatePort
 
 if TYPE_CHECKING:
     from meshnet.aio.members.service import Members
-    from meshnet.report import EvictionReport, HostReport, LockReport, MembersReport
+    from meshnet.report import EvictionReport, HostReport, LockReport, MembersReport, Role
 
 _MAX_ADMINS_NAMED = 5
 
@@ -41,6 +41,10 @@ class MemberInterface(HostInterface, ABC):
         from meshnet.aio.members.reports import build_members_report
 
         return build_members_report(self._running_engine)
+
+    def get_role(self, peer: PeerName) -> Role | None:
+        """Return a host's role, or None unless the mesh is locked. This takes constant time."""
+        return self._running_engine.views.get_role(peer)
 
     def require_admin(self, action: str) -> None:
         """Raise MembershipError, which names the admins, if the mesh is locked and this is none.

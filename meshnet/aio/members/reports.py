@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator
-from typing import Literal
 
 from meshnet.core.engine.engine import Engine
 from meshnet.core.roster.rules import Roster, get_invitation
 from meshnet.ids import PeerName
-from meshnet.report import InvitationReport, MemberReport, MembersReport
+from meshnet.report import InvitationReport, MemberReport, MembershipReport, MembersReport
 from meshnet.wire.roster import Admission
 from meshnet.wire.tokens import format_owner
 
@@ -32,17 +31,24 @@ def build_members_report(engine: Engine) -> MembersReport:
     return {
         "owner": format_owner(roster.owner),
         "locked": gate.is_enforcing,
-        "role": _get_role(roster),
+        "role": engine.views.get_role(engine.name) or "none",
         "members": sorted(members, key=lambda row: (row["role"], row["nickname"], row["name"])),
         "invitations": sorted(_iter_usable_invitations(roster), key=lambda row: row["id"]),
         "evicted": len(roster.evicted),
     }
 
 
-def _get_role(roster: Roster) -> Literal["admin", "member", "evicted", "none"]:
-    if roster.our_name in roster.members:
-        return "admin" if roster.our_name in roster.admins else "member"
-    return "evicted" if roster.our_name in roster.evicted else "none"
+def summarise_roster(engine: Engine, roster: Roster) -> MembershipReport:
+    """Count the members and invitations of an engine's roster, for its status report."""
+    role = engine.views.get_role(engine.name)
+    return {
+        "locked": role is not None,
+        "role": role,
+        "admins": len(roster.admins),
+        "members": len(roster.members) - len(roster.admins),
+        "invitations": sum(1 for _ in _iter_usable_invitations(roster)),
+        "evicted": len(roster.evicted),
+    }
 
 
 def _describe_member(

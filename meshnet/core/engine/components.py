@@ -217,5 +217,18 @@ class Components:
         """Return True unless the mesh is locked, and ``peer`` is not a member."""
         return self.gate is None or self.gate.permits(peer)
 
+    def get_nickname(self, peer: PeerName | None) -> str:
+        """Return the nickname under which a known peer is shown and found, or "".
+
+        In a locked mesh, that is the admitted one. A peer without one keeps the nickname that it
+        announces, unless a member was admitted with it.
+        """
+        if peer is None or (record := self.records.get(peer)) is None:
+            return ""
+        if self.gate is None or not self.gate.is_enforcing:
+            return record.nickname
+        is_taken = record.nickname.lower() in self.gate.roster.taken_nicknames
+        return self.gate.roster.get_nickname(peer) or ("" if is_taken else record.nickname)
+
     def _may_write(self, _channel: ChannelId, writer: PeerName) -> bool:
         return self.permits(writer)

@@ -123,7 +123,7 @@ class _TroubleFinder:
 
     @cached_property
     def _nicknames(self) -> Counter[str]:
-        return Counter(record.nickname for record in self._components.records.values())
+        return Counter(map(self._components.get_nickname, self._components.records))
 
     def check_absent_peers(self) -> Iterator[Trouble]:
         leases = self._components.membership.leases
@@ -171,8 +171,8 @@ class _TroubleFinder:
         for target in targets:
             if target.state in (TargetState.LINKED, TargetState.RESTING, TargetState.OURSELVES):
                 continue
-            if target.has_left:
-                continue
+            if target.has_left or target.close_code is CloseCode.JOIN_DEFERRED:
+                continue  # A deferred join is reported as `not-admitted`.
             is_gone = target.peer is not None and leases.get(target.peer) is not None
             if target.failure is DialFailure.REJECTED:
                 is_configured = target.peer is not None and targets.is_configured(target.peer)
@@ -379,12 +379,11 @@ class _TroubleFinder:
         """Return the human-readable name of a peer: its nickname, short name or "this host"."""
         if peer is None or peer == self._components.name:
             return "this host"
-        record = self._components.records.get(peer)
-        return record.nickname if record is not None and record.nickname else peer.short
+        return self._components.get_nickname(peer) or peer.short
 
     def _format_argument(self, record: PeerRecord) -> str:
         """Return an unambiguous, shell-safe name of the peer for use in a suggested command."""
-        nickname = record.nickname
+        nickname = self._components.get_nickname(record.name)
         # The remote peer chooses its nickname, so it must be one shell word and not an option.
         is_plain = quote(nickname) == nickname and not nickname.startswith("-")
         is_unique = is_plain and self._nicknames[nickname] == 1

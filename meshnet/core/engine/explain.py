@@ -12,6 +12,7 @@ from meshnet.core.engine.explain_nat import explain_nat
 from meshnet.core.sessions.path_quality import HIGH_LOSS
 from meshnet.core.sessions.peer_state import ANSWERED, NO_ANSWER, PeerState
 from meshnet.core.topology.cost import NO_UDP_COST
+from meshnet.errors import CloseCode
 from meshnet.ids import Endpoint, PeerName, Remote, join_host_port, split_host_port
 from meshnet.report import AttemptReport, CauseReport, ExplainCause, Explanation, RouteNote, span
 
@@ -25,6 +26,13 @@ _CAUSE_BY_FAILURE = {
     DialFailure.PEER_FULL: ExplainCause.LINK_REFUSED,
     DialFailure.UNNEEDED: ExplainCause.NOT_NEEDED,
     DialFailure.OURSELVES: ExplainCause.OWN_ADDRESS,
+}
+_CAUSE_BY_CLOSE_CODE: dict[CloseCode | None, Cause] = {
+    CloseCode.NOT_A_MEMBER: (
+        ExplainCause.NOT_A_MEMBER,
+        "; `meshnet members` on an admin lists the members, and `meshnet invite` adds one",
+    ),
+    CloseCode.JOIN_DEFERRED: (ExplainCause.JOIN_DEFERRED, "; retries consume no use of the token"),
 }
 # These causes are also consistent with the peer being down.
 _PEER_DOWN_CAUSES = (ExplainCause.DIALLING, ExplainCause.DIAL_FAILED, ExplainCause.LINK_LOST)
@@ -190,7 +198,7 @@ def _find_fallback_obstacle(components: Components, peer: PeerName) -> str:
         return "this node has --no-tcp-fallback"
     for record in map(components.records.get, (peer, route.via)):
         if record is not None and not record.has_tcp_fallback:
-            name = record.nickname or record.name.short
+            name = components.get_nickname(record.name) or record.name.short
             return f"{name} runs an older release, or has --no-tcp-fallback"
     return components.tunnels.get_failure(route.via)
 
@@ -230,15 +238,19 @@ def _explain_dialling(components: Components, peer: PeerName, now: float) -> Cau
 def _explain_dial_state(components: Components, target: Target, now: float) -> Cause:
     if target.failure is None:
         return ExplainCause.DIALLING, f"{target} is being dialled"
+    cause, advice = _CAUSE_BY_CLOSE_CODE.get(target.close_code) or (
+        _CAUSE_BY_FAILURE[target.failure],
+        "",
+    )
+    advice = "" if "`meshnet " in target.reason else advice  # A refused token has its own remedy.
     if target.state is TargetState.CONNECTING:
         # The reason may refer to a different address from the one being dialled.
-        retry = f"{target.reason} (retrying at {target})"
-        return _CAUSE_BY_FAILURE[target.failure], retry
+        return cause, f"{target.reason} (retrying at {target}){advice}"
     if target.failure is DialFailure.UNNEEDED:
         return ExplainCause.NOT_NEEDED, target.reason
     next_try = components.targets.get_dial_time(target)
     retry = f"; next attempt in {max(0.0, next_try - now):.1f} s" if next_try is not None else ""
-    return _CAUSE_BY_FAILURE[target.failure], f"{target}: {target.reason}{retry}"
+    return cause, f"{target}: {target.reason}{advice}{retry}"
 
 
 def _describe_next_hop(components: Components, peer: PeerName) -> str:
@@ -280,8 +292,7 @@ def describe_udp_failure(components: Components, peer: PeerName) -> str:
 
 
 def _get_name(components: Components, peer: PeerName) -> str:
-    record = components.records.get(peer)
-    return (record.nickname if record is not None else "") or str(peer)
+    return components.get_nickname(peer) or str(peer)
 
 
 def _format_remote(remote: Remote) -> str:

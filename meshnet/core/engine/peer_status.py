@@ -48,7 +48,7 @@ class PeerStatusTracker:
         self._debounce: Timers[PeerName] = Timers()
         self._reported = {
             peer: _ReportedStatus(
-                components.records[peer].nickname, queries.get_path_type(peer) == "relay"
+                components.get_nickname(peer), queries.get_path_type(peer) == "relay"
             )
             for peer in filter(queries.is_connected, queries.reachable_peers())
         }
@@ -85,7 +85,7 @@ class PeerStatusTracker:
         if reported is None:
             if not self._queries.is_connected(peer):
                 return []
-            nickname = self._components.records[peer].nickname
+            nickname = self._components.get_nickname(peer)
             reported = self._reported[peer] = _ReportedStatus(nickname)
             if path == "relay":
                 self._debounce.set(peer, now + DEBOUNCE_S)

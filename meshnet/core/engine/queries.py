@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from meshnet.core.discovery.target import TargetState
 from meshnet.core.engine.components import Components
+from meshnet.core.membership.peer_records import MIN_NAME_DIGITS
 from meshnet.core.topology.records import FORCES_TCP, TCP_FALLBACK
 from meshnet.ids import Address, ChannelId, Endpoint, PeerName, mac_of
+
+if TYPE_CHECKING:
+    from meshnet.report import Role
 
 
 class Queries:
@@ -85,6 +89,14 @@ class Queries:
         unique = components.gate.roster.unique_nicknames
         return {peer: unique.get(peer, "") for peer in announced}
 
+    def get_role(self, peer: PeerName) -> Role | None:
+        """Return the role of a host, or None unless this peer enforces a roster."""
+        if (gate := self._components.gate) is None or not gate.is_enforcing:
+            return None
+        if peer in gate.roster.members:
+            return "admin" if peer in gate.roster.admins else "member"
+        return "evicted" if peer in gate.roster.evicted else "none"
+
     def get_capabilities(self) -> dict[PeerName, int]:
         """Return the capability bits that each known peer has set, without the engine's own."""
         records = self._components.records
@@ -123,7 +135,16 @@ class Queries:
         Reachable matches are preferred if there are any; with ``gone``, unreachable ones are.
         """
         us = self._components.name
-        found = [name for name in self._components.records.find(text) if name != us]
+        found = [name for name in self._match_peers(text) if name != us]
         if gone:
             return [name for name in found if self._components.membership.leases.get(name)] or found
         return [name for name in self.reachable_peers() if name in found] or found
+
+    def _match_peers(self, text: str) -> list[PeerName]:
+        components = self._components
+        if components.gate is None or not components.gate.is_enforcing:
+            return components.records.find(text)
+        # The name comes first, so that no member captures another's name with its nickname.
+        names = components.records.keys()
+        found = [n for n in names if len(text) >= MIN_NAME_DIGITS and str(n).startswith(text)]
+        return found or [name for name in names if text and components.get_nickname(name) == text]

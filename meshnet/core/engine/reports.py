@@ -37,6 +37,7 @@ class Reporter:
         self._overlay_mtu = components.config.overlay_mtu
         self._name = components.name
         self._records = components.records
+        self._get_nickname = components.get_nickname
         self._linked = components.linked
         self._sessions = components.sessions
         self._targets = components.targets
@@ -76,7 +77,7 @@ class Reporter:
         def describe(others: Iterable[PeerName], *, with_us: bool) -> list[report.MulticastPeer]:
             peers = [peer for peer in others if peer in routes and peer in records]
             peers += [components.name] if with_us else []
-            rows = sorted((records[peer].nickname, str(peer)) for peer in peers)
+            rows = sorted((self._get_nickname(peer), str(peer)) for peer in peers)
             return [{"name": name, "nickname": nickname} for nickname, name in rows]
 
         groups = sorted({*directory.subscribers, *members}, key=lambda group: (len(group), group))
@@ -112,7 +113,8 @@ class Reporter:
         return [
             {
                 "name": str(record.name),
-                "nickname": record.nickname,
+                "nickname": self._get_nickname(record.name),
+                "role": self._queries.get_role(record.name),
                 "version": record.description.version,
                 "reachable": record.name in established,
                 "gone": self._gone_report(record, now) if record.name not in established else None,
@@ -173,7 +175,6 @@ class Reporter:
         """Return a status report row for every dial target, configured addresses first."""
         rows: list[report.TargetReport] = []
         for target in sorted(self._targets, key=lambda target: not target.configured):
-            record = self._records.get(target.peer) if target.peer is not None else None
             next_try = self._targets.get_dial_time(target)
             rows.append(
                 {
@@ -181,7 +182,7 @@ class Reporter:
                     "addresses": [join_host_port(*address) for address in target.addresses],
                     "given": target.configured,
                     "peer": str(target.peer) if target.peer is not None else "",
-                    "nickname": record.nickname if record is not None else "",
+                    "nickname": self._get_nickname(target.peer),
                     "state": target.state.value,
                     "failures": target.consecutive_failures,
                     "next_try_s": round(max(0.0, next_try - now), 3) if next_try else None,
@@ -193,7 +194,6 @@ class Reporter:
 
     def explain(self, peer: PeerName, now: float) -> report.Explanation:
         """Explain the connection state of ``peer``: causes, route and connection attempts."""
-        record = self._records.get(peer)
         rows = [row for row in self.connections() if row["peer"] == str(peer)]
         routes = [row for row in self.route_list() if row["peer"] == str(peer)]
         attempts = list_attempts(
@@ -203,7 +203,7 @@ class Reporter:
         )
         return {
             "peer": str(peer),
-            "nickname": record.nickname if record is not None else "",
+            "nickname": self._get_nickname(peer),
             "causes": explain_peer(self._components, peer, now),
             "link": "up" if peer in self._linked else "down",
             "connection": rows[0] if rows else None,
@@ -224,7 +224,7 @@ class Reporter:
         ours = self._records.get(self._name) if target.failure is DialFailure.OURSELVES else None
         return {
             "peer": str(ours.name) if ours is not None else "",
-            "nickname": ours.nickname if ours is not None else "",
+            "nickname": self._get_nickname(ours.name) if ours is not None else "",
             "causes": explain_target(self._components, target, now),
             "link": "down",
             "connection": self._target_report(target),
@@ -256,7 +256,7 @@ class Reporter:
         down_reason = self._fast_paths.get_down_reason(peer) if self._fast_paths is not None else ""
         return {
             "peer": str(peer),
-            "nickname": record.nickname if record is not None else "",
+            "nickname": self._get_nickname(peer),
             "address": str(session.remote) if session is not None and direct else address,
             "direction": "outbound" if self._name < peer else "inbound",
             "state": "established" if is_usable else "connecting",
@@ -287,7 +287,8 @@ class Reporter:
     def _relayed_report(self, state: PeerState) -> report.ConnectionReport:
         route = self._router.routes.get(state.peer)
         via = self._records.get(route.via) if route is not None else None
-        return self._session_report(state.peer, f"via {via.nickname or via.name}" if via else "")
+        address = f"via {self._get_nickname(via.name) or via.name}" if via else ""
+        return self._session_report(state.peer, address)
 
     def _target_report(self, target: Target) -> report.ConnectionReport:
         record = self._records.get(target.peer) if target.peer is not None else None
@@ -298,7 +299,7 @@ class Reporter:
         }
         return {
             "peer": str(target.peer) if target.peer is not None else "",
-            "nickname": record.nickname if record is not None else "",
+            "nickname": self._get_nickname(target.peer),
             "address": str(target),
             "direction": "outbound",
             "state": states.get(target.state, "retrying"),

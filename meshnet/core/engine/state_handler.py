@@ -81,7 +81,7 @@ class StateHandler:
             return  # This node is leaving the mesh, so its tables need no update.
         components.channels.handle_removal(event)
         record = components.records.get(event.writer)
-        nickname = record.nickname if record is not None else ""
+        nickname = components.get_nickname(event.writer)
         components.events.append(PeerRemoved(event.writer, nickname, event.channel, event.by))
         if event.channel == TOPOLOGY:
             components.targets.mark_left(event.writer, record.endpoints if record else ())
@@ -102,7 +102,8 @@ class StateHandler:
         if known is None or known.links != record.links:
             components.membership.links_changed()
         if known is None:
-            components.events.append(PeerDiscovered(writer, record.nickname, components.is_loading))
+            nickname = components.get_nickname(writer)
+            components.events.append(PeerDiscovered(writer, nickname, components.is_loading))
         ours, theirs = components.records.get(components.name, record).final_mtu, record.final_mtu
         if ours and theirs and theirs != ours and (known is None or known.final_mtu != theirs):
             components.events.append(MtuDiffered(writer, ours, theirs))

@@ -18,7 +18,7 @@ from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.members import TIMEOUT_S
 from meshnet.features.members.recovery_key import has_terminal, key_file_option, read_recovery_key
-from meshnet.report import EvictionReport, HostReport, MembersReport, span
+from meshnet.report import EvictionReport, HostReport, MembersReport, describe_role, span
 from meshnet.settings.parsing import build_duration_parser
 
 _EXIT_UNCONFIRMED = 3
@@ -77,8 +77,7 @@ def lock(yes: bool, force: bool, key_file: Path | None, client: Client, as_json:
             raise ApiError(f"{error}; discard the printed recovery key", error.code) from None
         raise
     if not as_json:
-        click.echo(f"Locked the mesh with {len(peers) + 1} member(s); this host is an admin.")
-        click.echo("To add a host, run `meshnet invite`.")
+        click.echo("Locked the mesh; this host is an admin. To add a host, run `meshnet invite`.")
         if client.report()["secrets"]:
             click.echo("Delete the password on every host: `meshnet install --delete-password`.")
     elif not is_new:
@@ -178,7 +177,7 @@ def invite(expires_s: float | None, uses: int | None, client: Client, as_json: b
         show(lambda: result, as_json)
     else:
         expiry = "never expires" if expires_s is None else f"expires in {span(expires_s)}"
-        hosts = "any number of hosts" if uses is None else f"{uses} host(s)"
+        hosts = {None: "any number of hosts", 1: "one host"}.get(uses, f"{uses} hosts")
         click.echo(f"Invitation {result['id']} admits {hosts}, and {expiry}.", err=True)
         click.echo(result["next_host"])
     if not result["addresses"]:
@@ -204,7 +203,7 @@ def _render_roster(roster: MembersReport) -> object:
     heading = render.create_grid("Owner", roster["owner"])
     if not roster["locked"]:
         return Group(heading, "the mesh is not locked yet; `meshnet lock` locks it")
-    render.add_row(heading, "This host", render.format_role(roster["role"]))
+    render.add_row(heading, "This host", describe_role(roster["role"]))
     nicknames = {row["name"]: row["nickname"] for row in roster["members"]}
     hosts = render.Listing("NAME", "NICKNAME", "ROLE", "STATE", "ADMITTED BY", "INVITATION")
     for row in roster["members"]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import get_args
+from typing import cast, get_args
 
 from meshnet.errors import CloseCode, DropReason
 from meshnet.feature import Metric, Samples
@@ -21,6 +21,14 @@ def _read_control_counter(name: str) -> Callable[[Report], float]:
 
 def _read_data_counter(name: str) -> Callable[[Report], float]:
     return lambda report: report["data_path"]["counters"][name]
+
+
+def _read_membership(name: str) -> Callable[[Report], float]:
+    return lambda report: cast("Mapping[str, int]", report.get("membership", {})).get(name, 0)
+
+
+def _count_members(report: Report) -> Samples:
+    return [((role,), _read_membership(f"{role}s")(report)) for role in ("admin", "member")]
 
 
 def _count_peers(report: Report) -> Samples:
@@ -100,6 +108,27 @@ METRICS = (
         "gauge",
         "1 if no password or key is set, so that anyone may join.",
         lambda report: report["open"],
+    ),
+    Metric(
+        "meshnet_locked",
+        "gauge",
+        "1 if this node enforces a roster, so that only members can link.",
+        _read_membership("locked"),
+    ),
+    Metric(
+        "meshnet_members", "gauge", "Members of a locked mesh, by role.", _count_members, ("role",)
+    ),
+    Metric(
+        "meshnet_invitations_open",
+        "gauge",
+        "Invitations that can still admit a host.",
+        _read_membership("invitations"),
+    ),
+    Metric(
+        "meshnet_hosts_evicted",
+        "gauge",
+        "Hosts evicted from a locked mesh.",
+        _read_membership("evicted"),
     ),
     Metric(
         "meshnet_peers",

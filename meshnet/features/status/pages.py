@@ -8,7 +8,7 @@ from collections.abc import Callable
 from meshnet.aio.mesh import Mesh
 from meshnet.features.status import build_health_routes
 from meshnet.http.messages import Answer, Request, Routes, as_json
-from meshnet.report import Report
+from meshnet.report import Report, describe_membership
 
 
 def build_status_routes(
@@ -32,6 +32,8 @@ def format_status(report: Report) -> str:
     access = f"password or key ({report['secrets']} accepted)"
     if report["open"]:
         access = "OPEN: anyone may join"
+    if (membership := report.get("membership")) is not None and membership["locked"]:
+        access = describe_membership(membership)
     rows = [
         ("name", f"{report['name']} ({report['nickname']})"),
         ("network", report["network"]),

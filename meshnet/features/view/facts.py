@@ -117,7 +117,10 @@ class NetworkFact(Value):
 
 
 class PeerFact(Value):
-    """A host and when its reachability last changed. ``has_left`` marks a graceful shutdown."""
+    """A host and when its reachability last changed. ``has_left`` marks a graceful shutdown.
+
+    ``role`` is empty unless the mesh is locked.
+    """
 
     peer: str
     nickname: str
@@ -125,6 +128,7 @@ class PeerFact(Value):
     since: float
     overlay: tuple[str, ...] = ()
     has_left: bool = False
+    role: str = ""
 
 
 class EndpointFact(Value):

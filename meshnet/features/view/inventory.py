@@ -113,7 +113,7 @@ class Inventory:
             argv += [NETWORK_SETTING.option, mesh.config.network]
         for address in mesh.advertised[:1]:
             argv.append(address.host if address.port == DEFAULT_PORT else str(address))
-        command = shlex.join(argv)
+        command = "meshnet invite" if mesh.is_locked else shlex.join(argv)
         identity = mesh.config.network, str(mesh.name), self._since
         return NetworkFact(*identity, command, file, note, settings[DOMAIN])
 
@@ -121,9 +121,10 @@ class Inventory:
         mesh = self._node.mesh
         nicknames, reachable = mesh.nicknames(), {mesh.name, *mesh.connected_peers()}
         left = set(filter(mesh.has_said_goodbye, nicknames.keys() - reachable))
-        if self._last_peer_state == (nicknames, reachable, left):
+        roles = {peer: mesh.get_role(peer) for peer in nicknames} if mesh.is_locked else {}
+        if self._last_peer_state == (nicknames, reachable, left, roles):
             return
-        self._last_peer_state = nicknames, reachable, left
+        self._last_peer_state = nicknames, reachable, left, roles
         discovered_at = self._discovered_at = {
             peer: self._discovered_at.get(peer, now) for peer in nicknames
         }
@@ -137,8 +138,8 @@ class Inventory:
             since = now
             if isinstance(previous, PeerFact) and previous.is_up == is_up:
                 since = previous.since
-            addresses = tuple(overlay.get(peer, ()))
-            peers[name] = PeerFact(name, nickname, is_up, since, addresses, peer in left)
+            addresses, role = tuple(overlay.get(peer, ())), roles.get(peer) or ""
+            peers[name] = PeerFact(name, nickname, is_up, since, addresses, peer in left, role)
         self._facts.put_all("peer", peers, now)
 
     async def _refresh_endpoints(self, table: EndpointTable) -> None:

@@ -66,6 +66,8 @@ def _as_json(value: object) -> object:
         return str(value)
     if isinstance(value, ChannelId):
         return value.name
+    if isinstance(value, tuple):
+        return list(map(_as_json, value))
     if isinstance(value, Value):
         names = [name for name in value.__match_args__ if name not in _OMITTED_FIELDS]
         return {name: _as_json(getattr(value, name)) for name in names}

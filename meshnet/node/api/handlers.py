@@ -137,6 +137,8 @@ class ApiHandlers:
             if str(peer) in known and known[str(peer)]["gone"] is None:
                 name = known[str(peer)]["nickname"] or peer.short
                 reason = f"{name} is still reachable; stop it first"
+                if self._mesh.is_locked:
+                    reason += ", or end its membership with `meshnet evict`"
                 raise Refused(CONFLICT, f"nothing was removed: {reason}", "not_gone")
         if (linked := await self._wait_for_link_withdrawal(peers)) is not None:
             name = self._mesh.nicknames().get(linked, linked.short)
@@ -147,6 +149,8 @@ class ApiHandlers:
             entries = self._mesh.remove_peer(peer, data=params.data)
             nickname = known[str(peer)]["nickname"] if str(peer) in known else ""
             removed.append({"name": str(peer), "nickname": nickname, "entries": entries})
+            if self._mesh.is_locked:
+                removed[-1]["is_member"] = self._mesh.get_role(peer) in ("admin", "member")
         await self._mesh.steps_done()
         return {"removed": removed}
 

@@ -1,6 +1,6 @@
 """Proxies GET requests with ``?host=NAME`` to the local API of another node, by RPC.
 
-Any mesh member may send such a request, because all share the password. Access is read-only.
+Any mesh member may send such a request, so access is read-only.
 
 The RPC request is a JSON `_ProxyRequest`. The response is one line with a JSON `_ResponseHead`,
 followed by the body. Unknown fields are ignored, so that other releases can add some.

@@ -168,6 +168,7 @@ class MeshState:
             "version": "",
         }
         item |= {"left": True} if peer.has_left else {}
+        item |= {"role": peer.role} if peer.role else {}
         replica = self.cluster.replicas.get(peer.peer)
         facts = self._get_facts(replica) if replica is not None else {}
         is_streaming = replica is not None and replica.ended_at > self.time

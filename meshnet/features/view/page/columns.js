@@ -2,7 +2,7 @@
 
 import { describeFailure, formatOutcome } from "./failures.js";
 import { formatAge, formatBytes, formatCores, formatDuration, formatLoad, formatMs, formatNumber } from "./format.js";
-import { abbreviateList, formatPercent, formatPort, formatRate, formatState, pluralise } from "./format.js";
+import { abbreviateList, formatPercent, formatPort, formatRate, formatRole, formatState, pluralise } from "./format.js";
 import { formatCipher, formatKind, formatPath, formatReadiness, formatServicePort, formatStatus } from "./widgets.js";
 
 // Column classes. Phones hide all three, and a narrow list hides first the minor columns and then the secondary ones.
@@ -82,6 +82,7 @@ export const LISTS = {
     columns: [
       textColumn("Host", name),
       textColumn("State", (host) => (host.blind && host.state === "up" ? "up, not sampled" : formatState(host.state))),
+      optional("hosts", textColumn("Role", (host) => formatRole(host.role), EXTRA)),
       textColumn("Site", (host) => host.labels.site ?? "", SECONDARY),
       textColumn("Overlay", (host) => host.overlay[0] ?? "", SECONDARY),
       textColumn("Underlay", (host) => host.underlay[0] ?? "", MINOR),

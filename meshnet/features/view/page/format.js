@@ -104,3 +104,6 @@ export function abbreviateList(texts, max) {
 
 /** Compare names in natural order, so that web-2 precedes web-10. */
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
+
+/** Describe a host's role, which only the hosts of a locked mesh have. */
+export const formatRole = (role = "") => (role === "none" ? "not admitted" : role);

@@ -19,7 +19,8 @@ function renderTotals(mesh) {
   let traffic = html`<b>${formatRate(mesh.total)}</b>`;
   if (mesh.total === 0) traffic = html`<b>no</b> traffic${hosts.some((host) => host.blind) && " sampled"}`;
   return html`<span>${counted(hosts.length, "host")}</span> <span>${counted(mesh.containers, "container")}</span>
-    <span>${traffic}</span> <span class="origin">served by ${mesh.name(mesh.self)}</span>`;
+    <span>${traffic}</span> ${mesh.isLocked && html`<span><b>locked</b></span>`}
+    <span class="origin">served by ${mesh.name(mesh.self)}</span>`;
 }
 
 function formatResultCount(found, rows) {

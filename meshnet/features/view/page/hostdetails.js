@@ -1,7 +1,7 @@
 // The details of a host, and of a link between two hosts.
 
 import { renderHostUsage, renderTrafficChart } from "./charts.js";
-import { formatMs, formatRate, formatShortRate, pluralise } from "./format.js";
+import { formatMs, formatRate, formatRole, formatShortRate, pluralise } from "./format.js";
 import { button, html } from "./markup.js";
 import { byRateDescending } from "./mesh.js";
 import { formatStateAge, linkTo, renderFailures, renderFlows, renderLabels, renderMembers } from "./sections.js";
@@ -21,6 +21,7 @@ export function describeHost(context, host) {
     renderHostUsage(context, host),
     propertyList([
       ["State", formatStateAge(context, host)],
+      ["Role", formatRole(host.role)],
       ["Overlay", onePerLine(host.overlay)],
       ["Underlay", onePerLine(host.underlay)],
       ["Peer", html`<span title="${host.id}">${host.id.slice(0, 8)}…</span>`],

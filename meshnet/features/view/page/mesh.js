@@ -54,6 +54,11 @@ export class Mesh {
     this.apply({ ...snapshot, ...everything });
   }
 
+  /** True if the node that serves the page enforces a roster. */
+  get isLocked() {
+    return Boolean(this.hosts.get(this.self)?.role);
+  }
+
   apply(delta) {
     this.version++;
     this.at = delta.at;

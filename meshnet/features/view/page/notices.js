@@ -45,13 +45,16 @@ export function drawOnboarding(mesh) {
   if (!isSingleHost) return;
   const self = mesh.name(mesh.self);
   const { file, note, command } = mesh.join;
-  const firstStep = note || (file && html`Copy <code>${file}</code> from ${self} to the second host.`);
+  const copyStep = note || (file && html`Copy <code>${file}</code> from ${self} to the second host.`);
+  const firstStep = !mesh.isLocked && copyStep;
+  const where = mesh.isLocked ? "an admin" : "the second host";
   // Allow line breaks between arguments, but not at the hyphens of an option.
   const words = command.split(" ").map((word, index) => html`${index > 0 && " "}<span>${word}</span>`);
   const steps = html`<h2>${self} is the only host so far</h2>
     <ol>${firstStep && html`<li>${firstStep}</li>`}
-      <li>Run on the second host, as root:
-        <div class="command"><code>${words}</code>${button("copy", command, "Copy", "")}</div></li></ol>
+      <li>Run on ${where}, as root:
+        <div class="command"><code>${words}</code>${button("copy", command, "Copy", "")}</div></li>
+      ${mesh.isLocked && html`<li>Run the command that it prints on the second host, as root.</li>`}</ol>
     <p>The new host appears here within a few seconds.</p>`;
   render(element("onboarding"), steps);
 }

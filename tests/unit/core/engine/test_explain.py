@@ -10,12 +10,17 @@ import pytest
 
 from meshnet.core.engine.explain import explain_routes
 from meshnet.core.fastpath.manager import FastPaths
+from meshnet.core.roster.rules import Roster
 from meshnet.core.sessions.failure_detector import LOST_IDLE_S
 from meshnet.core.sessions.prober import KEEPALIVE_LATE_FALLBACK_S, KEEPALIVE_S
 from meshnet.ids import Endpoint
 from meshnet.report import CauseReport, ExplainCause, Explanation, RouteNote
 from meshnet.testing import Cluster, Host, Nat, NatRule
 from meshnet.testing.sim.connections import DIAL_TIMEOUT_S
+from meshnet.wire.identity import Identity
+from meshnet.wire.roster import Lock, Promotion, sign_record
+from meshnet.wire.roster_messages import sign_join
+from meshnet.wire.tokens import Token
 from support.samples import OTHER_PSK
 from support.traffic import explain
 
@@ -171,6 +176,20 @@ def link_refused(cluster: Cluster) -> Explanation:
     a, b = pair(cluster, psk=OTHER_PSK)
     cluster.run_for(1)
     return explain_address(a, b)
+
+
+def explain_outsider(cluster: Cluster, seed: bytes | None) -> Explanation:
+    """Explain a dial to a locked mesh, with the token of an unknown invitation or without one."""
+    outsider, admin = cluster.add("outsider"), cluster.add("admin")
+    key = Identity.of_seed(bytes(32))
+    owner, roster = key.public_key, Roster(key.public_key, admin.name)
+    roster.merge(sign_record(key, owner, body) for body in (Promotion(admin.name, "admin"), Lock()))
+    admin.engine.use_roster(roster, cluster.now)
+    join = seed and sign_join(Token(owner, seed), outsider.name, "outsider")
+    outsider.engine.use_roster(Roster(owner, outsider.name), cluster.now, join)
+    outsider.connect(admin)
+    cluster.run_for(1)
+    return explain_address(outsider, admin)
 
 
 def link_refused_as_too_many(cluster: Cluster) -> Explanation:
@@ -333,6 +352,8 @@ CASES: list[tuple[ExplainCause, Case]] = [
     (ExplainCause.DIAL_FAILED, relayed),
     (ExplainCause.OWN_ADDRESS, own_address),
     (ExplainCause.LINK_REFUSED, link_refused),
+    (ExplainCause.NOT_A_MEMBER, lambda cluster: explain_outsider(cluster, None)),
+    (ExplainCause.JOIN_DEFERRED, lambda cluster: explain_outsider(cluster, b"s" * 32)),
     (ExplainCause.LINK_REFUSED, link_refused_as_too_many),
     (ExplainCause.LINK_LOST, link_lost),
     (ExplainCause.CONN_LIMIT, conn_limit),
