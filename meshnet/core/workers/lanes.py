@@ -135,7 +135,7 @@ class LaneManager:
         desired = {(number, peer) for number in self._ports for peer in eligible}
         for key in self._lanes.keys() - desired:
             if self._lanes.pop(key).is_agreed:
-                self.closed.append(key)
+                self._close(*key)
         for peer in eligible:
             for number in self._ports:
                 lane = self._lanes.get((number, peer))
@@ -157,7 +157,7 @@ class LaneManager:
         lane = self._lanes.setdefault((number, peer), _Lane(now + FALLBACK_OFFER_DELAY_S))
         if theirs.port == 0:
             if lane.is_agreed:
-                self.closed.append((number, peer))
+                self._close(number, peer)
                 lane.next_offer_at = now + FALLBACK_OFFER_DELAY_S
             lane.is_agreed = lane.is_up = False
         elif theirs.in_reply_to:
@@ -173,6 +173,11 @@ class LaneManager:
             self._send_end(peer, ours, now)
             self._agree(peer, lane, ours, theirs, session, now)
         return None
+
+    def _close(self, number: int, peer: PeerName) -> None:
+        # A worker that received undelivered keys after the closure would keep the lane open.
+        self.agreed = [(n, keys) for n, keys in self.agreed if (n, keys.peer) != (number, peer)]
+        self.closed.append((number, peer))
 
     def _get_eligible_session(self, peer: PeerName) -> Session | None:
         """Return the direct, encrypted session with ``peer`` that worker sessions require."""

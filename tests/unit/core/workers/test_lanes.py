@@ -215,3 +215,19 @@ def test_accepted_offers_are_rate_limited() -> None:
 def test_malformed_lane_part_is_dropped(body: bytes) -> None:
     lanes = Nodes().lanes["alice"]
     assert lanes.receive(BOB.name, body, 1.0) is DropReason.MALFORMED_PART
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_closing_a_lane_discards_the_keys_that_its_worker_has_not_received(is_withdrawn) -> None:
+    """The driver passes closures on first, so these keys would outlive the peer's session."""
+    nodes = Nodes()
+    nodes.poll(1.0)
+    nodes.poll(1.0 + FALLBACK_OFFER_DELAY_S)
+    path, lanes = nodes.paths["alice"], nodes.lanes["alice"]
+    assert lanes.agreed
+    if is_withdrawn:
+        nodes.lanes["bob"].worker_down(1, 3.0)
+        nodes.exchange(3.0)
+    path.remove_session(path.sessions.by_peer[BOB.name])
+    lanes.poll(3.0)
+    assert (lanes.agreed, lanes.closed) == ([], [(1, BOB.name)])
