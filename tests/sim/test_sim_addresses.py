@@ -232,6 +232,17 @@ def test_stalled_init_is_reconsidered() -> None:
     assert alice.allocate("web", RANGE, 0.7) is None
 
 
+def test_removal_of_the_only_owner_starts_a_new_election() -> None:
+    alice = Allocator(ALICE.name, RANGE, Allocations(), OwnerMap())
+    alice.set_peers([BOB.name], expects_peers=True)
+    alice.handle_timer(0.0)
+    alice.learn(build_initialising_allocator(BOB).pending_delta)
+    alice.handle_timer(1.0)
+    alice.learn(OwnerMap())  # An eviction deletes the owner's fragment on all hosts at once.
+    alice.handle_timer(100.0)
+    assert alice.pending_delta is None
+
+
 def test_separate_meshes_transfer_different_ranges_to_second_host() -> None:
     transfers = set()
     for start in (1000, 2000, 900_000):

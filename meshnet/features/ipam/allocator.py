@@ -216,6 +216,9 @@ class Allocator:
         """Queue the IPAM requests to peers that are due. Also call it after each state change."""
         self._abort_slow_initialisation(now)
         has_owner = self.ownership.has_owner
+        if has_owner:  # If the last owner is removed, the election starts from scratch.
+            self._quiet_since = None
+            self._ownerless.clear()
         requested = self._queue_requests(now) if has_owner else self._try_initialise(now)
         self._retries = {
             key: retry
