@@ -66,8 +66,7 @@ async def open_kernel_path(
     def open_drivers() -> KernelPath:
         from meshnet.linux.fastpath.kernel_path import Inheritance, KernelPath
 
-        handover, mesh.inherited_fast_path = mesh.inherited_fast_path, None
-        remove = partial(remove_tunnels, peer, tap=tap)
+        handover, remove = mesh.inherited_fast_path, partial(remove_tunnels, peer, tap=tap)
         try:
             bridge = _find_bridge(mesh, tap)
             if handover is None:
@@ -90,6 +89,8 @@ async def open_kernel_path(
         except FastPathError as error:
             mesh.no_fast_path = str(error)
             raise
+        finally:
+            mesh.inherited_fast_path = None  # Until now, the mesh has confirmed no eviction.
         try:
             mesh.use_fast_path(path, path.held, owns_port=True)
         except LocalProtocolError:  # The mesh has stopped in the meantime.

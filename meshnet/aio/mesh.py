@@ -30,7 +30,7 @@ from meshnet.aio.pings import PendingPings
 from meshnet.aio.removal_hooks import RemovalHooks
 from meshnet.aio.reports import build_data_path_report, build_fast_path_report, build_report
 from meshnet.aio.shield import wait_shielded
-from meshnet.aio.state_waits import StateWaits
+from meshnet.aio.state_waits import StateWaits, poll_until
 from meshnet.aio.troubles import Troubles
 from meshnet.core.engine.engine import Engine
 from meshnet.core.engine.event_counters import EventCounts
@@ -646,7 +646,19 @@ class Mesh(MemberInterface):
         def release(peer: PeerName) -> Awaitable[None]:
             return self._hooks.before_removal.run(peer)
 
-        return await Members.open(self, self._running_engine, owner, config, self._drain, release)
+        engine, sync = self._running_engine, self._sync_data_path
+        return await Members.open(self, engine, owner, config, self._drain, release, sync)
+
+    async def _sync_data_path(self) -> None:
+        """Push the engine's state to the workers, and wait until the kernel has it too."""
+        if self._workers is not None:
+            self._workers.sync()
+
+        def is_synced() -> bool:
+            fast_path = self._driver.fast_path_io if self._driver is not None else None
+            return fast_path.is_synced if fast_path else self.inherited_fast_path is None
+
+        await poll_until(is_synced)
 
     @property
     def _hooks(self) -> RemovalHooks:

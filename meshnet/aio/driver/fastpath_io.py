@@ -107,6 +107,11 @@ class FastPathIO:
             if self._paths.flows.has_pending:
                 self._wake_up.set()
 
+    @property
+    def is_synced(self) -> bool:
+        """True if the kernel has all of the engine's flows and keys, or forwards no frames."""
+        return bool(self._failure) or not (self._is_busy or self._paths.flows.has_pending)
+
     def report(self) -> FastPathReport:
         """Return the fast path's status, with cached counters if the port is busy or has failed."""
         if self._is_available:

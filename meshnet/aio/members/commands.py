@@ -236,7 +236,11 @@ async def evict(
 
     # A member without a peer record has left, and learns of the eviction if it ever returns.
     present = (roster.members.keys() & engine.parts.records.keys()) - {engine.name}
-    unconfirmed, _ = await asyncio.gather(members.confirm(present, record), release())
+    unconfirmed, reason, _ = await asyncio.gather(
+        members.confirm(present, record), members.wait_enforced(), release()
+    )
+    if reason:
+        unconfirmed[engine.name] = reason
     return {
         "evicted": evicted,
         "invitations": sorted(map(format_invitation_id, invitations)),

@@ -78,7 +78,8 @@ class MeshPort(Protocol):
 class Members:
     """The driver of an engine's roster gate. Create it with `open`, and end it with `stop`.
 
-    ``release`` runs the hooks that precede a peer's removal.
+    ``release`` runs the hooks that precede a peer's removal. ``sync_data_path`` returns once the
+    workers and the kernel follow the engine.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class Members:
         journal: RosterJournal,
         drain: Callable[[], None],
         release: Callable[[PeerName], Awaitable[None]],
+        sync_data_path: Callable[[], Awaitable[None]],
     ) -> None:
         assert engine.parts.gate is not None, "`open` has passed the roster to the engine"
         self.gate = engine.parts.gate
@@ -98,6 +100,7 @@ class Members:
         self._mesh = mesh
         self._journal = journal
         self._drain = drain
+        self._sync_data_path = sync_data_path
         self._stack = contextlib.AsyncExitStack()
         self._joins: set[asyncio.Task[None]] = set()
         self._has_news = asyncio.Event()
@@ -113,12 +116,13 @@ class Members:
         config: MeshConfig,
         drain: Callable[[], None],
         release: Callable[[PeerName], Awaitable[None]],
+        sync_data_path: Callable[[], Awaitable[None]],
     ) -> Self:
         """Load the roster of ``owner``, and pass it to the engine. Raises StateError."""
         roster = Roster(owner, engine.name)
         journal = await RosterJournal(mesh.state, roster).load()
         engine.use_roster(roster, clock.now(), _build_join(engine, config))
-        members = cls(mesh, engine, journal, drain, release)
+        members = cls(mesh, engine, journal, drain, release, sync_data_path)
         await members._stack.enter_async_context(mesh.answer(TOPIC, members._serve))
         mesh.troubles.follow("mesh.roster", members._find_troubles)
         return members
@@ -216,6 +220,14 @@ class Members:
         results = await asyncio.gather(*map(ask, peers))
         return {peer: reason for peer, reason in results if reason}
 
+    async def wait_enforced(self) -> str:
+        """Wait until this host's data path obeys the roster; return "", or why it does not."""
+        try:
+            await asyncio.wait_for(self._sync_data_path(), RPC_TIMEOUT_S / 2)
+        except TimeoutError:
+            return "its kernel fast path has not been updated yet"
+        return ""
+
     async def _forward_join(self, event: JoinRequested) -> None:
         """Have an admin redeem the token of a pending link's host, and pass the result on."""
         roster, join = self.gate.roster, parse_join(event.request, event.host)
@@ -277,7 +289,7 @@ class Members:
             return admission.raw if admission is not None else bytes((JoinRefusal.CLOSED,))
 
     async def _store(self, record_id: bytes, raw: bytes) -> None:
-        """Return once a record counts here, and is on disk. Raises MeshError."""
+        """Return once a record counts here, is on disk, and is enforced. Raises MeshError."""
         if raw and record_id not in self.gate.roster.records:
             self.gate.receive_records([raw], clock.now())
             self._drain()
@@ -287,6 +299,8 @@ class Members:
         except TimeoutError:
             raise DeliveryError("the record has not reached it, or does not count there") from None
         await self.save()
+        if reason := await self.wait_enforced():
+            raise DeliveryError(reason)
 
 
 def _build_join(engine: Engine, config: MeshConfig) -> Join | None:

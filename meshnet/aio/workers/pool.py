@@ -84,7 +84,7 @@ class WorkerPool:
         """Launch all workers. Raises MeshError if one cannot be launched."""
         for worker in self._workers:
             worker.process.start()
-        self._sync()
+        self.sync()
 
     async def stop(self) -> None:
         """Stop all workers, and wait for them to exit."""
@@ -197,7 +197,7 @@ class WorkerPool:
         elif call == "ready":
             worker.is_ready = True
             self._lanes.worker_up(worker.number, worker.port)
-            self._sync()
+            self.sync()
 
     async def _resume_after_barrier(self, worker: _WorkerState, peer: PeerName) -> None:
         """Let a worker resume sending to ``peer`` once its frames sent via the node have arrived.
@@ -207,7 +207,7 @@ class WorkerPool:
         await self._ping(peer)
         self._call(worker, "go_on", peer)
 
-    def _sync(self) -> None:
+    def sync(self) -> None:
         """Push session keys and MAC table changes to workers; negotiate their keys with peers."""
         if self._timer is not None:
             self._timer.cancel()
@@ -254,7 +254,7 @@ class WorkerPool:
             self._timer.cancel()
             self._timer = None
         if self._timer is None:
-            self._timer = self._loop.call_at(at, self._sync)
+            self._timer = self._loop.call_at(at, self.sync)
 
     def _sync_mac_table(
         self, worker: _WorkerState, locations: dict[bytes, PeerName | None]

@@ -130,9 +130,9 @@ class TreeBroadcaster:
         """The store of each sender's broadcast encryption keys. Callers must not modify it."""
         return self._keys
 
-    def forget_source(self, source: PeerName) -> None:
-        """Stop accepting the broadcasts of a peer whose record is gone."""
-        self._keys.forget_source(source)
+    def forget_forbidden(self, permits: Callable[[PeerName], bool]) -> None:
+        """Delete the sender keys of the peers that a locked mesh no longer permits."""
+        self._keys.forget_forbidden(permits)
 
     def get_next_hops(
         self, source: PeerName, previous_hop: PeerName | None, now: float

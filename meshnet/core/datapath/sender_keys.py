@@ -6,7 +6,7 @@ the datagram, because they either have the key or have requested it too.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import attrs
 
@@ -73,8 +73,8 @@ class SenderKeys:
             del self._keys[next(iter(self._keys))]
         self._keys[source] = keys
 
-    def forget_source(self, source: PeerName) -> None:
-        self._keys.pop(source, None)
+    def forget_forbidden(self, permits: Callable[[PeerName], bool]) -> None:
+        self._keys = {source: keys for source, keys in self._keys.items() if permits(source)}
 
     def expire(self, now: float) -> None:
         for source, keys in list(self._keys.items()):

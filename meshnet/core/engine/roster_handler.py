@@ -54,8 +54,7 @@ class RosterHandler:
     def _cut_off_outsiders(self, now: float) -> None:
         """End all traffic with non-members, whose links and tunnels the gate has closed."""
         components, permits = self._components, self._gate.permits
-        for peer in [peer for peer in components.records if not permits(peer)]:
-            components.broadcast.forget_source(peer)
+        components.broadcast.forget_forbidden(permits)
         # With its peer record, a session would form again through a relay that has not heard.
         components.gossip.drop_forbidden()
         self._state_handler.process_events(now)

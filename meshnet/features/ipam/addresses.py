@@ -19,7 +19,14 @@ from meshnet.aio.rpc import Question
 from meshnet.aio.stream import Stream
 from meshnet.aio.tasks import Tasks, watch_events
 from meshnet.errors import ConfigError, DeliveryError, MeshError, StateError
-from meshnet.events import ChannelChanged, PeerGone, PeerReachable, PeerRelayed, PeerRemoved
+from meshnet.events import (
+    ChannelChanged,
+    MembersChanged,
+    PeerGone,
+    PeerReachable,
+    PeerRelayed,
+    PeerRemoved,
+)
 from meshnet.features.ipam import (
     BOOK,
     DEFAULT_RANGES,
@@ -44,7 +51,7 @@ from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.ownership import list_effective_ranges
 from meshnet.features.ipam.persistence import OwnerBackup, Persister, load_allocations
 from meshnet.features.ipam.ranges import Twins
-from meshnet.features.ipam.reclaim import OwnerReport, Reclaimer
+from meshnet.features.ipam.reclaim import OwnerReport, Reclaimer, list_members
 from meshnet.ids import Address, Network, PeerName
 from meshnet.signals import Signal
 from meshnet.troubles import Trouble
@@ -63,7 +70,7 @@ _OWNERS_LOST = (
     "this host has lost its record of address ownership, and waits for another host to resend it; "
     "if none is left, delete the *.damaged files in the state directory and restart the node"
 )
-_EVENTS = (PeerReachable, PeerRelayed, PeerGone, PeerRemoved, ChannelChanged)
+_EVENTS = (PeerReachable, PeerRelayed, PeerGone, PeerRemoved, ChannelChanged, MembersChanged)
 
 
 class Addresses:
@@ -159,6 +166,7 @@ class Addresses:
             await stack.enter_async_context(mesh.answer(TOPIC, self._handle_rpc))
             for task in (self._drive(), self._watch_events(), self._reclaimer.run()):
                 self._tasks.spawn(task)
+            self._tasks.spawn(self._reclaimer.release_former_members())
             self._stack = stack.pop_all()
         return self
 
@@ -449,6 +457,7 @@ class Addresses:
         if self.ipv6_range is not None:
             self._update_twins(self.ranges)
         self._wakeup.set()
+        self._reclaimer.has_news.set()
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
@@ -504,8 +513,9 @@ class Addresses:
 
     async def _remove_peer(self, peer: PeerName) -> None:
         self._allocator.learn(read_owners(self._channel))
-        if peer in list_forgers(self._channel):
-            # A forged record has replaced the only record of the range that its writer initialised.
+        is_evicted = self.mesh.is_locked and peer not in list_members(self.mesh)
+        if is_evicted or peer in list_forgers(self._channel):
+            # The only record of the range that the peer initialised is deleted, or has been forged.
             if self.mesh.has_synced:
                 await self._release_unknown()
             else:

@@ -1,7 +1,8 @@
 """Reclaims addresses from departed owners, and reports on address ownership.
 
 Removing a peer normally releases its addresses. Those of peers that an older release removed, and
-of live hosts that do not run IPAM, are reclaimed after the peer lease.
+of live hosts that do not run IPAM, are reclaimed after the peer lease. A locked mesh does not wait
+for the lease of a former member whose addresses the evicting host has not released.
 """
 
 from __future__ import annotations
@@ -23,6 +24,9 @@ from meshnet.ids import PeerName
 
 # Peer leases last hours or days, so infrequent checks suffice.
 CHECK_INTERVAL_S = 600.0
+# The time for the evicting host to release the addresses, and for a host that was partitioned to
+# receive the transfers that it has missed.
+EVICTION_GRACE_S = 30.0
 _MAX_OWNERS_NAMED = 3
 
 
@@ -33,6 +37,11 @@ class OwnerReport(TypedDict):
     nickname: str
     addresses: int
     reachable: bool
+
+
+def list_members(mesh: Mesh) -> set[PeerName]:
+    """Return the names of a locked mesh's members."""
+    return {PeerName.parse(row["name"]) for row in mesh.members()["members"]}
 
 
 class Reclaimer:
@@ -53,6 +62,8 @@ class Reclaimer:
         """Peers that do not run IPAM, because it is disabled or their release predates it."""
         self._since: dict[PeerName | None, float] = {}
         """When each owner was first seen to be stale. The key None stands for unknown owners."""
+        self.has_news = asyncio.Event()
+        """Set when the owners or the members may have changed."""
 
     def record_participation(self, peer: PeerName, *, participates: bool) -> None:
         """Record whether ``peer`` runs IPAM, as shown by its reaction to a request."""
@@ -70,9 +81,7 @@ class Reclaimer:
         # The limit of versions rises without an event.
         self._allocator.learn(read_owners(self._channel))
         known = self._mesh.nicknames().keys()
-        ownership = self._allocator.ownership
-        segments = (each for range_ in ownership.ranges for each in ownership.segments(range_))
-        owners = {segment.owner for segment in segments} - {NO_OWNER}
+        owners = self._list_owners()
         stale = {each for each in owners if each not in known or each in self._non_participants}
         self._since = {owner: self._since.get(owner, now) for owner in stale}
         lease_s = self._mesh.config.peer_lease_s
@@ -85,6 +94,34 @@ class Reclaimer:
             if is_redundant(fragments, writer):
                 await self._channel.let_go(writer)
                 del fragments[writer]
+
+    async def release_former_members(self) -> NoReturn:
+        """Release the addresses whose owner has not been a member for `EVICTION_GRACE_S`."""
+        due: set[PeerName | None] = set()
+        while True:
+            self.has_news.clear()
+            former = self._list_owners() if self._mesh.is_locked else set()
+            # Only members have a peer record, so the roster is rarely needed.
+            former = former.difference(self._mesh.nicknames())
+            members = list_members(self._mesh) if former else set()
+            former -= members
+            # An isolated host may not know that a former member has transferred its addresses.
+            is_linked = self._mesh.has_synced and bool(self._mesh.connected_peers())
+            is_current = (is_linked or members == {self._mesh.name}) and not self._channel.is_behind
+            if is_current and former & due:
+                for owner in former & due:
+                    self._allocator.remove(owner)
+                with contextlib.suppress(MeshError):  # The next flush retries.
+                    await self._flush()
+            due = former - due if is_current else set()
+            await asyncio.sleep(EVICTION_GRACE_S)
+            if not former:
+                await self.has_news.wait()
+
+    def _list_owners(self) -> set[PeerName | None]:
+        ownership = self._allocator.ownership
+        segments = (each for range_ in ownership.ranges for each in ownership.segments(range_))
+        return {segment.owner for segment in segments} - {NO_OWNER}
 
     def describe(self, peer: PeerName | None) -> str:
         """Return a peer's nickname or short name, for messages."""
