@@ -96,6 +96,7 @@ class DataPath:
     def remove_session(self, session: Session) -> None:
         self.sessions.remove(session)
         self.stop_using(session)
+        self.pmtud.detach(session)
         # Cached flows reference the session, and would keep its keys in memory.
         self.switch.epoch.advance()
 

@@ -42,6 +42,11 @@ class PathMtuDiscovery:
         if session.path_mtu is None:
             session.path_mtu = PathMtu(ipv6=session.remote.is_ipv6)
 
+    def detach(self, session: Session) -> None:
+        """End the search of a removed session, which would otherwise keep sending probes."""
+        if (path := session.path_mtu) is not None and self._searches.get(path) is session:
+            del self._searches[path]
+
     def reset(self, session: Session) -> None:
         """Reset the path MTU of a session whose peer has roamed."""
         session.path_mtu = None

@@ -31,6 +31,14 @@ def test_removed_session_does_not_send(ends: tuple[DataPathEnd, DataPathEnd], fl
     assert flow.send() is None
 
 
+def test_removed_session_sends_no_mtu_probe(ends: tuple[DataPathEnd, DataPathEnd]) -> None:
+    path, session = ends[0].path, ends[0].session
+    path.pmtud.on_sent(session, 1400, 1.0)
+    assert path.pmtud.next_deadline() is not None
+    path.remove_session(session)
+    assert path.pmtud.next_deadline() is None
+
+
 def test_receive_only_session_does_not_send(
     ends: tuple[DataPathEnd, DataPathEnd], flow: Flow
 ) -> None:
