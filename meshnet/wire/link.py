@@ -151,6 +151,11 @@ class LinkProtocol:
         """Set the PSKs for the next handshake or rekey. The first is offered; all are accepted."""
         self._psks = psks
 
+    @property
+    def buffered_bytes(self) -> int:
+        """The received bytes of an incomplete frame."""
+        return len(self._buffer)
+
     def next_deadline(self) -> float:
         """Return when the link's keys next need a rekey or expiry check; infinity if none."""
         idle = self._dialler and self._handshake is None

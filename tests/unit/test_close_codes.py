@@ -12,7 +12,9 @@ from meshnet.events import LinkLost, LinkRefused
 from meshnet.wire.identity import Identity
 from meshnet.wire.link import FrameKind, LinkClosed, LinkConfig
 from meshnet.wire.messages import MessageType
+from meshnet.wire.tokens import Token
 from support.link_pair import LinkEnd, frame, hello
+from support.rosters import OWNER, RosterPeer, create_locked_engine
 from support.samples import ALICE, BOB, CAROL, NETWORK_ID, OTHER_PSK, PSK, link_config
 from support.scripted_peer import ENGINE_AT, ScriptedPeer, create_engine
 
@@ -142,6 +144,16 @@ def unneeded_link() -> ScriptedPeer:
     return next(peer for peer in guests if peer.closed())
 
 
+def not_a_member() -> ScriptedPeer:
+    return RosterPeer(create_locked_engine(), CAROL).dial().send_credential()
+
+
+def join_deferred() -> ScriptedPeer:
+    """Present a token whose invitation has not reached the engine."""
+    peer = RosterPeer(create_locked_engine(), CAROL).dial()
+    return peer.send_join(Token(OWNER, bytes(32))).send_credential()
+
+
 # (code, whether it is sent encrypted, case), as in the table of wire.md section 3.3.
 CASES: list[tuple[CloseCode, bool, Callable[[], ScriptedPeer]]] = [
     (CloseCode.OTHER_NETWORK, False, other_network),
@@ -159,6 +171,8 @@ CASES: list[tuple[CloseCode, bool, Callable[[], ScriptedPeer]]] = [
     (CloseCode.SHUTDOWN, False, shutdown_during_handshake),
     (CloseCode.TOO_MANY_LINKS, True, too_many_links),
     (CloseCode.UNNEEDED_LINK, True, unneeded_link),
+    (CloseCode.NOT_A_MEMBER, True, not_a_member),
+    (CloseCode.JOIN_DEFERRED, True, join_deferred),
 ]
 
 

@@ -49,6 +49,8 @@ def test_close_codes_are_frozen_on_the_wire() -> None:
         "SHUTDOWN": 10,
         "TOO_MANY_LINKS": 11,
         "UNNEEDED_LINK": 12,
+        "NOT_A_MEMBER": 13,
+        "JOIN_DEFERRED": 14,
     }
 
 

@@ -27,6 +27,8 @@ A = Origin(ALICE.name, 1)
         *(("advertise", value, "list of address") for value in ("a", 5, None, [5])),
         *(("peers", value, "list of address") for value in ("a", 5, None, [None])),
         *(("password", value, "string or None") for value in (5, b"secret")),
+        *(("owner", value, "string or None") for value in (5, b"owner")),
+        *(("token", value, "string or None") for value in (5, b"secret")),
         *(("psk", value, "bytes or None") for value in ("secret", 5)),
         *(("also_accept", value, "list of passwords") for value in ("a", b"a", 5, [None])),
         *(("mtu", value, "integer") for value in ("big", None, 1400.0, True)),

@@ -44,6 +44,8 @@ LINKS_PER_S = 10.0
 LINKS_BURST = 40.0
 MAX_HALF_OPEN_PER_SOURCE = 16
 MAX_HALF_OPEN = 256
+# The incomplete frame of a pending link. It holds the largest roster message.
+MAX_PENDING_FRAME_BYTES = 5 * 1024
 # A handshake is three packets. A remote end that takes longer is not a usable peer.
 HANDSHAKE_TIMEOUT_S = 5.0
 # The failure of an idle neighbour must be detected within 25 s.
@@ -250,6 +252,8 @@ class LinkManager:
             self._on_event(link, event, now)
         if failure is not None and link_id in self._links:
             self._teardown(link, str(failure), now, code=failure.code, by_peer=False)
+        elif link.pending is not None and link.protocol.buffered_bytes > MAX_PENDING_FRAME_BYTES:
+            self.close(link, CloseCode.PROTOCOL_ERROR, "oversized frame on a pending link", now)
 
     def ended(self, link_id: LinkId, reason: str, now: float) -> None:
         """Handle the close of a TCP connection; do nothing if we already closed the link."""

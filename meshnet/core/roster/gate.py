@@ -4,6 +4,7 @@ After Noise, a link is *pending*: it counts as half-open, and carries only roste
 
 1. Both ends send their digest. If the digests differ, each sends its credential.
 2. An end that then regards the other as a member sends its record IDs, and gets what it lacks.
+   Otherwise it has an admin redeem the other's token, or closes the link after its own credential.
 3. Each end sends ACCEPT after those records. The link is up after both ACCEPTs.
 
 On an established link, new records are flooded, and the digests repeat with each keepalive. A
@@ -48,8 +49,9 @@ MAX_PENDING_BYTES = 4 * 1024 * 1024
 # The records that do not count, of a peer that is not a member. Each may cost an evaluation of the
 # roster. An honest credential has at most the lapsed admissions of the link's two ends.
 MAX_VOID_RECORDS = 2 * MAX_OWN_ADMISSIONS
-# The messages per link and engine step, so that backpressure applies in between.
-_MESSAGES_PER_STEP = 16
+# The queued messages that a link sends between two timer steps, so that backpressure can apply.
+_BURST_MESSAGES = 16
+_NO_OWNER = "the other end does not enforce the roster (--owner)"
 
 
 @attrs.define(eq=False, repr=False)
@@ -68,7 +70,12 @@ class _Exchange:
     partial: bytearray = attrs.field(factory=bytearray)
     void_records: int = 0
     is_writable: bool = True
+    burst_left: int = _BURST_MESSAGES
     join: Join | None = None
+    is_redeeming: bool = False
+    """True once the driver has been asked to redeem ``join``."""
+    refusal: tuple[CloseCode, str] | None = None
+    """The code and reason with which a pending link closes once its outbox is empty."""
     has_credential: bool = False
     """True once the peer's credential has arrived, or its digest has shown it to be unnecessary."""
     is_accepting: bool = False
@@ -130,16 +137,17 @@ class RosterGate:
     def refuse_join(self, link_id: LinkId, refusal: JoinRefusal, now: float) -> None:
         """Answer `JoinRequested` with a refusal. An admission needs only `receive_records`."""
         exchange = self._exchanges.get(link_id)
-        if exchange is not None and not self._trusts(exchange):
-            self._send(exchange, RosterMessage.JOIN_REFUSED, bytes((refusal,)))
-            self._close_join(exchange.link, refusal, f"{exchange.peer.short} is not admitted", now)
+        if exchange is not None and exchange.refusal is None and not self._trusts(exchange):
+            exchange.outbox.messages.append((RosterMessage.JOIN_REFUSED, bytes((refusal,))))
+            exchange.refusal = _explain_refusal(refusal, exchange.peer.short)
+            self._advance(exchange, now)
 
     def check_links(self, now: float) -> None:
         """Close the links that the roster forbids, and continue the exchanges that it unblocks."""
         for link in list(self._links.by_peer.values()):
             exchange = self._exchanges.get(link.id)
             if self.is_enforcing and (exchange is None or exchange.their_digest is None):
-                self._refuse(link, "the other end does not enforce the roster (--owner)", now)
+                self._refuse(link, _NO_OWNER, now)
         for exchange in list(self._exchanges.values()):
             self._advance(exchange, now)
 
@@ -150,11 +158,12 @@ class RosterGate:
         assert identity is not None, "the link has completed its Noise handshake"
         if identity.capabilities & link.protocol.capabilities & ROSTER:
             exchange = self._open(link, identity.peer)
+            link.is_vouched_for = self._trusts(exchange)
             if self.join is not None and self.roster.our_name not in self.roster.members:
                 self._send(exchange, RosterMessage.JOIN, pack_join(self.join))
             self._send_digest(exchange)
         elif self.is_enforcing or link.protocol.matched_psk == self.psk:
-            self._refuse(link, "the other end does not enforce the roster (--owner)", now)
+            self._refuse(link, _NO_OWNER, now)
         else:
             self._links.establish(link, now)
 
@@ -167,6 +176,10 @@ class RosterGate:
         if (exchange := self._exchanges.get(link.id)) is None:
             assert link.peer is not None, "every pending link has an exchange"
             exchange = self._open(link, link.peer)
+        if exchange.refusal is not None:
+            return
+        if exchange.their_digest is None and kind not in (RosterMessage.DIGEST, RosterMessage.JOIN):
+            raise MalformedError(f"{kind.name} precedes the roster's digest")
         match kind:
             case RosterMessage.DIGEST:
                 self._receive_digest(exchange, body)
@@ -181,10 +194,10 @@ class RosterGate:
             case RosterMessage.ACCEPT:
                 exchange.received_accept = True
             case RosterMessage.JOIN:
-                self._receive_join(exchange, parse_join(body, exchange.peer), now)
+                self._receive_join(exchange, parse_join(body, exchange.peer))
             case RosterMessage.JOIN_REFUSED if self.join is not None and link.pending is not None:
                 self.join_refusal = parse_refusal(body)
-                self._close_join(link, self.join_refusal, "this host is not admitted", now)
+                self._links.close(link, *_explain_refusal(self.join_refusal, "this host"), now)
         self._advance(exchange, now)
 
     # Other inputs from the engine.
@@ -209,6 +222,7 @@ class RosterGate:
 
     def handle_timer(self, now: float) -> None:
         for exchange in list(self._ready.values()):
+            exchange.burst_left = _BURST_MESSAGES
             self._advance(exchange, now)
 
     # Received messages.
@@ -240,7 +254,7 @@ class RosterGate:
             raw, exchange.partial = bytes(exchange.partial), bytearray()
             self._receive_batch(exchange, [raw], now)
             return
-        pending = [each for each in self._exchanges.values() if each.link.pending is not None]
+        pending = [each for each in self._exchanges.values() if each.partial and each.link.pending]
         if sum(len(each.partial) for each in pending) > MAX_PENDING_BYTES:
             largest = max(pending, key=lambda each: (not self._trusts(each), len(each.partial)))
             reason = "evicted: pending links buffer too many roster records"
@@ -248,15 +262,17 @@ class RosterGate:
 
     def _receive_batch(self, exchange: _Exchange, encoded: list[bytes], now: float) -> None:
         records = [parse_record(raw, self.roster.owner) for raw in encoded]
-        self._merge(self.roster.select_valid(records), exchange, now)
+        self._merge(valid := self.roster.select_valid(records), exchange, now)
         if not self._trusts(exchange):
+            exchange.outbox.add(self.roster.find_closures(exchange.peer, valid))
             exchange.void_records += sum(each.id not in self.roster.records for each in records)
             if exchange.void_records > MAX_VOID_RECORDS:
                 self._refuse(exchange.link, "its roster records do not count", now)
 
     def _receive_ids(self, exchange: _Exchange, body: bytes, *, is_last: bool) -> None:
         if not self._trusts(exchange):
-            raise MalformedError("a peer that is not a member requests the roster")
+            exchange.join = None  # The peer regards itself as admitted, and no longer waits.
+            return
         records = self.roster.records
         exchange.shared_ids.update(filter(records.__contains__, parse_ids(body)))
         if is_last:
@@ -264,7 +280,7 @@ class RosterGate:
             exchange.outbox.add(record for id_, record in records.items() if id_ not in shared)
             exchange.is_informed = True
 
-    def _receive_join(self, exchange: _Exchange, join: Join, now: float) -> None:
+    def _receive_join(self, exchange: _Exchange, join: Join) -> None:
         if exchange.join is not None or exchange.their_digest is not None:
             raise MalformedError("JOIN is not the first roster message")
         try:
@@ -272,13 +288,6 @@ class RosterGate:
         except AuthenticationError:
             raise MalformedError("JOIN does not verify") from None
         exchange.join = join
-        if self._trusts(exchange):
-            return  # The admission is in the credential.
-        if (refusal := check_join(self.roster, join)) is not None:
-            self.refuse_join(exchange.link.id, refusal, now)
-        else:
-            exchange.link.is_vouched_for = True
-            self.events.append(JoinRequested(exchange.link.id, join.host, pack_join(join)))
 
     # Progress.
 
@@ -300,19 +309,22 @@ class RosterGate:
         link = exchange.link
         if link.id not in self._exchanges:
             return
-        is_pending = link.pending is not None
-        if is_pending and exchange.has_credential and not exchange.is_accepting:
-            self._start_accepting(exchange)
-        if (obstacle := self._find_obstacle(exchange)) is not None:
-            if exchange.is_accepting or not is_pending:
-                # The credential has the eviction of either end.
-                exchange.outbox = Outbox(self.roster.owner_name)
-                exchange.outbox.add(self.roster.list_credential(exchange.peer))
+        obstacle = self._find_obstacle(exchange)
+        if link.pending is not None and not exchange.is_accepting:
+            if exchange.has_credential and exchange.refusal is None:
+                self._decide(exchange, obstacle, now)
+        elif obstacle is not None:
+            # The credential has the eviction of either end. A redial gets what exceeds one burst.
+            exchange.outbox.replace(self.roster.list_credential(exchange.peer))
+            exchange.burst_left = _BURST_MESSAGES
             self._flush(exchange)
             self._refuse(link, obstacle, now)
+        if link.id not in self._exchanges:
             return
         self._flush(exchange)
-        if is_pending and exchange.is_accepting and exchange.is_informed:
+        if exchange.refusal is not None and not exchange.outbox:
+            self._links.close(link, *exchange.refusal, now)
+        elif link.pending is not None and exchange.is_accepting and exchange.is_informed:
             if not (exchange.sent_accept or exchange.outbox):
                 exchange.sent_accept = True
                 self._send(exchange, RosterMessage.ACCEPT, b"")
@@ -320,24 +332,31 @@ class RosterGate:
                 self._links.establish(link, now)
 
     def _find_obstacle(self, exchange: _Exchange) -> str | None:
-        """Return why a link cannot come up or stay up, or None if it can or may yet."""
-        is_pending, roster = exchange.link.pending is not None, self.roster
-        if is_pending and not exchange.has_credential:
-            return None
+        """Return why the roster forbids a link, or None if it permits the link."""
         if not self._trusts(exchange):
-            is_joining = is_pending and exchange.join is not None and not exchange.is_accepting
-            state = "was evicted" if exchange.peer in roster.evicted else "is not a member"
-            return None if is_joining else f"{exchange.peer.short} {state}"
-        if not self.permits(roster.our_name):
-            is_joining = is_pending and self.join is not None and not exchange.is_accepting
-            state = "was evicted" if roster.our_name in roster.evicted else "is not a member"
-            return None if is_joining else f"this host {state}"
-        return None
+            host, subject = exchange.peer, exchange.peer.short
+        elif not self.permits(self.roster.our_name):
+            host, subject = self.roster.our_name, "this host"
+        else:
+            return None
+        return f"{subject} {'was evicted' if host in self.roster.evicted else 'is not a member'}"
+
+    def _decide(self, exchange: _Exchange, obstacle: str | None, now: float) -> None:
+        """Accept or refuse a peer whose credential has arrived, unless an admission may follow."""
+        join, is_trusted = exchange.join, self._trusts(exchange)
+        if obstacle is None:
+            self._start_accepting(exchange)
+        elif (self.join if is_trusted else join) is None:
+            exchange.refusal = CloseCode.NOT_A_MEMBER, obstacle
+        elif join is not None and not (is_trusted or exchange.is_redeeming):
+            if (refusal := check_join(self.roster, join)) is not None:
+                self.refuse_join(exchange.link.id, refusal, now)
+            else:
+                exchange.is_redeeming = exchange.link.is_vouched_for = True
+                self.events.append(JoinRequested(exchange.link.id, join.host, pack_join(join)))
 
     def _start_accepting(self, exchange: _Exchange) -> None:
         roster = self.roster
-        if not (self._trusts(exchange) and self.permits(roster.our_name)):
-            return
         exchange.is_accepting = exchange.link.is_vouched_for = True
         has_changed = roster.digest != exchange.sent_digest
         if exchange.their_digest == exchange.sent_digest:  # Neither end sends its IDs.
@@ -349,9 +368,9 @@ class RosterGate:
             exchange.outbox.add_ids(roster.records)
 
     def _flush(self, exchange: _Exchange) -> None:
-        for _ in range(_MESSAGES_PER_STEP):
-            if exchange.outbox and exchange.is_writable:
-                self._send(exchange, *exchange.outbox.pop())
+        while exchange.outbox and exchange.is_writable and exchange.burst_left:
+            exchange.burst_left -= 1
+            self._send(exchange, *exchange.outbox.pop())
         if exchange.outbox and exchange.is_writable:
             self._ready[exchange.link.id] = exchange
         else:
@@ -377,6 +396,7 @@ class RosterGate:
     def _refuse(self, link: Link, reason: str, now: float) -> None:
         self._links.close(link, CloseCode.NOT_A_MEMBER, reason, now)
 
-    def _close_join(self, link: Link, refusal: JoinRefusal, subject: str, now: float) -> None:
-        code = CloseCode.JOIN_DEFERRED if refusal.is_transient else CloseCode.NOT_A_MEMBER
-        self._links.close(link, code, f"{subject}: {refusal.text}", now)
+
+def _explain_refusal(refusal: JoinRefusal, subject: str) -> tuple[CloseCode, str]:
+    code = CloseCode.JOIN_DEFERRED if refusal.is_transient else CloseCode.NOT_A_MEMBER
+    return code, f"{subject} is not admitted: {refusal.text}"

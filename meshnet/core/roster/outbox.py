@@ -39,6 +39,12 @@ class Outbox:
     def add(self, records: Iterable[Record]) -> None:
         self._records |= {record.id: record for record in records}
 
+    def replace(self, records: Iterable[Record]) -> None:
+        """Queue only ``records``, after the rest of a record that is partly sent."""
+        self._batch = deque([self._batch[0]] if self._offset else [])
+        self._records = {record.id: record for record in records}
+        self.messages.clear()
+
     def add_ids(self, ids: Iterable[bytes]) -> None:
         """Queue the IDs of this host's records, which requests all others."""
         packed = b"".join(ids)

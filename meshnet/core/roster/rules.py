@@ -53,6 +53,8 @@ class Roster:
         """The hosts whose eviction counted here, and no longer does."""
         self._retained: dict[bytes, Record] = {}
         """The records that this host needs even if they do not count; see `_is_retained`."""
+        self._counted: set[bytes] = set()
+        """The keys of the counted invitations that this host has issued."""
         self._clear()
 
     def _clear(self) -> None:
@@ -70,8 +72,10 @@ class Roster:
         self._promoted: set[PeerName] = set()
         self._kept: dict[bytes, frozenset[bytes]] = {}
         """For each evicted host and closed invitation, what all of its evictions keep."""
+        self._kept_by_any: dict[PeerName, set[bytes]] = {}
+        """For each evicted admin, what any of its evictions keeps."""
         self._owner_records: list[Record] = []
-        self._by_host: dict[PeerName, list[Record]] = {}
+        self._by_subject: dict[bytes, list[Record]] = {}
 
     @cached_property
     def digest(self) -> bytes:
@@ -98,9 +102,15 @@ class Roster:
         """Return True if an eviction that counts names this invitation."""
         return invitation in self._kept
 
-    def find_about(self, host: PeerName) -> list[Record]:
-        """Return the admissions and evictions of ``host`` that count."""
-        return self._by_host.get(host, [])
+    def find_about(self, subject: bytes) -> list[Record]:
+        """Return the counting admissions and evictions of a host, or evictions of an invitation."""
+        return self._by_subject.get(subject, [])
+
+    def find_closures(self, host: PeerName, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield the evictions that close an invitation with which ``records`` admit ``host``."""
+        for record in records:
+            if isinstance(record.body, Admission) and record.body.host == host:
+                yield from self.find_about(record.body.invitation)
 
     def list_credential(self, peer: PeerName) -> list[Record]:
         """Return the records that anyone may see, and that decide about this host and ``peer``."""
@@ -132,7 +142,7 @@ class Roster:
         """Add authentic records, and drop those that no longer count (rule 5)."""
         fresh = {record.id: record for record in records if record.id not in self.records}
         was_retained = fresh.keys() & self._retained.keys()
-        if any(isinstance(record.body, Promotion | Eviction) for record in fresh.values()):
+        if any(map(self._affects_others, fresh.values())):
             counted, members, evicted = self.records, self.members, self.evicted
             self._evaluate((self.stored | fresh).values())
             self.undone = (self.undone | evicted) - self.evicted
@@ -143,6 +153,10 @@ class Roster:
             hosts = {_get_host(record) for record in fresh.values()} - self.members.keys()
             added = [record for record in fresh.values() if self._add_if_counting(record)]
             joined, left = self.members.keys() & hosts, set()
+        for record in fresh.values():
+            body = record.body
+            if isinstance(body, Invitation) and body.uses and record.signer == self.our_name:
+                self._counted.add(body.key)
         for id_, record in fresh.items():
             if id_ not in was_retained and self._is_retained(record):
                 self._retained[id_] = record
@@ -152,20 +166,25 @@ class Roster:
                 vars(self).pop(cached, None)
         return RosterChange(tuple(added), tuple(sorted(joined)), tuple(sorted(left)))
 
+    def _affects_others(self, record: Record) -> bool:
+        """Return True for a promotion or an eviction that counts, by rule 1 or 2."""
+        if record.signer == self.owner_name:
+            return isinstance(record.body, Promotion | Eviction)
+        is_kept = record.id in self._kept_by_any.get(record.signer, ())
+        return isinstance(record.body, Eviction) and (record.signer in self.admins or is_kept)
+
     def _is_retained(self, record: Record) -> bool:
-        """Return True for this host's own admission, and for its uses of its counted invitations.
+        """Return True for this host's own admission, and for its counted invitations and uses.
 
         The former counts again if an eviction is undone. Without the latter, an eviction that
-        leaves the invitation open would refund a use.
+        leaves the invitation open, or that is undone, would refund a use.
         """
-        body = record.body
-        if not isinstance(body, Admission) or record.signer not in self._promoted:
-            return False
-        if body.host == self.our_name:
-            return record.id in self.records or len(self._list_own()) < MAX_OWN_ADMISSIONS
-        invitation = self.invitations.get(body.invitation)
-        is_counted = invitation is not None and get_invitation(invitation).uses > 0
-        return is_counted and record.signer == self.our_name
+        match record.body:
+            case Admission(host) if host == self.our_name and record.signer in self._promoted:
+                return record.id in self.records or len(self._list_own()) < MAX_OWN_ADMISSIONS
+            case Admission(invitation=key) | Invitation(key=key):
+                return record.signer == self.our_name and key in self._counted
+        return False
 
     def count_uses(self) -> Counter[bytes]:
         """Count the known admissions by invitation. Only its issuer knows an exact count."""
@@ -177,21 +196,20 @@ class Roster:
         owners = [record for record in records if record.signer == self.owner_name]
         # Rule 1: only the owner makes and evicts admins.
         self._promoted = {r.body.host for r in owners if isinstance(r.body, Promotion)}
-        kept_by_any: dict[PeerName, set[bytes]] = {}
         for record, eviction in _iter_evictions(owners):
             self._add_eviction(record, eviction, eviction.hosts)
             for host in eviction.hosts & self._promoted:
-                kept_by_any.setdefault(host, set()).update(eviction.keep)
+                self._kept_by_any.setdefault(host, set()).update(eviction.keep)
         self.admins = self._promoted - self.evicted
         # Rule 2: an evicted admin's eviction counts if any eviction of that admin keeps it.
         for record, eviction in _iter_evictions(records):
-            if record.signer in self.admins or record.id in kept_by_any.get(record.signer, ()):
+            if record.signer != self.owner_name and self._affects_others(record):
                 self._add_eviction(record, eviction, eviction.hosts - self._promoted)
         for record in records:
             self._add_if_counting(record)
 
     def _add_eviction(self, record: Record, body: Eviction, hosts: frozenset[PeerName]) -> None:
-        self._store(record, hosts)
+        self._store(record, (*hosts, *body.invitations))
         self.evicted |= hosts
         for dependency in (*hosts, *body.invitations):
             known = self._kept.get(dependency)
@@ -226,13 +244,13 @@ class Roster:
         dependencies = (record.signer, admission.issuer, admission.invitation)
         return all(record.id in self._kept[each] for each in dependencies if each in self._kept)
 
-    def _store(self, record: Record, hosts: Iterable[PeerName] = ()) -> None:
+    def _store(self, record: Record, subjects: Iterable[bytes] = ()) -> None:
         self.records[record.id] = record
         self.usage[record.signer] += 1 + len(record.raw) // _RECORD_UNIT_BYTES
         if record.signer == self.owner_name and not isinstance(record.body, Lock):
             self._owner_records.append(record)
-        for host in hosts:
-            self._by_host.setdefault(host, []).append(record)
+        for subject in subjects:
+            self._by_subject.setdefault(subject, []).append(record)
 
     def _bind(self, host: PeerName, record: Record) -> None:
         self.members[host] = min(self.members.get(host, record), record, key=_rank_binding)
