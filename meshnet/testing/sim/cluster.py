@@ -414,10 +414,13 @@ class Host:
         self.up = self.reachable = True
         self.events.clear()
         self.frames.clear()
-        self.engine.load(self.disk.journal.records(), self.cluster.now)
+        self._load_state()
         for host, port in self.told:
             self.engine.connect(host, port, self.cluster.now)
         self.drain()
+
+    def _load_state(self) -> None:
+        self.engine.load(self.disk.journal.records(), self.cluster.now)
 
     def crash(self, *, silent: bool = False) -> None:
         """Kill the process. Its connections are reset, unless the machine dies too (``silent``)."""
