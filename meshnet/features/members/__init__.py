@@ -15,18 +15,25 @@ TIMEOUT_S = 600.0
 """The timeout of a POST route. A round of RPCs to 1,000 unresponsive members takes a minute, a lock
 makes two rounds, and an eviction also runs the removal hooks for each host."""
 
-_POST_ROUTES = ("check", "lock", "invite", "evict", "promote")
 _ROUTES = {
-    ("GET", "/v1/members"): Lazy(f"{__name__}.api:list_members"),
-    **{("POST", f"/v1/members/{name}"): Lazy(f"{__name__}.api:{name}") for name in _POST_ROUTES},
+    ("GET", "/v1/members"): Lazy("meshnet.features.members.api:list_members"),
+    ("POST", "/v1/members/check"): Lazy("meshnet.features.members.api:check"),
+    ("POST", "/v1/members/lock"): Lazy("meshnet.features.members.api:lock"),
+    ("POST", "/v1/members/invite"): Lazy("meshnet.features.members.api:invite"),
+    ("POST", "/v1/members/evict"): Lazy("meshnet.features.members.api:evict"),
+    ("POST", "/v1/members/promote"): Lazy("meshnet.features.members.api:promote"),
 }
-_COMMANDS = ("lock", "invite", "members", "evict", "promote")
+_COMMANDS = LazyList(
+    "meshnet.features.members.commands:lock",
+    "meshnet.features.members.commands:invite",
+    "meshnet.features.members.commands:members",
+    "meshnet.features.members.commands:evict",
+    "meshnet.features.members.commands:promote",
+)
 
 
 def _run(node: Node) -> AbstractAsyncContextManager[Parts]:
     return nullcontext(Parts(routes=bind_routes(_ROUTES, node)))
 
 
-FEATURE = Feature(
-    "members", _run, commands=LazyList(*(f"{__name__}.commands:{name}" for name in _COMMANDS))
-)
+FEATURE = Feature("members", _run, commands=_COMMANDS)
