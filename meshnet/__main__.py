@@ -5,9 +5,12 @@ The exit status is 0 on success, 1 on failure (with one line on stderr), and 2 f
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
 from typing import NoReturn
 
 import click
@@ -19,6 +22,7 @@ from meshnet.feature import Feature
 from meshnet.features import load, load_custom
 from meshnet.node.install.commands import check_config, check_host, install, join_command, uninstall
 from meshnet.settings.parsing import split_values
+from meshnet.settings.paths import default_api_path
 
 cli.add_command(lab)
 cli.add_command(install)
@@ -68,6 +72,33 @@ def _wrap_command(
     command.callback = run
 
 
+def _add_bundle_option(report: click.Command) -> None:
+    """Add ``--bundle`` to `meshnet report`. It inspects the host, which `cli/` may not do."""
+    inner = report.callback
+    assert inner is not None, "a leaf command has a callback"
+
+    def run(bundle: str | None, api: Path | None, host: str, as_json: bool) -> None:
+        if bundle is None:
+            inner(api=api, host=host, as_json=as_json)
+            return
+        if host:
+            raise click.UsageError(f"--bundle cannot query another host; run it on {host}")
+        if bundle == "-" and (as_json or sys.stdout.isatty()):
+            raise click.UsageError("--bundle - prints an archive; redirect it, and omit --json")
+        from meshnet.node.bug_report import write_bundle
+
+        echo = partial(click.echo, nl=False, err=True)
+        parts = write_bundle(Path(bundle), api or default_api_path(), echo)
+        echo("The bundle contains addresses and host names: review it before you share it.\n")
+        if bundle != "-":
+            result = json.dumps({"file": bundle, "parts": parts}, indent=2)
+            click.echo(result if as_json else f"wrote {bundle}")
+
+    text = "Write diagnostics for a bug report, without secrets, to FILE (.tar.gz; - for stdout)."
+    report.params.insert(0, click.Option(["--bundle"], metavar="FILE", help=text))
+    report.callback = run
+
+
 class _NameList(click.ParamType[str]):
     """A click type for a list of names that splits its environment variable as the node does."""
 
@@ -77,6 +108,7 @@ class _NameList(click.ParamType[str]):
         return split_values(rv)
 
 
+_add_bundle_option(cli.commands["report"])
 _add_commands(load())
 cli.params.append(
     click.Option(
