@@ -25,7 +25,7 @@ from typing import NamedTuple, Self
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
 from meshnet.containers.labels import DECLARATION_PREFIX
-from meshnet.events import ChannelChanged, PeerReachable
+from meshnet.events import ChannelChanged, MembersChanged, PeerReachable
 from meshnet.features.dns import ADDED_NAMES
 from meshnet.features.dns.index import Change
 from meshnet.features.dns.records import HOST, NO_HOST, SERVICE, STOPPED
@@ -44,6 +44,7 @@ from meshnet.features.endpoints import (
     decode_slot,
     find_declared_name,
     get_catalog,
+    get_selectable_nicknames,
 )
 from meshnet.features.ipam import (
     BOOK,
@@ -125,6 +126,8 @@ class ChangeFeed:
         self._host_slots: dict[PeerName, bytes] = {}
         """The slot that holds each host's own endpoint record."""
         self._advertised: dict[PeerName, object] = {}
+        self._nicknames: dict[PeerName, str] | None = None
+        """In a locked mesh, the nicknames that replace the names in the hosts' own records."""
         self._polled_at = 0.0
         self._provisional: deque[tuple[float, PeerName, str]] = deque()
         """The deadline, host and key of each provisional tombstone."""
@@ -172,10 +175,11 @@ class ChangeFeed:
         for change in self._services.diff():
             yield change
             await asyncio.sleep(0)
-        changed, self._changed = self._changed, set()
+        renamed = self._update_nicknames()
+        changed, self._changed = self._changed | renamed, set()
         for host in changed:
             for source, channel in self._sources.items():
-                for entries in self._diff_host(source, channel.value, host):
+                for entries in self._diff_host(source, channel.value, host, host in renamed):
                     if entries:
                         # The consumer must not answer with a record whose service is expected.
                         if (expected := self._services.announce()) is not None:
@@ -211,7 +215,7 @@ class ChangeFeed:
                     self._changed.update(host for _, host in self._sent_slots)
                     for source in self._sources.values():
                         self._changed.update(source.value.hosts())
-                case PeerReachable():
+                case PeerReachable() | MembersChanged():
                     self._polled_at = 0.0
                 case ChannelChanged(channel) if channel == BOOK:
                     self._owners_changed = True
@@ -241,8 +245,16 @@ class ChangeFeed:
                 self._sent[kind] = value
                 yield kind, value
 
+    def _update_nicknames(self) -> set[PeerName]:
+        """Read the nicknames of a locked mesh, and return the hosts whose records they change."""
+        if not self._mesh.is_locked:
+            return set()
+        before, now = self._nicknames or {}, get_selectable_nicknames(self._mesh)
+        self._nicknames = now
+        return {host for host, _ in before.items() ^ now.items()}
+
     def _diff_host(
-        self, source: str, table: EndpointTable, host: PeerName
+        self, source: str, table: EndpointTable, host: PeerName, is_renamed: bool
     ) -> Iterator[dict[str, object]]:
         """Yield a host's changed DNS records in batches, some empty so the caller can pause."""
         sent, slots = self._sent_slots.pop((source, host), {}), table.slots_of(host)
@@ -253,7 +265,7 @@ class ChangeFeed:
         entries: dict[str, object] = {}
         for number, key in enumerate(sent | slots, 1):
             slot, before = slots.get(key, b""), sent.get(key, b"")
-            if slot != before:
+            if slot != before or is_renamed:
                 entry, previous = _decode(slot), _decode(before)
                 entries[source + key.hex()] = entry and self._encode(source, host, entry)
                 if source == _ENDPOINTS:
@@ -289,6 +301,8 @@ class ChangeFeed:
     def _encode(self, source: str, host: PeerName, entry: Entry) -> list[object] | None:
         if source == _STOPPED:
             entry = entry.replaced(kind=STOPPED, addresses=())
+        if self._nicknames is not None:
+            entry = _bind_names(entry, self._nicknames.get(host, ""))
         is_local = source == _ENDPOINTS and host == self._mesh.name
         return _encode_record(entry, source in (_ENDPOINTS, _ALIASES), is_local=is_local)
 
@@ -302,7 +316,7 @@ class ChangeFeed:
             return {}
         key = f"{_PROVISIONAL}{next(self._provisional_numbers)}"
         self._provisional.append((clock.now() + _PROVISIONAL_S, host, key))
-        return {key: _encode_record(tombstone)}
+        return {key: self._encode(_PROVISIONAL, host, tombstone)}
 
     def _track_host_slot(self, host: PeerName, key: bytes, entry: Entry | None) -> None:
         if entry is not None and entry.kind == HOST:
@@ -329,7 +343,8 @@ class ChangeFeed:
         advertised: dict[PeerName, object] = {}
         served = self._peers.reachable.union(self._restarting)
         if unlisted := served - self._host_slots.keys():
-            nicknames, addresses = self._mesh.nicknames(), self._mesh.addresses_of_hosts()
+            nicknames = get_selectable_nicknames(self._mesh)
+            addresses = self._mesh.addresses_of_hosts()
             for host in unlisted & nicknames.keys() & addresses.keys():
                 usable = (a for a in map(ip_address, addresses[host]) if not a.is_link_local)
                 entry = Entry(_ADVERTISED_KEY, HOST, b"", tuple(usable), (nicknames[host],))
@@ -346,6 +361,14 @@ def _decode(slot: bytes) -> Entry | None:
     if entry is None or entry.project or not (project := dict(entry.labels).get(_PROJECT_LABEL)):
         return entry
     return entry.replaced(project=project)
+
+
+def _bind_names(entry: Entry, nickname: str) -> Entry:
+    """Name a host by its admitted nickname, and drop other names that would hide ``HOST.host``."""
+    names = (nickname,) if entry.kind == HOST else entry.names
+    allowed = [each for each in (*names, entry.hostname) if not each.lower().endswith(f".{HOST}")]
+    hostname = entry.hostname if entry.hostname in allowed else ""
+    return entry.replaced(names=tuple(filter(allowed.__contains__, names)), hostname=hostname)
 
 
 def _encode_record(

@@ -2,7 +2,8 @@
 
 - Offers: `endpoints_of`, whose `Endpoints` publishes this host's records (`Entry`); the records of
   all hosts (`EndpointTable`, `iter_workloads`), and whose of them count (`Reachability`); and the
-  catalog of services (`get_catalog`, `match_services`). For the features that write records:
+  catalog of services (`get_catalog`, `match_services`); the hosts' names in selectors
+  (`get_selectable_nicknames`). For the features that write records:
   tombstones, which reserve a stopped container's names, and `publish_taken_ports`.
 - Needs: `ipam` for the owner of each address.
 """
@@ -68,6 +69,17 @@ PROGRAM_ID = "program"
 """The id of the record of a program that has joined the overlay, and of its IPAM allocation."""
 READY = "ready"
 """The state of a membership in which the endpoint accepts new connections."""
+
+
+def get_selectable_nicknames(mesh: Mesh) -> dict[PeerName, str]:
+    """Return the name by which selectors and DNS know each peer, or "" if a locked mesh binds none.
+
+    It changes with `MembersChanged`.
+    """
+    nicknames = mesh.nicknames()
+    if not mesh.is_locked:
+        return nicknames
+    return {peer: "" if each == peer.short else each for peer, each in nicknames.items()}
 
 
 class Membership(NamedTuple):

@@ -11,7 +11,14 @@ from collections.abc import AsyncIterator, Callable
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import watch_events
-from meshnet.events import ChannelChanged, MeshEvent, PeerGone, PeerReachable, PeerRemoved
+from meshnet.events import (
+    ChannelChanged,
+    MembersChanged,
+    MeshEvent,
+    PeerGone,
+    PeerReachable,
+    PeerRemoved,
+)
 from meshnet.ids import PeerName
 
 # A node restarts and reconnects in 2 to 4 s on an idle host.
@@ -41,8 +48,8 @@ class Reachability:
         self._synced_at = 0.0
 
     async def watch(self) -> AsyncIterator[MeshEvent | None]:
-        """Track the peers' events, and yield them and `ChannelChanged` as `watch_events` does."""
-        kinds = ChannelChanged, PeerReachable, PeerGone, PeerRemoved
+        """Track the peers' events, and yield them with those of the channels and the roster."""
+        kinds = ChannelChanged, MembersChanged, PeerReachable, PeerGone, PeerRemoved
         async for event in watch_events(self._mesh, *kinds):
             match event:
                 case None:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from meshnet.aio.mesh import Mesh
 from meshnet.features.attach import Port, Ports, Preview
-from meshnet.features.endpoints import EndpointTable, decode_slot
+from meshnet.features.endpoints import EndpointTable, decode_slot, get_selectable_nicknames
 from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.policy import Fact, messages
 from meshnet.features.policy.messages import PortFact, SettingsFact
@@ -51,7 +51,7 @@ class FactReader:
             yield Fact(messages.NATIVE, name, None if value is None else value.decode("latin-1"))
 
     def read_nicknames(self) -> Iterator[Fact]:
-        previous, self._nicknames = self._nicknames, self._mesh.nicknames()
+        previous, self._nicknames = self._nicknames, get_selectable_nicknames(self._mesh)
         for peer, nickname in _diff(previous, self._nicknames):
             yield Fact(messages.HOST, str(peer), nickname)
 

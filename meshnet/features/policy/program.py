@@ -11,7 +11,7 @@ from typing import Self, TypeVar
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import wait_first, wait_readable, watch_events
 from meshnet.errors import TapError
-from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
+from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
 from meshnet.features.endpoints import CHANNEL as ENDPOINTS
 from meshnet.features.endpoints import EndpointTable
 from meshnet.features.ipam import Addresses
@@ -65,7 +65,8 @@ class ProgramEnforcer:
         changed = asyncio.Event()
 
         async def watch() -> None:
-            async for _ in watch_events(self._mesh, ChannelChanged, PeerReachable, PeerRemoved):
+            kinds = ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
+            async for _ in watch_events(self._mesh, *kinds):
                 changed.set()
 
         async def follow() -> None:

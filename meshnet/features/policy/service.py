@@ -19,7 +19,7 @@ from meshnet.aio.process.helper import HelperProcess
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.errors import TapError
-from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
+from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
 from meshnet.feature import Node
 from meshnet.features.attach import Admission, provide_admission, provide_ports
 from meshnet.features.endpoints import CHANNEL as ENDPOINTS
@@ -309,7 +309,7 @@ class PolicyService:
                 self.wake()
 
     async def _watch_mesh(self) -> None:
-        kinds = ChannelChanged, PeerReachable, PeerRemoved
+        kinds = ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
         listed: set[PeerName] = set()
         async for event in watch_events(self._mesh, *kinds):
             match event:
@@ -317,6 +317,8 @@ class PolicyService:
                     hosts = {self._mesh.name, *listed, *self.endpoints.value.hosts()}
                 case ChannelChanged(channel, changes):
                     hosts = {change.host for change in changes} if channel == ENDPOINTS else set()
+                case MembersChanged():  # Any host's nickname may have changed.
+                    hosts = {self._mesh.name}
                 case PeerReachable() | PeerRemoved():
                     hosts = {event.peer}
             if hosts:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 
+from meshnet.containers.selectors import HOST
 from meshnet.features.endpoints import Entry, Membership, Slot
 from meshnet.features.services import model
 from meshnet.features.services.model import Backend, Service, ServiceId, ServicePort
@@ -26,6 +27,7 @@ class Directory:
         self._counts: dict[ServiceId, Mapping[str, int]] = {}
         self._reachable: frozenset[PeerName] = frozenset()
         self._restarting: frozenset[PeerName] = frozenset()
+        self._nicknames: Mapping[PeerName, str] | None = None
 
     @property
     def services(self) -> Mapping[ServiceId, Service]:
@@ -38,7 +40,21 @@ class Directory:
 
     def list_backends(self, id_: ServiceId) -> list[Backend]:
         """Return all containers that are members of a service, whatever their state."""
-        return [self._apply_reachability(each) for each in self._backends.get(id_, {}).values()]
+        backends = list(self._backends.get(id_, {}).values())
+        if (nicknames := self._nicknames) is not None and (host := self._get_host_term(id_)):
+            backends = [each for each in backends if nicknames.get(each.host, "").lower() == host]
+        return list(map(self._apply_reachability, backends))
+
+    def _get_host_term(self, id_: ServiceId) -> str | None:
+        service = self._services.get(id_)
+        return dict(service.definition.selector).get(HOST) if service else None
+
+    def bind_nicknames(self, nicknames: Mapping[PeerName, str]) -> set[ServiceId]:
+        """Check ``host=`` selectors against these nicknames, instead of trusting each host."""
+        if nicknames == self._nicknames:
+            return set()
+        self._nicknames = nicknames
+        return self._invalidate(set(filter(self._get_host_term, self._services)))
 
     def count_backends(self, id_: ServiceId) -> Mapping[str, int]:
         """Return the number of a service's backends in each state that occurs. This is cached."""
@@ -54,7 +70,7 @@ class Directory:
         """Add, change or, for None, remove a service."""
         if (previous := self._services.get(id_)) == service:
             return set()
-        affected = {id_}
+        affected = self._invalidate({id_})
         for address in set(self._services.pop(id_).addresses) if previous else ():
             self._by_address[address].discard(id_)
             affected |= self._by_address[address]

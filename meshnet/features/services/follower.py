@@ -21,6 +21,7 @@ from meshnet.features.endpoints import (
     Slot,
     decode_slot,
     get_catalog,
+    get_selectable_nicknames,
 )
 from meshnet.features.services.directory import Directory
 from meshnet.features.services.model import Service, ServiceId
@@ -139,6 +140,8 @@ class Follower:
             self._wakeup.clear()
             hosts, self._changed_hosts = self._changed_hosts, set()
             known = self._mesh.nicknames() if hosts else {}
+            if self._mesh.is_locked:
+                self._announce(self.directory.bind_nicknames(get_selectable_nicknames(self._mesh)))
             for host in hosts:
                 await self._index_host(host, is_known=host in known)
             restarting = self._peers.list_restarting(clock.now())

@@ -10,7 +10,13 @@ from itertools import product
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.labels import find_project
 from meshnet.containers.selectors import NAME
-from meshnet.features.endpoints import Endpoints, Entry, get_catalog, match_services
+from meshnet.features.endpoints import (
+    Endpoints,
+    Entry,
+    get_catalog,
+    get_selectable_nicknames,
+    match_services,
+)
 from meshnet.features.ipam import DOCKER_PREFIX
 from meshnet.features.services import model, reports, syntax
 from meshnet.features.services.backends.labels import find_intended_id, parse_declaration
@@ -154,7 +160,7 @@ async def _iter_candidates(
 ) -> AsyncIterator[tuple[Backend, Entry]]:
     """Yield each container that matches or shares the name, with its state as a non-member."""
     mesh, named = endpoints.mesh, (NAME, service.id.name)
-    nicknames, capabilities = mesh.nicknames(), mesh.get_capabilities()
+    nicknames, capabilities = get_selectable_nicknames(mesh), mesh.get_capabilities()
     reachable, selector = {mesh.name, *mesh.connected_peers()}, service.definition.selector
     needed = EXTENDED_CHECKS if has_extended_check(service.definition) else SUPPORTS_SERVICES
     async for host, entry in iter_cooperatively(endpoints.listed()):

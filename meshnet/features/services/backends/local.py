@@ -19,10 +19,17 @@ from typing import NamedTuple, NoReturn, Self
 import attrs
 
 from meshnet.aio.shield import wait_shielded
-from meshnet.aio.tasks import Tasks, iter_cooperatively
+from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.containers.labels import SHORT_ID_CHARACTERS
 from meshnet.errors import StateError
-from meshnet.features.endpoints import ContainerStatus, Endpoints, Entry, Membership
+from meshnet.events import MembersChanged
+from meshnet.features.endpoints import (
+    ContainerStatus,
+    Endpoints,
+    Entry,
+    Membership,
+    get_selectable_nicknames,
+)
 from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.services.backends import barrier
 from meshnet.features.services.backends.declarer import Declarer
@@ -229,6 +236,7 @@ class LocalBackends:
         self._stack.push_async_callback(self._tasks.cancel_all)
         self._stack.enter_context(self._endpoints.local_changes.subscribe(self._mark_dirty))
         self._tasks.spawn(self._guard.watch_peers())
+        self._tasks.spawn(self._watch_members())
         self._tasks.spawn(self._follow_services())
         self._tasks.spawn(self._process_changes())
         return self
@@ -301,6 +309,19 @@ class LocalBackends:
         self._dirty.add(id_)
         self._wakeup.set()
 
+    async def _watch_members(self) -> None:
+        async for _ in watch_events(self._mesh, MembersChanged):
+            self._update_nickname()
+
+    def _update_nickname(self) -> None:
+        mesh, nickname = self._mesh, self._mesh.config.nickname
+        if mesh.is_locked:
+            nickname = get_selectable_nicknames(mesh)[mesh.name]
+        if self._nickname != nickname:
+            self._nickname = nickname
+            self._dirty.update(self._containers)
+            self._wakeup.set()
+
     async def _follow_services(self) -> None:
         services = self._services.directory.services
         commanded_vips: dict[ServiceId, Address] = {}
@@ -337,9 +358,7 @@ class LocalBackends:
         self._dirty.update(self._endpoints.ids())
         while True:
             self._wakeup.clear()
-            if self._nickname != self._mesh.config.nickname:
-                self._nickname = self._mesh.config.nickname
-                self._dirty.update(self._containers)
+            self._update_nickname()
             while self._dirty:
                 batch = [self._dirty.pop() for _ in range(min(len(self._dirty), _BATCH_RECORDS))]
                 await self._publish(batch)
@@ -383,7 +402,7 @@ class LocalBackends:
             container = self._containers[entry.id] = _Container(entry, published)
         container.entry, container.troubles = entry, []
         status = self._get_status(entry.id)
-        facts = collect_facts(entry, self._mesh.config.nickname) if entry.addresses else frozenset()
+        facts = collect_facts(entry, self._nickname) if entry.addresses else frozenset()
         selected = sorted(self._matcher.put_container(entry.id, facts))
         definitions = self._read_labels(container, status, selected)
         definitions |= {id_: self._definitions[id_] for id_ in selected}
