@@ -89,6 +89,8 @@ POLICIES = ChannelId("policies", RECORD_MAP)
 """The channel of the native network policies (wire.md section 6.13)."""
 SERVICES = ChannelId("services", RECORD_MAP)
 """The channel of the services' definitions and VIPs (wire.md section 6.14)."""
+COMMANDED_SERVICES = ChannelId("commanded-services", RECORD_MAP)
+"""The channel of the services that the admins of a locked mesh create (wire.md section 8.6)."""
 
 
 class Endpoint(NamedTuple):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Self
 
 from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import LocalProtocolError
-from meshnet.ids import ChannelId
+from meshnet.ids import SERVICES, ChannelId
 
 if TYPE_CHECKING:
     from meshnet.aio.channel import Channel
@@ -39,6 +39,7 @@ class RecordStore:
     ) -> None:
         self._mesh = mesh
         self._name = channel.name
+        self._needs_admin = channel != SERVICES
         self._channel: Channel[RecordMap] | None = None
         self._on_change = on_change
         self._records: dict[str, bytes] = {}
@@ -72,6 +73,15 @@ class RecordStore:
         return MappingProxyType(self._records)
 
     @property
+    def is_behind(self) -> bool:
+        """True while the store is open, and received updates are still being merged."""
+        return self._channel is not None and self._channel.is_behind
+
+    def get(self, name: str) -> bytes | None:
+        """Return one of `records`, without the copy that a snapshot costs at the next change."""
+        return self._records.get(name)
+
+    @property
     def digest(self) -> str:
         """A hexadecimal hash of `records`, which is equal on hosts that have equal records."""
         if self._digest is None:
@@ -87,10 +97,14 @@ class RecordStore:
 
         On return, the update is on disk and in `records`. Raises ValueError for an oversized name
         or value, StateError if the disk write fails, and LocalProtocolError if the replicated state
-        is full or the store is closed. A failed write changes nothing.
+        is full or the store is closed. Raises MembershipError if the channel is reserved for the
+        admins of a locked mesh. A failed write changes nothing.
         """
         await self.wait_merged()  # The channel rejects updates while it rolls a failed one back.
-        await self._open_channel.update(RecordMap.write, put, remove)
+        if self._needs_admin:
+            self._mesh.require_admin(f"change the {self._name}")
+        write = RecordMap.write_ahead if self._mesh.is_locked else RecordMap.write
+        await self._open_channel.update(write, put, remove)
         await self.wait_merged()
 
     async def wait_merged(self) -> None:

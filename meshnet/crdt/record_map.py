@@ -31,6 +31,12 @@ from meshnet.wire.cursor import Cursor, MalformedError, pack_text
 MAX_NAME_BYTES = MAX_KEY_BYTES - PEER_NAME_BYTES
 # An alias of a peer consists of this many bytes of its name, and a u64.
 _ALIAS_PREFIX_BYTES = PEER_NAME_BYTES - 8
+MARKER_AUTHOR = PeerName(bytes(PEER_NAME_BYTES))
+"""The author of the markers. They are tombstones, so no reader of any release sees a record."""
+# Exceeds the number of times that one admin can adopt a key during another admin's absence.
+_LEAD = 1 << 16
+# Only a forged counter is this large, and following it would exhaust the writer's own.
+_MAX_LED_COUNTER = 1 << 63
 
 
 class _Version(NamedTuple):
@@ -79,6 +85,42 @@ class RecordMap(KeyedLattice[KeyChange]):
             delta._join(key, author, _Version(counter, False, check_value(value)))
         delta._resolve(delta._versions)
         return delta
+
+    def write_ahead(
+        self, origin: Origin, put: Mapping[str, bytes], remove: Collection[str]
+    ) -> Self:
+        """Like `write`, but with counters that outrank those of any concurrent `adopt`."""
+        seen = (version.counter for _, _, version in self._iter_versions(put))
+        floor = _LEAD + max((each for each in seen if each < _MAX_LED_COUNTER), default=0)
+        return self.write(Origin(origin.peer, max(origin.incarnation, floor)), put, remove)
+
+    def adopt(
+        self, peer: PeerName, values: Mapping[str, bytes | None], members: Collection[PeerName]
+    ) -> Self:
+        """Return a delta that gives each key its value, or none, whichever fragments are deleted.
+
+        Its puts have the least possible counters. For an absent key, it omits the tombstones of
+        authors other than ``members``, whose puts are deleted with their fragments.
+        """
+        put = {key: value for key, value in values.items() if value is not None}
+        delta = self.write(Origin(peer, 0), put, ())
+        prefixes = {member[:_ALIAS_PREFIX_BYTES] for member in members}
+        for key, author, version in self._iter_versions(values.keys() - put.keys()):
+            if author[:_ALIAS_PREFIX_BYTES] in prefixes:
+                delta._join(key, author, _Version(version.counter, is_superseded=True))
+        return delta
+
+    @classmethod
+    def mark(cls, names: Iterable[str]) -> Self:
+        """Return a delta with a marker for each name; see `pack_marker_key`."""
+        delta = cls()
+        for name in names:
+            delta._join(name, MARKER_AUTHOR, _Version(1, is_superseded=True))
+        return delta
+
+    def list_names(self) -> Collection[str]:
+        """Return the keys that have a put or a tombstone."""
+        return self._versions.keys()
 
     def _choose_author(self, key: str, peer: PeerName) -> tuple[PeerName, int]:
         """Return the first of a peer's names that can still put ``key``, with its latest counter.
@@ -167,6 +209,11 @@ class RecordMap(KeyedLattice[KeyChange]):
         if value is not None:
             self._join(name, author, _parse_version(value, is_own=_is_name_of(author, writer)))
             self._resolve((name,))
+
+
+def pack_marker_key(name: str) -> bytes:
+    """Return the key of the entry that `RecordMap.mark` adds to its writer's fragment."""
+    return MARKER_AUTHOR + pack_text(name, MAX_NAME_BYTES)
 
 
 def _is_name_of(author: PeerName, writer: PeerName) -> bool:

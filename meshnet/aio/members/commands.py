@@ -107,7 +107,9 @@ async def lock(
             *(sign_record(us, owner, body) for body in bodies),
             sign_record(signer, owner, Lock()),
         ]
+        await members.adopter.claim(records[-1])
         await members.publish(records)
+    await members.adopter.adopt()
     roster = members.gate.roster
     assert recovery_key is not None, "it has been parsed"
     return {
@@ -228,9 +230,11 @@ async def evict(
         evicted = _describe(roster, dict.fromkeys(hosts, ""))
         kept = (roster.records[id_].body for id_ in body.keep)
         survivors = {each.host: "" for each in kept if isinstance(each, Admission)}
-        await members.publish([record := sign_record(signer, roster.owner, body)])
+        await members.adopter.claim(record := sign_record(signer, roster.owner, body))
+        await members.publish([record])
 
     async def release() -> None:
+        await members.adopter.adopt()
         for host in sorted(hosts):
             await members.release(host)
 
@@ -256,6 +260,8 @@ async def promote(members: Members, host: PeerName | str, recovery_key: str) -> 
     signer = _parse_recovery_key(recovery_key, roster.owner, "promoting a host")
     nickname = roster.get_nickname(name)
     await members.publish([sign_record(signer, roster.owner, Promotion(name, nickname))])
+    if name == roster.our_name:
+        await members.adopter.adopt()
     return _build_row(name, nickname, "")
 
 

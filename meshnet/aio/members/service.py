@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, Self
 
 from meshnet.aio import clock
 from meshnet.aio.config import MeshConfig
+from meshnet.aio.members.adoption import Adopter
 from meshnet.aio.members.persistence import RosterJournal
 from meshnet.aio.persistence.journal import RETRY_S
 from meshnet.aio.state_waits import poll_until
@@ -24,6 +25,7 @@ from meshnet.core.engine.engine import Engine
 from meshnet.core.roster.decisions import list_redeemers, redeem
 from meshnet.core.roster.rules import Roster
 from meshnet.core.roster.troubles import find_roster_troubles
+from meshnet.crdt.record_map import RecordMap
 from meshnet.errors import AuthenticationError, DeliveryError, MeshError, StateError
 from meshnet.events import Event, JoinRequested, MembersChanged
 from meshnet.ids import PEER_NAME_BYTES, TRANSIENT, PeerName
@@ -43,6 +45,7 @@ from meshnet.wire.roster_messages import (
 from meshnet.wire.tokens import parse_token
 
 if TYPE_CHECKING:
+    from meshnet.aio.channel import Channel
     from meshnet.aio.rpc import Answer, Handler, Question
 
 TOPIC = "meshnet.roster"
@@ -72,6 +75,7 @@ class MeshPort(Protocol):
     def ask(
         self, peer: PeerName, topic: str, question: bytes = b"", *, timeout_s: float = 10.0
     ) -> Answer: ...
+    def channel(self, name: str, kind: type[RecordMap]) -> Channel[RecordMap]: ...
     def answer(self, topic: str, handler: Handler) -> AbstractAsyncContextManager[None]: ...
 
 
@@ -106,6 +110,8 @@ class Members:
         self._has_news = asyncio.Event()
         self._has_news.set()
         self._saver = asyncio.create_task(self._save_continuously())
+        self.adopter = Adopter(engine, self.gate.roster, lambda name: mesh.channel(name, RecordMap))
+        self._adoption = asyncio.create_task(self.adopter.run())
 
     @classmethod
     async def open(
@@ -130,7 +136,7 @@ class Members:
     async def stop(self) -> None:
         """Stop serving, and persist the remaining records."""
         await self._stack.aclose()
-        for task in (tasks := [self._saver, *self._joins]):
+        for task in (tasks := [self._saver, self._adoption, *self._joins]):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         with contextlib.suppress(StateError):
@@ -146,6 +152,7 @@ class Members:
         """Handle an event of the engine."""
         if isinstance(event, MembersChanged):
             self._has_news.set()
+            self.adopter.wakeup.set()
         elif isinstance(event, JoinRequested):
             task = asyncio.create_task(self._forward_join(event))
             self._joins.add(task)
@@ -153,6 +160,7 @@ class Members:
 
     def _find_troubles(self) -> list[Trouble]:
         troubles = list(find_roster_troubles(self.gate, self.engine.config.nickname))
+        troubles += self.adopter.find_troubles()
         if error := self._journal.error:
             text = f"recent changes to the roster will be lost on restart: {error}"
             advice = "Free space on the disk of --state-dir, or replace it."

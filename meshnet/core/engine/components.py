@@ -43,6 +43,7 @@ from meshnet.ports import Rng
 from meshnet.wire.handshake import BUNDLES, HOP_HEADERS, NAT_TRAVERSAL
 
 if TYPE_CHECKING:
+    from meshnet.core.roster.authority import ChannelAuthority
     from meshnet.core.roster.gate import RosterGate
 
 # Each incarnation reserves as many handshake counters as fragment sequence numbers, and 2^24
@@ -71,6 +72,8 @@ class Components:
         self.counters = Counters()
         self.gate: RosterGate | None = None
         """The roster's gate, if the mesh has an owner."""
+        self.authority: ChannelAuthority | None = None
+        """The roster's rules for fragments, if the mesh has an owner."""
         self._network_id = config.network_id
         local_health = LocalHealth()
         self.targets = Targets(self.name, rng)
@@ -120,6 +123,7 @@ class Components:
             ephemeral_channels=BUILTIN_CHANNELS,
             estimate_response_s=local_health.estimate_response_s,
             may_write=self._may_write,
+            is_exempt=self._is_exempt,
         )
         self.macs = MacTable(self.name, mac_owners, self.data_path.forwarder, self.gossip)
         # Each start has its own dot origin, so a cloned or restored disk never reuses a dot.
@@ -230,5 +234,8 @@ class Components:
         is_taken = record.nickname.lower() in self.gate.roster.taken_nicknames
         return self.gate.roster.get_nickname(peer) or ("" if is_taken else record.nickname)
 
-    def _may_write(self, _channel: ChannelId, writer: PeerName) -> bool:
-        return self.permits(writer)
+    def _may_write(self, channel: ChannelId, writer: PeerName) -> bool:
+        return self.authority is None or self.authority.may_write(channel, writer)
+
+    def _is_exempt(self, channel: ChannelId, writer: PeerName) -> bool:
+        return self.authority is not None and self.authority.is_exempt(channel, writer)

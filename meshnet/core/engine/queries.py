@@ -107,6 +107,8 @@ class Queries:
 
     def has_channel(self, channel: ChannelId) -> bool:
         """Return True if this node holds any peer's state for the replicated ``channel``."""
+        if (authority := self._components.authority) is not None and authority.is_unused(channel):
+            return False
         return bool(self._components.gossip.replica.channel(channel))
 
     def local_addresses(self) -> dict[Address, bytes]:

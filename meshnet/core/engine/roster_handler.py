@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.state_handler import StateHandler
+from meshnet.core.gossip.state.removals import PERMANENT_CHANNELS
+from meshnet.core.roster.authority import ChannelAuthority
 from meshnet.core.roster.gate import RosterGate
 from meshnet.core.roster.rules import Roster, RosterChange
 from meshnet.wire.identity import psk_of_open_network
@@ -20,6 +22,7 @@ class RosterHandler:
         """The configured PSKs, except that of an open network."""
         self._was_enforcing = False
         self._gate = components.gate = RosterGate(roster, components.links, self._apply, join)
+        self._authority = components.authority = ChannelAuthority(self._gate, components.gossip)
         components.links.use_gate(self._gate)
 
     def set_psks(self, psks: tuple[bytes, ...], now: float) -> None:
@@ -49,6 +52,9 @@ class RosterHandler:
             self._components.targets.retry_rejected(now)
         if has_switched or change.left:
             self._cut_off_outsiders(now)
+        for channel in sorted(PERMANENT_CHANNELS):
+            self._authority.drop_adopted(channel)
+        self._state_handler.process_events(now)
         self._components.gossip.fetch_permitted()
 
     def _cut_off_outsiders(self, now: float) -> None:

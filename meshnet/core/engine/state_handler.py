@@ -12,6 +12,7 @@ from meshnet.core.gossip.state.events import (
     Synced,
     WrittenElsewhere,
 )
+from meshnet.core.gossip.state.removals import PERMANENT_CHANNELS
 from meshnet.core.links.link import Link
 from meshnet.core.membership.mac_table import read_shards
 from meshnet.core.membership.peer_records import KnownRecords
@@ -28,7 +29,7 @@ from meshnet.events import (
     PeerRemoved,
     StateSynced,
 )
-from meshnet.ids import Endpoint, PeerName
+from meshnet.ids import COMMANDED_SERVICES, Endpoint, PeerName
 from meshnet.wire.cursor import MalformedError
 
 
@@ -51,6 +52,10 @@ class StateHandler:
                     components.route_updates.schedule(now)
                 elif event.channel == MACS:
                     self._macs_changed(event)
+                elif components.authority is not None and event.channel in PERMANENT_CHANNELS:
+                    components.authority.drop_adopted(event.channel)
+                    if event.channel == COMMANDED_SERVICES:
+                        components.gossip.fetch_permitted()
                 if event.channel in components.awaited_channels:
                     components.awaited_channels.remove(event.channel)
                     components.events.append(ChannelFound(event.channel))
@@ -77,6 +82,9 @@ class StateHandler:
 
     def _apply_removal(self, event: Removed, now: float) -> None:
         components = self._components
+        if event.channel in PERMANENT_CHANNELS:
+            components.channels.handle_removal(event)
+            return  # An admin has adopted the fragment, whose writer may still be a member.
         if event.writer == components.name:
             return  # This node is leaving the mesh, so its tables need no update.
         components.channels.handle_removal(event)

@@ -7,12 +7,12 @@ from functools import partial
 from typing import Any
 
 from meshnet.aio.json_codec import list_fields
-from meshnet.errors import PolicyError, StateError
+from meshnet.errors import MembershipError, PolicyError, StateError
 from meshnet.feature import Node
 from meshnet.features.policy.native.policies import DEFAULT_TIMEOUT_S, Policies
 from meshnet.features.policy.responder import serve_request
 from meshnet.http.json_stream import stream_json
-from meshnet.http.messages import BAD_REQUEST, CONFLICT, NOT_FOUND, Refused, Request
+from meshnet.http.messages import BAD_REQUEST, CONFLICT, FORBIDDEN, NOT_FOUND, Refused, Request
 from meshnet.values import Value
 
 # Leaves time for the rest of a request within the HTTP server's limit of 60 s.
@@ -75,6 +75,8 @@ def _with_policies(
                 return stream_json(await handler(policies, request))
         except PolicyError as error:
             raise Refused(_STATUSES.get(error.code, BAD_REQUEST), str(error), error.code) from None
+        except MembershipError as error:
+            raise Refused(FORBIDDEN, str(error), error.code) from None
         except StateError as error:
             raise Refused(CONFLICT, f"cannot store the policies: {error}", "not_kept") from None
 

@@ -11,7 +11,7 @@ from itertools import product
 from typing import TYPE_CHECKING
 
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.errors import DeliveryError, StateError
+from meshnet.errors import DeliveryError, MembershipError, StateError
 from meshnet.feature import Node
 from meshnet.features import dns
 from meshnet.features.dns import DOMAIN
@@ -33,10 +33,19 @@ from meshnet.features.services import (
     syntax,
 )
 from meshnet.features.services.backends.labels import find_intended_id, parse_declaration
+from meshnet.features.services.definitions.store import ADMIN_ACTION
 from meshnet.features.services.model import PublishedPort, Service, ServiceId
 from meshnet.features.workers import WORKERS
 from meshnet.http.json_stream import stream_json
-from meshnet.http.messages import BAD_REQUEST, BUSY, CONFLICT, NOT_FOUND, Refused, Request
+from meshnet.http.messages import (
+    BAD_REQUEST,
+    BUSY,
+    CONFLICT,
+    FORBIDDEN,
+    NOT_FOUND,
+    Refused,
+    Request,
+)
 from meshnet.ids import SERVICES, SUPPORTS_SERVICES
 from meshnet.linux import sock_diag
 from meshnet.troubles import join_names
@@ -104,6 +113,8 @@ def _stream_report(
     async def handle(node: Node, request: Request) -> object:
         try:
             return stream_json(await handler(node, request))
+        except MembershipError as error:
+            raise Refused(FORBIDDEN, str(error), error.code) from None
         except ValueError as error:
             raise Refused(BAD_REQUEST, str(error)) from None
         except TimeoutError as error:
@@ -224,6 +235,7 @@ async def show_service(node: Node, request: Request) -> reports.DetailReport:
 async def create_service(node: Node, request: Request) -> reports.CreationReport:
     """Create or change a service, and wait until the reachable hosts have applied it."""
     body = request.read(_CreateRequest)
+    node.mesh.require_admin(ADMIN_ACTION)
     id_ = syntax.parse_id(_strip_domain(node, body.name), body.project, body.network)
     definition = syntax.build_definition(
         body.ports,
@@ -296,6 +308,8 @@ async def remove_services(node: Node, request: Request) -> reports.RemovalReport
         raise _build_not_found(body.names[0])
     known = services.directory.services
     names = {_find_removable(node, body, name): name for name in body.names}
+    if any(id_ in known and not known[id_].definition.is_declared for id_ in names):
+        node.mesh.require_admin(ADMIN_ACTION)
     warnings = [await _check_labels(services, known[id_]) for id_ in names if id_ in known]
     # A service that this release does not understand exists, although the directory lacks it.
     # Those come first, so that a mistyped name fails before a known service is removed.

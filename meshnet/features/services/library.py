@@ -18,6 +18,7 @@ from meshnet.features.services import syntax
 from meshnet.features.services.backends.local import LocalBackends
 from meshnet.features.services.definitions.records import has_extended_check
 from meshnet.features.services.definitions.registry import Registry
+from meshnet.features.services.definitions.store import ADMIN_ACTION
 from meshnet.features.services.follower import Follower
 from meshnet.features.services.model import Backend, Definition, Service, ServiceId
 from meshnet.features.services.syntax import Texts
@@ -34,7 +35,8 @@ class Services:
 
     The methods that write raise ValueError for an invalid or conflicting option, TimeoutError if no
     address is available, and MeshError for any other failure. They first wait until this peer has
-    synced with the mesh; with ``force``, they write even if it has not.
+    synced with the mesh; with ``force``, they write even if it has not. In a locked mesh, they
+    raise MembershipError on a peer that is not an admin, except for a declared service.
     """
 
     def __init__(
@@ -105,6 +107,8 @@ class Services:
         ``address`` is the VIP, or the subnet to allocate it from. An existing service keeps its
         VIP, so an ``address`` that does not match it is refused.
         """
+        if definition.published or not definition.is_declared:
+            self.mesh.require_admin(ADMIN_ACTION)
         await self._registry.wait_synced(force=force)
         if not definition.is_declared and not definition.selector:
             self._check_takeover(id_)

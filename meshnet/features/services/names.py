@@ -7,7 +7,7 @@ import contextlib
 from typing import NoReturn, Self
 
 from meshnet.aio.mesh import Mesh
-from meshnet.aio.record_store import Changes, RecordStore
+from meshnet.aio.record_store import Changes
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.events import ChannelChanged
 from meshnet.features import dns
@@ -21,9 +21,10 @@ from meshnet.features.ipam import (
     read_owners,
 )
 from meshnet.features.services.definitions.index import RecordIndex
+from meshnet.features.services.definitions.store import ServiceRecords
 from meshnet.features.services.follower import summarise_service
 from meshnet.features.services.model import Service, ServiceId
-from meshnet.ids import SERVICES, Network
+from meshnet.ids import Network
 
 
 class Names(dns.Names):
@@ -57,7 +58,7 @@ class CatalogReader:
 
     async def __aenter__(self) -> Self:
         async with contextlib.AsyncExitStack() as stack:
-            await stack.enter_async_context(RecordStore(self._mesh, SERVICES, self._enqueue))
+            await stack.enter_async_context(ServiceRecords(self._mesh, self._enqueue))
             await self._update()
             tasks = Tasks("dns")
             stack.push_async_callback(tasks.cancel_all)

@@ -159,8 +159,7 @@ class ChannelManager:
                 at_once=OPEN_ENTRIES,
             )
             self._open[channel] = opened
-            persisted = self._persister.get(channel, self._origin.peer)
-            if persisted is not None:
+            if (persisted := self._get_persisted_own(channel)) is not None:
                 # The mesh may have supplied a newer local fragment that lacks some of these.
                 opened.take_up(persisted.tree)
             opened.fold.catch_up(OPEN_ENTRIES - len(opened.tree))
@@ -169,6 +168,12 @@ class ChannelManager:
                 f"channel {name!r} is already open with another class named {kind.name}"
             )
         return opened
+
+    def _get_persisted_own(self, channel: ChannelId) -> Fragment | None:
+        """Return the local fragment on disk, unless it is one that a roster has disqualified."""
+        key = channel, self._origin.peer
+        is_disqualified = channel in PERMANENT_CHANNELS and not self._gossip.may_write(*key)
+        return None if is_disqualified else self._persister.get(*key)
 
     def update(self, opened: OpenChannel[LatticeT], delta: LatticeT) -> int:
         """Merge a CRDT mutator's delta into a channel, and return its acknowledgement ticket.
@@ -290,7 +295,7 @@ class ChannelManager:
             recovered = self._recovering.get(opened.id)
             if recovered is not None and not opened.is_taking_up:
                 self._merge_recovered(opened, recovered)
-            if (persisted := self._persister.get(opened.id, self._origin.peer)) is not None:
+            if (persisted := self._get_persisted_own(opened.id)) is not None:
                 # As in `open`, the newer fragment from the mesh may lack some of these entries.
                 self._emit_changes(opened, opened.take_up(persisted.tree))
             self._events.append(UpdatesLost(opened.id, reason))
@@ -333,9 +338,14 @@ class ChannelManager:
         self._in_flight = []
         self._remote_pending = False
         still_dirty: dict[FragmentId, None] = {}
-        for channel, writer in self._dirty:
-            newest = self._gossip.replica.get(channel, writer)
+        replica = self._gossip.replica
+        # The deletion of an adopted fragment must not reach the disk before its adoption.
+        for channel, writer in sorted(self._dirty, key=lambda key: replica.get(*key) is None):
+            newest = replica.get(channel, writer)
             if newest is None:
+                if channel in PERMANENT_CHANNELS and any(channel == c for c, _ in still_dirty):
+                    still_dirty[channel, writer] = None
+                    continue
                 removal = self._persister.build_removal_record(channel, writer)
                 if removal is not None:
                     self._records.append(removal)
@@ -382,7 +392,7 @@ class ChannelManager:
         self._dirty[channel, self._origin.peer] = None
 
     def handle_removal(self, event: Removed) -> None:
-        """Drop another peer's removed state fragment from the CRDT value and the journal."""
+        """Drop a removed state fragment from the CRDT value and the journal."""
         self._dirty[event.channel, event.writer] = None
         opened = self._open.get(event.channel)
         if opened is not None:

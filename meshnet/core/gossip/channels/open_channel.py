@@ -239,8 +239,12 @@ class OpenChannel(Generic[LatticeT]):
         self.fold.mark_changed(writer)
 
     def removed(self, writer: PeerName) -> None:
-        """Drop the entries of a remote writer that has been removed from the mesh."""
+        """Drop the entries of a writer that has been removed from the mesh, or disqualified."""
         self.trees.pop(writer, None)
+        if writer == self._writer:
+            self.signed = EMPTY
+            self.read_anew()
+            self.fold.is_monotonic = False
         self.fold.mark_changed(writer)
         interval_s = REMOVAL_INTERVAL_PER_ENTRY_S * sum(map(len, self.trees.values()))
         self._refold_interval_s = min(interval_s, REFOLD_INTERVAL_S)

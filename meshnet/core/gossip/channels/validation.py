@@ -87,5 +87,5 @@ class UpdateValidator:
 
     def _get_max_bytes(self, opened: OpenChannel[Any]) -> int:
         """Return the largest size of this peer's state fragment that other peers would accept."""
-        free_bytes = self._replica.get_free_bytes(opened.id)
+        free_bytes = self._replica.get_free_bytes(opened.id, writer=self._writer)
         return min(MAX_FRAGMENT_BYTES, opened.tree.size_bytes + free_bytes)

@@ -21,7 +21,7 @@ from meshnet.core.gossip.state.fragments import (
     read_channel,
 )
 from meshnet.core.gossip.state.replica import FragmentId
-from meshnet.ids import POLICIES, SERVICES, ChannelId, PeerName
+from meshnet.ids import COMMANDED_SERVICES, POLICIES, SERVICES, ChannelId, PeerName
 from meshnet.values import Value
 from meshnet.wire.crypto import SIGNATURE_BYTES
 from meshnet.wire.cursor import Cursor
@@ -32,7 +32,7 @@ from meshnet.wire.identity import Identity, verify
 MAX_REMOVALS = 4096
 REMOVAL_TTL_S = 14 * 86400.0
 # Removals do not apply to these channels, whose content must outlive its writers.
-PERMANENT_CHANNELS = frozenset({POLICIES, SERVICES})
+PERMANENT_CHANNELS = frozenset({POLICIES, SERVICES, COMMANDED_SERVICES})
 
 _CONTEXT = b"removal"
 _PUBLIC_KEY_BYTES = 32

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 from meshnet.core.gossip.state.codec import compute_short_id, pack_index_entry
-from meshnet.core.gossip.state.fragments import Fragment, Head
+from meshnet.core.gossip.state.fragments import MAX_FRAGMENT_BYTES, Fragment, Head
 from meshnet.core.gossip.state.merkle import EMPTY, MerkleTree
 from meshnet.ids import ChannelId, PeerName
 
@@ -41,10 +41,16 @@ class _Usage:
 class Replica:
     """Stores every writer's newest state fragment in every channel, whether open here or not.
 
-    ``system_channels`` are the channels that the mesh itself uses.
+    ``system_channels`` are the channels that the mesh itself uses. The shared limits do not apply
+    to a fragment for which ``is_exempt(channel, writer)`` is true.
     """
 
-    def __init__(self, system_channels: Collection[ChannelId] = ()) -> None:
+    def __init__(
+        self,
+        system_channels: Collection[ChannelId] = (),
+        is_exempt: Callable[[ChannelId, PeerName], bool] = lambda _channel, _writer: False,
+    ) -> None:
+        self._is_exempt = is_exempt
         self._system_channels = system_channels
         self._channels: dict[ChannelId, dict[PeerName, Fragment]] = {}
         self._index = EMPTY
@@ -89,8 +95,12 @@ class Replica:
     def _get_usage(self, channel: ChannelId) -> _Usage:
         return self._system_usage if channel in self._system_channels else self._user_usage
 
-    def get_free_bytes(self, channel: ChannelId, pending_bytes: int = 0) -> int:
+    def get_free_bytes(
+        self, channel: ChannelId, pending_bytes: int = 0, writer: PeerName | None = None
+    ) -> int:
         """Return how many bytes a writer's state in ``channel`` may grow; negative if too big."""
+        if writer is not None and self._is_exempt(channel, writer):
+            return MAX_FRAGMENT_BYTES
         if channel not in self._system_channels:
             return MAX_TOTAL_BYTES - self._user_usage.size_bytes - pending_bytes
         # Fetches in progress are charged to the user channels' capacity first.
@@ -107,17 +117,18 @@ class Replica:
         known = self.get(channel, head.writer)
         before = known.head.size_bytes if known is not None else 0
         is_system = channel in self._system_channels
+        free_bytes = self.get_free_bytes(channel, pending_bytes, head.writer)
         return (
             self.has_slot_for(channel, head.writer, pending)
             and (not is_system or head.size_bytes <= MAX_SYSTEM_FRAGMENT_BYTES)
-            and head.size_bytes <= before + max(0, self.get_free_bytes(channel, pending_bytes))
+            and head.size_bytes <= before + max(0, free_bytes)
         )
 
     def has_slot_for(
         self, channel: ChannelId, writer: PeerName, pending: int = 0, pending_channels: int = 0
     ) -> bool:
         """Return True if the replica's count limits let ``writer`` store state in ``channel``."""
-        if self.get(channel, writer) is not None:
+        if self.get(channel, writer) is not None or self._is_exempt(channel, writer):
             return True
         if channel in self._system_channels:
             return self._system_usage.fragments + pending < MAX_SYSTEM_FRAGMENTS

@@ -23,12 +23,13 @@ class SyncContext:
         network_id: bytes,
         ephemeral_channels: Collection[ChannelId],
         may_write: Callable[[ChannelId, PeerName], bool],
+        is_exempt: Callable[[ChannelId, PeerName], bool],
     ) -> None:
         self.network_id = network_id
         self.may_write = may_write
         self.has_refused = False
         """True if a head was ignored for its writer, which a later roster may permit."""
-        self.replica = Replica(system_channels=ephemeral_channels)
+        self.replica = Replica(ephemeral_channels, is_exempt)
         self.removals = Removals()
         self.superseded = SupersededFragments()
         self.neighbours: dict[PeerName, Neighbour] = {}

@@ -72,7 +72,8 @@ class Gossip:
     directly. ``is_alive(peer)`` is true if the mesh sees the peer, whose fragments others then
     cannot remove. In ``ephemeral_channels`` the local fragment is rebuilt at every start.
     ``estimate_response_s(now)`` is the time that a round trip takes because of local load.
-    Heads and removals count only if ``may_write(channel, signer)`` is true.
+    Heads and removals count only if ``may_write(channel, signer)`` is true. ``is_exempt`` is
+    passed to the `Replica`.
     """
 
     def __init__(
@@ -87,8 +88,10 @@ class Gossip:
         ephemeral_channels: Collection[ChannelId] = (),
         estimate_response_s: Callable[[float], float] = lambda _now: 0.0,
         may_write: Callable[[ChannelId, PeerName], bool] = lambda _channel, _writer: True,
+        is_exempt: Callable[[ChannelId, PeerName], bool] = lambda _channel, _writer: False,
     ) -> None:
-        context = self._context = SyncContext(network_id, ephemeral_channels, may_write)
+        context = self._context = SyncContext(network_id, ephemeral_channels, may_write, is_exempt)
+        self.may_write = may_write
         self.replica = context.replica
         self.removals = context.removals
         self._neighbours = context.neighbours
@@ -185,10 +188,15 @@ class Gossip:
         context, us = self._context, self._signer.writer
         for key in [key for key in context.fetches if not context.may_write(*key)]:
             context.fetches.discard(key)
+            context.has_refused = True
         forbidden = [key for key, _ in self.replica if not context.may_write(*key)]
         for key in sorted(forbidden, key=lambda key: key[0] in self._signer.ephemeral_channels):
             if key[1] != us and key[0] not in PERMANENT_CHANNELS:
                 self._remover.discard(key, us)
+
+    def discard(self, channel: ChannelId, writer: PeerName) -> None:
+        """Delete a fragment, which may be the local one, from this replica alone."""
+        self._remover.discard((channel, writer), self._signer.writer)
 
     def fetch_permitted(self) -> None:
         """Walk the neighbours' indexes, if ``may_write`` has refused a head since the last call."""

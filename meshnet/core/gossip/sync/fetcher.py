@@ -132,7 +132,7 @@ class Fetcher:
         except InvalidFragmentError as error:
             self._reject(neighbour, channel, fetch.head, error)
             return
-        if self._replica.get_free_bytes(channel, self._fetches.buffered_bytes) < 0:
+        if self._replica.get_free_bytes(channel, self._fetches.buffered_bytes, key[1]) < 0:
             self._fetches.discard(key)
             self._context.report_full(neighbour, channel, fetch.head)
         elif response.remaining:

@@ -25,6 +25,8 @@ class InitialSync:
         """The heads that each neighbour's first walk has found, and that are not stored yet."""
         self._walked: set[PeerName] = set()
         """The neighbours whose first walk has finished."""
+        self._has_refused = self._has_repeated = False
+        """Whether a walk has found a forbidden head, which a fetched fragment may then permit."""
 
     def handle_digest(self, neighbour: Neighbour, *, matches: bool) -> None:
         """Complete the initial sync on equal digests, or else ensure that it makes progress."""
@@ -41,6 +43,7 @@ class InitialSync:
 
     def handle_head(self, neighbour: Neighbour, key: FragmentId, head: Head) -> None:
         """Record a head from a neighbour's index, after the receiver has processed it."""
+        self._has_refused |= not (self.is_complete or self._context.may_write(*key))
         # Without a fetch, the head is either stored already or rejected.
         if (
             not (self.is_complete or neighbour.peer in self._walked)
@@ -71,7 +74,11 @@ class InitialSync:
             while missing and self._has_arrived(*next(reversed(missing.items()))):
                 missing.popitem()
             if not missing:
-                self._complete()
+                if self._has_repeated or not self._has_refused:
+                    self._complete()
+                else:
+                    self._start_walk(self._context.neighbours[peer])
+                    self._has_repeated = peer not in self._walked
                 return
 
     def _has_arrived(self, key: FragmentId, head: Head) -> bool:

@@ -28,6 +28,7 @@ from meshnet.features.endpoints import (
     EndpointTable,
     format_service_name,
     get_catalog,
+    get_selectable_nicknames,
     iter_workloads,
     match_services,
 )
@@ -69,7 +70,8 @@ class Policies:
 
     It needs no root, and enforces nothing itself: the nodes do. Its methods return the JSON of the
     `meshnet policy` commands, and raise PolicyError for an invalid argument. Only a node passes
-    ``serve_locally``, which serves the requests for its own host.
+    ``serve_locally``, which serves the requests for its own host. In a locked mesh, `apply` and
+    `remove` raise MembershipError on a peer that is not an admin, except in a dry run.
     """
 
     def __init__(self, mesh: Mesh, *, serve_locally: LocalHandler | None = None) -> None:
@@ -102,6 +104,8 @@ class Policies:
         has not synced with the mesh since its start, or if it would prune with an empty file.
         Raises StateError on a disk error.
         """
+        if not dry_run:
+            self.mesh.require_admin("change the policies")
         file = await asyncio.to_thread(parse_file, content, filename)
         hosts = await self._load_hosts(needs_sync=not force)
         update = await asyncio.to_thread(plan.plan_apply, self._store.records, file, prune=prune)
@@ -146,6 +150,8 @@ class Policies:
         """
         if not names:
             raise PolicyError("specify the names of the policies to remove")
+        if not dry_run:
+            self.mesh.require_admin("change the policies")
         hosts = await self._load_hosts(needs_sync=not force)
         update = await asyncio.to_thread(plan.plan_removal, self._store.records, names)
         return await self._commit(update, hosts, dry_run, timeout_s)
@@ -311,10 +317,10 @@ class Policies:
 
     async def _load_directory(self) -> Directory:
         """Index all workloads, in batches so as not to delay frames."""
-        directory = Directory()
+        directory, selectable = Directory(), get_selectable_nicknames(self.mesh)
         async for peer, nickname, entry, is_published in iter_workloads(self.mesh):
             if is_published:
-                directory.add(peer, nickname, entry)
+                directory.add(peer, selectable.get(peer, ""), entry)
             elif entry.addresses:
                 directory.add_unlisted_host(peer, nickname, entry.addresses)
         return directory

@@ -43,6 +43,8 @@ class Declarer:
         self._returning: dict[ServiceId, tuple[Address, float]] = {}
         """The VIP of each removed service of a command, and the end of the wait for other hosts."""
         self._troubles: dict[ServiceId, Trouble] = {}
+        self._last_hosts: dict[ServiceId, set[str]] = {}
+        """In a locked mesh, the hosts of the containers that last declared each service."""
 
     def update(self, id_: ServiceId, *, is_commanded: bool) -> None:
         """Plan again for a service whose definition or backends may have changed."""
@@ -98,8 +100,13 @@ class Declarer:
     async def _list_candidates(self, id_: ServiceId) -> list[Candidate] | None:
         """Return the containers that declare a service, or None if only other hosts have any."""
         declaring = [each for each in self._services.directory.list_backends(id_) if each.ports]
+        mesh, last_hosts = self._endpoints.mesh, self._last_hosts.pop(id_, None)
         if not declaring:
+            if last_hosts and last_hosts.isdisjoint(m["name"] for m in mesh.members()["members"]):
+                self._planner.abandon(id_, clock.now())
             return []
+        if mesh.is_locked:
+            self._last_hosts[id_] = {str(each.host) for each in declaring}
         found = []
         if any(each.host == self._host for each in declaring):
             found = [c async for b in iter_cooperatively(declaring) if (c := self._load(id_, b))]

@@ -80,6 +80,10 @@ class Planner:
         self._peers = peers
         self._histories: dict[ServiceId, _History] = {}
 
+    def abandon(self, id_: ServiceId, now: float) -> None:
+        """Skip `LINGER_S` for a service whose containers cannot return."""
+        self._histories[id_] = _History(expires_at=now)
+
     def plan(
         self,
         id_: ServiceId,

@@ -9,7 +9,7 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import NoReturn, Self
 from weakref import WeakValueDictionary
 
-from meshnet.aio.record_store import Changes, RecordStore
+from meshnet.aio.record_store import Changes
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.crdt.record_map import RecordMap
@@ -24,13 +24,14 @@ from meshnet.features.services.definitions.records import (
     format_key,
     pack_record,
 )
+from meshnet.features.services.definitions.store import ServiceRecords
 from meshnet.features.services.definitions.vips import (
     ORPHAN_GRACE_S,
     VipManager,
     get_allocation_id,
 )
 from meshnet.features.services.model import Definition, PublishedPort, Service, ServiceId
-from meshnet.ids import SERVICES, SUPPORTS_SERVICES, Address, Network, PeerName
+from meshnet.ids import COMMANDED_SERVICES, SERVICES, SUPPORTS_SERVICES, Address, Network, PeerName
 from meshnet.troubles import Trouble
 
 MAX_SERVICES = 10_000
@@ -59,8 +60,7 @@ class Registry:
         self._addresses = addresses
         self._mesh = addresses.mesh
         self._on_service = on_service
-        self._store = RecordStore(self._mesh, SERVICES, self._enqueue)
-        self._channel = self._mesh.channel(SERVICES.name, RecordMap)
+        self._store = ServiceRecords(self._mesh, self._enqueue)
         self._vips = VipManager(addresses, self._index, self._write, self._lock, self._is_current)
         self._backlog: dict[str, bytes | None] = {}
         self._ranges: list[Network] = []
@@ -92,7 +92,7 @@ class Registry:
 
     def has_backlog(self) -> bool:
         """Return True while records that this peer has received are still being indexed."""
-        return bool(self._backlog) or self._indexing.locked() or self._channel.is_behind
+        return bool(self._backlog) or self._indexing.locked() or self._store.is_behind
 
     def put_endpoint(self, slot: Slot, entry: Entry | None) -> None:
         """Index the addresses of a host or container."""
@@ -120,6 +120,10 @@ class Registry:
         check_id(id_)
         pack_record(Record(definition))
         subnet, vip = self._split_address(address)
+        if not definition.is_declared:
+            await self._store.require_admin()
+        elif definition.published and self._mesh.is_locked:
+            raise ValueError(f"{id_} cannot publish a port, because containers declare it")
         async with self._lock(id_):
             self._check_put(id_, definition)
             previous = self._index.records.get(id_)
@@ -144,6 +148,8 @@ class Registry:
         async with self._lock(id_):
             if id_ not in self._index.records:
                 return False
+            if (record := self._index.records[id_]) is None or not record.definition.is_declared:
+                await self._store.require_admin()
             await self._write({}, [id_.key, *self._list_vip_keys(id_)])
         return True
 
@@ -163,7 +169,7 @@ class Registry:
                 "started, and its services may be outdated: try again, or use --force",
                 code=DeliveryError.NOT_SYNCED,
             )
-        if self._channel.is_behind:
+        if self._store.is_behind:
             await self._store.wait_merged()
         await self._index_backlog()
 
@@ -197,7 +203,7 @@ class Registry:
     def _check_put(self, id_: ServiceId, definition: Definition) -> None:
         records = self._index.records
         if id_ not in records:
-            self._check_capacity()
+            self._check_capacity(is_exempt=self._mesh.is_locked and not definition.is_declared)
         existing = records.get(id_)
         is_declared = existing is not None and existing.definition.is_declared
         if definition.is_declared and id_ in records and not is_declared:
@@ -208,11 +214,14 @@ class Registry:
             remedy = "choose another port, or change that service"
             raise ValueError(f"the service {other} already publishes {_describe(port)}: {remedy}")
 
-    def _check_capacity(self) -> None:
-        """Raise ValueError if the channel has no room for a new service."""
-        if len(self._index.records) >= MAX_SERVICES:
+    def _check_capacity(self, *, is_exempt: bool) -> None:
+        """Raise ValueError if there is no room. If ``is_exempt``, only admins' records count."""
+        records = self._index.records.values()
+        counted = (each for each in records if not (each and each.definition.is_declared))
+        if (len(list(counted)) if is_exempt else len(records)) >= MAX_SERVICES:
             raise ValueError(f"the mesh has {MAX_SERVICES} services, the limit: remove some")
-        sizes = self._channel.measure_fragments()
+        channel = COMMANDED_SERVICES if is_exempt else SERVICES
+        sizes = self._mesh.channel(channel.name, RecordMap).measure_fragments()
         cause = "no room for a new service, as the records of existing and removed services fill"
         if sum(sizes.values()) >= MAX_CHANNEL_BYTES:
             remedy = "change an existing service instead, or start a new mesh"
