@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from meshnet.aio.rpc import Answer, Handler
     from meshnet.aio.workers.pool import Process, StartWorker, WorkerPool
     from meshnet.core.discovery.target import TargetHistory
+    from meshnet.core.engine.config import EngineConfig
     from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
     from meshnet.report import (
         ConnectionReport,
@@ -115,6 +116,8 @@ class Mesh(MemberInterface):
         self._workers: WorkerPool | None = None
         self._removal_hooks: RemovalHooks | None = None
         self._listen = ("", 0)
+        self._settings: EngineConfig | None = None
+        self._inherited: dict[str, object] = {}
         self.no_fast_path = "it was not requested"
         """The reason why no fast path is in use; empty after `use_fast_path`."""
         self.inherited_fast_path: FastPathHandover | None = None
@@ -146,6 +149,16 @@ class Mesh(MemberInterface):
         channels = self._channels.values()
         return StateWaits(lambda: self._running_engine, self._drain, channels, self.sync_timeout_s)
 
+    def inherit_identity(self, earlier: Mesh) -> None:
+        """Make the next start a restart of the stopped ``earlier``, which keeps its admission.
+
+        Raises LocalProtocolError if ``earlier`` has not run, or if this mesh has a state.
+        """
+        if (old := earlier._settings) is None or earlier._engine or self._state is not None:
+            raise LocalProtocolError("only a mesh without a state can succeed a stopped one")
+        same = {"identity": old.identity, "incarnation": old.incarnation}
+        self._inherited = same | {"generation": old.generation + 1}
+
     async def start(self) -> Self:
         """Start the peer without an ``async with`` block, as in a notebook. Call `stop` later.
 
@@ -176,6 +189,8 @@ class Mesh(MemberInterface):
             psks = await self.psk_cache.derive(config)
             self._listen = listener.getsockname()[:2]
             settings = build_engine_config(config, state, psks, self._listen, self.capabilities)
+            settings = self._settings = settings.replaced(**self._inherited)
+            self._inherited = {}  # No two starts may share a generation.
             journal, records = await read_journal(self._state)
             self._engine = Engine(settings, os.urandom, clock.now(), is_local_host=is_local_host)
             self._router = MessageRouter(self._engine.unicast, self._drain)

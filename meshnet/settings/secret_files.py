@@ -7,6 +7,7 @@ from pathlib import Path
 
 from meshnet.aio.config import MAX_SECRETS
 from meshnet.errors import ConfigError
+from meshnet.settings.command_line import refuse_credentials
 from meshnet.settings.text_files import (
     BYTE_ORDER_MARK,
     QUOTES,
@@ -59,7 +60,10 @@ def read_token(token: str | None, file: str | None, warnings: list[str]) -> str 
     """
     if token is not None and file is not None:
         raise ConfigError("both a token and a token file are set; remove one of them")
-    return token if file is None else str(_read_secret("token-file", file, warnings))
+    if file is None:
+        return token
+    refuse_credentials([file])  # An error would quote a token that was mistaken for its file.
+    return str(_read_secret("token-file", file, warnings))
 
 
 def _name_sources(secrets: list[str | bytes], files: dict[str | bytes, str]) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from meshnet import Mesh, MeshConfig, generate_recovery_key
+from meshnet.errors import LocalProtocolError
 from meshnet.settings.options import EXIT_REPLACED
 from support import node_process, polling
 from support.configured_node import TIMEOUT_S, ConfiguredNode
@@ -118,5 +119,24 @@ def test_a_token_in_the_environment_survives_a_reload_and_reaches_no_child(node)
             assert not node.client.reload()["unchanged"]
             await until(admin.connected_peers)
             assert token not in (node.directory / "inherited").read_text()
+
+    asyncio.run(run())
+
+
+def test_a_mesh_that_inherits_an_identity_needs_no_second_use_of_its_token():
+    async def run():
+        async with create_admin() as admin:
+            await admin.lock()
+            token = await admin.invite()
+            config = MeshConfig(listen=node_process.LOCAL, peers=[admin.address], token=token)
+            successor = Mesh(config)
+            async with Mesh(config) as earlier:
+                await earlier.wait_connected(timeout_s=TIMEOUT_S)
+                with pytest.raises(LocalProtocolError):
+                    successor.inherit_identity(earlier)
+            successor.inherit_identity(earlier)
+            async with successor:
+                await successor.wait_connected(timeout_s=TIMEOUT_S)
+            assert len(admin.members()["members"]) == 2
 
     asyncio.run(run())

@@ -48,6 +48,8 @@ def build_request(config: MeshConfig, labels: Mapping[str, str], subnet: str | N
         raise ConfigError(f"invalid name {name!r}: use letters, digits, - and _, but not localhost")
     if not all(isinstance(text, str) for label in labels.items() for text in label):
         raise ConfigError("invalid labels: expected strings as keys and as values")
+    if config.token is not None and not config.peers:
+        raise ConfigError("a token needs peers: name a member of the locked mesh")
     # The default port belongs to the host's node, and a program that dials needs no fixed port.
     listen = ":0" if config.peers and config.listen == MeshConfig().listen else config.listen
     config = attrs.evolve(config, nickname=name, listen=listen)

@@ -26,6 +26,7 @@ EXIT_NOT_JOINED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
 )
 @click.option("--password-file", metavar="FILE", help="Read the mesh's password from this file.")
 @click.option("--key-file", metavar="FILE", help="Read the mesh's key from this file.")
+@click.option("--token-file", metavar="FILE", help="Read a locked mesh's token from this file.")
 @click.option(
     "--network",
     default="meshnet",
@@ -41,6 +42,7 @@ def run(
     peer: Sequence[str],
     password_file: str | None,
     key_file: str | None,
+    token_file: str | None,
     network: str,
     subnet: str | None,
     command: Sequence[str],
@@ -49,22 +51,27 @@ def run(
 
     COMMAND reaches only the overlay: neither the Internet nor this host's localhost. It keeps your
     user, files and terminal. Supply the mesh's secret by an option, or in MESHNET_PASSWORD,
-    MESHNET_PASSWORD_FILE or MESHNET_KEY_FILE, which COMMAND does not inherit.
+    MESHNET_PASSWORD_FILE, MESHNET_KEY_FILE, MESHNET_TOKEN or MESHNET_TOKEN_FILE, which COMMAND does
+    not inherit.
     """
     from meshnet.aio.config import MeshConfig
     from meshnet.features.programs import calls, namespaces
-    from meshnet.settings.core import PEERS, SECRETS
+    from meshnet.settings.core import PEERS, SECRETS, TOKENS
     from meshnet.settings.parsing import split_values
-    from meshnet.settings.secret_files import read_secrets
+    from meshnet.settings.secret_files import read_secrets, read_token
 
     if invalid := [each for each in label if each.find("=") < 1]:
         raise click.UsageError(f"invalid --label {invalid[0]!r}: expected KEY=VALUE")
     inherited = [(each.name, os.environ.pop(each.variable, "") or None) for each in SECRETS]
     given = [("password-file", password_file), ("key-file", key_file)]
     sources = inherited if password_file is None and key_file is None else given
+    token, file = (os.environ.pop(each.variable, "") or None for each in TOKENS)
+    if token_file is not None:
+        token, file = None, token_file
     try:
         secrets = read_secrets((option, value) for option, value in sources if value is not None)
         offered, *others = secrets.accepted or (None,)
+        warnings = list(secrets.warnings)
         config = MeshConfig(
             nickname=name,
             network=network,
@@ -72,9 +79,10 @@ def run(
             password=offered if isinstance(offered, str) else None,
             psk=offered if isinstance(offered, bytes) else None,
             also_accept=others,
+            token=read_token(token, file, warnings),
         )
         request = calls.build_request(config, dict(each.split("=", 1) for each in label), subnet)
-        for warning in secrets.warnings:
+        for warning in warnings:
             click.echo(f"meshnet: {warning}", err=True)
         process, channel = calls.start_peer(is_detached=True)
         process.wait()

@@ -163,11 +163,13 @@ class PeerProcess:
     async def _start_mesh(self) -> Mesh:
         """Start a mesh and sync it. Start another one if the first has the wrong overlay MTU."""
         config = self._request.config
-        adopts_mtu = config.mtu == MeshConfig().mtu
+        adopts_mtu, admitted = config.mtu == MeshConfig().mtu, None
         while True:
             tap = await asyncio.to_thread(self._open_tap, config)
             self._stack.callback(tap.close)
             mesh = Mesh(config, tap)
+            if admitted is not None:
+                mesh.inherit_identity(admitted)
             # Nodes ignore a provisional MTU when they choose theirs (wire.md section 7.3).
             mesh.capabilities = TRANSIENT | ENFORCES_POLICY | SUPPORTS_SERVICES
             mesh.capabilities |= PROVISIONAL_MTU if config.peers else 0
@@ -184,7 +186,10 @@ class PeerProcess:
                 _advertise_if_local(mesh)
                 mesh.path_changed()  # Dial the discovered peers without the tie-break delay.
                 return mesh
-            await self._leave()
+            if config.token is None:
+                await self._leave()
+            else:  # A new identity would consume a second use of the token.
+                admitted = mesh
             self._mesh, config, adopts_mtu = None, attrs.evolve(config, mtu=mtu), False
             await self._stack.aclose()
 
