@@ -46,15 +46,18 @@ def list_node_options() -> list[tuple[str, str]]:
     options_metavar="[NODE OPTIONS]",
 )
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[PEER]...")
+@click.option("--lock", is_flag=True, help="Create a locked mesh, and print its recovery key.")
+@click.option("--delete-password", is_flag=True, help="Delete the password of a locked mesh.")
 @click.option("--restart", is_flag=True, help="Restart the node even if nothing changed.")
 @click.option("--quiet", is_flag=True, help="Never print the join command and its password.")
 @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
-def install(arguments: tuple[str, ...], restart: bool, quiet: bool, as_json: bool) -> None:
+def install(arguments: tuple[str, ...], as_json: bool, **flags: bool) -> None:
     """Install or upgrade the node as a service. Requires root.
 
     On the first host, omit PEER; the command prints the join command for the other hosts, which
     `meshnet join-command` prints again. The host gets an overlay address automatically. Use
-    --address to set the address, or the subnet to choose it from.
+    --address to set the address, or the subnet to choose it from. To join a locked mesh, pipe in
+    the token from `meshnet invite`.
 
     Any node option is accepted and saved in /etc/meshnet/meshnet.toml, which you may also edit. Run
     the command again to upgrade the node to the invoked version, change settings, or apply your
@@ -65,7 +68,7 @@ def install(arguments: tuple[str, ...], restart: bool, quiet: bool, as_json: boo
 
     echo = _discard if as_json else click.echo
     with hold_install_lock():
-        installed = run(arguments, _get_invocation(), echo, restart=restart, quiet=quiet)
+        installed = run(arguments, _get_invocation(), echo, **flags)
     if as_json:
         click.echo(json.dumps(installed, indent=2))
 

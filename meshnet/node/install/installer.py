@@ -12,6 +12,7 @@ import stat
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
+from functools import reduce
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -25,7 +26,7 @@ from meshnet.linux.routing.dependencies import list_dependencies
 from meshnet.linux.routing.local_networks import list_local_networks
 from meshnet.node.host.bridge_name import find_managed_bridge
 from meshnet.node.host.overlay_mtu import read_mtu_record
-from meshnet.node.install import paths
+from meshnet.node.install import membership, paths
 from meshnet.node.install.arguments import load_config, parse_node_options
 from meshnet.node.install.bundle import Bundle
 from meshnet.node.install.config_editor import (
@@ -61,6 +62,7 @@ from meshnet.settings.parsing import AUTO
 from meshnet.settings.text_files import MAX_FILE_BYTES, open_text
 from meshnet.store.state import FileState
 from meshnet.wire.identity import Identity
+from meshnet.wire.tokens import is_token
 
 Echo = Callable[[str], None]
 
@@ -69,6 +71,8 @@ _CONFIG_HEADER = f"""\
 # {paths.PYTHON} -m meshnet.node --help
 """
 _FIXED_PATHS = {"config": paths.SETTINGS, "state-dir": paths.STATE_DIR, "api": paths.API}
+_SECRET_FILES = {"password-file": paths.PASSWORD, "key-file": paths.KEY, "token-file": paths.TOKEN}
+_INVITE = "run `meshnet invite` on an admin"
 
 # More routes than an Internet router holds.
 _MAX_ROUTES = 10_000_000
@@ -84,6 +88,8 @@ class InstallResult(TypedDict):
     next_host: str | None
     """The join command, or None if this run does not print it."""
     troubles: list[TroubleReport]
+    recovery_key: str | None
+    """The key with which this run has locked the mesh, if it has."""
 
 
 def install(
@@ -93,28 +99,48 @@ def install(
     *,
     restart: bool = False,
     quiet: bool = False,
+    lock: bool = False,
+    delete_password: bool = False,
 ) -> InstallResult:
     """Install or upgrade the node as a service, merging ``arguments`` into its configuration.
 
     ``command`` is how meshnet was invoked, for use in the join command. ``restart`` forces a
-    restart even if nothing changed, and ``quiet`` withholds the join command. Raises MeshError on
-    failure.
+    restart even if nothing changed, and ``quiet`` withholds the join command. ``lock`` creates a
+    locked mesh, and ``delete_password`` ends a migration to one. Raises MeshError on failure, and
+    if a new token is not redeemed.
     """
     before = read(paths.SETTINGS)
     current = _parse_current_settings(before or "")
     changes = parse_node_options(arguments, as_list(current.get("feature")))
     _reject_unsupported_options(changes)
     copies_secret = not changes.keys().isdisjoint(("password-file", "key-file"))
-    secret = plan_secret_file(changes, current, is_first=before is None)
+    if delete_password:
+        membership.check_password_is_unused(changes)
+    if (stored_owner := membership.read_stored_owner()) is not None:
+        current.setdefault("owner", stored_owner)
+    key = membership.plan_lock(changes, current) if lock else None
+    secret = None
+    if not (lock or delete_password):
+        is_locked = stored_owner is not None
+        secret = plan_secret_file(changes, current, is_first=before is None, is_locked=is_locked)
+    has_new_token = "token-file" in changes
     # Without peers, a new identity or a generated password starts a mesh.
     is_new = not paths.IDENTITY.exists() or (secret is not None and not copies_secret)
     _choose_addresses(changes, current, has_settings=before is not None, echo=echo)
     text = update_settings(_CONFIG_HEADER if before is None else before, changes)
+    # With this key, an older installer fails before it replaces the program.
+    if stored_owner is not None and "owner" not in parse_settings(text):
+        text = update_settings(text, {"owner": stored_owner})
+    if secret is not None and not has_new_token:
+        text = remove_setting(text, "token-file")  # The node would ignore the new password.
+    elif delete_password or (stored_owner is not None and _is_password_deleted(current)):
+        text = reduce(remove_setting, membership.PASSWORD_KEYS, text)
     if "peers" in changes and "mtu" not in changes and _is_mtu_provisional(current):
         text = remove_setting(text, "mtu")
     config = _validate(PlannedFile(paths.SETTINGS, text), secret)
     files = [secret] if secret is not None else []
-    files.append(PlannedFile(paths.SETTINGS, text, 0o600))
+    shows_password = delete_password and "password" in current
+    files.append(PlannedFile(paths.SETTINGS, text, 0o600, is_secret=shows_password))
     manager = detect_service()
     if isinstance(manager, SystemdService):
         files += _plan_unit(echo)
@@ -125,7 +151,10 @@ def install(
     changed = _apply(manager, files, echo, restart=restart)
     if isinstance(manager, SystemdService):
         changed += _apply_standby(manager, echo, is_wanted=config.settings[DOCKER])
-    if is_unchanged := not changed and not restart:
+    recovery_key = membership.lock_mesh(key, manager, echo) if lock else None
+    if delete_password:
+        membership.delete_password_files(current, echo)
+    if is_unchanged := not (changed or restart or recovery_key):
         echo("Nothing to change.")
     if other_build := find_other_build():
         echo(f"This host has another build of meshnet; to switch to it, run: {other_build} install")
@@ -136,16 +165,19 @@ def install(
     is_rejected = False
     # A joining host may have a mistyped password, and a replaced password partitions a member.
     is_replaced = secret is not None and str(secret.path) in changed and "peers" not in changes
-    if config.mesh.peers or (is_replaced and before is not None):
+    if config.mesh.peers or has_new_token or (is_replaced and before is not None):
         result = wait_for_connection(only_configured=bool(config.mesh.peers))
         is_rejected = result.is_rejected
         if result.is_linked and not config.has_mtu:
             wait_for_final_mtu()
+        if has_new_token and not (result.is_linked or membership.is_member()):
+            raise ApiError(f"the token has not admitted this host. {result.text}")
         echo(result.text)
         if is_rejected and is_replaced and secret is not None:
             previous = as_list(current.get(f"{secret.path.name}-file"))
             echo(advise_on_secret_change(secret.path, previous))
-    if _pin_mtu(config, text, echo) and str(paths.SETTINGS) not in changed:
+    membership.discard_token(parse_settings(text))
+    if _pin_mtu(config, echo) and str(paths.SETTINGS) not in changed:
         changed.append(str(paths.SETTINGS))
     allocated = get_allocated_addresses(wait=not is_rejected) if config.has_address_of_mesh else []
     addresses = [*config.addresses, *allocated]
@@ -159,8 +191,10 @@ def install(
     for address in addresses:
         echo(f"This host has the address {address.ip}.")
     line = None
+    if not quiet and membership.fetch_roster() is not None:
+        echo(f"To add another host, {_INVITE}.")
     # Offer no join command with a rejected password: other hosts would be rejected too.
-    if not quiet and not is_rejected:
+    elif not quiet and not is_rejected:
         # The join command contains the password, which must stay out of the logs of routine runs.
         if (is_new and not config.mesh.peers) or (is_unchanged and not arguments):
             line = build_join_command(config, _list_key_files(text), command, allocated)
@@ -170,6 +204,7 @@ def install(
         "changed": changed,
         "next_host": line,
         "troubles": troubles,
+        "recovery_key": recovery_key,
     }
 
 
@@ -185,6 +220,8 @@ def read_join_command(command: Sequence[str]) -> str:
     config = load_config(paths.SETTINGS, ())
     if not Client(paths.API).answers:
         raise ApiError("the installed node is not running; start it with `meshnet install`")
+    if membership.fetch_roster() is not None:
+        raise ConfigError(f"the mesh is locked, so a new host needs a token; {_INVITE}")
     allocated = get_allocated_addresses(wait=True) if config.has_address_of_mesh else []
     if config.has_address_of_mesh and not allocated:
         # The mesh's address range, which the command may have to name, is not known yet.
@@ -203,7 +240,7 @@ def _is_mtu_provisional(current: dict[str, Any]) -> bool:
     return read_mtu_record(paths.STATE_DIR) == (current.get("mtu"), False)
 
 
-def _pin_mtu(config: NodeConfig, text: str, echo: Echo) -> bool:
+def _pin_mtu(config: NodeConfig, echo: Echo) -> bool:
     """Add the MTU that the node has selected to its configuration; return True if it was added.
 
     An older release reads the MTU only from there, and would use the default after a rollback.
@@ -213,7 +250,8 @@ def _pin_mtu(config: NodeConfig, text: str, echo: Echo) -> bool:
         return False
     if config.mesh.peers and not record.is_final:
         return False  # The node has yet to adopt the mesh's MTU.
-    write(PlannedFile(paths.SETTINGS, update_settings(text, {"mtu": record.mtu}), 0o600))
+    text = update_settings(read(paths.SETTINGS) or "", {"mtu": record.mtu})
+    write(PlannedFile(paths.SETTINGS, text, 0o600))
     with contextlib.suppress(ApiError):
         Client(paths.API).reload()
     echo(f"The mesh's overlay MTU is {record.mtu}.")
@@ -253,26 +291,42 @@ def _reject_unsupported_options(changes: dict[str, TomlValue]) -> None:
 
 
 def plan_secret_file(
-    changes: dict[str, TomlValue], current: dict[str, Any], *, is_first: bool
+    changes: dict[str, TomlValue],
+    current: dict[str, Any],
+    *,
+    is_first: bool,
+    is_locked: bool = False,
 ) -> PlannedFile | None:
-    """Plan a file for a new mesh password or key, if any, and point the settings at it.
+    """Plan a file for a new mesh password, key or token, if any, and point the settings at it.
 
-    The secret comes from a file, a pipe or a prompt, or is generated.
+    The secret comes from a file, a pipe or a prompt, or is generated. With ``is_locked``, the
+    node's state has an owner, so the node needs no password.
     """
-    for name, path in (("password-file", paths.PASSWORD), ("key-file", paths.KEY)):
+    if "token-file" in changes and not changes.keys().isdisjoint(membership.PASSWORD_KEYS):
+        raise ConfigError("a token replaces the password and the key; pass only --token-file")
+    for name, path in _SECRET_FILES.items():
         if name in changes:
-            text = _read_secret(f"--{name}", changes[name])
+            text = _read_secret(f"--{name}", changes.pop(name))
+            if path == paths.TOKEN or is_token(text):
+                return membership.plan_token_file(text, changes)
             changes[name] = [str(path)]
             return PlannedFile(path, text, 0o600, is_secret=True)
-    uses_default_file = is_first or str(paths.PASSWORD) in as_list(current.get("password-file"))
-    is_needed = uses_default_file and not paths.PASSWORD.exists()
+    is_first = is_first and not is_locked
+    is_missing = (is_first and not paths.PASSWORD.exists()) or _is_password_deleted(current)
+    is_needed = is_missing and not is_locked
+    # The token was refused, or `meshnet reset` has removed the identity that it admitted.
+    awaits_token = "token-file" in current or ("owner" in current and not paths.IDENTITY.exists())
     password = ""
-    if "peers" in changes or (is_needed and current.get("peers")):
-        password = _read_password(is_needed=is_needed)
+    if "peers" in changes or ((is_needed or awaits_token) and current.get("peers")):
+        may_prompt = is_needed or (awaits_token and "peers" in changes)
+        password = _read_password(is_needed=is_needed, may_prompt=may_prompt)
+        if is_token(password):
+            return membership.plan_token_file(password, changes)
         if not password and is_needed:
             raise ConfigError(
-                "the mesh password is missing; use the command that `meshnet join-command` "
-                "prints on a host of the mesh, or --password-file FILE"
+                "the mesh password or token is missing; use the command that `meshnet "
+                "join-command` or `meshnet invite` prints on a host of the mesh, or "
+                "--password-file FILE or --token-file FILE"
             )
     elif is_needed:
         password = secrets.token_hex(16)
@@ -283,9 +337,15 @@ def plan_secret_file(
     return PlannedFile(paths.PASSWORD, f"{password}\n", 0o600, is_secret=True)
 
 
+def _is_password_deleted(current: dict[str, Any]) -> bool:
+    """Return True if the configuration names the default password file, which does not exist."""
+    is_named = str(paths.PASSWORD) in as_list(current.get("password-file"))
+    return is_named and not paths.PASSWORD.exists()
+
+
 def _read_secret(option: str, names: object) -> str:
     """Read the single secret file that an option names; ``-`` is stdin. Raises ConfigError."""
-    if not isinstance(names, list) or len(names) != 1:
+    if len(names := [names] if isinstance(names, str) else as_list(names)) != 1:
         raise ConfigError(f"{option} takes one file here; list several in the configuration file")
     if names == ["-"]:
         return _read_line()
@@ -293,14 +353,13 @@ def _read_secret(option: str, names: object) -> str:
         return file.read()
 
 
-def _read_password(*, is_needed: bool) -> str:
-    """Read a password from stdin, prompting only if ``is_needed``. Return "" if there is none."""
+def _read_password(*, is_needed: bool, may_prompt: bool) -> str:
+    """Read a password or token from stdin. Return "" if there is none."""
     if sys.stdin is None or sys.stdin.closed:
         return ""
     if sys.stdin.isatty():
-        if not is_needed:
-            return ""
-        return getpass.getpass("Mesh password (see `meshnet join-command` on a member): ").strip()
+        prompt = "Mesh password (see `meshnet join-command`) or token (see `meshnet invite`): "
+        return getpass.getpass(prompt).strip() if may_prompt else ""
     if stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode):
         return ""  # /dev/null
     if not is_needed and not select.select([sys.stdin], [], [], _STDIN_TIMEOUT_S)[0]:

@@ -27,6 +27,7 @@ SETTINGS_DIR = Path("/etc/meshnet")
 SETTINGS = SETTINGS_DIR / "meshnet.toml"
 PASSWORD = SETTINGS_DIR / "password"
 KEY = SETTINGS_DIR / "key"
+TOKEN = SETTINGS_DIR / "token"
 
 SHIPPED_UNIT = PROGRAM / "meshnet.service"
 """The unit as the installed version shipped it, used to detect edits to `UNIT`."""

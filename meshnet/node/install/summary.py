@@ -160,6 +160,7 @@ def build_join_command(
     # These settings must match on all hosts.
     mesh, defaults = config.mesh, MeshConfig()
     words += [f"--network={mesh.network}"] if mesh.network != defaults.network else []
+    words += [f"--owner={mesh.owner}"] if mesh.owner is not None else []
     record = None if config.has_mtu else read_mtu_record(paths.STATE_DIR)
     mtu = mesh.mtu if record is None else record.mtu
     words += [f"--mtu={mtu}"] if mtu != defaults.mtu else []

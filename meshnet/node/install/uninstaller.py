@@ -41,7 +41,7 @@ _LEAVE_TIMEOUT_S = 20.0
 _POLL_S = 0.05
 _DOCKER_ADVICE = "run `docker network rm NAME`, as such a network stalls the start of dockerd"
 # Remove the configuration last, so that a rerun after an interruption still finds the secrets.
-_CONFIG_FILES = (paths.PASSWORD, paths.KEY, paths.SETTINGS)
+_CONFIG_FILES = (paths.PASSWORD, paths.KEY, paths.TOKEN, paths.SETTINGS)
 
 _UFW_DIR = Path("/etc/ufw")
 _FIREWALLD_DIR = Path("/etc/firewalld")
@@ -118,7 +118,8 @@ def list_secret_files() -> list[Path]:
     for file in (paths.SETTINGS, paths.get_backup_path(paths.SETTINGS)):
         with contextlib.suppress(ConfigError):  # Remaining files are reported at the end.
             settings = parse_settings(read(file) or "")
-            names = as_list(settings.get("password-file")) + as_list(settings.get("key-file"))
+            keys = "password-file", "key-file", "token-file"
+            names = [name for key in keys for name in as_list(settings.get(key))]
             # The node's working directory is /.
             found += [Path(os.path.normpath(Path("/", name))) for name in map(str, names)]
     return list(dict.fromkeys(found))

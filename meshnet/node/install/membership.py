@@ -1,0 +1,150 @@
+"""The steps of `meshnet install` that create a locked mesh, join one, or end a migration to one."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from meshnet.aio.members.commands import RecoveryKey, generate_recovery_key
+from meshnet.client import Client
+from meshnet.errors import ApiError, ConfigError
+from meshnet.node.install import paths
+from meshnet.node.install.config_editor import TomlValue, as_list, remove_setting, update_settings
+from meshnet.node.install.disk import read, write
+from meshnet.node.install.file_plan import PlannedFile
+from meshnet.node.install.service import Service
+from meshnet.report import MembersReport
+from meshnet.store.owner import read_owner
+from meshnet.wire.tokens import format_owner, parse_token
+
+PASSWORD_KEYS = ("password", "password-file", "key-file")
+
+
+def read_stored_owner() -> str | None:
+    """Return the owner in the node's state, or None if it has none. Raises MeshError."""
+    try:
+        owner = read_owner(paths.STATE_DIR)
+    except OSError as error:
+        raise ConfigError(f"cannot read {error.filename}: {error.strerror}") from error
+    return format_owner(owner) if owner is not None else None
+
+
+def fetch_roster() -> MembersReport | None:
+    """Return the running node's roster if the node enforces it, or else None."""
+    with contextlib.suppress(ApiError):  # The node is stopped, or runs an older release.
+        roster: MembersReport = Client(paths.API).call("GET", "/v1/members")
+        return roster if roster["locked"] else None
+    return None
+
+
+def is_member(owner: str | None = None) -> bool:
+    """Return True if the running node is a member of a locked mesh, or of that of ``owner``."""
+    roster = fetch_roster()
+    if roster is None or owner not in (None, roster["owner"]):
+        return False
+    return roster["role"] in ("admin", "member")
+
+
+def plan_token_file(text: str, changes: dict[str, TomlValue]) -> PlannedFile | None:
+    """Plan a file for the token in ``text``, unless the host is a member already.
+
+    Raises ConfigError.
+    """
+    token = next(filter(None, map(str.strip, text.lstrip("\ufeff").splitlines())), "")
+    try:
+        owner = format_owner(parse_token(token).owner)
+    except ValueError as error:
+        raise ConfigError(f"invalid token: {error}") from None
+    # The owner outlasts the token, and makes an older release refuse the configuration.
+    changes.setdefault("owner", owner)
+    if is_member(owner):
+        return None
+    if is_member():
+        raise ConfigError("this host is a member of another locked mesh; run `meshnet reset` first")
+    changes["token-file"] = str(paths.TOKEN)
+    return PlannedFile(paths.TOKEN, f"{token}\n", 0o600, is_secret=True)
+
+
+def discard_token(current: Mapping[str, Any]) -> None:
+    """Delete a member's token, with which a thief of the host could admit further hosts."""
+    if current.get("token-file") == str(paths.TOKEN) and is_member():
+        _rewrite_settings(remove_setting(read(paths.SETTINGS) or "", "token-file"))
+        _delete(paths.TOKEN)
+        with contextlib.suppress(ApiError):
+            Client(paths.API).reload()
+
+
+def plan_lock(changes: dict[str, TomlValue], current: Mapping[str, Any]) -> RecoveryKey | None:
+    """Set the owner of a new recovery key, unless the host has an owner. Raises ConfigError."""
+    if not changes.keys().isdisjoint(("peers", "owner", "token-file", *PASSWORD_KEYS)):
+        raise ConfigError("--lock creates a mesh, so it takes no PEER, owner, token or password")
+    has_mesh = not current.keys().isdisjoint(("peers", "token-file", *PASSWORD_KEYS))
+    if ("owner" in current and not has_mesh) or is_member():
+        return None  # The mesh is locked, or an earlier run was interrupted.
+    if has_mesh or (current and paths.IDENTITY.exists()):
+        raise ConfigError("--lock needs a new host; to lock this host's mesh, run `meshnet lock`")
+    key = generate_recovery_key()
+    changes["owner"] = key.owner
+    return key
+
+
+def lock_mesh(key: RecoveryKey | None, manager: Service, echo: Callable[[str], None]) -> str | None:
+    """Lock the running node's mesh and return the recovery key, or None if it is locked already.
+
+    Raises MeshError.
+    """
+    if Client(paths.API).call("GET", "/v1/members")["members"]:
+        echo("The mesh is already locked.")
+        return None
+    if key is None:  # The configured owner has signed nothing here, and its key may be lost.
+        key = generate_recovery_key()
+        _rewrite_settings(update_settings(read(paths.SETTINGS) or "", {"owner": key.owner}))
+        manager.start()
+    # The key is printed first, so that no mesh is locked by a key that nobody has seen.
+    echo(f"\nRecovery key: {key.secret}")
+    echo("Store it offline now: no host stores it, and it is not shown again.\n")
+    body = {"recovery_key": key.secret, "force": True, "peers": []}
+    Client(paths.API).call("POST", "/v1/members/lock", body)
+    echo("The mesh is locked, and this host is its admin.")
+    return key.secret
+
+
+def check_password_is_unused(changes: Mapping[str, TomlValue]) -> None:
+    """Raise ConfigError unless the node can lose its password without losing its links."""
+    if not changes.keys().isdisjoint(("owner", "token-file", *PASSWORD_KEYS)):
+        raise ConfigError("--delete-password takes no owner, token or password")
+    if not is_member():
+        raise ConfigError(
+            "the password is still needed: no running node on this host is a member of a locked "
+            "mesh; see `meshnet members`"
+        )
+
+
+def delete_password_files(current: Mapping[str, Any], echo: Callable[[str], None]) -> None:
+    """Delete the secrets in the configuration's directory, and name those that are elsewhere."""
+    names = as_list(current.get("password-file")) + as_list(current.get("key-file"))
+    # The node's working directory is /. The backup of the configuration may hold a password too.
+    files = [Path("/", name) for name in names]
+    backup = paths.get_backup_path(paths.SETTINGS)
+    for path in dict.fromkeys([*files, paths.PASSWORD, paths.KEY, backup]):
+        if path.parent != paths.SETTINGS_DIR:
+            echo(f"{path} is no longer used; delete it.")
+        elif _delete(path):
+            echo(f"Deleted {path}.")
+
+
+def _rewrite_settings(text: str) -> None:
+    write(PlannedFile(paths.SETTINGS, text, 0o600))
+
+
+def _delete(path: Path) -> bool:
+    """Delete a file and its backup, and return True if the file existed. Raises ConfigError."""
+    existed = path.exists()
+    try:
+        for each in (path, paths.get_backup_path(path)):
+            each.unlink(missing_ok=True)
+    except OSError as error:
+        raise ConfigError(f"cannot delete {error.filename}: {error.strerror}") from error
+    return existed
