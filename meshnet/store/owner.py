@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 from meshnet.errors import StateError
@@ -9,6 +10,7 @@ from meshnet.store.files import read_file
 from meshnet.store.record_file import parse_record_file, write_record_file
 
 OWNER_FILE = "owner/snapshot"
+_OWNER_BYTES = 32
 
 
 def read_owner(directory: Path) -> bytes | None:
@@ -19,11 +21,11 @@ def read_owner(directory: Path) -> bytes | None:
     path = directory / OWNER_FILE
     if (content := read_file(path)) is None:
         return None
-    try:
-        return parse_record_file(content)
-    except ValueError:
-        remedy = "restore it, or remove it and set --owner as `meshnet members` shows it elsewhere"
-        raise StateError(f"{path} is damaged; {remedy}") from None
+    with contextlib.suppress(ValueError):
+        if len(owner := parse_record_file(content)) == _OWNER_BYTES:
+            return owner
+    remedy = "restore it, or remove it and set --owner as `meshnet members` shows it elsewhere"
+    raise StateError(f"{path} is damaged; {remedy}")
 
 
 def write_owner(directory: Path, owner: bytes) -> None:
