@@ -231,8 +231,10 @@ class Components:
             return ""
         if self.gate is None or not self.gate.is_enforcing:
             return record.nickname
+        if admitted := self.gate.roster.get_nickname(peer):
+            return admitted
         is_taken = record.nickname.lower() in self.gate.roster.taken_nicknames
-        return self.gate.roster.get_nickname(peer) or ("" if is_taken else record.nickname)
+        return "" if is_taken else record.nickname
 
     def _may_write(self, channel: ChannelId, writer: PeerName) -> bool:
         return self.authority is None or self.authority.may_write(channel, writer)
