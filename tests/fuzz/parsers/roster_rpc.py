@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from functools import partial
 from unittest import mock
 
 from meshnet.aio.members import service
@@ -39,8 +40,8 @@ async def _poll_once(condition: Callable[[], bool]) -> None:
 async def _serve(request: bytes) -> None:
     engine = create_locked_engine()
     roster = engine.parts.gate.roster
-    journal = RosterJournal(None, roster)
-    members = service.Members(None, engine, journal, lambda: None, None, lambda: asyncio.sleep(0))
+    sync = partial(_poll_once, lambda: not request.endswith(BASE[0].raw))
+    members = service.Members(None, engine, RosterJournal(None, roster), lambda: None, None, sync)
     try:
         response = await members._serve(Question(BOB.name, request))
     except DeliveryError as error:
