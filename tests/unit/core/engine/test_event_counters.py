@@ -13,8 +13,10 @@ from meshnet.events import (
     ChannelReady,
     ContentIgnored,
     Event,
+    JoinRequested,
     LinkLost,
     LinkRefused,
+    MembersChanged,
     MessageAnswered,
     MessageReceived,
     MtuDiffered,
@@ -45,6 +47,8 @@ NOT_COUNTED = {
     StateSynced,
     UpdatesKept,
     UpdatesLost,
+    MembersChanged,
+    JoinRequested,
 }
 
 
