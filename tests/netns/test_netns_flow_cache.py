@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import signal
 import socket
@@ -515,11 +516,17 @@ def test_flood_of_flows_displaces_no_established_flow(site, busy_flows):
             flood.sendto(bytes(8), (server.address, port))
         assert read_counter(host, "entries") == 2
 
+        ports = range(10_000, 10_000 + busy_flows)
+        bursts = itertools.cycle(ports)
+
         def fill():
-            for port in range(10_000, 10_000 + busy_flows):
+            for port in itertools.islice(bursts, 200):
                 for _ in range(128):
                     flood.sendto(bytes(8), (server.address, port))
                 connection.exchange(port % 100 == 0)
+            # A cache that is nearly full drops the flows that were idle since its last sweep.
+            for port in ports:
+                flood.sendto(bytes(8), (server.address, port))
             return read_counter(host, "entries") >= min(busy_flows, MAX_ENTRIES)
 
         wait_until(fill, 60, "entries for the busy flows")
