@@ -51,7 +51,7 @@ from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.ownership import list_effective_ranges
 from meshnet.features.ipam.persistence import OwnerBackup, Persister, load_allocations
 from meshnet.features.ipam.ranges import Twins
-from meshnet.features.ipam.reclaim import OwnerReport, Reclaimer, list_members
+from meshnet.features.ipam.reclaim import OwnerReport, Reclaimer
 from meshnet.ids import Address, Network, PeerName
 from meshnet.signals import Signal
 from meshnet.troubles import Trouble
@@ -513,8 +513,7 @@ class Addresses:
 
     async def _remove_peer(self, peer: PeerName) -> None:
         self._allocator.learn(read_owners(self._channel))
-        is_evicted = self.mesh.is_locked and peer not in list_members(self.mesh)
-        if is_evicted or peer in list_forgers(self._channel):
+        if self._reclaimer.is_former_member(peer) or peer in list_forgers(self._channel):
             # The only record of the range that the peer initialised is deleted, or has been forged.
             if self.mesh.has_synced:
                 await self._release_unknown()

@@ -39,11 +39,6 @@ class OwnerReport(TypedDict):
     reachable: bool
 
 
-def list_members(mesh: Mesh) -> set[PeerName]:
-    """Return the names of a locked mesh's members."""
-    return {PeerName.parse(row["name"]) for row in mesh.members()["members"]}
-
-
 class Reclaimer:
     """Reclaims the IP addresses of stale peers. ``flush`` persists the allocator's changes."""
 
@@ -100,14 +95,9 @@ class Reclaimer:
         due: set[PeerName | None] = set()
         while True:
             self.has_news.clear()
-            former = self._list_owners() if self._mesh.is_locked else set()
-            # Only members have a peer record, so the roster is rarely needed.
-            former = former.difference(self._mesh.nicknames())
-            members = list_members(self._mesh) if former else set()
-            former -= members
-            # An isolated host may not know that a former member has transferred its addresses.
-            is_linked = self._mesh.has_synced and bool(self._mesh.connected_peers())
-            is_current = (is_linked or members == {self._mesh.name}) and not self._channel.is_behind
+            owners = self._list_owners() if self._mesh.is_locked else ()
+            former = {each for each in owners if each is None or self.is_former_member(each)}
+            is_current = bool(former) and self._is_current()
             if is_current and former & due:
                 for owner in former & due:
                     self._allocator.remove(owner)
@@ -117,6 +107,18 @@ class Reclaimer:
             await asyncio.sleep(EVICTION_GRACE_S)
             if not former:
                 await self.has_news.wait()
+
+    def is_former_member(self, peer: PeerName) -> bool:
+        """Return True if the mesh is locked, and ``peer`` is not a member."""
+        return self._mesh.get_role(peer) in ("evicted", "none")
+
+    def _is_current(self) -> bool:
+        """Return False if this host may have missed a former member's transfers."""
+        mesh = self._mesh
+        if self._channel.is_behind:
+            return False
+        is_linked = mesh.has_synced and bool(mesh.connected_peers())
+        return is_linked or [row["state"] for row in mesh.members()["members"]] == ["self"]
 
     def _list_owners(self) -> set[PeerName | None]:
         ownership = self._allocator.ownership
