@@ -14,7 +14,9 @@ from support.matrix import IS_DEEP, is_deep_only
 
 add_unpacked_to_environment()
 # This module holds tests, whose failed assertions would otherwise not show their values.
-pytest.register_assert_rewrite("netns.fast_path", "netns.defaults", "netns.diagnosis")
+pytest.register_assert_rewrite(
+    "netns.fast_path", "netns.defaults", "netns.diagnosis", "netns.eviction"
+)
 
 # With the default threshold of 700, `unit` spends a sixth of its time scanning long-lived objects.
 gc.set_threshold(20_000)

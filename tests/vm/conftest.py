@@ -23,7 +23,9 @@ from support.tree import PACKAGE
 from vm.machine import Machine, run_in_guest
 
 # These modules hold tests, whose failed assertions would otherwise not show their values.
-pytest.register_assert_rewrite("netns.defaults", "netns.diagnosis", "netns.survival")
+pytest.register_assert_rewrite(
+    "netns.defaults", "netns.diagnosis", "netns.eviction", "netns.survival"
+)
 
 _HERE = Path(__file__).parent
 _SAMPLE_KERNEL, _FULL_KERNEL = "bookworm", "trixie"

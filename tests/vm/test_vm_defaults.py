@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import re
 import socket
+import tempfile
 from pathlib import Path
 
 import pytest
 
 from meshnet.wire.key_lifetime import REJECT_AFTER_S
+from netns.attaching import Site
 from netns.cached import Connection
 from netns.defaults import DefaultsContract
 from netns.diagnosis import DiagnosisContract
+from netns.eviction import LockedMesh, check_esp_eviction
 from netns.fast_path import start_private_switch
 from netns.survival import Scene, SurvivalContract
 from netns.tools import wait_until
@@ -111,3 +114,9 @@ class TestOpenVSwitch(EspContract):
         for number, host in enumerate(site.underlay.hosts[:2], 1):
             site.variables[number] = (f"OVS_RUNDIR={start_private_switch(host, site).directory}",)
         return ()
+
+
+def test_eviction_ends_the_encrypted_fast_path():
+    with tempfile.TemporaryDirectory() as directory, Site(Path(directory), 2) as site:
+        check_esp_eviction(LockedMesh(site, 2), "odp")
+    assert_no_kernel_warning()
