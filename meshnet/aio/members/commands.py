@@ -77,15 +77,16 @@ def _list_candidates(engine: Engine) -> dict[PeerName, str]:
 
 async def lock(
     engine: Engine,
+    members: Members | None,
     gain_owner: Callable[[bytes], Awaitable[Members]],
-    owner: bytes | None,
     recovery_key: str | None,
     force: bool,
     peers: Iterable[PeerName] | None,
 ) -> LockReport:
     """Promote this host, admit the known peers or only ``peers``, and publish the lock record."""
-    if engine.parts.gate is not None and engine.parts.gate.roster.is_locked:
+    if members is not None and members.gate.roster.is_locked:
         raise MembershipError("the mesh is already locked; see `meshnet members`", "already_locked")
+    owner = members.gate.roster.owner if members is not None else None
     if recovery_key is None and owner is None:
         recovery_key = generate_recovery_key().secret
     signer = _parse_recovery_key(recovery_key, owner, "locking a mesh that has an owner")
@@ -95,7 +96,6 @@ async def lock(
         text = f"the peer {min(unknown)} is not known here; list the peers again"
         raise MembershipError(text, "unknown_member")
     if not force:
-        members = await gain_owner(owner) if owner is not None else None
         _check_prepared(engine, await check_peers(engine, members), chosen)
     members = await gain_owner(owner := signer.public_key)
     admitted = sorted(chosen - {engine.name})

@@ -5,6 +5,7 @@ A mesh without an owner imports nothing else of this package.
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -30,6 +31,8 @@ class MemberInterface(HostInterface, ABC):
     def __init__(self, port: FramePort | None) -> None:
         super().__init__(port)
         self._members: Members | None = None
+        self._owner_lock = asyncio.Lock()
+        """Held by a call that may give the running mesh its owner."""
 
     @property
     def is_locked(self) -> bool:
@@ -78,9 +81,9 @@ class MemberInterface(HostInterface, ABC):
         """
         from meshnet.aio.members.commands import lock
 
-        return await lock(
-            self._running_engine, self._gain_owner, self._owner_key, recovery_key, force, peers
-        )
+        async with self._owner_lock:
+            engine, members = self._running_engine, self._members
+            return await lock(engine, members, self._gain_owner, recovery_key, force, peers)
 
     async def check_peers(self) -> list[HostReport]:
         """Return the peers that `lock` would admit, each with the reason why it is unprepared."""
@@ -154,10 +157,11 @@ class MemberInterface(HostInterface, ABC):
             await self._gain_owner(owner, config)
 
     async def _reload_owner(self, config: MeshConfig) -> None:
+        if self._members is None and (owner := config.parse_owner()) is not None:
+            async with self._owner_lock:
+                await self._gain_owner(owner, config)
         if self._members is not None:
             self._members.use_token(config)
-        elif (owner := config.parse_owner()) is not None:
-            await self._gain_owner(owner, config)
 
     async def _gain_owner(self, owner: bytes, config: MeshConfig | None = None) -> Members:
         if self._members is None:
