@@ -3,9 +3,11 @@
 import asyncio
 
 import attrs
-from loopback.test_locked_mesh import PSK, get_code, with_site
+import pytest
+from loopback.test_locked_mesh import PSK, get_code, until, with_site
 
 from meshnet import generate_recovery_key
+from meshnet.aio.members import service
 from meshnet.testing import MemoryState
 
 
@@ -24,3 +26,26 @@ async def test_concurrent_reloads_load_one_roster(site):
     assert await asyncio.gather(mesh.reload(config), mesh.reload(config)) == [[], []]
     await mesh.lock(key.secret)
     await site.join("member", mesh)
+
+
+@pytest.mark.parametrize("role", ["member", "admin"])
+@with_site
+async def test_an_eviction_takes_effect_on_a_full_disk(site, monkeypatch, role):
+    monkeypatch.setattr(service, "RETRY_S", 0.01)
+    state = MemoryState()
+    admin = await site.start_admin(state=state)
+    member, thief = await site.join("member", admin), await site.join("thief", admin)
+    key = site.recovery_key if role == "admin" else None
+    if key:
+        await admin.promote("thief", key)
+    state.journal.disk_full = state.journal_of("roster").disk_full = True
+    report = await admin.evict("thief", recovery_key=key)
+    assert [row["nickname"] for row in report["unconfirmed"]] == ["admin"]
+    for mesh in (admin, member):
+        assert mesh.get_role(thief.name) == "evicted"
+        assert thief.name not in mesh.connected_peers()
+    state.journal.disk_full = state.journal_of("roster").disk_full = False
+    await until(lambda: not admin._members._journal.error)
+    await admin.stop()
+    admin = await site.start("admin", state=state.next_life())
+    assert admin.get_role(thief.name) == "evicted"

@@ -231,7 +231,7 @@ async def evict(
         kept = (roster.records[id_].body for id_ in body.keep)
         survivors = {each.host: "" for each in kept if isinstance(each, Admission)}
         await members.adopter.claim(record := sign_record(signer, roster.owner, body))
-        await members.publish([record])
+        members.apply([record])  # A full disk must not keep a host in the mesh.
 
     async def release() -> None:
         await members.adopter.adopt()

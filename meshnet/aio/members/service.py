@@ -172,9 +172,13 @@ class Members:
     async def publish(self, records: Sequence[Record]) -> None:
         """Persist records that this host has signed, and then flood them. Raises StateError."""
         await self._journal.write(records, keeps_owner=True)
-        self.gate.add_records(records, clock.now())
+        self.apply(records)
         written = {record.id for record in records}
         self.gate.unsaved = [record for record in self.gate.unsaved if record.id not in written]
+
+    def apply(self, records: Sequence[Record]) -> None:
+        """Merge and flood records that this host has signed, and persist them in the background."""
+        self.gate.add_records(records, clock.now())
         self._drain()
 
     async def save(self) -> None:
@@ -229,11 +233,14 @@ class Members:
         return {peer: reason for peer, reason in results if reason}
 
     async def wait_enforced(self) -> str:
-        """Wait until this host's data path obeys the roster; return "", or why it does not."""
+        """Wait until this host's data path and disk have the roster; return "", or why not."""
         try:
             await asyncio.wait_for(self._sync_data_path(), RPC_TIMEOUT_S / 2)
+            await self.save()
         except TimeoutError:
             return "its kernel fast path has not been updated yet"
+        except StateError as error:
+            return f"it enforces the record, but only until it restarts: {error}"
         return ""
 
     async def _forward_join(self, event: JoinRequested) -> None:
@@ -306,7 +313,6 @@ class Members:
                 await poll_until(lambda: record_id in self.gate.roster.records)
         except TimeoutError:
             raise DeliveryError("the record has not reached it, or does not count there") from None
-        await self.save()
         if reason := await self.wait_enforced():
             raise DeliveryError(reason)
 
