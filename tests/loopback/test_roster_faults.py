@@ -1,13 +1,15 @@
 """The commands of a locked mesh under concurrency, disk faults, slow members and isolation."""
 
 import asyncio
+import threading
 
 import attrs
 import pytest
-from loopback.test_locked_mesh import PSK, get_code, until, with_site
+from loopback.test_locked_mesh import PSK, get_code, get_roles, get_troubles, until, with_site
 
 from meshnet import generate_recovery_key
 from meshnet.aio.members import service
+from meshnet.errors import StateError
 from meshnet.testing import MemoryState
 
 
@@ -49,3 +51,40 @@ async def test_an_eviction_takes_effect_on_a_full_disk(site, monkeypatch, role):
     await admin.stop()
     admin = await site.start("admin", state=state.next_life())
     assert admin.get_role(thief.name) == "evicted"
+
+
+@with_site
+async def test_the_disk_trouble_of_a_refused_record_ends_without_another_record(site, monkeypatch):
+    monkeypatch.setattr(service, "RETRY_S", 0.01)
+    state = MemoryState()
+    admin = await site.start_admin(state=state)
+    state.journal_of("roster").disk_full = True
+    with pytest.raises(StateError):
+        await admin.invite()
+    assert admin._members._journal.error
+    state.journal_of("roster").disk_full = False
+    await until(lambda: not admin._members._journal.error and "disk" not in get_troubles(admin))
+    assert not admin.members()["invitations"]
+
+
+@with_site
+async def test_a_redemption_that_times_out_on_a_slow_disk_consumes_its_use(site, monkeypatch):
+    """The admission reaches the disk, and so would count after a restart."""
+    state, is_unblocked = MemoryState(), threading.Event()
+    admin = await site.start_admin(state=state)
+    member = await site.join("member", admin)
+    token = await admin.invite()
+    await until(lambda: member.members()["invitations"])
+    journal = state.journal_of("roster")
+    append = journal.append
+    monkeypatch.setattr(journal, "append", lambda each: is_unblocked.wait(60) and append(each))
+    site._stack.callback(is_unblocked.set)
+    with monkeypatch.context() as patch:
+        patch.setattr(service, "RPC_TIMEOUT_S", 0.2)
+        one = await site.start("one", member, token=token)
+        await until(lambda: any(task.cancelling() for task in admin._router.rpc._tasks.values()))
+        await one.stop()
+    is_unblocked.set()
+    await until(lambda: not admin._router.rpc._tasks)
+    assert get_roles(admin).keys() == {"admin", "member", "one"}
+    assert await site.expect_refusal("two", admin, token) == "USED_UP"

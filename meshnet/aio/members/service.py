@@ -19,6 +19,7 @@ from meshnet.aio.config import MeshConfig
 from meshnet.aio.members.adoption import Adopter
 from meshnet.aio.members.persistence import RosterJournal
 from meshnet.aio.persistence.journal import RETRY_S
+from meshnet.aio.shield import wait_shielded
 from meshnet.aio.state_waits import poll_until
 from meshnet.aio.troubles import Troubles
 from meshnet.core.engine.engine import Engine
@@ -171,7 +172,14 @@ class Members:
 
     async def publish(self, records: Sequence[Record]) -> None:
         """Persist records that this host has signed, and then flood them. Raises StateError."""
-        await self._journal.write(records, keeps_owner=True)
+        # An admission that reaches the disk must consume its use, even if its RPC is cancelled.
+        await wait_shielded(asyncio.create_task(self._publish(records)))
+
+    async def _publish(self, records: Sequence[Record]) -> None:
+        try:
+            await self._journal.write(records, keeps_owner=True)
+        finally:
+            self._has_news.set()  # After a failure, only a rewrite repairs the journal.
         self.apply(records)
         written = {record.id for record in records}
         self.gate.unsaved = [record for record in self.gate.unsaved if record.id not in written]
@@ -184,11 +192,8 @@ class Members:
     async def save(self) -> None:
         """Persist all received records. Raises StateError."""
         records, self.gate.unsaved = self.gate.unsaved, []
-        try:
-            await self._journal.write(records, keeps_owner=self.gate.is_enforcing)
-        except asyncio.CancelledError:
-            self.gate.unsaved += records
-            raise
+        write = self._journal.write(records, keeps_owner=self.gate.is_enforcing)
+        await wait_shielded(asyncio.create_task(write))
 
     async def _save_continuously(self) -> NoReturn:
         while True:
