@@ -88,3 +88,19 @@ async def test_a_redemption_that_times_out_on_a_slow_disk_consumes_its_use(site,
     await until(lambda: not admin._router.rpc._tasks)
     assert get_roles(admin).keys() == {"admin", "member", "one"}
     assert await site.expect_refusal("two", admin, token) == "USED_UP"
+
+
+@with_site
+async def test_a_member_cannot_withhold_the_report_of_an_eviction(site, monkeypatch):
+    admin = await site.start_admin()
+    member, _ = await site.join("member", admin), await site.join("thief", admin)
+
+    async def trickle(_request):
+        while True:
+            yield b"."
+            await asyncio.sleep(0.02)
+
+    member._router.rpc._handlers[service.TOPIC] = trickle
+    monkeypatch.setattr(service, "RPC_TIMEOUT_S", 0.2)
+    report = await asyncio.wait_for(admin.evict("thief"), 30)
+    assert "member" in [row["nickname"] for row in report["unconfirmed"]]

@@ -228,8 +228,11 @@ class Members:
             if peer not in reachable:
                 return peer, "it is unreachable"
             try:
-                async with slots:
+                # The RPC's own timeout restarts with each chunk of a response.
+                async with slots, asyncio.timeout(2 * RPC_TIMEOUT_S):
                     owner = await self._mesh.ask(peer, TOPIC, request, timeout_s=RPC_TIMEOUT_S)
+            except TimeoutError:
+                return peer, "its response did not end"
             except DeliveryError as error:
                 return peer, "it has no owner" if error.code == error.NO_HANDLER else str(error)
             return peer, "" if owner == self.gate.roster.owner else "it has another owner"
