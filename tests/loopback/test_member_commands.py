@@ -381,7 +381,7 @@ def test_life_cycle_of_a_locked_mesh_of_node_processes(tmp_path: Path) -> None:
         b.terminate()
         block_until(lambda: any(row["gone"] for row in client.report()["peers"]))
         assert f"meshnet evict {name}" in run("a", "rmpeer", "b")
-        assert name[:8] in run("a", "evict", "--gone")
+        assert name[:8] in run("a", "evict", "--gone", "--force")
         assert client.report()["membership"] == {
             "locked": True,
             "role": "admin",

@@ -104,3 +104,15 @@ async def test_a_member_cannot_withhold_the_report_of_an_eviction(site, monkeypa
     monkeypatch.setattr(service, "RPC_TIMEOUT_S", 0.2)
     report = await asyncio.wait_for(admin.evict("thief"), 30)
     assert "member" in [row["nickname"] for row in report["unconfirmed"]]
+
+
+@with_site
+async def test_an_isolated_admin_does_not_evict_all_members_as_gone(site):
+    admin = await site.start_admin()
+    member = await site.join("member", admin)
+    name = member.name
+    await member.stop()
+    await until(lambda: not admin.is_alive(name))
+    admin.remove_peer(name)  # The peer lease does the same during a long partition.
+    assert await get_code(admin.evict(gone=True)) == "not_synced"
+    assert len((await admin.evict(gone=True, force=True))["evicted"]) == 1

@@ -206,6 +206,8 @@ async def evict(
     hosts: set[PeerName],
     invitations: set[bytes],
     recovery_key: str | None,
+    *,
+    gone: bool,
     force: bool,
 ) -> EvictionReport:
     """Publish the end of hosts and invitations, release the hosts' state, and confirm it."""
@@ -214,9 +216,10 @@ async def evict(
         return {"evicted": [], "invitations": [], "kept": [], "unconfirmed": []}
     async with members.signing:
         others = roster.members.keys() - hosts - {engine.name}
-        if others and not (force or (engine.gossip.has_synced and engine.links.by_peer)):
+        # To an isolated host, all members are gone once their leases have expired.
+        if (others or gone) and not (force or (engine.gossip.has_synced and engine.links.by_peer)):
             raise MembershipError(
-                "this host has no link to the other members, and may lack records that the "
+                "this host has no link to another member, and so may not know which hosts the "
                 "eviction must keep; reconnect it, or force the eviction",
                 "not_synced",
             )

@@ -114,7 +114,7 @@ class MemberInterface(HostInterface, ABC):
         ``hosts`` are names, name prefixes or admitted nicknames; ``gone`` adds the members without
         a peer record. Their invitations are closed, unless ``keep_invitation``, and so are those
         with the IDs ``invitations``. Evicting an admin needs ``recovery_key``. Unless ``force``, a
-        peer refuses while it may lack another admin's records.
+        peer without a link refuses, because it may lack records, or mistake members for gone.
         """
         from meshnet.aio.members.commands import evict, select_hosts, select_invitations
 
@@ -125,7 +125,7 @@ class MemberInterface(HostInterface, ABC):
             raise MembershipError("nothing to evict: name a host or an invitation")
         targets = select_hosts(members, hosts, gone=gone)
         closed = select_invitations(members, invitations, () if keep_invitation else targets)
-        return await evict(members, targets, closed, recovery_key, force)
+        return await evict(members, targets, closed, recovery_key, gone=gone, force=force)
 
     async def promote(self, host: PeerName | str, recovery_key: str) -> HostReport:
         """Make a member, possibly this peer, an admin. Any member can call this."""
