@@ -239,6 +239,10 @@ async def test_selectors_and_host_names_follow_the_admitted_nickname(site):
         for services, address in zip(both, (ours, theirs), strict=True):
             await services.endpoints.put(Entry("host", "host", b"", (address,), ("admin",)))
         await both[1].endpoints.put(Entry("c", "process", b"", (theirs,), ("admin.host", "c")))
+        # Its qualified name must not replace the host's once that is absent.
+        await both[1].endpoints.put(
+            Entry("d", "process", b"", (theirs,), ("member",), project="host")
+        )
         for nickname in "admin", "member":
             await both[0].create(f"on-{nickname}", ["80"], select=[f"host={nickname}"])
         await until(lambda: both[0].list_backends("on-member") and names.lookup("c"))

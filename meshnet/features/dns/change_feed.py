@@ -233,6 +233,8 @@ class ChangeFeed:
             "restarting": sorted(map(str, self._restarting)),
             "balancing": self._catalog.can_balance,
         }
+        if self._mesh.is_locked:
+            current["locked"] = True
         if self._owners_changed:
             self._owners_changed = False
             owners, network = read_owners(self._channels.owners), self._mesh.config.network

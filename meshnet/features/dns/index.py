@@ -84,7 +84,7 @@ class NameIndex:
     def __init__(self) -> None:
         self.is_syncing = False
         self._undescribed: set[bytes] = set()
-        self._is_unscoped = self._merges_hosts = False
+        self._is_unscoped = self._merges_hosts = self._is_locked = False
         self._reachable: set[str] = set()
         self._restarting: set[str] = set()
         self._intervals: dict[int, list[tuple[bytes, bytes, str]]] = {}
@@ -165,10 +165,11 @@ class NameIndex:
     def _find_qualified(self, name: Labels) -> Sequence[NameRecord]:
         if name[-1] == b"localhost":
             return ()
-        if name[-1] == HOST.encode() and (
-            hosts := [each for each in self._names.live.find(name[:-1]) if each.kind == HOST]
-        ):
-            return hosts
+        if name[-1] == HOST.encode():
+            hosts = [each for each in self._names.live.find(name[:-1]) if each.kind == HOST]
+            # Any member can run a container in a project or a network that is called "host".
+            if hosts or self._is_locked:
+                return hosts
         for live, stopped in (self._names, self._hostnames):
             for at in range(len(name) - 1, 0, -1):
                 if (base := name[:at]) in live.by_name or base in stopped.by_name:
@@ -343,6 +344,8 @@ class NameIndex:
             self._restarting = set(value)
         elif kind == "syncing":
             self.is_syncing = value
+        elif kind == "locked":
+            self._is_locked = value
         elif kind == "undescribed":
             self._undescribed = set(map(bytes.fromhex, value))
         elif kind == "expected":
