@@ -19,6 +19,7 @@ from meshnet.core.roster.rules import MAX_RECORDS_PER_ADMIN, Roster
 from meshnet.errors import MembershipError
 from meshnet.ids import TRANSIENT, PeerName
 from meshnet.report import EvictionReport, HostReport, LockReport
+from meshnet.troubles import join_names
 from meshnet.wire.identity import SEED_BYTES, Identity
 from meshnet.wire.roster import Admission, Invitation, Lock, Promotion, sign_record
 from meshnet.wire.roster_messages import JoinRefusal
@@ -31,7 +32,6 @@ from meshnet.wire.tokens import (
 )
 
 _MAX_EXPIRY_S = 100 * 365 * 86400
-_MAX_HOSTS_NAMED = 5
 
 
 class RecoveryKey(NamedTuple):
@@ -126,9 +126,9 @@ def _check_prepared(engine: Engine, rows: list[HostReport], chosen: Collection[P
         raise MembershipError(text, "not_synced")
     unprepared = [row for row in rows if row["reason"] and PeerName.parse(row["name"]) in chosen]
     if unprepared:
-        named = (f"{row['nickname'] or row['name']} ({row['reason']})" for row in unprepared)
+        named = [f"{row['nickname'] or row['name']} ({row['reason']})" for row in unprepared]
         raise MembershipError(
-            f"cannot lock the mesh, because hosts are unprepared: {_join(list(named))}; "
+            f"cannot lock the mesh, because hosts are unprepared: {join_names(named)}; "
             "set the recovery key's owner on every host, or force it",
             "unprepared",
         )
@@ -175,7 +175,7 @@ def _find_member(roster: Roster, host: PeerName | str) -> PeerName:
     if not any(str(name) == text for name in found):
         found |= {*roster.group_by_nickname().get(text, ())}
     if len(found) > 1:
-        names = _join(sorted(map(str, found)))
+        names = join_names(sorted(map(str, found)))
         raise MembershipError(f"{str(host)!r} matches several members; use a name: {names}")
     if not found:
         text = f"no member is called {str(host)!r}; `meshnet members` lists them"
@@ -188,11 +188,10 @@ def select_invitations(
 ) -> set[bytes]:
     """Return the keys of the invitations with these IDs, and of those that admitted ``hosts``."""
     roster = members.gate.roster
-    keys, by_id = find_invitations(roster, hosts), {}
-    for key in roster.invitations:
-        by_id[format_invitation_id(key)] = key
+    keys = find_invitations(roster, hosts)
+    by_id = {format_invitation_id(key): key for key in roster.invitations}
     for id_ in ids:
-        if (key := by_id.get(str(id_).lower(), b"")) == b"":
+        if (key := by_id.get(str(id_).lower())) is None:
             raise MembershipError(
                 "an ID is not that of an open invitation; `meshnet members` lists them",
                 "unknown_member",
@@ -288,8 +287,3 @@ def _describe(roster: Roster, reasons: Mapping[PeerName, str]) -> list[HostRepor
 
 def _build_row(host: PeerName, nickname: str, reason: str) -> HostReport:
     return {"name": str(host), "nickname": nickname, "reason": reason}
-
-
-def _join(texts: list[str]) -> str:
-    hidden = len(texts) - _MAX_HOSTS_NAMED
-    return ", ".join(texts[:_MAX_HOSTS_NAMED]) + (f" and {hidden} more" if hidden > 0 else "")

@@ -51,7 +51,7 @@ def redeem(roster: Roster, join: Join, unix_time_s: int) -> Admission | JoinRefu
         return JoinRefusal.EXPIRED
     if invitation.uses and roster.count_uses()[invitation.key] >= invitation.uses:
         return JoinRefusal.USED_UP
-    if _get_label(join.nickname) in map(_get_label, roster.group_by_nickname()):
+    if _get_label(join.nickname) in map(_get_label, roster.taken_nicknames):
         return JoinRefusal.NICKNAME_TAKEN
     if is_full(roster):
         return JoinRefusal.ROSTER_FULL

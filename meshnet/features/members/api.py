@@ -11,7 +11,7 @@ from meshnet.aio.members.reports import format_invitation_id
 from meshnet.errors import MembershipError
 from meshnet.feature import Node
 from meshnet.features.ipam import DEFAULT_RANGES, RANGE, service_of
-from meshnet.features.kubernetes import NODE_NAME
+from meshnet.features.kubernetes import NODE_NAME, NOT_LOCKABLE
 from meshnet.features.members import TIMEOUT_S
 from meshnet.http.messages import BAD_REQUEST, CONFLICT, FORBIDDEN, NOT_FOUND, Refused, Request
 from meshnet.http.server import extend_timeout
@@ -67,8 +67,7 @@ def _guard(handler: _Handler) -> _Handler:
             text = "only root and the node's user can change the mesh's members; use sudo"
             raise Refused(FORBIDDEN, text)
         if node.settings[NODE_NAME]:
-            reason = "because every Node can replace the add-on's Secret"
-            raise Refused(CONFLICT, f"a Kubernetes node does not support a locked mesh, {reason}")
+            raise Refused(CONFLICT, NOT_LOCKABLE)
         extend_timeout(TIMEOUT_S)
         try:
             return await handler(node, request)
