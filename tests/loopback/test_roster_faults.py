@@ -11,6 +11,7 @@ from meshnet import generate_recovery_key
 from meshnet.aio.members import service
 from meshnet.errors import StateError
 from meshnet.testing import MemoryState
+from support.matrix import deep_only
 
 
 @with_site
@@ -30,7 +31,7 @@ async def test_concurrent_reloads_load_one_roster(site):
     await site.join("member", mesh)
 
 
-@pytest.mark.parametrize("role", ["member", "admin"])
+@pytest.mark.parametrize("role", ["member", pytest.param("admin", marks=deep_only)])
 @with_site
 async def test_an_eviction_takes_effect_on_a_full_disk(site, monkeypatch, role):
     monkeypatch.setattr(service, "RETRY_S", 0.01)
