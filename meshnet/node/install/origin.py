@@ -8,11 +8,10 @@ import shutil
 import sys
 from pathlib import Path
 
-import meshnet
 from meshnet.node.install import paths
 
 _FILE_NAME = "origin.json"
-_SOURCE = Path(meshnet.__file__).parent
+_SOURCE = Path(__file__).parents[2]
 
 
 def record_origin(bundle_dir: Path) -> None:
