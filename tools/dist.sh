@@ -29,7 +29,7 @@ trap 'rm -rf "$work"' EXIT
 log=$work/log src=$work/src dist=$repo/dist
 
 # Each version of the lock files gets its own environment, so concurrent builds of different commits do not collide.
-tools=$repo/.venv/dist/$(cat deploy/locks/{runtime,tools}.txt | sha256sum | cut -c 1-12)
+tools=$(realpath -m .venv/dist)/$(cat deploy/locks/{runtime,tools}.txt | sha256sum | cut -c 1-12)
 uv=$tools/bin/uv
 
 install_tools() {
