@@ -37,13 +37,16 @@ echo ready
 class BareHost:
     """An underlay host with its own mount namespace and installation directories."""
 
+    setup_script = SETUP_SCRIPT
+    """The shell commands that prepare the host's mounts in the directory $1, and print "ready"."""
+    command_timeout_s = 100
     init_command = "exec sleep infinity"
     """The shell command that keeps the host's namespaces alive."""
 
     def __init__(self, network: Namespace, directory: Path) -> None:
         self.network = network
         self.directory = directory
-        script = SETUP_SCRIPT + self.init_command
+        script = self.setup_script + self.init_command
         command = network.command("unshare", "--mount", "sh", "-c", script, "sh", str(directory))
         self._holder = subprocess.Popen(
             ["setpriv", "--pdeathsig", "KILL", *command], stdout=subprocess.PIPE, text=True
@@ -62,7 +65,9 @@ class BareHost:
 
     def run(self, line: str) -> subprocess.CompletedProcess[str]:
         """Run a shell command line on the host, without checking its exit status."""
-        return run_command(*self.nsenter_prefix(), "sh", "-c", line, timeout_s=100)
+        return run_command(
+            *self.nsenter_prefix(), "sh", "-c", line, timeout_s=self.command_timeout_s
+        )
 
     def check_output(self, line: str) -> str:
         """Run a shell command line on the host, assert that it succeeds and return its stdout."""

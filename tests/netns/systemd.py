@@ -45,6 +45,11 @@ def find_skip_reason() -> str:
         return "systemd is not installed"
     if sys.base_prefix.startswith(_HIDDEN):
         return f"the service cannot read Python's prefix, {sys.base_prefix}"
+    return find_cgroup_skip_reason()
+
+
+def find_cgroup_skip_reason() -> str:
+    """Return the reason why no systemd can get a cgroup, or "" if it can."""
     groups = _find_cgroup_root()
     is_writable = groups is not None and os.access(groups, os.W_OK)
     return "" if is_writable else "no writable cgroup2 mount"
@@ -58,15 +63,22 @@ def _find_cgroup_root() -> Path | None:
 class SystemdHost(BareHost):
     """A host that runs systemd as PID 1, so that its shell commands can use `systemctl`."""
 
+    start_script = _START
+    """The shell commands that join the cgroup $group, and run systemd as a child of `unshare`."""
+    boot_timeout_s = 20
+
     def __init__(self, network: Namespace, directory: Path) -> None:
         groups = _find_cgroup_root()
         assert groups is not None
         self._group = groups / f"meshnet-{network.pid}"
         self._group.mkdir()
-        self.init_command = f"group={self._group}{_START}"
+        self.init_command = f"group={self._group}{self.start_script}"
         super().__init__(network, directory)
         self._systemd = wait_until(self._find_systemd_pid, 10, "the systemd process")
-        wait_until(lambda: self.run("systemctl is-system-running").stdout in _STARTED, 20, "boot")
+        wait_until(self._has_booted, self.boot_timeout_s, "boot")
+
+    def _has_booted(self) -> bool:
+        return self.run("systemctl is-system-running").stdout in _STARTED
 
     def _find_systemd_pid(self) -> str:
         holder = Path("/proc", str(self._holder.pid))

@@ -1,0 +1,278 @@
+"""The Debian package, pipx and uv on bare Debian hosts with systemd."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from functools import cache, partial
+from types import SimpleNamespace
+
+import pytest
+
+from meshnet.version import __version__
+from netns.bare_host import parse_host_address, parse_join_commands
+from netns.debian import APT, SUITES, DebianHost, require_root
+from netns.standing import CONTINUES, Route, Standing
+from netns.tools import wait_until
+from support.checkout import LATER_VERSION, Checkout
+from support.former_release import THIRD_RELEASE, unpack_project
+from support.matrix import deep_only
+from support.pages import section
+from support.tree import ROOT
+
+pytestmark = [deep_only, pytest.mark.timeout(1500)]
+
+ARCHITECTURES = "amd64", "arm64"
+GUIDE = (ROOT / "docs/guides/installation.md").read_text(encoding="utf-8")
+PACKAGE_PYTHON, BUNDLE_PYTHON = "/usr/lib/meshnet/bin/python", "/opt/meshnet/bin/python"
+POLICY = '[web]\nselect = "name=web"\naccept = [{ ports = [7000, "7000/udp"] }]'
+NETWORK_STATE = "ip -brief link; ip rule; ip route show table all; nft list ruleset"
+FIND_FILES = "find /etc /opt /run /usr /var/lib -iname '*meshnet*' ! -path '/run/systemd/*'"
+CNI_VERSION = "echo '{}' | CNI_COMMAND=VERSION /opt/cni/bin/meshnet-cni"
+
+each_release = pytest.mark.parametrize("release", SUITES, ids=SUITES.values())
+
+
+@pytest.fixture(scope="module")
+def builds(tmp_path_factory):
+    """The current and a later version: their checkouts, and functions that build their files."""
+    directory = tmp_path_factory.mktemp("builds")
+    native = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+
+    def prepare(name):
+        checkout = Checkout(directory / name)
+
+        @cache
+        def build(release=None, architecture=native):
+            """Return a release's package, or without a release the wheel."""
+            output = directory / f"{name}-{release}-{architecture}"
+            step, pattern = ("deb", "*.deb") if release else ("python", "*.whl")
+            checkout.build(output, step, RELEASES=str(release), ARCHITECTURES=architecture)
+            return next(output.glob(pattern))
+
+        return SimpleNamespace(checkout=checkout, build=build)
+
+    current, later = prepare("current"), prepare("later")
+    later.checkout.commit_later_version()
+    return current, later
+
+
+def boot(site, number, release):
+    require_root(release)
+    return site.bare_host(number, partial(DebianHost, release=release))
+
+
+def read_commands(heading):
+    """Return the lines of the first shell block in a section of the installation guide."""
+    return section(GUIDE, heading).split("```sh\n")[1].split("\n```")[0].splitlines()
+
+
+def get_interpreter(host):
+    return host.check_output(f"cat /proc/{host.get_property('MainPID')}/cmdline").split("\0")[0]
+
+
+def get_identity(host):
+    report = host.report()
+    return report["name"], host.check_output("meshnet ipam lookup host")
+
+
+def connect_containers(site, server_host, client_host):
+    """Open standing connections between two new containers, directly and through a VIP."""
+    server, client = site.box(), site.box()
+    address = server_host.attach(server, "web")
+    client_host.attach(client, "client")
+    server_host.check_output(
+        "meshnet service create app --port 7000 --port 7000/udp --select name=web"
+    )
+    server_host.check_output(f"echo '{POLICY}' | meshnet policy apply -")
+
+    def find_vip():
+        services = json.loads(client_host.check_output("meshnet service ls --json"))
+        return services and services[0]["ready"] and services[0]["addresses"][0]
+
+    targets = {"direct": address, "vip": wait_until(find_vip, 60, "the service", poll_s=0.5)}
+    return Standing({name: Route(client, server, (to, 7000), 7000) for name, to in targets.items()})
+
+
+def install_former_release(host):
+    """Prepare release 0.2 as its README says, and return its command."""
+    unpack_project(THIRD_RELEASE, host.locate("/srv/former"))
+    host.apt_install("python3-venv", "iproute2", "iputils-ping", "nftables")
+    host.download("cd /srv/former && python3 -m venv .venv && .venv/bin/pip install -e .")
+    return "/srv/former/.venv/bin/meshnet"
+
+
+def runs_former_release(host):
+    """Tell the releases apart by a key that 0.2 does not report, whatever their versions are."""
+    return "flow_cache" not in host.report()
+
+
+@each_release
+def test_package_installs_upgrades_and_is_removed_and_purged(site, builds, release):
+    current, later = builds
+    one, other = hosts = [boot(site, number, release) for number in (1, 2)]
+    for host in hosts:
+        host.apt_install(current.build(release))
+    assert one.run("command -v pip pip3 cc").stdout == ""
+    assert one.run("systemctl is-enabled meshnet; systemctl is-active meshnet").stdout.split() == [
+        "disabled",
+        "inactive",
+    ]
+    one.check_output("systemctl start meshnet && ! systemctl is-active meshnet")
+    assert one.run("ls -d /etc/meshnet /var/lib/meshnet").stdout == ""
+    before = one.check_output(NETWORK_STATE)
+
+    output = one.check_output("meshnet install --docker")
+    join, ping = parse_join_commands(output)
+    other.check_output(f"{join} && {ping}")
+    assert json.loads(one.check_output("meshnet install --json"))["changed"] == []
+    assert one.run("ls -d /opt/meshnet /etc/systemd/system/meshnet.service").stdout == ""
+    one.check_output("systemctl is-active meshnet-docker-standby")
+    one.check_output(f"meshnet cni install && meshnet netavark install && {CNI_VERSION}")
+    completion = "COMP_WORDS='meshnet unin' COMP_CWORD=1 _MESHNET_COMPLETE=bash_complete meshnet"
+    assert one.check_output(completion) == "plain,uninstall\n"
+    identity = get_identity(one)
+
+    with connect_containers(site, one, other) as standing:
+        for build, version in ((later, LATER_VERSION), (current, __version__)):
+            for host in hosts:
+                host.apt_install(build.build(release))
+                assert host.report()["version"] == version
+                standing.expect(lambda *_: {CONTINUES})
+    assert get_identity(one) == identity
+    assert one.check_output("dpkg --verify meshnet") == ""
+    assert one.check_output("find /usr/lib/meshnet -name 'installer.*.pyc'")
+
+    # An upgrade leaves a stopped node stopped, and the node starts at the next boot.
+    other.check_output("systemctl stop meshnet")
+    other.apt_install(later.build(release))
+    assert other.get_property("ActiveState") == "inactive"
+    assert "systemctl status" in other.run("meshnet status").stderr
+    other.reboot()
+    other.check_output(ping.replace("-c 3", "-c 1 -w 60"))
+
+    one.read_log()
+    one.check_output(f"{APT} remove meshnet")
+    assert one.check_output(NETWORK_STATE) == before
+    assert one.check_output("systemctl list-units --plain --no-legend 'meshnet*'") == ""
+    kept = {path for path in one.check_output(FIND_FILES).split() if "/dpkg/" not in path}
+    assert kept == {"/etc/meshnet", "/etc/meshnet/meshnet.toml", "/var/lib/meshnet"}
+    one.apt_install(current.build(release))
+    assert parse_host_address(one.check_output("meshnet install")) == parse_host_address(output)
+    assert get_identity(one) == identity
+
+    one.check_output(f"{APT} purge meshnet")
+    assert one.check_output(NETWORK_STATE) == before
+    assert one.check_output(FIND_FILES) == ""
+
+    # `meshnet uninstall` leaves the package's own files.
+    other.check_output(
+        "meshnet cni install && meshnet uninstall && test ! -e /opt/cni/bin/meshnet-cni"
+    )
+    assert other.check_output("dpkg --verify meshnet") == ""
+    other.check_output(f"{APT} purge meshnet")
+    assert other.check_output(FIND_FILES) == ""
+
+
+@each_release
+def test_package_takes_over_from_release_0_2_and_rolls_back(site, builds, release):
+    package = builds[0].build(release)
+    one, other = (boot(site, number, release) for number in (1, 2))
+    former = install_former_release(one)
+    output = one.check_output(f"{former} install --docker")
+    one.check_output("meshnet cni install")
+    other.apt_install(package)
+    other.check_output(parse_join_commands(output)[0].replace(former, "meshnet"))
+    identity = get_identity(one)
+
+    def check(interpreter, *, is_former):
+        assert (get_interpreter(one), runs_former_release(one)) == (interpreter, is_former)
+        assert get_identity(one) == identity
+        wants = "/etc/systemd/system/multi-user.target.wants"
+        one.check_output(f"test -e {wants}/meshnet.service && {CNI_VERSION}")
+        standing.expect(lambda *_: {CONTINUES})
+
+    with connect_containers(site, one, other) as standing:
+        pid = one.get_property("MainPID")
+        assert "/usr/bin/meshnet install" in one.apt_install(package)
+        assert one.get_property("MainPID") == pid
+        one.check_output(read_commands("Move an existing installation to the package")[-1])
+        check(PACKAGE_PYTHON, is_former=False)
+        assert one.get_property("FragmentPath").endswith("/lib/systemd/system/meshnet.service")
+        assert json.loads(one.check_output("meshnet install --json"))["changed"] == []
+
+        # The other host has never had an installation in /opt/meshnet.
+        install_former_release(other)
+        for host in (one, other):
+            for line in read_commands("Roll back to a release without a package"):
+                host.check_output(f"cd /srv/former && {line.replace('apt-get', APT)}")
+            host.check_output("test ! -e /usr/lib/meshnet && test -s /etc/meshnet/password")
+            assert runs_former_release(host)
+            check(BUNDLE_PYTHON, is_former=True)
+
+        # An edited unit stays, and runs the package through the symlink.
+        one.check_output("echo '# edited' >> /etc/systemd/system/meshnet.service")
+        one.apt_install(package)
+        one.check_output("/usr/bin/meshnet install && systemctl cat meshnet | grep '# edited'")
+        check(BUNDLE_PYTHON, is_former=False)
+    one.read_log()
+    one.check_output(f"{APT} purge meshnet")
+    assert one.check_output(FIND_FILES) == ""
+
+
+def test_package_upgrades_and_removes_a_node_without_systemd(site, builds):
+    current, later = builds
+    host = boot(site, 1, 13)
+    host.apt_install(current.build(13))
+    host.check_output("mv /run/systemd/system /run/systemd/hidden")  # sd_booted(3)
+    before = host.check_output(NETWORK_STATE)
+    host.check_output("meshnet install && test -e /run/meshnet.pid")
+    host.apt_install(later.build(13))
+    assert host.report()["version"] == LATER_VERSION
+    host.check_output(f"{APT} purge meshnet")
+    assert (host.check_output(NETWORK_STATE), host.check_output(FIND_FILES)) == (before, "")
+
+
+@each_release
+def test_lintian_reports_no_error_or_warning(site, builds, release):
+    host = boot(site, 1, release)
+    host.apt_install("--no-install-recommends", "lintian")
+    for architecture in ARCHITECTURES:
+        shutil.copy(builds[0].build(release, architecture), host.locate("/srv"))
+    host.check_output("lintian --fail-on error,warning /srv/*.deb")
+
+
+@pytest.mark.parametrize(("tool", "release"), [("pipx", 12), ("uv", 13)])
+@pytest.mark.parametrize("first", ["wheel", "git"])
+def test_python_tool_installs_and_upgrades_a_node(site, builds, tool, release, first):
+    host = boot(site, 1, release)
+    host.apt_install("--no-install-recommends", "git", "pipx", "iproute2", "nftables")
+    if tool == "uv":
+        host.download("PIPX_BIN_DIR=/usr/local/bin pipx install uv")
+    lines = read_commands("Install with pipx or uv")
+    [fetch] = [line.partition("#")[0] for line in lines if line.startswith(tool)]
+
+    def provide(build, source):
+        if source == "wheel":
+            return f"/srv/{shutil.copy(build.build(), host.locate('/srv')).rpartition('/')[2]}"
+        shutil.copytree(build.checkout.directory / ".git", host.locate("/srv/meshnet.git"))
+        return "git+file://localhost/srv/meshnet.git"
+
+    host.download(fetch.replace("SOURCE", provide(builds[0], first)))
+    join, _ = parse_join_commands(host.check_output(lines[-1]))
+    assert "| /root/.local/bin/meshnet install" in join
+    assert host.check_output("meshnet join-command").strip() == join
+    assert "another build" not in host.check_output("meshnet install")
+    identity = get_identity(host)
+
+    host.download(
+        fetch.replace("SOURCE", provide(builds[1], "git" if first == "wheel" else "wheel"))
+    )
+    assert "/root/.local/bin/meshnet install" in host.check_output("meshnet install --quiet")
+    assert host.report()["version"] == __version__
+    host.check_output(lines[-1])
+    assert (host.report()["version"], get_identity(host)) == (LATER_VERSION, identity)
+    # The node does not depend on the tool's environment.
+    host.check_output("rm -rf /root/.local /root/.cache && systemctl restart meshnet")
+    host.check_output("meshnet install --quiet && meshnet uninstall && test ! -e /opt/meshnet")
