@@ -6,6 +6,7 @@ The exit status is 0 on success, 1 on failure (with one line on stderr), and 2 f
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
@@ -21,6 +22,7 @@ from meshnet.errors import ConfigError, MeshError, reason_of, shorten
 from meshnet.feature import Feature
 from meshnet.features import load, load_custom
 from meshnet.node.install.commands import check_config, check_host, install, join_command, uninstall
+from meshnet.settings.credentials import CREDENTIAL, explain_credential
 from meshnet.settings.parsing import split_values
 from meshnet.settings.paths import default_api_path
 
@@ -128,6 +130,9 @@ click.help_option("-h", "--help", is_eager=False)(cli)  # After --feature, whose
 
 def main() -> None:
     """Run the command line, and map errors to messages and exit statuses."""
+    # `run` and `lab` pass their arguments on to another program, which may need a token.
+    if sys.argv[1:2] not in (["run"], ["lab"]) and (text := explain_credential(sys.argv[1:])):
+        _fail(text, 2)
     try:
         cli(standalone_mode=False)
     except click.exceptions.NoArgsIsHelpError as error:
@@ -149,6 +154,7 @@ def main() -> None:
 
 
 def _fail(message: str, status: int) -> NoReturn:
+    message = re.sub(CREDENTIAL, r"meshnet-\1-...", message)
     sys.stderr.write(f"meshnet: {shorten(message)}\n")
     raise SystemExit(status) from None
 

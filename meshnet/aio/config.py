@@ -258,9 +258,12 @@ class MeshConfig:
 
         try:
             owner = parse_owner(self.owner) if self.owner is not None else None
+        except ValueError as error:
+            raise ConfigError(f"invalid owner: {error}") from None
+        try:
             token = parse_token(self.token) if self.token is not None else None
         except ValueError as error:
-            raise ConfigError(f"invalid owner or token: {error}") from None
+            raise ConfigError(f"invalid token: {error}") from None
         if token is not None and owner not in (None, token.owner):
             raise ConfigError("the token belongs to a mesh with another owner; remove one of them")
         return token.owner if token is not None else owner

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import re
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 from meshnet.errors import ConfigError
 from meshnet.settings.conversion import SettingValues, convert_value, suggest
 from meshnet.settings.core import CONFIG, PEERS, TOKEN
+from meshnet.settings.credentials import TOKEN_REFUSAL, explain_credential
 from meshnet.settings.setting import Setting
 from meshnet.version import __version__
 
@@ -29,8 +29,6 @@ the file. In an environment variable, separate multiple values with commas or sp
 _END_OF_OPTIONS = "--"
 _ESCAPE = "\0"
 """Prefix that hides a value from argparse's option matching. No real argument contains NUL."""
-# A token or a recovery key (wire/tokens.py), as opposed to the name of a file that holds one.
-_CREDENTIAL = r"(?i)meshnet-(token|recovery)-[a-z2-7]{32}"
 
 
 class UsageError(ConfigError):
@@ -68,12 +66,10 @@ def parse_command_line(arguments: Sequence[str], table: Sequence[Setting[Any]]) 
 
 def refuse_credentials(arguments: Sequence[str]) -> None:
     """Raise UsageError for a token or a recovery key, before another error can quote it."""
-    for argument in arguments:
-        if argument.partition("=")[0] == TOKEN.option or re.search(_CREDENTIAL, argument):
-            raise UsageError(
-                "a token or recovery key must not be an argument, which all local users can see; "
-                f"pass a token with --token-file FILE or {TOKEN.variable}"
-            )
+    if text := explain_credential(arguments):
+        raise UsageError(text)
+    if any(argument.partition("=")[0] == TOKEN.option for argument in arguments):
+        raise UsageError(TOKEN_REFUSAL)
 
 
 def parse_early_options(arguments: Sequence[str], needed: Sequence[Setting[Any]]) -> SettingValues:

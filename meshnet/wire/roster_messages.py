@@ -65,7 +65,8 @@ class JoinRefusal(enum.IntEnum):
 _INVITE = "run `meshnet invite` on an admin"
 _REFUSAL_TEXTS = {
     JoinRefusal.UNKNOWN_INVITATION: (
-        f"the dialled host does not know the token's invitation; if that persists, {_INVITE}"
+        "the dialled host does not know the token's invitation, whose issuer may have been "
+        f"evicted; if that persists, {_INVITE}"
     ),
     JoinRefusal.NO_ADMIN: (
         "no admin that can redeem the token is reachable; start the admin that issued it"

@@ -77,19 +77,17 @@ def _encode(prefix: str, content: bytes) -> str:
 
 
 def _decode(prefix: str, text: str, size_bytes: int) -> bytes:
-    text, expected = _normalise(text), _KINDS[prefix]
+    text = _normalise(text)
     if not text.startswith(prefix):
         found = next((kind for other, kind in _KINDS.items() if text.startswith(other)), None)
-        raise ValueError(
-            f"expected {expected}, which starts with {prefix}" + (f", not {found}" if found else "")
-        )
+        raise ValueError(f"it must start with {prefix}" + (f", but is {found}" if found else ""))
     digits = text.removeprefix(prefix)
     try:
         content = base64.b32decode(digits + "=" * (-len(digits) % 8), casefold=True)[:size_bytes]
     except ValueError:
         content = b""
     if len(content) != size_bytes or _encode(prefix, content) != text:
-        raise ValueError(f"expected {expected}, but it is truncated or mistyped; copy it again")
+        raise ValueError("it is truncated or mistyped; copy it again")
     return content
 
 

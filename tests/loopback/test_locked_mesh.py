@@ -108,6 +108,7 @@ async def test_the_owner_alone_does_not_admit_a_host(site):
     await until(lambda: stranger.targets()[0]["state"] == "failed")
     assert admin.nicknames().keys() == {admin.name}
     assert stranger.nicknames().keys() == {stranger.name}
+    assert [row["state"] for row in stranger.members()["members"]] == ["unreachable"]
 
 
 @with_site
@@ -254,7 +255,11 @@ async def test_a_member_replaces_the_only_admin_with_the_recovery_key(site):
     await until(lambda: two.name in one.connected_peers())
     token = await admin.invite(uses=None)
     await until(lambda: one.members()["invitations"])
+    [issued], name = admin.members()["invitations"], admin.name
     await admin.stop()
+    await until(lambda: name not in one._engine.views.reachable_peers())
+    with pytest.raises(MembershipError, match="meshnet promote"):
+        one.require_admin("invite hosts")
     assert (
         await get_code(one.promote("one", generate_recovery_key().secret)) == "wrong_recovery_key"
     )
@@ -262,6 +267,10 @@ async def test_a_member_replaces_the_only_admin_with_the_recovery_key(site):
     assert await get_code(one.evict("admin")) == "needs_recovery_key"
     report = await one.evict("admin", recovery_key=site.recovery_key)
     assert [row["nickname"] for row in report["kept"]] == ["one", "two"]
+    assert report["invitations"] == [issued["id"]]
+    for prefix, cause in ((str(name)[:8], "already evicted"), (str(two.name)[:7], "8 digits")):
+        with pytest.raises(MembershipError, match=cause):
+            await one.evict(prefix)
     assert get_roles(two) == {"one": "admin", "two": "member"}
     assert await site.expect_refusal("late", two, token) == "UNKNOWN_INVITATION"
     await site.join("three", one, via=two)

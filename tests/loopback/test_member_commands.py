@@ -31,6 +31,7 @@ from meshnet.http import exchange, server
 from meshnet.ids import TRANSIENT
 from meshnet.settings.core import ADDRESS
 from meshnet.testing import MemoryState
+from meshnet.wire.tokens import Token, format_token
 from support.cli import run_cli
 from support.local_node import local_mesh, run_local_node
 from support.node_process import environment, get, node_command
@@ -150,6 +151,8 @@ async def test_migration_needs_the_key_prepared_peers_and_a_confirmation(tmp_pat
         await site.run("a", "lock", "--yes", stdin=key, status=1)
         await b.reload(attrs.evolve(b.config, owner=owner))
         await site.run("a", "lock", "--yes", status=1)
+        wrong = await site.run("a", "lock", stdin=KEY, status=1)
+        assert (wrong.stdout, owner in wrong.stderr) == ("", True)
         await site.run("a", "lock", "--yes", stdin=KEY, status=1)
         assert str(b.name) in (await site.run("a", "lock", stdin=key, status=1)).stdout
         assert not a.is_locked
@@ -242,12 +245,30 @@ async def test_recovery_key_comes_from_stdin_or_a_file_in_any_editors_format(
         ):
             file.write_bytes(content)
             await site.run("b", "promote", "b", "--recovery-key-file", str(file))
-        done = await site.run("b", "promote", "b", "--recovery-key-file", KEY, status=1)
+        done = await site.run("b", "promote", "b", "--recovery-key-file", KEY, status=2)
         assert KEY not in done.stderr
         await site.run("b", "evict", "a", status=1)
         await site.run("b", "evict", "a", stdin=generate_recovery_key().secret, status=1)
         await site.run("b", "evict", "a", stdin=f"\ufeff{text}")
         assert get_roles(site.meshes["b"]) == {"b": "admin"}
+
+
+@in_event_loop
+async def test_promote_rejects_an_unknown_host_before_it_reads_the_key(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        await site.lock()
+        assert "stranger" in (await site.run("a", "promote", "stranger", status=1)).stderr
+
+
+@pytest.mark.parametrize(
+    "secret", [KEY, format_token(Token(bytes(32), bytes(32)))], ids=["key", "token"]
+)
+def test_no_command_quotes_a_secret_argument(secret: str) -> None:
+    for words in (("promote", "b"), ("evict",), ("connect",), ("status", "--host")):
+        done = run_cli(*words, secret)
+        assert (done.returncode, secret[-20:] in done.stdout + done.stderr) == (2, False)
+    done = run_cli("run", "--label", secret, "true")
+    assert (done.returncode, secret[-20:] in done.stderr) == (2, False)
 
 
 @in_event_loop

@@ -6,6 +6,8 @@ import random
 
 import pytest
 
+from meshnet.core.engine.diagnostics import find_troubles
+from meshnet.core.engine.symptoms import Symptoms
 from meshnet.events import LinkEstablished, LinkLost, SessionEstablished
 from meshnet.testing import Cluster, Nat, Transport
 from meshnet.testing.sim.faults import Fault, FaultKind, draw_faults, end_faults, schedule
@@ -301,6 +303,14 @@ def test_host_whose_admission_has_lapsed_reports_it_and_joins_with_a_new_token()
     late.token = one.invite()
     late.restart()
     wait_until_converged([one, other, late], within_s=15.0)
+
+
+def test_evicted_host_reports_its_eviction_instead_of_the_refused_links() -> None:
+    admin, evicted = build_mesh(2)
+    admin.evict(evicted)
+    admin.cluster.run_for(20.0)
+    assert evicted.troubles == ["evicted"]
+    assert find_troubles(evicted.engine.parts, Symptoms(), admin.cluster.now) == []
 
 
 def test_large_roster_passes_a_slow_link_under_backpressure() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from types import UnionType
 from typing import NamedTuple
 
-from meshnet.aio.members.reports import format_invitation_id
+from meshnet.aio.members.reports import format_invitation_id, iter_usable_invitations
 from meshnet.aio.members.service import Members
 from meshnet.core.engine.engine import Engine
 from meshnet.core.membership.peer_records import MIN_NAME_DIGITS
@@ -89,7 +89,7 @@ async def lock(
     owner = members.gate.roster.owner if members is not None else None
     if recovery_key is None and owner is None:
         recovery_key = generate_recovery_key().secret
-    signer = _parse_recovery_key(recovery_key, owner, "locking a mesh that has an owner")
+    signer = verify_recovery_key(recovery_key, owner, "locking a mesh that has an owner")
     nicknames = _list_candidates(engine)
     chosen = nicknames.keys() if peers is None else {engine.name, *peers}
     if unknown := chosen - nicknames.keys():
@@ -178,8 +178,12 @@ def _find_member(roster: Roster, host: PeerName | str) -> PeerName:
         names = join_names(sorted(map(str, found)))
         raise MembershipError(f"{str(host)!r} matches several members; use a name: {names}")
     if not found:
-        text = f"no member is called {str(host)!r}; `meshnet members` lists them"
-        raise MembershipError(text, "unknown_member")
+        cause = f"no member is called {str(host)!r}"
+        if text and any(str(name).startswith(text) for name in known | roster.evicted):
+            if len(text) >= MIN_NAME_DIGITS:
+                raise MembershipError(f"{text} is already evicted", "unknown_member")
+            cause += f", and a name prefix needs at least {MIN_NAME_DIGITS} digits"
+        raise MembershipError(f"{cause}; `meshnet members` lists the members", "unknown_member")
     return found.pop()
 
 
@@ -224,12 +228,14 @@ async def evict(
             )
         signer = engine.config.identity
         if recovery_key is not None or not hosts.isdisjoint(roster.admins):
-            signer = _parse_recovery_key(recovery_key, roster.owner, "evicting an admin")
+            signer = verify_recovery_key(recovery_key, roster.owner, "evicting an admin")
         elif roster.usage[engine.name] >= MAX_RECORDS_PER_ADMIN:
             text = "this admin has signed too many records; evict with the recovery key"
             raise MembershipError(text, "roster_full")
         body = build_eviction(roster, hosts, invitations)
         evicted = _describe(roster, dict.fromkeys(hosts, ""))
+        issuers = set(map(str, hosts))
+        closed = {row["id"] for row in iter_usable_invitations(roster) if row["issuer"] in issuers}
         kept = (roster.records[id_].body for id_ in body.keep)
         survivors = {each.host: "" for each in kept if isinstance(each, Admission)}
         await members.adopter.claim(record := sign_record(signer, roster.owner, body))
@@ -249,7 +255,7 @@ async def evict(
         unconfirmed[engine.name] = reason
     return {
         "evicted": evicted,
-        "invitations": sorted(map(format_invitation_id, invitations)),
+        "invitations": sorted(closed.union(map(format_invitation_id, invitations))),
         "kept": _describe(roster, survivors),
         "unconfirmed": _describe(roster, unconfirmed),
     }
@@ -259,7 +265,7 @@ async def promote(members: Members, host: PeerName | str, recovery_key: str) -> 
     """Publish the owner's promotion of a member."""
     roster = members.gate.roster
     name = _find_member(roster, host)
-    signer = _parse_recovery_key(recovery_key, roster.owner, "promoting a host")
+    signer = verify_recovery_key(recovery_key, roster.owner, "promoting a host")
     nickname = roster.get_nickname(name)
     await members.publish([sign_record(signer, roster.owner, Promotion(name, nickname))])
     if name == roster.our_name:
@@ -267,15 +273,16 @@ async def promote(members: Members, host: PeerName | str, recovery_key: str) -> 
     return _build_row(name, nickname, "")
 
 
-def _parse_recovery_key(text: str | None, owner: bytes | None, action: str) -> Identity:
-    if text is None:
+def verify_recovery_key(text: str | None, owner: bytes | None, action: str) -> Identity:
+    """Return the key pair in ``text``. Raises MembershipError unless it is that of ``owner``."""
+    if not text:
         raise MembershipError(f"{action} needs the recovery key", "needs_recovery_key")
     try:
         signer = parse_recovery_key(str(text))
     except ValueError as error:
         raise MembershipError(f"invalid recovery key: {error}", "wrong_recovery_key") from None
-    if owner not in (None, signer.public_key):
-        text = "the recovery key belongs to another owner; use the one that locked this mesh"
+    if owner is not None and owner != signer.public_key:
+        text = f"wrong recovery key: use the key of this host's owner, {format_owner(owner)}"
         raise MembershipError(text, "wrong_recovery_key")
     return signer
 

@@ -60,8 +60,9 @@ class MemberInterface(HostInterface, ABC):
         if roster.our_name not in roster.admins:
             names = sorted(roster.get_nickname(each) or each.short for each in roster.admins)
             remedy = f"run this on {' or '.join(names[:_MAX_ADMINS_NAMED])}"
-            if not names:
-                remedy = "this host knows none; `meshnet promote` makes a member an admin"
+            if roster.admins.isdisjoint(self._members.engine.views.reachable_peers()):
+                promote = "make one with `meshnet promote` and the recovery key"
+                remedy = f"no admin is reachable; {promote}" + (f", or {remedy}" if names else "")
             raise MembershipError(f"only an admin can {action}: {remedy}", "not_admin")
 
     async def lock(

@@ -33,7 +33,7 @@ def build_members_report(engine: Engine) -> MembersReport:
         "locked": gate.is_enforcing,
         "role": engine.views.get_role(engine.name) or "none",
         "members": sorted(members, key=lambda row: (row["role"], row["nickname"], row["name"])),
-        "invitations": sorted(_iter_usable_invitations(roster), key=lambda row: row["id"]),
+        "invitations": sorted(iter_usable_invitations(roster), key=lambda row: row["id"]),
         "evicted": len(roster.evicted),
     }
 
@@ -46,7 +46,7 @@ def summarise_roster(engine: Engine, roster: Roster) -> MembershipReport:
         "role": role,
         "admins": len(roster.admins),
         "members": len(roster.members) - len(roster.admins),
-        "invitations": sum(1 for _ in _iter_usable_invitations(roster)),
+        "invitations": sum(1 for _ in iter_usable_invitations(roster)),
         "evicted": len(roster.evicted),
     }
 
@@ -54,11 +54,13 @@ def summarise_roster(engine: Engine, roster: Roster) -> MembershipReport:
 def _describe_member(
     engine: Engine, roster: Roster, host: PeerName, reachable: Collection[PeerName]
 ) -> MemberReport:
+    # A host that is not a member receives no peer records.
+    is_gone = host not in engine.parts.records and engine.name in roster.members
     row: MemberReport = {
         "name": str(host),
         "nickname": roster.get_nickname(host),
         "role": "admin" if host in roster.admins else "member",
-        "state": "unreachable" if host in engine.parts.records else "gone",
+        "state": "gone" if is_gone else "unreachable",
         "admitted_by": "",
         "invitation": "",
     }
@@ -71,7 +73,8 @@ def _describe_member(
     return row
 
 
-def _iter_usable_invitations(roster: Roster) -> Iterator[InvitationReport]:
+def iter_usable_invitations(roster: Roster) -> Iterator[InvitationReport]:
+    """Yield the open invitations that have neither expired nor been used up."""
     used, unix_time_s = roster.count_uses(), time.time()
     for key, record in roster.invitations.items():
         invitation = get_invitation(record)

@@ -196,6 +196,9 @@ class _TroubleFinder:
         code = target.close_code
         if code is CloseCode.SAME_IDENTITY:
             return  # Reported as `identity-conflict`.
+        gate = self._components.gate
+        if code is CloseCode.NOT_A_MEMBER and gate and not gate.permits(self._components.name):
+            return  # Reported as `evicted` or `not-admitted`.
         peer = str(target.peer) if target.peer is not None else ""
         name = self._describe_peer(target.peer) if target.peer is not None else str(target)
         text = f"no link to {name}: {target.reason}"

@@ -26,7 +26,11 @@ _KEY_ADVICE = (
     "Store the recovery key offline now: no host stores it, and it is not shown again.\n"
     "You need it to promote a host and to evict an admin."
 )
-_NEXT_STEPS = """Nothing has changed yet. To lock the mesh:
+_NEXT_STEPS = """\
+This key is new. If you have already run this command, discard the new key, and set the
+earlier owner on this host instead.
+
+Nothing has changed yet. To lock the mesh:
 1. Set the owner on every host, including this one:
      meshnet install --owner {owner}
    On a node that is not installed, set `owner` in its configuration, and run `meshnet reload`.
@@ -61,6 +65,11 @@ def lock(yes: bool, force: bool, key_file: Path | None, client: Client, as_json:
     if roster["locked"] and roster["members"]:
         raise ApiError("the mesh is already locked; see `meshnet members`", "already_locked")
     key = read_recovery_key(key_file, "locking the mesh") if roster["owner"] or key_file else None
+    if roster["owner"]:
+        from meshnet.aio.members.commands import verify_recovery_key
+        from meshnet.wire.tokens import parse_owner
+
+        verify_recovery_key(key, parse_owner(roster["owner"]), "locking the mesh")
     peers: list[HostReport] = _post(client, "check")["peers"]
     if peers and not roster["owner"]:
         _prepare_migration(client, key, peers, force, as_json)
@@ -255,7 +264,9 @@ def evict(key_file: Path | None, client: Client, as_json: bool, **body: Any) -> 
         lines = [f"evicted {_describe(row)}" for row in result["evicted"]]
         lines += [f"closed invitation {id_}" for id_ in result["invitations"]]
         if result["kept"]:
-            lines.append("These hosts were admitted through them, and stay members; review them:")
+            lines.append(
+                "Review each kept host, which an evicted admin or closed invitation admitted:"
+            )
             lines += [f"  {_describe(row)}" for row in result["kept"]]
         click.echo("\n".join(lines) or "nothing to evict")
     if result["unconfirmed"]:
@@ -273,8 +284,11 @@ def promote(host_name: str, key_file: Path | None, client: Client, as_json: bool
 
     Run it on any member, with the recovery key. HOST may be this host.
     """
-    if not client.call("GET", "/v1/members")["locked"]:  # Do not prompt for a key in vain.
-        raise ApiError("the mesh is not locked; run `meshnet lock` first", "not_locked")
+    try:  # The node checks the key last, so any other error precedes the prompt.
+        _post(client, "promote", member=host_name, recovery_key="")
+    except ApiError as error:
+        if error.code != "needs_recovery_key":
+            raise
     key = read_recovery_key(key_file, "promoting a host")
     row = _post(client, "promote", member=host_name, recovery_key=key)
     if as_json:

@@ -25,7 +25,7 @@ def replace(file: PlannedFile) -> None:
     """Write a file, keeping any previous contents in a backup next to it."""
     file.path.parent.mkdir(mode=0o755 if file.mode & 0o004 else 0o700, exist_ok=True)
     before = read(file.path)
-    if before is not None:
+    if before is not None and file.keeps_backup:
         write(PlannedFile(paths.get_backup_path(file.path), before, file.mode))
     write(file)
 

@@ -25,6 +25,7 @@ class PlannedFile(Value, secret=("text",)):
     text: str
     mode: int = 0o644
     is_secret: bool = False
+    keeps_backup: bool = True
 
 
 def choose_unit(current: str | None, shipped: str | None, new: str) -> str:

@@ -140,7 +140,9 @@ def install(
     config = _validate(PlannedFile(paths.SETTINGS, text), secret)
     files = [secret] if secret is not None else []
     shows_password = delete_password and "password" in current
-    files.append(PlannedFile(paths.SETTINGS, text, 0o600, is_secret=shows_password))
+    files.append(
+        PlannedFile(paths.SETTINGS, text, 0o600, shows_password, keeps_backup=not delete_password)
+    )
     manager = detect_service()
     if isinstance(manager, SystemdService):
         files += _plan_unit(echo)
@@ -171,12 +173,12 @@ def install(
         if result.is_linked and not config.has_mtu:
             wait_for_final_mtu()
         if has_new_token and not (result.is_linked or membership.is_member()):
-            raise ApiError(f"the token has not admitted this host. {result.text}")
+            raise ApiError(result.explain_token_failure())
         echo(result.text)
         if is_rejected and is_replaced and secret is not None:
             previous = as_list(current.get(f"{secret.path.name}-file"))
             echo(advise_on_secret_change(secret.path, previous))
-    membership.discard_token(parse_settings(text))
+    membership.discard_token(parse_settings(text), echo)
     if _pin_mtu(config, echo) and str(paths.SETTINGS) not in changed:
         changed.append(str(paths.SETTINGS))
     allocated = get_allocated_addresses(wait=not is_rejected) if config.has_address_of_mesh else []
@@ -198,7 +200,10 @@ def install(
         # The join command contains the password, which must stay out of the logs of routine runs.
         if (is_new and not config.mesh.peers) or (is_unchanged and not arguments):
             line = build_join_command(config, _list_key_files(text), command, allocated)
-        _print_join_command(line, addresses, echo)
+        if line is None and "owner" in changes:
+            echo("Once every host has the owner, run `meshnet lock` on the future admin.")
+        else:
+            _print_join_command(line, addresses, echo)
     return {
         "addresses": [str(address) for address in addresses],
         "changed": changed,
@@ -555,7 +560,8 @@ def _update_file(file: PlannedFile, echo: Echo) -> None:
     """
     before = read(file.path)
     replace(file)
-    echo(str(file.path) + (f" (backup: {paths.get_backup_path(file.path).name})" if before else ""))
+    backup = paths.get_backup_path(file.path).name
+    echo(str(file.path) + (f" (backup: {backup})" if before and file.keeps_backup else ""))
     for line in diff_lines(before, file) if before or file.path == paths.SETTINGS else ():
         if file.path != paths.UNIT or line[1:].lstrip()[:1] not in ("", "#"):
             echo(f"  {line}")

@@ -67,11 +67,12 @@ def plan_token_file(text: str, changes: dict[str, TomlValue]) -> PlannedFile | N
     return PlannedFile(paths.TOKEN, f"{token}\n", 0o600, is_secret=True)
 
 
-def discard_token(current: Mapping[str, Any]) -> None:
+def discard_token(current: Mapping[str, Any], echo: Callable[[str], None]) -> None:
     """Delete a member's token, with which a thief of the host could admit further hosts."""
     if current.get("token-file") == str(paths.TOKEN) and is_member():
         _rewrite_settings(remove_setting(read(paths.SETTINGS) or "", "token-file"))
         _delete(paths.TOKEN)
+        echo(f"Deleted {paths.TOKEN}, the installer's copy of the token.")
         with contextlib.suppress(ApiError):
             Client(paths.API).reload()
 

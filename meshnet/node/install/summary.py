@@ -20,6 +20,7 @@ from meshnet.node.install.file_plan import pipe_password
 from meshnet.report import TroubleReport
 from meshnet.settings.options import NodeConfig
 from meshnet.values import Value
+from meshnet.wire.roster_messages import JoinRefusal
 
 _CONNECT_TIMEOUT_S = 10.0
 # A node scans the host's addresses right after it starts.
@@ -35,6 +36,15 @@ class ConnectionSummary(Value):
     text: str
     is_rejected: bool = False
     is_linked: bool = False
+    reasons: str = ""
+
+    def explain_token_failure(self) -> str:
+        """Return the error message for a token that has not admitted this host."""
+        if not self.is_rejected:
+            return f"the token has not admitted this host. {self.text}"
+        refusals = (each.text for each in JoinRefusal if not each.is_transient)
+        cause = next((text for text in refusals if text in self.reasons), self.reasons)
+        return f"cannot join: {cause}"
 
 
 def wait_for_connection(*, only_configured: bool) -> ConnectionSummary:
@@ -67,9 +77,9 @@ def wait_for_connection(*, only_configured: bool) -> ConnectionSummary:
             return ConnectionSummary(f"Connected to {', '.join(linked)}.", is_linked=True)
         is_rejected = any(row["state"] == "failed" for row in rows)
         if is_rejected or waited > _CONNECT_TIMEOUT_S:
-            reasons = [f"{row['address']}: {row['reason'] or 'no response yet'}" for row in rows]
-            text = f"Not connected yet; the node keeps retrying. {'; '.join(reasons)}"
-            return ConnectionSummary(text, is_rejected)
+            reasons = "; ".join(f"{r['address']}: {r['reason'] or 'no response yet'}" for r in rows)
+            text = f"Not connected yet; the node keeps retrying. {reasons}"
+            return ConnectionSummary(text, is_rejected, reasons=reasons)
         time.sleep(_POLL_S)
 
 

@@ -7,6 +7,7 @@ import pytest
 from meshnet import generate_recovery_key
 from meshnet.errors import ConfigError
 from meshnet.node.install import installer, membership, paths
+from meshnet.node.install.file_plan import PlannedFile
 from meshnet.wire.tokens import Token, format_token, parse_owner
 
 OWNER = generate_recovery_key().owner
@@ -88,3 +89,10 @@ def test_password_files_are_deleted_with_their_backups_unless_they_are_elsewhere
     membership.delete_password_files(current, lines.append)
     assert {path.name for path in tmp_path.rglob("*")} == {"meshnet.toml", "elsewhere", "key"}
     assert any(str(outside / "key") in line for line in lines)
+
+
+def test_a_file_without_a_backup_leaves_and_mentions_none(tmp_path):
+    paths.SETTINGS.write_text("mtu = 1300\n")
+    lines = []
+    installer._update_file(PlannedFile(paths.SETTINGS, "", keeps_backup=False), lines.append)
+    assert (list(tmp_path.iterdir()), lines[0]) == ([paths.SETTINGS], str(paths.SETTINGS))

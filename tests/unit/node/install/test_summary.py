@@ -8,6 +8,7 @@ import pytest
 
 from meshnet.node.install import summary
 from meshnet.node.install.arguments import load_config
+from meshnet.wire.roster_messages import JoinRefusal
 
 
 @pytest.fixture(autouse=True)
@@ -57,3 +58,11 @@ def test_joining_the_local_host_is_reported_immediately(
     other = {**row, "state": "established", "nickname": "host-2"}
     monkeypatch.setattr(summary.Client, "targets", lambda _: [row, other])
     assert summary.wait_for_connection(only_configured=True).text == "Connected to host-2."
+
+
+def test_a_permanent_refusal_of_a_token_is_reported_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    reason = f"this host is not admitted: {JoinRefusal.EXPIRED.text}"
+    row = {"given": True, "state": "failed", "address": "192.0.2.1:6783", "reason": reason}
+    monkeypatch.setattr(summary.Client, "targets", lambda _: [row])
+    text = summary.wait_for_connection(only_configured=True).explain_token_failure()
+    assert text.partition(": ")[2] == JoinRefusal.EXPIRED.text
