@@ -20,7 +20,6 @@ from importlib import metadata
 from pathlib import Path, PurePath
 from typing import Any
 
-import meshnet
 from meshnet.errors import ConfigError
 from meshnet.node.install.origin import record_origin
 from meshnet.node.install.paths import (
@@ -34,7 +33,7 @@ from meshnet.node.install.paths import (
 )
 from meshnet.version import __version__
 
-_PACKAGE = Path(meshnet.__file__).parent
+_PACKAGE = Path(__file__).parents[2]
 _STAGING_DIR = BUNDLE_DIR.with_name(BUNDLE_DIR.name + ".new")
 _BACKUP_DIR = get_backup_path(BUNDLE_DIR)
 _MANIFEST_NAME = "made-by-meshnet-install.json"
