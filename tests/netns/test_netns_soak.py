@@ -17,6 +17,7 @@ from functools import partial
 import pytest
 
 from meshnet.client import Client
+from meshnet.core.switch.switch import MAC_AGE_S
 from meshnet.errors import ApiError
 from meshnet.store.journal import COMPACTION_FACTOR, MIN_COMPACTION_BYTES
 from netns.attaching import Box, Site
@@ -140,7 +141,9 @@ class Soak:
             # compaction creates the snapshot.
             if quantity == "journal_bytes" or (quantity == "snapshot_bytes" and not middle):
                 continue
-            # MAC addresses expire in batches, so compare their number with its earlier peak.
+            # The MAC table grows until its first entries expire, and then varies around a peak.
+            if subject == "macs" and third * ROUND_S < MAC_AGE_S:
+                continue
             before = max(values[:-third]) if subject == "macs" else middle
             if last - before > MAX_GROWTH.get(quantity, MAX_COUNT_GROWTH):
                 growing[quantity, subject] = values
