@@ -124,6 +124,8 @@ class CachedEspContract:
     """The tests of a class share one `Lab`, and run in order."""
 
     driver: str
+    start_warnings = 0
+    """The warnings that each node logs about its settings."""
 
     @classmethod
     def prepare(cls, site):
@@ -153,7 +155,8 @@ class CachedEspContract:
     def test_cached_data_is_intact_and_encrypted(self, lab):
         assert [host.report()["fastpath"]["driver"] for host in lab.hosts] == [self.driver] * 2
         targets = [(each, SERVER_PORT) for each in list_addresses(lab.server)]
-        fallbacks = lab.count_fallbacks()
+        fallbacks, warnings = lab.count_fallbacks(), lab.list_warnings()
+        assert len(warnings) == self.start_warnings * len(lab.hosts)
         with Wiretap(lab):
             for target in targets + [(vip, 80) for vip in lab.vips]:
                 for protocol, size in (("tcp", 30_000), ("udp", 1200)):
@@ -161,7 +164,7 @@ class CachedEspContract:
                         connection.warm_up(*lab.hosts)
                         with expect_hits(*lab.hosts):
                             connection.exchange(4, size)
-        assert lab.list_warnings() == []
+        assert lab.list_warnings() == warnings
         assert lab.count_fallbacks() == fallbacks
         assert [read_counter(host, "shortcut_hits") for host in lab.hosts] == [0, 0]
 
@@ -211,6 +214,7 @@ class TestDatapath(CachedEspContract):
 
 class TestShortcutForOtherSubnets(CachedEspContract):
     driver = "vxlan"
+    start_warnings = 1  # Frames in trusted subnets are not encrypted.
 
     @classmethod
     def prepare(cls, site):
