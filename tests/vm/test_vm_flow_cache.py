@@ -124,8 +124,7 @@ class CachedEspContract:
     """The tests of a class share one `Lab`, and run in order."""
 
     driver: str
-    start_warnings = 0
-    """The warnings that each node logs about its settings."""
+    expected_warnings = ()
 
     @classmethod
     def prepare(cls, site):
@@ -136,7 +135,9 @@ class CachedEspContract:
     @classmethod
     def lab(cls):
         with tempfile.TemporaryDirectory() as directory, Site(Path(directory)) as site:
-            yield Lab(site, *cls.prepare(site))
+            lab = Lab(site, *cls.prepare(site))
+            lab.expected_warnings = cls.expected_warnings
+            yield lab
 
     @pytest.fixture(autouse=True)
     def _check_kernel(self, lab):
@@ -155,8 +156,7 @@ class CachedEspContract:
     def test_cached_data_is_intact_and_encrypted(self, lab):
         assert [host.report()["fastpath"]["driver"] for host in lab.hosts] == [self.driver] * 2
         targets = [(each, SERVER_PORT) for each in list_addresses(lab.server)]
-        fallbacks, warnings = lab.count_fallbacks(), lab.list_warnings()
-        assert len(warnings) == self.start_warnings * len(lab.hosts)
+        fallbacks = lab.count_fallbacks()
         with Wiretap(lab):
             for target in targets + [(vip, 80) for vip in lab.vips]:
                 for protocol, size in (("tcp", 30_000), ("udp", 1200)):
@@ -164,7 +164,7 @@ class CachedEspContract:
                         connection.warm_up(*lab.hosts)
                         with expect_hits(*lab.hosts):
                             connection.exchange(4, size)
-        assert lab.list_warnings() == warnings
+        assert lab.list_warnings() == []
         assert lab.count_fallbacks() == fallbacks
         assert [read_counter(host, "shortcut_hits") for host in lab.hosts] == [0, 0]
 
@@ -214,14 +214,15 @@ class TestDatapath(CachedEspContract):
 
 class TestShortcutForOtherSubnets(CachedEspContract):
     driver = "vxlan"
-    start_warnings = 1  # Frames in trusted subnets are not encrypted.
+    expected_warnings = ("in trusted subnets are not encrypted",)
 
     @classmethod
     def prepare(cls, site):
         (config := site.directory / "meshnet.toml").write_text(
             f'trusted-subnets = ["{OTHER_SUBNET}"]'
         )
-        return "--tunnel-shortcut", "--config", str(config)
+        # The shortcut needs IPv4, and a restarted node could otherwise reconnect over IPv6.
+        return "--tunnel-shortcut", "--config", str(config), "--listen", "0.0.0.0:6783"
 
     @staticmethod
     def trust(lab, subnet):
