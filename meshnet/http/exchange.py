@@ -58,9 +58,15 @@ class Exchange:
         if body is None or self._head is None:
             return None
         self._is_read = True
+        return _build_request(self._head, body).replaced(uid=self._read_uid())
+
+    def _read_uid(self) -> int | None:
+        """Return the user ID of a Unix socket's client; None for another, or a closed, socket."""
         connection = self._writer.get_extra_info("socket")
-        uid = read_credentials(connection)[0] if connection.family == socket.AF_UNIX else None
-        return _build_request(self._head, body).replaced(uid=uid)
+        with contextlib.suppress(OSError):
+            if connection is not None and connection.family == socket.AF_UNIX:
+                return read_credentials(connection)[0]
+        return None
 
     async def _read_whole(self) -> bytes | None:
         """Read the request to its end, and return the body, or None on early disconnect."""

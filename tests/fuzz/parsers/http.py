@@ -45,6 +45,9 @@ class _Writer:
     def is_closing(self) -> bool:
         return False
 
+    def get_extra_info(self, _name: str) -> None:
+        """Behave like uvloop's transport of a connection that the client has reset."""
+
     def write_eof(self) -> None:
         pass
 
