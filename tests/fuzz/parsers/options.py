@@ -175,6 +175,8 @@ def seeds() -> Iterator[bytes]:
         for index, value in enumerate(values):
             yield bytes(((_VARIABLE, _OPTION)[(number + index) % 2], number)) + value.encode()
     yield bytes((_OPTION, _NAMES.index("advertise"))) + b"--"
+    for argument in (b"--unknown", b"--token=a", b"meshnet-token-a", b"meshnet-recovery-a"):
+        yield bytes((_OPTION, _NAMES.index("peers"))) + argument
     for name, value in (("peer-lease", b"never"), ("offload", b"tso,uso"), ("cipher", b"x")):
         yield bytes((_OPTION, _NAMES.index(name))) + value
     key = b"MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE="

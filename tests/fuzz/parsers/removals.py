@@ -45,9 +45,10 @@ def check(data: bytes) -> None:
             assert data in _SIGNED, "an unsigned removal was verified"
     _receive(data)
     _receive_without_disk(data)
+    _receive_from_outsider(data)
 
 
-def _alice() -> Gossip:
+def _alice(*, has_members: bool = True) -> Gossip:
     """Create Alice's `Gossip`, with Bob as a reachable neighbour and Carol unreachable."""
     gossip = Gossip(
         ALICE,
@@ -56,6 +57,7 @@ def _alice() -> Gossip:
         first_sequence=0,
         announces_link=lambda _writer, _peer: False,
         is_alive=lambda peer: peer in (ALICE.name, BOB.name),
+        may_write=lambda _channel, _writer: has_members,
     )
     gossip.neighbour_up(BOB.name)
     return gossip
@@ -86,6 +88,15 @@ def _receive_without_disk(data: bytes) -> None:
     assert gossip.replica.fragments == 0
     wants = [kind for _, kind, _ in gossip.messages_to_send() if kind is MessageType.WANT]
     assert bool(wants) == (data != _SELF_REMOVAL)
+
+
+def _receive_from_outsider(data: bytes) -> None:
+    """Check that a removal has no effect if its signer is not a member of a locked mesh."""
+    gossip = _alice(has_members=False)
+    gossip.publish(_CHANNEL, _fragment(CAROL, 2))
+    with contextlib.suppress(MalformedError):
+        gossip.receive(BOB.name, MessageType.REMOVAL, data, 0.0)
+    assert gossip.replica.get(_CHANNEL, CAROL.name) is not None
 
 
 def _fragment(who: Identity, sequence: int) -> Fragment:
