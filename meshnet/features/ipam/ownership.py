@@ -27,6 +27,8 @@ _MAX_SKIPPED = 256
 
 # Delay before reusing an address, so that old connections and neighbour cache entries expire.
 REUSE_DELAY_S = 120.0
+# Beyond this number, released addresses that are past the delay are merged into intervals.
+MAX_RELEASED = 4096
 # An interval this many times larger than a transfer can be split in two without harm.
 _SPLIT_FACTOR = 64
 
@@ -45,20 +47,23 @@ class FreeList:
         """Offsets reclaimed from removed peers, which may still be running in a partition."""
         self._released: OrderedDict[int, float] = OrderedDict()
         """The release time of each offset, oldest first."""
+        self._aged = RangeSet()
+        """Offsets that were released before all of those in ``_released``."""
+        self._range_sets = self._fresh, self._inherited, self._aged
 
     @property
     def count(self) -> int:
         """The number of free addresses that this peer owns in the IP range."""
-        return self._fresh.count + self._inherited.count + len(self._released)
+        return sum(each.count for each in self._range_sets) + len(self._released)
 
     def count_within(self, first: int, last: int) -> int:
         """Count the free IP addresses at offsets ``first`` to ``last`` of the range."""
-        intervals = [*self._fresh.within(first, last), *self._inherited.within(first, last)]
+        intervals = [one for each in self._range_sets for one in each.within(first, last)]
         released = sum(first <= offset <= last for offset in self._released)
         return released + sum(end - start + 1 for start, end in intervals)
 
     def __contains__(self, offset: int) -> bool:
-        return offset in self._released or offset in self._fresh or offset in self._inherited
+        return offset in self._released or any(offset in each for each in self._range_sets)
 
     def add(self, first: int, last: int, *, inherited: bool = False) -> None:
         """Add newly owned, unused IP address offsets to the free list."""
@@ -67,11 +72,17 @@ class FreeList:
     def release(self, offset: int, now: float) -> None:
         """Return a previously allocated IP address offset to the free list."""
         self._released[offset] = now
+        while len(self._released) > MAX_RELEASED:
+            oldest = next(iter(self._released))
+            if now - self._released[oldest] < REUSE_DELAY_S:
+                break
+            del self._released[oldest]
+            self._aged.add(oldest, oldest)
 
     def remove(self, first: int, last: int) -> None:
         """Remove IP address offsets from the free list, ignoring any that are not in it."""
-        self._fresh.remove(first, last)
-        self._inherited.remove(first, last)
+        for each in self._range_sets:
+            each.remove(first, last)
         if first == last:
             self._released.pop(first, None)
         else:
@@ -93,12 +104,13 @@ class FreeList:
 
     def _choose(self, first: int, last: int, now: float) -> int | None:
         start = self._next if first <= self._next <= last else first
-        offset = self._fresh.next_from(start, last)
-        if offset is None:
-            offset = self._fresh.next_from(first, last)
-        if offset is not None:
-            self._next = offset + 1
-            return offset
+        for offsets in (self._fresh, self._aged):
+            offset = offsets.next_from(start, last)
+            if offset is None:
+                offset = offsets.next_from(first, last)
+            if offset is not None:
+                self._next = offset + 1
+                return offset
         oldest = next((each for each in self._released if first <= each <= last), None)
         if oldest is not None and now - self._released[oldest] >= REUSE_DELAY_S:
             return oldest
@@ -108,7 +120,7 @@ class FreeList:
     def select_for_transfer(self, count: int, first: int, last: int) -> list[Interval]:
         """Select up to ``count`` free IP offsets to give a peer, in the fewest intervals."""
         chosen: list[Interval] = []
-        for intervals in (self._fresh, self._inherited):
+        for intervals in self._range_sets:
             # Take the ends of the longest intervals, since allocation uses their starts.
             for start, end in sorted(intervals.within(first, last), key=_length, reverse=True):
                 if count > 0:
