@@ -36,12 +36,16 @@ ROUND_S = 20
 MIN_ROUNDS = 9
 # Longer than failure detection, but shorter than the outage that resets a VIP's connections.
 PARTITION_S = 6
-# The growth from the middle to the last third of the run that counts as noise.
-MAX_GROWTH = {"memory_kib": 2048, "snapshot_bytes": 4096, "log_lines_per_round": 10}
+# The growth from the middle to the last third of the run that counts as noise. Bounded caches and
+# Python's free lists are still filling then, which adds 800 to 950 KiB of memory in a run of 30
+# minutes. A leak of 20 KiB in each round takes that over the limit.
+MAX_GROWTH = {"memory_kib": 1350, "snapshot_bytes": 4096, "log_lines_per_round": 10}
 # For all other counts. A leak of one item in each round exceeds it, even in the shortest run.
 MAX_COUNT_GROWTH = 2
 # A journal is compacted after the append that takes it over its limit.
 MAX_APPEND_BYTES = 65536
+# A selector with these labels matches no container, and nearly fills a policy's record.
+FILLER_LABELS, FILLER_LABEL_BYTES = 50, 250
 JOB_VIP = "10.47.255.1"
 POLICY = """
 [server]
@@ -128,6 +132,19 @@ class Soak:
             self._log_lines[number] = lines
             for quantity, value in values.items():
                 self.series[quantity, f"host {number}"].append(value)
+
+    def force_compaction(self):
+        """Write more than a state journal may hold, which the rounds alone would take hours to do.
+
+        Call this after the last measurement, because the memory that it frees could hide a leak.
+        """
+        client = Client(self.hosts[2].api)
+        for number in range(3 * MIN_COMPACTION_BYTES // (2 * FILLER_LABELS * FILLER_LABEL_BYTES)):
+            value = str(number).zfill(FILLER_LABEL_BYTES)
+            selector = ",".join(f"filler{label}={value}" for label in range(FILLER_LABELS))
+            content = f'[job]\nselect = "{selector}"\naccept = []\n'
+            client.call("POST", "/v1/policy/apply", {"content": content, "timeout_s": 45})
+        wait_until(self.find_converged_reports, 120, "convergence", poll_s=0.5)
 
     def find_growth(self):
         """Print all measurements, and return those that still grow in the last third of the run."""
@@ -238,3 +255,6 @@ def test_resource_use_levels_off_and_no_connection_breaks(scratch):
 
         assert [hosts[number].get_property("MainPID") for number in (1, 2, 3)] == pids
         assert soak.find_growth() == {}
+        soak.force_compaction()
+        for host in hosts.values():
+            assert 0 < measure_journals(host)["snapshot_bytes"] < MIN_COMPACTION_BYTES / 4
