@@ -66,9 +66,15 @@ def install(arguments: tuple[str, ...], as_json: bool, **flags: bool) -> None:
     from meshnet.node.install.installer import install as run
     from meshnet.node.install.lock import hold_install_lock
 
-    echo = _discard if as_json else click.echo
-    with hold_install_lock():
-        installed = run(arguments, _get_invocation(), echo, **flags)
+    progress: list[str] = []
+    echo = progress.append if as_json else click.echo
+    try:
+        with hold_install_lock():
+            installed = run(arguments, _get_invocation(), echo, **flags)
+    except BaseException:
+        if flags["lock"] and progress:  # It may have the only copy of the recovery key.
+            click.echo("\n".join(progress), err=True)
+        raise
     if as_json:
         click.echo(json.dumps(installed, indent=2))
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
 
 import meshnet.__main__  # noqa: F401  # Registers all commands.
+from meshnet import generate_recovery_key
 from meshnet.cli.commands import cli
 from meshnet.errors import ConfigError
-from meshnet.node.install import installer, lock, paths
+from meshnet.node.install import installer, lock, membership, paths
 from meshnet.node.install.arguments import parse_node_options
 from meshnet.node.install.bundle import Bundle
 from meshnet.node.install.file_plan import PlannedFile
@@ -148,3 +151,19 @@ def test_manually_started_node_is_not_mistaken_for_the_installed_one(
             installer._apply(service, [settings], lambda _: None)
     assert not settings.path.exists()
     assert not service.is_running
+
+
+@pytest.mark.parametrize("failure", [ConfigError("the disk is full"), KeyboardInterrupt()])
+def test_json_output_loses_no_recovery_key_if_a_later_step_fails(monkeypatch, failure) -> None:
+    key, client = generate_recovery_key(), mock.Mock()
+    client.call.return_value = {"members": []}
+
+    def lock_and_fail(_arguments, _command, echo, **_flags):
+        membership.lock_mesh(key, mock.Mock(), echo)
+        raise failure
+
+    monkeypatch.setattr(membership, "Client", lambda _path: client)
+    monkeypatch.setattr(installer, "install", lock_and_fail)
+    monkeypatch.setattr(lock, "hold_install_lock", contextlib.nullcontext)
+    result = CliRunner().invoke(cli, ["install", "--lock", "--json"])
+    assert (result.exit_code, result.stdout, key.secret in result.stderr) == (1, "", True)
