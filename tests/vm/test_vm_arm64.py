@@ -1,4 +1,4 @@
-"""The installation with pip works on arm64 without a compiler, and two nodes pass traffic."""
+"""The package and pip install meshnet on arm64 without a compiler, and two nodes pass traffic."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from support.checkout import Checkout
 from support.guests import stream_console
 from support.matrix import deep_only
 from support.pages import page, section
@@ -23,7 +24,7 @@ pytestmark = deep_only
 BASE = PARTS / "root-arm64"
 CLONE = Path("/root/meshnet")
 # Those of Debian 12, which tools/vm-root.sh unpacks.
-PYTHON_VERSION, GLIBC_MINOR = "3.11", 36
+RELEASE, PYTHON_VERSION, GLIBC_MINOR = "12", "3.11", 36
 
 
 def download_wheels(directory: Path) -> None:
@@ -46,24 +47,37 @@ def copy_work_tree(clone: Path) -> None:
     compileall.compile_dir(clone / "meshnet", ddir=CLONE / "meshnet", quiet=1)
 
 
-def read_installation() -> tuple[str, str]:
-    """Return the guide's commands for every host, and its command for the first host."""
-    text = section(page("guides/installation.md"), "Install from a virtual environment")
+def read_commands(heading: str) -> list[str]:
+    """Return the lines of the shell block in a section of the installation guide."""
+    text = section(page("guides/installation.md"), heading)
     [block] = re.findall(r"^```sh\n(.*?)\n```", text, re.M | re.S)
-    setup, _, install = block.rpartition("\n")
-    return setup, install
+    return block.splitlines()
+
+
+def prepare_pip(root: Path) -> list[str]:
+    """Provide the wheels, and return the guide's commands."""
+    download_wheels(root / "wheels")
+    return read_commands("Install from a virtual environment")
+
+
+def prepare_package(root: Path) -> list[str]:
+    """Build the package on this host, and return the guide's commands that follow the build."""
+    dist = root / CLONE.relative_to("/") / "dist"
+    Checkout(root.parent / "checkout").build(dist, "deb", RELEASES=RELEASE, ARCHITECTURES="arm64")
+    return read_commands("Install the Debian package")[-2:]
 
 
 @pytest.mark.timeout(3600)
-def test_pip_installation_passes_traffic_with_a_policy_and_a_service(tmp_path: Path) -> None:
+@pytest.mark.parametrize("prepare", [prepare_pip, prepare_package], ids=["pip", "package"])
+def test_installation_passes_traffic_with_a_policy_and_a_service(tmp_path: Path, prepare) -> None:
     machine = Machine("bookworm", "arm64", tmp_path / "root")
     if reason := machine.find_skip_reason():
         pytest.skip(reason)
     if not BASE.exists():
         pytest.skip("the guest's root file system is missing: run tools/vm-root.sh arm64")
     subprocess.run(["cp", "-a", BASE, machine.root], check=True)
-    download_wheels(machine.root / "wheels")
     copy_work_tree(machine.root / CLONE.relative_to("/"))
-    command = ["tests/vm/arm64_guest.sh", *read_installation()]
+    *setup, install = prepare(machine.root)
+    command = ["tests/vm/arm64_guest.sh", "\n".join(setup), install]
     with run_in_guest(command, machine, CLONE) as guest:
         assert stream_console(guest) == 0
