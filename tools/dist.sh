@@ -52,7 +52,8 @@ install_tools() {
 }
 
 export_commit() {
-  git rev-parse -q --verify HEAD >/dev/null || die 'a release is built from a commit: run this in a git clone'
+  git rev-parse -q --verify HEAD >/dev/null ||
+    die 'a release is built from a commit, but git cannot read HEAD: run this in a git clone, as its owner or with sudo'
   [ -z "$(git status --porcelain --untracked-files=no)" ] ||
     die 'a release is built from HEAD, but the work tree has changes: commit or stash them'
   mkdir -p "$src" "$dist"
@@ -85,7 +86,7 @@ build_python() {
 }
 
 build_deb() {
-  local release architecture host_release
+  local release architecture host_release package
   command -v dpkg-deb >/dev/null || die 'the Debian package needs dpkg-deb: please install dpkg'
   host_release=$(. /etc/os-release && echo "${VERSION_ID:-unstable}")
   for release in ${RELEASES:=$host_release}; do
@@ -99,7 +100,10 @@ build_deb() {
   run_backend
   quietly "$log" env -i SOURCE_DATE_EPOCH="$SOURCE_DATE_EPOCH" PATH="$PATH" PYTHONPATH="$src" \
     "$tools/bin/python" -B "$src/tools/command_docs.py" "$work/share"
-  rm -f "$dist"/meshnet_*.deb
+  # The pattern that the docs pass to apt must match only this build.
+  for package in "$dist"/meshnet_*.deb; do
+    [ ! -e "$package" ] || { say "deleting ${package##*/}, of an earlier build" && rm "$package"; }
+  done
   for release in $RELEASES; do
     for architecture in $ARCHITECTURES; do build_one_deb "$release" "$architecture"; done
   done
@@ -107,7 +111,9 @@ build_deb() {
 
 # build_one_deb RELEASE ARCHITECTURE: runs no program of the target, so any host can build any package.
 build_one_deb() {
-  local python=${pythons[$1]} glibc=${glibcs[$1]} deb_version=${version/-/\~}-1+deb$1
+  local python=${pythons[$1]} glibc=${glibcs[$1]} deb_version
+  # Without the commit's time, apt would skip a later commit of the same version as already installed.
+  deb_version=${version/-/\~}-1+deb$1.$(date -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)
   local root=$work/deb-$1-$2 templates=$src/deploy/debian
   local program=$root/usr/lib/meshnet docs=$root/usr/share/doc/meshnet
   local packages=$program/lib/python$python/site-packages

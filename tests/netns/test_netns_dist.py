@@ -38,7 +38,10 @@ def hash_files(directory):
 def test_package_for_another_platform_has_the_expected_layout(tmp_path):
     checkout, root = Checkout(tmp_path / "checkout"), tmp_path / "root"
     dist = checkout.build(tmp_path / "dist", "deb", RELEASES="13", ARCHITECTURES="arm64")
-    package = dist / f"meshnet_{__version__}-1+deb13_arm64.deb"
+    # The commit's time makes the package of a later commit an upgrade.
+    log = ["git", "log", "-1", "--format=%cd", "--date=format-local:%Y%m%d%H%M%S"]
+    committed = read_output(*log, cwd=checkout.directory, env=os.environ | {"TZ": "UTC"}).strip()
+    package = dist / f"meshnet_{__version__}-1+deb13.{committed}_arm64.deb"
     subprocess.run(["dpkg-deb", "--raw-extract", package, root], check=True)
     assert sorted(each.name for each in root.iterdir()) == ["DEBIAN", "usr"]
     for name in (
