@@ -6,6 +6,7 @@ The exit status is 0 on success, 1 on failure (with one line on stderr), and 2 f
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -95,16 +96,17 @@ def _add_bundle_option(report: click.Command) -> None:
         if bundle != "-":
             result = json.dumps({"file": bundle, "parts": parts}, indent=2)
             click.echo(result if as_json else f"wrote {bundle}")
+        if os.geteuid() != 0 and set(parts.values()) != {"ok"}:
+            echo("The bundle is incomplete, and several parts require root: rerun this as root.\n")
 
     text = "Write diagnostics for a bug report, without secrets, to FILE (.tar.gz; - for stdout)."
-    report.params.insert(0, click.Option(["--bundle"], metavar="FILE", help=text))
+    option = click.Option(["--bundle"], type=click.Path(readable=False), metavar="FILE", help=text)
+    report.params.insert(0, option)
     report.callback = run
 
 
-class _NameList(click.ParamType[str]):
-    """A click type for a list of names that splits its environment variable as the node does."""
-
-    name = "names"
+class _NameList(click.Path):
+    """A click type for files or modules that splits its environment variable as the node does."""
 
     def split_envvar_value(self, rv: str) -> Sequence[str]:
         return split_values(rv)
@@ -115,7 +117,7 @@ _add_commands(load())
 cli.params.append(
     click.Option(
         ["--feature"],
-        type=_NameList(),
+        type=_NameList(readable=False),
         multiple=True,
         envvar="MESHNET_FEATURE",
         metavar="NAME",

@@ -9,11 +9,10 @@ import re
 import sys
 from pathlib import Path
 
-import click
 from click.shell_completion import get_completion_class
-from click_man.core import write_man_pages
 
 from meshnet.__main__ import cli
+from meshnet.node.install import paths
 from meshnet.node.install.commands import list_node_options
 from meshnet.version import __version__
 
@@ -22,22 +21,34 @@ _COMPLETIONS = {
     "fish": "fish/vendor_completions.d/meshnet.fish",
     "zsh": "zsh/vendor-completions/_meshnet",
 }
+_FILES = {
+    paths.SETTINGS: "The node's configuration, which `meshnet install` writes and you may edit.",
+    paths.PASSWORD: "The mesh's password.",
+    paths.STATE_DIR: "The node's state, including the peer's identity.",
+    paths.API: "The Unix socket of the node's local API.",
+}
 
 
 def write_manual(directory: Path) -> None:
     """Write one man page for each command."""
+    from click_man.core import write_man_pages  # Only the build's environment has click-man.
+
     directory.mkdir(parents=True)
     # click-man reads only a command's parameters, and `install` passes these on to the node.
-    for usage, text in list_node_options():
-        name, _, value = usage.partition(" ")
-        option = click.Option([name], metavar=value or None, is_flag=not value, help=text)
-        cli.commands["install"].params.append(option)
+    cli.commands["install"].params += list_node_options()
+    cli.short_help = cli.get_short_help_str(sys.maxsize)  # click-man would truncate it.
     write_man_pages("meshnet", cli, version=__version__, target_dir=str(directory))
     for page in directory.iterdir():
         # click's marker of a preformatted paragraph becomes the roff requests for one.
         text = re.sub(r"(?ms)^\x08\n(.*?)(?=^\.(?:PP|SH|TP)|\Z)", r".nf\n\1.fi\n", page.read_text())
         # whatis(1) and the references to subcommands need a page's name without spaces.
-        text = re.sub(r"(?<=See \\fB)[^\\]+", lambda name: name[0].replace(" ", "-"), text)
+        text = re.sub(
+            r'(?<=See \\fB)[^\\]+|(?<=^\.TH ")[^"]+', lambda m: m[0].replace(" ", "-"), text
+        )
+        if page.stem == "meshnet":
+            text += ".SH FILES\n" + "".join(f".TP\n.I {a}\n{b}\n" for a, b in _FILES.items())
+        else:
+            text += ".SH SEE ALSO\n.BR meshnet (1)\n"
         page.write_text(text)
 
 
@@ -46,7 +57,10 @@ def write_completions(share: Path) -> None:
     for shell, name in _COMPLETIONS.items():
         completion = get_completion_class(shell)(cli, {}, "meshnet", "_MESHNET_COMPLETE")
         (share / name).parent.mkdir(parents=True)
-        (share / name).write_text(completion.source())
+        # Where click offers nothing, as for `--key-file=` or the arguments of `meshnet run`, bash
+        # falls back to file names.
+        script = completion.source().replace("complete -o nosort", "complete -o default -o nosort")
+        (share / name).write_text(script)
 
 
 if __name__ == "__main__":

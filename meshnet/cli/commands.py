@@ -130,7 +130,7 @@ def cli() -> None:
     """Inspect and control the meshnet node on this host.
 
     To start one, run `meshnet install` as root; `meshnet join-command` then prints the command for
-    the other hosts. To run a node in the foreground, see `python -m meshnet.node --help`.
+    the other hosts. `meshnet install --help` lists the node's options.
 
     Options go after the command: `--api PATH` (or MESHNET_API) selects the node's Unix socket, and
     `--json` prints machine-readable output.

@@ -21,7 +21,7 @@ import tempfile
 import time
 import tomllib
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -117,7 +117,6 @@ def _list_parts(api: Path) -> Iterator[tuple[str, Callable[[], Part]]]:
     commands = {
         "check-host.txt": (*_PYTHON, "meshnet", "check-host"),
         "status.txt": (*_PYTHON, "meshnet", "status", f"--api={api}"),
-        "report.json": (*_PYTHON, "meshnet", "report", f"--api={api}"),
         # `status` and `--unit` would add systemd's messages, which quote command lines and
         # malformed Environment= assignments.
         "service.txt": ("systemctl", "show", "meshnet", f"-p{_UNIT_PROPERTIES}"),
@@ -128,10 +127,17 @@ def _list_parts(api: Path) -> Iterator[tuple[str, Callable[[], Part]]]:
         "rules-ipv4.txt": ("ip", "-4", "rule"),
         "rules-ipv6.txt": ("ip", "-6", "rule"),
     }
+    if not os.path.lexists(paths.LOG):  # Under systemd, the node logs to the journal.
+        del commands["log.txt"]
     if shutil.which("ip", path=_get_search_path()) is None:  # As in the container image.
         commands["netlink.txt"] = (*_PYTHON, __name__)
     for name, command in commands.items():
         yield name, partial(run_limited, *command)
+    query = partial(run_limited, *_PYTHON, "meshnet")
+    yield "report.json", (report := cache(partial(query, "report", f"--api={api}")))
+    for name, command in ("policies.txt", ("policy", "show")), ("services.txt", ("service", "ls")):
+        # A hung node would delay each of these by `TIMEOUT_S`.
+        yield name, partial(query, *command, f"--api={api}") if report().text else report
     listing = run_limited("nft", "list", "tables")
     yield "nftables.txt", lambda: listing
     tables = [TableId(*each) for each in re.findall(r"(?m)^table (\w+) ([\w.-]+)$", listing.text)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -14,13 +15,13 @@ from meshnet.settings.credentials import TOKEN_REFUSAL, explain_credential
 from meshnet.settings.setting import Setting
 from meshnet.version import __version__
 
-_DESCRIPTION = """\
+_DESCRIPTION = f"""\
 Run a meshnet node in the foreground until it receives SIGTERM.
 
 Generate a key once and copy it to every host. Then start a node on each host as root, with a unique
 overlay address. On every host but the first, name a host that already runs a node as PEER:
   meshnet genkey FILE
-  python -m meshnet.node --key-file FILE --address 10.32.0.1/12 [PEER]
+  {sys.executable} -m meshnet.node --key-file FILE --address 10.32.0.1/12 [PEER]
 To run a node as a service, use `meshnet install`."""
 _EPILOG = """\
 Every option can also be set by an environment variable, such as MESHNET_NICKNAME (MESHNET_PEERS for

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -113,5 +114,8 @@ def test_user_without_a_name_or_home_has_a_default_state_directory(
 def test_help_explains_how_to_start_a_node() -> None:
     command = CliRunner().invoke(cli, ["--help"]).output
     assert "`meshnet install` as root" in " ".join(command.split())
-    quick_start = "\n  meshnet genkey FILE\n  python -m meshnet.node --key-file FILE --address "
+    assert "python -m" not in " ".join(command.split()), "the Debian package has no `python`"
+    quick_start = (
+        f"\n  meshnet genkey FILE\n  {sys.executable} -m meshnet.node --key-file FILE --address "
+    )
     assert quick_start in build_parser(CORE).format_help()

@@ -118,7 +118,8 @@ def scene(tmp_path_factory):
 
 
 def test_bundle_describes_the_node_without_its_secrets(scene):
-    _, files = scene.collect()
+    statuses, files = scene.collect()
+    assert statuses["policies.txt"] == statuses["services.txt"] == "ok"
     report = json.loads(files["report.json"])
     assert report["name"] == scene.member.report()["name"]
     assert report["name"].encode() in files["status.txt"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 import json
 import os
@@ -35,6 +36,14 @@ def hash_files(directory):
     return {each.name: hashlib.sha256(each.read_bytes()).digest() for each in directory.iterdir()}
 
 
+def check_manual(directory):
+    for page in directory.iterdir():
+        text, name = gzip.decompress(page.read_bytes()).decode(), page.name.removesuffix(".1.gz")
+        assert text.startswith(f'.TH "{name.upper()}" ')
+        assert not text.splitlines()[2].endswith("..."), f"the NAME of {name} is truncated"
+        assert (".SH FILES" if name == "meshnet" else ".SH SEE ALSO\n.BR meshnet (1)") in text
+
+
 def test_package_for_another_platform_has_the_expected_layout(tmp_path):
     checkout, root = Checkout(tmp_path / "checkout"), tmp_path / "root"
     dist = checkout.build(tmp_path / "dist", "deb", RELEASES="13", ARCHITECTURES="arm64")
@@ -55,6 +64,7 @@ def test_package_for_another_platform_has_the_expected_layout(tmp_path):
         "share/fish/vendor_completions.d/meshnet.fish",
     ):
         assert (root / "usr" / name).exists(), name
+    check_manual(root / "usr/share/man/man1")
 
     # ELF has the machine at offset 18, and 183 is EM_AARCH64.
     assert {each.read_bytes()[18] for each in root.rglob("*.so")} == {183}

@@ -58,7 +58,7 @@ def policy() -> None:
 
 
 @policy.command()
-@click.argument("file")
+@click.argument("file", type=click.Path(readable=False))
 @click.option("-f", "--filename", is_flag=True, expose_value=False, hidden=True)  # As in kubectl.
 @_dry_run_option
 @click.option("--prune", is_flag=True, help="Remove the policies and keys that FILE omits.")

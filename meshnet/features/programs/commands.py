@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Sequence
+from functools import partial
 from typing import NoReturn
 
 import click
@@ -13,6 +14,8 @@ from meshnet.errors import MeshError, shorten
 
 # As for env(1) and `docker run`, so that a script can tell them from the command's own statuses.
 EXIT_NOT_JOINED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
+
+_file_option = partial(click.option, type=click.Path(readable=False), metavar="FILE")
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -24,9 +27,9 @@ EXIT_NOT_JOINED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
     metavar="HOST[:PORT]",
     help="Member of the mesh to dial; repeatable. Default: MESHNET_PEERS, or else localhost.",
 )
-@click.option("--password-file", metavar="FILE", help="Read the mesh's password from this file.")
-@click.option("--key-file", metavar="FILE", help="Read the mesh's key from this file.")
-@click.option("--token-file", metavar="FILE", help="Read a locked mesh's token from this file.")
+@_file_option("--password-file", help="Read the mesh's password from this file.")
+@_file_option("--key-file", help="Read the mesh's key from this file.")
+@_file_option("--token-file", help="Read a locked mesh's token from this file.")
 @click.option(
     "--network",
     default="meshnet",

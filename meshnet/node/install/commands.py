@@ -19,25 +19,39 @@ _NODE_OPTIONS = f"{__name__}.options"
 
 
 class _InstallCommand(click.Command):
-    """A command whose help also lists the node options that `meshnet install` accepts."""
+    """A command whose help and completion include the node options, which it does not parse."""
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        # click parses resiliently only for shell completion.
+        return [*super().get_params(ctx), *(list_node_options() if ctx.resilient_parsing else ())]
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_options(ctx, formatter)
         with formatter.section("Node options"):
-            formatter.write_dl(list_node_options())
+            records = (option.get_help_record(ctx) for option in list_node_options())
+            formatter.write_dl(list(filter(None, records)))
 
 
-def list_node_options() -> list[tuple[str, str]]:
-    """Return the usage and the help of each node option that `meshnet install` accepts."""
+def list_node_options() -> list[click.Option]:
+    """Describe each node option that `meshnet install` accepts, for help and completion."""
     from meshnet.settings.core import API, CONFIG, PASSWORD, PEERS, STATE_DIR, TOKEN
     from meshnet.settings.sources import collect_settings
 
-    rows = []
+    options = []
     for setting in collect_settings(load()):
         if setting not in (API, CONFIG, PASSWORD, PEERS, STATE_DIR, TOKEN):
-            value = "" if setting.kind is bool else f" {setting.value_name}"
-            rows.append((setting.option + value, setting.help_with_default))
-    return rows
+            is_path = setting.value_name in ("FILE", "DIR", "MODULE")
+            choice = click.Choice(setting.choices) if setting.choices else None
+            option = click.Option(
+                [setting.option],
+                type=click.Path() if is_path else choice,
+                is_flag=setting.kind is bool,
+                multiple=setting.kind is tuple,
+                metavar=setting.value_name,
+                help=setting.help_with_default,
+            )
+            options.append(option)
+    return options
 
 
 @click.command(
@@ -52,7 +66,7 @@ def list_node_options() -> list[tuple[str, str]]:
 @click.option("--quiet", is_flag=True, help="Never print the join command and its password.")
 @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
 def install(arguments: tuple[str, ...], as_json: bool, **flags: bool) -> None:
-    """Install or upgrade the node as a service. Requires root.
+    """Install or reconfigure the node as a service. Requires root.
 
     On the first host, omit PEER; the command prints the join command for the other hosts, which
     `meshnet join-command` prints again. The host gets an overlay address automatically. Use
@@ -60,8 +74,8 @@ def install(arguments: tuple[str, ...], as_json: bool, **flags: bool) -> None:
     the token from `meshnet invite`.
 
     Any node option is accepted and saved in /etc/meshnet/meshnet.toml, which you may also edit. Run
-    the command again to upgrade the node to the invoked version, change settings, or apply your
-    edits.
+    the command again to change settings or apply your edits. If meshnet is from the Debian package,
+    apt upgrades the node; otherwise this command upgrades it to the invoked version.
     """
     from meshnet.node.install.installer import install as run
     from meshnet.node.install.lock import hold_install_lock

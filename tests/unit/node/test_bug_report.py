@@ -39,8 +39,8 @@ def run_bundle(*arguments):
     return CliRunner().invoke(cli, ["report", "--bundle", *arguments])
 
 
-def collect_files():
-    result = run_bundle("-")
+def collect_files(*arguments):
+    result = run_bundle("-", *arguments)
     assert result.exit_code == 0, result.stderr
     with tarfile.open(fileobj=io.BytesIO(result.stdout_bytes)) as archive:
         return {
@@ -147,3 +147,24 @@ def test_only_meshnets_firewall_rules_are_collected(outputs):
     assert files["nftables/ip-meshnet_out_meshbr0.txt"] == "rules"
     assert files["iptables/ipv4-nft.txt"] == ours
     assert "foreign" not in str(files)
+
+
+def test_policies_and_services_are_requested_only_from_a_responsive_node(outputs):
+    outputs |= {"policy show --api=sock": Part("policy"), "service ls --api=sock": Part("service")}
+    assert not {"policies.txt", "services.txt"} & set(collect_files("--api=sock"))
+    outputs["report --api=sock"] = Part("{}")
+    files = collect_files("--api=sock")
+    assert (files["policies.txt"], files["services.txt"]) == ("policy", "service")
+
+
+def test_log_file_is_listed_only_if_it_exists(outputs, tmp_path, monkeypatch):
+    monkeypatch.setattr(bug_report.paths, "LOG", tmp_path / "log")
+    assert "log.txt" not in json.loads(collect_files()["index.json"])
+    (tmp_path / "log").touch()
+    assert "log.txt" in json.loads(collect_files()["index.json"])
+
+
+@pytest.mark.parametrize("uid", [0, 1000])
+def test_only_an_unprivileged_user_is_advised_to_use_root(outputs, monkeypatch, uid):
+    monkeypatch.setattr(os, "geteuid", lambda: uid)
+    assert ("as root" in run_bundle("bundle.tar.gz").stderr.splitlines()[-1]) == (uid != 0)
