@@ -127,6 +127,8 @@ def _list_parts(api: Path) -> Iterator[tuple[str, Callable[[], Part]]]:
         "rules-ipv4.txt": ("ip", "-4", "rule"),
         "rules-ipv6.txt": ("ip", "-6", "rule"),
     }
+    if paths.IS_PACKAGED:  # Unlike `__version__`, the package's version identifies the build.
+        commands["package.txt"] = ("dpkg-query", "-W", "meshnet")
     if not os.path.lexists(paths.LOG):  # Under systemd, the node logs to the journal.
         del commands["log.txt"]
     if shutil.which("ip", path=_get_search_path()) is None:  # As in the container image.

@@ -168,3 +168,10 @@ def test_log_file_is_listed_only_if_it_exists(outputs, tmp_path, monkeypatch):
 def test_only_an_unprivileged_user_is_advised_to_use_root(outputs, monkeypatch, uid):
     monkeypatch.setattr(os, "geteuid", lambda: uid)
     assert ("as root" in run_bundle("bundle.tar.gz").stderr.splitlines()[-1]) == (uid != 0)
+
+
+@pytest.mark.parametrize("is_packaged", [False, True])
+def test_only_a_packaged_command_reports_the_package_version(outputs, monkeypatch, is_packaged):
+    monkeypatch.setattr(bug_report.paths, "IS_PACKAGED", is_packaged)
+    outputs["dpkg-query -W meshnet"] = Part("meshnet\t1.0-1\n")
+    assert ("package.txt" in collect_files()) == is_packaged
