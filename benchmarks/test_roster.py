@@ -22,7 +22,7 @@ pytestmark = pytest.mark.long
 
 MEMBERS = 1000
 MAX_RATIO = 1.5
-ROUNDS = 21
+ROUNDS = 41
 DELAY_S = 0.01
 # As in tests/sim/test_sim_idle.py, for a peer with as many neighbours as among 1,000 peers.
 BUDGET_BITS_PER_S = 5000
@@ -58,32 +58,50 @@ def add_differing_pair(cluster: Cluster) -> list[Host]:
     return compute_digests([admin, member])
 
 
+def add_unacquainted_pair(cluster: Cluster) -> list[Host]:
+    """The missing record is the dialler's own admission, so the listener sends no summary."""
+    admin, member = add_locked_hosts(cluster, 2)
+    dialler = add_host(cluster, "new")
+    dialler.publish(*admin.roster.records.values(), admit(admin.identity, dialler.name))
+    return compute_digests([member, dialler])
+
+
 def add_newcomer(cluster: Cluster) -> list[Host]:
     [admin] = add_locked_hosts(cluster, 1)
     return compute_digests([admin, add_host(cluster, "new", token=admin.invite())])
 
 
+def has_link(host: Host) -> bool:
+    return bool(host.engine.links.by_peer)
+
+
 def measure_setup(add_pair: Callable[[Cluster], list[Host]]) -> tuple[float, float]:
-    """Return the CPU time of both ends and the latency, from the dial until both have the link."""
+    """Return the CPU time that each end needs to get the link, summed, and the latency for both.
+
+    The first end pauses once it has the link. Otherwise the session handshake, which follows every
+    link's set-up, would count only if that end is the dialler.
+    """
     cluster = Cluster(delay_s=DELAY_S)
-    listener, dialler = add_pair(cluster)
+    listener, dialler = hosts = add_pair(cluster)
     gc.collect()
     started_at = time.process_time()
     dialler.connect(listener)
-    latency_s = cluster.run_until(
-        lambda: bool(listener.engine.links.by_peer and dialler.engine.links.by_peer), within_s=5.0
-    )
+    latency_s = cluster.run_until(lambda: has_link(listener) or has_link(dialler), within_s=5.0)
+    next(filter(has_link, hosts)).pause_for(5.0)
+    latency_s += cluster.run_until(lambda: has_link(listener) and has_link(dialler), within_s=5.0)
     return time.process_time() - started_at, latency_s
 
 
-@pytest.mark.parametrize("add_pair", [add_equal_pair, add_differing_pair, add_newcomer])
+@pytest.mark.parametrize(
+    "add_pair", [add_equal_pair, add_differing_pair, add_unacquainted_pair, add_newcomer]
+)
 def test_link_setup(add_pair: Callable[[Cluster], list[Host]]) -> None:
     rounds = [(measure_setup(add_pair), measure_setup(add_password_pair)) for _ in range(ROUNDS)]
     for index, quantity in enumerate(("CPU time", "latency")):
         ratio = statistics.median(locked[index] / password[index] for locked, password in rounds)
         cost_ms = 1000 * statistics.median(locked[index] for locked, _ in rounds)
         label = f"{add_pair.__name__.removeprefix('add_')}: {quantity} of {cost_ms:.1f} ms, ratio"
-        if add_pair is add_equal_pair:
+        if add_pair in (add_equal_pair, add_differing_pair):
             check_target(label, ratio, MAX_RATIO)
         else:
             print(f"\n{label}: {ratio:.3g}")

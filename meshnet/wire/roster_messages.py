@@ -23,6 +23,7 @@ class RosterMessage(enum.IntEnum):
     """The first byte of the body of a ROSTER message."""
 
     DIGEST = 1
+    """The roster's digest. Between members, the first one is followed by the summary."""
     RECORDS = 2
     """Whole records, each with a u16 length."""
     PART = 3
@@ -30,7 +31,7 @@ class RosterMessage(enum.IntEnum):
     LAST_PART = 4
     CREDENTIAL_END = 5
     IDS = 6
-    """IDs of records that the sender has."""
+    """IDs of records, and digests of whole buckets, that the sender has."""
     LAST_IDS = 7
     """The end of those IDs, which requests all other records."""
     ACCEPT = 8

@@ -2,9 +2,11 @@
 
 After Noise, a link is *pending*: it counts as half-open, and carries only roster messages.
 
-1. Both ends send their digest. If the digests differ, each sends its credential.
+1. Both ends send their digest, and members also a *summary*: the digests of the credential and
+   of each bucket. Unless the rosters or the credentials are equal, each sends its credential.
 2. An end that then regards the other as a member sends its record IDs, and gets what it lacks.
-   Otherwise it has an admin redeem the other's token, or closes the link after its own credential.
+   A bucket's digest replaces its IDs if the other end's summary has the same digest.
+   For a non-member, it has an admin redeem the token, or closes the link after its own credential.
 3. Each end sends ACCEPT after those records. The link is up after both ACCEPTs.
 
 On an established link, new records are flooded, and the digests repeat with each keepalive. A
@@ -26,6 +28,7 @@ from meshnet.core.roster.rules import MAX_OWN_ADMISSIONS, Roster, RosterChange
 from meshnet.errors import AuthenticationError, CloseCode
 from meshnet.events import JoinRequested, MembersChanged
 from meshnet.ids import PeerName
+from meshnet.wire.crypto import HASH_BYTES, blake2s
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.link import ROSTER
 from meshnet.wire.messages import MessageType
@@ -62,11 +65,14 @@ class _Exchange:
     peer: PeerName
     outbox: Outbox
     sent_digest: bytes = b""
+    credential_digest: bytes | None = None
+    """The credential's digest in this host's summary, if it has sent one."""
     their_digest: bytes | None = None
+    their_summary: bytes = b""
     compared: bytes = b""
     """Both digests at the last exchange of IDs. They stay different if a quota is exceeded."""
     shared_ids: set[bytes] = attrs.field(factory=set)
-    """The IDs received so far that this host has too."""
+    """The IDs and bucket digests received so far that this host has too."""
     partial: bytearray = attrs.field(factory=bytearray)
     void_records: int = 0
     is_writable: bool = True
@@ -77,7 +83,7 @@ class _Exchange:
     refusal: tuple[CloseCode, str] | None = None
     """The code and reason with which a pending link closes once its outbox is empty."""
     has_credential: bool = False
-    """True once the peer's credential has arrived, or its digest has shown it to be unnecessary."""
+    """True once the peer's credential has arrived, or its DIGEST has shown it to be unnecessary."""
     is_accepting: bool = False
     """True once both ends are known to be members."""
     is_informed: bool = False
@@ -182,7 +188,7 @@ class RosterGate:
             raise MalformedError(f"{kind.name} precedes the roster's digest")
         match kind:
             case RosterMessage.DIGEST:
-                self._receive_digest(exchange, body)
+                self._receive_digest(exchange, body[:HASH_BYTES], body[HASH_BYTES:])
             case RosterMessage.RECORDS:
                 self._receive_batch(exchange, parse_batch(body), now)
             case RosterMessage.PART | RosterMessage.LAST_PART:
@@ -227,9 +233,9 @@ class RosterGate:
 
     # Received messages.
 
-    def _receive_digest(self, exchange: _Exchange, digest: bytes) -> None:
+    def _receive_digest(self, exchange: _Exchange, digest: bytes, summary: bytes) -> None:
         roster, is_first = self.roster, exchange.their_digest is None
-        exchange.their_digest = digest
+        exchange.their_digest, exchange.their_summary = digest, summary
         if exchange.link.pending is None:
             if is_first:  # This end's earlier digests arrived before the peer had an owner.
                 exchange.is_informed = True
@@ -240,8 +246,10 @@ class RosterGate:
                 exchange.outbox.add_ids(roster.records)
         elif not is_first:
             raise MalformedError("second roster digest on a pending link")
-        elif digest == exchange.sent_digest:
+        elif digest == exchange.sent_digest or summary[:HASH_BYTES] == exchange.credential_digest:
             exchange.has_credential = True
+            if roster.digest != exchange.sent_digest:  # Either end may have been evicted since.
+                exchange.outbox.add(roster.list_credential(exchange.peer))
         else:
             exchange.outbox.add(roster.list_credential(exchange.peer))
             exchange.outbox.messages.append((RosterMessage.CREDENTIAL_END, b""))
@@ -273,11 +281,13 @@ class RosterGate:
         if not self._trusts(exchange):
             exchange.join = None  # The peer regards itself as admitted, and no longer waits.
             return
-        records = self.roster.records
-        exchange.shared_ids.update(filter(records.__contains__, parse_ids(body)))
+        roster, ids = self.roster, set(parse_ids(body))
+        exchange.shared_ids |= (roster.records.keys() & ids) | (roster.buckets.keys() & ids)
         if is_last:
             shared, exchange.shared_ids = exchange.shared_ids, set()
-            exchange.outbox.add(record for id_, record in records.items() if id_ not in shared)
+            for digest, bucket in roster.buckets.items():
+                if digest not in shared:
+                    exchange.outbox.add(roster.records[id_] for id_ in bucket if id_ not in shared)
             exchange.is_informed = True
 
     def _receive_join(self, exchange: _Exchange, join: Join) -> None:
@@ -365,7 +375,10 @@ class RosterGate:
         else:
             # Either end may have been admitted since the credential was sent.
             exchange.outbox.add(roster.list_credential(exchange.peer) if has_changed else ())
-            exchange.outbox.add_ids(roster.records)
+            exchange.outbox.add_ids(
+                digest if digest in exchange.their_summary else b"".join(bucket)
+                for digest, bucket in roster.buckets.items()
+            )
 
     def _flush(self, exchange: _Exchange) -> None:
         while exchange.outbox and exchange.is_writable and exchange.burst_left:
@@ -387,8 +400,14 @@ class RosterGate:
         return exchange
 
     def _send_digest(self, exchange: _Exchange) -> None:
-        exchange.sent_digest = self.roster.digest
-        self._send(exchange, RosterMessage.DIGEST, exchange.sent_digest)
+        roster, summary = self.roster, b""
+        exchange.sent_digest = roster.digest
+        # The number of buckets would reveal a small roster's size to an outsider.
+        if exchange.link.pending is not None and self._find_obstacle(exchange) is None:
+            credential = {record.id for record in roster.list_credential(exchange.peer)}
+            exchange.credential_digest = blake2s(b"".join(sorted(credential)))
+            summary = exchange.credential_digest + b"".join(roster.buckets)
+        self._send(exchange, RosterMessage.DIGEST, roster.digest + summary)
 
     def _send(self, exchange: _Exchange, kind: RosterMessage, body: bytes) -> None:
         self._links.send_on(exchange.link, MessageType.ROSTER, bytes((kind,)) + body)

@@ -46,11 +46,12 @@ class Outbox:
         self.messages.clear()
 
     def add_ids(self, ids: Iterable[bytes]) -> None:
-        """Queue the IDs of this host's records, which requests all others."""
+        """Queue the IDs or bucket digests of this host's records, which requests all others."""
         packed = b"".join(ids)
-        for at in range(0, len(packed), MAX_BATCH_BYTES):
-            self.messages.append((RosterMessage.IDS, packed[at : at + MAX_BATCH_BYTES]))
-        self.messages.append((RosterMessage.LAST_IDS, b""))
+        for at in range(0, len(packed) + 1, MAX_BATCH_BYTES):
+            body = packed[at : at + MAX_BATCH_BYTES]
+            is_full = len(body) == MAX_BATCH_BYTES
+            self.messages.append((RosterMessage.IDS if is_full else RosterMessage.LAST_IDS, body))
 
     def pop(self) -> Message:
         """Return the next message. The queue must not be empty."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cached_property
+from itertools import groupby
 
 from meshnet.errors import AuthenticationError
 from meshnet.ids import PeerName
@@ -29,6 +30,8 @@ MAX_RECORDS_PER_ADMIN = 16384
 _RECORD_UNIT_BYTES = 4096
 # A host has several admissions only if admins admitted it concurrently, or one has lapsed.
 MAX_OWN_ADMISSIONS = 8
+# With 1,000 records, the digests of 32 buckets are as long as the IDs in one bucket.
+_BUCKET_BITS = 5
 
 
 class RosterChange(Value):
@@ -78,9 +81,18 @@ class Roster:
         self._by_subject: dict[bytes, list[Record]] = {}
 
     @cached_property
+    def buckets(self) -> dict[bytes, list[bytes]]:
+        """The IDs of the records that count, grouped by their leading bits, by each group's hash.
+
+        A signer that chooses its records can only overfill a bucket, and not cause a collision.
+        """
+        groups = groupby(sorted(self.records), key=lambda id_: id_[0] >> (8 - _BUCKET_BITS))
+        return {blake2s(b"".join(ids)): ids for ids in (list(group) for _, group in groups)}
+
+    @cached_property
     def digest(self) -> bytes:
         """A hash of the records that count."""
-        return blake2s(b"".join(sorted(self.records)))
+        return blake2s(b"".join(self.buckets))
 
     @cached_property
     def unique_nicknames(self) -> dict[PeerName, str]:
@@ -150,7 +162,7 @@ class Roster:
             joined, left = self.members.keys() - members, members.keys() - self.members
         else:
             # Nothing depends on such records, so a mesh of thousands grows at a constant cost.
-            hosts = {_get_host(record) for record in fresh.values()} - self.members.keys()
+            hosts = {host for host in map(_get_host, fresh.values()) if host not in self.members}
             added = [record for record in fresh.values() if self._add_if_counting(record)]
             joined, left = self.members.keys() & hosts, set()
         for record in fresh.values():
@@ -162,7 +174,7 @@ class Roster:
                 self._retained[id_] = record
                 added += [] if id_ in self.records else [record]
         if added:
-            for cached in ("digest", "unique_nicknames", "taken_nicknames"):
+            for cached in ("buckets", "digest", "unique_nicknames", "taken_nicknames"):
                 vars(self).pop(cached, None)
         return RosterChange(tuple(added), tuple(sorted(joined)), tuple(sorted(left)))
 

@@ -1,7 +1,7 @@
 """No stream of roster messages raises, and a peer without an admission gets only the credential.
 
 The first byte selects the two ends. Each step then sends a message with any body, sends a signed
-record whole or in parts, toggles backpressure, or lets time pass.
+record whole or in parts, echoes the digest or the summary, toggles backpressure, or lets time pass.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ COVERS = tuple(
 
 _NEWCOMER = identity(4)
 _OUTSIDER, _MEMBER, _JOINING = range(3)
-_RECORD, _PARTS, _TOGGLE, _WAIT, _ECHO = range(11, 16)
+_RECORD, _PARTS, _TOGGLE, _WAIT, _ECHO, _SUMMARY = range(11, 17)
 _ADMISSION = admit(ALICE, CAROL.name, "carol")
 _SECRET = admit(ALICE, build_name(1), "secret")
 _RECORDS = (
@@ -80,7 +80,7 @@ def check(data: bytes) -> None:
 
 
 def _step(peer: RosterPeer, plan: Plan) -> None:
-    step = plan.read_int() % 16
+    step = plan.read_int() % 17
     if step == _RECORD:
         raw = _RECORDS[plan.read_int() % len(_RECORDS)].raw
         peer.send(RosterMessage.RECORDS, pack_batch([raw]))
@@ -95,6 +95,13 @@ def _step(peer: RosterPeer, plan: Plan) -> None:
         peer.wait(plan.read_int() % 12)
     elif step == _ECHO:
         peer.send(RosterMessage.DIGEST, peer.engine.parts.gate.roster.digest)
+    elif step == _SUMMARY:
+        if plan.read_int() % 2:  # The roster changes while the summaries are in flight.
+            peer.engine.parts.gate.add_records(
+                [_RECORDS[plan.read_int() % len(_RECORDS)]], peer.now
+            )
+        digest = dict(reversed(peer.roster_messages))[RosterMessage.DIGEST]
+        peer.send(RosterMessage.DIGEST, bytes(32) + digest[32:])
     else:
         peer.send(step, plan.read_sized(2)[: MAX_BATCH_BYTES + 1])
 
@@ -117,6 +124,8 @@ def seeds() -> Iterator[bytes]:
             credential + ids + accept + digest + digest + wait + record[7],
             credential + record[5] + ids + accept + record[8],
             bytes((_ECHO,)) + accept + bytes((_ECHO,)),
+            bytes((_SUMMARY, 0)) + ids + accept,
+            bytes((_SUMMARY, 1, 7)) + ids + accept,
             join + credential + accept + bytes((_PARTS, 4, 50)) + ids + accept,
             join + digest + record[9] + end,
             join + credential + ids,
