@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 from ipaddress import ip_address, ip_network
+from unittest.mock import Mock
 
 import attrs
 import pytest
@@ -17,6 +18,8 @@ from meshnet.aio.record_store import RecordStore
 from meshnet.core.gossip.state import replica
 from meshnet.crdt import LwwMap
 from meshnet.errors import LocalProtocolError
+from meshnet.features.dns import change_feed
+from meshnet.features.dns.sources import NameChannels
 from meshnet.features.endpoints import READY, Endpoints, Entry, Membership
 from meshnet.features.policy import messages
 from meshnet.features.policy.facts import FactReader
@@ -224,6 +227,18 @@ async def test_members_cannot_crowd_an_admins_policies_and_services_out(site, mo
             await store.write(large)
         await until(lambda: have_converged(admin, member))
         assert await read(member, channel) == large
+
+
+@with_site
+async def test_dns_feed_does_not_reread_unchanged_nicknames(site, monkeypatch):
+    admin = await site.start_admin()
+    monkeypatch.setattr(change_feed, "POLL_INTERVAL_S", float("inf"))
+    async with NameChannels(admin) as channels, change_feed.ChangeFeed(channels) as feed:
+        assert ("locked", True) in [change async for change in feed.changes()]
+        monkeypatch.setattr(change_feed, "get_selectable_nicknames", spy := Mock(return_value={}))
+        async for _ in feed.changes():
+            pass
+        spy.assert_not_called()
 
 
 @with_site

@@ -25,7 +25,7 @@ from typing import NamedTuple, Self
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
 from meshnet.containers.labels import DECLARATION_PREFIX
-from meshnet.events import ChannelChanged, MembersChanged, PeerReachable
+from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
 from meshnet.features.dns import ADDED_NAMES
 from meshnet.features.dns.index import Change
 from meshnet.features.dns.records import HOST, NO_HOST, SERVICE, STOPPED
@@ -128,6 +128,7 @@ class ChangeFeed:
         self._advertised: dict[PeerName, object] = {}
         self._nicknames: dict[PeerName, str] | None = None
         """In a locked mesh, the nicknames that replace the names in the hosts' own records."""
+        self._members_changed = True
         self._polled_at = 0.0
         self._provisional: deque[tuple[float, PeerName, str]] = deque()
         """The deadline, host and key of each provisional tombstone."""
@@ -211,12 +212,14 @@ class ChangeFeed:
         async for event in self._peers.watch():
             match event:
                 case None:  # Events were dropped; reachability is replayed next.
-                    self._owners_changed = True
+                    self._owners_changed = self._members_changed = True
                     self._changed.update(host for _, host in self._sent_slots)
                     for source in self._sources.values():
                         self._changed.update(source.value.hosts())
-                case PeerReachable() | MembersChanged():
+                case PeerReachable():
                     self._polled_at = 0.0
+                case MembersChanged() | PeerRemoved():
+                    self._polled_at, self._members_changed = 0.0, True
                 case ChannelChanged(channel) if channel == BOOK:
                     self._owners_changed = True
                 case ChannelChanged(channel, changes) if channel in _RECORD_CHANNELS:
@@ -251,8 +254,13 @@ class ChangeFeed:
         """Read the nicknames of a locked mesh, and return the hosts whose records they change."""
         if not self._mesh.is_locked:
             return set()
-        before, now = self._nicknames or {}, get_selectable_nicknames(self._mesh)
-        self._nicknames = now
+        before = self._nicknames or {}
+        # A host has a nickname only once its peer record has arrived, which no event reports.
+        is_complete = before.keys() >= self._peers.reachable and before.keys() >= self._changed
+        if is_complete and not self._members_changed:
+            return set()
+        now = self._nicknames = get_selectable_nicknames(self._mesh)
+        self._members_changed = False
         return {host for host, _ in before.items() ^ now.items()}
 
     def _diff_host(
