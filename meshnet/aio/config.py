@@ -15,12 +15,12 @@ from meshnet.core.links.manager import DEFAULT_CONN_LIMIT
 from meshnet.core.membership.leases import DEFAULT_PEER_LEASE_S
 from meshnet.core.sessions.trusted_subnets import parse_subnet
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU, MAX_OVERLAY_MTU, MIN_OVERLAY_MTU
-from meshnet.core.topology.records import MAX_ENDPOINTS, MAX_NICKNAME_BYTES, is_dialable
+from meshnet.core.topology.records import MAX_ENDPOINTS, is_dialable
 from meshnet.errors import ConfigError
 from meshnet.ids import Endpoint, Network, split_host_port
 from meshnet.ports import Offload
 from meshnet.wire.ciphers import CipherId
-from meshnet.wire.cursor import pack_text
+from meshnet.wire.cursor import MAX_NICKNAME_BYTES, pack_text
 from meshnet.wire.identity import PSK_BYTES
 from meshnet.wire.key_lifetime import REKEY_AFTER_S
 

@@ -10,13 +10,11 @@ from hypothesis import strategies as st
 from meshnet.ids import PEER_NAME_BYTES, Address, Endpoint, PeerName
 from meshnet.testing.emulator import BurstLoss, Conditions
 from meshnet.testing.sim.faults import Fault, FaultKind
-from meshnet.wire.cursor import is_clean
+from meshnet.wire.cursor import MAX_NICKNAME_BYTES, is_clean
 
 Chunking = Callable[[bytes], Iterable[bytes]]
 """A function that splits a byte stream into chunks."""
 
-# From wire.md section 6.4.
-_MAX_NICKNAME_BYTES = 64
 _ETHERNET_MIN_PAYLOAD_BYTES = 46
 _PROBABILITIES = st.floats(0.0, 1.0)
 
@@ -43,8 +41,8 @@ def endpoints() -> st.SearchStrategy[Endpoint]:
 
 def nicknames() -> st.SearchStrategy[str]:
     """Generate valid peer nicknames."""
-    return st.text(st.characters(codec="utf-8"), max_size=_MAX_NICKNAME_BYTES).filter(
-        lambda text: is_clean(text) and len(text.encode()) <= _MAX_NICKNAME_BYTES
+    return st.text(st.characters(codec="utf-8"), max_size=MAX_NICKNAME_BYTES).filter(
+        lambda text: is_clean(text) and len(text.encode()) <= MAX_NICKNAME_BYTES
     )
 
 

@@ -6,6 +6,8 @@ and each caller applies its own policy: drop, ignore or close the link.
 
 from __future__ import annotations
 
+# From wire.md section 6.4. Roster records share it, so a lock can admit every announced nickname.
+MAX_NICKNAME_BYTES = 64
 # From wire.md section 1: C0, DEL and C1; line and paragraph separators; bidirectional controls.
 _CONTROLS = frozenset(
     chr(number)

@@ -9,13 +9,10 @@ import enum
 
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 from meshnet.values import Value
-from meshnet.wire.crypto import HASH_BYTES, SIGNATURE_BYTES, blake2s
-from meshnet.wire.cursor import Cursor, MalformedError, pack_text
+from meshnet.wire.crypto import HASH_BYTES, PUBLIC_KEY_BYTES, SIGNATURE_BYTES, blake2s
+from meshnet.wire.cursor import MAX_NICKNAME_BYTES, Cursor, MalformedError, pack_text
 from meshnet.wire.identity import Identity, verify
 
-PUBLIC_KEY_BYTES = 32
-# As in a peer record (wire.md section 6.4), so that a lock can admit every announced nickname.
-MAX_NICKNAME_BYTES = 64
 MAX_RECORD_BYTES = 2 * 1024 * 1024
 """Holds the eviction of an admin that has signed as many records as a host stores of it."""
 

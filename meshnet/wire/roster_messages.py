@@ -7,10 +7,9 @@ from collections.abc import Iterable
 
 from meshnet.ids import PeerName
 from meshnet.values import Value
-from meshnet.wire.crypto import HASH_BYTES, SIGNATURE_BYTES
-from meshnet.wire.cursor import Cursor, MalformedError, pack_text
+from meshnet.wire.crypto import HASH_BYTES, PUBLIC_KEY_BYTES, SIGNATURE_BYTES
+from meshnet.wire.cursor import MAX_NICKNAME_BYTES, Cursor, MalformedError, pack_text
 from meshnet.wire.identity import Identity, verify
-from meshnet.wire.roster import MAX_NICKNAME_BYTES, PUBLIC_KEY_BYTES
 from meshnet.wire.tokens import Token
 
 MAX_BATCH_BYTES = 4096

@@ -9,9 +9,8 @@ from __future__ import annotations
 import base64
 
 from meshnet.values import Value
-from meshnet.wire.crypto import blake2s
+from meshnet.wire.crypto import PUBLIC_KEY_BYTES, blake2s
 from meshnet.wire.identity import SEED_BYTES, Identity
-from meshnet.wire.roster import PUBLIC_KEY_BYTES
 
 TOKEN_PREFIX = "meshnet-token-"
 _OWNER_PREFIX = "meshnet-owner-"

@@ -12,12 +12,11 @@ from collections.abc import Set as AbstractSet
 from meshnet.core.topology.cost import pack_cost, parse_cost
 from meshnet.ids import PEER_NAME_BYTES, PROVISIONAL_MTU, ChannelId, Endpoint, PeerName
 from meshnet.values import Value
-from meshnet.wire.cursor import Cursor, MalformedError, pack_text
+from meshnet.wire.cursor import MAX_NICKNAME_BYTES, Cursor, MalformedError, pack_text
 
 # From wire.md section 6.4.
 TOPOLOGY = ChannelId("topology", "peer-record")
 FORMAT = 1
-MAX_NICKNAME_BYTES = 64
 MAX_ENDPOINTS = 16
 MAX_VERSION_BYTES = 32
 MAX_RECORD_ENTRIES = 4096

@@ -13,7 +13,7 @@ import struct
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.ids import ChannelId, PeerName
 from meshnet.values import Value
-from meshnet.wire.crypto import HASH_BYTES, SIGNATURE_BYTES
+from meshnet.wire.crypto import HASH_BYTES, PUBLIC_KEY_BYTES, SIGNATURE_BYTES
 from meshnet.wire.cursor import Cursor, MalformedError, pack_text
 from meshnet.wire.identity import Identity, verify
 
@@ -28,8 +28,7 @@ MAX_KEY_BYTES = 512
 MAX_VALUE_BYTES = 17 * 1024
 MAX_FRAGMENT_BYTES = 16 * 1024 * 1024
 """Measured like `MerkleTree.size_bytes`. Every peer stores up to this per writer and channel."""
-_PUBLIC_KEY_BYTES = 32
-_HEAD = struct.Struct(f">{_PUBLIC_KEY_BYTES}sQQI{HASH_BYTES}s{SIGNATURE_BYTES}s")
+_HEAD = struct.Struct(f">{PUBLIC_KEY_BYTES}sQQI{HASH_BYTES}s{SIGNATURE_BYTES}s")
 HEAD_BYTES = _HEAD.size
 
 MAX_PACKED_CHANNELS = 512
@@ -121,7 +120,7 @@ def parse_head(raw: bytes) -> Head:
 
 def peek_writer(raw: bytes) -> PeerName:
     """Return the writing peer of an encoded state fragment head without parsing other fields."""
-    return PeerName.of(raw[:_PUBLIC_KEY_BYTES])
+    return PeerName.of(raw[:PUBLIC_KEY_BYTES])
 
 
 def verify_head(head: Head, network_id: bytes, channel: ChannelId) -> None:

@@ -23,7 +23,7 @@ from meshnet.core.gossip.state.fragments import (
 from meshnet.core.gossip.state.replica import FragmentId
 from meshnet.ids import COMMANDED_SERVICES, POLICIES, SERVICES, ChannelId, PeerName
 from meshnet.values import Value
-from meshnet.wire.crypto import SIGNATURE_BYTES
+from meshnet.wire.crypto import PUBLIC_KEY_BYTES, SIGNATURE_BYTES
 from meshnet.wire.cursor import Cursor
 from meshnet.wire.identity import Identity, verify
 
@@ -35,7 +35,6 @@ REMOVAL_TTL_S = 14 * 86400.0
 PERMANENT_CHANNELS = frozenset({POLICIES, SERVICES, COMMANDED_SERVICES})
 
 _CONTEXT = b"removal"
-_PUBLIC_KEY_BYTES = 32
 
 
 class Removal(Value):
@@ -80,7 +79,7 @@ def parse_removal(body: bytes) -> Removal:
     """Parse a state fragment's tombstone without verifying signatures. Raises MalformedError."""
     cursor = Cursor(body)
     channel, head = read_channel(cursor), parse_head(cursor.read_bytes(HEAD_BYTES))
-    remover_key = cursor.read_bytes(_PUBLIC_KEY_BYTES)
+    remover_key = cursor.read_bytes(PUBLIC_KEY_BYTES)
     signature = cursor.read_bytes(SIGNATURE_BYTES)
     cursor.finish()
     return Removal(channel, head, remover_key, signature)

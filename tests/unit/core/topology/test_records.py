@@ -9,7 +9,6 @@ import pytest
 from meshnet.core.topology.cost import HOP_COST
 from meshnet.core.topology.records import (
     MAX_ENDPOINTS,
-    MAX_NICKNAME_BYTES,
     Description,
     PeerRecord,
     build_record_entries,
@@ -17,7 +16,7 @@ from meshnet.core.topology.records import (
     read_record,
 )
 from meshnet.ids import Endpoint, PeerName
-from meshnet.wire.cursor import MalformedError
+from meshnet.wire.cursor import MAX_NICKNAME_BYTES, MalformedError
 from support.records import build_entries, description, endpoint_bytes
 from support.samples import ALICE, BOB, CAROL, endpoint
 
