@@ -1,6 +1,6 @@
 """The fast path feature, which offloads frame forwarding to the kernel (``--fastpath``).
 
-- Offers: its settings, and `needs_bridge`.
+- Offers: its settings, `compute_port` and `needs_bridge`.
 - Needs: `workers` for the setting that selects worker processes.
 """
 
@@ -42,6 +42,12 @@ TUNNEL_SHORTCUT = Setting(
 def select_driver(settings: Settings) -> str:
     """Return the value of ``--fastpath`` that is in effect."""
     return "vxlan" if settings[TUNNEL_SHORTCUT] else settings[FASTPATH]
+
+
+def compute_port(node: Node) -> int:
+    """Return the fast path's UDP port: ``--fastpath-port``, or the one after the workers' ports."""
+    own_port = split_host_port(node.mesh.address, None)[1]
+    return node.settings[FASTPATH_PORT] or own_port + node.settings[WORKERS]
 
 
 def needs_bridge(settings: Settings) -> bool:

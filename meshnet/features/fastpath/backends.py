@@ -9,9 +9,7 @@ from meshnet import ovs
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import FastPathError
 from meshnet.feature import Node
-from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT, select_driver
-from meshnet.features.workers import WORKERS
-from meshnet.ids import split_host_port
+from meshnet.features.fastpath import FASTPATH, compute_port, select_driver
 from meshnet.linux import kernel
 from meshnet.linux.fastpath.ipsec import Ipsec
 from meshnet.linux.kernel import has_openvswitch
@@ -33,9 +31,7 @@ async def open_fast_path(node: Node) -> None:
         return
     from meshnet.fastpath import OPT_OUT_ADVICE
 
-    own_port = split_host_port(mesh.address, None)[1]
-    port = settings[FASTPATH_PORT] or own_port + settings[WORKERS]
-    path = await _open_driver(mesh, select_driver(settings), port)
+    path = await _open_driver(mesh, select_driver(settings), compute_port(node))
     missing = _list_missing_features(path, mesh.no_fast_path)
     mesh.troubles.tell("fastpath.kernel", [each.build_trouble(OPT_OUT_ADVICE) for each in missing])
 

@@ -10,9 +10,7 @@ from typing import NoReturn
 
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
-from meshnet.features.fastpath import FASTPATH_PORT
-from meshnet.features.workers import WORKERS
-from meshnet.ids import split_host_port
+from meshnet.features.fastpath import compute_port
 from meshnet.linux import kernel
 from meshnet.linux.bridge import list_users
 from meshnet.linux.firewall import br_netfilter, nftables
@@ -211,8 +209,7 @@ class FirewallService:
 
     def _get_tunnel(self) -> tuple[int, int] | None:
         """Return the UDP port and the VNI of the fast path, or None if none is open."""
-        mesh, settings = self._mesh, self._node.settings
-        port = settings[FASTPATH_PORT] or split_host_port(mesh.address, None)[1] + settings[WORKERS]
+        mesh, port = self._mesh, compute_port(self._node)
         return None if mesh.no_fast_path else (port, compute_vni(mesh.config.network))
 
     async def _update_interfaces(self) -> None:
