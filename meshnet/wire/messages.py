@@ -69,14 +69,14 @@ def parse_message(plaintext: bytes) -> tuple[MessageType | None, bytes]:
     return message_type, body
 
 
-def pack_datagrams(datagrams: Iterable[bytes]) -> bytes:
-    """Encode datagrams, each with its relay header, as the body of a DATAGRAMS message."""
-    return b"".join([len(each).to_bytes(2, "big") + each for each in datagrams])
+def pack_batch(items: Iterable[bytes]) -> bytes:
+    """Encode items, each with a u16 length: tunnelled datagrams, or a roster's records."""
+    return b"".join([len(each).to_bytes(2, "big") + each for each in items])
 
 
-def parse_datagrams(body: bytes) -> list[bytes]:
-    """Split the body of a DATAGRAMS message. Raises MalformedError if a length is invalid."""
-    cursor, datagrams = Cursor(body), []
+def parse_batch(body: bytes) -> list[bytes]:
+    """Split a batch into its items. Raises MalformedError if a length is invalid."""
+    cursor, items = Cursor(body), []
     while cursor.remaining:
-        datagrams.append(cursor.read_sized(MAX_TUNNELLED_BYTES, "a tunnelled datagram"))
-    return datagrams
+        items.append(cursor.read_sized(MAX_TUNNELLED_BYTES, "a batch item"))
+    return items

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
 
 from meshnet.ids import PeerName
 from meshnet.values import Value
@@ -126,18 +125,6 @@ def parse_refusal(body: bytes) -> JoinRefusal:
     if len(body) != 1 or body[0] not in _REFUSAL_TEXTS:
         raise MalformedError("invalid reason for refusing a join")
     return JoinRefusal(body[0])
-
-
-def pack_batch(records: Iterable[bytes]) -> bytes:
-    return b"".join([len(raw).to_bytes(2, "big") + raw for raw in records])
-
-
-def parse_batch(body: bytes) -> list[bytes]:
-    """Split the body of RECORDS into encoded records. Raises MalformedError."""
-    cursor, records = Cursor(body), []
-    while cursor.remaining:
-        records.append(cursor.read_sized(MAX_BATCH_BYTES, "a roster record"))
-    return records
 
 
 def parse_ids(body: bytes) -> list[bytes]:

@@ -16,8 +16,9 @@ from meshnet.core.roster.outbox import Outbox
 from meshnet.core.roster.rules import Roster
 from meshnet.wire.crypto import blake2s
 from meshnet.wire.identity import Identity
+from meshnet.wire.messages import parse_batch
 from meshnet.wire.roster import Admission, Eviction, Invitation, Promotion, Record, parse_record
-from meshnet.wire.roster_messages import Join, parse_batch
+from meshnet.wire.roster_messages import Join
 from support import roster_model as model
 from support.matrix import sample
 from support.roster_model import ADMIT, EVICT, INVITE, PROMOTE, evaluate

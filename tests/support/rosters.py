@@ -12,7 +12,7 @@ from meshnet.errors import CloseCode
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 from meshnet.wire.identity import Identity
 from meshnet.wire.link import ROSTER
-from meshnet.wire.messages import MessageType
+from meshnet.wire.messages import MessageType, parse_batch
 from meshnet.wire.roster import (
     Admission,
     Body,
@@ -28,7 +28,6 @@ from meshnet.wire.roster_messages import (
     Join,
     RosterMessage,
     pack_join,
-    parse_batch,
     parse_roster_message,
     sign_join,
 )

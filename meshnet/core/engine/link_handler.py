@@ -9,7 +9,7 @@ from meshnet.errors import CloseCode
 from meshnet.ids import PeerName
 from meshnet.wire.crypto import convert_public_to_x25519
 from meshnet.wire.datagram import PartType, pack_part
-from meshnet.wire.messages import GOSSIP_MESSAGES, MessageType, parse_datagrams
+from meshnet.wire.messages import GOSSIP_MESSAGES, MessageType, parse_batch
 
 
 class LinkHandler:
@@ -102,7 +102,7 @@ class LinkHandler:
         components = self._components
         assert link.peer is not None, "only authenticated peers can send messages"
         if link.is_tunnel:
-            datagrams = parse_datagrams(body) if kind is MessageType.DATAGRAMS else []
+            datagrams = parse_batch(body) if kind is MessageType.DATAGRAMS else []
             components.data_path.receiver.receive_tunnelled(datagrams, link.peer, now)
         elif kind is MessageType.RELAYED:
             components.router.receive(link.peer, body, now)

@@ -21,7 +21,7 @@ from meshnet.core.timers import Timers
 from meshnet.errors import CloseCode, DropReason
 from meshnet.ids import Endpoint, PeerName
 from meshnet.wire.datagram import RELAY_HEADER
-from meshnet.wire.messages import MAX_TUNNELLED_BYTES, MessageType, pack_datagrams
+from meshnet.wire.messages import MAX_TUNNELLED_BYTES, MessageType, pack_batch
 
 MIN_DIAL_BACKOFF_S = 0.5
 MAX_DIAL_BACKOFF_S = 20.0
@@ -237,6 +237,6 @@ class Tunnels:
         for tunnel in list(self.ready):
             if datagrams := tunnel.queue.take(now):
                 self._counters.datagrams_tunnelled += len(datagrams)
-                self._links.send_on(tunnel.link, MessageType.DATAGRAMS, pack_datagrams(datagrams))
+                self._links.send_on(tunnel.link, MessageType.DATAGRAMS, pack_batch(datagrams))
             else:
                 del self.ready[tunnel]

@@ -31,14 +31,13 @@ from meshnet.ids import PeerName
 from meshnet.wire.crypto import HASH_BYTES, blake2s
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.link import ROSTER
-from meshnet.wire.messages import MessageType
+from meshnet.wire.messages import MessageType, parse_batch
 from meshnet.wire.roster import MAX_RECORD_BYTES, Record, parse_record
 from meshnet.wire.roster_messages import (
     Join,
     JoinRefusal,
     RosterMessage,
     pack_join,
-    parse_batch,
     parse_ids,
     parse_join,
     parse_refusal,

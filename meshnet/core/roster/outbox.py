@@ -9,8 +9,9 @@ from collections import deque
 from collections.abc import Iterable
 
 from meshnet.ids import PeerName
+from meshnet.wire.messages import pack_batch
 from meshnet.wire.roster import Admission, Eviction, Invitation, Lock, Promotion, Record
-from meshnet.wire.roster_messages import MAX_BATCH_BYTES, RosterMessage, pack_batch
+from meshnet.wire.roster_messages import MAX_BATCH_BYTES, RosterMessage
 
 Message = tuple[RosterMessage, bytes]
 

@@ -8,9 +8,9 @@ from meshnet.wire.cursor import MalformedError
 from meshnet.wire.messages import (
     TOKEN_BYTES,
     MessageType,
-    pack_datagrams,
+    pack_batch,
     pack_message,
-    parse_datagrams,
+    parse_batch,
     parse_message,
 )
 
@@ -21,7 +21,7 @@ def check(data: bytes) -> None:
     try:
         kind, body = parse_message(data)
         if kind is MessageType.DATAGRAMS:
-            assert pack_datagrams(parse_datagrams(body)) == body
+            assert pack_batch(parse_batch(body)) == body
     except MalformedError:
         return
     if kind is None:
@@ -34,5 +34,5 @@ def check(data: bytes) -> None:
 def seeds() -> Iterator[bytes]:
     yield from (bytes((kind,)) + bytes(TOKEN_BYTES) for kind in range(9))
     yield from (pack_message(kind, b"") for kind in MessageType)
-    tunnelled = pack_message(MessageType.DATAGRAMS, pack_datagrams([bytes(92), b"", bytes(200)]))
+    tunnelled = pack_message(MessageType.DATAGRAMS, pack_batch([bytes(92), b"", bytes(200)]))
     yield from (tunnelled, tunnelled[:-1], b"")

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 
 from fuzz.plan import Plan, pack_sized
 from meshnet.core.links.manager import LINK_TIMEOUT_S
+from meshnet.wire.messages import pack_batch
 from meshnet.wire.roster import Eviction, Invitation, Lock
 from meshnet.wire.roster_messages import (
     MAX_BATCH_BYTES,
     JoinRefusal,
     RosterMessage,
-    pack_batch,
     pack_join,
     sign_join,
 )

@@ -7,13 +7,12 @@ from collections.abc import Iterator
 
 from meshnet.errors import AuthenticationError
 from meshnet.wire.cursor import MalformedError
+from meshnet.wire.messages import pack_batch, parse_batch
 from meshnet.wire.roster_messages import (
     MAX_BATCH_BYTES,
     JoinRefusal,
     RosterMessage,
-    pack_batch,
     pack_join,
-    parse_batch,
     parse_ids,
     parse_join,
     parse_refusal,

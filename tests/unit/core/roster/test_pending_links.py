@@ -16,13 +16,12 @@ from meshnet.core.roster.gate import MAX_PENDING_BYTES, MAX_VOID_RECORDS
 from meshnet.core.roster.rules import Roster
 from meshnet.errors import CloseCode
 from meshnet.events import JoinRequested
-from meshnet.wire.messages import MessageType
+from meshnet.wire.messages import MessageType, pack_batch
 from meshnet.wire.roster import MAX_RECORD_BYTES, Eviction
 from meshnet.wire.roster_messages import (
     MAX_BATCH_BYTES,
     JoinRefusal,
     RosterMessage,
-    pack_batch,
     pack_join,
     sign_join,
 )
