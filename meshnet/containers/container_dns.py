@@ -15,10 +15,12 @@ from pathlib import Path
 from typing import TextIO
 
 from meshnet.containers.targets import NETNS_DIR, NETNS_ETC_DIR, Target, find_target
+from meshnet.containers.veth import INTERFACE
 from meshnet.errors import ConfigError, MeshError
 from meshnet.hostnames import is_loopback_name, is_servable_name
 from meshnet.linux.attachments import find_attachments, read_shared_targets, write_shared_targets
-from meshnet.linux.links import list_links
+from meshnet.linux.links import find_link, list_links
+from meshnet.linux.netns import NetworkNamespace
 from meshnet.linux.resolv_conf import (
     MAX_RESOLV_CONF_BYTES,
     RESOLV_CONF,
@@ -215,6 +217,19 @@ def restore_dns_on_detach() -> Iterator[None]:
                     restore_files(find_target(text))
             write_shared_targets(port, ())
         restore_deleted_namespaces()
+        _restore_recreated_namespaces()
+
+
+def _restore_recreated_namespaces() -> None:
+    """Restore the resolv.conf that an unattached namespace inherited from a deleted namesake."""
+    for file in NETNS_ETC_DIR.glob("*/resolv.conf"):
+        target = Target.named(file.parent.name)
+        # The host's ports do not suffice: a node in another namespace may have attached this one.
+        with contextlib.suppress(OSError), NetworkNamespace(target.namespace) as namespace:
+            with namespace.entered():
+                is_attached = find_link(INTERFACE) is not None
+            if not is_attached:
+                restore_resolv_conf(target)
 
 
 def _list_attached() -> dict[str, list[str]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import shlex
 import subprocess
 import sys
@@ -161,3 +162,27 @@ def test_late_node_starts_only_the_podman_containers_that_have_not_run_since_boo
     wait_until(
         lambda: not host.run("systemctl is-active podman-restart").returncode, 30, "the unit"
     )
+
+
+def test_recreated_namespace_is_listed_by_ps_and_loses_the_mesh_dns_server_at_uninstall(site):
+    def list_commands():
+        return re.findall("meshnet attach .*", host.check_output("meshnet ps"))
+
+    def find_server(name):
+        return host.run(f"grep ^nameserver /etc/netns/{name}/resolv.conf").stdout
+
+    host, names = site.bare_host(1), ("web", "db", "old")
+    host.check_output(f"{COMMAND} install && for n in {' '.join(names)}; do ip netns add $n; done")
+    host.check_output("meshnet attach web --name shop && meshnet attach db && meshnet attach old")
+    host.check_output("for n in web db old; do ip netns del $n; done")
+    host.check_output("ip netns add web && ip netns add db")
+    expected = ["meshnet attach web --name=shop", "meshnet attach db"]
+    wait_until(lambda: list_commands() == expected, 30, "the commands that reattach")
+    host.check_output("meshnet detach db")
+    assert (list_commands(), find_server("db")) == (expected[:1], "")
+
+    # To this host, `db` now looks like a namespace that another node has attached.
+    host.check_output("cp -r /etc/netns/web /etc/netns/db")
+    host.check_output("ip -n db link add ethmesh type veth peer name other")
+    host.check_output("meshnet uninstall")
+    assert [name for name in names if find_server(name)] == ["db"]

@@ -18,6 +18,7 @@ from meshnet.containers.address_spec import (
     parse_subnet,
 )
 from meshnet.containers.labels import find_project, infer_project, is_publishable, select_labels
+from meshnet.containers.targets import NETNS_DIR
 from meshnet.errors import ConfigError, MeshError, TapError
 from meshnet.feature import Node, Shared
 from meshnet.features.attach import provide_admission
@@ -180,6 +181,11 @@ def _describe_node(node: Node, ports: Ports | None) -> dict[str, object]:
         "routes_ipv6": node.settings[IPV6_RANGE] is not None and has_ipv6(mesh.interface),
         "fields": AttachBody.__match_args__,
         "gone": ports.store.build_reattach_commands(ports.ids()) if ports is not None else {},
+        "detached_namespaces": (
+            ports.store.build_reattach_commands(ports.ids(), for_namespaces=True)
+            if ports is not None
+            else {}
+        ),
     }
 
 
@@ -364,6 +370,7 @@ def _merge_request(body: AttachBody, before: Attachment, previous: AttachRequest
         existing = ("auto",)
     addresses = tuple(dict.fromkeys(existing + body.addresses))
     from_runtime = previous.from_runtime or bool(body.image)
+    is_named = body.kind == "container" and body.target in (before.id, str(NETNS_DIR / before.id))
     has_no_dns = previous.has_no_dns if body.dns is None else not body.dns
     merged = previous._replace(
         addresses=addresses,
@@ -373,6 +380,7 @@ def _merge_request(body: AttachBody, before: Attachment, previous: AttachRequest
         published=(),
         container=body.container or (previous.container if body.member else ""),
         is_record_lost=previous.is_record_lost and body.target != before.target,
+        is_namespace=previous.is_namespace or (is_named and not (from_runtime or body.container)),
     )
     if body.multicast_route is None:
         return merged

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -148,11 +149,17 @@ def _format_names(names: Sequence[str]) -> str:
 
 
 def _list_detached(client: Client) -> list[Text]:
-    """Return a warning for each local container that lost its veth pair in a restart."""
-    from meshnet.containers.targets import filter_running
+    """Return a warning for each restarted container or recreated namespace that is detached."""
+    from meshnet.containers.targets import NETNS_DIR, filter_running
 
-    detached = {} if client.host else client.call("GET", "/v1/attach")["gone"]
-    return [
-        Text(f"{container} is detached since its restart: {detached[container]}", "red")
-        for container in filter_running(list(detached))
+    node = {"gone": {}} if client.host else client.call("GET", "/v1/attach")
+    warnings = [
+        f"{container} is detached since its restart: {node['gone'][container]}"
+        for container in filter_running(list(node["gone"]))
     ]
+    warnings += (
+        f"{name} is detached since it was recreated: {command}"
+        for name, command in node.get("detached_namespaces", {}).items()
+        if os.path.lexists(NETNS_DIR / name)
+    )
+    return [Text(warning, "red") for warning in warnings]

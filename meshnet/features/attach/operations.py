@@ -77,7 +77,8 @@ def detach(client: Client, text: str, addresses: Sequence[str]) -> dict[str, Any
     with _open_target(text, node, "detach") as (target, veth):
         if not veth.exists:
             container_dns.restore_files(target)
-            if node and not addresses and target.id in node["gone"]:  # A restart detached it.
+            detached = node["gone"] | node.get("detached_namespaces", {}) if node else {}
+            if not addresses and target.id in detached:  # A restart detached it.
                 client.call("POST", "/v1/detach", {"port": veth.port, "id": target.id})
             return _build_result(text, [])
         member, sharers, is_shared = _find_membership(client if node else None, veth, target)

@@ -52,6 +52,8 @@ class AttachRequest(NamedTuple):
     """True if the node has rebuilt a container's endpoint record from its port, without labels."""
     proxied: tuple[PortMapping, ...] = ()
     """The ports that Docker publishes, and on which docker-proxy therefore listens."""
+    is_namespace: bool = False
+    """True if the record's id is the name of a network namespace."""
 
     def to_args(self) -> list[str]:
         names = [f"--name={name}" for name in self.names]
@@ -68,7 +70,7 @@ class AttachmentStore:
         self._requests: dict[str, AttachRequest] = {}
         self._publishers: dict[int, set[str]] = {}
         """The ids that publish a host port, by block of ports."""
-        self._from_runtime: dict[str, AttachRequest] = {}
+        self._reattachable: dict[str, AttachRequest] = {}
         self._lock = asyncio.Lock()
         self.static_addresses: Counter[Address] = Counter()
         """The explicitly requested addresses, each with its number of requests."""
@@ -88,12 +90,14 @@ class AttachmentStore:
                 if any(map(theirs.conflicts_with, requested)):
                     yield id_, theirs
 
-    def build_reattach_commands(self, attached: Container[str]) -> dict[str, str]:
-        """Return the command that reattaches each runtime container not in ``attached``."""
+    def build_reattach_commands(
+        self, attached: Container[str], *, for_namespaces: bool = False
+    ) -> dict[str, str]:
+        """Return the command that reattaches each container or namespace not in ``attached``."""
         return {
             id_: _build_reattach_command(id_, request)
-            for id_, request in self._from_runtime.items()
-            if id_ not in attached
+            for id_, request in self._reattachable.items()
+            if id_ not in attached and request.is_namespace == for_namespaces
         }
 
     async def put(self, id_: str, request: AttachRequest, attached: Container[str] = ()) -> None:
@@ -124,9 +128,9 @@ class AttachmentStore:
             self._publishers[block].remove(id_)
         for block in _find_port_blocks(request.published):
             self._publishers.setdefault(block, set()).add(id_)
-        self._from_runtime.pop(id_, None)
-        if request.from_runtime:
-            self._from_runtime[id_] = request
+        self._reattachable.pop(id_, None)
+        if request.from_runtime or request.is_namespace:
+            self._reattachable[id_] = request
         if any(request):
             self._requests[id_] = request
             self.static_addresses.update(_count_static_addresses(request))
@@ -153,6 +157,7 @@ def _parse_request(
     has_no_masquerade: bool = False,
     is_record_lost: bool = False,
     proxied: Sequence[Any] = (),
+    is_namespace: bool = False,
     *_: object,
 ) -> AttachRequest:
     ports = tuple(PortMapping(*fields) for fields in published)
@@ -163,6 +168,7 @@ def _parse_request(
         has_no_masquerade,
         is_record_lost,
         tuple(PortMapping(*fields) for fields in proxied),
+        is_namespace,
     )
 
 
