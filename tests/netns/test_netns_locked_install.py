@@ -174,3 +174,20 @@ def test_release_0_2_starts_neither_on_the_first_host_nor_on_an_invited_one(host
     second.check_output(invite(first)[1])
     for host in (first, second):
         assert_rollback_fails(site, host)
+
+
+@deep_only
+@pytest.mark.timeout(600)
+def test_install_names_each_next_step_from_a_password_to_a_late_admission(hosts):
+    _site, first, second = hosts
+    first.check_output(f"{COMMAND} install --lock --nickname first")
+    token, join = invite(first)
+    assert "meshnet invite" in second.check_output(join.replace(token, "former-password"))
+
+    refused = second.run(join.replace("--nickname second", "--nickname first"))
+    assert (refused.returncode, "/etc/meshnet/token" in refused.stderr) == (1, True)
+    second.check_output("sed -i '/^nickname/s/first/second/' /etc/meshnet/meshnet.toml")
+    assert "--delete-password" in second.check_output("meshnet install")
+    assert not is_stored(second, token)
+    assert "--delete-password" not in second.check_output("meshnet install --delete-password")
+    assert not is_stored(second, "former-password")

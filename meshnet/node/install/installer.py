@@ -178,7 +178,11 @@ def install(
         if is_rejected and is_replaced and secret is not None:
             previous = as_list(current.get(f"{secret.path.name}-file"))
             echo(advise_on_secret_change(secret.path, previous))
+        # A locked host without a password fails the handshake just as one with another password.
+        if "wrong password" in result.reasons and membership.fetch_roster() is None:
+            echo(f"If the mesh is locked, this host needs a token instead; {_INVITE}.")
     membership.discard_token(parse_settings(text), echo)
+    membership.suggest_password_deletion(parse_settings(text), echo)
     if _pin_mtu(config, echo) and str(paths.SETTINGS) not in changed:
         changed.append(str(paths.SETTINGS))
     allocated = get_allocated_addresses(wait=not is_rejected) if config.has_address_of_mesh else []

@@ -20,6 +20,8 @@ from meshnet.store.owner import read_owner
 from meshnet.wire.tokens import format_owner, parse_token
 
 PASSWORD_KEYS = ("password", "password-file", "key-file")
+# The node's sandbox cannot write to the configuration's directory.
+TOKEN_REMINDER = f"Once this host is admitted, run `meshnet install` again to delete {paths.TOKEN}."
 
 
 def read_stored_owner() -> str | None:
@@ -69,12 +71,25 @@ def plan_token_file(text: str, changes: dict[str, TomlValue]) -> PlannedFile | N
 
 def discard_token(current: Mapping[str, Any], echo: Callable[[str], None]) -> None:
     """Delete a member's token, with which a thief of the host could admit further hosts."""
-    if current.get("token-file") == str(paths.TOKEN) and is_member():
-        _rewrite_settings(remove_setting(read(paths.SETTINGS) or "", "token-file"))
-        _delete(paths.TOKEN)
-        echo(f"Deleted {paths.TOKEN}, the installer's copy of the token.")
-        with contextlib.suppress(ApiError):
-            Client(paths.API).reload()
+    if current.get("token-file") != str(paths.TOKEN):
+        return
+    if not is_member():
+        echo(TOKEN_REMINDER)
+        return
+    _rewrite_settings(remove_setting(read(paths.SETTINGS) or "", "token-file"))
+    _delete(paths.TOKEN)
+    echo(f"Deleted {paths.TOKEN}, the installer's copy of the token.")
+    with contextlib.suppress(ApiError):
+        Client(paths.API).reload()
+
+
+def suggest_password_deletion(current: Mapping[str, Any], echo: Callable[[str], None]) -> None:
+    """Name `--delete-password` if a member of a locked mesh still has a password or key."""
+    if not current.keys().isdisjoint(PASSWORD_KEYS) and is_member():
+        echo(
+            "The mesh is locked, but this host still has a password or key. Once every host is "
+            "locked, run `meshnet install --delete-password`."
+        )
 
 
 def plan_lock(changes: dict[str, TomlValue], current: Mapping[str, Any]) -> RecoveryKey | None:

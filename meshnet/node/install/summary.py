@@ -17,6 +17,7 @@ from meshnet.ids import Interface
 from meshnet.node.host.overlay_mtu import read_mtu_record
 from meshnet.node.install import paths
 from meshnet.node.install.file_plan import pipe_password
+from meshnet.node.install.membership import TOKEN_REMINDER
 from meshnet.report import TroubleReport
 from meshnet.settings.options import NodeConfig
 from meshnet.values import Value
@@ -28,6 +29,13 @@ _SCAN_TIMEOUT_S = 2.0
 _DEFAULT_PORT_SUFFIX = ":6783"
 _POLL_S = 0.1
 _FIREWALL_TROUBLES = ("host-firewall", "bridge-filtered", "overlay-exposed")
+# After these refusals, the node's retries with the same token cannot succeed.
+_FINAL_REFUSALS = (
+    JoinRefusal.CLOSED,
+    JoinRefusal.EXPIRED,
+    JoinRefusal.USED_UP,
+    JoinRefusal.EVICTED,
+)
 
 
 class ConnectionSummary(Value):
@@ -41,10 +49,14 @@ class ConnectionSummary(Value):
     def explain_token_failure(self) -> str:
         """Return the error message for a token that has not admitted this host."""
         if not self.is_rejected:
-            return f"the token has not admitted this host. {self.text}"
+            return (
+                f"the token has not admitted this host. {self.text.rstrip('.')}. {TOKEN_REMINDER}"
+            )
         refusals = (each.text for each in JoinRefusal if not each.is_transient)
         cause = next((text for text in refusals if text in self.reasons), self.reasons)
-        return f"cannot join: {cause}"
+        if any(each.text == cause for each in _FINAL_REFUSALS):
+            return f"cannot join: {cause}"
+        return f"cannot join: {cause}. The node keeps retrying. {TOKEN_REMINDER}"
 
 
 def wait_for_connection(*, only_configured: bool) -> ConnectionSummary:

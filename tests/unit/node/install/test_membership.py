@@ -96,3 +96,19 @@ def test_a_file_without_a_backup_leaves_and_mentions_none(tmp_path):
     lines = []
     installer._update_file(PlannedFile(paths.SETTINGS, "", keeps_backup=False), lines.append)
     assert (list(tmp_path.iterdir()), lines[0]) == ([paths.SETTINGS], str(paths.SETTINGS))
+
+
+def test_a_host_that_is_not_admitted_is_reminded_of_its_token_file(monkeypatch):
+    become(monkeypatch, "none")
+    lines = []
+    membership.discard_token({"token-file": str(paths.TOKEN)}, lines.append)
+    assert str(paths.TOKEN) in "".join(lines)
+
+
+@pytest.mark.parametrize("role", ["none", "member"])
+@pytest.mark.parametrize("key", ["password-file", "key-file", "peers"])
+def test_only_a_member_with_a_password_or_key_is_advised_to_delete_it(monkeypatch, role, key):
+    become(monkeypatch, role)
+    lines = []
+    membership.suggest_password_deletion({key: "x"}, lines.append)
+    assert ("--delete-password" in "".join(lines)) == (role == "member" and key != "peers")

@@ -66,3 +66,11 @@ def test_a_permanent_refusal_of_a_token_is_reported_alone(monkeypatch: pytest.Mo
     monkeypatch.setattr(summary.Client, "targets", lambda _: [row])
     text = summary.wait_for_connection(only_configured=True).explain_token_failure()
     assert text.partition(": ")[2] == JoinRefusal.EXPIRED.text
+
+
+@pytest.mark.parametrize("refusal", [JoinRefusal.NICKNAME_TAKEN, JoinRefusal.NO_ADMIN])
+def test_a_refusal_that_a_retry_may_overcome_names_the_token_file(refusal: JoinRefusal) -> None:
+    result = summary.ConnectionSummary(refusal.text, not refusal.is_transient, reasons=refusal.text)
+    text = result.explain_token_failure()
+    assert refusal.text in text
+    assert str(summary.paths.TOKEN) in text
