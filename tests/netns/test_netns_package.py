@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.version import __version__
+from netns.attaching import Site
 from netns.bare_host import parse_host_address, parse_join_commands
 from netns.debian import APT, SUITES, DebianHost, require_root
 from netns.standing import CONTINUES, Route, Standing
@@ -29,6 +30,7 @@ PACKAGE_PYTHON, BUNDLE_PYTHON = "/usr/lib/meshnet/bin/python", "/opt/meshnet/bin
 POLICY = '[web]\nselect = "name=web"\naccept = [{ ports = [7000, "7000/udp"] }]'
 NETWORK_STATE = "ip -brief link; ip rule; ip route show table all; nft list ruleset"
 FIND_FILES = "find /etc /opt /run /usr /var/lib -iname '*meshnet*' ! -path '/run/systemd/*'"
+PACKAGE_FILE = "/srv/meshnet_*.deb"
 CNI_VERSION = "echo '{}' | CNI_COMMAND=VERSION /opt/cni/bin/meshnet-cni"
 
 each_release = pytest.mark.parametrize("release", SUITES, ids=SUITES.values())
@@ -56,6 +58,20 @@ def builds(tmp_path_factory):
     current, later = prepare("current"), prepare("later")
     later.checkout.commit_later_version()
     return current, later
+
+
+@pytest.fixture(scope="module")
+def image(builds, tmp_path_factory):
+    """The directory of a closed Debian 13 host that has the package, and its file in /srv."""
+    with Site(tmp_path_factory.mktemp("image"), 1) as site:
+        host = boot(site, 1, 13)
+        host.apt_install(builds[0].build(13))
+    return host.directory
+
+
+@pytest.fixture
+def packaged_host(site, image):
+    return site.bare_host(1, partial(DebianHost, release=13, layers=[image]))
 
 
 def boot(site, number, release):
@@ -232,6 +248,50 @@ def test_package_upgrades_and_removes_a_node_without_systemd(site, builds):
     assert host.report()["version"] == LATER_VERSION
     host.check_output(f"{APT} purge meshnet")
     assert (host.check_output(NETWORK_STATE), host.check_output(FIND_FILES)) == (before, "")
+
+
+def test_clone_in_opt_is_not_mistaken_for_an_installation(packaged_host):
+    host = packaged_host
+    host.check_output("mkdir -p /opt/meshnet/meshnet && meshnet install")
+    pid = host.get_property("MainPID")
+    host.check_output(f"dpkg --install {PACKAGE_FILE}")
+    assert host.get_property("MainPID") not in (pid, "0")
+    host.check_output("dpkg --purge meshnet")
+    assert host.get_property("MainPID") == "0"
+    assert host.check_output(FIND_FILES).split() == ["/opt/meshnet", "/opt/meshnet/meshnet"]
+
+
+def test_upgrade_restarts_a_node_that_is_still_starting(packaged_host):
+    host, drop_ins = packaged_host, "/etc/systemd/system/meshnet.service.d"
+    delay = "[Service]\nTimeoutStartSec=600\nExecStartPost=sh -c 'test -e /run/go || sleep 600'"
+    host.check_output(f'mkdir {drop_ins} && echo "{delay}" > {drop_ins}/delay.conf')
+    host.check_output("touch /run/go && meshnet install")
+    host.check_output("rm /run/go && systemctl restart --no-block meshnet")
+    wait_until(lambda: host.get_property("SubState") == "start-post", 120, "the start", poll_s=0.5)
+    pid = host.get_property("MainPID")
+    host.check_output(f"dpkg --unpack {PACKAGE_FILE} && touch /run/go && dpkg --configure meshnet")
+    assert host.get_property("MainPID") not in (pid, "0")
+
+
+def test_removal_runs_the_packaged_command_whatever_is_in_the_path(packaged_host):
+    host = packaged_host
+    before = host.check_output(NETWORK_STATE)
+    host.check_output("meshnet install && ln -s /bin/true /usr/local/bin/meshnet")
+    host.check_output("dpkg --remove meshnet")
+    assert (host.get_property("MainPID"), host.check_output(NETWORK_STATE)) == ("0", before)
+
+
+def test_purge_empties_a_state_directory_that_is_a_mount_point(packaged_host):
+    host = packaged_host
+    host.check_output("mkdir /var/lib/meshnet && mount -t tmpfs state /var/lib/meshnet")
+    host.check_output("meshnet install && dpkg --purge meshnet")
+    assert host.check_output(f"{FIND_FILES}; ls -A /var/lib/meshnet") == "/var/lib/meshnet\n"
+
+
+def test_package_can_be_purged_after_its_program_was_deleted(packaged_host):
+    packaged_host.check_output("meshnet install && rm -rf /usr/lib/meshnet && dpkg --purge meshnet")
+    assert packaged_host.get_property("MainPID") == "0"
+    assert packaged_host.check_output(FIND_FILES) == ""
 
 
 @each_release

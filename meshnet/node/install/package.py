@@ -16,7 +16,7 @@ class Package:
     @property
     def is_installed(self) -> bool:
         """True unless the host still has an installation that the package must take over."""
-        return paths.BUNDLE_DIR.is_symlink() or not bundle.contains_meshnet()
+        return paths.BUNDLE_DIR.resolve() == paths.PROGRAM or not bundle.contains_meshnet()
 
     def describe_change(self) -> str:
         """Describe the takeover."""

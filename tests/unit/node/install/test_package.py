@@ -44,6 +44,15 @@ def test_takeover_links_the_bundle_and_keeps_only_an_edited_unit(edit: str) -> N
     assert any(paths.PROGRAM.iterdir())
 
 
+def test_takeover_replaces_a_symlink_to_another_installation(tmp_path: Path) -> None:
+    other = paths.BUNDLE_DIR.rename(tmp_path / "other")
+    paths.BUNDLE_DIR.symlink_to(other)
+    assert not Package().is_installed
+    Package().activate()
+    assert paths.BUNDLE_DIR.readlink() == paths.PROGRAM
+    assert any(other.iterdir())
+
+
 def test_takeover_leaves_a_foreign_directory_alone() -> None:
     shutil.rmtree(paths.BUNDLE_DIR / "lib")
     assert Package().is_installed
