@@ -36,7 +36,8 @@ install_tools() {
   mkdir -p "${tools%/*}"
   exec {lock}>"$tools.lock"
   flock "$lock"
-  if [ ! -e "$tools/.complete" ]; then
+  # After a distribution upgrade, the environment's new Python finds none of its packages.
+  if [ ! -e "$tools/.complete" ] || ! "$tools/bin/python" -I -c 'import click_man' 2>/dev/null; then
     tools/deps.sh dist
     say 'installing the build tools into .venv/dist'
     "$PYTHON" -m venv --clear "$tools"

@@ -70,7 +70,12 @@ def test_package_for_another_platform_has_the_expected_layout(tmp_path):
     assert {each.read_bytes()[18] for each in root.rglob("*.so")} == {183}
     bundled = {tuple(each.stem.lower().split("-")) for each in root.rglob("*.dist-info")}
     pins = {(name.replace("-", "_"), version) for name, version in PINS}
+    assert {name for name, _ in pins - bundled} == {"python_pytun"}  # It is only for amd64.
     assert bundled - pins == {("meshnet_ethernet", __version__)}
+    # The package has the wheel's files, and the wheel is built from the sdist.
+    packages = root / "usr/lib/meshnet/lib/python3.13/site-packages"
+    sources = read_output("git", "ls-files", "meshnet", ":!*.sh", cwd=checkout.directory).split()
+    assert [name for name in sources if not (packages / name).exists()] == []
     for unit in root.rglob("*.service"):
         assert "/opt" not in unit.read_text()
         for path in re.findall(r"/(usr/lib/meshnet/[\w./-]+)", unit.read_text()):
@@ -123,6 +128,16 @@ def test_make_dist_builds_every_file_reproducibly(tmp_path):
     subprocess.run(command, env=os.environ | variables, umask=0o077, check=True)
     del first[archive.name], first["SHA256SUMS"]
     assert hash_files(clone / "dist") == first
+
+
+@deep_only
+def test_build_tools_are_reinstalled_after_an_upgrade_of_python(tmp_path):
+    checkout = Checkout(tmp_path / "checkout")
+    (checkout.directory / ".venv").unlink()  # Leave the shared tools alone.
+    checkout.build(tmp_path / "before", "sbom")
+    [libraries] = checkout.directory.glob(".venv/dist/*/lib/python3.*")
+    libraries.rename(libraries.with_name("python3.0"))
+    assert any(checkout.build(tmp_path / "after", "sbom").iterdir())
 
 
 @deep_only
