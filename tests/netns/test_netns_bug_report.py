@@ -143,6 +143,16 @@ def test_bundle_needs_neither_a_node_nor_root_nor_ip(scene):
 
 
 @deep_only
+def test_bundle_of_an_admin_has_none_of_the_secrets_that_it_issued(scene):
+    scene.shell.check_output(f"ln -sf {scene.admin.log} /var/log/meshnet.log")
+    try:
+        _, files = scene.collect(api=scene.admin.api)
+    finally:
+        scene.shell.check_output(f"ln -sf {scene.member.log} /var/log/meshnet.log")
+    assert json.loads(files["report.json"])["name"] == scene.admin.report()["name"]
+
+
+@deep_only
 def test_bundle_is_written_while_the_node_hangs(scene):
     scene.member.process.send_signal(signal.SIGSTOP)
     try:
