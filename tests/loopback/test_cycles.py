@@ -7,6 +7,7 @@ import ctypes
 import gc
 import threading
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -108,6 +109,8 @@ def test_start_stop_cycles_leak_nothing(
     loop: Callable[[Awaitable[None]], None], cycle: Callable[[], Awaitable[None]], count: int
 ) -> None:
     async def test() -> None:
+        # The default pool adds a thread whenever a job arrives before a worker is marked idle.
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
         for _ in range(100):  # Warm up the caches and the allocator.
             await cycle()
         before = ResourceUsage.now()
