@@ -1,7 +1,7 @@
 """A feature that makes its node ignore its eviction, and keep its keys and its kernel state.
 
-The roster never accepts an eviction. After ``POST /v1/freeze``, the engine also ignores its links
-and its timers, so that it keeps forwarding frames and answering probes over all of its paths.
+The roster never accepts an eviction. After ``POST /v1/freeze``, the engine also ignores its timers,
+and its links except TCP tunnels, so that it keeps forwarding frames and answering probes.
 ``POST /v1/hand-over`` starts a takeover that no successor completes.
 """
 
@@ -14,15 +14,21 @@ from meshnet.core.roster.rules import Roster
 from meshnet.feature import Feature, Parts
 from meshnet.wire.roster import Eviction
 
-_merge = Roster.merge
+_merge, _receive_link_bytes = Roster.merge, Engine.receive_link_bytes
 
 
 def _merge_without_evictions(roster, records):
     return _merge(roster, [each for each in records if not isinstance(each.body, Eviction)])
 
 
+def _receive_only_tunnels(engine, link_id, data, now):
+    if any(tunnel.link.id == link_id for tunnel in engine.tunnels.by_peer.values()):
+        _receive_link_bytes(engine, link_id, data, now)
+
+
 async def _freeze(_request):
-    for name in ("receive_link_bytes", "link_ended", "handle_timer", "next_deadline"):
+    Engine.receive_link_bytes = _receive_only_tunnels
+    for name in ("link_ended", "handle_timer", "next_deadline"):
         setattr(Engine, name, lambda *_: None)
     FastPaths.next_deadline = lambda _: math.inf
     return {}

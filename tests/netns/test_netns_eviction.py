@@ -106,8 +106,7 @@ def test_evicted_host_is_cut_off_and_cannot_return(scratch):
 def test_eviction_ends_each_path(site, options, path, protocol):
     mesh = LockedMesh(site, 3, *options)
     with run_traffic(mesh, path, path) as traffic:
-        if path != "tcp":  # A frozen node reads no TCP tunnel, so its traffic would stop too early.
-            mesh.freeze()
+        mesh.freeze()
         traffic.wait_for_frames()
         traffic.assert_cut_off(protocol)
 
