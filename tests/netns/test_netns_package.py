@@ -288,6 +288,13 @@ def test_purge_empties_a_state_directory_that_is_a_mount_point(packaged_host):
     assert host.check_output(f"{FIND_FILES}; ls -A /var/lib/meshnet") == "/var/lib/meshnet\n"
 
 
+def test_purge_fails_if_it_cannot_delete_the_state(packaged_host):
+    host = packaged_host
+    host.check_output("meshnet install && dpkg --remove meshnet")
+    host.check_output("mount --bind -o ro /var/lib/meshnet /var/lib/meshnet")
+    assert host.run("dpkg --purge meshnet").returncode == 1
+
+
 def test_package_can_be_purged_after_its_program_was_deleted(packaged_host):
     packaged_host.check_output("meshnet install && rm -rf /usr/lib/meshnet && dpkg --purge meshnet")
     assert packaged_host.get_property("MainPID") == "0"
