@@ -62,6 +62,7 @@ class _Deployment:
             self.site = site = Site(self._condition)
             self.tunnel.start(site)
             site.wait_for_connectivity()
+            site.select_congestion_control()
             hosts = (*site.hosts, *site.relays)
             self.pids = [pid for host in hosts for pid in list_tunnel_processes(host)]
         except _FAILURES as error:

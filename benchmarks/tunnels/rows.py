@@ -48,6 +48,7 @@ METRICS = {
     "cpu_us_per_request": Metric("CPU-us/request", 1),
     "p50_ms": Metric("p50 ms", 3),
     "p99_ms": Metric("p99 ms", 3),
+    "lost_percent": Metric("lost %", 2),
     "errors": Metric("errors", 0),
     "cpu_s_per_gb": Metric("CPU-s/GB", 2),
     "sender_cpu_s_per_gb": Metric("sender", 2),
@@ -70,10 +71,14 @@ def _datagrams(size_bytes: int) -> Traffic:
     )
 
 
-def _http(description: str, size_bytes: int = 1000, *, keep_alive: bool = True) -> Traffic:
+def _http(
+    description: str, size_bytes: int = 1000, connections: int = 32, *, keep_alive: bool = True
+) -> Traffic:
     return Traffic(
         f"HTTP, {description}",
-        partial(measure_http, size_bytes=size_bytes, keep_alive=keep_alive),
+        partial(
+            measure_http, size_bytes=size_bytes, connections=connections, keep_alive=keep_alive
+        ),
         tools=(("wrk", "wrk"), ("nginx", "nginx")),
     )
 
@@ -91,6 +96,7 @@ TRAFFIC = {
     "tcp1": _streams("one TCP stream", 1),
     "tcp4": _streams("4 TCP streams", 4),
     "tcp16": _streams("16 TCP streams", 16),
+    "tcp32": _streams("32 TCP streams", 32),
     "udp64": _datagrams(64),
     "udp1200": _datagrams(1200),
     "rtt": Traffic("RTT, idle", partial(measure_rtt, loaded=False)),
@@ -98,6 +104,7 @@ TRAFFIC = {
     "http": _http("1 kB, 32 keep-alive connections"),
     "http-new": _http("1 kB, a connection per request", keep_alive=False),
     "http-16k": _http("16 kB, 32 keep-alive connections", 16384),
+    "http-16k128": _http("16 kB, 128 keep-alive connections", 16384, 128),
     "redis": _redis("50 clients", 50),
     "redis1": _redis("1 client", 1),
     "pgbench": Traffic(
@@ -107,6 +114,8 @@ TRAFFIC = {
         tools=(("initdb", "postgresql"),),
     ),
 }
+_DELAYED = Condition(cubic=True, rtt_s=0.004)
+_DISTANT = Condition(cubic=True, rtt_s=0.02)
 CONDITIONS = {
     "9000": ("underlay MTU 9000", Condition(underlay_mtu=9000)),
     "plain": ("underlay without offloads", Condition(offloads=False)),
@@ -120,6 +129,27 @@ CONDITIONS = {
     "ipv6-outside": ("IPv6 underlay", Condition(ipv6_outside=True)),
     "ipv6-inside": ("IPv6 overlay", Condition(ipv6_inside=True)),
     "relayed": ("relayed through a third host", Condition(relayed=True)),
+    "cubic": ("CUBIC", Condition(cubic=True)),
+    "delay": ("CUBIC, RTT 4 ms", _DELAYED),
+    "delay-nogro": ("CUBIC, RTT 4 ms, without UDP GRO", _DELAYED._replace(gro=False)),
+    "delay-relayed": ("CUBIC, RTT 4 ms, relayed", _DELAYED._replace(relayed=True)),
+    "500m": (
+        "CUBIC, 500 Mb/s, RTT 20 ms, queue 20 ms",
+        _DISTANT._replace(rate_mbit_per_s=500, queue_s=0.02),
+    ),
+    # Without offloads, the delay line drops and reorders single datagrams.
+    "100m": (
+        "CUBIC, 100 Mb/s, RTT 20 ms, queue 5 ms",
+        _DISTANT._replace(offloads=False, rate_mbit_per_s=100, queue_s=0.005),
+    ),
+    "50m": (
+        "CUBIC, 50 Mb/s, RTT 4 ms, queue 4 ms",
+        _DELAYED._replace(offloads=False, rate_mbit_per_s=50, queue_s=0.004),
+    ),
+    "reorder": (
+        "CUBIC, 200 Mb/s, RTT 4 ms, queue 20 ms, 1 % of the packets 1 ms late",
+        _DELAYED._replace(offloads=False, rate_mbit_per_s=200, queue_s=0.02, reordered_percent=1),
+    ),
 }
 ROWS = {
     name: Row(traffic.description, Condition(), traffic) for name, traffic in TRAFFIC.items()
@@ -132,8 +162,11 @@ ROWS = {
 FAN_OUT = "http-fanout"
 ROWS[FAN_OUT] = Row("HTTP, 1 kB, one host to 8 peers", Condition(servers=8), TRAFFIC["http"])
 DEFAULT_ROWS = (
-    *TRAFFIC,
+    *(name for name in TRAFFIC if name not in ("tcp32", "http-16k128")),
     FAN_OUT,
     *(f"tcp1-{suffix}" for suffix in ("9000", "plain", "loss0.1", "loss1", "loss3")),
+    *(f"tcp16-{suffix}" for suffix in ("delay", "delay-nogro", "delay-relayed")),
+    *(f"tcp4-{suffix}" for suffix in ("100m", "50m", "reorder")),
+    *("http-16k128-delay", "tcp32-500m", "rtt-loaded-cubic", "rtt-loaded-loss1"),
 )
 """The rows that are measured unless `--rows` is passed."""

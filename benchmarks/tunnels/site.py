@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import json
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -16,6 +18,8 @@ from meshnet.cli.lab.directory import lab_directory
 from meshnet.cli.lab.hosts import LabError, Namespace, Underlay, check_tools
 from meshnet.cli.lab.mesh import OVERLAY_IPV4, OVERLAY_IPV6
 from meshnet.cli.lab.ovs_instance import OvsInstance
+from meshnet.cli.lab.partitions import port_name
+from tunnels import delay_line
 
 START_TIMEOUT_S = 30.0
 _POLL_S = 0.05
@@ -23,6 +27,8 @@ _POLL_S = 0.05
 _TUNNEL_HEADERS_BYTES = 124
 # The modulus of nft's random number generator in the loss rule.
 _RANDOM_MODULUS = 1_000_000
+# The delay line itself must drop nothing while it waits for a core.
+_DELAY_LINE_QUEUE_PACKETS = 10_000
 _OFFLOADS = ("tx", "sg", "tso", "gso", "gro", "tx-udp-segmentation")
 
 
@@ -45,6 +51,18 @@ class Condition(NamedTuple):
     """True if the two hosts can reach each other only through a third host."""
     servers: int = 1
     """The number of hosts to which the first host sends traffic."""
+    cubic: bool = False
+    """True if TCP uses CUBIC, instead of the machine's default congestion control."""
+    gro: bool = True
+    """False if the hosts receive each datagram alone, as when a path has broken up a batch."""
+    rtt_s: float = 0.0
+    """The RTT that a delay line adds. The following fields configure that line."""
+    rate_mbit_per_s: float = 0.0
+    """The bottleneck's rate in each direction, or 0 for none."""
+    queue_s: float = 0.0
+    """The bottleneck's queue. With offloads, it admits or drops a GSO batch as a whole."""
+    reordered_percent: float = 0.0
+    """The percentage of packets that arrive `delay_line.REORDERING_S` late."""
 
     @property
     def is_pair(self) -> bool:
@@ -161,12 +179,51 @@ class Site:
                 unused = "-4" if condition.ipv6_outside else "-6"
                 host.namespace.run("ip", unused, "addr", "flush", "dev", "eth0", "scope", "global")
                 if not condition.offloads:
-                    _disable_offloads(host.namespace)
+                    _turn_off(host.namespace, "eth0", *_OFFLOADS)
                 if condition.loss_percent:
                     host.namespace.nft(_build_loss_ruleset(condition.loss_percent))
+                if not condition.gro:
+                    _turn_off(underlay.hub, port_name(host.number), "tx-udp-segmentation")
+            if condition.rtt_s:
+                self._insert_delay_line(underlay.hub, port_name(len(hosts)))
         except BaseException:
             self.close()
             raise
+
+    def _insert_delay_line(self, hub: Namespace, port: str) -> None:
+        """Connect a port to the hub's bridge through a delay line. Raises LabError on failure."""
+        condition = self.condition
+        # The port is the server's, or the relay's, which each packet passes in both directions.
+        delay_s = condition.rtt_s / (4 if condition.relayed else 2)
+        rate, reordered = condition.rate_mbit_per_s * 1e6, condition.reordered_percent / 100
+        numbers = map(str, (delay_s, rate, condition.queue_s, reordered))
+        command = (sys.executable, "-IS", delay_line.__file__, "near", "far", *numbers)
+        process = hub.start(*command, stdout=subprocess.PIPE)
+        self._stack.callback(process.communicate)
+        self._stack.callback(process.kill)
+        assert process.stdout is not None
+        if process.stdout.readline() != delay_line.READY:
+            lines = process.stdout.read().decode(errors="replace").splitlines() or ["no output"]
+            raise LabError(f"the delay line did not start: {lines[-1]}")
+        options = f"mtu {condition.underlay_mtu} txqueuelen {_DELAY_LINE_QUEUE_PACKETS} up"
+        hub.ip(
+            "link add access up type bridge mcast_snooping 0",
+            f"link set {port} master access",
+            f"link set far master access {options}",
+            f"link set near master wire {options}",
+        )
+
+    def select_congestion_control(self) -> None:
+        """Apply the condition's congestion control to the routes through the tunnel.
+
+        A namespace may have as its default only what the machine allows, but a route may name any.
+        """
+        for host in self.hosts if self.condition.cubic else ():
+            for other in self.list_peers(host):
+                [route] = json.loads(
+                    host.workload.run("ip", "-j", "route", "get", other.inner).stdout
+                )
+                host.workload.ip(f"route replace {other.inner} dev {route['dev']} congctl cubic")
 
     def list_peers(self, host: Host) -> tuple[Host, ...]:
         """Return the hosts that exchange traffic with ``host``: the servers, or the client."""
@@ -225,11 +282,11 @@ def _can_ping(host: Host, other: Host) -> bool:
     return host.workload.run("ping", "-n", "-c", "1", "-W", "1", other.inner).returncode == 0
 
 
-def _disable_offloads(namespace: Namespace) -> None:
-    """Disable eth0's offloads, so that it handles only wire-sized, fully checksummed packets."""
+def _turn_off(namespace: Namespace, device: str, *offloads: str) -> None:
+    """Disable a device's offloads. Raises LabError on failure."""
     check_tools(("ethtool", "ethtool"))
-    settings = [word for name in _OFFLOADS for word in (name, "off")]
-    done = namespace.run("ethtool", "-K", "eth0", *settings)
+    settings = [word for name in offloads for word in (name, "off")]
+    done = namespace.run("ethtool", "-K", device, *settings)
     if done.returncode != 0:
         raise LabError(f"ethtool: {' '.join(done.stderr.split())}")
 

@@ -110,7 +110,9 @@ def _ping(site: Site, seconds: int) -> Metrics:
     if len(times) < count / 2:
         raise LabError(f"ping: only {len(times)} replies to {count} requests")
     percentiles = statistics.quantiles(times, n=100)
-    return {"p50_ms": percentiles[49], "p99_ms": percentiles[98]}
+    return {"p50_ms": percentiles[49], "p99_ms": percentiles[98]} | (
+        {"lost_percent": 100 * (1 - len(times) / count)} if site.condition.loss_percent else {}
+    )
 
 
 def _iperf_client(site: Site, seconds: int, *options: str) -> tuple[str, ...]:

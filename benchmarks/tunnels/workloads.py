@@ -23,7 +23,6 @@ from tunnels.site import Host, Site
 from tunnels.traffic import Metrics
 
 _HTTP_PORT, _REDIS_PORT, _POSTGRES_PORT = 8080, 6379, 5432
-_HTTP_CONNECTIONS = 32
 _NGINX_CONFIGURATION = """
 daemon off; master_process off; user root; pid {home}/nginx.pid; error_log stderr;
 events {{ worker_connections 1024; }}
@@ -76,13 +75,15 @@ def parse_wrk(output: str) -> WrkSummary:
     return WrkSummary(int(requests[1]), float(per_s[1]), p50_ms, p99_ms, errors)
 
 
-def measure_http(site: Site, seconds: int, size_bytes: int, *, keep_alive: bool) -> Metrics:
+def measure_http(
+    site: Site, seconds: int, size_bytes: int, connections: int, *, keep_alive: bool
+) -> Metrics:
     """Measure wrk against nginx, with the connections divided among the site's servers.
 
     With several servers, p50 is the median of their medians, and p99 is that of the worst server.
     """
     client, *servers = site.hosts
-    wrk = ["wrk", "--threads=1", f"--connections={_HTTP_CONNECTIONS // len(servers)}"]
+    wrk = ["wrk", "--threads=1", f"--connections={connections // len(servers)}"]
     wrk += [f"--duration={seconds}s", "--latency"]
     wrk += [] if keep_alive else ["--header", "Connection: close"]
     with contextlib.ExitStack() as stack:

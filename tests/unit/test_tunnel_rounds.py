@@ -43,6 +43,9 @@ class FakeSite:
     def wait_for_connectivity(self) -> None:
         pass
 
+    def select_congestion_control(self) -> None:
+        pass
+
     def close(self) -> None:
         self._machine.running.discard(self.name)
 
