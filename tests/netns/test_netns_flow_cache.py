@@ -56,7 +56,7 @@ accept = [{ from = "tier=client", ports = [8080, "8080/udp"] }]
 CLOSED_POLICY = '[servers]\nselect = "tier=server"\naccept = []'
 # kube-proxy has such a rule.
 DROP_INVALID = "ct state invalid drop"
-SO_NO_CHECK = 11
+SO_NO_CHECK, UDP_SEGMENT = 11, 103
 
 
 @pytest.fixture(scope="module")
@@ -167,6 +167,24 @@ def test_cached_data_is_intact_on_one_host_and_on_the_fast_path(lab, offloads):
 
 def test_cached_data_is_intact_through_the_tap_device(site):
     check_all_paths(build_lab(site, "user"), ["far"])
+
+
+def test_cached_udp_stays_in_order_across_renewals(lab):
+    count, size = 20, 100
+    # The veth segments each batch, so its datagrams wait in one queue, as they do behind a NIC.
+    segmentation = ("ethtool", "-K", "ethmesh", "tx-udp-segmentation")
+    assert_succeeds(lab.client.run(*segmentation, "off"))
+    with Connection(lab.client, lab.near) as flow:
+        flow.callback(lab.client.run, *segmentation, "on")
+        flow.warm_up(lab.one).near.setsockopt(socket.SOL_UDP, UDP_SEGMENT, size)
+        hits, batches, until = read_counter(lab.one, "hits"), 0, time.monotonic() + 2.5
+        while time.monotonic() < until:
+            datagrams = [os.urandom(size) for _ in range(count)]
+            flow.near.send(b"".join(datagrams))
+            assert [flow.far.recv(size) for _ in datagrams] == datagrams
+            batches += 1
+            time.sleep(0.02)
+        assert read_counter(lab.one, "hits") - hits > batches * count / 2
 
 
 def test_backend_reaches_itself_through_its_vip(lab):
