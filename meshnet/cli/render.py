@@ -34,6 +34,7 @@ _GAP = 2
 _LAST_COLUMN_WIDTH = 20
 # Keeps the status on one 24-line screen, where each trouble takes two lines.
 _MAX_LINES = 6
+_MAX_FAST_PATH_REASONS = 2
 _STATE_STYLES = {
     "established": "green",
     "connecting": "yellow",
@@ -109,6 +110,8 @@ def render_status(report: Report) -> Table:
         more = len(reasons) - _MAX_LINES
         add_row(table, "", f"{more} more: see `meshnet connections`")
     add_row(table, "Fast path", _format_fast_path(report))
+    for line in _list_user_space_reasons(report):
+        add_row(table, "", line)
     if skipped := report["fastpath"].get("skipped"):
         add_row(table, "", f"skipped {skipped}")
     if refused := report["fastpath"]["refused"]:
@@ -304,6 +307,22 @@ def _format_fast_path(report: Report) -> str:
     reason = fast["reason"] or ("see `meshnet explain`" if count < len(rows) else "")
     text = f"{fast['driver']}{where}, UDP port {fast['port']}, to {count} of {len(rows)} peers"
     return f"{text}; {reason}" if reason else text
+
+
+def _list_user_space_reasons(report: Report) -> list[str]:
+    """Return the most common reasons why the peers do not use a working fast path driver."""
+    if not report["fastpath"]["driver"] or report["fastpath"]["reason"]:
+        return []
+    by_reason: dict[str, list[str]] = {}
+    for row in report["connections"]:
+        if row["state"] == "established" and row["path"] != "fastpath" and row["fastpath"]:
+            by_reason.setdefault(row["fastpath"], []).append(row["nickname"] or row["address"])
+    lines = []
+    for reason in sorted(by_reason, key=lambda each: -len(by_reason[each])):
+        first, *others = by_reason[reason]
+        peers = f"{first} and {len(others)} more" if others else first
+        lines.append(f"user space to {peers}: {reason}")
+    return lines[:_MAX_FAST_PATH_REASONS]
 
 
 def render_multicast(report: MulticastReport) -> Listing:

@@ -374,3 +374,14 @@ def test_status_shows_isolation_only_if_an_option_relaxes_it() -> None:
     assert render_with(isolated=True, exposed_to=[]) == render_text(render.render_status(report()))
     assert "--no-isolation" in render_with(isolated=False, exposed_to=[])
     assert "192.0.2.0/24" in render_with(isolated=True, exposed_to=["192.0.2.0/24"])
+
+
+def test_status_gives_the_most_common_reasons_why_peers_are_in_user_space() -> None:
+    reasons = ["rare", "blocked", "blocked", "relayed", "blocked", "relayed"]
+    rows = [connection(nickname=f"h{n}", fastpath=each) for n, each in enumerate(reasons)]
+    status = report(*rows, connection(nickname="fast", path="fastpath"))
+    assert "blocked" not in render_text(render.render_status(status)), "there is no driver"
+    status["fastpath"]["driver"] = "vxlan"
+    text = render_text(render.render_status(status))
+    assert re.search(r"h1\b.*\b2\b.*blocked *\n.*h3\b.*\b1\b.*relayed", text)
+    assert "rare" not in text
