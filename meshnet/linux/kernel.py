@@ -60,7 +60,9 @@ class KernelFeature(NamedTuple):
         if not (self.modules and MODULES.exists()):
             return f"Use {kernel}.", ""
         command = f"modprobe {'-a ' * (' ' in self.modules)}{self.modules}"
-        return f"Install or unblock the kernel module, or use {kernel}.", command
+        # Some images block modules such as esp4 because of a vulnerability.
+        blocked = "If /etc/modprobe.d blocks it, check why before you unblock it."
+        return f"Install the kernel module, or use {kernel}. {blocked}", command
 
     def build_trouble(self, alternative: str = "") -> Trouble:
         """Build the trouble of a node that does without the feature."""
