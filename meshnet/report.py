@@ -67,7 +67,8 @@ class ConnectionReport(TypedDict):
     ``reason`` explains a state other than ``established``. ``fastpath`` explains why an available
     fast path is not used. ``loss`` is a fraction from 0 to 1. ``mtu`` is the peer's overlay MTU.
     ``path_mtu`` is the confirmed underlay path MTU: initially 576 bytes (1280 for IPv6), rising
-    once large frames are sent. Unknown values are null.
+    once large frames are sent. ``train_limit`` is the most datagrams that are encrypted together
+    for the peer; 0 means that each is encrypted alone. Unknown values are null.
     """
 
     peer: str
@@ -84,6 +85,7 @@ class ConnectionReport(TypedDict):
     loss: float | None
     mtu: int | None
     path_mtu: int | None
+    train_limit: int | None
 
 
 class ChannelReport(TypedDict):

@@ -124,6 +124,7 @@ def build_data_path_report(
             "datagrams_received": counters.datagrams_received,
             "datagrams_relayed": counters.datagrams_relayed,
             "datagrams_tunnelled": counters.datagrams_tunnelled,
+            "trains_sent": counters.trains_sent,
             "broadcasts_sent": counters.broadcasts_sent,
             "broadcasts_passed_on": counters.broadcasts_passed_on,
             "broadcasts_repeated": counters.broadcasts_repeated,

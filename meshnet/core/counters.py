@@ -22,6 +22,7 @@ class Counters:
     datagrams_received: int = 0
     datagrams_relayed: int = 0
     datagrams_tunnelled: int = 0
+    trains_sent: int = 0
     broadcasts_sent: int = 0
     broadcasts_passed_on: int = 0
     broadcasts_repeated: int = 0

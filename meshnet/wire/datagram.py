@@ -21,6 +21,8 @@ HEADER_BYTES = HEADER.size
 """The length of `HEADER`."""
 SPLIT_HEADER = struct.Struct(">8sQ")
 """`HEADER` as the prefix that a session's datagrams of one type share, and the counter."""
+TRAIN_FLAG = 1
+"""The value of ``flags`` in a DATA datagram that belongs to a train (wire.md section 5.18)."""
 MAC_BYTES = 16
 """The length of each message authentication code (MAC1, MAC2) of a handshake datagram."""
 COOKIE_BYTES = 16
@@ -90,6 +92,8 @@ class PartType(enum.IntEnum):
     """The microseconds for which the probe of the following PROBE_ACK waited at the sender."""
     TRAVERSAL = 18
     """A message that coordinates NAT traversal (section 4.5)."""
+    TRAIN_LIMIT = 19
+    """The most datagrams that the sender accepts in a train, or a request for that (5.18)."""
 
 
 FRAME_PARTS = frozenset((PartType.FRAME, PartType.SEGMENT))
@@ -102,7 +106,7 @@ PARTS_OF_PROCESSES = frozenset((PartType.LANE, PartType.FAST_PATH))
 """The parts that negotiate worker lanes and the fast path."""
 PARTS_ACTED_ON = (
     frozenset((PartType.PROBE, PartType.RELAY, PartType.MESSAGE, PartType.UNLINKED))
-    | {PartType.TRAVERSAL}
+    | {PartType.TRAVERSAL, PartType.TRAIN_LIMIT}
     | PARTS_OF_BROADCASTS
     | PARTS_OF_PROCESSES
 )

@@ -29,6 +29,7 @@ CLEAR_FRAMES = 1 << 0
 BUNDLES = 1 << 1
 HOP_HEADERS = 1 << 2
 NAT_TRAVERSAL = 1 << 3
+TRAINS = 1 << 4
 
 # Outer header, MAC1, MAC2, e, encrypted s, and the encrypted payload without its cipher list.
 MIN_INITIATION_BYTES = (
@@ -216,4 +217,5 @@ def _create_session(
         accepts_bundles=bool(capabilities & BUNDLES),
         accepts_relayed=bool(capabilities & HOP_HEADERS),
         accepts_checks=bool(capabilities & NAT_TRAVERSAL),
+        accepts_trains=bool(capabilities & TRAINS),
     )

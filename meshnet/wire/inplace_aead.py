@@ -55,6 +55,54 @@ def bind_sealer(cipher: Cipher, key: bytes, scratch: bytearray) -> Callable[[byt
     return seal
 
 
+def bind_encrypter(cipher: Cipher, key: bytes, output: bytearray) -> Callable[[bytes, bytes], None]:
+    """Return a function that takes a header and a plaintext, and encrypts into ``output``.
+
+    It raises ValueError if the ciphertext exceeds ``output``.
+    """
+    nonce_at, max_bytes = HEADER_BYTES - cipher.nonce_bytes, len(output) - cipher.tag_bytes
+    view = memoryview(output)
+
+    def encrypt_and_copy(header: bytes, plaintext: bytes) -> None:
+        sealed = cipher.seal(key, header[nonce_at:], header, plaintext)
+        view[: len(sealed)] = sealed
+
+    if (bindings := _load_bindings()) is None:
+        return encrypt_and_copy
+    seal, null = bindings.seal[cipher.id], bindings.null
+    target = bindings.from_buffer(bindings.memory, output)
+
+    def encrypt(header: bytes, plaintext: bytes) -> None:
+        if (size := len(plaintext)) > max_bytes:
+            raise ValueError("the plaintext exceeds the buffer")
+        seal(target, null, plaintext, size, header, HEADER_BYTES, null, header[nonce_at:], key)
+
+    return encrypt
+
+
+def bind_decrypter(cipher: Cipher, key: bytes, output: bytearray) -> Callable[[bytes, bytes], bool]:
+    """Return a function that takes a header and a ciphertext, and decrypts into ``output``.
+
+    It returns False if the ciphertext is not authentic or too long, and always without libsodium's
+    own functions.
+    """
+    if (bindings := _load_bindings()) is None:
+        return lambda _header, _sealed: False
+    open_, null, max_bytes = bindings.open[cipher.id], bindings.null, len(output)
+    nonce_at, target = (
+        HEADER_BYTES - cipher.nonce_bytes,
+        bindings.from_buffer(bindings.memory, output),
+    )
+
+    def decrypt(header: bytes, sealed: bytes) -> bool:
+        size, nonce = len(sealed), header[nonce_at:]
+        return size <= max_bytes and not open_(
+            target, null, null, sealed, size, header, HEADER_BYTES, nonce, key
+        )
+
+    return decrypt
+
+
 def seal_one(cipher: Cipher, key: bytes, header: bytes, plaintext: bytes) -> bytes:
     """Encrypt a plaintext into a datagram, using ``header`` as nonce and associated data."""
     nonce = header[-cipher.nonce_bytes :]

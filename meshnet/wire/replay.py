@@ -34,6 +34,12 @@ class ReplayWindow:
         bits = min(max(self._gap_end - start, 0), _SPAN)
         return self.next_counter - start, (self._missing & (1 << bits) - 1).bit_count()
 
+    def count_loss_events(self, size: int, *, skipped: int) -> int:
+        """Count the ranges of missing counters among the ``size`` before the newest ``skipped``."""
+        missing = self._missing << min(self.next_counter - self._gap_end, _SPAN) >> skipped
+        missing &= (1 << size) - 1
+        return (missing & ~(missing >> 1)).bit_count()
+
     def is_too_old(self, counter: int) -> bool:
         """Return True if ``counter`` is too old for the anti-replay window to track."""
         return self.next_counter - counter > _SPAN
@@ -61,6 +67,18 @@ class ReplayWindow:
         if self.has_seen(counter):
             return False
         self._missing ^= 1 << self._gap_end - 1 - counter
+        return True
+
+    def accept_range(self, first: int, count: int) -> bool:
+        """Record ``count`` consecutive counters, or none and return False if any is not new."""
+        if self.accept_run(first, count):
+            return True
+        if self.is_too_old(first) or first + count > self._gap_end:
+            return False
+        mask = (1 << count) - 1 << self._gap_end - first - count
+        if self._missing & mask != mask:
+            return False
+        self._missing ^= mask
         return True
 
     def accept_run(self, first: int, count: int) -> bool:

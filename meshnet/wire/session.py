@@ -22,6 +22,7 @@ from meshnet.wire.inplace_aead import open_one, seal_one
 from meshnet.wire.key_lifetime import DEFAULT_KEY_LIFETIME, KeyLifetime
 from meshnet.wire.path_mtu import PathMtu
 from meshnet.wire.replay import ReplayWindow
+from meshnet.wire.trains import TrainReassembler
 
 MAX_TEXT_BYTES = 65535
 """The largest plaintext that a fragment header can describe, which exceeds any part sent."""
@@ -76,6 +77,13 @@ class Session:
     """True if both peers have the capability of NAT traversal."""
     check_window: ReplayWindow = attrs.field(factory=ReplayWindow)
     """Separate from ``window``, because a check may overtake any number of relayed datagrams."""
+    accepts_trains: bool = False
+    """True if both peers have the capability of trains."""
+    train_limit: int = 0
+    """The most datagrams that the peer currently accepts in a train."""
+    limit_requested_at: int = 0
+    """The value of ``send_counter`` at the last request for ``train_limit``."""
+    trains: TrainReassembler = attrs.field(factory=TrainReassembler)
 
     @property
     def room_bytes(self) -> int:

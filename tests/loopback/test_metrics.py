@@ -45,6 +45,7 @@ from support.multicast import GROUPS, build_data
 from support.node_process import LOCAL, get, node
 from support.polling import until
 from support.samples import BROADCAST, ethernet, mac
+from support.trains import start_trains
 
 PSK = bytes(32)
 DOCS = Path(__file__).parents[2] / "docs/reference/metrics.md"
@@ -263,6 +264,15 @@ async def reject_super_frame() -> BeforeAfter:
             return before, await scrape_samples(b)
 
 
+async def send_train() -> BeforeAfter:
+    with MemoryOffloadPort() as left, MemoryOffloadPort() as right:
+        async with local_mesh(port=left) as a, local_mesh(a.address, port=right) as b:
+            await b.wait_connected()
+            before = await scrape_samples(a)
+            await start_trains(a, left, right)
+            return before, await scrape_samples(a)
+
+
 def get_fast_path_counters(mesh: Mesh) -> dict[str, int]:
     return mesh.report()["fastpath"]["counters"]
 
@@ -452,6 +462,7 @@ SCENARIOS: list[tuple[Callable[[], Awaitable[BeforeAfter]], set[str]]] = [
             "meshnet_broadcasts_repeated_total",
         },
     ),
+    (send_train, {"meshnet_trains_sent_total"}),
     (reject_super_frame, {"meshnet_offload_fallbacks_total"}),
     (
         forward_via_fast_path,

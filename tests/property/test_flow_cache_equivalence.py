@@ -13,9 +13,12 @@ from meshnet.wire.ciphers import CipherId
 from meshnet.wire.datagram import PART_HEADER, DatagramType, PartType, pack_part
 from meshnet.wire.offload.bundles import compute_bundle_capacity, fill_datagrams, pad_to_bursts
 from meshnet.wire.offload.segmentation import TCP, UDP
+from meshnet.wire.offload.train_packets import pack_packets
+from meshnet.wire.trains import TRAIN_HEADER_BYTES
 from support.data_path_pair import create_data_path_pair, split_burst
 from support.inner_frames import FROM, TO, SingleFrame, partial_frame, super_frame
 from support.samples import CAROL, endpoint, ethernet, flip, mac
+from support.trains import build_packet, permit_trains, seal_train, segment_packets, send_trains
 
 CAROLS_MAC, BROADCAST = mac(77), b"\xff" * 6
 RARP = b"\x80\x35"
@@ -68,6 +71,38 @@ def draw_part(rng, fault_rate):
             PART_HEADER.pack(99, 0),
         ]
     )
+
+
+def draw_packet(rng, fault_rate):
+    size, segment_bytes = rng.choice([0, 1200, rng.randrange(5000)]), rng.choice([500, 1200])
+    return build_packet(size, segment_bytes, ipv6=rng.random() < 0.3, **draw_macs(rng, fault_rate))
+
+
+def draw_train(rng, alice, fault_rate):
+    packets = [draw_packet(rng, fault_rate) for _ in range(rng.choice([1, 2, 8]))]
+    if rng.random() < fault_rate:
+        last = packets.pop()
+        packets.append(rng.choice([flip(last, rng.randrange(8 * 76)), last[: rng.randrange(90)]]))
+    plaintext = pack_packets(packets)
+    if rng.random() < fault_rate / 3:
+        plaintext = plaintext[: rng.randrange(len(plaintext))]
+    return seal_train(alice.session, plaintext, 1448)
+
+
+def damage_train(rng, datagrams, earlier, fault_rate):
+    """Apply one kind of fault. In one burst, the cache ignores the headers that a train repeats."""
+    if rng.random() >= fault_rate:
+        return datagrams
+    before, (chosen, *after) = datagrams[: (at := rng.randrange(len(datagrams)))], datagrams[at:]
+    bit = rng.randrange(8 * TRAIN_HEADER_BYTES if at else 0, 8 * len(chosen))
+    replacements = (
+        [],
+        [chosen, chosen],
+        [flip(chosen, bit)],
+        [chosen[: rng.randrange(1, len(chosen))]],
+    )
+    faults = [[*before, *each, *after] for each in replacements]
+    return rng.choice([*faults, rng.sample(datagrams, len(datagrams)), [*earlier[-3:], *datagrams]])
 
 
 def draw_datagrams(rng, alice, fault_rate):
@@ -124,8 +159,12 @@ def test_both_receive_paths_agree(session, seed):
         sender_rate, underlay_rate = rng.choice([(0, 0.4), (0.1, 0), (0.4, 0), (0.2, 0.2)])
         if number < 2:
             sender_rate = underlay_rate = 0
-        earlier += (datagrams := draw_datagrams(rng, alice, sender_rate))
-        datagrams = damage(rng, datagrams, earlier, underlay_rate)
+        if rng.random() < 0.4:
+            datagrams = draw_train(rng, alice, sender_rate)
+            datagrams = damage_train(rng, datagrams, earlier, underlay_rate)
+        else:
+            earlier += (datagrams := draw_datagrams(rng, alice, sender_rate))
+            datagrams = damage(rng, datagrams, earlier, underlay_rate)
         # The socket has another object for the same peer if that dials another local address.
         others = [endpoint(3), Endpoint(*endpoint(1))]
         source = rng.choice(others) if rng.random() < underlay_rate / 3 else endpoint(1)
@@ -166,3 +205,26 @@ def test_both_transmit_paths_agree(session, seed, fault_rate):
             results.append((delivered, counters, alice.path.frames_to_deliver()))
         assert results[0] == results[1]
         assert fault_rate or len(results[0][0]) >= len(frames)
+
+
+@given(st.sampled_from(CipherId), SEEDS, FAULT_RATES, st.sampled_from([4, 9, 64]))
+def test_trains_and_the_per_frame_path_send_the_same_frames(cipher, seed, fault_rate, limit):
+    rng, now = Random(seed), 1.0
+    pairs = (cached, _), (general, _) = create_pair(cipher, False), create_pair(cipher, False)
+    permit_trains(cached.session, limit)
+    for _ in range(4):
+        packets = [draw_packet(rng, fault_rate) for _ in range(rng.choice([1, 2, 20]))]
+        # The cache learns a batch's addresses before it declines packets, so a move comes alone.
+        packets = [each for each in packets if each[16:22] == TO][:1] or packets
+        now += rng.choice([0.001, 0.6])
+        general.path.receive_frames(segment_packets(packets), now)
+        sent = [each for datagrams in send_trains(cached.path, packets, now) for each in datagrams]
+        results = []
+        for (alice, bob), datagrams in zip(pairs, (sent, []), strict=True):
+            bob.receive_any(datagrams, endpoint(1), now)
+            bob.receive_any([each for each, _ in alice.path.datagrams_to_send()], endpoint(1), now)
+            counters = attrs.evolve(alice.path.counters, datagrams_sent=0, trains_sent=0)
+            frames = sorted(bob.delivered, key=lambda each: (each[12:14] == RARP and each) or b"")
+            results.append((frames, attrs.asdict(counters), bob.path.counters.frame_bytes_received))
+        assert results[0] == results[1]
+    assert fault_rate or limit < 64 or cached.path.counters.trains_sent >= 4

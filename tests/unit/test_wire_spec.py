@@ -49,11 +49,13 @@ from meshnet.wire.link import HELLO_BYTES, FrameKind, LinkConfig, LinkProtocol
 from meshnet.wire.messages import MessageType
 from meshnet.wire.offload.runs import DatagramViews, RunGeometry
 from meshnet.wire.offload.segmentation import UDP
+from meshnet.wire.offload.train_packets import pack_packets, parse_packets, read_segments
 from meshnet.wire.sender_key import SenderKey, pack_sender_key, sign_key
 from meshnet.wire.session import Session
 from support.constants import is_value_of
 from support.inner_frames import super_frame
 from support.samples import rng
+from support.trains import seal_train
 
 WIRE = (Path(__file__).parents[2] / "docs/internals/wire.md").read_text(encoding="utf-8")
 
@@ -382,6 +384,24 @@ def test_probe_part_and_data_datagrams() -> None:
     assert part == get_example("part")
     for cipher in CIPHERS.values():
         assert build_session(cipher).seal(part) == get_example(f"data-{cipher.name.lower()}")
+
+
+@pytest.mark.parametrize("cipher", CIPHERS.values(), ids=lambda cipher: cipher.name)
+def test_train(cipher: Cipher) -> None:
+    plaintext, expected = (
+        get_example("train-plaintext"),
+        get_example(f"train-{cipher.name.lower()}"),
+    )
+    [packet] = parse_packets(plaintext)
+    assert pack_packets([packet]) == plaintext
+    assert [frame[54:] for frame in read_segments(packet).frames()] == [bytes(range(8)), b"\x08"]
+    datagrams = seal_train(build_session(cipher), plaintext, 64)
+    assert b"".join(datagrams) == expected
+    key, header = (
+        bytes(range(cipher.key_bytes)),
+        bytes.fromhex("04010002 01020304 0000000000000006"),
+    )
+    assert expected[16:22] == cipher.seal(key, header[-cipher.nonce_bytes :], header, b"")[:6]
 
 
 def test_run_part() -> None:

@@ -16,6 +16,7 @@ from meshnet.ports import Offload, OffloadPort
 from meshnet.wire.offload.bundles import SEGMENT_HEADERS, Bundle
 from meshnet.wire.offload.coalesce import MAX_UDP_SEGMENTS, MIN_COALESCED_PACKETS, group_packets
 from meshnet.wire.offload.run_reader import SegmentRun
+from meshnet.wire.offload.train_packets import split_packet
 from meshnet.wire.offload.tx_buffer import SuperFrame, TxBuffer
 from meshnet.wire.offload.virtio import (
     GSO_NONE,
@@ -23,7 +24,6 @@ from meshnet.wire.offload.virtio import (
     GSO_UDP_L4,
     NO_OFFLOAD_HEADER,
     VIRTIO_HEADER_BYTES,
-    complete_packet,
 )
 
 if TYPE_CHECKING:
@@ -39,6 +39,8 @@ _REJECTED_REASON = "the device rejects coalesced frames"
 # A stream of datagrams is cheap per packet, and overflows the device's queue if it has to wait.
 # Other traffic is faster in smaller batches, which let the peers and applications work in parallel.
 _MAX_STREAM_PACKETS = 256
+# Larger batches of super-frames do not fit in a core's cache, and delay the peers' ACKs.
+_MAX_READ_BYTES = 256 * 1024
 
 _are_segments = frozenset(SEGMENT_HEADERS).issuperset
 _get_gso_type = itemgetter(GSO_TYPE_OFFSET)
@@ -56,6 +58,7 @@ class OffloadIO(PortIO):
         self._coalesce_buffer = TxBuffer(engine.data_path.switch.overlay_mtu)
         """The buffer for frames coalesced here; super-frames from the device use `_tx_buffer`."""
         self._flows = engine.data_path.tx_flows
+        self._trains = engine.data_path.tx_trains
         self._read_limit = MAX_BURST_FRAMES
         self._alone_at = 0.0
         """If the last packet was alone, the time after which the next one probably is too."""
@@ -63,25 +66,26 @@ class OffloadIO(PortIO):
         """Indexed by `is_udp`. A device that emits no super-frames may not accept them either."""
         self._runs_rejected = [0, 0]
         """Consecutive rejections, indexed by `is_udp`."""
+        self._is_trusted = False
+        """True if the device has accepted a TCP super-frame since it last rejected a packet."""
 
     def read(self) -> bool:
         flows, now = self._flows, clock.now()
         flows.deadlines_changed = False
         if self._tx_buffer.is_predicting:
-            self._send_mixed(self._read_scattered(), now)
+            self._send_mixed(self._read_scattered(now), now)
         # After a gap, a packet is probably alone again. Sending it at once saves a failed read.
         elif packets := self._port.read_packets(1 if now > self._alone_at else self._read_limit):
             self._read_limit = MAX_BURST_FRAMES
             if len(packets) == 1:
                 self._alone_at, is_bundle = now + IDLE_GAP_S, not packets[0][GSO_TYPE_OFFSET]
             else:
-                self._alone_at, is_bundle = inf, _are_segments(map(_get_virtio_header, packets))
+                self._alone_at, is_bundle = inf, now < self._trains.idle_until
+                is_bundle = is_bundle and _are_segments(map(_get_virtio_header, packets))
             if is_bundle:
                 self._send_bundles(packets, now)
-            elif any(map(_get_gso_type, packets)):
-                self._send_mixed(map(self._tx_buffer.parse_packet, packets), now)
             else:
-                self._send_plain(packets, now)
+                self._send_batch(packets, now)
         return flows.deadlines_changed or self._udp.has_errors
 
     def send_punted(self, frames: list[bytes], now: float) -> None:
@@ -90,12 +94,33 @@ class OffloadIO(PortIO):
         else:
             self._send_singly(frames, now)
 
-    def _read_scattered(self) -> Iterator[bytes | SuperFrame | None]:
+    def _send_batch(self, packets: list[bytes], now: float) -> None:
+        if any(map(_get_gso_type, packets)):
+            self._read_limit = min(MAX_BURST_FRAMES, _MAX_READ_BYTES // max(map(len, packets)))
+        elif not _are_segments(map(_get_virtio_header, packets)):
+            self._send_plain(packets, now)  # One bundle is cheaper than alternating with trains.
+            return
+        for item in self._trains.send(packets, now):
+            if not isinstance(item, list):
+                if failed := self._udp.send_burst(item):
+                    self._engine.counters.drops[DropReason.UNDERLAY_SEND_FAILED] += failed
+            elif any(map(_get_gso_type, item)):
+                self._send_mixed(map(self._tx_buffer.parse_packet, item), now)
+            else:
+                self._send_plain(item, now)
+
+    def _read_scattered(self, now: float) -> Iterator[bytes | SuperFrame | None]:
         """Read packets one by one, so that super-frames land where they will be encrypted."""
         buffer, read_pieces, budget = self._tx_buffer, self._port.read_pieces, MAX_BURST_FRAMES
         while budget > 0 and (size := read_pieces(buffer.iovecs)):
             yield (parsed := buffer.parse_read(size))
-            budget -= 1 if isinstance(parsed, bytes) else _SUPER_FRAME_COST
+            if isinstance(parsed, bytes):
+                budget -= 1
+            elif self._trains.accepts(buffer.last_headers, size, now):
+                buffer.stop_predicting()  # Trains need whole packets.
+                return
+            else:
+                budget -= _SUPER_FRAME_COST
 
     def _send_mixed(self, items: Iterable[bytes | SuperFrame | None], now: float) -> None:
         """Send the results of `TxBuffer.parse_packet` in order."""
@@ -171,11 +196,12 @@ class OffloadIO(PortIO):
             self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
 
     def write_bundle(self, bundle: Bundle) -> None:
-        if self._accepts_runs[False]:
-            dropped = self._port.write_packets(bundle)
-        else:
-            dropped = self._port.write_frames(map(complete_packet, bundle))
-        if dropped:
+        if not self._is_trusted and (
+            not self._accepts_runs[False] or any(map(_get_gso_type, bundle))
+        ):
+            self.deliver([*map(split_packet, bundle)])  # This falls back to single frames.
+        elif dropped := self._port.write_packets(bundle):
+            self._is_trusted = False
             self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
 
     def _deliver_run(self, run: SegmentRun) -> int:
@@ -184,6 +210,7 @@ class OffloadIO(PortIO):
         is_udp = (kind := pieces[0][GSO_TYPE_OFFSET]) == GSO_UDP_L4
         if (self._accepts_runs[is_udp] or kind == GSO_NONE) and self._port.write_pieces(pieces):
             self._runs_rejected[is_udp] = 0
+            self._is_trusted |= kind != GSO_NONE and not is_udp
             return 0
         count = run.frame_count
         dropped = sum(not self._port.write_pieces(pieces) for pieces in run.iovecs_per_frame())
@@ -201,5 +228,5 @@ class OffloadIO(PortIO):
         if is_udp:
             self.disabled_offloads = {Offload.USO: _REJECTED_REASON}
         else:
-            self._accepts_runs[True] = False
+            self._accepts_runs[True] = self._is_trusted = False
             self._port.stop_offloads(_REJECTED_REASON)

@@ -24,6 +24,7 @@ from meshnet.core.datapath.rx_flows import RxFlowCache
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS, Datagram, SendTunnelled, Transmitter
 from meshnet.core.datapath.tx_flows import TxFlowCache
+from meshnet.core.datapath.tx_trains import TrainSender
 from meshnet.core.local_health import LocalHealth
 from meshnet.core.multicast.snooper import Snooper
 from meshnet.core.switch.switch import Switch
@@ -81,6 +82,7 @@ class DataPath:
         self.pmtud = transmitter.pmtud
         self.batch_relay = batch_relay = BatchRelay(our_name, transmitter)
         self.tx_flows = TxFlowCache(forwarder, transmitter, batch_relay, sessions)
+        self.tx_trains = TrainSender(self.tx_flows, forwarder, transmitter, batch_relay, sessions)
         self.rx_flows = RxFlowCache(our_name, self.receiver, forwarder, batch_relay)
         # Bind the layers' methods directly, to save one call on the hot path.
         self.receive_frames = forwarder.receive_frames
@@ -106,6 +108,8 @@ class DataPath:
         self.pmtud.attach(session, previous)
         if previous is None:
             self.forwarder.peer_up(session)
+        elif previous.remote == session.remote and session.accepts_trains:
+            session.train_limit = previous.train_limit
 
     def stop_using(self, session: Session) -> None:
         """Stop sending datagrams on an encrypted peer session, but keep receiving on it."""

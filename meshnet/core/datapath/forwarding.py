@@ -29,7 +29,7 @@ from meshnet.events import Event, FloodLimited, LoopSuspected
 from meshnet.ids import Address, PeerName, format_mac
 from meshnet.wire.offload.bundles import Bundle
 from meshnet.wire.offload.run_reader import SegmentRun
-from meshnet.wire.offload.virtio import complete_packet
+from meshnet.wire.offload.train_packets import split_packet
 from meshnet.wire.packets import VIP_MAC
 from meshnet.wire.session import Session
 
@@ -489,6 +489,8 @@ def expand_runs(frames: Sequence[Delivery]) -> Sequence[bytes]:
     for frame in frames:
         if isinstance(frame, bytes):
             expanded.append(frame)
+        elif isinstance(frame, list):
+            expanded += expand_runs([*map(split_packet, frame)])
         else:
-            expanded += map(complete_packet, frame) if isinstance(frame, list) else frame.frames()
+            expanded += frame.frames()
     return expanded

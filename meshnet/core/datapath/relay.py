@@ -22,8 +22,8 @@ from meshnet.wire.session import Session
 
 # Makes a RELAY part as long as a hop header, which keeps the datagrams of a burst aligned.
 _PAD = pack_part(PartType.PAD, b"\0")
-# A bundle's burst has at most 64 KiB, and its datagrams are longer than their prefixes.
-_BUNDLE_BUFFER_BYTES = 128 * 1024
+# A bundle or train has at most 64 KiB, and its datagrams are longer than their prefixes.
+_COPY_BUFFER_BYTES = 128 * 1024
 
 
 class BatchRelay:
@@ -56,18 +56,24 @@ class BatchRelay:
         self, bursts: Iterable[list[bytes]], peer: PeerName, hop: Session, now: float
     ) -> list[SealedBurst]:
         """Encapsulate bursts of encrypted datagrams, in which only the last may be shorter."""
-        buffer, prefix = self._bundle_buffer, bytes(compute_prefix_bytes(hop))
+        prefix = bytes(compute_prefix_bytes(hop))
         sealed: list[SealedBurst] = []
         for datagrams in bursts:
             spaced, size = prefix + prefix.join(datagrams), len(datagrams[0])
-            buffer.view[: len(spaced)] = spaced
-            burst = self.encapsulate(buffer, len(spaced), len(prefix) + size, peer, hop, now)
+            burst = self.encapsulate_copy(spaced, len(prefix) + size, peer, hop, now)
             sealed.append((bytes(burst[0]), *burst[1:]))
         return sealed
 
+    def encapsulate_copy(
+        self, datagrams: bytes | bytearray, stride: int, peer: PeerName, hop: Session, now: float
+    ) -> SealedBurst:
+        """Copy datagrams to a buffer, and `encapsulate` them. The next call reuses the buffer."""
+        self._copy_buffer.view[: len(datagrams)] = datagrams
+        return self.encapsulate(self._copy_buffer, len(datagrams), stride, peer, hop, now)
+
     @cached_property
-    def _bundle_buffer(self) -> SlotBuffer:
-        return SlotBuffer(bytearray(_BUNDLE_BUFFER_BYTES))
+    def _copy_buffer(self) -> SlotBuffer:
+        return SlotBuffer(bytearray(_COPY_BUFFER_BYTES))
 
     def relay(self, burst: Burst, route: HopHeader, ingress: Session, now: float) -> bool:
         """Relay a burst with decrypted hop headers. Return False to relay one by one instead."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.datapath.pmtud import is_mtu_probe
+from meshnet.core.datapath.rx_trains import TrainReceiver
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import Datagram, Transmitter
 from meshnet.errors import AuthenticationError, DropReason
@@ -23,6 +24,7 @@ from meshnet.wire.datagram import (
     PARTS_OF_PROCESSES,
     PROBE_BYTES,
     RELAY_HEADER,
+    TRAIN_FLAG,
     DatagramType,
     PartType,
     pack_part,
@@ -32,6 +34,7 @@ from meshnet.wire.offload.bundles import complete_segment
 from meshnet.wire.offload.relayed import HopHeader, compute_prefix_bytes, parse_hop_header
 from meshnet.wire.offload.run_reader import read_run
 from meshnet.wire.session import Session
+from meshnet.wire.trains import LENGTH_OFFSET
 
 if TYPE_CHECKING:
     from meshnet.core.datapath.interfaces import KernelPaths, PartHandler
@@ -42,6 +45,7 @@ _MAX_ACK_DELAY_US = 0xFFFF_FFFF
 # Traffic above the node's capacity fills the socket for up to this long. That is not a stall,
 # because the control plane still gets its share of each iteration.
 _MAX_TRAFFIC_WAIT_S = 1.0
+_TRAIN = DatagramType.DATA, TRAIN_FLAG
 
 
 class Receiver:
@@ -94,6 +98,7 @@ class Receiver:
         self._transmitter = transmitter
         self._by_index = sessions.by_index
         self._counters = counters
+        self._trains = TrainReceiver(forwarder, transmitter)
 
     @property
     def has_session_events(self) -> bool:
@@ -131,7 +136,9 @@ class Receiver:
         kind, flags, reserved, index, _counter = HEADER.unpack(header)
         session = self._by_index.get(index)
         # A peer could multiply its cache entries by varying the unused fields.
-        if session is None or now >= session.expires_at or flags or reserved:
+        if session is None or now >= session.expires_at or reserved:
+            return None
+        if flags and not (session.accepts_trains and (kind, flags) == _TRAIN):
             return None
         if kind == DatagramType.CLEAR_DATA:
             return session if session.clear_with == source else None
@@ -151,8 +158,11 @@ class Receiver:
 
     def receive_data(self, datagram: bytes, source: Remote, now: float) -> None:
         """Decrypt and process a direct or relayed DATA datagram."""
-        _type, _flags, _reserved, index, counter = HEADER.unpack_from(datagram)
+        _type, flags, _reserved, index, counter = HEADER.unpack_from(datagram)
         if (session := self.lookup_session(index, now)) is None:
+            return
+        if flags == TRAIN_FLAG and session.accepts_trains:
+            self.receive_train(session, (datagram,), source, now)
             return
         try:
             payload = session.open(datagram)
@@ -163,6 +173,19 @@ class Receiver:
             self._mark_received(session, source, counter, now)
             if not self.deliver_cached(datagram[:HEADER_BYTES], payload, source, now):
                 self.receive_payload(session, payload, source, now)
+
+    def receive_train(
+        self, session: Session, datagrams: Sequence[bytes], source: Remote, now: float
+    ) -> bool:
+        """Process datagrams of one train. Return False if its packets missed the flow cache."""
+        if (plaintext := self._trains.reassemble(session, datagrams, now)) is None:
+            return True
+        last_counter = HEADER.unpack_from(datagrams[0])[4] + datagrams[0][LENGTH_OFFSET] - 1
+        self._mark_received(session, source, last_counter, now)
+        if self.deliver_cached(datagrams[0][:HEADER_BYTES], plaintext, source, now):
+            return True
+        self._trains.deliver(session, plaintext, now)
+        return False
 
     def accept_counter(self, session: Session, counter: int) -> bool:
         """Return True if a datagram's nonce counter is within the key's limit and not replayed."""
@@ -255,6 +278,8 @@ class Receiver:
                 self.unlinked.append(session)
             elif part_type == PartType.TRAVERSAL and session.accepts_checks:
                 self.traversal.append((session, body))
+            elif part_type == PartType.TRAIN_LIMIT and session.accepts_trains:
+                self._trains.receive_limit(session, body, now)
             elif part_type in PARTS_OF_PROCESSES:
                 handler = self.lanes if part_type == PartType.LANE else self.fast_paths
                 drop = handler.receive(session.peer, body, now) if handler is not None else None

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from itertools import groupby
+from operator import itemgetter
 
 from meshnet.core.datapath.forwarding import Delivery, Forwarder
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.rx import Receiver
 from meshnet.core.datapath.rx_flow import RxFlow
+from meshnet.core.datapath.rx_trains import TrainFlow
 from meshnet.core.datapath.tx import Datagram
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
-from meshnet.wire.datagram import HEADER_BYTES, DatagramType, PartType
+from meshnet.wire.datagram import HEADER_BYTES, TRAIN_FLAG, DatagramType, PartType
 from meshnet.wire.inplace_aead import bind_opener
 from meshnet.wire.offload.relayed import (
     HOP_HEADER_BYTES,
@@ -29,6 +32,7 @@ from meshnet.wire.offload.run_reader import RunReader, SegmentRun
 from meshnet.wire.offload.runs import WORD_BYTES
 from meshnet.wire.offload.rx_buffer import Burst, Plaintexts, Read
 from meshnet.wire.session import Session
+from meshnet.wire.trains import get_train_id
 
 # The streams of one peer use only a few datagram sizes.
 _MAX_READERS = 8
@@ -53,7 +57,7 @@ class RxFlowCache:
         self._forwarder = forwarder
         self._batch_relay = batch_relay
         self._counters = forwarder.counters
-        self.flows: dict[int, RxFlow] = forwarder.switch.epoch.create_cache()
+        self.flows: dict[int, RxFlow | TrainFlow] = forwarder.switch.epoch.create_cache()
         """Keyed by the first word of the header."""
         self._local: dict[bytes, RxFlow] = forwarder.switch.epoch.create_cache()
         receiver.deliver_cached = self._deliver_plaintext
@@ -70,7 +74,9 @@ class RxFlowCache:
             if (flow := self._create_flow(header, source, now)) is None:
                 self._receive_individually(Burst(*read), source, now)
                 return None
-            if header[0] == DatagramType.DATA:
+            if isinstance(flow, TrainFlow):
+                flow.bind(buffer)
+            elif header[0] == DatagramType.DATA:
                 cipher, key = flow.session.cipher, flow.session.receive_key
                 flow.opened = buffer.opened
                 flow.open = bind_opener(cipher, key, header, buffer.memory, buffer.opened)
@@ -82,13 +88,17 @@ class RxFlowCache:
         """Queue a bundle that `Receiver` has decrypted: a relayed one, or one out of sequence."""
         if (flow := self._find_flow(header, source, now)) is None:
             return False
-        size = len(memory := header + text + header)  # `extract` reads beyond a short part.
-        if bundle := flow.extract(memory, 0, size, size, HEADER_BYTES, now):
+        if isinstance(flow, TrainFlow):
+            bundle = flow.extract(text, now)
+        else:
+            size = len(memory := header + text + header)  # `extract` reads beyond a short part.
+            bundle = flow.extract(memory, 0, size, size, HEADER_BYTES, now)
+        if bundle:
             flow.session.frame_came = True
             self._forwarder.queue_for_delivery(bundle)
         return bool(bundle)
 
-    def _find_flow(self, header: bytes, source: Remote, now: float) -> RxFlow | None:
+    def _find_flow(self, header: bytes, source: Remote, now: float) -> RxFlow | TrainFlow | None:
         """Return a valid flow. Only `receive` creates direct ones, as they need its buffer."""
         flow, is_direct = self.flows.get(word := _get_word(header)), isinstance(source, Endpoint)
         if flow is not None and now < flow.expires_at:
@@ -97,10 +107,14 @@ class RxFlowCache:
             del self.flows[word]  # The session may have roamed.
         return None if is_direct else self._create_flow(header, source, now)
 
-    def _create_flow(self, header: bytes, source: Remote, now: float) -> RxFlow | None:
+    def _create_flow(self, header: bytes, source: Remote, now: float) -> RxFlow | TrainFlow | None:
         if (session := self._receiver.find_established(header, source, now)) is None:
             return None
-        if (previous := self.flows.get(word := _get_word(header))) is not None:
+        word = _get_word(header)
+        if header[1] == TRAIN_FLAG:
+            self.flows[word] = TrainFlow(session, source, self._forwarder, now)
+            return self.flows[word]
+        if isinstance(previous := self.flows.get(word), RxFlow):
             previous.readers.clear()  # They are large, and `_local` may still refer to the flow.
         self.flows[word] = RxFlow(session, source, header[0], self._forwarder, self._local, now)
         return self.flows[word]
@@ -114,8 +128,26 @@ class RxFlowCache:
 
     # Batches, which are decrypted in place: runs of segments, relayed datagrams, bursts with gaps.
 
-    def _receive_batch(self, burst: Burst, flow: RxFlow, now: float) -> Sequence[Delivery] | None:
+    def _receive_trains(
+        self, burst: Burst, flow: TrainFlow, now: float
+    ) -> Sequence[Delivery] | None:
+        """Process a burst that is relayed, or has parts of trains."""
+        if burst.datagram_count > 1 and not burst.is_uniform:
+            self._receive_individually(burst, flow.source, now)
+            return None
+        if not burst.gap_bytes:
+            self._counters.datagrams_received += burst.datagram_count
+        is_cached = True
+        for _, train in groupby(map(itemgetter(0), burst.datagrams()), get_train_id):
+            is_cached &= self._receiver.receive_train(flow.session, [*train], flow.source, now)
+        return self._forwarder.runs_to_deliver() if is_cached else None
+
+    def _receive_batch(
+        self, burst: Burst, flow: RxFlow | TrainFlow, now: float
+    ) -> Sequence[Delivery] | None:
         """Process a direct or decapsulated burst with a few operations on all its datagrams."""
+        if isinstance(flow, TrainFlow):
+            return self._receive_trains(burst, flow, now)
         session, count = flow.session, burst.datagram_count
         overhead_bytes = compute_prefix_bytes(session) if flow.is_relayed else flow.tag_bytes
         is_clear_bundle = flow.is_clear and burst.buffer.view[HEADER_BYTES] != PartType.RUN

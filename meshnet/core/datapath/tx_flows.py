@@ -260,7 +260,7 @@ class TxFlowCache:
             flow.max_unreported_bytes, self.deadlines_changed = sys.maxsize, True
             self._transmitter.pmtud.on_sent(flow.hop or session, size_bytes, now)
         if not session.is_watched:
-            self._expect_response(session, now)
+            self.expect_response(session, now)
         elif session.unanswered_since <= session.last_received_at:
             session.unanswered_since = now
         counters.frames_sent += (count := len(parts))
@@ -291,7 +291,7 @@ class TxFlowCache:
             sealed.append([*map(flow.seal, headers, burst)])
             first += len(burst)
         if hop is not None:
-            self._expect_response(hop, now)
+            self.expect_response(hop, now)
             return self._batch_relay.encapsulate_bundle(sealed, session.peer, hop, now)
         remote = session.remote
         assert isinstance(remote, Endpoint), "a flow without a next hop is direct"
@@ -301,13 +301,9 @@ class TxFlowCache:
     def _create_flow(
         self, packet: bytes, now: float, subscriber: PeerName | None = None
     ) -> _BundleFlow | None:
-        peer = subscriber or self._forwarder.lookup_destination(packet[VIRTIO_HEADER_BYTES:], now)
-        session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
-        if session is None or session.spent(now):
+        if (found := self.find_sessions(packet[VIRTIO_HEADER_BYTES:], now, subscriber)) is None:
             return None
-        hop = self._find_hop(session)
-        if (first_hop := hop or session).path_mtu is None or first_hop.spent(now):
-            return None
+        session, hop = found
         self._transmitter.expect_response(session, now)
         flow = _BundleFlow(session, hop, packet, self._max_frame_bytes, now)
         if not flow.is_clear:
@@ -315,12 +311,21 @@ class TxFlowCache:
         self._insert(self._flows, subscriber or packet[:PREFIX_BYTES], flow)
         return flow
 
-    def _find_hop(self, session: Session) -> Session | None:
-        """Return the session with the first relay, or None if ``session`` is direct or unrouted."""
+    def find_sessions(
+        self, headers: bytes, now: float, subscriber: PeerName | None = None
+    ) -> tuple[Session, Session | None] | None:
+        """Return the sessions with a frame's peer and any first relay, if both can take bursts."""
+        peer = subscriber or self._forwarder.lookup_destination(headers, now)
+        session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
+        if session is None or session.spent(now):
+            return None
         is_direct = isinstance(session.remote, Endpoint)
-        return None if is_direct else self._transmitter.get_next_hop(session.peer)
+        hop = None if is_direct else self._transmitter.get_next_hop(session.peer)
+        if (first_hop := hop or session).path_mtu is None or first_hop.spent(now):
+            return None
+        return session, hop
 
-    def _expect_response(self, session: Session, now: float) -> None:
+    def expect_response(self, session: Session, now: float) -> None:
         """Restart peer failure detection after a response, as this frame may be the last sent."""
         if session.unanswered_since > session.last_received_at:
             return
@@ -384,7 +389,7 @@ class TxFlowCache:
                 return None
             views = flow.views
         session, run_bytes = flow.session, flow.run_bytes
-        self._expect_response(session, now)
+        self.expect_response(session, now)
         missing_bytes = -payload_bytes % run_bytes
         count = (payload_bytes + missing_bytes) // run_bytes
         views.write(headers, count, *session.take_counters(count, clear=flow.is_clear))
@@ -396,7 +401,7 @@ class TxFlowCache:
         counters.frame_bytes_sent += frames * len(headers) + payload_bytes
         size_bytes = count * views.stride - missing_bytes
         if flow.hop is not None:
-            self._expect_response(flow.hop, now)
+            self.expect_response(flow.hop, now)
             return self._batch_relay.encapsulate(
                 views.wire, size_bytes, views.stride, session.peer, flow.hop, now
             )
@@ -409,11 +414,9 @@ class TxFlowCache:
     ) -> _SuperFlow | None:
         """Choose a TCP super-frame's session and datagram layout, or None if it is unbatchable."""
         headers = super_frame.headers
-        peer = subscriber or self._forwarder.lookup_destination(headers, now)
-        session = self._by_peer.get(peer) if isinstance(peer, PeerName) else None
-        if session is None:
+        if (found := self.find_sessions(headers, now, subscriber)) is None:
             return None
-        hop = self._find_hop(session)
+        session, hop = found
         limits = self._get_limits(super_frame, session, hop, now)
         if limits is None:
             return None
@@ -435,11 +438,9 @@ class TxFlowCache:
             or super_frame.segment_bytes < MIN_SEGMENT_BYTES
             or super_frame.layout.nested_in is not None
             or len(super_frame.headers) > MAX_BATCHED_HEADERS_BYTES
-            or first_hop.path_mtu is None
-            or first_hop.spent(now)
-            or session.spent(now)
         ):
             return None
+        assert first_hop.path_mtu is not None, "a first hop is reached directly"
         self._transmitter.pmtud.on_sent(first_hop, frame_bytes, now)
         limits = DatagramLimits(
             first_hop.path_mtu.size_bytes,

@@ -41,7 +41,8 @@ from meshnet.crdt.dots import Origin
 from meshnet.events import Event
 from meshnet.ids import ChannelId, PeerName
 from meshnet.ports import Rng
-from meshnet.wire.handshake import BUNDLES, HOP_HEADERS, NAT_TRAVERSAL
+from meshnet.wire.handshake import BUNDLES, HOP_HEADERS, NAT_TRAVERSAL, TRAINS
+from meshnet.wire.offload import train_packets
 
 if TYPE_CHECKING:
     from meshnet.core.roster.authority import ChannelAuthority
@@ -142,12 +143,17 @@ class Components:
         self.link_costs = LinkCosts(partial(self.records.have_tcp_fallback, self.name))
         self.channels = ChannelManager(self.gossip, origin, durable=config.durable)
         traverses_nat = config.nat_traversal and not config.force_tcp
+        capabilities = BUNDLES | HOP_HEADERS
+        if traverses_nat:
+            capabilities |= NAT_TRAVERSAL
+        if train_packets.IS_SUPPORTED:
+            capabilities |= TRAINS
         self.sessions = SessionManager(
             config.identity,
             self._network_id,
             config.psks,
             ciphers=config.ciphers,
-            capabilities=BUNDLES | HOP_HEADERS | (NAT_TRAVERSAL if traverses_nat else 0),
+            capabilities=capabilities,
             first_stamp=first_sequence,
             data_path=self.data_path,
             known_peers=known_peers,

@@ -281,6 +281,7 @@ class Reporter:
             "loss": round(state.loss, 3) if state and state.loss is not None else None,
             "mtu": mtu,
             "path_mtu": session.path_mtu.ip_bytes if session and session.path_mtu else None,
+            "train_limit": session.train_limit if session is not None else None,
         }
 
     def _cipher_name(self, session: Session | None, peer: PeerName) -> str:
@@ -324,4 +325,5 @@ class Reporter:
             "loss": None,
             "mtu": record.overlay_mtu if record is not None else None,
             "path_mtu": None,
+            "train_limit": None,
         }

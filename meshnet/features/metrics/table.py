@@ -344,6 +344,12 @@ METRICS = (
         _read_data_counter("datagrams_relayed"),
     ),
     Metric(
+        "meshnet_trains_sent",
+        "counter",
+        "Batches of TCP packets encrypted together, which only paths with little loss permit.",
+        _read_data_counter("trains_sent"),
+    ),
+    Metric(
         "meshnet_datagrams_tunnelled",
         "counter",
         "Datagrams sent over TCP because UDP is blocked.",

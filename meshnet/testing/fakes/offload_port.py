@@ -68,7 +68,7 @@ class MemoryOffloadPort(MemoryPort):
         return super().read_frames(limit)
 
     def write_packets(self, packets: Iterable[bytes]) -> int:
-        return super().write_frames(packets)
+        return sum(not self.write_pieces((packet,)) for packet in packets)
 
     def read_pieces(self, targets: Sequence[memoryview]) -> int:
         try:

@@ -121,6 +121,15 @@ class TxBuffer:
         self.iovecs: Sequence[memoryview] = (self._read_view,)
         """The scatter list for reading the next virtio header and frame."""
 
+    @property
+    def last_headers(self) -> bytes:
+        """The virtio header and frame headers of the super-frame last read into `iovecs`."""
+        return self._read_view[: VIRTIO_HEADER_BYTES + MAX_BATCHED_HEADERS_BYTES].tobytes()
+
+    def stop_predicting(self) -> None:
+        """Make the next read contiguous."""
+        self._predict(None)
+
     def parse_read(self, size_bytes: int) -> bytes | SuperFrame | None:
         """Parse the packet just read into `iovecs`. The result is that of `parse_packet`."""
         read_buffer, last = self._read_buffer, self._last

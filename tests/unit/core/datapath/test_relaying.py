@@ -24,6 +24,7 @@ from meshnet.wire.session import Session
 from support.data_path_pair import read_super_frame, receive_burst, split_burst
 from support.inner_frames import FROM, TO, partial_frame, super_frame
 from support.samples import ALICE, BOB, CAROL, endpoint, ethernet, flip
+from support.trains import build_packet, permit_trains, segment_packets, send_trains
 
 AEGIS, CHACHA = CipherId.AEGIS_128L, CipherId.CHACHA20_POLY1305
 PAYLOAD = Random(1).randbytes(30_000)
@@ -65,7 +66,7 @@ def connect(one, other, index, cipher, path_bytes=None, accepts_relayed=True):
         session = Session(
             peer.name, *indexes, CIPHERS[cipher], keys[side], keys[1 - side], remote, 0.0, True
         )
-        session.accepts_relayed = accepts_relayed
+        session.accepts_relayed, session.accepts_trains = accepts_relayed, not path_bytes
         host.path.add_session(session)
         host.path.use_session(session)
         if path_bytes:
@@ -138,6 +139,21 @@ def test_a_stream_crosses_any_two_hops(accepts_relayed, ciphers, path_bytes):
             assert max(map(len, datagrams)) <= path_bytes[hop]
             assert accepts_relayed[hop] or {each[0] for each in datagrams} == {DatagramType.DATA}
     assert chain.received() == b"".join(payloads)
+
+
+@pytest.mark.parametrize("accepts_relayed", [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize("ciphers", [(AEGIS, AEGIS), (CHACHA, AEGIS)])
+@pytest.mark.parametrize("path_bytes", [(1472, 1472), (1300, 1472), (1472, 1232)])
+def test_trains_cross_a_relay_that_does_not_know_them(accepts_relayed, ciphers, path_bytes):
+    chain = Chain(ciphers, path_bytes, accepts_relayed)
+    permit_trains(chain.alice.sessions[BOB.name])
+    batches = [[build_packet(size) for size in each] for each in ([0, 7], [2400] * 9, [64_000])]
+    for packets in batches:
+        [first_hop] = send_trains(chain.alice.path, packets)
+        for hop, datagrams in enumerate((first_hop, chain.forward(first_hop))):
+            assert max(map(len, datagrams)) <= path_bytes[hop]
+    assert chain.bob.delivered == [frame for each in batches for frame in segment_packets(each)]
+    assert not chain.bob.drops
     assert not chain.relay.drops
     assert not chain.bob.drops
 

@@ -1,0 +1,229 @@
+"""Sends the TCP packets of one read as trains, to the peers that have permitted them.
+
+A session starts without trains. While it has TCP traffic, the sender requests the receiver's limit,
+which follows the path's loss. `TxFlowCache` takes the packets that no train can carry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from math import inf
+
+from meshnet.core.cache_epoch import MAX_CACHED_FLOWS
+from meshnet.core.datapath.forwarding import Forwarder
+from meshnet.core.datapath.pmtud import MAX_UNPROBED_BYTES
+from meshnet.core.datapath.relay import BatchRelay
+from meshnet.core.datapath.session_table import SessionTable
+from meshnet.core.datapath.tx import SealedBurst, Transmitter
+from meshnet.core.datapath.tx_flows import TxFlowCache
+from meshnet.wire.datagram import HEADER_BYTES, PartType, pack_part
+from meshnet.wire.inplace_aead import bind_encrypter
+from meshnet.wire.offload.relayed import compute_prefix_bytes
+from meshnet.wire.offload.runs import WORD_BYTES
+from meshnet.wire.offload.train_packets import (
+    NO_SHAPE,
+    SIZE_BYTES,
+    PacketKey,
+    match_packet,
+    pack_packets,
+    read_shape,
+)
+from meshnet.wire.offload.virtio import VIRTIO_HEADER_BYTES
+from meshnet.wire.session import Session
+from meshnet.wire.trains import (
+    MAX_PLAINTEXT_BYTES,
+    TRAIN_HEADER_BYTES,
+    TrainBuffer,
+    bind_identifier,
+)
+
+# The lifetime of the cached flows, and so the interval between requests for a peer's limit.
+RENEWAL_S = 0.25
+# Fewer new datagrams hardly change the limit, so light traffic causes few requests.
+MIN_DATAGRAMS_PER_REQUEST = 128
+# The maximum UDP payload over IPv4, which also limits one GSO send.
+_MAX_SEND_BYTES = 65507
+_LIMIT_REQUEST = pack_part(PartType.TRAIN_LIMIT, b"")
+
+
+class _Path:
+    """The size of one session's trains, and the train that is being filled."""
+
+    def __init__(self, session: Session, hop: Session | None, buffer: TrainBuffer) -> None:
+        first_hop, cipher = hop or session, session.cipher
+        assert first_hop.path_mtu is not None, "a first hop is reached directly"
+        self.session, self.hop = session, hop
+        self.prefix = bytes(compute_prefix_bytes(hop) if hop is not None else 0)
+        """The space before each datagram for a relay's hop header."""
+        self.stride = first_hop.path_mtu.size_bytes // WORD_BYTES * WORD_BYTES
+        self.slice_bytes = self.stride - len(self.prefix) - TRAIN_HEADER_BYTES
+        self.max_packet_bytes = self._compute_capacity(session.train_limit)
+        self.capacity_bytes = self._compute_capacity(
+            min(session.train_limit, _MAX_SEND_BYTES // self.stride)
+        )
+        """Further packets join a train only while one system call can send it."""
+        self.identify = bind_identifier(cipher, session.send_key, session.their_index)
+        self.encrypt = bind_encrypter(cipher, session.send_key, buffer.memory)
+        self.max_unreported_bytes: float = MAX_UNPROBED_BYTES
+        """A larger train is news to path MTU discovery."""
+        self.packets: list[bytes] = []
+        self.free_bytes = 0
+
+    def _compute_capacity(self, length: int) -> int:
+        """Return the size of the largest packet that fits a train of ``length`` datagrams."""
+        plaintext_bytes = length * self.slice_bytes - self.session.cipher.tag_bytes
+        return min(plaintext_bytes, MAX_PLAINTEXT_BYTES) - 2 * SIZE_BYTES
+
+    def start_train(self) -> bool:
+        """Start an empty train. Return False if a key is due for replacement.
+
+        Half of a key's limit is left to the other senders, so no train can cross that limit.
+        """
+        if self.session.half_spent or (self.hop is not None and self.hop.half_spent):
+            return False
+        self.packets, self.free_bytes = [], self.capacity_bytes
+        return True
+
+
+_Flow = tuple[_Path, int, int, int, int]
+"""The path of some packets, and the fields of their `Shape`."""
+_NO_FLOW: _Flow = None, *NO_SHAPE  # type: ignore[assignment]  # No packet gets to use the path.
+
+
+class TrainSender:
+    """Encrypts local TCP packets in trains, caching the lookups for each flow."""
+
+    def __init__(
+        self,
+        tx_flows: TxFlowCache,
+        forwarder: Forwarder,
+        transmitter: Transmitter,
+        batch_relay: BatchRelay,
+        sessions: SessionTable,
+    ) -> None:
+        self.idle_until = -inf
+        """Until this time, no peer is known to permit trains, so the caller may bypass `send`."""
+        self._by_peer = sessions.by_peer
+        self._tx_flows = tx_flows
+        self._transmitter = transmitter
+        self._batch_relay = batch_relay
+        self._counters = transmitter.counters
+        self._max_frame_bytes = forwarder.switch.max_frame_bytes
+        self._flows: dict[PacketKey, _Flow] = forwarder.switch.epoch.create_cache()
+        self._paths: dict[Session, _Path] = forwarder.switch.epoch.create_cache()
+        self._expires_at = -inf
+        self._buffer: TrainBuffer | None = None
+
+    def accepts(self, headers: bytes, size_bytes: int, now: float) -> bool:
+        """Return True if a train would carry a packet of this size that starts with ``headers``."""
+        if now >= self._expires_at:
+            self._renew(now)
+        if (match := match_packet(headers)) is None:
+            return False
+        flow = self._flows.get(key := match.groups()) or self._create_flow(key, headers, now)
+        return flow[1] <= size_bytes <= flow[2]
+
+    def send(self, packets: Iterable[bytes], now: float) -> Iterator[SealedBurst | list[bytes]]:
+        """Yield trains, and lists of the packets for `TxFlowCache`, in order.
+
+        Send each result before taking the next.
+        """
+        if now >= self._expires_at:
+            self._renew(now)
+        flows, trains, declined = self._flows, list[tuple[_Path, list[bytes]]](), list[bytes]()
+        frames = frame_bytes = 0
+        for packet in packets:
+            if match := match_packet(packet):
+                flow = flows.get(key := match.groups()) or self._create_flow(key, packet, now)
+            path, min_bytes, max_bytes, segment_bytes, headers_bytes = flow if match else _NO_FLOW
+            if not min_bytes <= (size := len(packet)) <= max_bytes or not (
+                size <= path.free_bytes or self._append_train(path, trains)
+            ):
+                while trains:
+                    yield self._seal(*trains.pop(0), now)
+                declined.append(packet)
+                continue
+            if declined:
+                yield declined
+                declined = []
+            path.packets.append(packet)
+            path.free_bytes -= size + SIZE_BYTES
+            if further := (size - min_bytes) // segment_bytes:
+                frames += further
+                frame_bytes += further * headers_bytes
+        self._counters.frames_sent += frames
+        self._counters.frame_bytes_sent += frame_bytes
+        for path, contents in trains:
+            yield self._seal(path, contents, now)
+        if declined:
+            yield declined
+
+    @staticmethod
+    def _append_train(path: _Path, trains: list[tuple[_Path, list[bytes]]]) -> bool:
+        if has_started := path.start_train():
+            trains.append((path, path.packets))
+        return has_started
+
+    def _seal(self, path: _Path, packets: list[bytes], now: float) -> SealedBurst:
+        """Encrypt a train, and count one frame for each of its packets."""
+        session, hop, counters = path.session, path.hop, self._counters
+        path.packets, path.free_bytes, plaintext = [], 0, pack_packets(packets)
+        size_bytes = len(plaintext) + session.cipher.tag_bytes
+        length, counter = -(-size_bytes // path.slice_bytes), session.send_counter
+        session.send_counter = counter + length
+        train_id = path.identify(counter, length)
+        path.encrypt(train_id[:HEADER_BYTES], plaintext)
+        header = b"%b%b\0" % (path.prefix, train_id)
+        datagrams = self._buffer.split(size_bytes, path.slice_bytes, header)  # type: ignore[union-attr]  # A path has created it.
+        if size_bytes > path.max_unreported_bytes:
+            path.max_unreported_bytes, self._tx_flows.deadlines_changed = inf, True
+            self._transmitter.pmtud.on_sent(hop or session, size_bytes, now)
+        self._tx_flows.expect_response(session, now)
+        counters.trains_sent += 1
+        counters.frames_sent += (count := len(packets))
+        overhead_bytes = SIZE_BYTES + (SIZE_BYTES + VIRTIO_HEADER_BYTES) * count
+        counters.frame_bytes_sent += len(plaintext) - overhead_bytes
+        if hop is not None:
+            self._tx_flows.expect_response(hop, now)
+            stride = min(path.stride, len(datagrams))
+            return self._batch_relay.encapsulate_copy(datagrams, stride, session.peer, hop, now)
+        counters.datagrams_sent += length
+        return memoryview(datagrams), path.stride, session.remote  # type: ignore[return-value]  # It is direct.
+
+    def _renew(self, now: float) -> None:
+        self._flows.clear()
+        self._paths.clear()
+        self._expires_at = now + RENEWAL_S
+        if not any(session.train_limit for session in self._by_peer.values()):
+            self.idle_until = self._expires_at
+
+    def _create_flow(self, key: PacketKey, packet: bytes, now: float) -> _Flow:
+        flow, shape = _NO_FLOW, read_shape(key, self._max_frame_bytes)
+        headers = packet[VIRTIO_HEADER_BYTES : VIRTIO_HEADER_BYTES + 64]
+        if (path := self._find_path(headers, now)) is not None:
+            max_bytes = min(shape.max_bytes, path.max_packet_bytes)
+            flow = path, shape.min_bytes, max_bytes, shape.segment_bytes, shape.headers_bytes
+        if len(self._flows) >= MAX_CACHED_FLOWS:
+            self._flows.clear()
+        self._flows[key] = flow
+        return flow
+
+    def _find_path(self, headers: bytes, now: float) -> _Path | None:
+        if (found := self._tx_flows.find_sessions(headers, now)) is None:
+            return None
+        session, hop = found
+        if (path := self._paths.get(session)) is not None:
+            return path
+        if not session.accepts_trains or session.is_clear:
+            return None
+        self._buffer = self._buffer or TrainBuffer()
+        path = self._paths[session] = _Path(session, hop, self._buffer)
+        self._expires_at = min(self._expires_at, session.expires_at, (hop or session).expires_at)
+        session.was_used = True
+        if session.send_counter >= session.limit_requested_at + MIN_DATAGRAMS_PER_REQUEST:
+            session.limit_requested_at, self._tx_flows.deadlines_changed = (
+                session.send_counter,
+                True,
+            )
+            self._transmitter.send(session, _LIMIT_REQUEST, now, expects_response=False)
+        return path

@@ -1,0 +1,173 @@
+"""Trains: one ciphertext that spans several datagrams (wire.md section 5.18).
+
+    0              16            22       23         24
+    +--------------+-------------+--------+----------+---------------------------+
+    | outer header | token       | length | position | a slice of the ciphertext |
+    +--------------+-------------+--------+----------+---------------------------+
+
+A call of the cipher costs Python several times as much as encrypting a datagram, so a train needs
+only one. The price is that the loss of a datagram loses its train, which `compute_train_limit`
+bounds. The token is a MAC of the headers, so a sender without the key can create no reassembly
+state, and can add to a train only if it has seen that train.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from operator import itemgetter
+
+from meshnet.wire.ciphers import Cipher
+from meshnet.wire.crypto import constant_time_equal
+from meshnet.wire.datagram import HEADER, HEADER_BYTES, TRAIN_FLAG, DatagramType
+from meshnet.wire.inplace_aead import SlotBuffer, bind_encrypter
+from meshnet.wire.replay import ReplayWindow
+
+# From wire.md section 5.18.
+TOKEN_BYTES = 6
+LENGTH_OFFSET = HEADER_BYTES + TOKEN_BYTES
+POSITION_OFFSET = LENGTH_OFFSET + 1
+TRAIN_HEADER_BYTES = POSITION_OFFSET + 1
+MAX_TRAIN_DATAGRAMS = 64
+MAX_PLAINTEXT_BYTES = 65535
+MAX_REASSEMBLY_BYTES = 1 << 20
+REASSEMBLY_TIMEOUT_S = 1.0
+# The memory of a stored datagram beyond its content, so that tiny ones reach the limit too.
+_DATAGRAM_OVERHEAD_BYTES = 400
+
+# The largest acceptable probability that a train is lost.
+MAX_TRAIN_LOSS = 0.02
+# Shorter trains save too little to justify any additional loss.
+MIN_TRAIN_LIMIT = 4
+# The newest datagrams may be reordered rather than lost. This is 3 ms at 1 Gb/s.
+_REORDERED_DATAGRAMS = 256
+# The short sample detects the onset of loss, and the long one measures low rates.
+_SAMPLE_DATAGRAMS = 2048, 16_000
+# A path that loses 1 % passes this many datagrams without a loss once in 30,000 attempts.
+MIN_SAMPLE_DATAGRAMS = 1024
+
+_DATA = int(DatagramType.DATA)
+_NO_TOKEN = bytes(TOKEN_BYTES)
+_POSITIONS = bytes(range(MAX_TRAIN_DATAGRAMS))
+_LENGTHS = [bytes((length,)) for length in range(256)]
+_get_position = itemgetter(POSITION_OFFSET)
+_get_slice = itemgetter(slice(TRAIN_HEADER_BYTES, None))
+get_train_id = itemgetter(slice(POSITION_OFFSET))
+"""Returns the bytes that all datagrams of a train share."""
+
+
+def bind_identifier(cipher: Cipher, key: bytes, index: int) -> Callable[[int, int], bytes]:
+    """Return a function from a train's counter and length to its `get_train_id`."""
+    encrypt, pack = bind_encrypter(cipher, key, tag := bytearray(cipher.tag_bytes)), HEADER.pack
+
+    def identify(counter: int, length: int) -> bytes:
+        header = pack(_DATA, TRAIN_FLAG, 0, index, counter)
+        if length == 1:
+            return header + _NO_TOKEN + _LENGTHS[1]
+        # The train has reserved its second counter, and uses it for nothing else.
+        encrypt(pack(_DATA, TRAIN_FLAG, length, index, counter + 1), b"")
+        return header + tag[:TOKEN_BYTES] + _LENGTHS[length]
+
+    return identify
+
+
+def has_valid_id(datagram: bytes, cipher: Cipher, key: bytes) -> bool:
+    """Return True if a holder of ``key`` has sent the `get_train_id` of this datagram."""
+    _, _, _, index, counter = HEADER.unpack_from(datagram)
+    length = datagram[LENGTH_OFFSET]
+    if not 0 < length <= min(MAX_TRAIN_DATAGRAMS, cipher.max_datagrams - counter):
+        return False
+    expected = bind_identifier(cipher, key, index)(counter, length)
+    return constant_time_equal(get_train_id(datagram), expected)
+
+
+class TrainBuffer(SlotBuffer):
+    """The preallocated buffer for the ciphertext of one outgoing train."""
+
+    def __init__(self) -> None:
+        self.memory = bytearray(2 * (MAX_PLAINTEXT_BYTES + 1))
+        super().__init__(self.memory)
+
+    def split(self, size_bytes: int, slice_bytes: int, header: bytes) -> bytearray:
+        """Return the ciphertext as contiguous datagrams, each of which starts with ``header``.
+
+        The last byte of ``header`` is replaced with the datagram's position.
+        """
+        count = (size_bytes - 1) // slice_bytes
+        slices = self.get_fields(slice_bytes, 0, slice_bytes)[:count]
+        last = self.view[count * slice_bytes : size_bytes]
+        datagrams = bytearray(header).join((b"", *slices, last))
+        datagrams[len(header) - 1 :: len(header) + slice_bytes] = _POSITIONS[: count + 1]
+        return datagrams
+
+
+class _PartialTrain:
+    __slots__ = ("datagrams", "size_bytes", "started_at")
+
+    def __init__(self, started_at: float) -> None:
+        self.started_at = started_at
+        self.size_bytes = 0
+        self.datagrams: dict[int, bytes] = {}
+
+
+class TrainReassembler:
+    """Collects the datagrams of one session's trains, in any order."""
+
+    def __init__(self) -> None:
+        self._trains: dict[bytes, _PartialTrain] = {}
+        self.size_bytes = 0
+
+    def __contains__(self, train_id: bytes) -> bool:
+        return train_id in self._trains
+
+    def add(self, datagrams: Sequence[bytes], now: float) -> tuple[bytes | None, int]:
+        """Add datagrams that share a valid `get_train_id`.
+
+        Return the outer header with the ciphertext if the train is now complete, and the number of
+        datagrams whose position is taken or invalid. Call `evict` afterwards.
+        """
+        train_id, length = get_train_id(datagrams[0]), datagrams[0][LENGTH_OFFSET]
+        if (train := self._trains.get(train_id)) is None:
+            train = self._trains[train_id] = _PartialTrain(now)
+        by_position, ignored = train.datagrams, len(datagrams) + len(train.datagrams)
+        if max(map(_get_position, datagrams)) >= length:
+            datagrams = [each for each in datagrams if each[POSITION_OFFSET] < length]
+        size_bytes = sum(
+            map(len, map(by_position.setdefault, map(_get_position, datagrams), datagrams))
+        )
+        size_bytes += _DATAGRAM_OVERHEAD_BYTES * max(1, len(datagrams))
+        train.size_bytes += size_bytes
+        self.size_bytes += size_bytes
+        ignored -= len(by_position)
+        if len(by_position) < length:
+            return None, ignored
+        self.size_bytes -= self._trains.pop(train_id).size_bytes
+        slices = map(_get_slice, map(by_position.__getitem__, range(length)))
+        return b"".join((train_id[:HEADER_BYTES], *slices)), ignored
+
+    def evict(self, now: float) -> int:
+        """Discard the oldest trains until the rest are within the limits; return their number."""
+        trains, count = self._trains, 0
+        while trains and (
+            self.size_bytes > MAX_REASSEMBLY_BYTES
+            or now >= next(iter(trains.values())).started_at + REASSEMBLY_TIMEOUT_S
+        ):
+            self.size_bytes -= trains.pop(next(iter(trains))).size_bytes
+            count += 1
+        return count
+
+
+def compute_train_limit(window: ReplayWindow) -> int | None:
+    """Return the most datagrams that a peer should put in a train, or None for lack of evidence.
+
+    Only authenticated datagrams affect the window. Consecutive losses count once, because they
+    rarely hit more than one train, and a lost train leaves such a gap itself.
+    """
+    available = window.next_counter - _REORDERED_DATAGRAMS
+    if available < MIN_SAMPLE_DATAGRAMS:
+        return None
+    limit = MAX_TRAIN_DATAGRAMS
+    for max_size in _SAMPLE_DATAGRAMS:
+        size = min(max_size, available)
+        if losses := window.count_loss_events(size, skipped=_REORDERED_DATAGRAMS):
+            limit = min(limit, int(MAX_TRAIN_LOSS * size / losses))
+    return limit if limit >= MIN_TRAIN_LIMIT else 0
