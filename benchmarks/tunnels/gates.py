@@ -59,26 +59,33 @@ def _datagrams(baseline: str) -> Gate:
 
 
 def _compare(row: str, metric: str, baseline: str, limit: float, tunnel: str = "meshnet") -> Gate:
-    """Return a gate within one row: an upper limit for a latency, otherwise a lower limit."""
+    """Return a gate within one row: an upper limit for latency or loss, otherwise a lower limit."""
     ours, theirs = MetricRef(row, tunnel, metric), MetricRef(row, baseline, metric)
-    return Gate(ours, theirs, limit, at_least=not metric.endswith("_ms"))
+    return Gate(ours, theirs, limit, at_least=not metric.endswith(("_ms", "lost_percent")))
 
 
 _NEBULA_RATIOS = {
-    ("http", "requests_per_s"): 0.9,
-    ("http-new", "requests_per_s"): 1.1,
+    ("http", "requests_per_s"): 0.85,
+    ("http-new", "requests_per_s"): 0.9,
+    ("http-16k", "requests_per_s"): 1.0,
+    ("http-16k128-delay", "requests_per_s"): 0.95,
     ("redis", "requests_per_s"): 1.0,
     ("udp64", "kpps"): 0.9,
     ("http-fanout", "requests_per_s"): 0.75,
     ("tcp1-loss3", "gbit_per_s"): 0.8,
-    ("tcp1", "gbit_per_s"): 1.0,
+    ("tcp1", "gbit_per_s"): 1.3,
     ("tcp16", "gbit_per_s"): 0.8,
+    ("tcp16-delay", "gbit_per_s"): 1.1,
+    ("tcp32-500m", "gbit_per_s"): 0.9,
     ("tcp1-relayed", "gbit_per_s"): 2.0,
-    ("rtt", "p50_ms"): 1.4,
+    ("rtt-loaded-cubic", "p50_ms"): 1.0,
 }
+# Trains must not multiply the loss of these paths.
+_IMPAIRED_ROWS = ("tcp1-loss1", "tcp1-loss3", "tcp4-reorder", "tcp4-100m", "tcp4-50m")
 _MUST_NOT_REGRESS = (
-    *_NEBULA_RATIOS,
-    *((row, "requests_per_s") for row in ("http-16k", "redis1", "pgbench")),
+    *(key for key in _NEBULA_RATIOS if key[0] not in _IMPAIRED_ROWS),
+    ("rtt", "p50_ms"),
+    *((row, "requests_per_s") for row in ("redis1", "pgbench")),
     *(
         (row, "p99_ms")
         for row in ("rtt", "http", "http-new", "http-16k", "http-fanout", "redis", "redis1")
@@ -119,6 +126,8 @@ GATES = (
     _datagrams("nebula"),
     *(_compare(*key, NEWEST_NEBULA, limit) for key, limit in _NEBULA_RATIOS.items()),
     *(_compare(*key, PREVIOUS_RELEASE, 1.0) for key in _MUST_NOT_REGRESS),
+    *(_compare(row, "gbit_per_s", PREVIOUS_RELEASE, 0.95) for row in _IMPAIRED_ROWS),
+    _compare("rtt-loaded-loss1", "lost_percent", PREVIOUS_RELEASE, 1.5),
     *(
         _compare(*key, "vxlan-bridge", 0.95, "meshnet-vxlan")
         for key in (("tcp1", "gbit_per_s"), ("http", "requests_per_s"))

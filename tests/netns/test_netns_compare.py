@@ -91,6 +91,17 @@ def test_custom_tunnel_command_is_measured_on_a_lossy_underlay(scratch: Path) ->
     assert results["tcp1-loss1"]["tunnels"]["mine"]["rounds"][0]["gbit_per_s"] > 0.0
 
 
+def test_delay_line_delays_and_limits_the_traffic(scratch: Path) -> None:
+    rows = ("rtt-100m", "tcp4-100m")
+    run = compare(scratch, *("--rounds", "1", "--seconds", "1", "--only", "veth", "--rows", *rows))
+    _, errors = run.communicate(timeout=60)
+    assert run.returncode == 0, errors
+    results = json.loads((scratch / "results.json").read_text())
+    [pings], [streams] = (results[row]["tunnels"]["veth"]["rounds"] for row in rows)
+    assert pings["p50_ms"] >= 20
+    assert 0 < streams["gbit_per_s"] <= 0.1
+
+
 @deep_only
 def test_another_checkout_is_measured_through_a_relay(scratch: Path) -> None:
     run = compare(

@@ -49,7 +49,7 @@ def results(tmp_path: Path) -> Results:
         for tunnel in tunnels:
             better = {"meshnet": 100.0, "meshnet-chacha": 100.0}.get(tunnel, 1.0)
             more = dict.fromkeys(("gbit_per_s", "kpps", "requests_per_s"), better)
-            less = dict.fromkeys(("cpu_s_per_gb", "p50_ms", "p99_ms"), 1 / better)
+            less = dict.fromkeys(("cpu_s_per_gb", "p50_ms", "p99_ms", "lost_percent"), 1 / better)
             results.add(row, tunnel, 1, AEGIS, more | less)
     set_jumbo_frame_cost(results, 0.001)
     return results
