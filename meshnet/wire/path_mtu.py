@@ -15,6 +15,8 @@ MIN_DATAGRAM_BYTES = {False: 576 - 20 - 8, True: 1280 - 40 - 8}
 """Keyed by whether the path is IPv6."""
 MAX_DATAGRAM_BYTES = {False: 9000 - 20 - 8, True: 9000 - 40 - 8}
 TYPICAL_DATAGRAM_BYTES = {False: 1500 - 20 - 8, True: 1500 - 40 - 8}
+MAX_SEND_BYTES = 65507
+"""The maximum UDP payload over IPv4, which also limits one GSO send."""
 MAX_PROBE_ATTEMPTS = 3
 # The probe timeout is the greater of this time and this multiple of the RTT.
 PROBE_TIMEOUT_S = 0.1

@@ -13,7 +13,8 @@ state, and can add to a train only if it has seen that train.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
 from operator import itemgetter
 
 from meshnet.wire.ciphers import Cipher
@@ -68,6 +69,15 @@ def bind_identifier(cipher: Cipher, key: bytes, index: int) -> Callable[[int, in
         return header + tag[:TOKEN_BYTES] + _LENGTHS[length]
 
     return identify
+
+
+def group_trains(datagrams: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Group consecutive datagrams of one train. Each must have `TRAIN_HEADER_BYTES`."""
+    for train_id, group in groupby(datagrams, get_train_id):
+        if train_id[LENGTH_OFFSET] == 1:  # Without a token, one of equal headers may be forged.
+            yield from ([datagram] for datagram in group)
+        else:
+            yield list(group)
 
 
 def has_valid_id(datagram: bytes, cipher: Cipher, key: bytes) -> bool:
@@ -131,12 +141,11 @@ class TrainReassembler:
         by_position, ignored = train.datagrams, len(datagrams) + len(train.datagrams)
         if max(map(_get_position, datagrams)) >= length:
             datagrams = [each for each in datagrams if each[POSITION_OFFSET] < length]
-        size_bytes = sum(
-            map(len, map(by_position.setdefault, map(_get_position, datagrams), datagrams))
-        )
-        size_bytes += _DATAGRAM_OVERHEAD_BYTES * max(1, len(datagrams))
-        train.size_bytes += size_bytes
-        self.size_bytes += size_bytes
+        list(map(by_position.setdefault, map(_get_position, datagrams), datagrams))
+        size_bytes = sum(map(len, by_position.values()))
+        size_bytes += _DATAGRAM_OVERHEAD_BYTES * (1 + len(by_position))
+        self.size_bytes += size_bytes - train.size_bytes
+        train.size_bytes = size_bytes
         ignored -= len(by_position)
         if len(by_position) < length:
             return None, ignored
@@ -144,13 +153,15 @@ class TrainReassembler:
         slices = map(_get_slice, map(by_position.__getitem__, range(length)))
         return b"".join((train_id[:HEADER_BYTES], *slices)), ignored
 
+    def has_expired(self, now: float) -> bool:
+        """Return True if the oldest train has timed out."""
+        oldest = next(iter(self._trains.values()), None)
+        return oldest is not None and now >= oldest.started_at + REASSEMBLY_TIMEOUT_S
+
     def evict(self, now: float) -> int:
         """Discard the oldest trains until the rest are within the limits; return their number."""
         trains, count = self._trains, 0
-        while trains and (
-            self.size_bytes > MAX_REASSEMBLY_BYTES
-            or now >= next(iter(trains.values())).started_at + REASSEMBLY_TIMEOUT_S
-        ):
+        while self.size_bytes > MAX_REASSEMBLY_BYTES or self.has_expired(now):
             self.size_bytes -= trains.pop(next(iter(trains))).size_bytes
             count += 1
         return count
@@ -159,8 +170,8 @@ class TrainReassembler:
 def compute_train_limit(window: ReplayWindow) -> int | None:
     """Return the most datagrams that a peer should put in a train, or None for lack of evidence.
 
-    Only authenticated datagrams affect the window. Consecutive losses count once, because they
-    rarely hit more than one train, and a lost train leaves such a gap itself.
+    Only authenticated datagrams affect the window. Consecutive losses count once for each
+    train that they can have hit, because a lost train leaves such a gap itself.
     """
     available = window.next_counter - _REORDERED_DATAGRAMS
     if available < MIN_SAMPLE_DATAGRAMS:
@@ -168,6 +179,7 @@ def compute_train_limit(window: ReplayWindow) -> int | None:
     limit = MAX_TRAIN_DATAGRAMS
     for max_size in _SAMPLE_DATAGRAMS:
         size = min(max_size, available)
-        if losses := window.count_loss_events(size, skipped=_REORDERED_DATAGRAMS):
+        ranges, missing = window.count_losses(size, skipped=_REORDERED_DATAGRAMS)
+        if losses := max(ranges, missing // MAX_TRAIN_DATAGRAMS):
             limit = min(limit, int(MAX_TRAIN_LOSS * size / losses))
     return limit if limit >= MIN_TRAIN_LIMIT else 0

@@ -1,4 +1,4 @@
-"""Bidirectional bulk transfers during rekeying and while another peer is stopped."""
+"""Bidirectional bulk transfers during rekeying, under loss and while another peer is stopped."""
 
 from __future__ import annotations
 
@@ -14,7 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
-from netns.tools import get_report, memory_bytes, tcp_connection, tcp_listener
+from netns.tools import (
+    assert_succeeds,
+    get_report,
+    memory_bytes,
+    tcp_connection,
+    tcp_listener,
+    wait_until,
+)
 from support.limits import report_measurement
 from support.matrix import IS_DEEP, deep_only
 
@@ -58,14 +65,15 @@ def receive(connection: socket.socket) -> tuple[bytes, float]:
     return digest.digest(), longest_s
 
 
-def exchange(one: LabHost, other: LabHost, count: int) -> float:
+def exchange(one: LabHost, other: LabHost, count: int, *, is_ipv6: bool = False) -> float:
     """Send ``count`` blocks each way concurrently, verify them, and return the longest stall."""
     longest_s = 0.0
     with ThreadPoolExecutor() as pool:
         transfers = []
         for source, target in ((one, other), (other, one)):
-            with tcp_listener(target.namespace, target.overlay_ipv4, 7000) as listener:
-                connection = tcp_connection(source.namespace, target.overlay_ipv4, 7000)
+            address = target.overlay_ipv6 if is_ipv6 else target.overlay_ipv4
+            with tcp_listener(target.namespace, address, 7000) as listener:
+                connection = tcp_connection(source.namespace, address, 7000)
                 accepted, _ = listener.accept()
             transfers.append((pool.submit(send, connection, count), pool.submit(receive, accepted)))
         for sent, received in transfers:
@@ -92,6 +100,29 @@ def test_gigabytes_arrive_intact_across_rekeys() -> None:
             report = get_report(host)
             assert report["control"]["counters"]["sessions_renewed"] >= expected_rekeys - 1
             assert report["data_path"]["drops"].get("bad_tag", 0) == 0
+            assert report["data_path"]["counters"]["trains_sent"]
+
+
+def test_trains_stop_when_the_path_becomes_lossy() -> None:
+    with LabMesh(2) as mesh:
+        mesh.wait_full_mesh(30)
+        one, other = mesh.hosts
+
+        def count_trains() -> int:
+            """Return the trains that a verified IPv6 transfer takes."""
+            before = get_report(one)["data_path"]["counters"]["trains_sent"]
+            exchange(one, other, 5, is_ipv6=True)
+            return get_report(one)["data_path"]["counters"]["trains_sent"] - before
+
+        wait_until(count_trains, 120, "trains")
+        assert_succeeds(one.namespace.run("ethtool", "-K", "eth0", "tx-udp-segmentation", "off"))
+        other.namespace.nft(
+            "table netdev loss { chain c { type filter hook ingress device eth0 priority 0;"
+            " numgen random mod 100 < 3 drop; }; }"
+        )
+        wait_until(lambda: not count_trains(), 120, "the fallback")
+        assert get_report(one)["connections"][0]["train_limit"] == 0
+        assert get_report(other)["data_path"]["drops"]["incomplete"]
 
 
 @deep_only

@@ -150,7 +150,7 @@ def observe(end):
 
 @given(SESSIONS, SEEDS)
 def test_both_receive_paths_agree(session, seed):
-    rng, now, earlier = Random(seed), 1.0, []
+    rng, now, earlier, trains = Random(seed), 1.0, [], []
     (alice, cached), (_, general) = create_pair(*session), create_pair(*session)
     general.path.receiver.deliver_cached = lambda *_: False
     cached.session.confirmed = general.session.confirmed = rng.random() < 0.5
@@ -160,8 +160,8 @@ def test_both_receive_paths_agree(session, seed):
         if number < 2:
             sender_rate = underlay_rate = 0
         if rng.random() < 0.4:
-            datagrams = draw_train(rng, alice, sender_rate)
-            datagrams = damage_train(rng, datagrams, earlier, underlay_rate)
+            trains.append(draw_train(rng, alice, sender_rate))
+            datagrams = damage_train(rng, trains[-1], rng.choice([earlier, *trains]), underlay_rate)
         else:
             earlier += (datagrams := draw_datagrams(rng, alice, sender_rate))
             datagrams = damage(rng, datagrams, earlier, underlay_rate)
@@ -212,6 +212,9 @@ def test_trains_and_the_per_frame_path_send_the_same_frames(cipher, seed, fault_
     rng, now = Random(seed), 1.0
     pairs = (cached, _), (general, _) = create_pair(cipher, False), create_pair(cipher, False)
     permit_trains(cached.session, limit)
+    for alice, _ in pairs:
+        alice.path.receive_frames([ethernet(TO, FROM)], now)
+        alice.path.datagrams_to_send()
     for _ in range(4):
         packets = [draw_packet(rng, fault_rate) for _ in range(rng.choice([1, 2, 20]))]
         # The cache learns a batch's addresses before it declines packets, so a move comes alone.

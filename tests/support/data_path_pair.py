@@ -110,7 +110,7 @@ class DataPathEnd:
         # Poison the buffer. Stale bytes often equal the expected ones and would hide an over-read.
         self.rx_buffer.view[:] = b"\xaa" * len(self.rx_buffer.view)
         self.rx_buffer.view[: len(data)] = data
-        return Burst(self.rx_buffer, len(data), len(datagrams[0]), source)
+        return Burst(self.rx_buffer, len(data), len(datagrams[0]) or 1, source)
 
     delivered: list[bytes]
 

@@ -66,7 +66,7 @@ class OffloadIO(PortIO):
         """Indexed by `is_udp`. A device that emits no super-frames may not accept them either."""
         self._runs_rejected = [0, 0]
         """Consecutive rejections, indexed by `is_udp`."""
-        self._is_trusted = False
+        self._has_accepted_tso = False
         """True if the device has accepted a TCP super-frame since it last rejected a packet."""
 
     def read(self) -> bool:
@@ -196,12 +196,12 @@ class OffloadIO(PortIO):
             self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
 
     def write_bundle(self, bundle: Bundle) -> None:
-        if not self._is_trusted and (
+        if not self._has_accepted_tso and (
             not self._accepts_runs[False] or any(map(_get_gso_type, bundle))
         ):
             self.deliver([*map(split_packet, bundle)])  # This falls back to single frames.
         elif dropped := self._port.write_packets(bundle):
-            self._is_trusted = False
+            self._has_accepted_tso = False
             self._engine.counters.drops[DropReason.TAP_WRITE_FAILED] += dropped
 
     def _deliver_run(self, run: SegmentRun) -> int:
@@ -210,7 +210,7 @@ class OffloadIO(PortIO):
         is_udp = (kind := pieces[0][GSO_TYPE_OFFSET]) == GSO_UDP_L4
         if (self._accepts_runs[is_udp] or kind == GSO_NONE) and self._port.write_pieces(pieces):
             self._runs_rejected[is_udp] = 0
-            self._is_trusted |= kind != GSO_NONE and not is_udp
+            self._has_accepted_tso |= kind != GSO_NONE and not is_udp
             return 0
         count = run.frame_count
         dropped = sum(not self._port.write_pieces(pieces) for pieces in run.iovecs_per_frame())
@@ -228,5 +228,5 @@ class OffloadIO(PortIO):
         if is_udp:
             self.disabled_offloads = {Offload.USO: _REJECTED_REASON}
         else:
-            self._accepts_runs[True] = self._is_trusted = False
+            self._accepts_runs[True] = self._has_accepted_tso = False
             self._port.stop_offloads(_REJECTED_REASON)

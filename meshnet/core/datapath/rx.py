@@ -177,7 +177,7 @@ class Receiver:
     def receive_train(
         self, session: Session, datagrams: Sequence[bytes], source: Remote, now: float
     ) -> bool:
-        """Process datagrams of one train. Return False if its packets missed the flow cache."""
+        """Process a result of `group_trains`. Return False if the switch had to see its packets."""
         if (plaintext := self._trains.reassemble(session, datagrams, now)) is None:
             return True
         last_counter = HEADER.unpack_from(datagrams[0])[4] + datagrams[0][LENGTH_OFFSET] - 1
@@ -218,7 +218,7 @@ class Receiver:
         if source == session.remote:
             session.remote = source  # It may name another local address to reply from.
         elif session.window.is_newest(counter):
-            session.remote = source
+            session.remote, session.train_limit = source, 0
             self._transmitter.pmtud.reset(session)
             self.roamed.append(session)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from itertools import groupby
 from operator import itemgetter
 
 from meshnet.core.datapath.forwarding import Delivery, Forwarder
@@ -19,7 +18,7 @@ from meshnet.core.datapath.rx_trains import TrainFlow
 from meshnet.core.datapath.tx import Datagram
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName, Remote
-from meshnet.wire.datagram import HEADER_BYTES, TRAIN_FLAG, DatagramType, PartType
+from meshnet.wire.datagram import HEADER, HEADER_BYTES, TRAIN_FLAG, DatagramType, PartType
 from meshnet.wire.inplace_aead import bind_opener
 from meshnet.wire.offload.relayed import (
     HOP_HEADER_BYTES,
@@ -32,7 +31,7 @@ from meshnet.wire.offload.run_reader import RunReader, SegmentRun
 from meshnet.wire.offload.runs import WORD_BYTES
 from meshnet.wire.offload.rx_buffer import Burst, Plaintexts, Read
 from meshnet.wire.session import Session
-from meshnet.wire.trains import get_train_id
+from meshnet.wire.trains import TRAIN_HEADER_BYTES, group_trains
 
 # The streams of one peer use only a few datagram sizes.
 _MAX_READERS = 8
@@ -40,6 +39,9 @@ _MAX_READERS = 8
 
 def _get_word(header: bytes) -> int:
     return int.from_bytes(header[:WORD_BYTES], sys.byteorder)
+
+
+_TRAIN_BIT = _get_word(HEADER.pack(0, TRAIN_FLAG, 0, 0, 0))
 
 
 class RxFlowCache:
@@ -81,11 +83,17 @@ class RxFlowCache:
                 flow.opened = buffer.opened
                 flow.open = bind_opener(cipher, key, header, buffer.memory, buffer.opened)
         if bundle := flow.receive(size, step, source, now):
+            if size > step:
+                self.verified = True
             return (bundle,)
         return self._receive_batch(Burst(*read), flow, now)
 
     def _deliver_plaintext(self, header: bytes, text: bytes, source: Remote, now: float) -> bool:
         """Queue a bundle that `Receiver` has decrypted: a relayed one, or one out of sequence."""
+        # The session's other DATA flow must not outlive a change of its source.
+        other = self.flows.get(word := _get_word(header) ^ _TRAIN_BIT)
+        if other is not None and other.source is not source and isinstance(source, Endpoint):
+            del self.flows[word]
         if (flow := self._find_flow(header, source, now)) is None:
             return False
         if isinstance(flow, TrainFlow):
@@ -132,15 +140,23 @@ class RxFlowCache:
         self, burst: Burst, flow: TrainFlow, now: float
     ) -> Sequence[Delivery] | None:
         """Process a burst that is relayed, or has parts of trains."""
-        if burst.datagram_count > 1 and not burst.is_uniform:
+        count, drops = burst.datagram_count, self._counters.drops
+        is_truncated = burst.last_bytes - burst.gap_bytes < TRAIN_HEADER_BYTES
+        if is_truncated or (count > 1 and not burst.is_uniform):
             self._receive_individually(burst, flow.source, now)
             return None
         if not burst.gap_bytes:
-            self._counters.datagrams_received += burst.datagram_count
-        is_cached = True
-        for _, train in groupby(map(itemgetter(0), burst.datagrams()), get_train_id):
-            is_cached &= self._receiver.receive_train(flow.session, [*train], flow.source, now)
-        return self._forwarder.runs_to_deliver() if is_cached else None
+            self._counters.datagrams_received += count
+        is_cached, failed_before = True, drops[DropReason.BAD_TAG]
+        for train in group_trains(map(itemgetter(0), burst.datagrams())):
+            is_cached &= self._receiver.receive_train(flow.session, train, flow.source, now)
+        # A part of a train proves nothing about GRO, which may have corrupted it.
+        if drops[DropReason.BAD_TAG] > failed_before:
+            self.verified = False
+            return None
+        if frames := self._forwarder.runs_to_deliver() if is_cached else None:
+            self.verified = True
+        return frames
 
     def _receive_batch(
         self, burst: Burst, flow: RxFlow | TrainFlow, now: float

@@ -45,7 +45,7 @@ class TrainReceiver:
         self._drops = forwarder.counters.drops
 
     def reassemble(self, session: Session, datagrams: Sequence[bytes], now: float) -> bytes | None:
-        """Add datagrams with one `get_train_id`; return the plaintext of a new, authentic train."""
+        """Add a result of `group_trains`; return the plaintext of a new, authentic train."""
         first, trains, drops = datagrams[0], session.trains, self._drops
         counter = HEADER.unpack_from(first)[4]
         if len(first) < TRAIN_HEADER_BYTES or not (
@@ -57,16 +57,15 @@ class TrainReceiver:
         if session.window.has_seen(counter):
             drops[DropReason.REPLAYED] += len(datagrams)
             return None
+        self._evict(session, now)
         length = first[LENGTH_OFFSET]
-        if length == 1:  # It has no token, so it must not touch the reassembly state.
+        if length == 1:  # It has no token, so it must not be stored.
             sealed: bytes | None = first[:HEADER_BYTES] + first[TRAIN_HEADER_BYTES:]
-            ignored = len(datagrams) - 1
         else:
-            self._evict(session, now)
             sealed, ignored = trains.add(datagrams, now)
             self._evict(session, now)
-        if ignored:
-            drops[DropReason.REPLAYED] += ignored
+            if ignored:
+                drops[DropReason.REPLAYED] += ignored
         if sealed is None:
             return None
         try:
@@ -136,10 +135,11 @@ class TrainFlow:
             source is not self.source
             or now >= self.expires_at
             or buffer is None
-            or buffer.memory[LENGTH_OFFSET] != full + 1
+            or not buffer.memory[LENGTH_OFFSET] == full + 1 <= MAX_TRAIN_DATAGRAMS
             or size - full * step < TRAIN_HEADER_BYTES
             or (counter := session.window.next_counter) + full >= session.cipher.max_datagrams
             or not buffer.memory.startswith((train_id := self._identify(counter, full + 1)) + b"\0")
+            or ((held := session.trains).size_bytes and (train_id in held or held.has_expired(now)))
         ):
             return None
         last = buffer.view[full * step + TRAIN_HEADER_BYTES : size]

@@ -29,6 +29,7 @@ from meshnet.wire.offload.train_packets import (
     read_shape,
 )
 from meshnet.wire.offload.virtio import VIRTIO_HEADER_BYTES
+from meshnet.wire.path_mtu import MAX_SEND_BYTES
 from meshnet.wire.session import Session
 from meshnet.wire.trains import (
     MAX_PLAINTEXT_BYTES,
@@ -41,8 +42,6 @@ from meshnet.wire.trains import (
 RENEWAL_S = 0.25
 # Fewer new datagrams hardly change the limit, so light traffic causes few requests.
 MIN_DATAGRAMS_PER_REQUEST = 128
-# The maximum UDP payload over IPv4, which also limits one GSO send.
-_MAX_SEND_BYTES = 65507
 _LIMIT_REQUEST = pack_part(PartType.TRAIN_LIMIT, b"")
 
 
@@ -59,7 +58,7 @@ class _Path:
         self.slice_bytes = self.stride - len(self.prefix) - TRAIN_HEADER_BYTES
         self.max_packet_bytes = self._compute_capacity(session.train_limit)
         self.capacity_bytes = self._compute_capacity(
-            min(session.train_limit, _MAX_SEND_BYTES // self.stride)
+            min(session.train_limit, MAX_SEND_BYTES // self.stride)
         )
         """Further packets join a train only while one system call can send it."""
         self.identify = bind_identifier(cipher, session.send_key, session.their_index)
@@ -118,6 +117,8 @@ class TrainSender:
         """Return True if a train would carry a packet of this size that starts with ``headers``."""
         if now >= self._expires_at:
             self._renew(now)
+        elif now < self.idle_until:
+            return False
         if (match := match_packet(headers)) is None:
             return False
         flow = self._flows.get(key := match.groups()) or self._create_flow(key, headers, now)
@@ -198,6 +199,7 @@ class TrainSender:
             self.idle_until = self._expires_at
 
     def _create_flow(self, key: PacketKey, packet: bytes, now: float) -> _Flow:
+        self._tx_flows.deadlines_changed = True  # The lookup may queue datagrams.
         flow, shape = _NO_FLOW, read_shape(key, self._max_frame_bytes)
         headers = packet[VIRTIO_HEADER_BYTES : VIRTIO_HEADER_BYTES + 64]
         if (path := self._find_path(headers, now)) is not None:
@@ -221,9 +223,6 @@ class TrainSender:
         self._expires_at = min(self._expires_at, session.expires_at, (hop or session).expires_at)
         session.was_used = True
         if session.send_counter >= session.limit_requested_at + MIN_DATAGRAMS_PER_REQUEST:
-            session.limit_requested_at, self._tx_flows.deadlines_changed = (
-                session.send_counter,
-                True,
-            )
+            session.limit_requested_at = session.send_counter
             self._transmitter.send(session, _LIMIT_REQUEST, now, expects_response=False)
         return path

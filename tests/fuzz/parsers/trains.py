@@ -39,7 +39,7 @@ _FAULTS = (
     lambda train, _: train * 2,
     lambda train, _: train[:1] + train,
     lambda train, at: [flip(train[0], at % (8 * len(train[0]))), *train[1:]],
-    lambda train, at: [*train[:-1], train[-1][: 16 + at]],
+    lambda train, at: [*train[:-1], train[-1][:at]],
     lambda train, at: [train[0][: LENGTH_OFFSET + 1] + bytes((at,)) + train[0][24:], *train],
 )
 
@@ -88,7 +88,7 @@ def seeds() -> Iterator[bytes]:
     valid, lone = pack_packets(packets), pack_packets([small])
     start = build_step(lone) * 2
     for fault in range(len(_FAULTS)):
-        for argument in (2, 130, 180, 200):
+        for argument in (0, 2, 8, 23, 130, 180, 200):
             yield start + build_step(valid, fault, argument) + build_step(lone, fault, argument)
     for packet in packets:
         for at in range(0, 84, 2):

@@ -139,6 +139,8 @@ def test_a_stream_crosses_any_two_hops(accepts_relayed, ciphers, path_bytes):
             assert max(map(len, datagrams)) <= path_bytes[hop]
             assert accepts_relayed[hop] or {each[0] for each in datagrams} == {DatagramType.DATA}
     assert chain.received() == b"".join(payloads)
+    assert not chain.relay.drops
+    assert not chain.bob.drops
 
 
 @pytest.mark.parametrize("accepts_relayed", [(True, True), (True, False), (False, True)])
@@ -153,7 +155,6 @@ def test_trains_cross_a_relay_that_does_not_know_them(accepts_relayed, ciphers, 
         for hop, datagrams in enumerate((first_hop, chain.forward(first_hop))):
             assert max(map(len, datagrams)) <= path_bytes[hop]
     assert chain.bob.delivered == [frame for each in batches for frame in segment_packets(each)]
-    assert not chain.bob.drops
     assert not chain.relay.drops
     assert not chain.bob.drops
 

@@ -24,7 +24,7 @@ from meshnet.wire.trains import (
     compute_train_limit,
 )
 from support.cached_flows import add_peer_session, send_from_peer
-from support.data_path_pair import create_data_path_pair, split_burst
+from support.data_path_pair import as_read, create_data_path_pair, split_burst
 from support.inner_frames import FROM, TO
 from support.samples import BOB, CAROL, endpoint, ethernet, flip, mac
 from support.trains import (
@@ -186,8 +186,10 @@ def test_a_train_roams_the_session_only_when_it_is_authenticated(pair):
     bob.receive(others, endpoint(9), 1.1)
     assert (bob.session.remote, bob.session.last_received_at) == (ALICES, 0.5)
     assert not bob.delivered
+    permit_trains(bob.session)
     bob.receive([last], endpoint(9), 1.1)
     assert (bob.session.remote, bob.delivered) == (endpoint(9), FRAMES)
+    assert bob.session.train_limit == 0
 
 
 def test_a_late_train_does_not_restore_the_former_address(pair):
@@ -234,6 +236,58 @@ def test_an_off_path_sender_neither_spoils_a_train_nor_lowers_the_limit(pair):
         recorded += train
     assert bob.delivered == FRAMES * 300
     assert compute_train_limit(bob.session.window) == MAX_TRAIN_DATAGRAMS
+
+
+def test_a_forgery_in_the_same_read_does_not_spoil_a_train_of_one_datagram(pair):
+    alice, bob = pair
+    packets = [build_packet(0)]  # An aligned size lets the two datagrams form a batch.
+    while len(datagram := send_one(alice, packets)[0]) % 8:
+        packets = [build_packet(len(packets[0]) - 75)]
+    bob.receive([flip(datagram, 8 * 40), datagram], ALICES)
+    assert bob.delivered == segment_packets(packets)
+
+
+@pytest.mark.parametrize("size", [0, 8, 16, TRAIN_HEADER_BYTES - 1])
+def test_a_truncated_datagram_is_dropped(pair, size):
+    alice, bob = pair
+    for start in (b"", send_one(alice)[0]):
+        data = start + (start or send_one(alice)[0])[:size]
+        bob.rx_buffer.view[: len(data)] = data
+        bob.path.rx_flows.receive((bob.rx_buffer, len(data), len(start) or size or 1, ALICES), 1.0)
+    assert bob.path.counters.drops.total() == 1 + bool(size)
+
+
+def test_the_driver_learns_whether_trains_authenticate(pair):
+    """It budgets the CPU time of forgeries, and watches for a GRO that corrupts datagrams."""
+    alice, bob = pair
+    flows, (first, *rest) = bob.path.rx_flows, send_one(alice)
+    assert flows.receive(as_read(bob.build_burst([flip(first, 8 * 17)], ALICES)), 1.0) is None
+    assert flows.verified is False
+    for burst in [first], rest:
+        bob.receive(burst, ALICES)
+    assert flows.verified
+
+
+def test_a_new_source_address_makes_the_driver_flush_its_announcement(pair):
+    alice, _ = pair
+    send_one(alice)
+    alice.path.tx_flows.deadlines_changed = False
+    send_one(alice, [build_packet(0, source=mac(20))])
+    assert alice.path.datagrams_to_send()
+    assert alice.path.tx_flows.deadlines_changed
+
+
+def test_a_path_that_loses_every_train_permits_none(pair):
+    window = pair[1].session.window
+    assert window.accept(4000)
+    assert compute_train_limit(window) == 0
+
+
+def test_duplicates_do_not_evict_their_train(pair):
+    alice, bob = pair
+    first, *rest = send_one(alice)
+    bob.receive([first] * 800 + rest, ALICES)
+    assert bob.delivered == FRAMES
 
 
 @pytest.mark.parametrize("slice_bytes", [8, 1448])
