@@ -34,11 +34,13 @@ class ReplayWindow:
         bits = min(max(self._gap_end - start, 0), _SPAN)
         return self.next_counter - start, (self._missing & (1 << bits) - 1).bit_count()
 
-    def count_losses(self, size: int, *, skipped: int) -> tuple[int, int]:
-        """Count the gaps, and their counters, among the ``size`` before the newest ``skipped``."""
-        missing = self._missing << min(self.next_counter - self._gap_end, _SPAN) >> skipped
-        missing &= (1 << size) - 1
-        return (missing & ~(missing >> 1)).bit_count(), missing.bit_count()
+    def count_short_gaps(self, first: int, end: int, max_length: int) -> int:
+        """Count the ranges of at most ``max_length`` missing counters, from first up to end."""
+        missing = self._missing << min(self.next_counter - self._gap_end, _SPAN)
+        missing = long = missing >> self.next_counter - end & (1 << end - first) - 1
+        for _ in range(max_length):
+            long &= long >> 1
+        return (missing & ~(missing >> 1)).bit_count() - (long & ~(long >> 1)).bit_count()
 
     def is_too_old(self, counter: int) -> bool:
         """Return True if ``counter`` is too old for the anti-replay window to track."""

@@ -43,6 +43,9 @@ MIN_TRAIN_LIMIT = 4
 _REORDERED_DATAGRAMS = 256
 # The short sample detects the onset of loss, and the long one measures low rates.
 _SAMPLE_DATAGRAMS = 2048, 16_000
+_MAX_SHORT_GAP = 7
+# More incomplete trains than this in the long sample would forbid trains anyway.
+_MAX_EVICTED = 128
 # A path that loses 1 % passes this many datagrams without a loss once in 30,000 attempts.
 MIN_SAMPLE_DATAGRAMS = 1024
 
@@ -124,6 +127,7 @@ class TrainReassembler:
 
     def __init__(self) -> None:
         self._trains: dict[bytes, _PartialTrain] = {}
+        self._evicted: list[bytes] = []
         self.size_bytes = 0
 
     def __contains__(self, train_id: bytes) -> bool:
@@ -153,6 +157,12 @@ class TrainReassembler:
         slices = map(_get_slice, map(by_position.__getitem__, range(length)))
         return b"".join((train_id[:HEADER_BYTES], *slices)), ignored
 
+    def list_long_incomplete(self) -> list[int]:
+        """Return the counters of the recent incomplete trains that have left a long gap."""
+        train_ids = {*self._evicted, *self._trains}
+        long_ids = (each for each in train_ids if each[LENGTH_OFFSET] > _MAX_SHORT_GAP)
+        return [HEADER.unpack_from(each)[4] for each in long_ids]
+
     def has_expired(self, now: float) -> bool:
         """Return True if the oldest train has timed out."""
         oldest = next(iter(self._trains.values()), None)
@@ -162,24 +172,26 @@ class TrainReassembler:
         """Discard the oldest trains until the rest are within the limits; return their number."""
         trains, count = self._trains, 0
         while self.size_bytes > MAX_REASSEMBLY_BYTES or self.has_expired(now):
-            self.size_bytes -= trains.pop(next(iter(trains))).size_bytes
+            self.size_bytes -= trains.pop(train_id := next(iter(trains))).size_bytes
+            self._evicted = [*self._evicted[1 - _MAX_EVICTED :], train_id]
             count += 1
         return count
 
 
-def compute_train_limit(window: ReplayWindow) -> int | None:
+def compute_train_limit(window: ReplayWindow, trains: TrainReassembler) -> int | None:
     """Return the most datagrams that a peer should put in a train, or None for lack of evidence.
 
-    Only authenticated datagrams affect the window. Consecutive losses count once for each
-    train that they can have hit, because a lost train leaves such a gap itself.
+    A loss counts if a train would have multiplied it: a short gap, or a train that arrived in part.
+    Other long gaps are whole batches, which an overflowing socket drops at any length.
     """
-    available = window.next_counter - _REORDERED_DATAGRAMS
-    if available < MIN_SAMPLE_DATAGRAMS:
+    end = window.next_counter - _REORDERED_DATAGRAMS
+    if end < MIN_SAMPLE_DATAGRAMS:
         return None
     limit = MAX_TRAIN_DATAGRAMS
     for max_size in _SAMPLE_DATAGRAMS:
-        size = min(max_size, available)
-        ranges, missing = window.count_losses(size, skipped=_REORDERED_DATAGRAMS)
-        if losses := max(ranges, missing // MAX_TRAIN_DATAGRAMS):
-            limit = min(limit, int(MAX_TRAIN_LOSS * size / losses))
+        first = max(0, end - max_size)
+        losses = window.count_short_gaps(first, end, _MAX_SHORT_GAP)
+        losses += sum(first <= each < end for each in trains.list_long_incomplete())
+        if losses:
+            limit = min(limit, int(MAX_TRAIN_LOSS * (end - first) / losses))
     return limit if limit >= MIN_TRAIN_LIMIT else 0

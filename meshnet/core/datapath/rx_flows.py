@@ -97,7 +97,7 @@ class RxFlowCache:
         if (flow := self._find_flow(header, source, now)) is None:
             return False
         if isinstance(flow, TrainFlow):
-            bundle = flow.extract(text, now)
+            bundle = flow.extract(text, len(text), now)
         else:
             size = len(memory := header + text + header)  # `extract` reads beyond a short part.
             bundle = flow.extract(memory, 0, size, size, HEADER_BYTES, now)

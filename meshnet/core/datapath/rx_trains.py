@@ -22,6 +22,7 @@ from meshnet.wire.offload.train_packets import (
     parse_packets,
     read_segments,
     read_shape,
+    read_sizes,
 )
 from meshnet.wire.offload.virtio import GSO_TYPE_OFFSET, VIRTIO_HEADER_BYTES, complete_packet
 from meshnet.wire.session import Session
@@ -103,7 +104,7 @@ class TrainReceiver:
             session.train_limit = min(body[0], MAX_TRAIN_DATAGRAMS)
             return
         self._evict(session, now)
-        if (limit := compute_train_limit(session.window)) is not None:
+        if (limit := compute_train_limit(session.window, session.trains)) is not None:
             part = pack_part(PartType.TRAIN_LIMIT, bytes((limit,)))
             self._transmitter.send(session, part, now, expects_response=False)
 
@@ -122,7 +123,7 @@ class TrainFlow:
 
     def bind(self, buffer: RxBuffer) -> None:
         """Let `receive` process the bursts in a socket's buffer."""
-        self._buffer, self._opened = buffer, memoryview(buffer.opened)
+        self._buffer = buffer
         self._decrypt = bind_decrypter(self.session.cipher, self.session.receive_key, buffer.opened)
 
     def receive(self, size: int, step: int, source: Remote, now: float) -> Bundle | None:
@@ -147,28 +148,31 @@ class TrainFlow:
         sealed = b"".join((*slices[:full], last)) if slices else last.tobytes()
         if not self._decrypt(train_id[:HEADER_BYTES], sealed):
             return None
-        if bundle := self.extract(self._opened[: len(sealed) - session.cipher.tag_bytes], now):
+        if bundle := self.extract(buffer.opened, len(sealed) - session.cipher.tag_bytes, now):
             session.window.next_counter += full + 1
             session.last_received_at = now
             self._counters.datagrams_received += full + 1
         return bundle
 
-    def extract(self, plaintext: bytes | memoryview, now: float) -> Bundle | None:
-        """Return and count the packets of a train, or None unless all are valid and local."""
-        if not (packets := parse_packets(plaintext)):
+    def extract(self, memory: bytes | bytearray, size_bytes: int, now: float) -> Bundle | None:
+        """Return and count the packets of a plaintext, or None unless all are valid and local."""
+        if not (sizes := read_sizes(memory, size_bytes)):
             return None
-        shapes, frames = self._shapes, len(packets)
-        frame_bytes = len(plaintext) - SIZE_BYTES - (SIZE_BYTES + VIRTIO_HEADER_BYTES) * frames
-        for packet in packets:
+        packets, frames, admitted = [], len(sizes), None
+        frame_bytes = size_bytes - (at := SIZE_BYTES * (1 + frames)) - VIRTIO_HEADER_BYTES * frames
+        for size in sizes:
+            packet: bytes = memory[at : (at := at + size)]  # type: ignore[assignment]  # It saves a copy.
             if (match := match_packet(packet)) is None:
                 return None
-            shape = shapes.get(key := match.groups()) or self._admit(key, packet, now)
-            min_bytes, max_bytes, segment_bytes, headers_bytes = shape
-            if not min_bytes <= (size := len(packet)) <= max_bytes:
+            if (key := match.groups()) != admitted:
+                shape = self._shapes.get(admitted := key) or self._admit(key, packet, now)
+                min_bytes, max_bytes, segment_bytes, headers_bytes = shape
+            if not min_bytes <= size <= max_bytes:
                 return None
             if further := (size - min_bytes) // segment_bytes:
                 frames += further
                 frame_bytes += further * headers_bytes
+            packets.append(packet)
         self.session.frame_came = True
         self._counters.frames_received += frames
         self._counters.frame_bytes_received += frame_bytes
@@ -176,7 +180,10 @@ class TrainFlow:
 
     def _admit(self, key: PacketKey, packet: bytes, now: float) -> Shape:
         """Cache the shape of unicast packets for the local segment, which teach nothing new."""
-        forwarder, headers = self._forwarder, packet[VIRTIO_HEADER_BYTES:][:64]
+        forwarder, headers = (
+            self._forwarder,
+            bytes(packet[VIRTIO_HEADER_BYTES : VIRTIO_HEADER_BYTES + 64]),
+        )
         if headers[0] & 1 or not forwarder.is_known_local(headers, self.session.peer, now):
             return NO_SHAPE
         self.session.was_used = True

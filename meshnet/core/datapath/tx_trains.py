@@ -23,12 +23,11 @@ from meshnet.wire.offload.runs import WORD_BYTES
 from meshnet.wire.offload.train_packets import (
     NO_SHAPE,
     SIZE_BYTES,
-    PacketKey,
     match_packet,
     pack_packets,
     read_shape,
 )
-from meshnet.wire.offload.virtio import VIRTIO_HEADER_BYTES
+from meshnet.wire.offload.virtio import PREFIX_BYTES, VIRTIO_HEADER_BYTES
 from meshnet.wire.path_mtu import MAX_SEND_BYTES
 from meshnet.wire.session import Session
 from meshnet.wire.trains import (
@@ -73,20 +72,24 @@ class _Path:
         plaintext_bytes = length * self.slice_bytes - self.session.cipher.tag_bytes
         return min(plaintext_bytes, MAX_PLAINTEXT_BYTES) - 2 * SIZE_BYTES
 
-    def start_train(self) -> bool:
-        """Start an empty train. Return False if a key is due for replacement.
+    def start_train(self, trains: list[tuple[_Path, list[bytes]]]) -> bool:
+        """Append an empty train. Return False if a key is due for replacement.
 
         Half of a key's limit is left to the other senders, so no train can cross that limit.
         """
         if self.session.half_spent or (self.hop is not None and self.hop.half_spent):
             return False
         self.packets, self.free_bytes = [], self.capacity_bytes
+        trains.append((self, self.packets))
         return True
 
 
-_Flow = tuple[_Path, int, int, int, int]
-"""The path of some packets, and the fields of their `Shape`."""
-_NO_FLOW: _Flow = None, *NO_SHAPE  # type: ignore[assignment]  # No packet gets to use the path.
+_Flow = tuple[_Path, int, int, int, int, int, int]
+"""The path of the packets with one prefix, and the fields of their `Shape`.
+
+The index and the value of the byte with the TCP data offset follow, as the prefix lacks it.
+"""
+_NO_FLOW: _Flow = None, *NO_SHAPE, 0, 0  # type: ignore[assignment]  # No packet gets to use the path.
 
 
 class TrainSender:
@@ -108,7 +111,7 @@ class TrainSender:
         self._batch_relay = batch_relay
         self._counters = transmitter.counters
         self._max_frame_bytes = forwarder.switch.max_frame_bytes
-        self._flows: dict[PacketKey, _Flow] = forwarder.switch.epoch.create_cache()
+        self._flows: dict[bytes, _Flow] = forwarder.switch.epoch.create_cache()
         self._paths: dict[Session, _Path] = forwarder.switch.epoch.create_cache()
         self._expires_at = -inf
         self._buffer: TrainBuffer | None = None
@@ -119,9 +122,7 @@ class TrainSender:
             self._renew(now)
         elif now < self.idle_until:
             return False
-        if (match := match_packet(headers)) is None:
-            return False
-        flow = self._flows.get(key := match.groups()) or self._create_flow(key, headers, now)
+        flow = self._flows.get(headers[:PREFIX_BYTES]) or self._create_flow(headers, now)
         return flow[1] <= size_bytes <= flow[2]
 
     def send(self, packets: Iterable[bytes], now: float) -> Iterator[SealedBurst | list[bytes]]:
@@ -131,39 +132,39 @@ class TrainSender:
         """
         if now >= self._expires_at:
             self._renew(now)
-        flows, trains, declined = self._flows, list[tuple[_Path, list[bytes]]](), list[bytes]()
+        trains: list[tuple[_Path, list[bytes]]] = []
+        declined: list[bytes] = []
         frames = frame_bytes = 0
+        prefix = None
         for packet in packets:
-            if match := match_packet(packet):
-                flow = flows.get(key := match.groups()) or self._create_flow(key, packet, now)
-            path, min_bytes, max_bytes, segment_bytes, headers_bytes = flow if match else _NO_FLOW
-            if not min_bytes <= (size := len(packet)) <= max_bytes or not (
-                size <= path.free_bytes or self._append_train(path, trains)
+            if packet[:PREFIX_BYTES] != prefix:
+                flow = self._flows.get(prefix := packet[:PREFIX_BYTES]) or self._create_flow(
+                    packet, now
+                )
+                path, min_bytes, max_bytes, segment_bytes, headers_bytes, at, data_offset = flow
+            if (
+                min_bytes <= (size := len(packet)) <= max_bytes
+                and packet[at] == data_offset
+                and (size <= path.free_bytes or path.start_train(trains))
             ):
+                if declined:
+                    yield declined
+                    declined = []
+                path.packets.append(packet)
+                path.free_bytes -= size + SIZE_BYTES
+                if further := (size - min_bytes) // segment_bytes:
+                    frames += further
+                    frame_bytes += further * headers_bytes
+            else:
                 while trains:
                     yield self._seal(*trains.pop(0), now)
                 declined.append(packet)
-                continue
-            if declined:
-                yield declined
-                declined = []
-            path.packets.append(packet)
-            path.free_bytes -= size + SIZE_BYTES
-            if further := (size - min_bytes) // segment_bytes:
-                frames += further
-                frame_bytes += further * headers_bytes
         self._counters.frames_sent += frames
         self._counters.frame_bytes_sent += frame_bytes
         for path, contents in trains:
             yield self._seal(path, contents, now)
         if declined:
             yield declined
-
-    @staticmethod
-    def _append_train(path: _Path, trains: list[tuple[_Path, list[bytes]]]) -> bool:
-        if has_started := path.start_train():
-            trains.append((path, path.packets))
-        return has_started
 
     def _seal(self, path: _Path, packets: list[bytes], now: float) -> SealedBurst:
         """Encrypt a train, and count one frame for each of its packets."""
@@ -198,16 +199,18 @@ class TrainSender:
         if not any(session.train_limit for session in self._by_peer.values()):
             self.idle_until = self._expires_at
 
-    def _create_flow(self, key: PacketKey, packet: bytes, now: float) -> _Flow:
+    def _create_flow(self, packet: bytes, now: float) -> _Flow:
         self._tx_flows.deadlines_changed = True  # The lookup may queue datagrams.
-        flow, shape = _NO_FLOW, read_shape(key, self._max_frame_bytes)
-        headers = packet[VIRTIO_HEADER_BYTES : VIRTIO_HEADER_BYTES + 64]
-        if (path := self._find_path(headers, now)) is not None:
-            max_bytes = min(shape.max_bytes, path.max_packet_bytes)
-            flow = path, shape.min_bytes, max_bytes, shape.segment_bytes, shape.headers_bytes
+        flow, match = _NO_FLOW, match_packet(packet)
+        if match and (path := self._find_path(packet[VIRTIO_HEADER_BYTES:PREFIX_BYTES], now)):
+            shape = read_shape(match.groups(), self._max_frame_bytes)
+            shape = shape._replace(max_bytes=min(shape.max_bytes, path.max_packet_bytes))
+            # A single segment may have any data offset, and the first byte always matches.
+            at = match.start(match.lastindex or 0) if shape.headers_bytes else 0
+            flow = path, *shape, at, packet[at]
         if len(self._flows) >= MAX_CACHED_FLOWS:
             self._flows.clear()
-        self._flows[key] = flow
+        self._flows[packet[:PREFIX_BYTES]] = flow
         return flow
 
     def _find_path(self, headers: bytes, now: float) -> _Path | None:

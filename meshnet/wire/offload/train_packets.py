@@ -16,6 +16,7 @@ import re
 import struct
 import sys
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from meshnet.wire.offload.run_reader import SegmentRun
@@ -93,15 +94,21 @@ def pack_packets(packets: Sequence[bytes]) -> bytes:
     return b"".join((_compile_sizes(len(packets)).pack(len(packets), *map(len, packets)), *packets))
 
 
-def parse_packets(plaintext: bytes | memoryview) -> list[bytes] | None:
-    """Return the unvalidated packets of a train, or None unless their sizes fill the plaintext."""
-    count = int.from_bytes(plaintext[:SIZE_BYTES], "little")
-    if (at := SIZE_BYTES * (1 + count)) > len(plaintext):
+def read_sizes(memory: bytes | bytearray, size_bytes: int) -> tuple[int, ...] | None:
+    """Return the sizes of the packets in a plaintext, or None unless they fill it exactly."""
+    count = int.from_bytes(memory[:SIZE_BYTES], "little")
+    if (start := SIZE_BYTES * (1 + count)) > size_bytes:
         return None
-    packets = []
-    for size in _compile_sizes(count).unpack_from(plaintext)[1:]:
-        packets.append(bytes(plaintext[at : (at := at + size)]))  # noqa: PERF401 -- it advances
-    return packets if at == len(plaintext) else None
+    sizes = _compile_sizes(count).unpack_from(memory)[1:]
+    return sizes if start + sum(sizes) == size_bytes else None
+
+
+def parse_packets(plaintext: bytes) -> list[bytes] | None:
+    """Return the unvalidated packets of a train, or None if their sizes are invalid."""
+    if (sizes := read_sizes(plaintext, len(plaintext))) is None:
+        return None
+    bounds = accumulate(sizes, initial=SIZE_BYTES * (1 + len(sizes)))
+    return [plaintext[start:end] for start, end in pairwise(bounds)]
 
 
 def read_segments(packet: bytes) -> SegmentRun | None:

@@ -124,6 +124,15 @@ def test_only_unicast_tcp_shares_the_fate_of_a_train(pair, other):
     assert bob.delivered == segment_packets(packets)
 
 
+def test_a_super_frame_with_other_tcp_options_is_counted_exactly(pair):
+    alice, bob = pair
+    packets = [PACKETS[0], change(PACKETS[0], 56, b"\x50")]
+    for datagrams in send_trains(alice.path, packets):
+        bob.receive(datagrams, ALICES)
+    assert bob.delivered == segment_packets(packets)
+    assert alice.path.counters.frame_bytes_sent == bob.path.counters.frame_bytes_received
+
+
 def test_each_peer_gets_its_own_train(pair):
     alice, bob = pair
     carols = add_peer_session(alice.path, CAROL, endpoint(3), 21)
@@ -235,7 +244,7 @@ def test_an_off_path_sender_neither_spoils_a_train_nor_lowers_the_limit(pair):
         bob.receive(rest, ALICES)
         recorded += train
     assert bob.delivered == FRAMES * 300
-    assert compute_train_limit(bob.session.window) == MAX_TRAIN_DATAGRAMS
+    assert compute_train_limit(bob.session.window, bob.session.trains) == MAX_TRAIN_DATAGRAMS
 
 
 def test_a_forgery_in_the_same_read_does_not_spoil_a_train_of_one_datagram(pair):
@@ -277,10 +286,14 @@ def test_a_new_source_address_makes_the_driver_flush_its_announcement(pair):
     assert alice.path.tx_flows.deadlines_changed
 
 
-def test_a_path_that_loses_every_train_permits_none(pair):
-    window = pair[1].session.window
-    assert window.accept(4000)
-    assert compute_train_limit(window) == 0
+@pytest.mark.parametrize(("arrivals", "limit"), [(0, MAX_TRAIN_DATAGRAMS), (1, 0)])
+def test_only_a_train_that_is_lost_in_part_lowers_the_limit(pair, arrivals, limit):
+    """An overflowing socket drops whole trains, and shorter ones would cost more CPU time."""
+    alice, bob = pair
+    for number in range(60):
+        train = send_one(alice, [build_packet(50_000)])
+        bob.receive(train[:arrivals] if number % 6 else train, ALICES)
+    assert compute_train_limit(bob.session.window, bob.session.trains) == limit
 
 
 def test_duplicates_do_not_evict_their_train(pair):
