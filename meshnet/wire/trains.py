@@ -45,7 +45,7 @@ _REORDERED_DATAGRAMS = 256
 _SAMPLE_DATAGRAMS = 2048, 16_000
 _MAX_SHORT_GAP = 7
 # More incomplete trains than this in the long sample would forbid trains anyway.
-_MAX_EVICTED = 128
+_MAX_REMEMBERED_LOSSES = 128
 # A path that loses 1 % passes this many datagrams without a loss once in 30,000 attempts.
 MIN_SAMPLE_DATAGRAMS = 1024
 
@@ -127,7 +127,7 @@ class TrainReassembler:
 
     def __init__(self) -> None:
         self._trains: dict[bytes, _PartialTrain] = {}
-        self._evicted: list[bytes] = []
+        self._lost: list[bytes] = []
         self.size_bytes = 0
 
     def __contains__(self, train_id: bytes) -> bool:
@@ -157,9 +157,13 @@ class TrainReassembler:
         slices = map(_get_slice, map(by_position.__getitem__, range(length)))
         return b"".join((train_id[:HEADER_BYTES], *slices)), ignored
 
+    def record_loss(self, train_id: bytes) -> None:
+        """Remember a train that arrived in part, or damaged."""
+        self._lost = [*self._lost[1 - _MAX_REMEMBERED_LOSSES :], train_id]
+
     def list_long_incomplete(self) -> list[int]:
         """Return the counters of the recent incomplete trains that have left a long gap."""
-        train_ids = {*self._evicted, *self._trains}
+        train_ids = {*self._lost, *self._trains}
         long_ids = (each for each in train_ids if each[LENGTH_OFFSET] > _MAX_SHORT_GAP)
         return [HEADER.unpack_from(each)[4] for each in long_ids]
 
@@ -173,7 +177,7 @@ class TrainReassembler:
         trains, count = self._trains, 0
         while self.size_bytes > MAX_REASSEMBLY_BYTES or self.has_expired(now):
             self.size_bytes -= trains.pop(train_id := next(iter(trains))).size_bytes
-            self._evicted = [*self._evicted[1 - _MAX_EVICTED :], train_id]
+            self.record_loss(train_id)
             count += 1
         return count
 

@@ -73,6 +73,8 @@ class TrainReceiver:
             plaintext = session.open(sealed)
         except AuthenticationError:
             drops[DropReason.BAD_TAG] += length
+            if length > 1:  # Its token is valid, so the peer has sent it.
+                trains.record_loss(get_train_id(first))
             return None
         if session.window.accept_range(counter, length):
             return plaintext

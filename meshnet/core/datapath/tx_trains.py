@@ -64,6 +64,7 @@ class _Path:
         self.encrypt = bind_encrypter(cipher, session.send_key, buffer.memory)
         self.max_unreported_bytes: float = MAX_UNPROBED_BYTES
         """A larger train is news to path MTU discovery."""
+        self.split = buffer.split
         self.packets: list[bytes] = []
         self.free_bytes = 0
 
@@ -138,9 +139,8 @@ class TrainSender:
         prefix = None
         for packet in packets:
             if packet[:PREFIX_BYTES] != prefix:
-                flow = self._flows.get(prefix := packet[:PREFIX_BYTES]) or self._create_flow(
-                    packet, now
-                )
+                prefix = packet[:PREFIX_BYTES]
+                flow = self._flows.get(prefix) or self._create_flow(packet, now)
                 path, min_bytes, max_bytes, segment_bytes, headers_bytes, at, data_offset = flow
             if (
                 min_bytes <= (size := len(packet)) <= max_bytes
@@ -176,7 +176,7 @@ class TrainSender:
         train_id = path.identify(counter, length)
         path.encrypt(train_id[:HEADER_BYTES], plaintext)
         header = b"%b%b\0" % (path.prefix, train_id)
-        datagrams = self._buffer.split(size_bytes, path.slice_bytes, header)  # type: ignore[union-attr]  # A path has created it.
+        datagrams = path.split(size_bytes, path.slice_bytes, header)
         if size_bytes > path.max_unreported_bytes:
             path.max_unreported_bytes, self._tx_flows.deadlines_changed = inf, True
             self._transmitter.pmtud.on_sent(hop or session, size_bytes, now)

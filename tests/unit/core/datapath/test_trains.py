@@ -286,13 +286,21 @@ def test_a_new_source_address_makes_the_driver_flush_its_announcement(pair):
     assert alice.path.tx_flows.deadlines_changed
 
 
-@pytest.mark.parametrize(("arrivals", "limit"), [(0, MAX_TRAIN_DATAGRAMS), (1, 0)])
-def test_only_a_train_that_is_lost_in_part_lowers_the_limit(pair, arrivals, limit):
+@pytest.mark.parametrize(
+    ("fault", "limit"),
+    [
+        (lambda train: [], MAX_TRAIN_DATAGRAMS),
+        (lambda train: train[:1], 0),
+        (lambda train: [flip(train[0], 800), *train[1:]], 0),
+    ],
+    ids=["whole", "part", "damaged"],
+)
+def test_only_a_train_that_is_lost_in_part_lowers_the_limit(pair, fault, limit):
     """An overflowing socket drops whole trains, and shorter ones would cost more CPU time."""
     alice, bob = pair
     for number in range(60):
         train = send_one(alice, [build_packet(50_000)])
-        bob.receive(train[:arrivals] if number % 6 else train, ALICES)
+        bob.receive(fault(train) if number % 6 else train, ALICES)
     assert compute_train_limit(bob.session.window, bob.session.trains) == limit
 
 

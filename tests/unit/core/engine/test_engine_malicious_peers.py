@@ -117,6 +117,7 @@ PARTS: dict[PartType, list[bytes]] = {
     PartType.FAST_PATH: [FastPathEnd(5, 6784, bytes(8), bytes(8)).pack()],
     PartType.LANE: [LaneEnd(1, CipherId.AEGIS_128L, 5, 0, 6784, bytes(32)).pack()],
     PartType.RUN: [super_frame(bytes(100)) + bytes(100)],
+    PartType.TRAIN_LIMIT: [b"\x10", b"\0", b"\xff"],
 }
 DATAGRAMS: dict[DatagramType, list[bytes]] = {
     kind: [HEADER.pack(kind, 0, 0, 0x600D, 2**63) + bytes(120)] for kind in DatagramType

@@ -134,6 +134,8 @@ def test_varying_the_unused_header_fields_creates_no_entries(arrival: FlowReceiv
     """A peer could otherwise pin the views of a thousand entries."""
     arrival.warm_up()
     [datagram, *_] = arrival.flow.send().datagrams
-    for bit in range(8, 32):
-        arrival.path.rx_flows.receive(as_read(arrival.build_burst([flip(datagram, bit)])), 1.0)
-    assert len(arrival.path.rx_flows.flows) == 1
+    flagged = flip(datagram, 8)  # The flag of a train, which has an entry of its own.
+    for original, entries in ((datagram, 1), (flagged, 2)):
+        for varied in (original, *(flip(original, bit) for bit in range(9, 32))):
+            arrival.path.rx_flows.receive(as_read(arrival.build_burst([varied])), 1.0)
+        assert len(arrival.path.rx_flows.flows) == entries
