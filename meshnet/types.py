@@ -51,6 +51,7 @@ from meshnet.wire.fragmentation import FragmentReassembler
 from meshnet.wire.key_lifetime import KeyLifetime
 from meshnet.wire.path_mtu import PathMtu
 from meshnet.wire.replay import ReplayWindow
+from meshnet.wire.trains import TrainReassembler
 
 __all__ = [
     "Answer",
@@ -94,6 +95,7 @@ __all__ = [
     "ServicePort",
     "SuggestionReport",
     "TargetHistory",
+    "TrainReassembler",
     "UpdateReport",
     "Use",
     "VerdictReport",
