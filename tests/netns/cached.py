@@ -54,14 +54,20 @@ class Connection(contextlib.ExitStack):
 
     def warm_up(self, *hosts, name="hits", size=1000):
         """Exchange data until both directions hit the cache of each host."""
+        # The tunnel shortcut takes UDP only outbound, so its inbound direction has plain hits.
+        directions = 2
+        if name == "shortcut_hits" and self.near.type == socket.SOCK_DGRAM:
+            self.warm_up(*hosts, size=size)
+            directions = 1
+        min_hits = 0.75 * directions * _ROUND_TRIPS
 
         def is_cached():
             before = [read_counter(host, name) for host in hosts]
             self.exchange(size=size)
             after = [read_counter(host, name) for host in hosts]
-            return all(b - a > 1.5 * _ROUND_TRIPS for a, b in zip(before, after, strict=True))
+            return all(b - a > min_hits for a, b in zip(before, after, strict=True))
 
-        wait_until(is_cached, TIMEOUT_S, f"{name} in both directions")
+        wait_until(is_cached, TIMEOUT_S, f"{name} in {directions} directions")
         return self
 
     def download(self, size_bytes):

@@ -169,22 +169,27 @@ def test_cached_data_is_intact_through_the_tap_device(site):
     check_all_paths(build_lab(site, "user"), ["far"])
 
 
-def test_cached_udp_stays_in_order_across_renewals(lab):
-    count, size = 20, 100
+def check_udp_order(lab, server, host, count):
+    """Assert that batches of datagrams arrive in order while ``host`` renews their entry."""
+    size = 100
     # The veth segments each batch, so its datagrams wait in one queue, as they do behind a NIC.
     segmentation = ("ethtool", "-K", "ethmesh", "tx-udp-segmentation")
     assert_succeeds(lab.client.run(*segmentation, "off"))
-    with Connection(lab.client, lab.near) as flow:
+    with Connection(lab.client, server) as flow:
         flow.callback(lab.client.run, *segmentation, "on")
-        flow.warm_up(lab.one).near.setsockopt(socket.SOL_UDP, UDP_SEGMENT, size)
-        hits, batches, until = read_counter(lab.one, "hits"), 0, time.monotonic() + 2.5
+        flow.warm_up(host).near.setsockopt(socket.SOL_UDP, UDP_SEGMENT, size)
+        hits, batches, until = read_counter(host, "hits"), 0, time.monotonic() + 2.5
         while time.monotonic() < until:
             datagrams = [os.urandom(size) for _ in range(count)]
             flow.near.send(b"".join(datagrams))
             assert [flow.far.recv(size) for _ in datagrams] == datagrams
             batches += 1
             time.sleep(0.02)
-        assert read_counter(lab.one, "hits") - hits > batches * count / 2
+        assert read_counter(host, "hits") - hits > batches * count / 2
+
+
+def test_cached_udp_stays_in_order_across_renewals(lab):
+    check_udp_order(lab, lab.near, lab.one, 20)
 
 
 def test_backend_reaches_itself_through_its_vip(lab):
@@ -689,10 +694,14 @@ class TestTunnelShortcut:
         with Site(tmp_path_factory.mktemp("s"), 2) as site:
             yield build_lab(site, "vxlan", "--tunnel-shortcut")
 
-    @pytest.fixture
-    def flow(self, lab):
-        with Connection(lab.client, lab.far) as connection:
+    @pytest.fixture(params=["tcp", "udp"])
+    def flow(self, lab, request):
+        with Connection(lab.client, lab.far, request.param) as connection:
             yield connection.warm_up(*lab.hosts, name="shortcut_hits")
+
+    def test_udp_stays_in_order_across_renewals(self, lab):
+        # A NAPI poll ends after 64 packets, and so within the batch at its second hop.
+        check_udp_order(lab, lab.far, lab.two, 50)
 
     @pytest.mark.parametrize("offloads", ["off", "on"])
     @pytest.mark.parametrize("containers", ["off", "on"])

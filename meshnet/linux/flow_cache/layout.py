@@ -84,7 +84,7 @@ class Action(enum.IntEnum):
     TRANSMIT = 0
     """Through the egress port's filters and qdisc."""
     TO_PEER = 1
-    """Directly into the container at the other end of the port. UDP is usually transmitted."""
+    """Directly into the container at the other end of the port."""
     ENCAPSULATE = 2
     """Through the tunnel shortcut if possible, and otherwise like TRANSMIT."""
 

@@ -238,7 +238,7 @@ class Forwarder(Program):
             self.compute(R0, "+=", outer_bytes)
             self.jump_if(Skb.LEN, ">", R0, self.done)
 
-    def deliver(self, family: Family, *, may_transmit: bool = True) -> None:
+    def deliver(self, family: Family) -> None:
         """Count, translate and redirect the packet."""
         self.move(R3, 8)
         with self.unless(HEADER[family.protocol], "==", socket.IPPROTO_UDP):
@@ -254,16 +254,10 @@ class Forwarder(Program):
             self.add_atomically(SLOT[Slot.PAYLOAD_BYTES], R0)
         with self.unless(SLOT[Slot.IS_TRANSLATED], "==", 0):
             self._translate(family)
-        through_port = Label()
-        self.jump_if(SLOT[Slot.ACTION], "!=", Action.TO_PEER, through_port)
-        if may_transmit:
-            # bpf_redirect_peer skips the backlog queue, in which the packet that renews the entry
-            # waits. TCP tolerates being overtaken, but applications of UDP may not.
-            self.jump_if(HEADER[family.protocol], "==", socket.IPPROTO_UDP, through_port)
-        self.move(Skb.MARK, 0)  # A veth clears the mark between namespaces.
-        self.call(Helper.SKB_CHANGE_TYPE, SKB, socket.PACKET_HOST)
-        self.exit(self.call(Helper.REDIRECT_PEER, SLOT[Slot.EGRESS][layout.PORT], 0))
-        self.place(through_port)
+        with self.unless(SLOT[Slot.ACTION], "!=", Action.TO_PEER):
+            self.move(Skb.MARK, 0)  # A veth clears the mark between namespaces.
+            self.call(Helper.SKB_CHANGE_TYPE, SKB, socket.PACKET_HOST)
+            self.exit(self.call(Helper.REDIRECT_PEER, SLOT[Slot.EGRESS][layout.PORT], 0))
         self.move(Skb.MARK, SLOT[Slot.MARK])
         self.transmit()
 

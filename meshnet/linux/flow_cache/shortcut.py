@@ -132,7 +132,7 @@ class Decapsulator(Forwarder):
             self.jump_if(R0, "!=", 0, self.done)
             self.store_bytes(0, _INNER_ETHERNET)
             self.add_atomically(SLOT[Slot.SHORTCUT_PACKETS], 1)
-            self.deliver(family, may_transmit=False)
+            self.deliver(family)
             self.place(stale)
             # With ESP offload, GRO has decrypted the packet, which would vouch for a plaintext one.
             self.move(_XFRM_STATE, 0)

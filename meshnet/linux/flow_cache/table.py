@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import struct
 from collections import deque
 from collections.abc import Iterator
@@ -11,7 +12,16 @@ from meshnet.linux.bpf.assembler import Field
 from meshnet.linux.bpf.syscall import SharedArray, delete_element, update_element
 from meshnet.linux.firewall.conntrack import Direction
 from meshnet.linux.flow_cache import layout
-from meshnet.linux.flow_cache.layout import IPV4, IPV6, MAX_ENTRIES, Family, Maps, Pending, Slot
+from meshnet.linux.flow_cache.layout import (
+    IPV4,
+    IPV6,
+    MAX_ENTRIES,
+    Action,
+    Family,
+    Maps,
+    Pending,
+    Slot,
+)
 from meshnet.linux.flow_cache.ports import Port
 
 _ETHERNET_BYTES = 14
@@ -100,9 +110,15 @@ class Table:
         family, ingress, egress, mark = request
         # The sum of 16-bit words equals the whole number modulo 0xffff (RFC 1071).
         old, new = (_read_number(each, family.addresses) for each in (ingress, egress))
+        action = egress_port.action
+        if action is Action.TO_PEER and request.protocol == socket.IPPROTO_UDP:
+            # bpf_redirect_peer skips the backlog queue, in which the packet that renews the entry
+            # waits. TCP tolerates being overtaken, but applications of UDP may not. This
+            # also keeps UDP from the shortcut's decapsulation, which skips two such queues.
+            action = Action.TRANSMIT
         values: dict[Field, int | bytes] = {
             **dict.fromkeys((Slot.EXPIRY, Slot.CLOSED_BY, Slot.IS_APPROVED), 0),
-            Slot.ACTION: egress_port.action,
+            Slot.ACTION: action,
             Slot.MAX_FRAME_BYTES: egress_port.mtu + _ETHERNET_BYTES,
             Slot.MARK: mark,
             Slot.IS_TRANSLATED: ingress[layout.FRAME :] != egress[layout.FRAME :],
