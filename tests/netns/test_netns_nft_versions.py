@@ -11,10 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from meshnet.features.view.packets import filters, rules
+from meshnet.features.view.packets.rates import Plan
+from meshnet.linux.firewall.incremental.model import TableModel
+from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.tables import Table
 from netns.deployment import Deployment, take_over
 from netns.policies import DATA_PATHS
 from netns.services import TIMEOUT_S, query_tcp
-from netns.tools import wait_until
+from netns.tools import assert_succeeds, wait_until
 from support.former_release import THIRD_RELEASE, unpack
 from support.matrix import IS_DEEP, deep_only
 from vm.machine import PARTS
@@ -78,6 +83,20 @@ def test_each_nft_reads_the_tables_that_another_has_written(site, monkeypatch, s
         change = "add set ip theirs s { typeof ip saddr; }; add element ip theirs s { 10.0.0.1 }"
         assert lab.hosts[0].namespace.run(reader, change).returncode == 0
     assert [line for line in lab.list_warnings() if "trusted subnets" not in line] == []
+
+
+@pytest.mark.parametrize("suite", SUITES)
+def test_each_nft_loads_its_listing_of_the_sampling_rules(site, suite):
+    plans = [Plan()] * len(filters.DATA_BUDGETS), [Plan()] * len(filters.CONTROL_BUDGETS)
+    model = TableModel(TableId("bridge", "samples"), {})
+    model.assign(
+        Table(model.id, rules.build_chains("mesh0", 1, 2), (*rules.build_sets(*plans, ()),))
+    )
+    nft, host, saved = find_nft(suite), site.underlay.hosts[0], site.directory / "saved.nft"
+    host.nft(model.format_table())
+    listing = assert_succeeds(host.run(nft, "list ruleset"))
+    saved.write_text(f"flush ruleset\n{listing}")
+    assert_succeeds(host.run(nft, "-f", str(saved)))
 
 
 @deep_only

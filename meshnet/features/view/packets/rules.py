@@ -13,6 +13,8 @@ from meshnet.features.view.packets.filters import (
     EPHEMERAL_PORTS,
     ISN_SHIFT,
     MIN_LONG_FRAME_BYTES,
+    RST,
+    SYN,
 )
 from meshnet.features.view.packets.rates import MAX_ONE_IN, Plan
 from meshnet.linux.firewall.tables import Set, pack_ifname
@@ -21,7 +23,6 @@ _FOREIGN_PORTS = "foreign_ports"
 """The set of other bridges' ports. `meta ibrname` would need a module that some kernels lack."""
 
 _DATA_CLASSES = "short", "long"
-_CONTROL_CLASSES = "handshake", "refusal", "icmp_error", "resolution"
 # The suffix of a map's name and the type of its keys, by their size.
 _FLOW_KEYS = {
     8: ("hosts4", ("ipv4_addr", "ipv4_addr")),
@@ -32,13 +33,22 @@ _FLOW_KEYS = {
 _CLIENT_KEYS = {4: ("clients4", ("ipv4_addr",)), 16: ("clients6", ("ipv6_addr",))}
 _ETHERTYPES = b"\x08\x00", b"\x86\xdd", b"\x08\x06"
 
+# For each named header field, `nft` adds a test of the protocol to the rule. The frequent packets
+# meet raw fields instead, in the chains that only their protocol enters. A raw field's mask must be
+# contiguous, or nft 1.1 lists a rule that it cannot load.
+_TCP_FLAGS, _TCP_SEQUENCE, _TCP_ACK = "@th,104,8", "@th,32,32", "@th,64,32"
+_IP_LENGTHS = {4: "@nh,16,16", 6: "@nh,32,16"}
+# An IPv4 packet of 52 bytes, with a TCP header of 32 bytes whose only flags are ACK and maybe FIN.
+_EMPTY_SEGMENT = "@nh,0,32 0x45000034 @nh,72,8 6 @nh,256,16 & 0xfffe == 0x8010"
+
 # The priority follows that of br_netfilter, so that a frame has its destination after DNAT. The
 # output hook runs once for each port to which the host's broadcast is flooded. The first
-# rule is a shortcut for the most common segments that `tcp4` would not sample.
+# two rules are shortcuts: for the most common segments that `tcp4` would not sample, and to `tcp4`.
 _HOOKS = """
 chain prerouting {{
   type filter hook prerouting priority 100;
-  ip length 52 tcp flags & (syn | rst) == 0 tcp doff 8 ip frag-off & 0x1fff == 0 accept
+  {empty_segment} accept
+  ip protocol tcp ip frag-off & 0x1fff == 0 iifname != @{foreign} goto tcp4
   iifname != @{foreign} goto classify
 }}
 chain output {{
@@ -72,34 +82,49 @@ chain ipv6 {{
 # Segments without payload would be half of all samples. Most have no options, or only timestamps.
 _IP_VERSION = """
 chain tcp{v} {{
-  tcp flags & (syn | rst) != 0 goto tcp_control{v}
+  {flags} & {syn_or_rst} != 0 goto tcp_control{v}
+  {length} > {with_timestamps} goto ports{v}
   {ip} length {with_timestamps} tcp doff 8 return
   {ip} length {without_options} return
   goto ports{v}
 }}
 chain tcp_control{v} {{
-  tcp flags & (syn | rst | ack) == syn goto syn{v}
-  tcp flags & (syn | rst | ack) == syn | ack goto syn_ack{v}
+  tcp flags & (syn | rst | ack) == syn {ip} saddr vmap @syn_clients{v}
+  tcp flags & (syn | rst | ack) == syn | ack {ip} daddr vmap @syn_ack_clients{v}
+  tcp flags & (syn | rst | ack) == syn meta protocol vmap @syn_default
+  tcp flags & (syn | rst | ack) == syn | ack meta protocol vmap @syn_ack_default
   tcp flags & (syn | rst | ack) == rst | ack tcp sequence 0 goto refusal{v}
 }}
 chain ports{v} {{
-  th dport >= {ephemeral} th sport >= {ephemeral} goto no_ports{v}
-  {ip} length >= {long} goto long_ports{v}
-  goto short_ports{v}
+  {length} >= {long} goto long_ports{v}
+  {short_ports}
+}}
+chain long_ports{v} {{
+  {long_ports}
 }}
 chain no_ports{v} {{
   {ip} length >= {long} goto long_hosts{v}
   goto short_hosts{v}
 }}
 """
+# Rules cannot compare the ports. The higher one is hardly ever a key for the same hosts.
+_PORTS = """\
+th dport < {ephemeral} {hosts} . th dport vmap @{name}_ports{v}
+  th sport < {ephemeral} {hosts} . th sport vmap @{name}_ports{v}
+  th dport >= {ephemeral} th sport >= {ephemeral} goto {name}_hosts{v}
+  meta protocol vmap @{name}_default"""
 # A request and its response have the same draw (see `filters`).
 _RATE = """
 chain data_{one_in} {{
   meta random & {mask} == 0 goto data_1
 }}
+chain syn_{one_in} {{
+  {sequence} & {isn_mask} == 0 goto control_1
+}}
+chain ack_{one_in} {{
+  {ack} & {isn_mask} == 0 goto control_1
+}}
 chain control_{one_in} {{
-  tcp flags & ack == 0 tcp sequence & {isn_mask} == 0 goto control_1
-  tcp flags & ack != 0 tcp ackseq & {isn_mask} == 0 goto control_1
   arp operation request @nh,208,16 & {mask} == 0 goto control_1
   arp operation reply @nh,128,16 & {mask} == 0 goto control_1
   icmpv6 type nd-neighbor-solicit @th,176,16 & {mask} == 0 goto control_1
@@ -112,7 +137,7 @@ chain control_{one_in} {{
 
 def build_chains(tap: str, data_group: int, control_group: int) -> str:
     """Return the table's chains in `nft` syntax. They use the sets of `build_sets`."""
-    parts = [_HOOKS.format(foreign=_FOREIGN_PORTS, tap=tap)]
+    parts = [_HOOKS.format(foreign=_FOREIGN_PORTS, tap=tap, empty_segment=_EMPTY_SEGMENT)]
     parts += _build_ip_version(4, "ip", header_bytes=20, uncounted_bytes=14)
     parts += _build_ip_version(6, "ip6", header_bytes=0, uncounted_bytes=54)
     parts += (
@@ -121,40 +146,40 @@ def build_chains(tap: str, data_group: int, control_group: int) -> str:
         _build_lookup("solicitation", "resolution", "clients6", "ip6 saddr"),
         _build_lookup("advertisement", "resolution", "clients6", "ip6 daddr"),
         f"chain data_1 {{\n  log group {data_group}\n}}",
-        f"chain control_1 {{\n  log group {control_group}\n}}",
+        *(f"chain {n}_1 {{\n  log group {control_group}\n}}" for n in ("syn", "ack", "control")),
     )
     for exponent in range(1, MAX_ONE_IN.bit_length()):
         mask = 2**exponent - 1
-        parts.append(_RATE.format(one_in=mask + 1, mask=mask, isn_mask=mask << ISN_SHIFT))
+        masks = {"mask": mask, "isn_mask": mask << ISN_SHIFT}
+        parts.append(_RATE.format(one_in=mask + 1, sequence=_TCP_SEQUENCE, ack=_TCP_ACK, **masks))
     return "\n".join(parts)
 
 
 def _build_ip_version(v: int, ip: str, header_bytes: int, uncounted_bytes: int) -> Iterator[str]:
     """The IP length includes ``header_bytes``, and lacks ``uncounted_bytes`` of the frame."""
+    hosts = f"{ip} saddr . {ip} daddr"
+    fields = {"v": v, "hosts": hosts, "ephemeral": EPHEMERAL_PORTS.start}
     yield _IP_VERSION.format(
         v=v,
         ip=ip,
+        length=_IP_LENGTHS[v],
+        flags=_TCP_FLAGS,
+        syn_or_rst=SYN | RST,
         with_timestamps=header_bytes + 32,
         without_options=header_bytes + 20,
-        ephemeral=EPHEMERAL_PORTS.start,
         long=MIN_LONG_FRAME_BYTES - uncounted_bytes,
+        **{f"{name}_ports": _PORTS.format(name=name, **fields) for name in _DATA_CLASSES},
     )
-    hosts = f"{ip} saddr . {ip} daddr"
-    # Rules cannot compare the ports. The higher one is hardly ever a key for the same hosts.
-    ports = [f"th {end} < {EPHEMERAL_PORTS.start} {hosts} . th {end}" for end in ("dport", "sport")]
     for name in _DATA_CLASSES:
-        yield _build_lookup(f"{name}_ports{v}", name, f"ports{v}", *ports)
         yield _build_lookup(f"{name}_hosts{v}", name, f"hosts{v}", hosts)
-    yield _build_lookup(f"syn{v}", "handshake", f"clients{v}", f"{ip} saddr")
-    yield _build_lookup(f"syn_ack{v}", "handshake", f"clients{v}", f"{ip} daddr")
     yield _build_lookup(f"refusal{v}", "refusal", f"clients{v}", f"{ip} daddr")
     yield _build_lookup(f"icmp_error{v}", "icmp_error", f"clients{v}", f"{ip} daddr")
 
 
-def _build_lookup(chain: str, class_name: str, suffix: str, *keys: str) -> str:
-    """Return a chain that applies the rate of the first key that is heavy, or else the default."""
-    rules = "".join(f"  {key} vmap @{class_name}_{suffix}\n" for key in keys)
-    return f"chain {chain} {{\n{rules}  meta protocol vmap @{class_name}_default\n}}"
+def _build_lookup(chain: str, class_name: str, suffix: str, key: str) -> str:
+    """Return a chain that applies the rate of the key if that is heavy, or else the default."""
+    rule = f"  {key} vmap @{class_name}_{suffix}\n"
+    return f"chain {chain} {{\n{rule}  meta protocol vmap @{class_name}_default\n}}"
 
 
 def build_sets(
@@ -173,7 +198,9 @@ def build_sets(
     )
     for kind, classes, plans, keys in (
         ("data", _DATA_CLASSES, data, _FLOW_KEYS),
-        ("control", _CONTROL_CLASSES, (handshake, refusal, *others), _CLIENT_KEYS),
+        ("syn", ("syn",), (handshake,), _CLIENT_KEYS),
+        ("ack", ("syn_ack", "refusal"), (handshake, refusal), _CLIENT_KEYS),
+        ("control", ("icmp_error", "resolution"), others, _CLIENT_KEYS),
     ):
         for name, plan in zip(classes, plans, strict=True):
             defaults = dict.fromkeys(_ETHERTYPES, f"{kind}_{plan.default}")
