@@ -34,39 +34,52 @@ counter misdirected {{ }}
 chain translate {{
   meta l4proto {{ tcp, udp }} th dport {port} dnat to {server}
 }}
+chain check_client {{
+  meta iifkind "bridge" {not_from_uplink} goto translate
+  meta iifkind "bridge" iifname "{interface}" ip saddr {network} goto translate
+  meta iifkind "veth" {not_from_lan} fib saddr . iif oif exists goto translate  # else: continue
+}}
 chain from_containers {{
   type nat hook prerouting priority dstnat;
-  ip daddr {address} meta iifkind "bridge" {not_from_uplink} goto translate
-  ip daddr {address} meta iifkind "bridge" iifname "{interface}" ip saddr {network} goto translate
-  ip daddr {address} meta iifkind "veth" {not_from_lan} fib saddr . iif oif exists goto translate  # else: continue
+  ip daddr {address} goto check_client
 }}
 chain from_host {{
   type nat hook output priority -100;
   ip daddr {address} goto translate
 }}
+chain discard {{
+  meta l4proto {{ tcp, udp }} th dport {port} counter name {counter}
+  counter name misdirected drop
+}}
 chain untranslated {{
   type filter hook postrouting priority filter;
-  ip daddr {address} meta l4proto {{ tcp, udp }} th dport {port} counter name {counter}
-  ip daddr {address} counter name misdirected drop
+  ip daddr {address} goto discard
 }}
-"""  # noqa: E501  # An nftables rule is one line.
+"""
 # The IP hooks cannot tell the bridge's ports apart. The priority precedes that of br_netfilter.
+# The raw field is the IPv4 destination, without the test of the EtherType that its name would add.
 _FROM_OTHER_HOSTS = """
 counter misdirected {{ }}
-chain from_other_hosts {{
-  type filter hook prerouting priority filter;
+chain check_port {{
   ip daddr {address} iifname "{tap}" counter name misdirected drop
   ip daddr {address} iifname "{tunnels}*" counter name misdirected drop
+}}
+chain from_other_hosts {{
+  type filter hook prerouting priority filter;
+  @nh,128,32 {address:#x} goto check_port
 }}
 """
 # While the node restarts, the kernel would reject queries. Resolvers fail immediately on that, but
 # retransmit after a timeout. The host's own resolver gets the rejection, so that it fails over to
 # the next server in resolv.conf.
 _REJECTIONS = """
-chain rejections {{
-  type filter hook output priority filter;
+chain check_rejection {{
   oifname "lo" ct status & dnat == 0 accept
 {rules}}}
+chain rejections {{
+  type filter hook output priority filter;
+  {protocol} != udp goto check_rejection
+}}
 """
 # Only the reset that answers a SYN has sequence number 0 (RFC 9293 section 3.10.7.1).
 _REJECTION = """\
@@ -74,6 +87,7 @@ _REJECTION = """\
   tcp sport {port} {ip} saddr {address} tcp flags & rst == rst tcp sequence 0 drop
 """  # noqa: E501  # An nftables rule is one line.
 _ICMP = {4: "icmp", 6: "icmpv6"}
+_PROTOCOL = {4: "ip protocol", 6: "ip6 nexthdr"}
 
 
 def build_dns_table_id(family: str, interface: str) -> TableId:
@@ -104,7 +118,7 @@ def _build_rejection_tables(sockets: Collection[BindAddress], host: Interfaces) 
             if address.version == version
         ):
             id_ = build_dns_table_id(ip, host.overlay.name)
-            yield Table(id_, _REJECTIONS.format(rules=rules))
+            yield Table(id_, _REJECTIONS.format(rules=rules, protocol=_PROTOCOL[version]))
 
 
 def _build_not_from_lan_match(host: Interfaces) -> str:

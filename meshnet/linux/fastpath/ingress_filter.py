@@ -26,7 +26,7 @@ _IPV6 = Path("/proc/sys/net/ipv6")
 # Bit offsets after the outer IP header (RFC 7348 section 5): 96 is the VNI (other VNIs are not
 # filtered), 128 the inner header, and 176 its source MAC address. Flooded frames must arrive
 # through sessions. A first IP fragment may be too short to hold the source MAC address, in which
-# case no rule accepts it.
+# case no rule accepts it. The first rule of `input` is a shortcut for the most common packets.
 _RULES = """
 set hosts4 {{ typeof ip saddr; }}
 set hosts6 {{ typeof ip6 saddr; }}
@@ -47,6 +47,7 @@ chain tunnels {{
 }}
 chain input {{
   type filter hook input priority filter - 1; policy accept;
+  udp dport {port} @th,96,32 {word} @th,128,8 & 1 == 0 ip saddr . @th,176,48 @senders4 accept
   udp dport {port} jump tunnels
 }}
 """
@@ -71,7 +72,7 @@ class IngressFilter:
             rules = "".join(each for each in lines if "ip6" not in each)
         self._generations = GenerationDetector()
         self._writer = ModelWriter(generations=self._generations)
-        table = Table(self._table, rules.format(vni=vni, port=port))
+        table = Table(self._table, rules.format(vni=vni, word=vni << 8, port=port))
         if is_adopted:
             # A predecessor may have declared these sets in the way that crashes an older nft.
             hosts = {f"hosts{v}": f"ipv{v}_addr" for v in (4, 6) if f"hosts{v}" in rules}

@@ -46,11 +46,13 @@ chain from_near {{
   fib saddr type local masquerade  # else: continue
 }}
 counter no_leak {{ }}
+chain untranslated {{
+  ct direction reply accept
+  {ip} saddr != @routed{unless_exempt} counter name no_leak drop
+}}
 chain no_leak {{
   type filter hook postrouting priority srcnat + 20;
-  oifname "{bridge}" accept
-  ct direction reply accept
-  {ip} saddr @masqueraded {ip} saddr != @routed{unless_exempt} counter name no_leak drop
+  oifname != "{bridge}" {ip} saddr @masqueraded goto untranslated
 }}
 chain forward {{
   type filter hook forward priority filter;

@@ -120,10 +120,13 @@ chain to_outside {{
   ct status snat accept
   counter name outbound drop
 }}
+chain leaving {{
+  {outbound_scope} goto to_outside
+  {translated_from_overlay} goto to_outside
+}}
 chain postrouting {{
   type filter hook postrouting priority srcnat + 10;
-  iifname "{interface}" oifname != "{interface}" {outbound_scope} goto to_outside
-  iifname "{interface}" oifname != "{interface}" {translated_from_overlay} goto to_outside
+  iifname "{interface}" oifname != "{interface}" goto leaving
 }}
 """
 # A container on another host would reply through its own gateway. Local containers whose gateway is
@@ -158,6 +161,7 @@ chain forward {{
   counter name only_overlay drop
 }}
 """
+_TUNNEL = "ip protocol udp udp dport {port} @th,96,32 {vni}"
 _OMITTED = "\0"
 
 
@@ -264,7 +268,7 @@ def build_isolation_tables(
     fields |= _match_vip_ranges(host, version, vip_ranges)
     tunnel = boundary.untracked_tunnel
     # The VNI and a reserved byte follow the UDP header and the flags (RFC 7348 section 5).
-    fields["tunnel"] = f"udp dport {tunnel[0]} @th,96,32 {tunnel[1] << 8}" if tunnel else _OMITTED
+    fields["tunnel"] = _TUNNEL.format(port=tunnel[0], vni=tunnel[1] << 8) if tunnel else _OMITTED
     fields["to_unmasqueraded"] = _match_networks("daddr", boundary.unmasqueraded)
     fields["from_unmasqueraded"] = _match_networks("saddr", boundary.unmasqueraded)
     # A container can route through the bridge's MAC address even if the bridge has no IP address.

@@ -118,7 +118,8 @@ _PORT_TESTS = (
 # address belongs to another container.
 #
 # The base chains test the address or interface first, because they also see every packet of the
-# fast path's tunnels, which is untracked or new, and never established.
+# fast path's tunnels, which is untracked or new, and never established. A test that several
+# rules share leads to a chain of its own, so that other packets meet that test only once.
 #
 # After a transaction, older kernels validate all groups once for each path from a base chain to a
 # verdict map (nft_table_validate). The base chains therefore accept other traffic first, instead of
@@ -139,12 +140,15 @@ chain cut {{
   {ip} daddr . th dport . {ip} saddr . th sport @cut_ingress{v} goto reverse_refused_ingress
   {ip} daddr . th dport . {ip} saddr . th sport @cut_egress{v} goto reverse_refused_egress
 }}
-chain always {{
-  {not_syn} jump cut
+chain control {{
   icmp type {echo} accept
   icmpv6 type {{ {icmpv6_types} }} accept
   ip6 hoplimit 1 icmpv6 type {mld} accept
   ip protocol 2 ip ttl 1 ip daddr 224.0.0.0/4 accept
+}}
+chain always {{
+  {not_syn} jump cut
+  meta l4proto != tcp jump control
   {ip} saddr . {ip} daddr @itself{v} accept
 }}
 chain always_to_host {{
@@ -191,13 +195,19 @@ chain unmatched_egress {{
   {ip} daddr @restricted{v} return
   goto reverse_refused_egress
 }}
+chain from_undescribed {{
+  {ip} saddr != @containers{v} goto dropped_unlabelled
+}}
+chain to_undescribed {{
+  {ip} daddr != @containers{v} goto dropped_unlabelled
+}}
 chain egress {{
-  iifname @undescribed_egress {ip} saddr != @containers{v} goto dropped_unlabelled
+  iifname @undescribed_egress jump from_undescribed
   {not_syn} jump pick_up_at_source
   {ip} saddr vmap @egress{v}
 }}
 chain ingress {{
-  oifname @undescribed_ingress {ip} daddr != @containers{v} goto dropped_unlabelled
+  oifname @undescribed_ingress jump to_undescribed
   {not_syn} jump pick_up_at_destination
   {ip} daddr vmap @ingress{v}
 }}
@@ -207,25 +217,32 @@ chain check_route {{
   fib daddr oifname "{interface}" fib saddr . iif oif missing goto dropped_misrouted
   {ip} daddr @containers{v} fib saddr . iif oif missing goto dropped_misrouted
 }}
+chain to_probe_port {{
+  tcp flags & ack == ack {ip} saddr @containers{v} goto probe_reply
+}}
 chain prerouting {{
   type filter hook prerouting priority filter - 10;
-  th dport 0 tcp flags & ack == ack {ip} saddr @containers{v} goto probe_reply
+  th dport 0 jump to_probe_port
   iifname "{interface}" accept
   {ip} saddr {overlay} goto check_route
 }}
-chain forward_egress {{
-  type filter hook forward priority filter - 10;
-  ct state established,related accept
-  iifname "{interface}" {ip} saddr @secondary{v} goto dropped_misrouted
+chain judge_sender {{
+  {ip} saddr @secondary{v} iifname "{interface}" goto dropped_misrouted
   jump always
   goto egress
 }}
-chain forward_ingress {{
-  type filter hook forward priority filter - 9;
-  ct state established,related accept
+chain judge_receiver {{
   jump always
   meta mark vmap @receivers
   goto ingress
+}}
+chain forward_egress {{
+  type filter hook forward priority filter - 10;
+  ct state invalid,new,untracked goto judge_sender
+}}
+chain forward_ingress {{
+  type filter hook forward priority filter - 9;
+  ct state invalid,new,untracked goto judge_receiver
 }}
 chain forward_judged {{
   type filter hook forward priority filter - 8;
@@ -270,9 +287,7 @@ chain input_ingress {{
   {ip} saddr @containers{v} goto from_overlay_to_host
   iifname "{interface}" {ip} saddr {on_interface} goto from_overlay_to_host
 }}
-chain output {{
-  type filter hook output priority filter - 10;
-  oifname != "{interface}" accept
+chain from_host_to_overlay {{
   ct state established,related accept
   {to_underlay} accept
   jump always
@@ -282,6 +297,10 @@ chain output {{
   {ip} daddr @containers{v} accept
   {not_syn} jump pick_up_from_host
   goto host_egress
+}}
+chain output {{
+  type filter hook output priority filter - 10;
+  oifname "{interface}" goto from_host_to_overlay
 }}
 """  # noqa: E501  # An nftables rule is one line.
 # IGMP, ICMPv6 and the node's probes of another firewall are not logged. The verdict is a rule of
