@@ -47,6 +47,29 @@ def host():
         yield namespace
 
 
+def test_marking_chain_is_hooked_with_the_first_remote_backend_and_restored(host):
+    bench = Bench(interface="lo")
+    bench.put_service(0)
+
+    def is_hooked(writer):
+        writer.write()
+        assert not writer.errors
+        return "hook postrouting priority srcnat - 5" in host.run("nft", "list ruleset").stdout
+
+    def check():
+        with contextlib.closing(ModelWriter([bench.compiler.table])) as writer:
+            assert not is_hooked(writer)
+            bench.compiler.keep_marking(bytes((10, 32, 0, 9)), 0.0)
+            assert is_hooked(writer)
+            assert not writer.verify()
+            assert writer.replacements.total() == 1
+            host.nft("flush ruleset\n")
+            assert writer.check()
+            assert is_hooked(writer)
+
+    in_namespace(host, check)
+
+
 def test_no_packet_misses_a_backend_while_the_backends_change(host):
     bench = Bench(interface="lo")
     bench.put_service(0)

@@ -110,6 +110,8 @@ class Compiler:
                 self.keep_marking(element[1], now)
             self.table.remove_element(*element)
         for element in after.elements - before.elements:
+            if element[0] == "remote_published":
+                self.table.put_base_chain(*rules.MARKING_CHAIN)
             self.table.add_element(*element)
         for key in before.frontends.keys() | after.frontends.keys():
             self._put_frontend(key, id_, after.frontends.get(key))
@@ -124,6 +126,7 @@ class Compiler:
 
     def keep_marking(self, backend: bytes, now: float) -> None:
         """Keep marking a former backend's outside clients, whose flows last until a sweep."""
+        self.table.put_base_chain(*rules.MARKING_CHAIN)
         self._hold("remote_published", backend, now)
 
     def expire(self, now: float) -> None:

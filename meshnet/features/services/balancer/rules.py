@@ -1,6 +1,6 @@
 """The chains of the balancer's table, and the format of its elements. Sans-IO.
 
-The chains depend only on the host's networks. Services and backends are elements, so each change is
+The skeleton depends only on the host's networks. Services and backends are elements, so a change is
 one netlink transaction. A *frontend* is an address, a protocol and a port on which a service
 accepts connections. A verdict map leads from it to the chain that draws one of its *slots*, and a
 second map from the frontend and the slot to a backend.
@@ -221,15 +221,17 @@ chain mark_outsider {{
   meta iif 0 {ip} saddr {overlay} accept
   fib saddr type != local ip dscp set {dscp}  # else: ip dscp set {dscp}
 }}
-chain before_masquerading {{
-  type filter hook postrouting priority srcnat - 5;
-  ct status dnat ct direction original ip daddr @remote_published goto mark_outsider
-}}
 chain postrouting {{
   type nat hook postrouting priority srcnat + 5;
   ct status dnat oifname "{interface}" goto translated
 }}
 """
+MARKING_CHAIN = (
+    "before_masquerading",
+    "type filter hook postrouting priority srcnat - 5",
+    ("ct status dnat ct direction original ip daddr @remote_published goto mark_outsider",),
+)
+"""The name, hook and rules of a base chain that is added with the first ``remote_published``."""
 
 
 def get_table_id(interface: str) -> TableId:

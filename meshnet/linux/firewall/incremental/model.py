@@ -72,6 +72,7 @@ class TableModel:
         self.is_static = False
         """True if the model follows a `Table` (see `assign`), so its skeleton has all rules."""
         self.chains: dict[str, tuple[str, ...]] = {}
+        self._hooks: dict[str, str] = {}
         self.sets = dict(sets)
         self._elements: dict[str, dict[bytes, tuple[ElementValue, ...]]] = {n: {} for n in sets}
         # The previous state of all that has changed since `take_changes`; None if it was absent.
@@ -98,6 +99,11 @@ class TableModel:
         """Create a regular chain, or replace its rules."""
         self._old_chains.setdefault(name, self.chains.get(name))
         self.chains[name] = tuple(rules)
+
+    def put_base_chain(self, name: str, hook: str, rules: Iterable[str]) -> None:
+        """Like `put_chain`, for a base chain. ``hook`` is its `type` clause, and never changes."""
+        self._hooks[name] = f" {{ {hook}; }}"
+        self.put_chain(name, rules)
 
     def remove_chain(self, name: str) -> None:
         self._old_chains.setdefault(name, self.chains.pop(name))
@@ -140,7 +146,7 @@ class TableModel:
         new_chains = [name for name, old in chains.items() if old is None]
         new_sets = (n for n in self._old_sets if n in self.sets)
         created = [f"table {table} {{ {self.sets[n].declare(n)}; }}" for n in new_sets]
-        created += (f"add chain {table} {name}" for name in new_chains)
+        created += (f"add chain {table} {n}{self._hooks.get(n, '')}" for n in new_chains)
         created += self.format_rules(self.id, new_chains)
         before = [f"flush chain {table} {n}" for n, old in chains.items() if old]
         before += self.format_rules(
@@ -178,7 +184,7 @@ class TableModel:
         if self.skeleton:
             lines += [f"table {' '.join(target)} {{" + " flags dormant;" * self.is_dormant]
             lines += (type_.declare(name) for name, type_ in self.sets.items())
-            lines += (f"chain {name} {{ }}" for name in self.chains)
+            lines += (f"chain {name}{self._hooks.get(name, ' { }')}" for name in self.chains)
             lines += [self.skeleton, "}"]
         return "\n".join(lines)
 
