@@ -72,7 +72,7 @@ def _build_gate(row: str, network: str, limit: float) -> Gate:
 GATES = (
     *(_build_gate(row, "meshnet", 1.05) for row in ("tcp1", "http", "http1")),
     *(_build_gate(row, "meshnet-shortcut", 1.4) for row in ("tcp1", "http", "http1")),
-    _build_gate("http-new", "meshnet", 0.75),
+    _build_gate("http-new", "meshnet", 0.8),
     _build_gate("http1-local", "meshnet", 1.1),
     _build_gate("http-encrypted", "meshnet-encrypted", 0.85),
     _build_gate("http1-flooded", "meshnet", 1.0),
