@@ -117,8 +117,19 @@ def test_no_isolation_admits_the_lan_but_opens_no_forwarding_for_it(site):
     assert call(outside, host.namespace, host.address()) == OUTSIDE
     assert not delivers(outside, web, web.address)
     set_sysctls(host.namespace, f"{FORWARDING}=1")
-    wait_until(lambda: "meshnet_in" not in get_ruleset(host), 15, "removal of the confinement")
+    # The confinement consists of the chains `from_outside` and `to_outside`.
+    wait_until(lambda: "_outside" not in get_ruleset(host), 15, "removal of the confinement")
     assert call(outside, web, web.address) == OUTSIDE
+
+
+def test_guards_of_nat_and_dns_share_the_base_chains_of_isolation(site):
+    host = site.host(1, *AUTO)
+    host.attach(site.box())
+    wait_until(lambda: "untranslated_dns" in get_ruleset(host), 15, "the DNS server's rules")
+    listing = host.namespace.run("nft", "list ruleset ip").stdout
+    assert all(name in listing for name in ("no_leak", "loopback_guard"))
+    for hook in ("prerouting", "postrouting"):
+        assert listing.count(f"type filter hook {hook} ") == 1
 
 
 def test_part_of_the_range_that_is_routed_outside_is_unaffected(site):

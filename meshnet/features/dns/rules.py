@@ -11,7 +11,7 @@ from ipaddress import IPv4Network, collapse_addresses
 
 from meshnet.features.dns import PORT, WELL_KNOWN_ADDRESS, BindAddress
 from meshnet.linux.firewall.interfaces import Interfaces
-from meshnet.linux.firewall.isolation_rules import build_matches
+from meshnet.linux.firewall.isolation_rules import ISOLATION, build_matches
 from meshnet.linux.firewall.nftables import TableId
 from meshnet.linux.firewall.tables import (
     IP_FAMILIES,
@@ -26,11 +26,8 @@ from meshnet.linux.links import build_aux_name
 UNTRANSLATED = "untranslated"
 """The counter of the queries to `WELL_KNOWN_ADDRESS` that were dropped for lack of translation."""
 
-# The host's route for the address leads to the overlay, which untranslated packets must not enter.
 # A veth outside a bridge leads to a routed container, unless it is the host's own uplink.
 _TRANSLATION = """
-counter {counter} {{ }}
-counter misdirected {{ }}
 chain translate {{
   meta l4proto {{ tcp, udp }} th dport {port} dnat to {server}
 }}
@@ -47,13 +44,19 @@ chain from_host {{
   type nat hook output priority -100;
   ip daddr {address} goto translate
 }}
-chain discard {{
+"""
+# The host's route for the address leads to the overlay, which untranslated packets must not enter.
+# These rules share a base chain of the isolation table.
+_UNTRANSLATED = """
+counter {counter} {{ }}
+counter misdirected {{ }}
+chain untranslated_dns {{
   meta l4proto {{ tcp, udp }} th dport {port} counter name {counter}
   counter name misdirected drop
 }}
-chain untranslated {{
-  type filter hook postrouting priority filter;
-  ip daddr {address} goto discard
+chain postrouting {{
+  type filter hook postrouting priority srcnat + 10;
+  ip daddr {address} goto untranslated_dns
 }}
 """
 # The IP hooks cannot tell the bridge's ports apart. The priority precedes that of br_netfilter.
@@ -93,6 +96,11 @@ _PROTOCOL = {4: "ip protocol", 6: "ip6 nexthdr"}
 def build_dns_table_id(family: str, interface: str) -> TableId:
     """Name the nftables table that holds the DNS server's rules of one family."""
     return build_table_id(family, "dns", interface)
+
+
+def build_counter_table_id(interface: str) -> TableId:
+    """Name the nftables table that has the counter `UNTRANSLATED`."""
+    return build_table_id("ip", ISOLATION, interface)
 
 
 def choose_translation_target(sockets: Collection[BindAddress]) -> BindAddress | None:
@@ -136,13 +144,14 @@ def _build_translation_tables(target: BindAddress, host: Interfaces) -> Iterator
     chains = _TRANSLATION.format(
         **build_matches(host, 4, ()),
         address=WELL_KNOWN_ADDRESS,
-        counter=UNTRANSLATED,
         port=PORT,
         server=target,
         network=network,
         not_from_lan=_build_not_from_lan_match(host),
     )
     yield Table(build_dns_table_id("ip", host.overlay.name), chains)
+    chains = _UNTRANSLATED.format(address=WELL_KNOWN_ADDRESS, counter=UNTRANSLATED, port=PORT)
+    yield Table(build_counter_table_id(host.overlay.name), chains)
     if host.overlay.kind == "bridge" and is_quotable(host.tap):
         # All names of tunnel ports have a suffix of three characters, and so the same prefix.
         tunnels = build_aux_name(host.tap, "vx4").removesuffix("vx4")

@@ -34,6 +34,7 @@ from meshnet.features.dns import (
 )
 from meshnet.features.dns.rules import (
     UNTRANSLATED,
+    build_counter_table_id,
     build_dns_ruleset,
     build_dns_table_id,
     choose_translation_target,
@@ -512,7 +513,7 @@ class StaleFlowCleaner:
             return is_query and flow.reply[:2] != (server.address.packed, server.port)
 
         with contextlib.suppress(OSError):  # The caller retries periodically.
-            counters = nftables.read_counters(build_dns_table_id("ip", interface))
+            counters = nftables.read_counters(build_counter_table_id(interface))
             if UNTRANSLATED in counters and (server, counters[UNTRANSLATED]) != self._cleaned:
                 conntrack.delete_flows(is_stale, [address])
                 self._cleaned = server, counters[UNTRANSLATED]

@@ -147,7 +147,7 @@ class FirewallService:
         """Return the firewall's section of the node's report."""
         dropped, discarded = dict.fromkeys(COUNTERS, 0), dict.fromkeys(_DISCARD_REASONS.values(), 0)
         kinds = [(family, kind) for family in IP_FAMILIES.values() for kind in (ISOLATION, NAT)]
-        kinds += ("inet", SERVICES), ("ip", "dns"), ("bridge", "dns")
+        kinds += ("inet", SERVICES), ("bridge", "dns")
         for family, kind in kinds:
             table = build_table_id(family, kind, self._mesh.interface)
             with contextlib.suppress(OSError):  # A trouble reports why nftables is unusable.

@@ -6,6 +6,7 @@ The chains do not depend on the containers, so attaching one changes only set el
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -27,10 +28,9 @@ from meshnet.linux.firewall.tables import (
 )
 from meshnet.linux.links import build_aux_name
 
-# NAT skips packets that conntrack considers invalid, such as a FIN after the entry has expired, so
-# `no_leak` drops what still has a container's address. The MSS is clamped because a remote server
-# may never receive the ICMP errors of an uplink with a small MTU. `service_rules` fills the chain
-# `keep_source` on a host where br_netfilter makes most of `from_near` unnecessary.
+# The MSS is clamped because a remote server may never receive the ICMP errors of an uplink with a
+# small MTU. `service_rules` fills the chain `keep_source` on a host where br_netfilter makes most
+# of `from_near` unnecessary.
 _EGRESS = """
 chain egress {{
   type nat hook postrouting priority srcnat;
@@ -45,20 +45,28 @@ chain from_near {{
   iifname "{bridge}" masquerade
   fib saddr type local masquerade  # else: continue
 }}
-counter no_leak {{ }}
-chain untranslated {{
-  ct direction reply accept
-  {ip} saddr != @routed{unless_exempt} counter name no_leak drop
-}}
-chain no_leak {{
-  type filter hook postrouting priority srcnat + 20;
-  oifname != "{bridge}" {ip} saddr @masqueraded goto untranslated
-}}
 chain forward {{
   type filter hook forward priority filter;
   iifname "{bridge}" oifname "{bridge}" accept
   iifname "{bridge}" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
   oifname "{bridge}" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
+}}
+"""
+# NAT skips packets that conntrack considers invalid, such as a FIN after the entry has expired, so
+# `no_leak` drops what still has a container's address. The isolation table's `leaving` comes first,
+# so that a packet which both would drop counts as outbound.
+_NO_LEAK = """
+counter no_leak {{ }}
+chain leaving {{
+}}
+chain no_leak {{
+  ct direction reply return
+  iifname "{bridge}" jump leaving
+  {ip} saddr != @routed{unless_exempt} counter name no_leak drop
+}}
+chain postrouting {{
+  type filter hook postrouting priority srcnat + 10;
+  oifname != "{bridge}" {ip} saddr @masqueraded jump no_leak
 }}
 """
 _TRANSLATED = """
@@ -82,11 +90,11 @@ chain from_host {{
 }}
 """  # noqa: E501  # An nftables rule is one line.
 # To publish a port on 127.0.0.1, the node and CNI's portmap set route_localnet on the bridge.
-# Without this chain, the whole mesh could then reach loopback-only services: CVE-2020-8558.
+# Without these rules, the whole mesh could then reach loopback-only services: CVE-2020-8558.
 LOOPBACK_GUARD = """
 counter {name} {{ }}
-chain loopback_guard {{
-  type filter hook prerouting priority raw;
+chain prerouting {{
+  type filter hook prerouting priority -450;
   ip daddr 127.0.0.0/8 iifname "{bridge}" counter name {name} drop
   ip saddr 127.0.0.0/8 iifname "{bridge}" counter name {name} drop
 }}
@@ -153,15 +161,16 @@ def build_container_ruleset(
     for version in IP_FAMILIES:
         if (nat := containers.nat.select(version)).masqueraded:
             bridge = host.overlay.name
-            tables.append(_build_nat_table(bridge, version, nat, containers.routed, unmasqueraded))
+            tables += _build_nat_tables(bridge, version, nat, containers.routed, unmasqueraded)
             tables.append(_build_timeout_table(bridge, version))
     has_detours = any(table.id.family == "ip" for table in detours)
     return Ruleset(tuple(tables), is_bridging=True, nat=containers.nat, has_detours=has_detours)
 
 
-def _build_nat_table(
+def _build_nat_tables(
     bridge: str, version: int, nat: NatState, routed: Collection[bytes], exempt: Sequence[Network]
-) -> Table:
+) -> Iterator[Table]:
+    """Yield the NAT table, and its guards, which share the isolation table's base chains."""
     ip, address, size = IP_FAMILIES[version], (f"ipv{version}_addr",), ADDRESS_BYTES[version]
     on_address, on_any_address = {}, {}
     for key, target in nat.published.items():
@@ -169,16 +178,20 @@ def _build_nat_table(
             on_address[key] = target
         else:
             on_any_address[key[size:]] = target
-    sets = (
+    sources = (
         Set("masqueraded", address, dict.fromkeys(nat.masqueraded, b"")),
         Set("routed", address, {each: b"" for each in routed if len(each) == size}),
+    )
+    sets = (
+        *sources,
         Set("hairpin", address * 2, {each * 2: b"" for each in nat.masqueraded}),
         Set("targets", address, {target[:size]: b"" for target in nat.published.values()}),
         Set("on_address", address + _PORT, on_address, (*address, "inet_service")),
         Set("on_any_address", _PORT, on_any_address, (*address, "inet_service")),
     )
     exempt = [each for each in exempt if each.version == version]
-    chains = (_EGRESS + _PUBLISHED + LOOPBACK_GUARD * (version == 4)).format(
+    fill = partial(
+        str.format,
         bridge=bridge,
         ip=ip,
         name="loopback_guard",
@@ -186,7 +199,9 @@ def _build_nat_table(
         from_host="" if version == 4 else f"ip6 daddr != {LOOPBACK[version]} ",
         unless_exempt=f" {ip} daddr != {format_networks(exempt)}" if exempt else "",
     )
-    return Table(build_table_id(ip, NAT, bridge), chains, sets)
+    yield Table(build_table_id(ip, NAT, bridge), fill(_EGRESS + _PUBLISHED), sets)
+    guards = fill(_NO_LEAK + LOOPBACK_GUARD * (version == 4))
+    yield Table(build_table_id(ip, ISOLATION, bridge), guards, sources)
 
 
 def _build_timeout_table(bridge: str, version: int) -> Table:

@@ -109,15 +109,16 @@ chain neighbour_discovery {{
 # The chain runs after source NAT, so that it also accepts what the operator's own rules translate.
 # A wide exposed network, such as 172.16.0.0/12, does not open the container bridges inside it. An
 # exemption from egress NAT opens the path only for the containers whose gateway is this host.
+# Features share the base chain, so no rule in it may accept a packet.
 _OUTBOUND = """
 chain to_outside {{
-  {to_exposed_on_link} accept
-  ct status dnat accept
-  ct direction reply accept
+  {to_exposed_on_link} return
+  ct status dnat return
+  ct direction reply return
   meta oifkind "bridge" {not_to_uplink} counter name outbound drop
-  {to_exposed} accept
-  {to_unmasqueraded} {ip} saddr @masqueraded accept
-  ct status snat accept
+  {to_exposed} return
+  {to_unmasqueraded} {ip} saddr @masqueraded return
+  ct status snat return
   counter name outbound drop
 }}
 chain leaving {{
@@ -126,7 +127,7 @@ chain leaving {{
 }}
 chain postrouting {{
   type filter hook postrouting priority srcnat + 10;
-  iifname "{interface}" oifname != "{interface}" goto leaving
+  iifname "{interface}" oifname != "{interface}" jump leaving
 }}
 """
 # A container on another host would reply through its own gateway. Local containers whose gateway is
