@@ -51,7 +51,7 @@ MIN_SAMPLE_DATAGRAMS = 1024
 
 _DATA = int(DatagramType.DATA)
 _NO_TOKEN = bytes(TOKEN_BYTES)
-_POSITIONS = bytes(range(MAX_TRAIN_DATAGRAMS))
+_POSITIONS = bytearray(range(MAX_TRAIN_DATAGRAMS))
 _LENGTHS = [bytes((length,)) for length in range(256)]
 _get_position = itemgetter(POSITION_OFFSET)
 _get_slice = itemgetter(slice(TRAIN_HEADER_BYTES, None))
@@ -100,17 +100,31 @@ class TrainBuffer(SlotBuffer):
         self.memory = bytearray(2 * (MAX_PLAINTEXT_BYTES + 1))
         super().__init__(self.memory)
 
-    def split(self, size_bytes: int, slice_bytes: int, header: bytes) -> bytearray:
-        """Return the ciphertext as contiguous datagrams, each of which starts with ``header``.
+    def bind_sealer(
+        self, cipher: Cipher, key: bytes, index: int, slice_bytes: int, prefix_bytes: int
+    ) -> Callable[[int, bytes], tuple[bytearray, int]]:
+        """Return a function from a counter and a plaintext to a train and its length.
 
-        The last byte of ``header`` is replaced with the datagram's position.
+        The datagrams are contiguous, and each follows ``prefix_bytes`` for a relay's hop header.
         """
-        count = (size_bytes - 1) // slice_bytes
-        slices = self.get_fields(slice_bytes, 0, slice_bytes)[:count]
-        last = self.view[count * slice_bytes : size_bytes]
-        datagrams = bytearray(header).join((b"", *slices, last))
-        datagrams[len(header) - 1 :: len(header) + slice_bytes] = _POSITIONS[: count + 1]
-        return datagrams
+        identify = bind_identifier(cipher, key, index)
+        encrypt = bind_encrypter(cipher, key, self.memory)
+        header = bytearray(prefix_bytes + TRAIN_HEADER_BYTES)
+        positions = slice(len(header) - 1, None, len(header) + slice_bytes)
+        slices = [self.view[:0], *self.get_fields(slice_bytes, 0, slice_bytes)]
+        tag_bytes = cipher.tag_bytes
+
+        def seal(counter: int, plaintext: bytes) -> tuple[bytearray, int]:
+            length, last_byte = divmod(len(plaintext) + tag_bytes + slice_bytes - 1, slice_bytes)
+            header[prefix_bytes:-1] = train_id = identify(counter, length)
+            encrypt(train_id[:HEADER_BYTES], plaintext)
+            filled = slices[:length]
+            filled.append(slices[length][: last_byte + 1])
+            datagrams = header.join(filled)
+            datagrams[positions] = _POSITIONS[:length]
+            return datagrams, length
+
+        return seal
 
 
 class _PartialTrain:

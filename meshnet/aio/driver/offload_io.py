@@ -40,10 +40,9 @@ _REJECTED_REASON = "the device rejects coalesced frames"
 # Other traffic is faster in smaller batches, which let the peers and applications work in parallel.
 _MAX_STREAM_PACKETS = 256
 # A larger batch of super-frames and its copies do not fit in a core's cache.
-_BATCH_BYTES = 132_000
-_MAX_BATCHES = 8
-# A bundle is cheaper for segments that fill only a few datagrams, such as ACKs and requests.
-_MIN_TRAIN_BYTES = 2800
+_BATCH_BYTES = 260_000
+# A bundle is cheaper for segments that fill only one datagram, such as ACKs and requests.
+_MIN_TRAIN_BYTES = 1400
 
 _are_segments = frozenset(SEGMENT_HEADERS).issuperset
 _get_gso_type = itemgetter(GSO_TYPE_OFFSET)
@@ -80,18 +79,20 @@ class OffloadIO(PortIO):
         # After a gap, a packet is probably alone again. Sending it at once saves a failed read.
         elif packets := self._port.read_packets(1 if now > self._alone_at else self._read_limit):
             self._read_limit = MAX_BURST_FRAMES
-            if len(packets) == 1:
-                self._alone_at, is_bundle = now + IDLE_GAP_S, not packets[0][GSO_TYPE_OFFSET]
-            else:
-                self._alone_at = inf
-                is_bundle = (
-                    now < self._trains.idle_until or sum(map(len, packets)) < _MIN_TRAIN_BYTES
-                )
-                is_bundle = is_bundle and _are_segments(map(_get_virtio_header, packets))
-            if is_bundle:
+            is_alone = len(packets) == 1
+            self._alone_at = now + IDLE_GAP_S if is_alone else inf
+            if is_alone and not packets[0][GSO_TYPE_OFFSET]:
                 self._send_bundles(packets, now)
+            elif _are_segments(map(_get_virtio_header, packets)):
+                if now < self._trains.idle_until or sum(map(len, packets)) < _MIN_TRAIN_BYTES:
+                    self._send_bundles(packets, now)
+                else:
+                    self._send_trains(packets, now)
+            elif any(map(_get_gso_type, packets)):
+                self._read_limit = min(MAX_BURST_FRAMES, _BATCH_BYTES // max(map(len, packets)))
+                self._send_trains(packets, now)
             else:
-                self._send_batches(packets, now)
+                self._send_plain(packets, now)  # This is cheaper than alternating with trains.
         return flows.deadlines_changed or self._udp.has_errors
 
     def send_punted(self, frames: list[bytes], now: float) -> None:
@@ -100,26 +101,7 @@ class OffloadIO(PortIO):
         else:
             self._send_singly(frames, now)
 
-    def _send_batches(self, packets: list[bytes], now: float) -> None:
-        """Send the packets of a read, and read further super-frames in batches of limited size."""
-        if not any(map(_get_gso_type, packets)):
-            if _are_segments(map(_get_virtio_header, packets)):
-                self._send_trains(packets, now)
-            else:
-                self._send_plain(packets, now)  # This is cheaper than alternating with trains.
-            return
-        for remaining in range(_MAX_BATCHES, 0, -1):
-            self._read_limit = min(MAX_BURST_FRAMES, _BATCH_BYTES // max(map(len, packets)))
-            self._send_trains(packets, now)
-            if (
-                remaining == 1
-                or len(packets) < self._read_limit
-                or self._tx_buffer.is_predicting
-                or not (packets := self._port.read_packets(self._read_limit))
-            ):
-                return
-
-    def _send_trains(self, packets: list[bytes], now: float) -> None:
+    def _send_trains(self, packets: Iterable[bytes], now: float) -> None:
         for item in self._trains.send(packets, now):
             if not isinstance(item, list):
                 if failed := self._udp.send_burst(item):

@@ -60,16 +60,16 @@ class BatchRelay:
         sealed: list[SealedBurst] = []
         for datagrams in bursts:
             spaced, size = prefix + prefix.join(datagrams), len(datagrams[0])
-            burst = self.encapsulate_copy(spaced, len(prefix) + size, peer, hop, now)
-            sealed.append((bytes(burst[0]), *burst[1:]))
+            sealed.append(self.encapsulate_copy(spaced, len(prefix) + size, peer, hop, now))
         return sealed
 
     def encapsulate_copy(
         self, datagrams: bytes | bytearray, stride: int, peer: PeerName, hop: Session, now: float
     ) -> SealedBurst:
-        """Copy datagrams to a buffer, and `encapsulate` them. The next call reuses the buffer."""
+        """Return the result of `encapsulate` in memory of its own, for datagrams in any memory."""
         self._copy_buffer.view[: len(datagrams)] = datagrams
-        return self.encapsulate(self._copy_buffer, len(datagrams), stride, peer, hop, now)
+        burst = self.encapsulate(self._copy_buffer, len(datagrams), stride, peer, hop, now)
+        return bytes(burst[0]), *burst[1:]
 
     @cached_property
     def _copy_buffer(self) -> SlotBuffer:

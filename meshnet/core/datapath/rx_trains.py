@@ -171,8 +171,8 @@ class TrainFlow:
                 min_bytes, max_bytes, segment_bytes, headers_bytes = shape
             if not min_bytes <= size <= max_bytes:
                 return None
-            if further := (size - min_bytes) // segment_bytes:
-                frames += further
+            if headers_bytes:
+                frames += (further := (size - min_bytes) // segment_bytes)
                 frame_bytes += further * headers_bytes
             packets.append(packet)
         self.session.frame_came = True
@@ -182,10 +182,8 @@ class TrainFlow:
 
     def _admit(self, key: PacketKey, packet: bytes, now: float) -> Shape:
         """Cache the shape of unicast packets for the local segment, which teach nothing new."""
-        forwarder, headers = (
-            self._forwarder,
-            bytes(packet[VIRTIO_HEADER_BYTES : VIRTIO_HEADER_BYTES + 64]),
-        )
+        forwarder = self._forwarder
+        headers = bytes(packet[VIRTIO_HEADER_BYTES : VIRTIO_HEADER_BYTES + 64])
         if headers[0] & 1 or not forwarder.is_known_local(headers, self.session.peer, now):
             return NO_SHAPE
         self.session.was_used = True

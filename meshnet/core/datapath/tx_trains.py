@@ -6,7 +6,7 @@ which follows the path's loss. `TxFlowCache` takes the packets that no train can
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from math import inf
 
 from meshnet.core.cache_epoch import MAX_CACHED_FLOWS
@@ -16,8 +16,7 @@ from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import SealedBurst, Transmitter
 from meshnet.core.datapath.tx_flows import TxFlowCache
-from meshnet.wire.datagram import HEADER_BYTES, PartType, pack_part
-from meshnet.wire.inplace_aead import bind_encrypter
+from meshnet.wire.datagram import PartType, pack_part
 from meshnet.wire.offload.relayed import compute_prefix_bytes
 from meshnet.wire.offload.runs import WORD_BYTES
 from meshnet.wire.offload.train_packets import (
@@ -34,13 +33,13 @@ from meshnet.wire.trains import (
     MAX_PLAINTEXT_BYTES,
     TRAIN_HEADER_BYTES,
     TrainBuffer,
-    bind_identifier,
 )
 
 # The lifetime of the cached flows, and so the interval between requests for a peer's limit.
 RENEWAL_S = 0.25
 # Fewer new datagrams hardly change the limit, so light traffic causes few requests.
 MIN_DATAGRAMS_PER_REQUEST = 128
+_PACKET_OVERHEAD_BYTES = SIZE_BYTES + VIRTIO_HEADER_BYTES
 _LIMIT_REQUEST = pack_part(PartType.TRAIN_LIMIT, b"")
 
 
@@ -48,23 +47,22 @@ class _Path:
     """The size of one session's trains, and the train that is being filled."""
 
     def __init__(self, session: Session, hop: Session | None, buffer: TrainBuffer) -> None:
-        first_hop, cipher = hop or session, session.cipher
+        first_hop = hop or session
         assert first_hop.path_mtu is not None, "a first hop is reached directly"
         self.session, self.hop = session, hop
-        self.prefix = bytes(compute_prefix_bytes(hop) if hop is not None else 0)
-        """The space before each datagram for a relay's hop header."""
+        prefix_bytes = compute_prefix_bytes(hop) if hop is not None else 0
         self.stride = first_hop.path_mtu.size_bytes // WORD_BYTES * WORD_BYTES
-        self.slice_bytes = self.stride - len(self.prefix) - TRAIN_HEADER_BYTES
+        self.slice_bytes = self.stride - prefix_bytes - TRAIN_HEADER_BYTES
         self.max_packet_bytes = self._compute_capacity(session.train_limit)
         self.capacity_bytes = self._compute_capacity(
             min(session.train_limit, MAX_SEND_BYTES // self.stride)
         )
         """Further packets join a train only while one system call can send it."""
-        self.identify = bind_identifier(cipher, session.send_key, session.their_index)
-        self.encrypt = bind_encrypter(cipher, session.send_key, buffer.memory)
+        self.seal = buffer.bind_sealer(
+            session.cipher, session.send_key, session.their_index, self.slice_bytes, prefix_bytes
+        )
         self.max_unreported_bytes: float = MAX_UNPROBED_BYTES
         """A larger train is news to path MTU discovery."""
-        self.split = buffer.split
         self.packets: list[bytes] = []
         self.free_bytes = 0
 
@@ -73,16 +71,9 @@ class _Path:
         plaintext_bytes = length * self.slice_bytes - self.session.cipher.tag_bytes
         return min(plaintext_bytes, MAX_PLAINTEXT_BYTES) - 2 * SIZE_BYTES
 
-    def start_train(self, trains: list[tuple[_Path, list[bytes]]]) -> bool:
-        """Append an empty train. Return False if a key is due for replacement.
-
-        Half of a key's limit is left to the other senders, so no train can cross that limit.
-        """
-        if self.session.half_spent or (self.hop is not None and self.hop.half_spent):
-            return False
-        self.packets, self.free_bytes = [], self.capacity_bytes
-        trains.append((self, self.packets))
-        return True
+    def has_fresh_keys(self) -> bool:
+        """Return True if half of each key's limit remains, which no read's trains can use up."""
+        return not (self.session.half_spent or (self.hop is not None and self.hop.half_spent))
 
 
 _Flow = tuple[_Path, int, int, int, int, int, int]
@@ -126,15 +117,15 @@ class TrainSender:
         flow = self._flows.get(headers[:PREFIX_BYTES]) or self._create_flow(headers, now)
         return flow[1] <= size_bytes <= flow[2]
 
-    def send(self, packets: Iterable[bytes], now: float) -> Iterator[SealedBurst | list[bytes]]:
-        """Yield trains, and lists of the packets for `TxFlowCache`, in order.
+    def send(self, packets: Iterable[bytes], now: float) -> list[SealedBurst | list[bytes]]:
+        """Return trains, and lists of the packets for `TxFlowCache`, in the order of sending.
 
-        Send each result before taking the next.
+        All trains are sealed before any is sent, as the interpreter is slow after a system call.
         """
         if now >= self._expires_at:
             self._renew(now)
-        trains: list[tuple[_Path, list[bytes]]] = []
-        declined: list[bytes] = []
+        output: list[SealedBurst | list[bytes]] = []
+        filling: list[_Path] = []
         frames = frame_bytes = 0
         prefix = None
         for packet in packets:
@@ -142,55 +133,53 @@ class TrainSender:
                 prefix = packet[:PREFIX_BYTES]
                 flow = self._flows.get(prefix) or self._create_flow(packet, now)
                 path, min_bytes, max_bytes, segment_bytes, headers_bytes, at, data_offset = flow
-            if (
+            if not (
                 min_bytes <= (size := len(packet)) <= max_bytes
                 and packet[at] == data_offset
-                and (size <= path.free_bytes or path.start_train(trains))
+                and (path.packets or path.has_fresh_keys())
             ):
-                if declined:
-                    yield declined
-                    declined = []
-                path.packets.append(packet)
-                path.free_bytes -= size + SIZE_BYTES
-                if further := (size - min_bytes) // segment_bytes:
-                    frames += further
-                    frame_bytes += further * headers_bytes
-            else:
-                while trains:
-                    yield self._seal(*trains.pop(0), now)
+                while filling:
+                    output.append(self._seal(filling.pop(0), now))
+                if not output or not isinstance(declined := output[-1], list):
+                    output.append(declined := [])
                 declined.append(packet)
+                continue
+            if size > path.free_bytes:
+                if path.packets:
+                    output.append(self._seal(path, now))
+                else:
+                    filling.append(path)
+                path.free_bytes = path.capacity_bytes
+            path.packets.append(packet)
+            path.free_bytes -= size + SIZE_BYTES
+            if headers_bytes:
+                frames += (further := (size - min_bytes) // segment_bytes)
+                frame_bytes += further * headers_bytes
         self._counters.frames_sent += frames
         self._counters.frame_bytes_sent += frame_bytes
-        for path, contents in trains:
-            yield self._seal(path, contents, now)
-        if declined:
-            yield declined
+        return output + [self._seal(path, now) for path in filling]
 
-    def _seal(self, path: _Path, packets: list[bytes], now: float) -> SealedBurst:
-        """Encrypt a train, and count one frame for each of its packets."""
+    def _seal(self, path: _Path, now: float) -> SealedBurst:
+        """Encrypt a path's train, and count one frame for each of its packets."""
         session, hop, counters = path.session, path.hop, self._counters
-        path.packets, path.free_bytes, plaintext = [], 0, pack_packets(packets)
-        size_bytes = len(plaintext) + session.cipher.tag_bytes
-        length, counter = -(-size_bytes // path.slice_bytes), session.send_counter
-        session.send_counter = counter + length
-        train_id = path.identify(counter, length)
-        path.encrypt(train_id[:HEADER_BYTES], plaintext)
-        header = b"%b%b\0" % (path.prefix, train_id)
-        datagrams = path.split(size_bytes, path.slice_bytes, header)
-        if size_bytes > path.max_unreported_bytes:
+        count, plaintext = len(path.packets), pack_packets(path.packets)
+        path.packets, path.free_bytes = [], 0
+        datagrams, length = path.seal(session.send_counter, plaintext)
+        session.send_counter += length
+        if (size_bytes := len(plaintext)) > path.max_unreported_bytes:
             path.max_unreported_bytes, self._tx_flows.deadlines_changed = inf, True
             self._transmitter.pmtud.on_sent(hop or session, size_bytes, now)
-        self._tx_flows.expect_response(session, now)
+        if session.unanswered_since <= session.last_received_at:
+            self._tx_flows.expect_response(session, now)
         counters.trains_sent += 1
-        counters.frames_sent += (count := len(packets))
-        overhead_bytes = SIZE_BYTES + (SIZE_BYTES + VIRTIO_HEADER_BYTES) * count
-        counters.frame_bytes_sent += len(plaintext) - overhead_bytes
+        counters.frames_sent += count
+        counters.frame_bytes_sent += size_bytes - SIZE_BYTES - _PACKET_OVERHEAD_BYTES * count
         if hop is not None:
             self._tx_flows.expect_response(hop, now)
             stride = min(path.stride, len(datagrams))
             return self._batch_relay.encapsulate_copy(datagrams, stride, session.peer, hop, now)
         counters.datagrams_sent += length
-        return memoryview(datagrams), path.stride, session.remote  # type: ignore[return-value]  # It is direct.
+        return datagrams, path.stride, session.remote  # type: ignore[return-value]  # It is direct.
 
     def _renew(self, now: float) -> None:
         self._flows.clear()
