@@ -277,5 +277,5 @@ def test_separate_meshes_transfer_different_ranges_to_second_host() -> None:
         space = FreeList(start)
         space.add(0, 2**20 - 1)
         space.take(1, 2**20 - 2, 0.0)
-        transfers.update(space.select_for_transfer(16, 1, 2**20 - 2))
+        transfers.update(space.select_for_transfer(16, 1, 2**20 - 2, lambda _: False))
     assert [last - first + 1 for first, last in transfers] == [16] * 3

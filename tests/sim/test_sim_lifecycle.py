@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from ipaddress import ip_network
 
 import pytest
 
@@ -21,6 +22,7 @@ both_meshes = pytest.mark.parametrize("is_locked", [False, True], ids=["password
 
 SAMPLE = {"generations": 1, "ephemeral": 2, "peer_lease_s": 60}
 SAMPLE |= {"faults": ["reboot", "restore", "clone", "partition"]}
+SHORT_LIVES = {"is_locked": False, "ephemeral": 1, "peer_lease_s": 300, "faults": ["partition"]}
 SEEDS = [int(each) for each in os.environ.get("LIFECYCLE_SEEDS", "").split()] or range(1, 11)
 LONG_HISTORIES = {
     "all-faults": {"generations": 12, "ephemeral": 2},
@@ -53,8 +55,7 @@ def test_state_levels_off(name, is_locked):
 @pytest.fixture(scope="module")
 def short_lives():
     """Return the outcome of a password mesh whose hosts live for a third of the peer lease."""
-    history = {"generations": 8, "ephemeral": 1, "peer_lease_s": 300, "faults": ["partition"]}
-    return simulate(replace_all_hosts, is_locked=False, **history)
+    return simulate(replace_all_hosts, generations=8, **SHORT_LIVES)
 
 
 @deep_only
@@ -68,10 +69,26 @@ def test_leases_expire_although_no_host_outlives_one(short_lives):
 @deep_only
 @pytest.mark.timeout(1800)
 @pytest.mark.xfail(
-    strict=True, reason="released addresses wait behind one dead owner after another"
+    strict=True, reason="the hosts that die within one lease own nearly all of a /16"
 )
 def test_hosts_can_allocate_although_none_outlives_a_lease(short_lives):
     assert not short_lives.violations
+
+
+async def replace_hosts_in_large_range(fleet: Fleet):
+    fleet.range = ip_network("10.192.0.0/12")
+    return await replace_all_hosts(fleet, generations=20, **SHORT_LIVES)
+
+
+@deep_only
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("seed", SEEDS[:3])
+def test_a_range_of_the_default_size_sustains_hosts_that_never_outlive_a_lease(seed):
+    outcome = simulate(replace_hosts_in_large_range, seed)
+    # The owner map follows the deaths of one lease, which are twice those that the census assumes.
+    assert outcome.violations.keys() <= {"growth"}
+    assert max(census["addresses fragments"] for census in outcome.result) <= 20
+    assert max(census["owner map records"] for census in outcome.result) <= 150
 
 
 @deep_only

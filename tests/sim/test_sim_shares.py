@@ -42,6 +42,18 @@ class Fleet:
         self.hosts[new].remove(dead)
         self.settle()
 
+    def churn(self, count, *, permanent, lease):
+        """Replace the oldest hosts, and remove each only ``lease`` replacements after its death."""
+        dead = []
+        for _ in range(count):
+            dead.append(list(self.hosts)[permanent])
+            del self.hosts[dead[-1]]
+            [new] = self.join()
+            if len(dead) > lease:
+                self.hosts[new].remove(dead.pop(0))
+                self.settle()
+            yield
+
     def sync(self, name):
         host = self.hosts[name]
         host.set_peers([each for each in self.hosts if each != name], expects_peers=False)
@@ -147,6 +159,23 @@ def test_all_hosts_are_replaced_repeatedly_within_one_lease():
         del fleet.hosts[next(iter(fleet.hosts))]
         fleet.join()
     assert min(fleet.list_free()) >= 256
+
+
+@pytest.mark.slow
+def test_rolling_replacement_can_go_on_although_no_host_outlives_a_lease():
+    fleet = Fleet()
+    fleet.join(4)
+    for _ in fleet.churn(600 if IS_DEEP else 60, permanent=0, lease=10):
+        assert sum(fleet.list_free()) >= 5 * BRIDGE_PORTS
+        assert len(fleet.owner_map[fleet.range]) < 250
+
+
+@pytest.mark.slow
+def test_permanent_hosts_reclaim_expired_shares_while_other_hosts_keep_dying():
+    fleet = Fleet()
+    fleet.join(3)
+    list(fleet.churn(60, permanent=2, lease=10))
+    assert sum(fleet.list_free()) > 0.85 * fleet.range.num_addresses
 
 
 @pytest.mark.slow

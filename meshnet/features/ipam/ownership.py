@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator
-from itertools import islice
+from collections.abc import Callable, Collection, Iterator
+from itertools import islice, takewhile
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -34,6 +34,10 @@ MAX_RELEASED = 4096
 _SPLIT_FACTOR = 64
 # An interval with at most this many free addresses is not worth a successor.
 _MAX_STRANDED = 16
+# A donor keeps the last address of an interval that is this many times larger than a transfer.
+_RETAIN_FACTOR = 4
+# Per host and join. A delegated address keeps two intervals from merging, so more would fragment.
+_MAX_DELEGATED = 2
 # The number of peers to remove, or intervals to reclaim, in a few milliseconds of the event loop.
 MAX_BATCH = 64
 # Bounds the work of one removal. `Reclaimer` repeats any earlier removal whose record is lost.
@@ -124,19 +128,31 @@ class FreeList:
         inherited = self._inherited.next_from(first, last)
         return inherited if inherited is not None else oldest
 
-    def select_for_transfer(self, count: int, first: int, last: int) -> list[Interval]:
-        """Select up to ``count`` free IP offsets to give a peer, in the fewest intervals."""
+    def select_for_transfer(
+        self, count: int, first: int, last: int, is_retained: Callable[[int], bool]
+    ) -> list[Interval]:
+        """Select up to ``count`` free IP offsets to give a peer, in the fewest intervals.
+
+        The last offset of a large interval is skipped if it ``is_retained``.
+        """
         chosen: list[Interval] = []
+        candidates: list[Interval] = []
         for intervals in self._range_sets:
-            # Take the ends of the longest intervals, since allocation uses their starts.
-            for start, end in sorted(intervals.within(first, last), key=_length, reverse=True):
-                if count > 0:
-                    if end == last and end - start >= _SPLIT_FACTOR * count:
-                        # Avoid the end of the range, which every partition would transfer.
-                        end -= self._start % ((end - start) // 4)
-                    start = max(start, end - count + 1)
-                    chosen.append((start, end))
-                    count -= end - start + 1
+            candidates += sorted(intervals.within(first, last), key=_length, reverse=True)
+        if count > _MAX_STRANDED:  # A share of many short intervals would fragment the range.
+            candidates.sort(key=lambda each: _length(each) < count // 2)
+        # Take the ends of the intervals, since allocation uses their starts.
+        for start, end in candidates:
+            if count <= 0:
+                break
+            if end == last and end - start >= _SPLIT_FACTOR * count:
+                # Avoid the end of the range, which every partition would transfer.
+                end -= self._start % ((end - start) // 4)
+            elif end - start >= _RETAIN_FACTOR * count and is_retained(end):
+                end -= 1
+            start = max(start, end - count + 1)
+            chosen.append((start, end))
+            count -= end - start + 1
         released = (offset for offset in self._released if first <= offset <= last)
         chosen += [(offset, offset) for offset, _ in zip(released, range(count), strict=False)]
         return chosen
@@ -351,7 +367,12 @@ class Ownership:
         if count == 0 or (location := self._find_host_offsets(subnet)) is None:
             return None
         range_, first, last = location
-        intervals = self._free_lists[range_].select_for_transfer(count, first, last)
+
+        def makes_successor(offset: int) -> bool:
+            return offset < last and self.find_owner(range_[offset + 1]) not in (self._me, peer)
+
+        free_list = self._free_lists[range_]
+        intervals = free_list.select_for_transfer(count, first, last, makes_successor)
         return self._transfer(peer, range_, intervals)
 
     def transfer_address(self, peer: PeerName, address: Address) -> OwnerMap:
@@ -376,6 +397,33 @@ class Ownership:
                     heads.append((offset, offset))
             self._write(range_, heads, peer)
 
+    def delegate_succession(self, newcomer: PeerName, live: Collection[PeerName]) -> None:
+        """Give ``newcomer`` the free addresses that precede the largest unreachable intervals.
+
+        The owner of such an address reclaims the interval, but only after a peer lease. A rolling
+        replacement may remove this host before then, and removes the newest host last.
+        """
+        for range_ in self.ranges:
+            sizes, free_list = Counter[int](), self._free_lists[range_]
+            for _, last in self._owned[range_]:
+                following = takewhile(lambda s: s.owner not in live, self._iter_after(range_, last))
+                size = sum(segment.last - segment.first + 1 for segment in following)
+                if size > _MAX_STRANDED and last in free_list:
+                    sizes[last] = size
+            largest = sizes.most_common(_MAX_DELEGATED)
+            self._write(range_, [(last, last) for last, _ in largest], newcomer)
+
+    def compact(self) -> None:
+        """Replace the records of each owned interval with one, if reclaims have left several."""
+        for range_ in self.ranges:
+            segments = self._segments[range_]
+            fragmented = (
+                interval
+                for interval in self._owned[range_]
+                if len(segments[_find_overlapping(segments, *interval)]) > 1
+            )
+            self._write(range_, list(islice(fragmented, MAX_BATCH)), self._me)
+
     def _transfer(self, peer: PeerName, range_: Network, intervals: list[Interval]) -> OwnerMap:
         return OwnerMap({range_: RangeMap(self._write(range_, intervals, peer))})
 
@@ -389,12 +437,15 @@ class Ownership:
 
     def _iter_reclaimable(self, range_: Network) -> Iterator[Segment]:
         """Yield the unowned IP address intervals that directly follow one owned by this peer."""
-        segments = self._segments[range_]
         for _, last in self._owned[range_]:
-            at = _find_overlapping(segments, last, last).stop
-            while (segment := segments[at % len(segments)]).owner == NO_OWNER:  # The range wraps.
-                yield segment
-                at += 1
+            yield from takewhile(lambda s: s.owner == NO_OWNER, self._iter_after(range_, last))
+
+    def _iter_after(self, range_: Network, offset: int) -> Iterator[Segment]:
+        """Yield the other segments in order, from the one after ``offset``. The range wraps."""
+        segments = self._segments[range_]
+        start = _find_overlapping(segments, offset, offset).stop
+        for at in range(start, start + len(segments) - 1):
+            yield segments[at % len(segments)]
 
     def _republish_owned(self, range_: Network) -> None:
         """Republish the ownership records of this peer's IPs, because the donor may drop them."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import NoReturn, TypedDict
 
@@ -26,6 +27,8 @@ from meshnet.troubles import Trouble
 
 # Peer leases last hours or days, so infrequent checks suffice.
 CHECK_INTERVAL_S = 600.0
+# Hosts that live shorter than a short lease must check too.
+_MIN_CHECKS_PER_LEASE = 8
 # The time for the evicting host to release the addresses, and for a host that was partitioned to
 # receive the transfers that it has missed.
 EVICTION_GRACE_S = 30.0
@@ -72,9 +75,9 @@ class Reclaimer:
         (self._non_participants.discard if participates else self._non_participants.add)(peer)
 
     async def run(self) -> NoReturn:
-        lease_s = self._mesh.config.peer_lease_s or CHECK_INTERVAL_S
+        lease_s = self._mesh.config.peer_lease_s or math.inf
         while True:
-            await asyncio.sleep(min(CHECK_INTERVAL_S, lease_s))
+            await asyncio.sleep(min(CHECK_INTERVAL_S, lease_s / _MIN_CHECKS_PER_LEASE))
             with contextlib.suppress(MeshError):  # A write failed, or the peer has rejoined.
                 await self.check(clock.now())
 

@@ -44,6 +44,10 @@ class Rebalancer:
         """The subnets that this host allocates from, least recently used first."""
         self._live = {me}
         self._owners: set[PeerName] = set()
+        self._seniors: set[PeerName] = set()
+        """This peer, and those that existed when it first reached an owner, until their removal."""
+        self._juniors: set[PeerName] = set()
+        """The later owners that this process has reached."""
         self._revision: int | None = None
         """The revision of the ownership at the last check, or None if another check is needed."""
         self._requests: Counter[Network] = Counter()
@@ -87,11 +91,10 @@ class Rebalancer:
             return []
         self._check_at, self._revision = None, self._ownership.revision
         owned = self._ownership.count_by_owner()
+        self._maintain_succession(owned)
         if owned.keys() != self._owners:
             self._owners = set(owned)
             self._reset_limits()
-        if others := (self._owners & self._live) - {self._me, *self._list_programs()}:
-            self._ownership.appoint_successor(max(sorted(others), key=owned.__getitem__))
         due = []
         for subnet in dict.fromkeys((*self._subnets, *self._ownership.ranges[:1])):
             if (donor := self._choose_donor(subnet)) is not None:
@@ -99,6 +102,22 @@ class Rebalancer:
                 self._requests[subnet] += 1
                 due.append((donor, SpaceRequest(subnet, is_spare=True)))
         return due
+
+    def _maintain_succession(self, owned: Counter[PeerName]) -> None:
+        """Arrange for live hosts to reclaim the addresses of dead ones (docs/internals/ipam.md)."""
+        others = (owned.keys() & self._live) - {self._me, *self._list_programs()}
+        if not others:
+            return
+        known = owned.keys() | self._live  # A newcomer's owner map may be incomplete.
+        self._seniors = (self._seniors or known) & known
+        newcomers = others - self._seniors - self._juniors
+        self._juniors = (self._juniors & known) | newcomers
+        self._ownership.compact()
+        self._ownership.appoint_successor(max(sorted(others), key=owned.__getitem__))
+        # A host that has outlived its seniors by a lease probably outlives a newcomer too.
+        may_be_replaced = bool(self._seniors - self._live)
+        if may_be_replaced and newcomers:
+            self._ownership.delegate_succession(min(newcomers), self._live)
 
     def handle_response(
         self, donor: PeerName, subnet: Network, outcome: Outcome | None, now: float

@@ -16,7 +16,7 @@ from meshnet.core.roster.rules import Roster
 from meshnet.features.ipam import BOOK, DEFAULT_RANGES
 from meshnet.ids import PeerName
 from meshnet.values import Value
-from support.lifecycle.fleet import RANGE, Fleet, log
+from support.lifecycle.fleet import Fleet, log
 from support.lifecycle.host import Host
 
 # A lease has jitter, is checked every 30 s, and does not end during a partition or a power loss.
@@ -165,9 +165,9 @@ def _iter_remains(fleet: Fleet) -> Iterator[str]:
         for member in host.mesh.members()["members"]:
             if PeerName.parse(member["name"]) not in live:
                 yield f"{host} lists the member {member}"
-        segments = host.addresses._allocator.ownership.segments(RANGE)
+        segments = host.addresses._allocator.ownership.segments(fleet.range)
         owned = sum(each.last - each.first + 1 for each in segments if each.owner in live)
-        if owned != RANGE.num_addresses:
+        if owned != fleet.range.num_addresses:
             yield f"according to {host}, the live hosts own {owned} addresses"
 
 

@@ -45,6 +45,7 @@ class Fleet:
         self.services: dict[str, tuple[Address, ...]] = {}
         self.violations: dict[str, str] = {}
         """The first violation of each invariant."""
+        self.range = RANGE
         self.peer_lease_s = 150.0
         self.ephemeral_lease_s = 30.0
         self.recovery_key: str | None = None
@@ -84,7 +85,9 @@ class Fleet:
 
     async def found(self, *, is_locked: bool) -> Host:
         """Start the first host, which alone is configured with the range."""
-        founder = self._boot_new("founder", {"password": _PASSWORD, "ipalloc_range": str(RANGE)})
+        founder = self._boot_new(
+            "founder", {"password": _PASSWORD, "ipalloc_range": str(self.range)}
+        )
         await self.wait_joined(founder)
         if is_locked:
             self.recovery_key = (await founder.execute(founder.mesh.lock()))["recovery_key"]

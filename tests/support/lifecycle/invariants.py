@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from meshnet.errors import MeshError
 from meshnet.features.ipam import is_service
 from meshnet.ids import Address
-from support.lifecycle.fleet import RANGE, Fleet, Stalled
+from support.lifecycle.fleet import Fleet, Stalled
 from support.lifecycle.host import Host
 
 # Covers the failure detection, the backoff of a dial, and a round of anti-entropy.
@@ -34,7 +34,7 @@ async def monitor(fleet: Fleet) -> None:
             if host.process.done() and (host.has_joined or host.process.exception()):
                 fleet.report("errors", f"the node of {host} exited: {host.process.exception()!r}")
             ranges = host.addresses.ranges if host.has_joined and host.is_serving else []
-            if ranges and ranges[0] != RANGE:
+            if ranges and ranges[0] != fleet.range:
                 fleet.report("range", f"{host} allocates from {host.addresses.range}")
 
 
@@ -64,7 +64,9 @@ async def check_allocation(fleet: Fleet, host: Host, count: int) -> None:
     except (TimeoutError, MeshError) as error:
         fleet.report("allocation", f"{host} has {len(host.containers)} containers: {error}")
     _check_uniqueness(fleet)
-    if strays := [each.address for each in host.containers.values() if each.address not in RANGE]:
+    if strays := [
+        each.address for each in host.containers.values() if each.address not in fleet.range
+    ]:
         fleet.report("range", f"{host} has allocated {strays[0]}")
     await asyncio.gather(*map(host.stop_container, obsolete))
 
@@ -90,7 +92,7 @@ async def _resolve_duplicates(fleet: Fleet) -> None:
                 owners = {each.addresses.owner_of(use.address) for each in fleet.hosts}
                 if owners.isdisjoint(each.names[-1] for each in fleet.hosts):
                     continue  # A dead owner neither transfers the address nor allocates it.
-                if use.address in RANGE and owners != {host.names[-1]}:
+                if use.address in fleet.range and owners != {host.names[-1]}:
                     return f"{host} uses {use.address} for {use.id} without owning it"
         return _find_unreachable(fleet)
 

@@ -64,7 +64,7 @@ def test_addresses_that_were_released_long_ago_remain_free() -> None:
     free_list = build_free_list(100)
     oldest = churn(free_list, 100)[0]
     assert free_list.count == free_list.count_within(0, 99) == 100
-    intervals = free_list.select_for_transfer(100, 0, 99)
+    intervals = free_list.select_for_transfer(100, 0, 99, lambda _: False)
     assert sorted(n for low, high in intervals for n in range(low, high + 1)) == list(range(100))
     assert free_list.take(0, 99, 0.0, preferred=oldest + 1) == oldest + 1
     assert oldest + 1 not in free_list
