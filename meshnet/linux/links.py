@@ -59,6 +59,7 @@ _IFLA_VXLAN_ID = 1
 _IFLA_VXLAN_LEARNING = 7
 _IFLA_VXLAN_PORT = 15
 _IFLA_VXLAN_LOCAL6 = 17
+_IFLA_VXLAN_UDP_CSUM = 18
 _IFLA_VXLAN_COLLECT_METADATA = 25
 _IFLA_VXLAN_DF = 29
 _IFLA_VXLAN_PORT_RANGE = 10
@@ -247,6 +248,8 @@ def create_vxlan(name: str, *, vni: int, port: int, ipv6: bool) -> None:
         pack_attr(_IFLA_VXLAN_ID, pack_u32(vni))
         + pack_attr(_IFLA_VXLAN_PORT, port.to_bytes(2, "big"))
         + pack_attr(_IFLA_VXLAN_DF, bytes((_VXLAN_DF_SET,)))
+        # NAT cannot update a checksum inside ESP. IPv6 keeps its checksum (RFC 8200 section 8.1).
+        + pack_attr(_IFLA_VXLAN_UDP_CSUM, b"\0")
         + (pack_attr(_IFLA_VXLAN_LOCAL6, bytes(16)) if ipv6 else b"")
     )
     _create_vxlan(name, data)

@@ -82,12 +82,14 @@ def transfer(sender, receiver):
 
 
 def list_shortcut_frames(capture, sender_number):
-    """Return a host's tunnel packets without a UDP checksum. Those of a VXLAN device have one."""
+    """Return a host's tunnel packets with the shortcut's IP ID. A VXLAN device's is random."""
     source = socket.inet_aton(Underlay.ipv4(sender_number))
     frames = []
     for frame in capture.frames():
         protocol, udp = split_ip_frame(frame)
-        if (protocol, frame[26:30]) == (socket.IPPROTO_UDP, source):
+        # The shortcut writes 0, which GSO increments for each segment.
+        has_low_id = int.from_bytes(frame[18:20]) < 64
+        if has_low_id and (protocol, frame[26:30]) == (socket.IPPROTO_UDP, source):
             frames += [frame] * (struct.unpack_from(">2xH2xH", udp) == (VXLAN_PORT, 0))
     return frames
 

@@ -47,8 +47,12 @@ chain postrouting {{
 chain input {{
   type filter hook input priority filter;
   udp dport {port} meta ipsec missing {ip} saddr @esp_hosts drop
+  {clear_checksum}
 }}
 """
+# NAT invalidates the UDP checksum inside ESP, which the ICV makes redundant (RFC 3948 section
+# 3.1.2). The driver ovs sends one, and so does a VXLAN device that release 0.3 has created.
+_CLEAR_CHECKSUM = "udp dport {port} udp checksum != 0 meta ipsec exists udp checksum set 0"
 # A failure may be transient, or permanent on a kernel that lacks a module.
 _MIN_BACKOFF_S = 1.0
 _MAX_BACKOFF_S = 60.0
@@ -74,6 +78,7 @@ class LeakFilter:
         """The tunnels of the latest write, which may be running in the retry thread."""
         self._esp_families: set[str] = set()
         """The families that have had an encrypted tunnel. The others are spared two base chains."""
+        self._clears_checksums = True
         self._needs_check = False
         self._retries = 0
         self._retry_at = 0.0
@@ -117,17 +122,31 @@ class LeakFilter:
         self._retries += 1
         self._attempted = self._encrypted
         self._esp_families.update(map(_get_family, self._attempted))
-        self._writer.write_tables(map(self._build_table, list_leak_filter_tables(self._peer)))
+        if not self._write_tables() and self._clears_checksums and "ip" in self._esp_families:
+            # Recent kernels forbid payload statements in a user namespace.
+            self._clears_checksums = False
+            self._clears_checksums = not self._write_tables()
         errors, needed = self._writer.errors, {"ip", *self._esp_families}
         self.error = next((text for id_, text in errors.items() if id_.family in needed), "")
         if not errors:
             self._retries = 0
 
+    def _write_tables(self) -> bool:
+        """Write the tables of both families; return True if the kernel has accepted IPv4's."""
+        self._writer.write_tables(map(self._build_table, list_leak_filter_tables(self._peer)))
+        return all(id_.family != "ip" for id_ in self._writer.errors)
+
     def _build_table(self, id_: TableId) -> Table:
         rules = _ICMP_RULES.format(match=_MATCHES[id_.family], port=self._port)
         if id_.family not in self._esp_families:
             return Table(id_, rules)
-        rules += _ESP_RULES.format(ip=id_.family, vni=self._vni, port=self._port)
+        clear = _CLEAR_CHECKSUM if self._clears_checksums and id_.family == "ip" else ""
+        rules += _ESP_RULES.format(
+            ip=id_.family,
+            vni=self._vni,
+            port=self._port,
+            clear_checksum=clear.format(port=self._port),
+        )
         own = (each for each in self._attempted if _get_family(each) == id_.family)
         ends = [(ip_address(each.host).packed, each.port) for each in own]
         hosts = {host: b"" for host, _ in ends}

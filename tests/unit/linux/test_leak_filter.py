@@ -125,3 +125,16 @@ def test_a_tunnel_that_appears_during_a_retry_is_protected_afterwards(kernel, mo
     monkeypatch.setattr(nftables, "load", load)
     kernel.run(leak_filter, 2)
     assert "esp_tunnels" in "".join(scripts)
+
+
+def test_a_kernel_that_forbids_payload_statements_gets_the_other_rules(kernel, monkeypatch):
+    def load(script):
+        if "checksum set" in script:
+            raise FastPathError("Operation not permitted")
+        scripts.append(script)
+
+    scripts = []
+    monkeypatch.setattr(nftables, "load", load)
+    leak_filter = LeakFilter(PEER, vni=1, port=PORT, encrypted=[Endpoint("192.0.2.9", PORT)])
+    assert not leak_filter.error
+    assert "esp_tunnels" in "".join(scripts)
