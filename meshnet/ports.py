@@ -143,6 +143,9 @@ class FlowDiff(Value):
     Frames are accepted only from hosts that were ``opened`` and not ``closed`` since. ``flows`` is
     keyed by MAC address, and ``seals`` by IP address; a None value deletes the entry. ``is_last``
     is True if no further changes are pending.
+
+    ``sources`` has the local address of every host's tunnel that must not use the route's source
+    address. When an entry changes, ``flows`` repeats the flows of that tunnel.
     """
 
     opened: tuple[str, ...]
@@ -150,6 +153,7 @@ class FlowDiff(Value):
     closed: tuple[str, ...]
     seals: Mapping[str, Seal | None] = {}
     is_last: bool = True
+    sources: Mapping[str, str] = {}
 
 
 class FastPath(Protocol):

@@ -381,7 +381,9 @@ class Mesh(MemberInterface):
         if driver.fast_path_io is not None:
             raise LocalProtocolError("the mesh already has a fast path")
         self.no_fast_path, network = "", self.config.network
-        driver.fast_path_io = FastPathIO(engine, port, network, self._drain, held, owns_port)
+        driver.fast_path_io = FastPathIO(
+            engine, port, network, self._drain, held, owns_port, self._listen[0]
+        )
         self._drain()
 
     async def hand_over_fast_path(self) -> FastPathHandover | None:

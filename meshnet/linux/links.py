@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import ipaddress
 import os
 import socket
 import struct
@@ -56,6 +57,7 @@ _IFLA_BR_NF_CALL = {4: 36, 6: 37}  # IFLA_BR_NF_CALL_IPTABLES, IFLA_BR_NF_CALL_I
 _IFLA_INET6_ADDR_GEN_MODE = 8
 _IFLA_PROTINFO = 12
 _IFLA_VXLAN_ID = 1
+_IFLA_VXLAN_LOCAL = 4
 _IFLA_VXLAN_LEARNING = 7
 _IFLA_VXLAN_PORT = 15
 _IFLA_VXLAN_LOCAL6 = 17
@@ -253,6 +255,14 @@ def create_vxlan(name: str, *, vni: int, port: int, ipv6: bool) -> None:
         + (pack_attr(_IFLA_VXLAN_LOCAL6, bytes(16)) if ipv6 else b"")
     )
     _create_vxlan(name, data)
+
+
+def set_vxlan_source(index: int, source: str) -> None:
+    """Set a VXLAN device's source address; a wildcard leaves it to the route. Raises OSError."""
+    kind = _IFLA_VXLAN_LOCAL6 if ":" in source else _IFLA_VXLAN_LOCAL
+    data = pack_attr(_IFLA_INFO_DATA, pack_attr(kind, ipaddress.ip_address(source).packed))
+    info = pack_attr(_IFLA_LINKINFO, pack_attr(_IFLA_INFO_KIND, b"vxlan") + data)
+    exchange(_RTM_NEWLINK, Flags.ACK, _LINK.pack(0, 0, index, 0, 0) + info)
 
 
 def create_metadata_vxlan(name: str, port: int) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from meshnet.core.switch.ethernet import is_group
 from meshnet.errors import FastPathError
-from meshnet.ids import Endpoint, PeerName
+from meshnet.ids import PeerName
 from meshnet.linux import genetlink, kernel
 from meshnet.linux.bridge import build_alias
 from meshnet.linux.fastpath.tunnels import (
@@ -90,7 +90,7 @@ class OdpTunnels:
         self._hosts: set[str] = set()
         self._source_hosts: dict[bytes, str | None] = {}
         """The host that may send from each MAC address; None means no host."""
-        self._endpoints: dict[bytes, Endpoint] = {}
+        self._tx_actions: dict[bytes, bytes] = {}
         self._drop_flows: list[_DropFlow] = []
         self._drop_serial = 0
         self._repeat_rejects = 0
@@ -191,23 +191,22 @@ class OdpTunnels:
                 requests += [self._build_delete(name + mac) for name in _RX_PREFIXES.values()]
             if host is not None and host != change.old_source:
                 requests += self._build_rx_flows(host, mac)
-            if tunnel is not None and tunnel != change.old_tunnel:
+            if tunnel is not None:
+                source = diff.sources.get(tunnel.host, "")
+                actions = odp.pack_tunnel_actions(self._tunnel_port, self.vni, tunnel, source)
                 command = odp.NEW if change.old_tunnel is None else odp.SET
-                requests += self._build_tx_flows(command, mac, tunnel)
+                requests += self._build_tx_flows(command, mac, actions)
         return requests
 
     def finish(self, changes: Sequence[FlowChange]) -> None:
         ended = [c.mac for c in changes if c.old_tunnel is not None and c.new_tunnel is None]
         for mac in ended:
-            self._endpoints.pop(mac, None)
+            self._tx_actions.pop(mac, None)
         names = [prefix + mac for mac in ended for prefix in _TX_PREFIXES.values()]
         self._send_batch([self._build_delete(name) for name in names])
 
-    def _build_tx_flows(
-        self, command: int, mac: bytes, tunnel: Endpoint
-    ) -> Iterator[RequestMessage]:
-        self._endpoints[mac] = tunnel
-        actions = odp.pack_tunnel_actions(self._tunnel_port, self.vni, tunnel)
+    def _build_tx_flows(self, command: int, mac: bytes, actions: bytes) -> Iterator[RequestMessage]:
+        self._tx_actions[mac] = actions
         for tagged, name in _TX_PREFIXES.items():
             flow = odp.pack_tx_flow(mac, actions, tagged=tagged)
             yield self._build_request(command, odp.pack_ufid(name + mac) + flow)
@@ -252,8 +251,8 @@ class OdpTunnels:
 
     def _handle_upcall(self, upcall: odp.Upcall) -> None:
         if not upcall.tunnel_src:
-            if tunnel := self._endpoints.get(upcall.eth_dst):
-                self._forward(upcall, odp.pack_tunnel_actions(self._tunnel_port, self.vni, tunnel))
+            if actions := self._tx_actions.get(upcall.eth_dst):
+                self._forward(upcall, actions)
             return
         is_open = upcall.tunnel_src in self._hosts and upcall.tunnel_id == self.vni
         allowed_host = self._source_hosts.get(upcall.eth_src, upcall.tunnel_src)
@@ -347,7 +346,7 @@ class OdpTunnels:
         self._flow_count = 0
         self._hosts.clear()
         self._source_hosts.clear()
-        self._endpoints.clear()
+        self._tx_actions.clear()
         self._drop_flows.clear()
 
     def _describe_error(self, error: OSError) -> str:

@@ -131,11 +131,14 @@ def pack_tx_flow(mac: bytes, actions: bytes, *, tagged: bool) -> bytes:
     return _pack_flow(key, mask, actions, tagged=tagged)
 
 
-def pack_tunnel_actions(tunnel_port: int, tunnel_id: int, to: Endpoint) -> bytes:
+def pack_tunnel_actions(tunnel_port: int, tunnel_id: int, to: Endpoint, source: str = "") -> bytes:
     """Encode the OVS actions that send a frame through the VXLAN tunnel to a UDP socket address."""
     address = ipaddress.ip_address(to.host).packed
     tunnel = pack_attr(_TUNNEL_ID, tunnel_id.to_bytes(8, "big"))
     tunnel += pack_attr(_TUNNEL_IPV6_DST if to.is_ipv6 else _TUNNEL_IPV4_DST, address)
+    if source:
+        kind = _TUNNEL_IPV6_SRC if to.is_ipv6 else _TUNNEL_IPV4_SRC
+        tunnel += pack_attr(kind, ipaddress.ip_address(source).packed)
     tunnel += pack_attr(_TUNNEL_TTL, _TTL) + pack_attr(_TUNNEL_DONT_FRAGMENT, b"")
     if to.is_ipv6:  # RFC 6935: a checksum is required unless the receiver has opted out.
         tunnel += pack_attr(_TUNNEL_CSUM, b"")

@@ -98,16 +98,21 @@ class Match(Value):
 
 
 class TunnelTarget(Value):
-    """The tunnel id and destination that an OpenFlow action sets before output to a tunnel port."""
+    """The tunnel id and addresses that an OpenFlow action sets before output to a tunnel port."""
 
     tunnel_id: int
     dst: str
+    src: str = ""
 
     def pack(self) -> bytes:
         address = ipaddress.ip_address(self.dst)
         destination = _pack_oxm(_TUN_DST if address.version == 4 else _TUN_IPV6_DST, address.packed)
         tunnel_id = _pack_oxm(_TUNNEL_ID, self.tunnel_id.to_bytes(8, "big"))
-        return _pack_set_field(tunnel_id) + _pack_set_field(destination)
+        fields = [tunnel_id, destination]
+        if self.src:
+            kind = _TUN_SRC if address.version == 4 else _TUN_IPV6_SRC
+            fields.append(_pack_oxm(kind, ipaddress.ip_address(self.src).packed))
+        return b"".join(map(_pack_set_field, fields))
 
 
 DROP = b""

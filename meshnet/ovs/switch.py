@@ -135,6 +135,7 @@ class SwitchTunnels:
         # Hosts without a switch drop IPv6 packets that lack a UDP checksum (RFC 8200, 8.1). Open
         # vSwitch 3.1 adds one only with this option, which cannot be limited to IPv6.
         tunnels = {"remote_ip": "flow", "key": "flow", "dst_port": str(self.port), "csum": "true"}
+        tunnels["local_ip"] = "flow"
         interfaces: dict[str, dict[str, Any]] = {
             self._name: {"type": "internal", "mtu_request": MAX_DEVICE_MTU},
             self._tunnel_name: {
@@ -172,11 +173,13 @@ class SwitchTunnels:
         add = [self._build_host_flow(host) for host in diff.opened]
         remove = [self._build_host_flow(host) for host in diff.closed]
         for change in changes:
-            before = list(self._build_flows(change.mac, change.old))
-            after = list(self._build_flows(change.mac, change.new))
-            # Transmit flows stay until the bridge no longer uses them.
-            remove += [flow for flow in before if flow not in after and flow[1].in_port != LOCAL]
+            before = list(self._build_rx_flows(change.mac, change.old))
+            after = list(self._build_rx_flows(change.mac, change.new))
+            remove += [flow for flow in before if flow not in after]
             add += [flow for flow in after if flow not in before]
+            # Transmit flows stay until the bridge no longer uses them.
+            if (to := _get_open_tunnel(change.new)) is not None:
+                add.append(self._build_tx_flow(change.mac, to, diff.sources.get(to.host, "")))
         self._require_switch().update_flows(remove=remove, add=add)
 
     def finish(self, changes: Sequence[FlowChange]) -> None:
@@ -188,16 +191,14 @@ class SwitchTunnels:
         ]
         self._require_switch().update_flows(remove=stale)
 
-    def _build_flows(self, mac: bytes, flow: Flow | None) -> Iterator[SwitchFlow]:
+    def _build_rx_flows(self, mac: bytes, flow: Flow | None) -> Iterator[SwitchFlow]:
         if flow is not None:
             yield FlowKind.SOURCE_GUARD, Match(in_port=TUNNEL_PORT, eth_src=mac), _REJECT
             if flow.comes_by is not None:
                 yield FlowKind.PASS, self._build_match(flow.comes_by.host, mac), _TO_HOST
-            if (tunnel := _get_open_tunnel(flow)) is not None:
-                yield self._build_tx_flow(mac, tunnel)
 
-    def _build_tx_flow(self, mac: bytes, tunnel: Endpoint) -> SwitchFlow:
-        instructions = pack_output(TUNNEL_PORT, TunnelTarget(self.vni, tunnel.host))
+    def _build_tx_flow(self, mac: bytes, tunnel: Endpoint, source: str = "") -> SwitchFlow:
+        instructions = pack_output(TUNNEL_PORT, TunnelTarget(self.vni, tunnel.host, source))
         return FlowKind.PASS, Match(in_port=LOCAL, eth_dst=mac), instructions
 
     def _build_host_flow(self, host: str) -> SwitchFlow:

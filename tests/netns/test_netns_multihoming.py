@@ -12,7 +12,9 @@ from meshnet.aio.net.sockets import listen
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.cli.lab.hosts import Namespace
 from meshnet.ids import Endpoint
+from netns.floating import FloatingMesh, check_floating_address
 from netns.tools import Node, in_namespace, pings, wait_until
+from support.matrix import deep_only
 
 FIRST = {4: "192.0.2.1", 6: "2001:db8::1"}
 SECOND = {4: "192.0.2.100", 6: "2001:db8::100"}
@@ -111,3 +113,13 @@ def test_peers_with_the_same_link_local_address_on_two_interfaces(tmp_path: Path
             wait_until(lambda: pings(middle, f"10.32.0.{number}"), 15, "a path to each peer")  # noqa: B023
         rows = {row["address"]: row["path"] for row in node.report()["connections"]}
         assert rows == {f"[fe80::1%eth{number}]:6783": "direct" for number in (1, 2)}
+
+
+@pytest.mark.parametrize("version", [4, pytest.param(6, marks=deep_only)])
+def test_fast_path_follows_a_floating_address(version: int) -> None:
+    check_floating_address("vxlan", version, sealed=False)
+
+
+def test_fast_path_sends_from_the_listening_address() -> None:
+    with FloatingMesh("vxlan", 4, sealed=False, is_bound=True) as mesh:
+        mesh.check_fast_path(mesh.floating)

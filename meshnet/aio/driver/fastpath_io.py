@@ -53,6 +53,7 @@ class FastPathIO:
         drain: Callable[[], None],
         held: Sequence[HeldTunnel] = (),
         owns_port: bool = False,
+        listen_host: str = "",
     ) -> None:
         self._engine = engine
         self._port = port
@@ -68,6 +69,7 @@ class FastPathIO:
             any_port=port.any_port,
             rng=os.urandom,
             now=clock.now(),
+            listen_host=listen_host,
         )
         self._paths.adopt(held, clock.now())
         self._paths.close_forbidden(engine.parts.permits, clock.now())

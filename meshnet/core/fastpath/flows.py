@@ -81,6 +81,9 @@ class FlowTable:
         """Hosts whose ESP keys are in the last diff, which the driver may still be applying."""
         self._holds: dict[PeerName, _Hold] = {}
         self._held_macs: dict[bytes, PeerName] = {}
+        self._sources: dict[str, str] = {}
+        self._repeated: set[bytes] = set()
+        """The MAC addresses whose installed flow has an outdated source address."""
 
     def __len__(self) -> int:
         """Return the number of fast-path flows installed in the kernel."""
@@ -125,6 +128,19 @@ class FlowTable:
                 del self._heartbeat_macs[mac]
                 self._changed[mac] = None
             self._peer_changed(peer)
+
+    def get_source(self, host: str) -> str:
+        return self._sources.get(host, "")
+
+    def set_source(self, host: str, source: str) -> None:
+        """Set the local address of the tunnel to ``host``; "" leaves it to the route."""
+        if self._sources.pop(host, "") != source:
+            for mac, flow in self._installed.items():
+                if flow.comes_by is not None and flow.comes_by.host == host:
+                    self._repeated.add(mac)
+                    self._changed[mac] = None
+        if source:
+            self._sources[host] = source
 
     def seal(self, host: str, seal: Seal) -> None:
         """Require ESP with the keys in ``seal`` for the tunnels to and from ``host``."""
@@ -174,6 +190,7 @@ class FlowTable:
                 hold.at,
                 tuple(sorted(mac for mac in hold.macs if self._held_macs.get(mac) == peer)),
                 self._seals.get(hold.at.host),
+                self.get_source(hold.at.host),
             )
             for peer, hold in self._holds.items()
         )
@@ -182,6 +199,7 @@ class FlowTable:
         """Hold a predecessor's tunnels in an empty table; return the diff that the kernel has."""
         for tunnel in tunnels:
             self.hold(tunnel.peer, tunnel.at, tunnel.macs)
+            self.set_source(tunnel.at.host, tunnel.source)
             if tunnel.seal is not None:
                 self.seal(tunnel.at.host, tunnel.seal)
         return self.take_diff() or FlowDiff((), {}, ())
@@ -202,8 +220,9 @@ class FlowTable:
         for mac in changed:
             del self._changed[mac]
             flow = self._compute_flow(mac)
-            if flow != self._installed.get(mac):
+            if flow != self._installed.get(mac) or mac in self._repeated:
                 flows[mac] = flow
+                self._repeated.discard(mac)
             if flow is not None:
                 self._installed[mac] = flow
             else:
@@ -226,7 +245,9 @@ class FlowTable:
         self._sealing = seals
         if not (flows or opened or closed or seals):
             return None
-        return FlowDiff(tuple(sorted(opened)), flows, tuple(sorted(closed)), seals, is_last=is_last)
+        return FlowDiff(
+            tuple(sorted(opened)), flows, tuple(sorted(closed)), seals, is_last, dict(self._sources)
+        )
 
     @property
     def has_pending(self) -> bool:

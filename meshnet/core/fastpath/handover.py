@@ -16,6 +16,7 @@ class HeldTunnel(NamedTuple):
     at: Endpoint
     macs: tuple[bytes, ...]
     seal: Seal | None
+    source: str = ""
 
 
 class FastPathHandover(NamedTuple):
@@ -44,6 +45,7 @@ def _encode_tunnel(tunnel: HeldTunnel) -> dict[str, Any]:
         "at": list(tunnel.at),
         "macs": [mac.hex() for mac in tunnel.macs],
         "spis": [key.spi for key in (seal.inbound, seal.outbound) if key] if seal else [],
+        "source": tunnel.source,
     }
 
 
@@ -53,4 +55,4 @@ def _decode_tunnel(encoded: Mapping[str, Any]) -> HeldTunnel:
         inbound, outbound = (EspKey(spi, b"") for spi in encoded["spis"])
         seal = Seal(inbound, outbound, at.port)
     macs = tuple(map(bytes.fromhex, encoded["macs"]))
-    return HeldTunnel(PeerName.parse(encoded["peer"]), at, macs, seal)
+    return HeldTunnel(PeerName.parse(encoded["peer"]), at, macs, seal, encoded.get("source", ""))

@@ -171,7 +171,9 @@ class FastPaths:
         any_port: bool,
         rng: Rng,
         now: float,
+        listen_host: str = "",
     ) -> None:
+        self._bound_host = "" if listen_host in ("0.0.0.0", "::") else listen_host
         self.flows = FlowTable()
         self.frames_offloaded = 0
         self._frames: list[bytes] = []
@@ -421,6 +423,7 @@ class FastPaths:
         self.flows.release(peer)
         if peer not in self._paths:
             del self._by_host[hold.at.host]
+            self.flows.set_source(hold.at.host, "")
             if hold.is_sealed:
                 self.flows.unseal(hold.at.host)
 
@@ -468,9 +471,11 @@ class FastPaths:
             self._fall_back(peer, path, reason, was_healthy)
             if was_healthy and peer in self._holds:
                 self._release(peer)
-            # The next tunnel uses the session's address. Moving it removes the keys that the
+            # The next tunnel uses the session's addresses. Moving it removes the keys that the
             # peer's kernel still uses, so one timeout, which a stall can cause, is not enough.
-            if not was_healthy and path.host != path.session_host and peer not in self._holds:
+            ends = path.host, self.flows.get_source(path.host)
+            has_moved = ends != (path.session_host, self._get_source(session))
+            if not was_healthy and has_moved and peer not in self._holds:
                 self._remove(peer, now, reason)
                 return
         number = path.health.next_heartbeat(now, busy_s)
@@ -500,7 +505,7 @@ class FastPaths:
         if theirs.esp is not None:
             # A host's own firewall also sees the decrypted packet, but the network sees only ESP.
             advice = (
-                "allow ESP (IP protocol 50), which does not pass NAT, between the hosts; "
+                "allow ESP (IP protocol 50), which does not pass port NAT, between the hosts; "
                 f"in their own firewalls, also {advice}"
             )
         return advice if path.path_mtu else f"{advice}, and check that the path MTU is {needed}"
@@ -587,7 +592,16 @@ class FastPaths:
         self._by_host[path.host] = peer
         if hold is not None:
             self._seal(peer, path)  # The peer's traffic moves to the new key as soon as it has it.
+        else:
+            self.flows.set_source(host, self._get_source(session))
         return path
+
+    def _get_source(self, session: Session) -> str:
+        """Return the session's local address, which the peer expects, or "" for the route's."""
+        pinned = getattr(session.remote, "source_ip", "")  # See `aio.net.pktinfo.TaggedEndpoint`.
+        source = (pinned or self._bound_host).removeprefix("::ffff:")
+        # A VXLAN device without a lower device rejects a link-local source address.
+        return "" if source.startswith("fe80:") else source
 
     def _create_local_end(self, peer: PeerName, session: Session, now: float) -> _LocalEnd:
         cookie, key = self._rng(COOKIE_BYTES), None
@@ -653,6 +667,7 @@ class FastPaths:
         if peer in self._holds:
             return  # The address and the keys remain in use until `_release`.
         del self._by_host[path.host]
+        self.flows.set_source(path.host, "")
         if path.is_sealed:
             self.flows.unseal(path.host)
         if path.ours.advertise_count:

@@ -174,9 +174,10 @@ class Ipsec:
                 age_s = max(0.0, time.time() - added_at)
                 owner.expires_at[sa] = _now() + REJECT_AFTER_S - age_s
 
-    def seal(self, host: str, seal: Seal) -> None:
-        """Require ESP for tunnel traffic with ``host`` and install its keys.
+    def seal(self, host: str, seal: Seal, source: str = "") -> None:
+        """Require ESP for tunnel traffic with ``host``, and install its keys.
 
+        ``source`` is the tunnel's local address, by default the source address of the route.
         Previous inbound keys stay valid for a while. Raises OSError if the policies cannot be
         installed. A rejected key raises nothing, because the policies then drop all traffic.
         """
@@ -188,13 +189,12 @@ class Ipsec:
             self._policy_count = _UNKNOWN
             _send_batch([self._build_policy_update(host, policy) for policy in missing])
         try:
-            self._install_keys(host, state, seal)
+            self._install_keys(host, state, seal, source or _find_source_address(host))
         except OSError as error:
             if ":" in host and error.errno == errno.EPROTONOSUPPORT:
                 kernel.worked_around.add(kernel.ESP6)
 
-    def _install_keys(self, host: str, state: _HostState, seal: Seal) -> None:
-        source = _find_source_address(host)
+    def _install_keys(self, host: str, state: _HostState, seal: Seal, source: str) -> None:
         inbound = (source, seal.inbound.spi)
         if inbound not in state.inbound:
             self._has_had_keys = True

@@ -342,7 +342,7 @@ class KernelPath:
             if seal is not None:
                 if self._ipsec is None or not self.can_seal:
                     raise FastPathError("ESP is not available")
-                self._ipsec.seal(host, seal)
+                self._ipsec.seal(host, seal, diff.sources.get(host, ""))
         if diff.seals:
             self._update_leak_filter()
 

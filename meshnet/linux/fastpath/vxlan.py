@@ -26,6 +26,7 @@ from meshnet.linux.links import (
     delete_link,
     find_link,
     list_links,
+    set_vxlan_source,
 )
 from meshnet.linux.netlink import apply_batch
 from meshnet.linux.privileges import explain_denial
@@ -34,6 +35,7 @@ from meshnet.ports import FlowDiff
 # The first means that the kernel was built without IPv6 (vxlan_config_validate in Linux's
 # drivers/net/vxlan/vxlan_core.c); the others mean that IPv6 is disabled.
 _NO_IPV6 = (errno.EPFNOSUPPORT, errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPROTONOSUPPORT)
+_ANY_SOURCE = {False: "0.0.0.0", True: "::"}
 
 
 class VxlanTunnels:
@@ -52,6 +54,9 @@ class VxlanTunnels:
         self.vni = vni
         self._stack = contextlib.ExitStack()
         self._devices: dict[bool, Link] = {}
+        self._entries: dict[bytes, Endpoint] = {}
+        self._hosts: set[str] = set()
+        self._sources = dict(_ANY_SOURCE)
 
     def open(self) -> Mapping[bool, Link]:
         self._filter = IngressFilter(self._peer, vni=self.vni, port=self.port)
@@ -65,7 +70,7 @@ class VxlanTunnels:
         return self._devices
 
     def adopt(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> Mapping[bool, Link]:
-        del diff, changes  # Only the kernel holds this driver's flows.
+        self._record_tunnels(diff, changes)
         self._filter = IngressFilter(self._peer, vni=self.vni, port=self.port, is_adopted=True)
         self._stack.callback(self._filter.close)
         self._devices[False] = require_link(self._build_name(ipv6=False))
@@ -98,7 +103,28 @@ class VxlanTunnels:
             for change in changes
             if (tunnel := change.new_tunnel) is not None and tunnel != change.old_tunnel
         ]
+        previous = self._sources.copy()
+        self._record_tunnels(diff, changes)
+        for ipv6, device in self._devices.items():
+            if self._sources[ipv6] != previous[ipv6]:
+                set_vxlan_source(device.index, self._sources[ipv6])
+                # An FDB entry caches its source address, and vxlan_changelink keeps that cache.
+                for mac, to in self._entries.items():
+                    if to.is_ipv6 == ipv6:
+                        requests.append(fdb.build_tunnel_delete(mac, device.index))
+                        requests.append(fdb.build_tunnel_entry(mac, device.index, to))
         apply_batch(requests)
+
+    def _record_tunnels(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> None:
+        """Track the FDB, and select each device's source address, if all its tunnels share one."""
+        for change in changes:
+            self._entries.pop(change.mac, None)
+            if change.new_tunnel is not None:
+                self._entries[change.mac] = change.new_tunnel
+        self._hosts = self._hosts.union(diff.opened).difference(diff.closed)
+        for ipv6, default in _ANY_SOURCE.items():
+            wanted = {diff.sources.get(h, default) for h in self._hosts if (":" in h) == ipv6}
+            self._sources[ipv6] = wanted.pop() if len(wanted) == 1 else default
 
     def finish(self, changes: Sequence[FlowChange]) -> None:
         requests = [
@@ -131,6 +157,7 @@ class VxlanTunnels:
         """Delete the VXLAN devices, then their ingress filter."""
         self._stack.close()
         self._devices.clear()
+        self._entries, self._hosts, self._sources = {}, set(), dict(_ANY_SOURCE)
 
     def _describe_error(self, error: OSError) -> str:
         reason = {

@@ -13,6 +13,7 @@ import pytest
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.fastpath.flows import FlowTable
+from meshnet.core.fastpath.handover import FastPathHandover
 from meshnet.core.fastpath.manager import HOLD_S, MAX_HOLD_S, FastPaths
 from meshnet.core.switch.mac_owners import MacOwners
 from meshnet.core.switch.switch import Switch
@@ -607,3 +608,18 @@ def test_tunnel_leaves_its_held_address_only_after_a_failed_retry(two, outage_s,
         two.a.kernel.send(ethernet(BOB_MAC, mac(1)))
         two.run_for(0.01)
     assert (two.a.kernel.flows[BOB_MAC].comes_by == two.get_address(two.b)) == is_kept
+
+
+def test_new_source_address_repeats_the_flows_and_survives_a_takeover() -> None:
+    table, at = FlowTable(), Endpoint("192.0.2.2", 6784)
+    table.hold(BOB.name, at, [BOB_MAC])
+    table.open_tunnel(CAROL.name, Endpoint("192.0.2.3", 6784), mac(3))
+    table.take_diff()
+    table.set_source(at.host, "192.0.2.100")
+    diff = table.take_diff()
+    assert (list(diff.flows), diff.sources) == ([BOB_MAC], {at.host: "192.0.2.100"})
+
+    encoded = FastPathHandover("odp", table.reduce_to_held()).to_json()
+    assert FlowTable().adopt(FastPathHandover.from_json(encoded).tunnels).sources == diff.sources
+    del encoded["tunnels"][0]["source"]  # Release 0.3 sends none.
+    assert not FlowTable().adopt(FastPathHandover.from_json(encoded).tunnels).sources
