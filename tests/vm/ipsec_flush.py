@@ -43,11 +43,11 @@ class TunnelEnd(KernelHost):
         self.at = self.at._replace(port=options["port"])
         stack.callback(self.close)
 
-    def connect(self, other):
+    def connect(self, other, **fields):
         seal = Seal(self.key, other.key, other.at.port)
         self._held = HeldTunnel(other.peer, other.at, (other.mac,), seal)
         flows = {other.mac: Flow(other.at, other.at)}
-        self.path.apply(FlowDiff((other.at.host,), flows, (), {other.at.host: seal}))
+        self.path.apply(FlowDiff((other.at.host,), flows, (), {other.at.host: seal}, **fields))
 
     def trust(self, other):
         self.path.apply(FlowDiff((), {}, (), {other.at.host: None}))

@@ -21,6 +21,7 @@ import socket
 import struct
 import time
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import NamedTuple, Self
 
 from meshnet.errors import FastPathError
@@ -86,6 +87,11 @@ _HARD_PACKETS = 2**32
 _HARD_SECONDS = 86400
 # The current SA, the previous one, and one more for a peer that is slow to rekey.
 _MAX_INBOUND_SAS = 3
+
+# With this module, the last segment of a super-frame and a following single packet get the same
+# AES-GCM nonce: esp6_xmit in net/ipv6/esp6_offload.c increments the sequence number before it
+# derives the IV. An SA uses the module only if it was loaded when the SA was added.
+_ESP6_OFFLOAD = Path("/sys/module/esp6_offload")
 
 _LOOPBACK = "127.0.0.1"
 # A loopback probe that takes longer than this was dropped, for example by a firewall.
@@ -201,7 +207,7 @@ class Ipsec:
             state.inbound.append(inbound)
             state.expires_at[inbound] = _now() + REJECT_AFTER_S
             _send_batch([_build_sa_add(host, source, seal.inbound, self._reqid)])
-        if seal.outbound is not None:
+        if seal.outbound is not None and not (":" in host and _ESP6_OFFLOAD.exists()):
             outbound, previous = (host, seal.outbound.spi), state.outbound
             if outbound != previous:
                 state.outbound = outbound

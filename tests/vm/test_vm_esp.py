@@ -1,0 +1,99 @@
+"""ESP with the kernel's offload modules, through NAT, and from a floating address."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from meshnet.cli.lab.hosts import Underlay
+from netns.fast_path import split_ip_frame
+from netns.tools import MARKER_BYTES, Capture, assert_succeeds, tcp_connection, tcp_listener
+from support.matrix import deep_only
+from support.samples import ethernet
+from vm.checks import assert_no_kernel_warning
+from vm.esp_tunnels import assert_encrypted_exchange, check_nat, enable_gro
+from vm.ipsec_flush import TunnelEnd
+
+pytestmark = [deep_only, pytest.mark.usefixtures("kernel")]
+each_driver = pytest.mark.parametrize("driver", ["odp", "vxlan", "ovs"])
+each_version = pytest.mark.parametrize("version", [4, 6])
+
+
+@contextlib.contextmanager
+def open_tunnel(driver, version):
+    """Yield an underlay with GRO, and a tunnel's ends. The first has a floating address."""
+    ipv6 = version == 6
+    floating = Underlay.ipv6(100) if ipv6 else Underlay.ipv4(100)
+    with Underlay(2) as underlay, contextlib.ExitStack() as stack:
+        enable_gro(underlay)
+        # The hub must copy each packet, as a wire does. Otherwise the receiver may decrypt a page
+        # in place that a capture still refers to (esp_input in net/ipv4/esp4.c).
+        for port in ("port1", "port2"):
+            assert_succeeds(underlay.hub.run("ethtool", "-K", port, "sg", "off"))
+        underlay.hosts[0].ip(f"addr add {floating} dev eth0 {'nodad preferred_lft 0' * ipv6}")
+        one, two = (
+            TunnelEnd(host, number, driver, stack, ipv6=ipv6)
+            for number, host in enumerate(underlay.hosts, 1)
+        )
+        one.at = one.at._replace(host=floating)
+        one.connect(two, sources={two.at.host: floating})
+        two.connect(one)
+        yield underlay, one, two
+
+
+@each_driver
+@each_version
+def test_super_frames_are_intact_and_encrypted_with_unique_nonces(driver, version):
+    subprocess.run(["modprobe", "esp4_offload"], check=True)
+    data = (marker := os.urandom(MARKER_BYTES)) * (2**20 // MARKER_BYTES)
+    with open_tunnel(driver, version) as (underlay, one, two):
+        assert_encrypted_exchange(underlay, one, two)
+        for end, other in (one, two), (two, one):
+            end.namespace.ip(
+                f"link set wire0 address {end.mac.hex(':')}",
+                f"addr add 10.32.0.{end.peer[0]}/24 dev wire0",
+                f"neigh add 10.32.0.{other.peer[0]} lladdr {other.mac.hex(':')} dev wire0",
+            )
+        with (
+            Capture(underlay.hub, "port1") as wire,
+            tcp_listener(two.namespace, "10.32.0.2", 7000) as listener,
+            tcp_connection(one.namespace, "10.32.0.2", 7000) as client,
+            listener.accept()[0] as server,
+            server.makefile("rb") as stream,
+            ThreadPoolExecutor(1) as pool,
+        ):
+            server.settimeout(30)
+            # Super-frames and single segments take different paths through ESP.
+            for size in (4000, 200) * 4:
+                client.sendall(data[:size])
+                assert stream.read(size) == data[:size]
+            pool.submit(client.sendall, data)
+            is_intact = stream.read(len(data)) == data
+            assert is_intact
+            assert not wire.has(marker)
+            packets = map(split_ip_frame, wire.frames())
+        # The SPI and the IV (RFC 4106 section 3)
+        nonces = [esp[:4] + esp[8:16] for kind, esp in packets if kind == socket.IPPROTO_ESP]
+        assert len(set(nonces)) == len(nonces) > len(data) // 1500
+    assert_no_kernel_warning()
+
+
+@each_driver
+def test_esp_passes_one_to_one_nat(driver, monkeypatch):
+    check_nat(driver, monkeypatch)
+    if driver == "vxlan":
+        check_nat(driver, monkeypatch, is_mixed=True)
+
+
+def test_nothing_is_sent_through_esp6_offload():
+    """This test comes last, because the module stays loaded."""
+    subprocess.run(["modprobe", "esp6_offload"], check=True)
+    with open_tunnel("odp", 6) as (underlay, one, two), Capture(underlay.hub) as wires:
+        one.send(frame := ethernet(two.mac, one.mac, os.urandom(MARKER_BYTES)))
+        assert not two.receives(frame, 0.5)
+        assert not wires.has(frame)
