@@ -84,6 +84,8 @@ class Machine(NamedTuple):
     root: Path = Path("/")
     nic_models: tuple[str, ...] = ()
     """The guest has two NICs of each of these QEMU devices, which are connected to each other."""
+    cpu_model: str = ""
+    """QEMU emulates this x86 CPU, with the virtual clock, even if it could use KVM."""
 
     @property
     def part(self) -> str:
@@ -152,7 +154,9 @@ def run_in_guest(
 def _build_qemu_command(machine: Machine, share: Path) -> list[str]:
     emulator, options, console = _ARCHITECTURES[machine.architecture]
     kernel = PARTS / machine.part
-    if machine.architecture == "amd64" and _can_use_kvm():
+    if machine.cpu_model:
+        options = ("-cpu", machine.cpu_model)
+    if machine.architecture == "amd64" and not machine.cpu_model and _can_use_kvm():
         options = ("-accel", "kvm", "-cpu", "host", "-smp", "2")
     else:
         options += ("-accel", "tcg", "-icount", "shift=0")

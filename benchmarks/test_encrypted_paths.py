@@ -1,0 +1,112 @@
+"""Compares ESP with the encrypted user-space path by instruction count. It needs root and QEMU.
+
+Two hosts share the only CPU of a guest whose clock advances by 1 ns per instruction. The result is
+a proxy for the CPU cost of both ends: it ignores caches, parallelism, and the cost of an
+instruction or a context switch. The variable KERNELS names the guests' Debian releases.
+"""
+
+from __future__ import annotations
+
+import compileall
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from meshnet.cli.lab.mesh import LabMesh
+from netns.fast_path import VXLAN_PORT, get_paths
+from netns.takeover import TIMEOUT_S, wait_renegotiated
+from netns.tools import assert_succeeds, get_report, wait_until
+from support.guests import SHARE_VARIABLE
+from support.tree import PACKAGE
+from targets import check_target
+from vm.esp_tunnels import enable_gro
+from vm.machine import Machine, run_in_guest
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+
+ROUNDS = 3
+# With this rule, deploy/README.md moves a host's peers to user space.
+BLOCK = f"""table inet compare {{
+  chain input {{ type filter hook input priority 0; udp dport {VXLAN_PORT} drop; }}; }}
+"""
+
+
+@pytest.mark.parametrize("kernel", os.environ.get("KERNELS", "bookworm").split())
+@pytest.mark.parametrize("cpu_model", ["Haswell", "Nehalem"], ids=["aes", "no-aes"])
+def test_esp_against_user_space(kernel: str, cpu_model: str) -> None:
+    machine = Machine(kernel, cpu_model=cpu_model)
+    if reason := machine.find_skip_reason():
+        pytest.skip(reason)
+    compileall.compile_dir(PACKAGE, quiet=1)
+    root = PACKAGE.parent
+    command = ["env", f"PYTHONPATH={root}:{root}/tests", sys.executable, __file__]
+    with run_in_guest(command, machine, preloaded=PACKAGE.rglob("*.py*")) as guest:
+        guest.process.wait()
+        assert guest.read_status() == 0, guest.read_last_lines()
+        rows = json.loads((guest.share / "results").read_bytes())
+    base = statistics.median(rows["user space"]["mbit_s"])
+    ratios = {name: statistics.median(row["mbit_s"]) / base for name, row in rows.items()}
+    for name, row in rows.items():
+        print(
+            f"\n{kernel}, {cpu_model}, {name} ({row['cipher']}): {ratios[name]:.2f} of user space; "
+            f"{row['mbit_s']} Mb per virtual second; minimum RTT {row['rtt_ms']} virtual ms"
+        )
+    gain = ratios["ESP with offload"] / ratios["ESP"]
+    check_target("ESP with offload, against without", gain, 1, is_minimum=True)
+
+
+def measure_path(mesh: LabMesh, path: str) -> dict[str, object]:
+    """Measure one TCP stream and the minimum RTT, once both hosts use ``path``."""
+    one, two = mesh.hosts
+
+    def run(*command: str) -> str:
+        assert_succeeds(done := one.namespace.run(*command))
+        assert get_paths(one) == get_paths(two) == {path}
+        return done.stdout
+
+    wait_until(lambda: get_paths(one) == get_paths(two) == {path}, TIMEOUT_S, path, 1)
+    with two.namespace.start("iperf3", "-s", stdout=subprocess.DEVNULL) as server:
+        try:
+            wait_until(lambda: ":5201" in two.namespace.run("ss", "-ltn").stdout, 30, "iperf3")
+            command = "iperf3", "-c", two.overlay_ipv4, "-n", "16M", "-J"
+            # The first transfer warms up the nodes' caches.
+            _, *results = (json.loads(run(*command)) for _ in range(ROUNDS + 1))
+        finally:
+            server.kill()
+    return {
+        "mbit_s": [round(r["end"]["sum_received"]["bits_per_second"] / 1e6) for r in results],
+        "rtt_ms": re.findall(r"= ([\d.]+)/", run("ping", "-qfc", "300", two.overlay_ipv4))[0],
+        "cipher": get_report(one)["connections"][0]["cipher"],
+    }
+
+
+def measure_in_guest() -> None:
+    """Measure each path, and write the results to the shared directory."""
+    # The guest has no udev, which loads this module if the CPU supports it.
+    subprocess.run(["modprobe", "-q", "aesni_intel"], check=False)
+    rows = {}
+    for has_offload in (False, True):
+        if has_offload:
+            subprocess.run(["modprobe", "esp4_offload"], check=True)
+        with LabMesh(2, fastpath="odp", sealed=True, options=("--listen", "0.0.0.0:6783")) as mesh:
+            enable_gro(mesh.underlay)
+            wait_renegotiated(mesh)
+            assert Path("/sys/module/esp4_offload").exists() == has_offload
+            rows["ESP with offload" if has_offload else "ESP"] = measure_path(mesh, "fastpath")
+            if has_offload:
+                host = mesh.hosts[0]
+                host.namespace.nft(BLOCK)
+                rows["user space"] = measure_path(mesh, "direct")
+                host.namespace.nft("delete table inet compare\n")
+                mesh.wait_fast_paths(2 * TIMEOUT_S)
+    Path(os.environ[SHARE_VARIABLE], "results").write_text(json.dumps(rows), encoding="ascii")
+
+
+if __name__ == "__main__":
+    measure_in_guest()
