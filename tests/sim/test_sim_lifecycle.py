@@ -68,9 +68,6 @@ def test_leases_expire_although_no_host_outlives_one(short_lives):
 
 @deep_only
 @pytest.mark.timeout(1800)
-@pytest.mark.xfail(
-    strict=True, reason="the hosts that die within one lease own nearly all of a /16"
-)
 def test_hosts_can_allocate_although_none_outlives_a_lease(short_lives):
     assert not short_lives.violations
 
@@ -88,7 +85,7 @@ def test_a_range_of_the_default_size_sustains_hosts_that_never_outlive_a_lease(s
     # The owner map follows the deaths of one lease, which are twice those that the census assumes.
     assert outcome.violations.keys() <= {"growth"}
     assert max(census["addresses fragments"] for census in outcome.result) <= 20
-    assert max(census["owner map records"] for census in outcome.result) <= 150
+    assert max(census["owner map records"] for census in outcome.result) < 250
 
 
 @deep_only

@@ -10,6 +10,7 @@ import pytest
 from meshnet.features.ipam.allocations import Allocations
 from meshnet.features.ipam.allocator import Allocator
 from meshnet.features.ipam.owner_map import OwnerMap
+from meshnet.features.ipam.range_map import OwnerRecord, RangeMap
 from meshnet.ids import PeerName
 from support.matrix import IS_DEEP
 
@@ -115,6 +116,20 @@ def test_subnet_is_shared_among_the_hosts_that_use_it(range_):
     assert min(fleet.list_free(subnet)) >= 40
 
 
+def test_restored_host_does_not_override_a_transfer_that_it_has_forgotten():
+    fleet = Fleet("10.32.0.0/22")
+    name, other, recipient = (PeerName(bytes([n]) * 16) for n in (1, 2, 3))
+    records = (0, 99, 2, other, 5), (100, 119, 5, name, 1), (120, 1023, 1, name, 2)
+    backup = OwnerMap({fleet.range: RangeMap(OwnerRecord(*each) for each in records)})
+    original, restored = (Allocator(name, fleet.range, Allocations(), backup) for _ in range(2))
+    transfer = original.ownership.transfer_free(recipient, fleet.range, 200)
+    restored.set_peers([other], expects_peers=True)
+    for now in 0.0, 30.0:
+        restored.handle_timer(now)
+    restored.learn(backup.merge(transfer))
+    assert restored.ownership.count_by_owner()[recipient] == 200
+
+
 def test_program_gets_no_share():
     fleet = Fleet()
     fleet.join(is_transient=True)
@@ -176,6 +191,7 @@ def test_permanent_hosts_reclaim_expired_shares_while_other_hosts_keep_dying():
     fleet.join(3)
     list(fleet.churn(60, permanent=2, lease=10))
     assert sum(fleet.list_free()) > 0.85 * fleet.range.num_addresses
+    assert len(fleet.owner_map[fleet.range]) < 80
 
 
 @pytest.mark.slow

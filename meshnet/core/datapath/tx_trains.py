@@ -121,6 +121,7 @@ class TrainSender:
         """Return trains, and lists of the packets for `TxFlowCache`, in the order of sending.
 
         All trains are sealed before any is sent, as the interpreter is slow after a system call.
+        The other packets thus get later counters than the trains that follow them.
         """
         if now >= self._expires_at:
             self._renew(now)

@@ -221,7 +221,13 @@ class Ownership:
         """Increases whenever the owners may have changed."""
         self._seems_used = seems_used
         """Detects use by a host that has not claimed the address; older releases never claim."""
+        self._restored: dict[Network, RangeSet] = {}
+        """Offsets owned since the start. After a rollback, another peer may own them by now."""
         self.learn(owner_map)
+        for range_, owned in self._owned.items():
+            restored = self._restored[range_] = RangeSet()
+            for interval in owned:
+                restored.add(*interval)
 
     def learn(self, owner_map: OwnerMap) -> None:
         """Merge the replicated IP owner map, which holds all records this peer has received."""
@@ -414,17 +420,23 @@ class Ownership:
             self._write(range_, [(last, last) for last, _ in largest], newcomer)
 
     def compact(self) -> None:
-        """Replace the records of each owned interval with one, if reclaims have left several."""
+        """Replace the records of each interval that this process has acquired with one.
+
+        Restored intervals stay as they are, as a new version could override a forgotten transfer.
+        """
         for range_ in self.ranges:
             segments = self._segments[range_]
             fragmented = (
                 interval
-                for interval in self._owned[range_]
+                for interval in self._owned[range_].without(self._restored.get(range_, RangeSet()))
                 if len(segments[_find_overlapping(segments, *interval)]) > 1
             )
             self._write(range_, list(islice(fragmented, MAX_BATCH)), self._me)
 
     def _transfer(self, peer: PeerName, range_: Network, intervals: list[Interval]) -> OwnerMap:
+        restored = self._restored.get(range_, RangeSet())
+        for first, last in intervals:
+            restored.remove(first, last + 1)  # This includes a retained address.
         return OwnerMap({range_: RangeMap(self._write(range_, intervals, peer))})
 
     def _reclaim(self) -> None:
