@@ -508,6 +508,8 @@ class FastPaths:
                 "allow ESP (IP protocol 50), which does not pass port NAT, between the hosts; "
                 f"in their own firewalls, also {advice}"
             )
+            if ":" in path.host:
+                advice = f"unload the module esp6_offload on both hosts, if it is loaded; {advice}"
         return advice if path.path_mtu else f"{advice}, and check that the path MTU is {needed}"
 
     def _compute_poll_interval_s(self) -> float:
