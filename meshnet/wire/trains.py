@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
+from math import inf
 from operator import itemgetter
 
 from meshnet.wire.ciphers import Cipher
@@ -39,6 +40,9 @@ _DATAGRAM_OVERHEAD_BYTES = 400
 MAX_TRAIN_LOSS = 0.02
 # Shorter trains save too little to justify any additional loss.
 MIN_TRAIN_LIMIT = 4
+# In datagrams per second, about 120 Mb/s. A slower lossy path is limited by congestion and not by
+# CPU time, and there a lost train makes several connections back off instead of one.
+MIN_LOSSY_RATE = 10_000
 # The newest datagrams may be reordered rather than lost. This is 3 ms at 1 Gb/s.
 _REORDERED_DATAGRAMS = 256
 # The short sample detects the onset of loss, and the long one measures low rates.
@@ -142,6 +146,7 @@ class TrainReassembler:
     def __init__(self) -> None:
         self._trains: dict[bytes, _PartialTrain] = {}
         self._lost: list[bytes] = []
+        self._measured = 0, -inf
         self.size_bytes = 0
 
     def __contains__(self, train_id: bytes) -> bool:
@@ -171,6 +176,12 @@ class TrainReassembler:
         slices = map(_get_slice, map(by_position.__getitem__, range(length)))
         return b"".join((train_id[:HEADER_BYTES], *slices)), ignored
 
+    def measure_rate(self, counter: int, now: float) -> float:
+        """Return how many counters per second the sender has used since the previous call."""
+        previous, since = self._measured
+        self._measured = counter, now
+        return (counter - previous) / (now - since) if now > since else inf
+
     def record_loss(self, train_id: bytes) -> None:
         """Remember a train that arrived in part, or damaged."""
         self._lost = [*self._lost[1 - _MAX_REMEMBERED_LOSSES :], train_id]
@@ -196,7 +207,9 @@ class TrainReassembler:
         return count
 
 
-def compute_train_limit(window: ReplayWindow, trains: TrainReassembler) -> int | None:
+def compute_train_limit(
+    window: ReplayWindow, trains: TrainReassembler, datagrams_per_s: float = inf
+) -> int | None:
     """Return the most datagrams that a peer should put in a train, or None for lack of evidence.
 
     A loss counts if a train would have multiplied it: a short gap, or a train that arrived in part.
@@ -212,4 +225,5 @@ def compute_train_limit(window: ReplayWindow, trains: TrainReassembler) -> int |
         losses += sum(first <= each < end for each in trains.list_long_incomplete())
         if losses:
             limit = min(limit, int(MAX_TRAIN_LOSS * (end - first) / losses))
-    return limit if limit >= MIN_TRAIN_LIMIT else 0
+    min_limit = MIN_TRAIN_LIMIT if datagrams_per_s >= MIN_LOSSY_RATE else MAX_TRAIN_DATAGRAMS
+    return limit if limit >= min_limit else 0

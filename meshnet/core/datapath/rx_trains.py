@@ -106,7 +106,8 @@ class TrainReceiver:
             session.train_limit = min(body[0], MAX_TRAIN_DATAGRAMS)
             return
         self._evict(session, now)
-        if (limit := compute_train_limit(session.window, session.trains)) is not None:
+        rate = session.trains.measure_rate(session.window.next_counter, now)
+        if (limit := compute_train_limit(session.window, session.trains, rate)) is not None:
             part = pack_part(PartType.TRAIN_LIMIT, bytes((limit,)))
             self._transmitter.send(session, part, now, expects_response=False)
 

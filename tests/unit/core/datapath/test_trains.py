@@ -371,13 +371,13 @@ class Stream:
         self.random, self.now = Random(seed), 1.0
         self._late = []
 
-    def run(self, rounds, *, loss=0.0, reordered=0.0):
-        """Send about 500 datagrams per renewal; return the fraction of the frames that arrived."""
+    def run(self, rounds, *, loss=0.0, reordered=0.0, reads=5):
+        """Send ``reads`` times 100 frames per renewal; return the fraction that arrived."""
         alice, bob, packets = self.alice, self.bob, self._PACKETS
         before = bob.path.counters.frames_received
         for _ in range(rounds):
             self.now += RENEWAL_S
-            for _ in range(5):
+            for _ in range(reads):
                 sent = [each for burst in self._send(packets) for each in burst]
                 sent += [datagram for datagram, _ in alice.path.datagrams_to_send()]
                 arrivals, self._late = self._late, []
@@ -392,7 +392,7 @@ class Stream:
                 bob.path.runs_to_deliver()
                 responses = [(each, endpoint(2)) for each, _ in bob.path.datagrams_to_send()]
                 alice.path.receive_datagrams(responses, self.now)
-        return (bob.path.counters.frames_received - before) / (rounds * 500)
+        return (bob.path.counters.frames_received - before) / (rounds * reads * 100)
 
     def _send(self, packets):
         path = self.alice.path
@@ -432,5 +432,13 @@ def test_trains_stop_at_the_onset_of_loss_and_return_after_it(loss):
 @pytest.mark.slow
 def test_little_loss_shortens_the_trains():
     stream = Stream(4)
-    assert stream.run(60, loss=0.001) > 0.97
+    assert stream.run(10, loss=0.001, reads=32) > 0.97
     assert 4 <= stream.alice.session.train_limit <= 32
+
+
+@pytest.mark.slow
+def test_a_slow_path_with_little_loss_has_no_trains():
+    stream = Stream(4)
+    stream.run(20, loss=0.002)
+    assert stream.run(20, loss=0.002) > 0.997
+    assert stream.alice.session.train_limit == 0
