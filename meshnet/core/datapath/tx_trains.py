@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import inf
+from operator import itemgetter
 
 from meshnet.core.cache_epoch import MAX_CACHED_FLOWS
 from meshnet.core.datapath.forwarding import Forwarder
@@ -19,6 +20,7 @@ from meshnet.core.datapath.tx_flows import TxFlowCache
 from meshnet.wire.datagram import PartType, pack_part
 from meshnet.wire.offload.relayed import compute_prefix_bytes
 from meshnet.wire.offload.runs import WORD_BYTES
+from meshnet.wire.offload.tcp_merge import merge_super_frames
 from meshnet.wire.offload.train_packets import (
     NO_SHAPE,
     SIZE_BYTES,
@@ -26,7 +28,7 @@ from meshnet.wire.offload.train_packets import (
     pack_packets,
     read_shape,
 )
-from meshnet.wire.offload.virtio import PREFIX_BYTES, VIRTIO_HEADER_BYTES
+from meshnet.wire.offload.virtio import GSO_TYPE_OFFSET, PREFIX_BYTES, VIRTIO_HEADER_BYTES
 from meshnet.wire.path_mtu import MAX_SEND_BYTES
 from meshnet.wire.session import Session
 from meshnet.wire.trains import (
@@ -39,7 +41,7 @@ from meshnet.wire.trains import (
 RENEWAL_S = 0.25
 # Fewer new datagrams hardly change the limit, so light traffic causes few requests.
 MIN_DATAGRAMS_PER_REQUEST = 128
-_PACKET_OVERHEAD_BYTES = SIZE_BYTES + VIRTIO_HEADER_BYTES
+_get_gso_type = itemgetter(GSO_TYPE_OFFSET)
 _LIMIT_REQUEST = pack_part(PartType.TRAIN_LIMIT, b"")
 
 
@@ -163,8 +165,13 @@ class TrainSender:
     def _seal(self, path: _Path, now: float) -> SealedBurst:
         """Encrypt a path's train, and count one frame for each of its packets."""
         session, hop, counters = path.session, path.hop, self._counters
-        count, plaintext = len(path.packets), pack_packets(path.packets)
-        path.packets, path.free_bytes = [], 0
+        packets, path.packets, path.free_bytes = path.packets, [], 0
+        counters.trains_sent += 1
+        counters.frames_sent += (count := len(packets))
+        counters.frame_bytes_sent += sum(map(len, packets)) - VIRTIO_HEADER_BYTES * count
+        if count > 1 and any(map(_get_gso_type, packets)):
+            packets = merge_super_frames(packets)
+        plaintext = pack_packets(packets)
         datagrams, length = path.seal(session.send_counter, plaintext)
         session.send_counter += length
         if (size_bytes := len(plaintext)) > path.max_unreported_bytes:
@@ -172,9 +179,6 @@ class TrainSender:
             self._transmitter.pmtud.on_sent(hop or session, size_bytes, now)
         if session.unanswered_since <= session.last_received_at:
             self._tx_flows.expect_response(session, now)
-        counters.trains_sent += 1
-        counters.frames_sent += count
-        counters.frame_bytes_sent += size_bytes - SIZE_BYTES - _PACKET_OVERHEAD_BYTES * count
         if hop is not None:
             self._tx_flows.expect_response(hop, now)
             stride = min(path.stride, len(datagrams))
