@@ -81,6 +81,8 @@ class Session:
     """True if both peers have the capability of trains."""
     train_limit: int = 0
     """The most datagrams that the peer currently accepts in a train."""
+    refuses_trains: bool = False
+    """True if the peer's last response set ``train_limit`` to 0, because it has measured loss."""
     limit_requested_at: int = 0
     """The value of ``send_counter`` at the last request for ``train_limit``."""
     trains: TrainReassembler = attrs.field(factory=TrainReassembler)

@@ -104,6 +104,7 @@ class TrainReceiver:
         """Process a TRAIN_LIMIT part: store the peer's limit, or respond to a request for ours."""
         if body:
             session.train_limit = min(body[0], MAX_TRAIN_DATAGRAMS)
+            session.refuses_trains = not session.train_limit
             return
         self._evict(session, now)
         rate = session.trains.measure_rate(session.window.next_counter, now)

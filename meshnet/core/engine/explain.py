@@ -87,7 +87,10 @@ def explain_peer(components: Components, peer: PeerName, now: float) -> list[Cau
 def _describe_direct(components: Components, state: PeerState | None) -> str:
     session = state.current if state is not None else None
     if session is None or session.is_clear or session.remote not in components.sessions.trusted:
-        return "linked, and frames take the direct path"
+        text = "linked, and frames take the direct path"
+        if session is not None and session.refuses_trains:
+            text += "; the peer has measured loss, so TCP uses no trains, and takes more CPU time"
+        return text
     return "linked, but encrypted: the peer does not trust our address (--trusted-subnets)"
 
 

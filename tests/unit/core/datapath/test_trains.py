@@ -416,6 +416,7 @@ def test_a_lossy_path_never_starts_trains(loss):
     stream = Stream(2)
     assert stream.run(12, loss=loss) > 1 - 1.5 * loss
     assert not stream.alice.path.counters.trains_sent
+    assert stream.alice.session.refuses_trains
 
 
 @pytest.mark.slow
@@ -426,6 +427,7 @@ def test_trains_stop_at_the_onset_of_loss_and_return_after_it(loss):
     stream.run(12, loss=loss)
     assert stream.run(20, loss=loss) > 1 - 1.5 * loss
     stream.run(34)
+    assert not stream.alice.session.refuses_trains
     assert stream.alice.session.train_limit == MAX_TRAIN_DATAGRAMS
 
 
