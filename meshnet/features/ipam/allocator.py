@@ -409,7 +409,9 @@ class Allocator:
                 return IpamResponse(Outcome.NO)
             case SpaceRequest(subnet):
                 count = self._compute_transfer_size(peer, request)
-                transfer = self.ownership.transfer_free(peer, subnet, count)
+                transfer = self.ownership.transfer_free(
+                    peer, subnet, count, stays_successor=self.rebalancer.is_long_lived
+                )
             case AddressRequest(address, age_s):
                 if self.ownership.find_owner(address) != self._me:
                     return IpamResponse(Outcome.NO)

@@ -368,14 +368,21 @@ class Ownership:
             # A removed peer's fragment may be deleted, with the only record of an earlier removal.
             self._publish(range_, self._list_unwritten(range_, NO_OWNER)[:_MAX_COPIED])
 
-    def transfer_free(self, peer: PeerName, subnet: Network, count: int) -> OwnerMap | None:
-        """Give up to ``count`` free IPs to ``peer``; return the ownership records, or None."""
+    def transfer_free(
+        self, peer: PeerName, subnet: Network, count: int, *, stays_successor: bool = False
+    ) -> OwnerMap | None:
+        """Give up to ``count`` free IPs to ``peer``; return the ownership records, or None.
+
+        With ``stays_successor``, this peer keeps the address that precedes another's interval.
+        """
         if count == 0 or (location := self._find_host_offsets(subnet)) is None:
             return None
         range_, first, last = location
 
         def makes_successor(offset: int) -> bool:
-            return offset < last and self.find_owner(range_[offset + 1]) not in (self._me, peer)
+            if not stays_successor or offset == last:
+                return False
+            return self.find_owner(range_[offset + 1]) not in (self._me, peer)
 
         free_list = self._free_lists[range_]
         intervals = free_list.select_for_transfer(count, first, last, makes_successor)

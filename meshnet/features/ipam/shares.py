@@ -61,6 +61,11 @@ class Rebalancer:
         """The time at which `handle_timer` is due, or None if it awaits a change."""
         return earliest(self._check_at, self._retry_at)
 
+    @property
+    def is_long_lived(self) -> bool:
+        """True if no older host awaits its removal, so this one probably outlives a newcomer."""
+        return self._seniors <= self._live
+
     def add_subnet(self, subnet: Network) -> None:
         """Keep a share of ``subnet``, in addition to that of the range."""
         if subnet not in self._subnets:
@@ -114,9 +119,7 @@ class Rebalancer:
         self._juniors = (self._juniors & known) | newcomers
         self._ownership.compact()
         self._ownership.appoint_successor(max(sorted(others), key=owned.__getitem__))
-        # A host that has outlived its seniors by a lease probably outlives a newcomer too.
-        may_be_replaced = bool(self._seniors - self._live)
-        if may_be_replaced and newcomers:
+        if newcomers and not self.is_long_lived:
             self._ownership.delegate_succession(min(newcomers), self._live)
 
     def handle_response(
