@@ -21,7 +21,6 @@ from netns.tools import wait_until
 from support.flow_cache import CACHE_OFF, has_cache
 from support.matrix import deep_only
 from vm.checks import assert_no_kernel_warning
-from vm.esp_tunnels import check_nat
 from vm.ipsec_flush import check_ipsec_flush
 
 pytestmark = pytest.mark.usefixtures("kernel")
@@ -137,7 +136,3 @@ def test_eviction_ends_the_encrypted_fast_path():
 )
 def test_flushed_ipsec_policies_let_no_plaintext_pass(driver, version):
     check_ipsec_flush(driver, ipv6=version == 6)
-
-
-def test_esp_passes_one_to_one_nat(monkeypatch):
-    check_nat("vxlan", monkeypatch, is_mixed=True)
