@@ -9,9 +9,9 @@ import pytest
 from meshnet.features.ipam import AddressInUse
 from meshnet.features.ipam.allocations import Allocations, Use
 from meshnet.features.ipam.allocator import Allocator
+from meshnet.features.ipam.free_list import FreeList
 from meshnet.features.ipam.messages import AddressRequest, Outcome, OwnersRequest, SpaceRequest
 from meshnet.features.ipam.owner_map import OwnerMap
-from meshnet.features.ipam.ownership import FreeList
 from meshnet.features.ipam.range_map import OwnerRecord, RangeMap
 from meshnet.ids import PeerName
 from meshnet.wire.identity import Identity

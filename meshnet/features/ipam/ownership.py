@@ -1,8 +1,4 @@
-"""Tracks which peer owns which addresses, and which of this peer's addresses are free.
-
-A `FreeList` has the free addresses that this peer owns in an IP range, as offsets, and their
-allocation order.
-"""
+"""Tracks which peer owns which addresses, and which of this peer's addresses are free."""
 
 from __future__ import annotations
 
@@ -14,6 +10,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from meshnet.features.ipam.allocations import Allocations, Use, find_within
+from meshnet.features.ipam.free_list import MAX_STRANDED, FreeList
 from meshnet.features.ipam.owner_map import OwnerMap, build_marker, get_range_size
 from meshnet.features.ipam.range_map import NO_OWNER, OwnerRecord, RangeMap
 from meshnet.features.ipam.range_set import Interval, RangeSet
@@ -25,141 +22,12 @@ MAX_REMEMBERED_IDS = 4096
 _MAX_REMEMBERED_PER_ID = 16
 # Enough to skip a /24 of statically configured hosts.
 _MAX_SKIPPED = 256
-
-# Delay before reusing an address, so that old connections and neighbour cache entries expire.
-REUSE_DELAY_S = 120.0
-# Beyond this number, released addresses that are past the delay are merged into intervals.
-MAX_RELEASED = 4096
-# An interval this many times larger than a transfer can be split in two without harm.
-_SPLIT_FACTOR = 64
-# An interval with at most this many free addresses is not worth a successor.
-_MAX_STRANDED = 16
-# A donor keeps the last address of an interval that is this many times larger than a transfer.
-_RETAIN_FACTOR = 4
 # Per host and join. A delegated address keeps two intervals from merging, so more would fragment.
 _MAX_DELEGATED = 2
 # The number of peers to remove, or intervals to reclaim, in a few milliseconds of the event loop.
 MAX_BATCH = 64
 # Bounds the work of one removal. `Reclaimer` repeats any earlier removal whose record is lost.
 _MAX_COPIED = 128
-
-
-class FreeList:
-    """The free address offsets of one IP range. Used ones are reallocated as late as possible.
-
-    Allocation begins at ``start``, which differs between peers, so independently initialised
-    partitions have few address conflicts when they merge.
-    """
-
-    def __init__(self, start: int) -> None:
-        self._start = self._next = start
-        self._fresh = RangeSet()
-        self._inherited = RangeSet()
-        """Offsets reclaimed from removed peers, which may still be running in a partition."""
-        self._released: OrderedDict[int, float] = OrderedDict()
-        """The release time of each offset, oldest first."""
-        self._aged = RangeSet()
-        """Offsets that were released before all of those in ``_released``."""
-        self._range_sets = self._fresh, self._inherited, self._aged
-
-    @property
-    def count(self) -> int:
-        """The number of free addresses that this peer owns in the IP range."""
-        return sum(each.count for each in self._range_sets) + len(self._released)
-
-    def count_within(self, first: int, last: int) -> int:
-        """Count the free IP addresses at offsets ``first`` to ``last`` of the range."""
-        intervals = [one for each in self._range_sets for one in each.within(first, last)]
-        released = sum(first <= offset <= last for offset in self._released)
-        return released + sum(end - start + 1 for start, end in intervals)
-
-    def __contains__(self, offset: int) -> bool:
-        return offset in self._released or any(offset in each for each in self._range_sets)
-
-    def add(self, first: int, last: int, *, inherited: bool = False) -> None:
-        """Add newly owned, unused IP address offsets to the free list."""
-        (self._inherited if inherited else self._fresh).add(first, last)
-
-    def release(self, offset: int, now: float) -> None:
-        """Return a previously allocated IP address offset to the free list."""
-        self._released[offset] = now
-        while len(self._released) > MAX_RELEASED:
-            oldest = next(iter(self._released))
-            if now - self._released[oldest] < REUSE_DELAY_S:
-                break
-            del self._released[oldest]
-            self._aged.add(oldest, oldest)
-
-    def remove(self, first: int, last: int) -> None:
-        """Remove IP address offsets from the free list, ignoring any that are not in it."""
-        for each in self._range_sets:
-            each.remove(first, last)
-        if first == last:
-            self._released.pop(first, None)
-        else:
-            for offset in [each for each in self._released if first <= each <= last]:
-                del self._released[offset]
-
-    def take(self, first: int, last: int, now: float, preferred: int | None = None) -> int | None:
-        """Take a free IP offset from ``first`` to ``last``, ideally ``preferred``; else None."""
-        is_free = preferred is not None and first <= preferred <= last and preferred in self
-        offset = preferred if is_free else self._choose(first, last, now)
-        if offset is not None:
-            self.remove(offset, offset)
-        return offset
-
-    def find_least_likely_used(self, first: int, last: int) -> int | None:
-        """Return a free offset from ``first`` to ``last`` that `take` would reach late, if any."""
-        longest = max(self._fresh.within(first, last), key=_length, default=None)
-        return longest[1] if longest is not None else None
-
-    def _choose(self, first: int, last: int, now: float) -> int | None:
-        start = self._next if first <= self._next <= last else first
-        for offsets in (self._fresh, self._aged):
-            offset = offsets.next_from(start, last)
-            if offset is None:
-                offset = offsets.next_from(first, last)
-            if offset is not None:
-                self._next = offset + 1
-                return offset
-        oldest = next((each for each in self._released if first <= each <= last), None)
-        if oldest is not None and now - self._released[oldest] >= REUSE_DELAY_S:
-            return oldest
-        inherited = self._inherited.next_from(first, last)
-        return inherited if inherited is not None else oldest
-
-    def select_for_transfer(
-        self, count: int, first: int, last: int, is_retained: Callable[[int], bool]
-    ) -> list[Interval]:
-        """Select up to ``count`` free IP offsets to give a peer, in the fewest intervals.
-
-        The last offset of a large interval is skipped if it ``is_retained``.
-        """
-        chosen: list[Interval] = []
-        candidates: list[Interval] = []
-        for intervals in self._range_sets:
-            candidates += sorted(intervals.within(first, last), key=_length, reverse=True)
-        if count > _MAX_STRANDED:  # A share of many short intervals would fragment the range.
-            candidates.sort(key=lambda each: _length(each) < count // 2)
-        # Take the ends of the intervals, since allocation uses their starts.
-        for start, end in candidates:
-            if count <= 0:
-                break
-            if end == last and end - start >= _SPLIT_FACTOR * count:
-                # Avoid the end of the range, which every partition would transfer.
-                end -= self._start % ((end - start) // 4)
-            elif end - start >= _RETAIN_FACTOR * count and is_retained(end):
-                end -= 1
-            start = max(start, end - count + 1)
-            chosen.append((start, end))
-            count -= end - start + 1
-        released = (offset for offset in self._released if first <= offset <= last)
-        chosen += [(offset, offset) for offset, _ in zip(released, range(count), strict=False)]
-        return chosen
-
-
-def _length(interval: Interval) -> int:
-    return interval[1] - interval[0]
 
 
 class Segment(NamedTuple):
@@ -405,7 +273,7 @@ class Ownership:
             heads = []
             for first, last in self._owned[range_]:
                 before = segments[_find_overlapping(segments, first, last).start - 1]
-                if before.owner == NO_OWNER and free_list.count_within(first, last) > _MAX_STRANDED:
+                if before.owner == NO_OWNER and free_list.count_within(first, last) > MAX_STRANDED:
                     offset = next(each for each in range(first, last) if each in free_list)
                     heads.append((offset, offset))
             self._write(range_, heads, peer)
@@ -421,7 +289,7 @@ class Ownership:
             for _, last in self._owned[range_]:
                 following = takewhile(lambda s: s.owner not in live, self._iter_after(range_, last))
                 size = sum(segment.last - segment.first + 1 for segment in following)
-                if size > _MAX_STRANDED and last in free_list:
+                if size > MAX_STRANDED and last in free_list:
                     sizes[last] = size
             largest = sizes.most_common(_MAX_DELEGATED)
             self._write(range_, [(last, last) for last, _ in largest], newcomer)

@@ -6,15 +6,14 @@ import tracemalloc
 
 import pytest
 
-from meshnet.features.ipam import ownership
-from meshnet.features.ipam.ownership import REUSE_DELAY_S, FreeList
+from meshnet.features.ipam.free_list import REUSE_DELAY_S, FreeList
 
 MAX_RELEASED = 8
 
 
 @pytest.fixture(autouse=True)
 def _small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ownership, "MAX_RELEASED", MAX_RELEASED)
+    monkeypatch.setattr("meshnet.features.ipam.free_list.MAX_RELEASED", MAX_RELEASED)
 
 
 def build_free_list(size: int) -> FreeList:
