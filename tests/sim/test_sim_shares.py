@@ -130,6 +130,21 @@ def test_restored_host_does_not_override_a_transfer_that_it_has_forgotten():
     assert restored.ownership.count_by_owner()[recipient] == 200
 
 
+def test_donor_overwrites_its_outdated_records_with_the_one_that_supersedes_them():
+    range_ = ip_network("10.32.0.0/22")
+    name, successor, *recipients = (PeerName(bytes([n]) * 16) for n in range(1, 11))
+    initial = OwnerMap({range_: RangeMap([OwnerRecord(0, 1023, 1, name, 1)])})
+    donor = Allocator(name, range_, Allocations(), initial)
+    for offset, recipient in enumerate(recipients):
+        donor.ownership.transfer_address(recipient, range_[offset])
+    current = donor.pending_delta.merge(
+        OwnerMap({range_: RangeMap([OwnerRecord(0, 7, 4, successor, 1)])})
+    )
+    donor.learn(current)
+    donor.ownership.compact()
+    assert donor.pending_delta == current
+
+
 def test_program_gets_no_share():
     fleet = Fleet()
     fleet.join(is_transient=True)
@@ -192,6 +207,19 @@ def test_permanent_hosts_reclaim_expired_shares_while_other_hosts_keep_dying():
     list(fleet.churn(60, permanent=2, lease=10))
     assert sum(fleet.list_free()) > 0.85 * fleet.range.num_addresses
     assert len(fleet.owner_map[fleet.range]) < 80
+
+
+@pytest.mark.slow
+def test_permanent_hosts_reclaim_expired_shares_although_they_restart_within_each_lease():
+    fleet = Fleet()
+    permanent = [fleet.founder, *fleet.join()]
+    fleet.join(2)
+    fleet.now += (lease_s := 3000)
+    for step, _ in enumerate(fleet.churn(600 if IS_DEEP else 60, permanent=2, lease=10)):
+        for name in permanent if step % 5 == 0 else ():
+            state = fleet.hosts[name].uses, fleet.owner_map
+            fleet.hosts[name] = Allocator(name, fleet.range, *state, peer_lease_s=lease_s)
+    assert sum(fleet.list_free()) > 0.85 * fleet.range.num_addresses
 
 
 @pytest.mark.slow

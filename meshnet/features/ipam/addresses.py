@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from ipaddress import IPv6Interface, IPv6Network, ip_network
 from typing import Self, TypeVar
@@ -163,6 +164,7 @@ class Addresses:
             is_transient=self._is_transient,
             is_range_configured=self._is_range_configured,
             list_programs=self._list_programs,
+            peer_lease_s=mesh.config.peer_lease_s or math.inf,
         )
         self._persister = Persister(self._allocator, self._channel, journal, backup)
         if backup is not None:

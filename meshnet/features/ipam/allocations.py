@@ -22,7 +22,7 @@ _SINCE = struct.Struct(">d")
 class Use(NamedTuple):
     """One allocation: ``address`` is assigned to ``id``, such as a container interface.
 
-    ``since`` is monotonic time, used only to find the older of two conflicting allocations.
+    ``since`` is monotonic time, which decides conflicts and shows how old this host is.
     """
 
     id: str

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
+from math import inf
 
 import attrs
 
@@ -101,13 +102,15 @@ class Allocator:
         is_transient: bool = False,
         is_range_configured: bool = False,
         list_programs: Callable[[], Collection[PeerName]] = tuple,
+        peer_lease_s: float = inf,
     ) -> None:
         self._me = me
         self._range = range_
         self._is_range_configured = is_range_configured
         self.uses = uses
         self.ownership = Ownership(me, owner_map, uses, seems_used, may_have_lost_uses)
-        self.rebalancer = Rebalancer(me, self.ownership, list_programs)
+        joined_at = min((use.since for use in uses), default=inf)
+        self.rebalancer = Rebalancer(me, self.ownership, list_programs, joined_at + peer_lease_s)
         self.records = uses.records
         """Pending journal records, in order. The driver removes them once they are on disk."""
         self.requests: deque[tuple[PeerName, IpamRequest]] = deque()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterator
-from itertools import islice, takewhile
+from itertools import islice, pairwise, takewhile
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -307,6 +307,18 @@ class Ownership:
                 if len(segments[_find_overlapping(segments, *interval)]) > 1
             )
             self._write(range_, list(islice(fragmented, MAX_BATCH)), self._me)
+            self._publish(range_, list(islice(self._iter_superseding(range_), MAX_BATCH)))
+
+    def _iter_superseding(self, range_: Network) -> Iterator[OwnerRecord]:
+        """Yield the received records that each replace several of those that this peer wrote.
+
+        A peer must not drop its outdated records, but can overwrite them with such a copy.
+        """
+        received = self._received[range_]
+        for pair in pairwise(self._written[range_]):
+            record = received.at(pair[0].first)
+            if record and record.last >= pair[1].last and all(map(received.covers, pair)):
+                yield record
 
     def _transfer(self, peer: PeerName, range_: Network, intervals: list[Interval]) -> OwnerMap:
         restored = self._restored.get(range_, RangeSet())

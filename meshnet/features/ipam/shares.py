@@ -35,11 +35,16 @@ class Rebalancer:
     """Decides when this peer requests a share and from which donor, and how large a share is."""
 
     def __init__(
-        self, me: PeerName, ownership: Ownership, list_programs: Callable[[], Collection[PeerName]]
+        self,
+        me: PeerName,
+        ownership: Ownership,
+        list_programs: Callable[[], Collection[PeerName]],
+        outlives_lease_at: float,
     ) -> None:
         self._me = me
         self._ownership = ownership
         self._list_programs = list_programs
+        self._outlives_lease_at = outlives_lease_at
         self._subnets: dict[Network, None] = {}
         """The subnets that this host allocates from, least recently used first."""
         self._live = {me}
@@ -96,6 +101,8 @@ class Rebalancer:
             return []
         self._check_at, self._revision = None, self._ownership.revision
         owned = self._ownership.count_by_owner()
+        if now >= self._outlives_lease_at:
+            self._seniors = {self._me}  # A restarted process would take all hosts for seniors.
         self._maintain_succession(owned)
         if owned.keys() != self._owners:
             self._owners = set(owned)
