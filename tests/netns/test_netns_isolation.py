@@ -11,6 +11,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.linux.firewall import conntrack
+from meshnet.linux.firewall.host_firewall import has_isolation
 from netns import tools
 from netns.attaching import AUTO
 from netns.forged_frames import ACK, FIN, INTERFACE, build_tcp
@@ -488,6 +489,13 @@ def test_fragments_between_ports_with_a_larger_mtu_pass_without_isolation(site):
         box.ip(f"addr add 10.32.9.{number}/12 dev eth0", "link set eth0 up")
     wait_for_rules(host, "169.254.32.53")
     assert boxes[0].run("ping", "-c1", "-w10", "-s3000", "10.32.9.2").returncode == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--no-isolation",)])
+def test_isolation_is_told_from_other_rules_in_its_table(site, options):
+    host = site.host(1, *AUTO, *options)
+    wait_for_rules(host, "169.254.32.53" if options else "chain to_host")
+    assert in_namespace(host.namespace, lambda: has_isolation("meshbr0")) == (not options)
 
 
 def test_missing_nft_is_reported(site, monkeypatch):

@@ -14,7 +14,12 @@ from meshnet.features.fastpath import compute_port
 from meshnet.linux import kernel
 from meshnet.linux.bridge import list_users
 from meshnet.linux.firewall import br_netfilter, nftables
-from meshnet.linux.firewall.host_firewall import HostFirewall, Outcome, list_own_kinds
+from meshnet.linux.firewall.host_firewall import (
+    HostFirewall,
+    Outcome,
+    has_isolation,
+    list_own_kinds,
+)
 from meshnet.linux.firewall.interfaces import Interfaces, Uplinks, read_interfaces, read_uplinks
 from meshnet.linux.firewall.isolation_rules import COUNTERS, ISOLATION, NAT, Policy
 from meshnet.linux.firewall.tables import (
@@ -198,7 +203,9 @@ class FirewallService:
             # Release 0.1 may have left no table, but only its iptables rule for the bridge.
             for name in [name for name, build in self._builders.items() if build is None]:
                 self._builders[name] = lambda *_: Ruleset(is_bridging=True)
-        self._is_isolation_delayed = kinds == {NAT} and self._get_policy().is_isolated
+        elif self._get_policy().is_isolated:
+            is_isolated = await asyncio.to_thread(has_isolation, self._mesh.interface)
+            self._is_isolation_delayed = not is_isolated
         return bool(kinds)
 
     def _apply(

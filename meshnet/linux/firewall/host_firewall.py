@@ -323,6 +323,15 @@ def list_own_kinds(interface: str) -> set[str]:
     return kinds | {kind for table in tables if (kind := find_incremental_kind(table, interface))}
 
 
+def has_isolation(interface: str) -> bool:
+    """Return True if the kernel has rules that isolate ``interface``. Raises OSError.
+
+    The table alone is no evidence, because it also holds the guards of NAT and DNS.
+    """
+    tables = (build_table_id(family, ISOLATION, interface) for family in IP_FAMILIES.values())
+    return any(nftables.read_rules(table, "to_host") for table in tables)
+
+
 def has_policy_tables(interface: str) -> bool:
     """Return True if the kernel has a table of the policy for ``interface``."""
     with contextlib.suppress(OSError):  # Without nftables, there is none.
