@@ -160,7 +160,7 @@ def drop_packets(shop):
     """Drop a fifth of the underlay's packets between host-1 and host-2, in both directions."""
     one, two, started_at = port_name(1), port_name(2), time.time()
     shop.underlay.hub.nft(
-        "table bridge loss { chain c { type filter hook forward priority 0; "
+        "table bridge loss { chain c { type filter hook forward priority -200; "
         f"iifname . oifname {{ {one} . {two}, {two} . {one} }} "
         f"numgen random mod 100 < {_LOSS_PERCENT} drop; }}; }}\n"
     )

@@ -182,7 +182,7 @@ def block(mesh: LabMesh, host: LabHost) -> None:
     """Silently drop VXLAN and ESP packets to ``host``, as a firewall on the path would."""
     port = port_name(host.number)
     mesh.underlay.hub.nft(
-        "table bridge firewall { chain c { type filter hook forward priority 0; "
+        "table bridge firewall { chain c { type filter hook forward priority -200; "
         f"oifname {port} udp dport {VXLAN_PORT} drop; "
         f"oifname {port} meta l4proto {socket.IPPROTO_ESP} drop; }}; }}\n"
     )

@@ -77,7 +77,8 @@ def test_single_host_shows_join_command_and_then_new_hosts(lab, page):
     # The relayed trouble has a 30 s grace period, so block UDP now for a later test.
     two, three = port_name(2), port_name(3)
     lab.site.underlay.hub.nft(
-        "table bridge firewall { chain c { type filter hook forward priority 0; meta l4proto udp "
+        "table bridge firewall { chain c { type filter hook forward priority -200; "
+        "meta l4proto udp "
         f"iifname . oifname {{ {two} . {three}, {three} . {two} }} drop; }}; }}\n"
     )
 

@@ -14,8 +14,9 @@ from vm.ipsec_flush import TunnelEnd
 
 _TIMEOUT_S = 5
 _PRIVATE, _PUBLIC = Underlay.ipv4(1), "203.0.113.1"
+# br_netfilter skips a forward chain of priority 0 (br_nf_hook_thresh in br_netfilter_hooks.c).
 _NAT = f"""table bridge nat {{ chain forward {{
-  type filter hook forward priority 0
+  type filter hook forward priority filter
   ip saddr {_PRIVATE} ip saddr set {_PUBLIC}
   ip daddr {_PUBLIC} ip daddr set {_PRIVATE}
 }}; }}
@@ -46,6 +47,7 @@ def create_former_vxlan(name, *, vni, port, ipv6):
 
 def check_nat(driver, monkeypatch, *, is_mixed=False):
     """Assert that ESP passes NAT. If ``is_mixed``, one host treats checksums as 0.3 does."""
+    subprocess.run(["modprobe", "br_netfilter"], check=True)
     with Underlay(2) as underlay, contextlib.ExitStack() as stack:
         underlay.hub.nft(_NAT)
         one = TunnelEnd(underlay.hosts[0], 1, driver, stack, ipv6=False)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 import socket
+import subprocess
 import tempfile
 from pathlib import Path
 
 import pytest
 
+from meshnet.cli.lab.hosts import Underlay
 from meshnet.wire.key_lifetime import REJECT_AFTER_S
 from netns.attaching import Site
 from netns.cached import Connection
@@ -21,6 +23,7 @@ from netns.tools import wait_until
 from support.flow_cache import CACHE_OFF, has_cache
 from support.matrix import deep_only
 from vm.checks import assert_no_kernel_warning
+from vm.esp_tunnels import check_nat
 from vm.ipsec_flush import check_ipsec_flush
 
 pytestmark = pytest.mark.usefixtures("kernel")
@@ -136,3 +139,16 @@ def test_eviction_ends_the_encrypted_fast_path():
 )
 def test_flushed_ipsec_policies_let_no_plaintext_pass(driver, version):
     check_ipsec_flush(driver, ipv6=version == 6)
+
+
+def test_esp_passes_one_to_one_nat(monkeypatch):
+    check_nat("vxlan", monkeypatch, is_mixed=True)
+
+
+def test_lab_partitions_hosts_although_br_netfilter_is_loaded():
+    subprocess.run(["modprobe", "br_netfilter"], check=True)
+    with Underlay(2) as underlay:
+        ping = "ping", "-c1", Underlay.ipv4(2)
+        assert underlay.hosts[0].run(*ping, "-w20").returncode == 0
+        underlay.cut(2)
+        assert underlay.hosts[0].run(*ping, "-w2").returncode != 0

@@ -55,7 +55,8 @@ def build_hub_rules(cuts: Partitions, loss_percent: float) -> str:
         for first, second in sorted(cuts.pairs)
         for a, b in ((first, second), (second, first))
     ]
-    rules = ["type filter hook forward priority 0; policy accept;"]
+    # br_netfilter would skip a chain of priority 0 (br_nf_hook_thresh in br_netfilter_hooks.c).
+    rules = ["type filter hook forward priority filter; policy accept;"]
     if hosts:
         rules += [f"{side} {{ {', '.join(hosts)} }} drop" for side in ("iifname", "oifname")]
     if pairs:
