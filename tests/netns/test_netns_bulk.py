@@ -122,7 +122,13 @@ def test_trains_stop_when_the_path_becomes_lossy() -> None:
         )
         wait_until(lambda: not count_trains(), 120, "the fallback")
         assert get_report(one)["connections"][0]["train_limit"] == 0
-        assert get_report(other)["data_path"]["drops"]["incomplete"]
+
+        def count_incomplete() -> int:
+            """Return the trains that have timed out, which a node checks only during traffic."""
+            count_trains()
+            return sum(get_report(h)["data_path"]["drops"].get("incomplete", 0) for h in mesh.hosts)
+
+        wait_until(count_incomplete, 120, "the timeout of an incomplete train")
 
 
 @deep_only
