@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol
 from weakref import WeakSet
 
 from meshnet.aio import clock
+from meshnet.aio.loop_check import Loop, require_own_loop
 from meshnet.aio.state_waits import poll_until
 from meshnet.aio.stream import Stream
 from meshnet.core.engine.engine import Engine
@@ -36,6 +37,7 @@ class _Source(Protocol[ChangeT]):
     def _open_stream(self) -> Stream[Any]: ...
 
 
+@require_own_loop
 class Channel(Generic[LatticeT]):
     """A handle for reading, updating and watching one replicated CRDT; see `Mesh.channel`."""
 
@@ -45,7 +47,9 @@ class Channel(Generic[LatticeT]):
         opened: OpenChannel[LatticeT],
         drain: Callable[[], None],
         is_sync_imminent: Callable[[], bool] = lambda: False,
+        loop: Loop | None = None,
     ) -> None:
+        self._loop = loop
         self._engine: Engine | None = engine
         self._opened = opened
         self._drain = drain
@@ -302,7 +306,7 @@ class Channel(Generic[LatticeT]):
         return self._open_stream()
 
     def _open_stream(self) -> Stream[Any]:
-        stream = Stream[Any]("read the value again")
+        stream = Stream[Any]("read the value again", self._loop)
         if self._engine is None:
             stream.end()
         else:
@@ -333,7 +337,7 @@ class Channel(Generic[LatticeT]):
 
     def end(self) -> None:
         """Fail pending CRDT updates and end all change streams when the mesh stops."""
-        self._engine = None
+        self._engine = self._loop = None
         if self._catching_up is not None:
             self._catching_up.cancel()
         error = LocalProtocolError(f"channel {self.name!r}: the mesh stopped before the commit")

@@ -8,6 +8,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from meshnet.aio import clock
+from meshnet.aio.loop_check import Loop
 from meshnet.aio.stream import Stream
 from meshnet.core.engine.engine import Engine
 from meshnet.core.engine.peer_status import PeerStatusTracker
@@ -26,7 +27,8 @@ from meshnet.troubles import Trouble
 class EventStreams:
     """Translates engine events into public events, and fans them out to subscribers."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, loop: Loop | None = None) -> None:
+        self._loop = loop
         self._engine = engine
         self._peers: PeerStatusTracker | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -39,7 +41,7 @@ class EventStreams:
         if self._peers is None:
             self._peers = PeerStatusTracker(self._engine.parts)
             self._schedule_timer()
-        stream = Stream[Any]("call `events` again, which starts with the current state")
+        stream = Stream[Any]("call `events` again, which starts with the current state", self._loop)
         self._streams[stream] = kinds
         initial = [*self._peers.current(), *map(TroubleBegan, troubles)]
         stream.add(event for event in initial if not kinds or isinstance(event, kinds))
@@ -84,7 +86,8 @@ class EventStreams:
             deadline = self._peers.next_deadline()
             if deadline is not None:
                 wait_s = max(0.0, deadline - clock.now())
-                self._timer = asyncio.get_running_loop().call_later(wait_s, self._on_timer)
+                loop = self._loop or asyncio.get_running_loop()
+                self._timer = loop.call_later(wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None

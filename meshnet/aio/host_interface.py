@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
+from meshnet.aio.loop_check import Loop
 from meshnet.errors import LocalProtocolError
 from meshnet.ids import Address, Endpoint, PeerName
 from meshnet.ports import FramePort
@@ -27,6 +28,7 @@ class HostInterface:
         self._port = port
         self._engine: Engine | None = None
         self._driver: Driver | None = None
+        self._loop: Loop | None = None
         self.overlay_hosts: Collection[str] = ()
         """This host's overlay addresses on devices other than the TAP; underlay traffic is never
         sent from them. Changes take effect at the next `set_own_addresses`."""

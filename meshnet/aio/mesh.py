@@ -20,6 +20,7 @@ from meshnet.aio.engine_config import PskCache, build_engine_config, compute_adv
 from meshnet.aio.event_log import EventLog
 from meshnet.aio.event_streams import EventStreams
 from meshnet.aio.host_interface import NOT_STARTED
+from meshnet.aio.loop_check import require_own_loop
 from meshnet.aio.members.interface import MemberInterface
 from meshnet.aio.messaging import MessageRouter, Reader, check_peer_name
 from meshnet.aio.net.route_lookup import is_local_host, set_fwmark
@@ -85,6 +86,7 @@ _log.addHandler(logging.NullHandler())
 _started_generations: WeakKeyDictionary[StatePort, int] = WeakKeyDictionary()
 
 
+@require_own_loop
 class Mesh(MemberInterface):
     """One peer of the overlay: maintains links and sessions, and forwards the frames of ``port``.
 
@@ -188,6 +190,7 @@ class Mesh(MemberInterface):
         listener, udp = listen(*config.listen_address(), mark=self.socket_mark)
         udp.use_offloads(Offload if config.offloads is None else config.offloads)
         self._udp, self._waits = udp, self._create_waits()
+        self._loop = asyncio.get_running_loop()
         try:
             psks = await self.psk_cache.derive(config)
             self._listen = listener.getsockname()[:2]
@@ -209,7 +212,7 @@ class Mesh(MemberInterface):
             self.troubles.start(self._engine, udp, self._port)
         except BaseException:
             await self._stop_members()
-            self._driver = self._engine = None
+            self._driver = self._engine = self._loop = None
             listener.close()
             udp.close()
             raise
@@ -243,7 +246,7 @@ class Mesh(MemberInterface):
         try:
             await self._close(driver)
         finally:
-            self._driver = self._engine = self._stopping = None
+            self._driver = self._engine = self._stopping = self._loop = None
             self._wake_waiters(driver)
 
     async def _close(self, driver: Driver) -> None:
@@ -419,7 +422,7 @@ class Mesh(MemberInterface):
         if known is None:
             from meshnet.aio.channel import Channel
 
-            known = Channel(engine, opened, self._drain, self._waits.is_sync_imminent)
+            known = Channel(engine, opened, self._drain, self._waits.is_sync_imminent, self._loop)
             self._channels[opened.id] = known
             self._drain()
         return known
@@ -615,7 +618,7 @@ class Mesh(MemberInterface):
         """
         engine = self._running_engine
         if self._events is None:
-            self._events = EventStreams(engine)
+            self._events = EventStreams(engine, self._loop)
         return self._events.open(kinds, self.troubles.current())
 
     def find_peers(self, text: str, *, gone: bool = False) -> list[PeerName]:

@@ -11,6 +11,7 @@ from typing import Self
 from weakref import WeakValueDictionary
 
 from meshnet.aio import clock
+from meshnet.aio.loop_check import get_loop, require_own_loop
 from meshnet.aio.rpc import RpcDriver, build_overload_error
 from meshnet.core.datapath.messaging import BUSY_REASON, ReliableMessaging
 from meshnet.core.rpc import TOPIC
@@ -29,12 +30,14 @@ _SENDER_LIMIT = "too many messages were unacknowledged"
 _STOPPED = "the mesh stopped"
 
 
+@require_own_loop
 class Reader:
     """A subscription to peers' messages on a topic, active while entered. Sends fail without it."""
 
     def __init__(self, topic: str, post: MessageRouter) -> None:
         self.topic = topic
         self._router = post
+        self._loop = get_loop(post)
         self._unread: deque[MessageReceived] = deque()
         self._arrived = asyncio.Event()
         self._entered = self._ended = False
@@ -85,7 +88,7 @@ class Reader:
 
     def end(self) -> None:
         """End the iteration after the unread messages. Called by `Mesh`."""
-        self._ended = True
+        self._ended, self._loop = True, None
         self._arrived.set()
 
 
@@ -122,6 +125,7 @@ class MessageRouter:
 
     def __init__(self, messaging: ReliableMessaging, drain: Callable[[], None]) -> None:
         self.drain = drain
+        self._loop = asyncio.get_running_loop()
         self._messaging = messaging
         self._readers: dict[str, Reader] = {}
         self._topics = messaging.subscribed_topics
@@ -141,7 +145,7 @@ class MessageRouter:
     def rpc(self) -> RpcDriver:
         """The RPC layer, created on the first request in either direction."""
         if self._rpc is None:
-            self._rpc = RpcDriver(self.enqueue, self.drain)
+            self._rpc = RpcDriver(self.enqueue, self.drain, self._loop)
         return self._rpc
 
     def subscribe(self, reader: Reader) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from meshnet.aio import clock
+from meshnet.aio.loop_check import Loop, check_loop
 from meshnet.backoff import compute_backoff_s
 from meshnet.core.datapath.messaging import MAX_TOPIC_BYTES
 from meshnet.core.rpc import TOPIC
@@ -97,11 +98,13 @@ Enqueue = Callable[[PeerName, str, bytes, float, Callable[[str], None]], object]
 class RpcDriver:
     """Drives the sans-IO RPC dispatcher on the event loop, as both client and server."""
 
-    def __init__(self, enqueue: Enqueue, drain: Callable[[], None]) -> None:
+    def __init__(
+        self, enqueue: Enqueue, drain: Callable[[], None], loop: Loop | None = None
+    ) -> None:
         self._enqueue = enqueue
         self._drain = drain
         self._dispatcher = RpcDispatcher(int.from_bytes(os.urandom(8), "big"))
-        self._loop = asyncio.get_running_loop()
+        self._loop = loop or asyncio.get_running_loop()
         self._changed: dict[ClientCall | ServerCall, asyncio.Event] = {}
         """The events that wake the tasks waiting for progress on each request."""
         self._slots: WeakValueDictionary[PeerName, asyncio.Semaphore] = WeakValueDictionary()
@@ -122,6 +125,7 @@ class RpcDriver:
         self, peer: PeerName, topic: str, payload: bytes, timeout_s: float
     ) -> AsyncIterator[bytes]:
         self._check_open()
+        check_loop(self, "ask")
         request = await self._start_call(peer, topic, payload, timeout_s)
         changed = self._changed[request]
         try:
@@ -212,6 +216,7 @@ class RpcDriver:
     @asynccontextmanager
     async def serve(self, topic: str, handler: Handler) -> AsyncIterator[None]:
         self._check_open()
+        check_loop(self, "answer")
         pack_text(topic, MAX_TOPIC_BYTES)
         if topic in self._handlers:
             raise ConfigError(f"topic {topic!r} already has a handler")

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from typing import Generic, TypeVar
 
+from meshnet.aio.loop_check import Loop, check_loop
 from meshnet.errors import LocalProtocolError
 
 T = TypeVar("T")
@@ -18,7 +19,8 @@ MAX_BEHIND = 65536
 class Stream(AsyncIterator[T], Generic[T]):
     """A bounded queue of events for one subscriber. ``advice`` goes into the overflow error."""
 
-    def __init__(self, advice: str) -> None:
+    def __init__(self, advice: str, loop: Loop | None = None) -> None:
+        self._loop = loop
         self._advice = advice
         self._unread: deque[T] = deque()
         self._arrived = asyncio.Event()
@@ -34,11 +36,12 @@ class Stream(AsyncIterator[T], Generic[T]):
 
     def end(self) -> None:
         """End the subscriber's async iteration once it has read the queued events."""
-        self._ended = True
+        self._ended, self._loop = True, None
         self._arrived.set()
 
     async def __anext__(self) -> T:
         """Return the subscriber's next event. Raises LocalProtocolError after queue overflow."""
+        check_loop(self, "`async for`")
         while not self._unread:
             if self._overflowed:
                 raise LocalProtocolError(f"this reader fell too far behind: {self._advice}")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.aio.config import MeshConfig
 from meshnet.aio.host_interface import HostInterface
+from meshnet.aio.loop_check import require_own_loop
 from meshnet.errors import MembershipError
 from meshnet.ids import PeerName
 from meshnet.ports import FramePort, OwnedState, StatePort
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 _MAX_ADMINS_NAMED = 5
 
 
+@require_own_loop
 class MemberInterface(HostInterface, ABC):
     """The base class of `Mesh` for locked meshes. A refused request raises MembershipError."""
 

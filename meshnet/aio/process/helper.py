@@ -11,6 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from meshnet.aio.loop_check import Loop, require_own_loop
 from meshnet.aio.process.child import ChildProcess
 from meshnet.aio.process.supervisor import ProcessReport, Supervisor
 from meshnet.aio.shield import wait_shielded
@@ -18,6 +19,7 @@ from meshnet.errors import ConfigError, LocalProtocolError
 from meshnet.troubles import Trouble
 
 
+@require_own_loop
 class HelperProcess:
     """A supervised subprocess that runs while the async context is entered.
 
@@ -46,6 +48,7 @@ class HelperProcess:
         self._variables = dict(variables or {})
         self._fds = tuple(fds)
         self._supervisor: Supervisor | None = None
+        self._loop: Loop | None = None
         self._process: ChildProcess | None = None
         self._kill_switch = _KillSwitch()
         self._lock = asyncio.Lock()
@@ -63,7 +66,7 @@ class HelperProcess:
         except BaseException:
             self._kill_switch.close()
             raise
-        self._supervisor = supervisor
+        self._supervisor, self._loop = supervisor, asyncio.get_running_loop()
         return self
 
     async def __aexit__(
@@ -96,6 +99,7 @@ class HelperProcess:
             supervisor, self._supervisor = self._running_supervisor, None
             await supervisor.stop(self._terminate)
             self._kill_switch.close()
+            self._loop = None
 
     @property
     def _running_supervisor(self) -> Supervisor:

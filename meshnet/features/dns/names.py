@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, NoReturn, Self
 
+from meshnet.aio.loop_check import require_own_loop
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from meshnet.features.dns.server.zone import Zone
 
 
+@require_own_loop
 class Names:
     """The base of `meshnet.Names`. It knows only the services that are in the mesh's catalog."""
 

@@ -23,6 +23,7 @@ import attrs
 
 from meshnet.aio import clock
 from meshnet.aio.channel import Channel
+from meshnet.aio.loop_check import check_loop, require_own_loop
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.crdt.dots import Origin
@@ -180,6 +181,7 @@ class _HostSummary:
     """Listed addresses that the host does not own: by slot key, one (id, address) per owner."""
 
 
+@require_own_loop
 class Endpoints:
     """The mesh-wide host and container registry (async context manager).
 
@@ -505,6 +507,7 @@ async def let_go_of_removed(mesh: Mesh, channel: Channel[EndpointTable]) -> None
     """Drop removed peers' container records. All peers do, as an older remover may not."""
     tasks = Tasks("endpoints")
     pacer = asyncio.Semaphore(_MAX_REMOVALS_PER_ITERATION)
+    check_loop(mesh, "let_go_of_removed")
 
     async def let_go(peer: PeerName, *, has_left: bool = False) -> None:
         if has_left:

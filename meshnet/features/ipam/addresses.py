@@ -15,6 +15,7 @@ from typing import Self, TypeVar
 from weakref import WeakSet
 
 from meshnet.aio import clock
+from meshnet.aio.loop_check import get_loop, require_own_loop
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.rpc import Question
 from meshnet.aio.stream import Stream
@@ -76,6 +77,7 @@ _OWNERS_LOST = (
 _EVENTS = (PeerReachable, PeerRelayed, PeerGone, PeerRemoved, ChannelChanged, MembersChanged)
 
 
+@require_own_loop
 class Addresses:
     """This host's IP address allocator, as an async context manager.
 
@@ -401,7 +403,7 @@ class Addresses:
 
     def lost(self) -> AsyncIterator[Lost]:
         """Yield local IP allocations revoked in favour of older ones when partitions merge."""
-        stream = Stream[Lost]("read `uses` again")
+        stream = Stream[Lost]("read `uses` again", get_loop(self))
         self._streams.add(stream)
         return stream
 

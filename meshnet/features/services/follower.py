@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Collection, Iterable
 from typing import NoReturn, Protocol, Self
 
 from meshnet.aio import clock
+from meshnet.aio.loop_check import check_loop
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.events import ChannelChanged, PeerReachable, PeerRemoved
 from meshnet.features.endpoints import (
@@ -98,6 +99,7 @@ class Follower:
         Changes that occur while the caller is busy are coalesced. An id may be that of a service
         that does not exist.
         """
+        check_loop(self._endpoints, "`async for`")
         await self.loaded.wait()
         self._subscriptions.append(subscription := _Subscription(self.directory.services))
         try:

@@ -12,6 +12,7 @@ import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Self
 
+from meshnet.aio.loop_check import require_own_loop
 from meshnet.containers.labels import DECLARATION_PREFIX
 from meshnet.features.endpoints import Endpoints, get_catalog, match_services
 from meshnet.features.services import syntax
@@ -26,6 +27,7 @@ from meshnet.ids import EXTENDED_CHECKS, SUPPORTS_SERVICES, TRANSIENT, Address, 
 from meshnet.troubles import Trouble, join_names
 
 
+@require_own_loop
 class Services:
     """Creates, lists and removes the services of a mesh, as an async context manager.
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from typing import NoReturn, Self
 
+from meshnet.aio.loop_check import require_own_loop
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import Changes
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
@@ -27,6 +28,7 @@ from meshnet.features.services.model import Service, ServiceId
 from meshnet.ids import Network
 
 
+@require_own_loop
 class Names(dns.Names):
     """Adds and resolves mesh DNS names without opening a port, as an async context manager.
 

@@ -15,6 +15,7 @@ from typing import Any, Self
 
 from meshnet.aio import clock
 from meshnet.aio.host_calls import LocalHandler
+from meshnet.aio.loop_check import require_own_loop
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import RecordStore
 from meshnet.aio.tasks import iter_cooperatively
@@ -67,6 +68,7 @@ _NO_MATCH: MatchReport = {"count": 0, "examples": []}
 _MAX_NAMED = 4
 
 
+@require_own_loop
 class Policies:
     """Manages, tests and audits the network policies of a mesh, as an async context manager.
 
