@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from meshnet import errors as errors
     from meshnet import events as events
+    from meshnet import sync as sync
     from meshnet.aio.channel import Channel as Channel
     from meshnet.aio.config import MeshConfig as MeshConfig
     from meshnet.aio.members.commands import generate_recovery_key as generate_recovery_key
@@ -45,6 +46,7 @@ _MODULE_BY_NAME = {
     "events": "meshnet.events",
     "generate_recovery_key": "meshnet.aio.members.commands",
     "join": "meshnet.features.programs.overlay",
+    "sync": "meshnet.sync",
 }
 
 __all__ = [
@@ -65,6 +67,7 @@ __all__ = [
     "events",
     "generate_recovery_key",
     "join",
+    "sync",
 ]
 
 
@@ -74,7 +77,7 @@ def __getattr__(name: str) -> object:
     import importlib
 
     module = importlib.import_module(_MODULE_BY_NAME[name])
-    return module if name in ("errors", "events") else getattr(module, name)
+    return module if name in ("errors", "events", "sync") else getattr(module, name)
 
 
 def __dir__() -> list[str]:

@@ -14,7 +14,7 @@ from support.tree import ROOT
 PROGRAM = """
 from collections.abc import Iterator, Mapping, Set
 
-from meshnet import Channel, Mesh
+from meshnet import Channel, Mesh, sync
 from meshnet.crdt import Counter, Lattice, LwwMap, LwwRegister, OrMap, OrSet
 from meshnet.events import PeerGone, PeerReachable
 
@@ -43,6 +43,11 @@ async def read(mesh: Mesh, names: LwwMap, tasks: OrMap, members: OrSet) -> Set[s
     reveal_type(tasks.get("k", b""))
     reveal_type(names.get("k", 0))
     return members if members == {"a"} else members & names.keys()
+
+def block(mesh: sync.Mesh) -> None:
+    reveal_type(mesh.channel("names", OrMap).get("k"))
+    reveal_type(next(mesh.channel("names", OrMap).changes()).key)
+    reveal_type(mesh.channel("starts", Counter).read(lambda counter: counter.value))
 """
 REVEALED = [
     "str",
@@ -56,6 +61,9 @@ REVEALED = [
     "bytes | None",
     "bytes",
     "bytes | int",
+    "bytes | None",
+    "str",
+    "int",
 ]
 
 

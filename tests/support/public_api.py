@@ -35,6 +35,7 @@ PUBLIC_MODULES = [
     "meshnet.report",
     "meshnet.settings.core",
     "meshnet.settings.setting",
+    "meshnet.sync",
     "meshnet.tap",
     "meshnet.tap.device",
     "meshnet.testing",
