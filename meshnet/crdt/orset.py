@@ -81,6 +81,7 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
 
     __slots__ = (
         "_by_key",
+        "_concurrent",
         "_contended",
         "_counters",
         "_exhausted",
@@ -99,8 +100,10 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         self._incarnations = IncarnationIndex()
         # Ranges of incarnations whose last dot is used. A malicious member can create very many.
         self._exhausted = DotContext()
-        # Indexes of _live: dots by key, counters by origin, and a contended key's dots by writer.
-        self._by_key: dict[str, _Ranked] = {}
+        # Indexes of _live: each key's visible dot, all dots of a key that has several, counters by
+        # origin, and a contended key's dots by writer.
+        self._by_key: dict[str, Dot] = {}
+        self._concurrent: dict[str, _Ranked] = {}
         self._counters: dict[Origin, SortedList[int]] = {}
         self._contended: dict[str, dict[PeerName, _Ranked]] = {}
 
@@ -145,7 +148,7 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         return self._change(key, before._winner(key), self._winner(key))
 
     def parts(self) -> list[Any]:
-        return [*self._live, *self._live.values(), *self._by_key.values()]
+        return [*self._live, *self._live.values(), *self._concurrent.values()]
 
     def copy(self) -> Self:
         clone = type(self)()
@@ -154,9 +157,10 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         clone._retired = self._retired.copy()
         clone._incarnations = self._incarnations.copy()
         clone._exhausted = self._exhausted.copy()
-        clone._by_key = {key: dots.copy() for key, dots in self._by_key.items()}
+        clone._by_key = self._by_key.copy()
+        clone._concurrent = {key: dots.copy() for key, dots in self._concurrent.items()}
         clone._counters = {origin: numbers.copy() for origin, numbers in self._counters.items()}
-        clone._contended = {key: _by_writer(clone._by_key[key]) for key in self._contended}
+        clone._contended = {key: _by_writer(clone._concurrent[key]) for key in self._contended}
         return clone
 
     def remove(self, origin: Origin, key: str) -> Self:
@@ -170,7 +174,9 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         return delta
 
     def _remove_seen(self, remover: PeerName, key: str, delta: Self) -> None:
-        seen: Iterable[tuple[int, Dot]] = self._by_key.get(key, ())
+        if (visible := self._by_key.get(key)) is None:
+            return
+        seen: Iterable[tuple[int, Dot]] = self._concurrent.get(key) or [(0, visible)]
         if (by_writer := self._contended.get(key)) is not None:
             # Always remove the remover's own puts, or its fragment would grow.
             writers = nlargest(MAX_DOTS_PER_REMOVAL, by_writer.values(), key=attrgetter("last"))
@@ -300,33 +306,43 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
 
     def _winner(self, key: str) -> _Put | None:
         """Return a key's winning CRDT write: highest Lamport counter, then highest write ID."""
-        dots = self._by_key.get(key)
-        if dots is None:
-            return None
-        _, dot = dots.last
-        return self._live[dot]
+        dot = self._by_key.get(key)
+        return self._live[dot] if dot is not None else None
 
     def _store(self, dot: Dot, put: _Put) -> None:
         self._live[dot] = put
-        ranked = put.lamport, dot
-        _index(self._by_key, put.key, ranked)
         _index(self._counters, dot.origin, dot.counter)
         if dot.counter + 1 == MAX_COUNTER:
             self._exhausted.add(_incarnation_to_range(dot.origin))
-        if put.key in self._contended:
-            _index(self._contended[put.key], dot.peer, ranked)
-        elif self._by_key[put.key].exceeds(MAX_DOTS_PER_WRITER):
-            self._contended[put.key] = _by_writer(self._by_key[put.key])
+        if self._by_key.setdefault(put.key, dot) is not dot:
+            self._store_concurrent(dot, put)
+
+    def _store_concurrent(self, dot: Dot, put: _Put) -> None:
+        """Index a further dot of a key."""
+        key, ranked = put.key, (put.lamport, dot)
+        if (dots := self._concurrent.get(key)) is None:
+            only = self._by_key[key]
+            dots = self._concurrent[key] = SortedList((self._live[only].lamport, only))
+        dots.add(ranked)
+        _, self._by_key[key] = dots.last
+        if key in self._contended:
+            _index(self._contended[key], dot.peer, ranked)
+        elif dots.exceeds(MAX_DOTS_PER_WRITER):
+            self._contended[key] = _by_writer(dots)
 
     def _drop(self, dot: Dot) -> None:
-        put = self._live.pop(dot)
-        ranked = put.lamport, dot
-        _unindex(self._by_key, put.key, ranked)
+        key, lamport, _ = self._live.pop(dot)
         _unindex(self._counters, dot.origin, dot.counter)
-        if put.key in self._contended:
-            _unindex(self._contended[put.key], dot.peer, ranked)
-            if put.key not in self._by_key:
-                del self._contended[put.key]
+        if (dots := self._concurrent.get(key)) is None:
+            del self._by_key[key]
+            return
+        dots.remove((lamport, dot))
+        _, self._by_key[key] = dots.last
+        if not dots.exceeds(1):
+            del self._concurrent[key]
+            self._contended.pop(key, None)
+        elif key in self._contended:
+            _unindex(self._contended[key], dot.peer, (lamport, dot))
 
     def _find_live(self, dot_range: DotRange) -> list[Dot]:
         # Search instead of iterating, because a malicious range may span 2**64 dots.
