@@ -96,6 +96,15 @@ SERVICES = ChannelId("services", RECORD_MAP)
 COMMANDED_SERVICES = ChannelId("commanded-services", RECORD_MAP)
 """The channel of the services that the admins of a locked mesh create (wire.md section 8.6)."""
 
+_BUILT_IN_TYPES = {"peer-record", "mac-table", "endpoint-table", ADDRESS_OWNERS.type, RECORD_MAP}
+KUBERNETES_MEMBERS = ChannelId("kubernetes-members", "lww-map")
+"""The channel that relates peers to Kubernetes Nodes."""
+
+
+def is_application_channel(channel: ChannelId) -> bool:
+    """Return True unless the mesh itself or one of its built-in features uses ``channel``."""
+    return channel.type not in _BUILT_IN_TYPES and channel != KUBERNETES_MEMBERS
+
 
 class Endpoint(NamedTuple):
     """An underlay address for TCP and UDP: a canonical IP string and a port.

@@ -16,10 +16,13 @@ from meshnet.crdt.base import KeyedLattice, Lattice
 class ValueDiff:
     """Incrementally computes the user-visible changes between two CRDT values.
 
-    If either value changes before the diff has `finished`, pass its changes to `recheck`.
+    If either value changes before the diff has `finished`, pass its changes to `recheck`. Values
+    that ``are_equal`` at first need no `step`.
     """
 
-    def __init__(self, before: Lattice[Any], after: Lattice[Any]) -> None:
+    def __init__(
+        self, before: Lattice[Any], after: Lattice[Any], *, are_equal: bool = False
+    ) -> None:
         self._before = before
         self._after = after
         self._keyed: tuple[KeyedLattice[Any], KeyedLattice[Any]] | None = None
@@ -28,11 +31,10 @@ class ValueDiff:
         if isinstance(before, KeyedLattice) and isinstance(after, KeyedLattice):
             self._keyed = before, after
             # Copy the keys (fast), as the values may change. Shared keys are compared twice.
-            keys += before.known_keys()
-            keys += after.known_keys()
+            keys = [] if are_equal else [*before.known_keys(), *after.known_keys()]
         self._keys = iter(keys)
         self._changes: dict[str, Any] = {}
-        self.finished = False
+        self.finished = are_equal
 
     def step(self, limit: int) -> None:
         """Compare up to ``limit`` keys between the old and the recomputed CRDT value."""
@@ -44,6 +46,14 @@ class ValueDiff:
         """Compare again the keys affected by ``changes`` to the old or recomputed CRDT value."""
         if self._keyed is not None:
             self._compare(map(self._keyed[1].key_of, changes))
+
+    def extend(self, changes: list[Any]) -> None:
+        """Like `recheck`, but faster, for one change per key of a finished diff's second value."""
+        if self._keyed is not None:
+            by_key = dict(zip(map(self._keyed[1].key_of, changes), changes, strict=True))
+            repeated = by_key.keys() & self._changes.keys()
+            self._changes |= by_key
+            self._compare(sorted(repeated))
 
     def _compare(self, keys: Iterable[str]) -> None:
         if self._keyed is None:

@@ -4,6 +4,9 @@ Merging 100,000 entries takes a second and must not block the data path, so the 
 batches, tracking the merged version of each writer's fragment. An entry that removes 100,000 others
 is split into batches too.
 
+A *round* reads the changes of all writers up to the moment at which it starts, and a `Stage` shows
+them together when it ends. A value therefore never reflects a part of a signed update.
+
 If a writer retracts state that is already merged, a successor fold recomputes the value, and
 concurrent changes go into both. Waiting for a quiet period would not work: a writer may never stop,
 and the old value would grow without limit.
@@ -11,11 +14,11 @@ and the old value would grow without limit.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Generic, TypeVar
 
+from meshnet.core.gossip.channels.stage import Stage
 from meshnet.core.gossip.state.merkle import EMPTY, Difference, MerkleTree
 from meshnet.crdt.base import Lattice, ignore_bad_entry
 from meshnet.ids import PeerName
@@ -35,24 +38,42 @@ class Fold(Generic[LatticeT]):
     def __init__(
         self, kind: type[LatticeT], trees: Mapping[PeerName, MerkleTree], on_bad: OnBad | None
     ) -> None:
-        self.value = kind()
+        self._stage = Stage(kind())
         self._kind = kind
         self._trees = trees
         self.on_bad = on_bad
         self._merged: dict[PeerName, MerkleTree] = {}
         self._behind: dict[PeerName, None] = dict.fromkeys(trees)
-        self._in_progress: tuple[PeerName, MerkleTree, Iterator[Difference]] | None = None
-        self._unmerged: deque[tuple[LatticeT, int]] = deque()
-        """Decoded deltas that are waiting to be merged, each with its number of entries."""
+        self._round: dict[PeerName, MerkleTree] = {}
+        """The versions that the current round has yet to read completely."""
+        self._differences: Iterator[Difference] | None = None
+        """The unread changes of the round's first writer."""
         self._successor: Fold[LatticeT] | None = None
-        self._successor_covers_it = False
-        """True while the successor reads all entries of ``_in_progress`` on its own."""
+        self._successor_covers_round = False
+        """True while the successor reads all entries of the current round on its own."""
         self.is_monotonic = True
         """False once a writer has retracted state that the value may still contain."""
+        self.is_atomic = False
+        """While False, a delta that removes nothing does not wait for the end of its round."""
+        self.is_partial = False
+        """True if the last round may lack the puts that replace what it removes."""
+
+    @property
+    def value(self) -> LatticeT:
+        return self._stage.value
 
     @property
     def is_behind(self) -> bool:
-        return bool(self._behind) or self._in_progress is not None or bool(self._unmerged)
+        return bool(self._behind) or self.is_in_round
+
+    @property
+    def is_in_round(self) -> bool:
+        return bool(self._round) or not self._stage.is_empty
+
+    @property
+    def has_work(self) -> bool:
+        """True if `catch_up` can make progress even while further fragments are expected."""
+        return bool(self._behind or self._round) or self._stage.can_merge
 
     def mark_changed(self, writer: PeerName) -> None:
         """Record that ``writer`` has changed entries that must be merged into the CRDT value."""
@@ -65,80 +86,91 @@ class Fold(Generic[LatticeT]):
 
         The update changes ``writer``'s entries from ``before`` to ``after``.
         """
-        in_progress = self._in_progress is not None and self._in_progress[0] == writer
-        if self._merged.get(writer, EMPTY) is before and not in_progress:
+        if self._merged.get(writer, EMPTY) is before and writer not in self._round:
             self._merged[writer] = after
             self._behind.pop(writer, None)
         else:
             # Some entries from before this update are not merged yet.
             self._behind[writer] = None
         if self._successor is not None:
-            self._successor._unmerged.append((delta, 1))
-        return self.value.apply(delta)
+            self._successor._stage.add(delta, 1)
+        return self.apply(delta)
+
+    def apply(self, delta: LatticeT) -> list[Any]:
+        """Merge entries that already count as merged, and return the user-visible changes."""
+        return self._stage.apply(delta)
 
     def roll_back(self, writer: PeerName, tree: MerkleTree) -> None:
         """Roll a writer's entries back to ``tree``; the CRDT value is stale until recomputed."""
         self._merged[writer] = tree
         self._behind.pop(writer, None)
-        if self._in_progress is not None and self._in_progress[0] == writer:
-            self._in_progress, self._successor_covers_it = None, False
+        if writer in self._round:
+            self._round[writer], self._differences = tree, None
 
     def start_recompute(self) -> Fold[LatticeT]:
         """Return a new merger to recompute the CRDT value; call its `take_over` once caught up."""
-        trees = dict(self._merged)
-        if self._in_progress is not None:
-            writer, tree, _ = self._in_progress
-            trees[writer] = tree
-        self._successor_covers_it = self._in_progress is not None
+        self._successor_covers_round = True
         # Invalid entries have already been reported.
-        self._successor = Fold(self._kind, trees, None)
+        self._successor = Fold(self._kind, self._merged | self._round, None)
+        self._successor._stage.is_hidden = True
         return self._successor
 
     def take_over(self, predecessor: Fold[LatticeT]) -> None:
-        """Replace the CRDT merger that started this recomputation, and resume at its position."""
+        """Replace the CRDT merger that started this recomputation, between two of its rounds."""
         self.on_bad, self._trees = predecessor.on_bad, predecessor._trees
         self._merged, self._behind = predecessor._merged, predecessor._behind
-        if predecessor._in_progress is not None and predecessor._successor_covers_it:
-            writer, tree, _ = predecessor._in_progress
-            self._merged[writer] = tree
-        else:
-            self._in_progress = predecessor._in_progress
+        self.is_atomic, self._stage.is_hidden = predecessor.is_atomic, False
 
-    def catch_up(self, limit: int) -> list[Any]:
-        """Merge up to ``limit`` entry changes into the CRDT value; return user-visible changes."""
+    def catch_up(
+        self, limit: int, *, expects_more: bool = False, may_start: bool = True
+    ) -> list[Any]:
+        """Merge up to ``limit`` entry changes into the CRDT value; return user-visible changes.
+
+        If the caller ``expects_more`` fragments, a new round's removals wait for a later round.
+        """
         changes: list[Any] = []
-        while limit > 0 and self.is_behind:
-            if not self._unmerged:
-                self._read(limit)
-            if self._unmerged:
-                delta, entries = self._unmerged[0]
-                part = self.value.part_of(delta, limit)
-                changes += self.value.apply(part)
-                if part is not delta:
-                    break
-                self._unmerged.popleft()
-                limit -= entries
+        while limit > 0:
+            if self._stage.can_merge:
+                changed, cost = self._stage.merge(limit)
+            elif self._round:
+                changed, cost = self._read(limit)
+            elif may_start and (self._behind or (self.is_partial and not expects_more)):
+                self._start_round(is_partial=expects_more)
+                changed, cost = [], 0
+            else:
+                break
+            changes += changed
+            limit -= cost
+            if not self._round:
+                changes += self._stage.commit(may_remove=not self.is_partial)
         return changes
 
-    def _read(self, limit: int) -> None:
-        if self._in_progress is None:
-            writer = next(iter(self._behind))
-            del self._behind[writer]
-            tree = self._trees.get(writer, EMPTY)
-            self._in_progress = writer, tree, tree.changes_since(self._merged.get(writer, EMPTY))
-        writer, tree, differences = self._in_progress
-        successor = self._successor if not self._successor_covers_it else None
-        batch = list(islice(differences, limit))
+    def _start_round(self, *, is_partial: bool) -> None:
+        self._round = {writer: self._trees.get(writer, EMPTY) for writer in self._behind}
+        self._behind.clear()
+        self._successor_covers_round = False
+        self.is_partial = is_partial
+
+    def _read(self, limit: int) -> tuple[list[Any], int]:
+        """Decode the round's next entries. Return the visible changes, and the cost."""
+        writer, tree = next(iter(self._round.items()))
+        if self._differences is None:
+            self._differences = tree.changes_since(self._merged.get(writer, EMPTY))
+        batch = list(islice(self._differences, limit))
         if len(batch) < limit:
-            self._merged[writer] = tree
+            self._merged[writer], self._differences = self._round.pop(writer), None
             if writer not in self._trees and tree is EMPTY:  # The writer has been removed.
                 del self._merged[writer]
-            self._in_progress, self._successor_covers_it = None, False
-        if batch:
-            read = self._decode_delta(writer, batch, successor or self), len(batch)
-            self._unmerged.append(read)
-            if successor is not None:
-                successor._unmerged.append(read)
+        if not batch:
+            return [], 0
+        successor = self._successor if not self._successor_covers_round else None
+        delta = self._decode_delta(writer, batch, successor or self)
+        if successor is not None:
+            successor._stage.add(delta, len(batch))
+        if not (self.is_atomic or self._stage.removes(delta)):
+            return self._stage.apply(delta), len(batch)
+        self._stage.add(delta, len(batch))
+        return [], 0 if self._stage.can_merge else len(batch)
 
     def _decode_delta(
         self, writer: PeerName, batch: list[Difference], newest: Fold[LatticeT]

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from meshnet.core.gossip.channels.open_channel import LatticeT, OpenChannel
@@ -157,12 +157,13 @@ class ChannelManager:
                 report_bad,
                 report_ready,
                 at_once=OPEN_ENTRIES,
+                is_receiving=partial(self._gossip.is_receiving, channel),
             )
             self._open[channel] = opened
             if (persisted := self._get_persisted_own(channel)) is not None:
                 # The mesh may have supplied a newer local fragment that lacks some of these.
                 opened.take_up(persisted.tree)
-            opened.fold.catch_up(OPEN_ENTRIES - len(opened.tree))
+            opened.load(OPEN_ENTRIES - len(opened.tree))
         if opened.kind is not kind:
             raise ConfigError(
                 f"channel {name!r} is already open with another class named {kind.name}"

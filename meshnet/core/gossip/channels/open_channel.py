@@ -13,7 +13,7 @@ from meshnet.core.gossip.state.fragments import Fragment
 from meshnet.core.gossip.state.merkle import EMPTY, Entry, MerkleTree, get_entry_size
 from meshnet.crdt.base import KeyedLattice, Lattice, ignore_bad_entry
 from meshnet.crdt.dots import Origin
-from meshnet.ids import ChannelId, PeerName
+from meshnet.ids import ChannelId, PeerName, is_application_channel
 
 if TYPE_CHECKING:
     from meshnet.core.gossip.channels.compaction import CompactionScan
@@ -31,12 +31,15 @@ REFOLD_INTERVAL_S = 10.0
 # Readers wait for the recomputation after a removal, which is routine for short-lived peers. This
 # is 100 times the cost of an entry, so removals take at most 1 % of the CPU time per channel.
 REMOVAL_INTERVAL_PER_ENTRY_S = 0.001
+# How long removals wait for fragments in transit, which a neighbour could otherwise prolong.
+MAX_HOLD_S = 10.0
 
 
 class OpenChannel(Generic[LatticeT]):
     """A replicated channel's merged CRDT value and local entries, created by `ChannelManager.open`.
 
     Up to ``at_once`` entries are merged immediately instead of in background batches.
+    ``is_receiving`` returns True while further fragments of the channel may be in transit.
     """
 
     def __init__(
@@ -49,6 +52,7 @@ class OpenChannel(Generic[LatticeT]):
         on_ready: Callable[[], None],
         *,
         at_once: int,
+        is_receiving: Callable[[], bool] = lambda: False,
     ) -> None:
         from meshnet.core.gossip.channels.fold import Fold
         from meshnet.core.gossip.channels.recovery import Recovery
@@ -61,6 +65,10 @@ class OpenChannel(Generic[LatticeT]):
         self._writer = writer = origin.peer
         self._on_ready = on_ready
         self._inline_limit = at_once
+        self._is_receiving = is_receiving
+        # The built-in types overwrite within one entry, or their readers await a consistent value.
+        self._needs_atomicity = is_application_channel(channel)
+        self._hold_until: float | None = None
         own = fragments.get(writer)
         self.trees = {name: fragment.tree for name, fragment in fragments.items()}
         """The entries of every writer, including local entries that are not signed yet."""
@@ -78,6 +86,8 @@ class OpenChannel(Generic[LatticeT]):
         """The replacement value while it is being recomputed."""
         self._diff: ValueDiff | None = None
         """The diff between the old and the recomputed value, once the latter is complete."""
+        self._is_refold_waiting = False
+        """True if no new round may start, as the recomputed value takes over between two."""
         self._garbage: list[Any] = []
         """Parts of a replaced value, freed in batches because deallocation is slow too."""
         self.refolded_at = float("-inf")
@@ -138,7 +148,7 @@ class OpenChannel(Generic[LatticeT]):
         entries = dict(islice(self._unread, limit))
         delta = self.kind.from_entries(entries, self._writer, ignore_bad_entry)
         self.mine.apply(delta)
-        changes = self.fold.value.apply(delta)
+        changes = self.fold.apply(delta)
         self._recheck_diff(changes)
         if len(entries) < limit:
             self._unread = None
@@ -254,7 +264,7 @@ class OpenChannel(Generic[LatticeT]):
         if self.is_reading:
             limit = max(1, limit // LOCAL_ENTRY_COST)
             return self._read(limit) if self._unread is not None else self._recover_batch(limit)
-        if self._is_compacting and not self.is_behind:
+        if self._is_compacting and not (self.is_behind or self.fold.is_partial):
             # Compact only against an up-to-date value: retracted entries could cause local ones to
             # be dropped without replacement, and missing entries would leave removed ones behind.
             self._compact(limit)
@@ -263,8 +273,7 @@ class OpenChannel(Generic[LatticeT]):
             # New changes go into both values. The old value accepts half as many entries as the new
             # one processes, so that the new one catches up.
             limit = max(2, limit // 2)
-        changes = self.fold.catch_up(limit if self.refold is None else limit // 2)
-        self._recheck_diff(changes)
+        changes = self._catch_up(limit if self.refold is None else limit // 2, now)
         del self._garbage[-limit * KEYS_PER_ENTRY :]
         if self.refold is not None:
             changes += self._step_refold(limit)
@@ -272,6 +281,32 @@ class OpenChannel(Generic[LatticeT]):
             self._start_refold()
             self.refolded_at, self._refold_interval_s = now, REFOLD_INTERVAL_S
         return changes
+
+    def load(self, limit: int) -> None:
+        """Merge the first ``limit`` entries of other writers."""
+        self.fold.catch_up(limit)
+        self._check_loaded()
+
+    def _check_loaded(self) -> None:
+        self.fold.is_atomic |= self._needs_atomicity and not self.fold.is_behind
+
+    def _catch_up(self, limit: int, now: float) -> list[Any]:
+        before, may_start = self.value, self.fold.is_partial or not self._is_refold_waiting
+        changes = self.fold.catch_up(limit, expects_more=self._must_hold(now), may_start=may_start)
+        if self._diff is not None and self.value is not before:
+            self._diff, self._is_refold_waiting = None, True
+        self._recheck_diff(changes)
+        self._check_loaded()
+        if not self.fold.is_partial:
+            self._hold_until = None
+        elif self._hold_until is None:
+            self._hold_until = now + MAX_HOLD_S
+        return changes
+
+    def _must_hold(self, now: float) -> bool:
+        """Return True if removals must wait, as compaction separates them from their puts."""
+        has_expired = self._hold_until is not None and now >= self._hold_until
+        return self._needs_atomicity and not has_expired and self._is_receiving()
 
     def _start_refold(self) -> None:
         self.refold = self.fold.start_recompute()
@@ -290,6 +325,9 @@ class OpenChannel(Generic[LatticeT]):
         self._diff.step(limit * KEYS_PER_ENTRY)
         if not self._diff.finished:
             return []
+        self._is_refold_waiting = self.fold.is_in_round or self.fold.is_partial
+        if self._is_refold_waiting:
+            return []
         changes = self._diff.result()
         if isinstance(self.fold.value, KeyedLattice):
             self._garbage += self.fold.value.parts()
@@ -304,7 +342,11 @@ class OpenChannel(Generic[LatticeT]):
 
     def next_work_at(self, now: float) -> float | None:
         """Return when this channel's next batch of CRDT merging is due, or None if it is idle."""
-        if self.is_reading or self.fold.is_behind or self.refold is not None or self._garbage:
+        if self.is_reading or self.fold.has_work or self._garbage:
+            return now
+        if self.fold.is_partial:
+            return self._hold_until if self._must_hold(now) else now
+        if self.refold is not None:
             return now
         if not self.fold.is_monotonic:
             return self.next_refold_at

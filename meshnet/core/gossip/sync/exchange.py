@@ -141,6 +141,11 @@ class Gossip:
         """True once this peer has fetched all that any one neighbour had when its link came up."""
         return self._initial_sync.is_complete
 
+    def is_receiving(self, channel: ChannelId) -> bool:
+        """Return True while a fragment of ``channel`` is being fetched, or a walk may find one."""
+        is_walking = any(neighbour.walk for neighbour in self._neighbours.values())
+        return is_walking or any(each == channel for each, _ in self._context.fetches)
+
     # Local fragments.
 
     def sign(self, channel: ChannelId, tree: MerkleTree) -> Fragment:

@@ -30,12 +30,12 @@ from meshnet.features.kubernetes.membership.roster import (
 from meshnet.features.kubernetes.membership.rotation import TROUBLE_DELAY_S, KeyRotator
 from meshnet.features.kubernetes.membership.snapshot import SnapshotStore
 from meshnet.features.kubernetes.objects import fetch_cluster_uid, fetch_node
-from meshnet.ids import PeerName
+from meshnet.ids import KUBERNETES_MEMBERS, PeerName
 from meshnet.settings.core import NETWORK, STATE_DIR
 from meshnet.settings.pod import POD_DIR
 from meshnet.troubles import Trouble
 
-CHANNEL = "kubernetes-members"
+CHANNEL = KUBERNETES_MEMBERS.name
 """The `LwwMap` channel with each peer's `Member` record, under the peer's name."""
 # An update takes about a millisecond with 500 Nodes.
 UPDATE_INTERVAL_S = 1.0
