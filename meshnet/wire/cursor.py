@@ -58,7 +58,7 @@ class Cursor:
         return self.read_uint(4)
 
     def read_u64(self) -> int:
-        return self.read_uint(8)
+        return int.from_bytes(self.read_bytes(8), "big")
 
     def read_sized(self, max_bytes: int, field_name: str) -> bytes:
         """Read bytes with a u16 length prefix. Inlined, as joining a mesh reads about 100,000."""
@@ -88,7 +88,8 @@ class Cursor:
         return text
 
     def read_rest(self) -> bytes:
-        return self.read_bytes(len(self._data) - self._offset)
+        rest, self._offset = self._data[self._offset :], len(self._data)
+        return rest
 
     def finish(self) -> None:
         """Raise MalformedError if the parsed message has trailing, otherwise unchecked bytes."""

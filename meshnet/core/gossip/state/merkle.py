@@ -70,19 +70,22 @@ class Inner:
     """An inner Merkle node with two or more entries, indexed by the next digit of the key hash."""
 
     __slots__ = ("children", "count", "digest", "size_bytes")
+    count: int
     digest: bytes
+    size_bytes: int
 
     def __init__(self, children: Sequence[Node | None]) -> None:
         # A sparse array would save 0.5 KiB per peer record, but cost a popcount at each level.
         self.children = tuple(children)
-        self.count = self.size_bytes = bitmap = 0
+        count = size_bytes = bitmap = 0
         digests = []
         for number, child in enumerate(self.children):
             if child is not None:
                 bitmap |= 1 << number
                 digests.append(child.digest)
-                self.count += child.count
-                self.size_bytes += child.size_bytes
+                count += child.count
+                size_bytes += child.size_bytes
+        self.count, self.size_bytes = count, size_bytes
         self.digest = compute_inner_digest(bitmap, digests)
 
 
@@ -191,7 +194,7 @@ def iter_leaves(node: Node | None) -> Iterator[Leaf]:
         if isinstance(node, Leaf):
             yield node
         else:
-            below += [child for child in node.children[::-1] if child is not None]
+            below += filter(None, node.children[::-1])
 
 
 def _build(leaves: Sequence[tuple[str, Leaf]], depth: int) -> Node | None:
@@ -202,7 +205,7 @@ def _build(leaves: Sequence[tuple[str, Leaf]], depth: int) -> Node | None:
         groups.setdefault(_DIGITS[item[0][depth]], []).append(item)
     children: list[Node | None] = [None] * FANOUT
     for number, group in groups.items():
-        children[number] = _build(group, depth + 1)
+        children[number] = _build(group, depth + 1) if len(group) > 1 else group[0][1]
     return Inner(children)
 
 
@@ -217,20 +220,20 @@ def _updated(
         children = list(node.children)
         for number, group in groups.items():
             children[number] = _updated(children[number], depth + 1, group)
-        if all(new is old for new, old in zip(children, node.children, strict=True)):
+        if tuple(children) == node.children:
             return node
-        present = [child for child in children if child is not None]
+        present = list(filter(None, children))
         if len(present) < 2 and (not present or isinstance(present[0], Leaf)):
             return present[0] if present else None
         return Inner(children)
-    leaves = {key_hash: leaf for key_hash, leaf in changes if leaf is not None}
+    if node is None and len(changes) == 1:
+        return changes[0][1]
+    leaves = dict(changes)
     if node is not None:
-        node_hash = node.key_hash
-        replaced = any(key_hash == node_hash for key_hash, _ in changes)
-        same = leaves.get(node_hash)
-        if not replaced or (same is not None and same.digest == node.digest):
+        successor = leaves.get(node_hash := node.key_hash, node)
+        if successor is not None and successor.digest == node.digest:
             leaves[node_hash] = node
-    return _build(list(leaves.items()), depth)
+    return _build([(key_hash, leaf) for key_hash, leaf in leaves.items() if leaf], depth)
 
 
 def _differences(old: Node | None, new: Node | None) -> Iterator[Difference]:
@@ -238,7 +241,12 @@ def _differences(old: Node | None, new: Node | None) -> Iterator[Difference]:
         return
     if isinstance(old, Inner) and isinstance(new, Inner):
         for old_child, new_child in zip(old.children, new.children, strict=True):
-            yield from _differences(old_child, new_child)
+            if old_child is new_child:
+                continue
+            if old_child is None and isinstance(new_child, Leaf):
+                yield new_child.key, None, new_child.value
+            else:
+                yield from _differences(old_child, new_child)
         return
     if isinstance(old, Inner):
         # One entry at most has replaced many, so compare in the other direction.

@@ -7,6 +7,7 @@ unsigned data is buffered. A fetch that switches to a newer head retains the nod
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
+from itertools import islice
 
 from meshnet.core.gossip.state.codec import MAX_PATH_DIGITS, MAX_PATHS, InnerNode, WireNode
 from meshnet.core.gossip.state.fragments import Fragment, Head, build_fragment
@@ -81,7 +82,7 @@ class Fetch:
                 break
             path = self._unscanned.pop()
             self._scan_children(path, self._nodes[path])
-        return tuple(path for path, _ in zip(self._missing, range(MAX_PATHS), strict=False))
+        return tuple(islice(self._missing, MAX_PATHS))
 
     def add_nodes(self, nodes: Iterable[tuple[Path, WireNode]]) -> None:
         """Verify and buffer the Merkle tree nodes of a gossip response.
@@ -171,11 +172,13 @@ class Fetch:
                 raise InvalidFragmentError("entries exceed the size declared in the head")
 
     def _build_subtree(self, path: Path, entries: Sequence[Entry]) -> Node | None:
-        leaves = {hash_key(key): create_leaf(key, value) for key, value in entries}
+        leaves = {}
+        for key, value in entries:
+            if not (key_hash := hash_key(key)).startswith(path):
+                raise MalformedError("entry does not belong under its path")
+            leaves[key_hash] = create_leaf(key, value)
         if len(leaves) != len(entries):
             raise MalformedError("duplicate entry")
-        if not all(key_hash.startswith(path) for key_hash in leaves):
-            raise MalformedError("entry does not belong under its path")
         return build_subtree(leaves, len(path))
 
     def _assemble_subtree(self, path: Path, digest: bytes) -> Generator[None, None, Node | None]:
