@@ -16,7 +16,7 @@ from meshnet.aio.state_waits import poll_until
 from meshnet.aio.stream import Stream
 from meshnet.core.engine.engine import Engine
 from meshnet.core.gossip.channels.manager import LatticeT, OpenChannel
-from meshnet.crdt.base import ChangeT, Lattice, ignore_bad_entry
+from meshnet.crdt.base import ChangeT, Lattice, check_mutator, ignore_bad_entry
 from meshnet.crdt.dots import Origin
 from meshnet.errors import LocalProtocolError, StateError
 from meshnet.events import ChannelChanged, ChannelEvent, ChannelReady, UpdatesKept, UpdatesLost
@@ -179,6 +179,8 @@ class Channel(Generic[LatticeT]):
     ) -> None:
         """Apply one of the CRDT's mutators to the channel: ``update(LwwMap.put, key, value)``.
 
+        A `meshnet.crdt.Batch` is a mutator that makes several operations one atomic update.
+
         `value` changes immediately, except that a peer which is joining first waits up to
         `Mesh.sync_timeout_s` for the mesh's state, and a large channel first loads. On return, the
         update is persisted, if the mesh has a state, and queued for the neighbours; see
@@ -188,11 +190,11 @@ class Channel(Generic[LatticeT]):
         """
         if self._engine is None:
             raise LocalProtocolError(f"channel {self.name!r}: the mesh has stopped")
-        self._check_mutator(mutator)
+        check_mutator(self._opened.kind, mutator, f"channel {self.name!r}")
         committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def mutate(value: LatticeT, origin: Origin) -> LatticeT:
-            return mutator(value, origin, *args, **kwargs)
+            return value.run_mutator(origin, (mutator, args, kwargs))
 
         if self._catching_up is None and self._must_catch_up(self._engine):
             self._catching_up = asyncio.create_task(self._catch_up(self._engine))
@@ -230,22 +232,6 @@ class Channel(Generic[LatticeT]):
         self._catching_up = None
         self._write_queued(engine)
         self._drain()
-
-    def _check_mutator(self, mutator: Callable[..., Any]) -> None:
-        """Reject another CRDT's mutator, which could corrupt the channel; allow user functions."""
-        kind, name = self._opened.kind, getattr(mutator, "__name__", "")
-        if not callable(mutator):
-            raise TypeError(
-                f"{mutator!r} is not a mutator: expected a function, such as a {kind.__name__} "
-                "method"
-            )
-        if getattr(kind, name, None) is mutator:
-            return
-        for other in _iter_subclasses(Lattice):
-            if vars(other).get(name) is mutator and not issubclass(kind, other):
-                has_own = hasattr(kind, name)
-                hint = f": use {kind.__name__}.{name}" if has_own else f", without {name}"
-                raise TypeError(f"channel {self.name!r} is of type {kind.__name__}{hint}")
 
     def _write(
         self, engine: Engine, mutate: _Mutation[LatticeT], committed: asyncio.Future[None]
@@ -356,9 +342,3 @@ class Channel(Generic[LatticeT]):
             _, committed = self._uncommitted.popleft()
             if not committed.done():
                 committed.set_exception(error)
-
-
-def _iter_subclasses(kind: type[Any]) -> Iterator[type[Any]]:
-    for each in kind.__subclasses__():
-        yield each
-        yield from _iter_subclasses(each)

@@ -23,13 +23,18 @@ class Stream(AsyncIterator[T], Generic[T]):
         self._loop = loop
         self._advice = advice
         self._unread: deque[T] = deque()
+        self._largest_burst = 0
         self._arrived = asyncio.Event()
         self._ended = self._overflowed = False
 
     def add(self, items: Iterable[T]) -> None:
+        lag = len(self._unread)
         if not self._overflowed:
             self._unread.extend(items)
-        if len(self._unread) > MAX_BEHIND:
+        # Items that arrive together are no sign of a slow reader, however many they are.
+        burst = len(self._unread) - lag
+        self._largest_burst = max(burst, self._largest_burst) if lag else burst
+        if len(self._unread) - self._largest_burst >= MAX_BEHIND:
             self._unread.clear()
             self._overflowed = True
         self._arrived.set()

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from meshnet.crdt.base import KeyedLattice as KeyedLattice
     from meshnet.crdt.base import Lattice as Lattice
     from meshnet.crdt.base import ValueChange as ValueChange
+    from meshnet.crdt.batch import Batch as Batch
     from meshnet.crdt.counter import Counter as Counter
     from meshnet.crdt.dots import Origin as Origin
     from meshnet.crdt.lww import LwwMap as LwwMap
@@ -46,6 +47,7 @@ else:
                 "Lattice",
                 "ValueChange",
             ],
+            "meshnet.crdt.batch": ["Batch"],
             "meshnet.crdt.counter": ["Counter"],
             "meshnet.crdt.dots": ["Origin"],
             "meshnet.crdt.lww": ["LwwMap", "LwwRegister"],
@@ -55,6 +57,7 @@ else:
     )
 
 __all__ = [
+    "Batch",
     "Counter",
     "CounterExhausted",
     "ElementChange",

@@ -11,7 +11,8 @@ The maps also share a read-only `Mapping` interface.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, ItemsView, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from meshnet.crdt.dots import RANDOM_BITS, Origin
@@ -33,6 +34,9 @@ MAX_ENTRY_VALUE_BYTES = 8 + 1 + MAX_KEY_BYTES + MAX_VALUE_BYTES
 T = TypeVar("T")
 ChangeT = TypeVar("ChangeT", covariant=True)
 OnBad = Callable[[bytes, MalformedError], None]
+Operation = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+"""A mutator with its positional and keyword arguments."""
+_MAX_SHOWN_ITEMS = 20
 
 
 def ignore_bad_entry(_key: bytes, _error: MalformedError) -> None:
@@ -145,6 +149,21 @@ class Lattice(ABC, Generic[ChangeT]):
         joined.apply(other)
         return joined
 
+    def run_mutator(self, origin: Origin, operation: Operation) -> Self:
+        """Return the delta of one operation. A type may override this to check the mutator."""
+        mutator, args, kwargs = operation
+        delta: Self = mutator(self, origin, *args, **kwargs)
+        return delta
+
+    def combine(self, origin: Origin, operations: Sequence[Operation]) -> Self:
+        """Return the delta of a `Batch`. The default runs the operations on a copy of the state."""
+        scratch, combined = self.copy(), type(self)()
+        for operation in operations:
+            delta = scratch.run_mutator(origin, operation)
+            scratch.apply(delta)
+            combined.apply(delta)
+        return combined
+
     def publish(self, delta: Self, writer: PeerName) -> dict[bytes, bytes | None]:
         """Merge ``delta`` into a writer's own CRDT state; return the key-value entries to write.
 
@@ -183,6 +202,18 @@ class Lattice(ABC, Generic[ChangeT]):
         """
         return type(self)()
 
+    def list_live_writers(self) -> Collection[PeerName] | None:
+        """Return the writers of which this state needs more than tombstones, or None for all.
+
+        A channel of a built-in type deletes the fragment of any other writer after its departure.
+        """
+        return None
+
+    @staticmethod
+    def is_tombstone(key: bytes) -> bool:  # noqa: ARG004 -- used by subclasses
+        """Return True if another writer must copy this entry before its fragment is deleted."""
+        return False
+
     def with_min_lamport(self, writer: PeerName, lamport: int) -> Self:  # noqa: ARG002
         """Return this delta with the Lamport counters of ``writer`` raised to at least ``lamport``.
 
@@ -220,6 +251,39 @@ class KeyedLattice(Lattice[ChangeT]):
         return [change for change in changes if change is not None]
 
 
+def check_mutator(kind: type[Lattice[Any]], mutator: Callable[..., Any], subject: str) -> None:
+    """Raise TypeError for another CRDT's mutator, which could corrupt ``subject``."""
+    name = getattr(mutator, "__name__", "")
+    if not callable(mutator):
+        raise TypeError(
+            f"{mutator!r} is not a mutator: expected a function, such as a {kind.__name__} method"
+        )
+    if getattr(kind, name, None) is mutator:
+        return
+    for other in _iter_subclasses(Lattice):
+        if vars(other).get(name) is mutator and not issubclass(kind, other):
+            hint = f": use {kind.__name__}.{name}" if hasattr(kind, name) else f", without {name}"
+            raise TypeError(f"{subject} is of type {kind.__name__}{hint}")
+
+
+def _iter_subclasses(kind: type[Any]) -> Iterator[type[Any]]:
+    for each in kind.__subclasses__():
+        yield each
+        yield from _iter_subclasses(each)
+
+
+def format_collection(crdt: Collection[str]) -> str:
+    """Return the `repr` of a set or a map: its type, and the first of its visible items."""
+    keys = sorted(islice(crdt, _MAX_SHOWN_ITEMS))
+    if isinstance(crdt, Mapping):
+        items = [f"{key!r}: {crdt[key]!r}" for key in keys]
+    else:
+        items = [repr(key) for key in keys]
+    if omitted := len(crdt) - len(keys):
+        items.append(f"... {omitted} more")
+    return f"{type(crdt).__name__}({{{', '.join(items)}}})"
+
+
 def read_counter(cursor: Cursor, minimum: int = 1) -> int:
     """Read a CRDT's u64 counter. Raises MalformedError if below ``minimum`` or at the maximum."""
     counter = cursor.read_u64()
@@ -253,7 +317,7 @@ def read_value(cursor: Cursor) -> bytes:
 
 def check_value(value: bytes) -> bytes:
     """Return a CRDT user value as bytes. Raises TypeError, or ValueError if it is too long."""
-    if not isinstance(value, bytes | bytearray | memoryview):
+    if not isinstance(value, (bytes, bytearray, memoryview)):
         raise TypeError(f"invalid value {value!r}: expected bytes")
     if len(value) > MAX_VALUE_BYTES:
         raise ValueError(f"value of {len(value)} bytes: at most {MAX_VALUE_BYTES} are allowed")

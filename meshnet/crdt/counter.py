@@ -13,6 +13,7 @@ from meshnet.crdt.base import (
     MAX_COUNTER,
     CounterExhausted,
     Lattice,
+    Operation,
     ValueChange,
     advance_origin,
     pack_u64,
@@ -58,7 +59,7 @@ _NONE_RETIRED = _Retired(-1, _ZERO)
 class Counter(Lattice[ValueChange[int]]):
     """A CRDT counter (PN-counter) that any peer can increment or decrement."""
 
-    __slots__ = ("_incarnations", "_retired", "_totals", "_value")
+    __slots__ = ("_additions", "_incarnations", "_retired", "_totals", "_value")
     name = "counter"
     needs_sync = False
 
@@ -68,6 +69,8 @@ class Counter(Lattice[ValueChange[int]]):
         self._incarnations = IncarnationIndex()
         self._retired: dict[PeerName, _Retired] = {}
         self._value = 0
+        self._additions = 0
+        """The number of deltas that `add` has built. It is no part of the state."""
 
     @property
     def value(self) -> int:
@@ -92,6 +95,18 @@ class Counter(Lattice[ValueChange[int]]):
         if max(totals) >= MAX_COUNTER:
             raise CounterExhausted("this incarnation's totals would overflow; use a new origin")
         delta._join(origin, totals)
+        self._additions += 1
+        return delta
+
+    def run_mutator(self, origin: Origin, operation: Operation) -> Self:
+        """Return an operation's delta. Raises ValueError if it would lose one of two amounts."""
+        self._additions = 0
+        delta = super().run_mutator(origin, operation)
+        if self._additions > 1:
+            raise ValueError(
+                "the mutator calls Counter.add several times, but merged deltas do not sum: "
+                "use meshnet.crdt.Batch"
+            )
         return delta
 
     def _join(self, origin: Origin, totals: _Totals) -> None:
@@ -142,7 +157,7 @@ class Counter(Lattice[ValueChange[int]]):
         )
 
     def __repr__(self) -> str:
-        return f"Counter({self._value}, {self._totals}, {self._retired})"
+        return f"{type(self).__name__}({self._value})"
 
     def to_entries(self, writer: PeerName, about: Self | None = None) -> dict[bytes, bytes]:
         retired = self._retired.get(writer)

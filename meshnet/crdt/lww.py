@@ -6,7 +6,8 @@ wins, and then the higher writer name. Only a peer that has not synced uses its 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from operator import attrgetter
 from typing import Any, NamedTuple, Self, overload
 
 from meshnet.crdt.base import (
@@ -21,6 +22,7 @@ from meshnet.crdt.base import (
     ValueChange,
     check_value,
     equals_plain_mapping,
+    format_collection,
     pack_u64,
     read_counter,
     read_value,
@@ -105,7 +107,10 @@ class LwwRegister(Lattice[ValueChange[bytes | None]]):
         return isinstance(other, type(self)) and self._write == other._write
 
     def __repr__(self) -> str:
-        return f"LwwRegister({self._write})"
+        return f"{type(self).__name__}({self.value!r})"
+
+    def list_live_writers(self) -> Collection[PeerName]:
+        return [self._write.writer] if self._write is not None else []
 
     def to_entries(self, writer: PeerName, about: Self | None = None) -> dict[bytes, bytes]:  # noqa: ARG002
         if self._write is None or self._write.writer != writer:
@@ -251,7 +256,11 @@ class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
         return equals_plain_mapping(self, other)
 
     def __repr__(self) -> str:
-        return f"LwwMap({self._writes})"
+        return format_collection(self)
+
+    def list_live_writers(self) -> Collection[PeerName]:
+        # A removal is live too: its author is part of its rank, so no other peer can copy it.
+        return set(map(attrgetter("writer"), self._writes.values()))
 
     def to_entries(self, writer: PeerName, about: Self | None = None) -> dict[bytes, bytes]:
         return {

@@ -14,8 +14,10 @@ fragment but the writer's old one sees the removed dots again until it has both 
 
 from __future__ import annotations
 
+import struct
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from heapq import nlargest
 from itertools import chain, islice
@@ -31,10 +33,13 @@ from meshnet.crdt.base import (
     KeyedLattice,
     Lattice,
     MapItems,
+    OnBad,
+    Operation,
     T,
     advance_origin,
     check_value,
     equals_plain_mapping,
+    format_collection,
     pack_u64,
     read_counter,
     read_value,
@@ -49,12 +54,16 @@ _KeyT = TypeVar("_KeyT")
 _ItemT = TypeVar("_ItemT")
 
 _LIVE, _REMOVED, _RETIRED = b"+", b"-", b"*"
+_LIVE_KEY = struct.Struct(">cQQ")
+_PUT_HEADER = struct.Struct(">QB")
 
 # A put replaces its peer's earlier puts, so an honest writer has one dot per key, plus one per
 # state rollback.
 MAX_DOTS_PER_WRITER = 16
 # One dot per peer at the maximum supported mesh size, plus headroom.
 MAX_DOTS_PER_REMOVAL = 2048
+# From this many puts, updating the indexes together pays for checking that it is possible.
+_MIN_BULK_PUTS = 4
 
 
 class _Put(NamedTuple):
@@ -67,6 +76,8 @@ class _Put(NamedTuple):
 
 _Ranked = SortedList[tuple[int, Dot]]
 """Dots sorted by Lamport counter. The last one is the visible one."""
+_Plan = tuple[str, _Put | None]
+"""A validated operation: its key, and its put or None for a removal."""
 _Before = dict[str, _Put | None]
 """The visible put of each key that a delta affects, from before the delta was applied."""
 
@@ -86,6 +97,7 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         "_counters",
         "_exhausted",
         "_incarnations",
+        "_issued",
         "_live",
         "_removed",
         "_retired",
@@ -106,6 +118,8 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         self._concurrent: dict[str, _Ranked] = {}
         self._counters: dict[Origin, SortedList[int]] = {}
         self._contended: dict[str, dict[PeerName, _Ranked]] = {}
+        # The dot of the last put, so that two deltas of one state can be merged. It is no state.
+        self._issued: Dot | None = None
 
     @abstractmethod
     def _change(self, key: str, before: _Put | None, after: _Put | None) -> ChangeT | None:
@@ -136,10 +150,16 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         )
 
     def __repr__(self) -> str:
-        return (
-            f"{type(self).__name__}(live={self._live}, removed={self._removed}, "
-            f"over={self._retired})"
-        )
+        return format_collection(self)
+
+    def list_live_writers(self) -> Collection[PeerName]:
+        # Only their writer can sign retirements.
+        retired = (each.origin for each in self._retired)
+        return {origin.peer for origin in chain(self._counters, retired)}
+
+    @staticmethod
+    def is_tombstone(key: bytes) -> bool:
+        return key.startswith(_REMOVED)
 
     def known_keys(self) -> Iterable[str]:
         return self._by_key.keys()
@@ -191,17 +211,43 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
 
     def _put(self, origin: Origin, put: _Put) -> Self:
         """Build a CRDT delta for ``put`` with a new write ID, so it beats concurrent removals."""
-        dot = self._next_dot(origin)
+        dot = self._issued = self._next_dot(origin)
         delta = type(self)()
         self._remove_seen(origin.peer, put.key, delta)
         delta._join_live(dot, put)
         return delta
+
+    def run_mutator(self, origin: Origin, operation: Operation) -> Self:
+        self._issued = None  # The dot of a refused update would leave a gap between tombstones.
+        return super().run_mutator(origin, operation)
+
+    def combine(self, origin: Origin, operations: Sequence[Operation]) -> Self:
+        """Return the delta of a `Batch`, without copying the state if its mutators are built in."""
+        peer, incarnation, counter = self._next_dot(origin)
+        is_built_in = all(operation[0] in _PLANNERS for operation in operations)
+        if not is_built_in or counter + len(operations) >= MAX_COUNTER:
+            return super().combine(origin, operations)
+        # Only the last operation on a key has an effect.
+        plans = dict(_PLANNERS[each](self, *args, **kwargs) for each, args, kwargs in operations)
+        delta = type(self)()
+        for key in filter(self._by_key.__contains__, plans):
+            self._remove_seen(peer, key, delta)
+        puts = dict(enumerate(filter(None, plans.values()), counter))
+        delta._fill(Origin(peer, incarnation), puts)
+        self._issued = Dot(peer, incarnation, counter + len(puts) - 1)
+        return delta
+
+    def _plan_remove(self, key: str) -> _Plan:
+        pack_text(key, MAX_KEY_BYTES)
+        return key, None
 
     def _next_dot(self, origin: Origin) -> Dot:
         while True:
             incarnation_range = _incarnation_to_range(origin)
             counters = self._counters.get(origin)
             counter = 1 + max(counters.last if counters else 0, self._removed.last(origin))
+            if self._issued is not None and self._issued.origin == origin:
+                counter = max(counter, self._issued.counter + 1)
             if self._is_retired(origin):
                 origin = advance_origin(origin, self._retired.coalesce(incarnation_range).last)
             elif counter < MAX_COUNTER:
@@ -216,10 +262,45 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
             self._join_retired(dot_range, before)
         for dot_range in delta._removed:
             self._join_removed(dot_range, before)
-        for dot, put in delta._live.items():
-            self._join_live(dot, put, before)
-        changes = (self._change(key, put, self._winner(key)) for key, put in before.items())
-        return [change for change in changes if change is not None]
+        if self._has_only_new_keys(delta):
+            before = dict.fromkeys(delta._by_key) | before
+            self._store_all(delta)
+        else:
+            for dot, put in delta._live.items():
+                self._join_live(dot, put, before)
+        return list(
+            filter(None, map(self._change, before, before.values(), map(self._winner, before)))
+        )
+
+    def _has_only_new_keys(self, delta: Self) -> bool:
+        """Return True if each of several puts is unseen, and will be the only one of its key."""
+        if len(delta._live) < _MIN_BULK_PUTS or delta._concurrent or any(delta._exhausted):
+            return False
+        for origin, counters in delta._counters.items():
+            if self._removed.last(origin) >= next(iter(counters)) or self._is_retired(origin):
+                return False
+        has_new_dots = self._live.keys().isdisjoint(delta._live)
+        return has_new_dots and self._by_key.keys().isdisjoint(delta._by_key)
+
+    def _store_all(self, delta: Self) -> None:
+        self._live |= delta._live
+        self._by_key |= delta._by_key
+        for origin, counters in delta._counters.items():
+            self._track_origin(origin)
+            self._counters.setdefault(origin, SortedList()).update(list(counters))
+
+    def _fill(self, origin: Origin, puts: dict[int, _Put]) -> None:
+        """Add one origin's puts, by their counters, to a new delta."""
+        bulk = type(self)()
+        bulk._live = {Dot(*origin, counter): put for counter, put in puts.items()}
+        bulk._by_key = {put.key: dot for dot, put in bulk._live.items()}
+        bulk._counters = {origin: SortedList(*sorted(puts))}
+        is_plain = len(bulk._by_key) == len(puts) and MAX_COUNTER - 1 not in puts
+        if is_plain and self._has_only_new_keys(bulk):
+            self._store_all(bulk)
+        else:
+            for dot, put in bulk._live.items():
+                self._join_live(dot, put)
 
     def part_of(self, delta: Self, limit: int) -> Self:
         """Return the prefix of a CRDT delta that removes at most ``limit`` live writes."""
@@ -365,9 +446,7 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
                 dots += [Dot(*origin, counter) for counter in self._counters.get(origin, ())]
                 ranges += self._removed.get_ranges(origin)
         entries = {
-            _LIVE + pack_u64(dot.incarnation) + pack_u64(dot.counter): self._pack_put(
-                self._live[dot]
-            )
+            _LIVE_KEY.pack(_LIVE, dot.incarnation, dot.counter): self._pack_put(self._live[dot])
             for dot in dots
             if dot.peer == writer
         }
@@ -377,6 +456,29 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
             if origin.peer == writer:
                 entries[_RETIRED + pack_u64(first)] = pack_u64(last)
         return entries
+
+    @classmethod
+    def from_entries(
+        cls, entries: Mapping[bytes, bytes | None], writer: PeerName, on_bad: OnBad | None = None
+    ) -> Self:
+        """Decode valid puts in bulk, and leave all other entries to `join_entry`."""
+        if len(entries) < _MIN_BULK_PUTS or cls.join_entry is not _ObservedRemove.join_entry:
+            return super().from_entries(entries, writer, on_bad)
+        puts: dict[int, dict[int, _Put]] = defaultdict(dict)
+        others, parse_put = {}, cls()._parse_put
+        for key, value in entries.items():
+            try:
+                kind, incarnation, counter = _LIVE_KEY.unpack(key)
+                if kind == _LIVE and value is not None and 0 < counter < MAX_COUNTER:
+                    puts[incarnation][counter] = parse_put(value)
+                    continue
+            except (struct.error, MalformedError):
+                pass
+            others[key] = value
+        state = super().from_entries(others, writer, on_bad)
+        for incarnation, by_counter in puts.items():
+            state._fill(Origin(writer, incarnation), by_counter)
+        return state
 
     def join_entry(self, writer: PeerName, key: bytes, value: bytes | None) -> None:
         cursor = Cursor(key)
@@ -506,8 +608,11 @@ class OrSet(_ObservedRemove[ElementChange], AbstractSet[str]):
 
         Adding a present element again protects it from concurrent removals.
         """
+        return self._put(origin, self._plan_add(element)[1])
+
+    def _plan_add(self, element: str) -> tuple[str, _Put]:
         pack_text(element, MAX_KEY_BYTES)
-        return self._put(origin, _Put(element, 0, b""))
+        return element, _Put(element, 0, b"")
 
     @staticmethod
     def key_of(change: ElementChange) -> str:
@@ -562,17 +667,25 @@ class OrMap(_ObservedRemove[KeyChange], Mapping[str, bytes]):
 
     def put(self, origin: Origin, key: str, value: bytes) -> Self:
         """Return a delta that sets ``key`` in the CRDT map. Raises ValueError for bad input."""
+        return self._put(origin, self._plan_put(key, value)[1])
+
+    def _plan_put(self, key: str, value: bytes) -> tuple[str, _Put]:
         pack_text(key, MAX_KEY_BYTES)
         seen = self._winner(key)
         # The counter can saturate safely, because the highest observed puts are removed.
         lamport = min(1 + (seen.lamport if seen is not None else 0), MAX_COUNTER - 1)
-        return self._put(origin, _Put(key, lamport, check_value(value)))
+        return key, _Put(key, lamport, check_value(value))
 
     def with_min_lamport(self, writer: PeerName, lamport: int) -> Self:
         delta = self.copy()
         for dot, put in self._live.items():
-            if dot.peer == writer and put.lamport < lamport:
-                delta._join_live(dot, put._replace(lamport=lamport))
+            if dot.peer != writer or put.lamport >= lamport:
+                continue
+            raised = _Put(put.key, lamport, put.value)
+            if put.key in self._concurrent:
+                delta._join_live(dot, raised)
+            else:
+                delta._live[dot] = raised  # No index depends on the counter of a key's only put.
         return delta
 
     @staticmethod
@@ -585,11 +698,19 @@ class OrMap(_ObservedRemove[KeyChange], Mapping[str, bytes]):
         return KeyChange(key, old, new) if old != new else None
 
     def _pack_put(self, put: _Put) -> bytes:
-        return pack_u64(put.lamport) + pack_text(put.key, MAX_KEY_BYTES) + put.value
+        key = put.key.encode()
+        return _PUT_HEADER.pack(put.lamport, len(key)) + key + put.value
 
     def _read_put(self, cursor: Cursor) -> _Put:
         lamport = read_counter(cursor)
         return _Put(cursor.read_text(MAX_KEY_BYTES), lamport, read_value(cursor))
+
+
+_PLANNERS: dict[object, Callable[..., _Plan]] = {
+    _ObservedRemove.remove: _ObservedRemove._plan_remove,
+    OrSet.add: OrSet._plan_add,
+    OrMap.put: OrMap._plan_put,
+}
 
 
 def _index(index: dict[_KeyT, SortedList[_ItemT]], key: _KeyT, item: _ItemT) -> None:

@@ -62,6 +62,15 @@ class SortedList(Generic[T]):
             half = len(chunk) // 2
             self._chunks[at : at + 1] = [chunk[:half], chunk[half:]]
 
+    def update(self, items: list[T]) -> None:
+        """Insert sorted ``items``, of which the list must contain none."""
+        if self._chunks and (len(items) < CHUNK_ITEMS or items[0] < self.last):
+            for item in items:
+                self.add(item)
+        else:
+            starts = range(0, len(items), CHUNK_ITEMS)
+            self._chunks += (items[at : at + CHUNK_ITEMS] for at in starts)
+
     def remove(self, item: T) -> None:
         """Remove ``item`` from the sorted list, which must contain it."""
         at = bisect_left(self._chunks, item, key=_LAST)
