@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -37,9 +37,10 @@ from meshnet.core.sessions.trusted_subnets import TrustedSubnets
 from meshnet.core.switch.mac_owners import MacOwners
 from meshnet.core.switch.switch import Switch
 from meshnet.core.topology.cost import LinkCosts
+from meshnet.core.topology.records import ORDERED_REMOVALS
 from meshnet.crdt.dots import Origin
 from meshnet.events import Event
-from meshnet.ids import ChannelId, PeerName
+from meshnet.ids import EPHEMERAL, TRANSIENT, ChannelId, PeerName
 from meshnet.ports import Rng
 from meshnet.wire.handshake import BUNDLES, HOP_HEADERS, NAT_TRAVERSAL, TRAINS
 from meshnet.wire.offload import train_packets
@@ -141,7 +142,9 @@ class Components:
         origin = Origin.of_start(self.name, config.started_ms, config.life)
         known_peers = KnownPeers(self.records)
         self.link_costs = LinkCosts(partial(self.records.have_tcp_fallback, self.name))
-        self.channels = ChannelManager(self.gossip, origin, durable=config.durable)
+        self.channels = ChannelManager(
+            self.gossip, origin, durable=config.durable, select_departed=self._select_departed
+        )
         traverses_nat = config.nat_traversal and not config.force_tcp
         capabilities = BUNDLES | HOP_HEADERS
         if traverses_nat:
@@ -252,6 +255,21 @@ class Components:
             return admitted
         is_taken = record.nickname.lower() in self.gate.roster.taken_nicknames
         return "" if is_taken else record.nickname
+
+    def _select_departed(self, writers: Collection[PeerName]) -> list[PeerName]:
+        """Return the writers of a channel that have stopped or left, if collection is safe."""
+        bits = {peer: record.description.capabilities for peer, record in self.records.items()}
+        # A peer that has shut down may return with an earlier release.
+        if not self.gossip.has_synced or not all(each & ORDERED_REMOVALS for each in bits.values()):
+            return []
+        # An ephemeral peer's writes vanish with it, so they supersede nothing permanently.
+        ephemeral = {peer for peer in bits if bits[peer] & (EPHEMERAL | TRANSIENT)}
+        if self.gate is not None:
+            ephemeral |= self.gate.roster.ephemeral_members
+        if not ephemeral.isdisjoint(writers):
+            return []
+        stopped = filter(self.records.has_shut_down, writers)
+        return [peer for peer in stopped if not self.membership.is_alive(peer)]
 
     def _may_write(self, channel: ChannelId, writer: PeerName) -> bool:
         return self.authority is None or self.authority.may_write(channel, writer)

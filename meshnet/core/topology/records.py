@@ -26,6 +26,8 @@ TCP_FALLBACK = 1 << 3
 """The capability of a peer that accepts tunnels, and routes datagrams over links without UDP."""
 FORCES_TCP = 1 << 6
 """The capability bit of a peer that refuses every direct session."""
+ORDERED_REMOVALS = 1 << 9
+"""The capability of a peer whose removals never overtake fragments (wire.md section 6.7)."""
 
 _DESCRIPTION_KEY = b"\0"
 _LINK_PREFIX = b"\1"

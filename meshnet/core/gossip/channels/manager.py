@@ -35,7 +35,7 @@ from meshnet.core.gossip.state.replica import FragmentId
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.timers import earliest
 from meshnet.crdt.dots import Origin
-from meshnet.errors import ConfigError, StateError
+from meshnet.errors import ConfigError, LocalProtocolError, StateError
 from meshnet.events import (
     ChannelChanged,
     ChannelEvent,
@@ -44,11 +44,12 @@ from meshnet.events import (
     UpdatesKept,
     UpdatesLost,
 )
-from meshnet.ids import ChannelId, PeerName
+from meshnet.ids import ChannelId, PeerName, is_application_channel
 from meshnet.values import Value
 from meshnet.wire.cursor import MalformedError, pack_text
 
 if TYPE_CHECKING:
+    from meshnet.core.gossip.channels.collector import Collector, SelectDeparted
     from meshnet.core.gossip.channels.validation import UpdateValidator
 
 __all__ = [
@@ -105,7 +106,17 @@ class ChannelManager:
     writes, and then drains `next_event` and `records_to_write`.
     """
 
-    def __init__(self, gossip: Gossip, origin: Origin, *, durable: bool) -> None:
+    def __init__(
+        self,
+        gossip: Gossip,
+        origin: Origin,
+        *,
+        durable: bool,
+        select_departed: SelectDeparted = lambda _writers: (),
+    ) -> None:
+        self._select_departed = select_departed
+        self._collectors: dict[ChannelId, Collector] = {}
+        self._now = 0.0
         self._gossip = gossip
         self._origin = origin
         self._durable = durable
@@ -160,6 +171,11 @@ class ChannelManager:
                 is_receiving=partial(self._gossip.is_receiving, channel),
             )
             self._open[channel] = opened
+            # A subclass may have state that its base class takes for garbage.
+            if is_application_channel(channel) and kind.__module__.startswith("meshnet.crdt."):
+                from meshnet.core.gossip.channels.collector import Collector
+
+                self._collectors[channel] = Collector(opened, self._select_departed)
             if (persisted := self._get_persisted_own(channel)) is not None:
                 # The mesh may have supplied a newer local fragment that lacks some of these.
                 opened.take_up(persisted.tree)
@@ -227,6 +243,7 @@ class ChannelManager:
             self.persist_remote()
         if not self.can_flush:
             return
+        self._collect_garbage()  # A writer may exit as soon as this update is acknowledged.
         self._in_flight = []
         for opened in self._open.values():
             if self._needs_signing(opened):
@@ -277,6 +294,9 @@ class ChannelManager:
             del self._recovering[opened.id]
         opened.kept = ticket
         self._events.append(UpdatesKept(opened.id, ticket))
+        if (collector := self._collectors.get(opened.id)) is not None:
+            for writer in collector.pop_removable():
+                self._gossip.remove(opened.id, writer, self._now)
 
     def write_failed(self, reason: str) -> bool:
         """Publish a failed write's soft state. Roll back the rest; return True if there is any."""
@@ -286,6 +306,8 @@ class ChannelManager:
         self._dirty = self._being_persisted | self._dirty
         self._being_persisted = {}
         for opened, fragment, ticket in batch:
+            if (collector := self._collectors.get(opened.id)) is not None:
+                collector.cancel()
             if opened.is_soft_state:
                 self._publish(opened, fragment, ticket)
                 self.persist_own(opened.id)
@@ -344,7 +366,8 @@ class ChannelManager:
         for channel, writer in sorted(self._dirty, key=lambda key: replica.get(*key) is None):
             newest = replica.get(channel, writer)
             if newest is None:
-                if channel in PERMANENT_CHANNELS and any(channel == c for c, _ in still_dirty):
+                may_be_adopted = channel in PERMANENT_CHANNELS or is_application_channel(channel)
+                if may_be_adopted and any(channel == c for c, _ in still_dirty):
                     still_dirty[channel, writer] = None
                     continue
                 removal = self._persister.build_removal_record(channel, writer)
@@ -460,10 +483,14 @@ class ChannelManager:
         if self._to_prepare or self._to_pack:
             return now
         urgent_at = max(now, self._next_urgent_at) if self._has_urgent_change else None
-        return earliest(urgent_at, *(opened.next_work_at(now) for opened in self._open.values()))
+        merges = (opened.next_work_at(now) for opened in self._open.values())
+        passes = (collector.next_pass_at(now) for collector in self._collectors.values())
+        return earliest(urgent_at, *merges, *passes)
 
     def work(self, now: float) -> None:
         """Serialise journal records or merge a channel's CRDT value, round robin, for ~1 ms."""
+        self._now = now
+        self._collect_garbage()
         if self._has_urgent_change and now >= self._next_urgent_at and not self._to_prepare:
             self._has_urgent_change, self._next_urgent_at = False, now + MIN_URGENT_INTERVAL_S
             self.schedule_persist_remote()
@@ -484,6 +511,21 @@ class ChannelManager:
                 if was_behind and not opened.is_behind:
                     self._events.append(ChannelMerged(channel))
                 return
+
+    def _collect_garbage(self) -> None:
+        """Copy the tombstones of superseded fragments, which `_publish` then removes."""
+        for channel, collector in self._collectors.items():
+            is_due = collector.next_pass_at(self._now) == self._now
+            if not is_due or (tombstones := collector.select(self._now)) is None:
+                continue
+            opened = self._open[channel]
+            ticket = opened.ticket + 1
+            try:
+                self.update(opened, tombstones)
+            except LocalProtocolError:  # The state is full.
+                collector.cancel()
+            else:
+                opened.ticket, opened.signed = ticket, None  # Sign even if no tombstone is new.
 
     def next_event(self) -> ManagerEvent | None:
         return self._events.popleft() if self._events else None

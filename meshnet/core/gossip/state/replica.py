@@ -7,10 +7,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from meshnet.core.gossip.state.codec import compute_short_id, pack_index_entry
 from meshnet.core.gossip.state.fragments import MAX_FRAGMENT_BYTES, Fragment, Head
 from meshnet.core.gossip.state.merkle import EMPTY, MerkleTree
-from meshnet.ids import ChannelId, PeerName
+from meshnet.ids import ChannelId, PeerName, is_application_channel
 
 # Limits on what all members together can make this peer store. Excess is rejected and counted.
 # Nothing is evicted, because two full peers would then exchange fragments forever.
+# The limits apply to the channels of applications and to those of built-in features separately.
 MAX_FRAGMENTS = 32768
 MAX_CHANNELS = 256
 MAX_TOTAL_BYTES = 128 * 1024 * 1024
@@ -30,7 +31,7 @@ _NO_FRAGMENTS: Mapping[PeerName, Fragment] = {}
 
 
 class _Usage:
-    """The number and total size of the stored state fragments in system or in user channels."""
+    """The number and total size of the stored state fragments that share a quota."""
 
     __slots__ = ("fragments", "size_bytes")
 
@@ -58,7 +59,8 @@ class Replica:
         self._unindexed: dict[FragmentId, Head] = {}
         self._by_short_id: dict[bytes, FragmentId] = {}
         self._short_ids: dict[FragmentId, bytes] = {}
-        self._system_usage, self._user_usage = _Usage(), _Usage()
+        self._system_usage, self._feature_usage, self._user_usage = _Usage(), _Usage(), _Usage()
+        self._usages = self._system_usage, self._feature_usage, self._user_usage
 
     def get(self, channel: ChannelId, writer: PeerName) -> Fragment | None:
         return self._channels.get(channel, _NO_FRAGMENTS).get(writer)
@@ -86,14 +88,16 @@ class Replica:
     @property
     def fragments(self) -> int:
         """The number of per-writer state fragments stored in all replicated channels."""
-        return self._system_usage.fragments + self._user_usage.fragments
+        return sum(usage.fragments for usage in self._usages)
 
     @property
     def size_bytes(self) -> int:
-        return self._system_usage.size_bytes + self._user_usage.size_bytes
+        return sum(usage.size_bytes for usage in self._usages)
 
     def _get_usage(self, channel: ChannelId) -> _Usage:
-        return self._system_usage if channel in self._system_channels else self._user_usage
+        if channel in self._system_channels:
+            return self._system_usage
+        return self._user_usage if is_application_channel(channel) else self._feature_usage
 
     def get_free_bytes(
         self, channel: ChannelId, pending_bytes: int = 0, writer: PeerName | None = None
@@ -102,9 +106,10 @@ class Replica:
         if writer is not None and self._is_exempt(channel, writer):
             return MAX_FRAGMENT_BYTES
         if channel not in self._system_channels:
-            return MAX_TOTAL_BYTES - self._user_usage.size_bytes - pending_bytes
+            return MAX_TOTAL_BYTES - self._get_usage(channel).size_bytes - pending_bytes
         # Fetches in progress are charged to the user channels' capacity first.
-        left_bytes = MAX_SYSTEM_TOTAL_BYTES + MAX_TOTAL_BYTES - self.size_bytes - pending_bytes
+        used_bytes = self._system_usage.size_bytes + self._user_usage.size_bytes
+        left_bytes = MAX_SYSTEM_TOTAL_BYTES + MAX_TOTAL_BYTES - used_bytes - pending_bytes
         return min(MAX_SYSTEM_TOTAL_BYTES - self._system_usage.size_bytes, left_bytes)
 
     def has_capacity_for(
@@ -132,10 +137,11 @@ class Replica:
             return True
         if channel in self._system_channels:
             return self._system_usage.fragments + pending < MAX_SYSTEM_FRAGMENTS
-        channels = len(self._channels.keys() - self._system_channels) + pending_channels
-        return self._user_usage.fragments + pending < MAX_FRAGMENTS and (
-            channel in self._channels or channels < MAX_CHANNELS
-        )
+        usage = self._get_usage(channel)
+        if usage.fragments + pending >= MAX_FRAGMENTS:
+            return False
+        siblings = (self._get_usage(each) is usage for each in self._channels)
+        return channel in self._channels or sum(siblings) + pending_channels < MAX_CHANNELS
 
     def put(self, channel: ChannelId, fragment: Fragment) -> MerkleTree:
         """Store a writer's state fragment in place of its previous one; return the old entries."""

@@ -311,6 +311,7 @@ class Gossip:
         if not self._may_have_output:
             return messages
         self._initial_sync.check_progress()
+        self._remover.apply_deferred(self._now)
         self._plumtree.relay_updates(self._now)
         ready = (n for n in self._neighbours.values() if n.writable and n.has_work)
         waiting = deque(sorted(ready, key=attrgetter("served")))
@@ -331,5 +332,6 @@ class Gossip:
             if neighbour.has_work:
                 waiting.append(neighbour)
         self._initial_sync.check_progress()  # Building a message may have completed a fetch.
+        self._remover.apply_deferred(self._now)
         self._may_have_output = self.has_more_to_send
         return messages

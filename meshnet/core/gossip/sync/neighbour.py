@@ -186,6 +186,8 @@ class Neighbour:
     superseded_due: dict[FragmentId, None] = attrs.field(factory=dict)
     """Fragments that the neighbour wrote before it restarted and may have lost."""
     removals_due: dict[FragmentId, None] = attrs.field(factory=dict)
+    ordered_removals: dict[FragmentId, None] = attrs.field(factory=dict)
+    """Removals that follow ``due``, which may have the fragments that supersede the removed."""
     eager: bool = True
     """True if updates are pushed eagerly in both directions (`Plumtree`)."""
     feed_due: bool = False
@@ -209,6 +211,7 @@ class Neighbour:
             or self.due
             or self.superseded_due
             or self.removals_due
+            or self.ordered_removals
             or self.requests
             or self.probe_due
             or self.behind

@@ -108,7 +108,7 @@ class Receiver:
             self._context.has_refused = True
             return
         if self._remover.is_removed(channel, head):
-            neighbour.removals_due[key] = None
+            self._remover.queue(neighbour, key)
             neighbour.compared.clear()  # Resend the removal if the neighbour rejects it for now.
             return
         active = self._fetches.get(key)
@@ -116,6 +116,7 @@ class Receiver:
         if head.raw in self._fetcher.rejected:
             return
         if keep_fetching and delta.base is None and not delta.is_behind:
+            self._remover.expect(neighbour, channel, head)
             self._fetcher.handle_offer(neighbour, key, head, now)
             return
         if stored is not None and head.order < stored.head.order:
@@ -137,7 +138,9 @@ class Receiver:
         fragment = _apply_delta(stored, delta)
         if fragment is not None:
             self._applier.apply(channel, fragment, neighbour, now)
-        elif keep_fetching:
+            return
+        self._remover.expect(neighbour, channel, head)
+        if keep_fetching:
             self._fetcher.handle_offer(neighbour, key, head, now)
         else:
             base = stored.tree if stored is not None else EMPTY

@@ -1,4 +1,8 @@
-"""Mesh-wide removal of the replicated state that departed peers wrote."""
+"""Mesh-wide removal of the replicated state that departed peers wrote.
+
+A fragment of an application is also removed when other fragments supersede it. Its removal must not
+overtake those, so a sender announces them first, and a receiver fetches them first.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,20 @@ from meshnet.core.gossip.state.removals import (
     Removal,
     verify_removal,
 )
-from meshnet.core.gossip.state.replica import FragmentId
+from meshnet.core.gossip.state.replica import MAX_FRAGMENTS, FragmentId
 from meshnet.core.gossip.state.signer import HeadSigner
 from meshnet.core.gossip.sync.context import SyncContext
 from meshnet.core.gossip.sync.neighbour import Neighbour, pop_first
 from meshnet.errors import AuthenticationError, DropReason
-from meshnet.ids import ChannelId, PeerName
+from meshnet.ids import ChannelId, PeerName, is_application_channel
+
+
+class _Backlog:
+    """The heads of a channel that one neighbour has announced, and the removals that await them."""
+
+    def __init__(self) -> None:
+        self.heads: dict[PeerName, Head] = {}
+        self.removals: dict[PeerName, Removal] = {}
 
 
 class Remover:
@@ -31,6 +43,7 @@ class Remover:
         self._removals = context.removals
         self._signer = signer
         self._is_alive = is_alive
+        self._backlogs: dict[tuple[Neighbour, ChannelId], _Backlog] = {}
 
     def remove(self, channel: ChannelId, writer: PeerName, now: float) -> None:
         """Remove a writer's stored state fragment, and queue the removal for all neighbours."""
@@ -67,6 +80,46 @@ class Remover:
             return False
         return True
 
+    def queue(self, neighbour: Neighbour, key: FragmentId) -> None:
+        """Queue a stored removal for a neighbour."""
+        channel, queue = key[0], neighbour.removals_due
+        if is_application_channel(channel):
+            queue = neighbour.ordered_removals
+            for writer, fragment in self._replica.channel(channel).items():
+                is_known = neighbour.known.get((channel, writer)) is fragment
+                if not is_known and writer != neighbour.peer:
+                    neighbour.due[channel, writer] = None
+        queue[key] = None
+        if len(queue) > MAX_REMOVALS:
+            pop_first(queue)  # The store has evicted that removal too.
+
+    def expect(self, neighbour: Neighbour, channel: ChannelId, head: Head) -> None:
+        """Defer a neighbour's later removals in ``channel`` until ``head`` is stored."""
+        if is_application_channel(channel):
+            heads = self._backlogs.setdefault((neighbour, channel), _Backlog()).heads
+            if len(heads) < MAX_FRAGMENTS:
+                heads[head.writer] = head
+
+    def apply_deferred(self, now: float) -> None:
+        """Apply the removals that await no further head, and drop those of closed links."""
+        for (neighbour, channel), backlog in list(self._backlogs.items()):
+            heads = backlog.heads
+            while heads and self._is_settled(channel, next(reversed(heads.values()))):
+                heads.popitem()
+            if not heads or self._context.neighbours.get(neighbour.peer) is not neighbour:
+                del self._backlogs[neighbour, channel]
+            if not heads:
+                for removal in backlog.removals.values():
+                    self.receive(neighbour, removal, now)
+
+    def _is_settled(self, channel: ChannelId, head: Head) -> bool:
+        stored = self._replica.get(channel, head.writer)
+        if stored is not None and stored.head.order >= head.order:
+            return True
+        if not self._replica.has_capacity_for(channel, head):
+            return True  # Only a removal can make room.
+        return self.is_removed(channel, head) or not self._context.may_write(channel, head.writer)
+
     def receive(self, neighbour: Neighbour, removal: Removal, now: float) -> None:
         """Validate and apply a neighbour's signed removal of a writer's state fragment."""
         channel, head, key = removal.channel, removal.head, removal.key
@@ -74,9 +127,14 @@ class Remover:
             return  # Release 0.1 issues such removals in good faith, so they are not counted.
         if not self._context.may_write(channel, removal.by):
             return
+        if (backlog := self._backlogs.get((neighbour, channel))) is not None:
+            backlog.heads.pop(head.writer, None)
         stored, active = self._replica.get(*key), self._context.fetches.get(key)
         if stored is None and active is None:
             return  # Peers that have the fragment receive the removal from others.
+        if backlog is not None and backlog.heads and stored is not None:
+            backlog.removals[head.writer] = removal
+            return
         if stored is not None and stored.head.order > head.order:
             neighbour.known.pop(key, None)
             neighbour.due[key] = None
@@ -118,6 +176,4 @@ class Remover:
         self.discard(key, removal.by)
         for neighbour in context.neighbours.values():
             if neighbour is not source:
-                neighbour.removals_due[key] = None
-                if len(neighbour.removals_due) > MAX_REMOVALS:
-                    pop_first(neighbour.removals_due)  # The store has evicted that removal too.
+                self.queue(neighbour, key)

@@ -21,6 +21,7 @@ from meshnet.core.gossip.state.codec import (
 from meshnet.core.gossip.state.fragments import Fragment
 from meshnet.core.gossip.state.merkle import EMPTY, EMPTY_DIGEST, MerkleTree
 from meshnet.core.gossip.state.removals import pack_removal
+from meshnet.core.gossip.state.replica import FragmentId
 from meshnet.core.gossip.sync.context import SyncContext
 from meshnet.core.gossip.sync.fetcher import Fetcher
 from meshnet.core.gossip.sync.neighbour import Neighbour, pop_first
@@ -57,8 +58,7 @@ class Sender:
             old = self._superseded.get(key)
             return (MessageType.DELTA, pack_announcement(key[0], old.head)) if old else None
         if neighbour.removals_due:
-            removal = self._removals.get(pop_first(neighbour.removals_due))
-            return (MessageType.REMOVAL, pack_removal(removal)) if removal is not None else None
+            return self._build_removal(pop_first(neighbour.removals_due))
         if neighbour.requests:
             return self._build_response(neighbour, neighbour.requests.popleft())
         if neighbour.probe_due:
@@ -84,9 +84,15 @@ class Sender:
             return (MessageType.WANT, pack_want(want)) if want is not None else None
         if neighbour.due:
             return self._build_delta(neighbour)
+        if neighbour.ordered_removals:
+            return self._build_removal(pop_first(neighbour.ordered_removals))
         if neighbour.to_confirm and neighbour.may_request:
             return _build_head_query(neighbour)
         return self._build_have(neighbour)
+
+    def _build_removal(self, key: FragmentId) -> tuple[MessageType, bytes] | None:
+        removal = self._removals.get(key)
+        return (MessageType.REMOVAL, pack_removal(removal)) if removal is not None else None
 
     def _build_delta(self, neighbour: Neighbour) -> tuple[MessageType, bytes] | None:
         """Build the delta from the neighbour's known version of the next due state fragment."""

@@ -583,10 +583,11 @@ def test_lagging_channels_are_served_round_robin() -> None:
     tree = build_tree(elements(4 * BATCH_ENTRIES, Origin(BOB.name, 1)), BOB)
     for channel in opened:
         member.receive_fragment(channel.id, build_signed_fragment(BOB, channel.id, tree))
-    for done in (1, 2, 3):
+    while not opened[0].value:
         member.channels.work(0.0)
-        member.channels.work(0.0)
-        assert [len(channel.value) for channel in opened] == [done * BATCH_ENTRIES] * 2
+    assert not opened[1].value
+    member.channels.work(0.0)
+    assert [len(channel.value) for channel in opened] == [4 * BATCH_ENTRIES] * 2
 
 
 @pytest.mark.slow

@@ -1,0 +1,134 @@
+"""Superseded fragments are collected without hiding a value or undoing a deletion."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshnet.core.gossip.channels.manager import ChannelManager
+from meshnet.core.gossip.channels.open_channel import MAX_HOLD_S
+from meshnet.core.gossip.state import replica
+from meshnet.core.gossip.state.merkle import MerkleTree
+from meshnet.crdt import Batch, KeyChange, LwwMap, Origin, OrMap
+from meshnet.ids import ADDRESS_OWNERS, ChannelId
+from meshnet.wire.identity import Identity
+from support.channels import Member, build_signed_fragment, fold_from_scratch
+from support.gossip_net import CHANNELS, GossipNetwork
+from support.matrix import IS_DEEP
+from support.samples import ALICE, BOB, CAROL
+
+
+def start_job(number, kind, fragments, *, durable=False):
+    """Return a peer for which all other writers have departed, and its loaded channel."""
+    job = Member(Identity.of_seed(number.to_bytes(32, "big")))
+    job.channels = ChannelManager(
+        job.gossip,
+        job.channels.origin,
+        durable=durable,
+        select_departed=lambda writers: [each for each in writers if each != job.who.name],
+    )
+    for fragment in fragments.values():
+        job.receive_fragment(ChannelId("c", kind.name), fragment)
+    opened = job.channels.open("c", kind)
+    job.catch_up()
+    return job, opened
+
+
+def run_job(number, kind, fragments, items):
+    """Return the channel's fragments after one writer has set ``items``; None removes a key."""
+    (job, opened), batch = start_job(number, kind, fragments), Batch()
+    for key, value in items.items():
+        batch.add(*((kind.remove, key) if value is None else (kind.put, key, value)))
+    job.update(opened, batch)
+    job.flush()
+    return dict(job.gossip.replica.channel(opened.id))
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(("kind", "size"), [(OrMap, 1), (OrMap, 1000), (LwwMap, 1000)])
+def test_storage_follows_the_live_data(kind, size):
+    fragments, writers = {}, 5000 if IS_DEEP else 70
+    for number in range(writers):
+        items = dict.fromkeys("abcdefghij", bytes([number % 256]) * size)
+        fragments = run_job(number, kind, fragments, items)
+    assert start_job(writers, kind, fragments)[1].value == items
+    assert sum(each.tree.size_bytes for each in fragments.values()) <= 20 * size + 500 * writers
+    assert len(fragments) <= 1 + writers / 30
+
+
+@pytest.mark.parametrize("kind", [OrMap, LwwMap])
+def test_collected_fragments_that_return_undo_no_deletion(kind):
+    fragments, history = {}, []
+    for number, items in enumerate([{"a": b"1"}, {"a": None, "b": b"2"}, {"b": b"3"}, {"b": b"4"}]):
+        history.append(fragments := run_job(number, kind, fragments, items))
+    assert fragments.keys().isdisjoint(history[0])
+    for returning in history:
+        assert start_job(9, kind, returning | fragments)[1].value == {"b": b"4"}
+
+
+@pytest.mark.parametrize("kind", [OrMap, LwwMap])
+def test_fragment_with_one_live_value_stays(kind):
+    fragments = run_job(1, kind, run_job(0, kind, {}, {"a": b"1", "b": b"1"}), {"a": b"2"})
+    assert start_job(9, kind, fragments)[1].value == {"a": b"2", "b": b"1"}
+
+
+def test_fragment_stays_if_the_disk_refuses_the_overwrite():
+    job, opened = start_job(1, OrMap, run_job(0, OrMap, {}, {"a": b"1"}), durable=True)
+    job.update(opened, OrMap.put, "a", b"2")
+    job.flush(write_error="the disk is full")
+    job.catch_up()
+    for key in "bc":
+        job.update(opened, OrMap.put, key, b"3")
+        job.flush()
+    assert fold_from_scratch(job.gossip.replica, opened.id, OrMap)["a"] == b"1"
+
+
+@pytest.mark.parametrize("is_partitioned", [False, True])
+def test_removal_does_not_overtake_the_fragment_that_supersedes_it(is_partitioned):
+    network = GossipNetwork(4)
+    departed, writer, relay, reader = network.nodes
+    for pair in (departed, writer), (writer, relay), (relay, reader):
+        network.link(*pair)
+    network.write(departed, CHANNELS[0], b"key", b"old")
+    network.converge()
+    network.unlink(departed, writer)
+    if is_partitioned:
+        network.unlink(relay, reader)
+    network.publish(writer, MerkleTree.from_entries((b"%d" % n, bytes(99)) for n in range(999)))
+    network.nodes[writer].remove(CHANNELS[0], departed, network.now)
+    for _ in range(2):
+        while network.step() or network.advance_time():
+            assert all(network.nodes[each].replica.channel(CHANNELS[0]) for each in (relay, reader))
+        network.link(relay, reader)
+    assert network.nodes[reader].replica.channel(CHANNELS[0]).keys() == {writer}
+
+
+@pytest.mark.parametrize("kind", [OrMap, LwwMap])
+@pytest.mark.parametrize("does_arrive", [True, False])
+def test_compaction_hides_no_key_while_its_new_value_is_in_transit(kind, does_arrive):
+    reader, in_transit = Member(), []
+    reader.gossip.is_receiving = lambda _channel: bool(in_transit)
+    opened = reader.channels.open("c", kind)
+
+    def receive(who, state, sequence):
+        entries = state.to_entries(who.name)
+        reader.receive_fragment(opened.id, build_signed_fragment(who, opened.id, entries, sequence))
+        reader.catch_up()
+
+    receive(BOB, old := kind().put(Origin(BOB.name, 1), "a", b"old"), 1)
+    in_transit.append(new := old.put(Origin(CAROL.name, 1), "a", b"new"))
+    old.settle(old.merge(new), BOB.name, old.copy())
+    receive(BOB, old, 2)
+    assert opened.value == {"a": b"old"}
+    if does_arrive:
+        receive(CAROL, in_transit.pop(), 1)
+    reader.catch_up(MAX_HOLD_S)
+    assert reader.changes[1:] == [KeyChange("a", b"old", b"new" if does_arrive else None)]
+
+
+@pytest.mark.parametrize("limit", ["MAX_TOTAL_BYTES", "MAX_FRAGMENTS", "MAX_CHANNELS"])
+def test_applications_cannot_exhaust_the_quota_of_built_in_channels(limit, monkeypatch):
+    fragment = build_signed_fragment(ALICE, CHANNELS[0], {b"key": b"value"})
+    monkeypatch.setattr(replica, limit, fragment.tree.size_bytes if "BYTES" in limit else 1)
+    (stored := replica.Replica()).put(CHANNELS[0], fragment)
+    assert not stored.has_capacity_for(CHANNELS[1], fragment.head)
+    assert stored.has_capacity_for(ADDRESS_OWNERS, fragment.head)
