@@ -91,6 +91,6 @@ def test_removal_queue_of_a_slow_neighbour_is_bounded(
         gossip.publish(channel, gossip.sign(channel, MerkleTree.from_entries([(b"key", b"value")])))
         gossip.remove(channel, a, 0.0)
     [neighbour] = gossip.neighbours
-    assert [channel.name for channel, _ in neighbour.removals_due] == [
+    assert [channel.name for channel, _ in neighbour.ordered_removals] == [
         f"channel {n}" for n in (5, 6, 7)
     ]
