@@ -141,7 +141,6 @@ def test_donor_overwrites_its_outdated_records_with_the_one_that_supersedes_them
         OwnerMap({range_: RangeMap([OwnerRecord(0, 7, 4, successor, 1)])})
     )
     donor.learn(current)
-    donor.ownership.compact()
     assert donor.pending_delta == current
 
 

@@ -133,6 +133,7 @@ class Ownership:
         for range_ in dict.fromkeys((*self._owner_map, *self._segments)):
             self._refresh(range_)
             self._republish_owned(range_)
+            self._publish(range_, list(islice(self._iter_superseding(range_), MAX_BATCH)))
         self._update_ranges()
         for range_ in filter(self._owner_map.is_configured, self.ranges):
             self.mark_configured(range_)  # The marker must outlive its first writer.
@@ -307,7 +308,6 @@ class Ownership:
                 if len(segments[_find_overlapping(segments, *interval)]) > 1
             )
             self._write(range_, list(islice(fragmented, MAX_BATCH)), self._me)
-            self._publish(range_, list(islice(self._iter_superseding(range_), MAX_BATCH)))
 
     def _iter_superseding(self, range_: Network) -> Iterator[OwnerRecord]:
         """Yield the received records that each replace several of those that this peer wrote.
