@@ -195,6 +195,10 @@ class Lattice(ABC, Generic[ChangeT]):
         """
         return delta
 
+    def loses_key(self, delta: Self) -> bool:  # noqa: ARG002 -- used by subclasses
+        """Return True if ``delta`` removes a key whose new value may be in another fragment."""
+        return False
+
     def retire(self, origin: Origin) -> Self:  # noqa: ARG002 -- used by subclasses
         """Return a CRDT delta that condenses the state that a peer wrote before its restarts.
 

@@ -6,7 +6,7 @@ pair of totals, which supersedes any later information about them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Self
 
 from meshnet.crdt.base import (
@@ -59,7 +59,7 @@ _NONE_RETIRED = _Retired(-1, _ZERO)
 class Counter(Lattice[ValueChange[int]]):
     """A CRDT counter (PN-counter) that any peer can increment or decrement."""
 
-    __slots__ = ("_additions", "_incarnations", "_retired", "_totals", "_value")
+    __slots__ = ("_additions", "_incarnations", "_is_unmerged", "_retired", "_totals", "_value")
     name = "counter"
     needs_sync = False
 
@@ -71,6 +71,7 @@ class Counter(Lattice[ValueChange[int]]):
         self._value = 0
         self._additions = 0
         """The number of deltas that `add` has built. It is no part of the state."""
+        self._is_unmerged = False
 
     @property
     def value(self) -> int:
@@ -95,14 +96,19 @@ class Counter(Lattice[ValueChange[int]]):
         if max(totals) >= MAX_COUNTER:
             raise CounterExhausted("this incarnation's totals would overflow; use a new origin")
         delta._join(origin, totals)
+        delta._is_unmerged = True
         self._additions += 1
         return delta
+
+    def combine(self, origin: Origin, operations: Sequence[Operation]) -> Self:
+        self._additions += 1
+        return super().combine(origin, operations)
 
     def run_mutator(self, origin: Origin, operation: Operation) -> Self:
         """Return an operation's delta. Raises ValueError if it would lose one of two amounts."""
         self._additions = 0
         delta = super().run_mutator(origin, operation)
-        if self._additions > 1:
+        if self._additions > 1 and not delta._is_unmerged:
             raise ValueError(
                 "the mutator calls Counter.add several times, but merged deltas do not sum: "
                 "use meshnet.crdt.Batch"
@@ -133,7 +139,7 @@ class Counter(Lattice[ValueChange[int]]):
             self._value -= self._totals.pop(origin).value
 
     def apply(self, delta: Self) -> list[ValueChange[int]]:
-        before = self._value
+        before, self._is_unmerged = self._value, False
         for peer, retired in delta._retired.items():
             self._join_retired(peer, retired)
         for origin, totals in delta._totals.items():

@@ -172,7 +172,7 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
 
     def copy(self) -> Self:
         clone = type(self)()
-        clone._live = self._live.copy()
+        clone._live, clone._issued = self._live.copy(), self._issued
         clone._removed = self._removed.copy()
         clone._retired = self._retired.copy()
         clone._incarnations = self._incarnations.copy()
@@ -218,15 +218,19 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         return delta
 
     def run_mutator(self, origin: Origin, operation: Operation) -> Self:
-        self._issued = None  # The dot of a refused update would leave a gap between tombstones.
-        return super().run_mutator(origin, operation)
+        try:
+            return super().run_mutator(origin, operation)
+        finally:
+            self._issued = None  # The dot of a refused update would leave a gap between tombstones.
 
     def combine(self, origin: Origin, operations: Sequence[Operation]) -> Self:
         """Return the delta of a `Batch`, without copying the state if its mutators are built in."""
         peer, incarnation, counter = self._next_dot(origin)
         is_built_in = all(operation[0] in _PLANNERS for operation in operations)
         if not is_built_in or counter + len(operations) >= MAX_COUNTER:
-            return super().combine(origin, operations)
+            delta = super().combine(origin, operations)
+            self._issued = max(delta._live, default=self._issued)
+            return delta
         # Only the last operation on a key has an effect.
         plans = dict(_PLANNERS[each](self, *args, **kwargs) for each, args, kwargs in operations)
         delta = type(self)()
@@ -317,6 +321,12 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
             if limit < 0:
                 return part
         return delta
+
+    def loses_key(self, delta: Self) -> bool:
+        retired = chain.from_iterable(map(self._find_origins, delta._retired))
+        ranges = [*delta._removed, *(DotRange(each, 1, MAX_COUNTER - 1) for each in retired)]
+        removed = {self._live[dot].key for each in ranges for dot in self._find_live(each)}
+        return not removed <= delta._by_key.keys()
 
     def _remove_first_dots(self, whole: Self, dot_range: DotRange, limit: int) -> int:
         """Remove up to ``limit`` CRDT writes in ``dot_range`` that are live in the state ``whole``.

@@ -75,7 +75,11 @@ def test_merged_deltas_of_one_update_both_count_or_are_refused():
             with pytest.raises(ValueError, match="Batch"):
                 await hits.update(lambda v, o: v.add(o, 1).merge(v.add(o, 2)))
             await hits.update(build_batch((Counter.add, 1), (Counter.add, 2)))
-            assert hits.value.value == 3
+            await hits.update(lambda v, o: max(v.add(o, 4), v.add(o, 5), key=lambda d: d.value))
+            assert hits.value.value == 8
+            batch = build_batch((append, "r", b"4"))
+            await names.update(lambda v, o: v.put(o, "p", b"3").merge(batch(v, o)))
+            assert names.value == {"p": b"3", "q": b"2", "r": b"4"}
 
     asyncio.run(test())
 

@@ -266,7 +266,7 @@ class Components:
         ephemeral = {peer for peer in bits if bits[peer] & (EPHEMERAL | TRANSIENT)}
         if self.gate is not None:
             ephemeral |= self.gate.roster.ephemeral_members
-        if not ephemeral.isdisjoint(writers):
+        if self.name in ephemeral or not ephemeral.isdisjoint(writers):
             return []
         stopped = filter(self.records.has_shut_down, writers)
         return [peer for peer in stopped if not self.membership.is_alive(peer)]

@@ -174,9 +174,10 @@ class Engine:
 
         Raises as `ChannelManager.update` does, e.g. for a large channel before `ChannelReady`.
         """
-        ticket = self.channels.update(channel, delta)
-        self.own_state.flush_soon(now)
-        return ticket
+        try:
+            return self.channels.update(channel, delta)
+        finally:
+            self.own_state.flush_soon(now)  # A refused update may have started a collection.
 
     def set_own_addresses(
         self, mac: bytes, addresses: Sequence[Address], *, router: bool, now: float

@@ -26,6 +26,8 @@ MAX_COLLECTED_FRAGMENTS = 64
 MAX_COPIED_BYTES = 512 * 1024
 # A fragment's head and its slot are worth as much as this much garbage.
 _FRAGMENT_BYTES = 4096
+# Every reader recomputes its value after a removal, so a pass must free this share of the channel.
+_MIN_FREED_SHARE = 1 / 8
 
 
 class Collector:
@@ -38,28 +40,35 @@ class Collector:
         self._selected: dict[PeerName, MerkleTree] = {}
         self._kept: set[bytes] = set()
         """The digests of the fragments whose tombstones outweigh their garbage."""
-        self._ticket = 0
-        """The ticket of the last update that a pass has seen, or made."""
+        self.ticket = 0
+        """The ticket of the update with the selected fragments' tombstones."""
+        self._is_requested = self._is_urgent = False
+
+    def request_pass(self, *, is_urgent: bool = False) -> None:
+        """Schedule a pass. If it ``is_urgent``, it collects however little it finds."""
+        self._is_requested = True
+        self._is_urgent |= is_urgent
 
     def next_pass_at(self, now: float) -> float | None:
         """Return when `select` is due, or None if it awaits an update or a merge."""
-        opened = self._opened
-        if opened.ticket == self._ticket or opened.is_behind or self._selected:
+        if not self._is_requested or self._opened.is_behind or self._selected:
             return None
         return max(now, self._next_pass_at)
 
-    def select(self, now: float) -> Lattice[Any] | None:
-        """Return the tombstones of the fragments to remove, which must be the next update."""
+    def select(self, now: float, free_bytes: int) -> Lattice[Any] | None:
+        """Return the tombstones of the fragments to remove, for the caller to write."""
         opened = self._opened
-        self._ticket, self._next_pass_at = opened.ticket, now + COLLECTION_INTERVAL_S
+        is_urgent, self._is_urgent, self._is_requested = self._is_urgent, False, False
+        self._next_pass_at = now + COLLECTION_INTERVAL_S
         departed = self._select_departed(opened.trees.keys())
         if not departed or (live := opened.value.list_live_writers()) is None:
             return None
         delta: Lattice[Any] = opened.kind()
-        budget_bytes = MAX_COPIED_BYTES
+        budget_bytes, total_freed_bytes = min(MAX_COPIED_BYTES, free_bytes), 0
         for writer in departed:
-            if budget_bytes <= 0 or len(self._selected) == MAX_COLLECTED_FRAGMENTS:
-                break
+            if len(self._selected) == MAX_COLLECTED_FRAGMENTS:
+                self.request_pass()
+                return delta
             tree = opened.trees[writer]
             if writer in live or tree.digest in self._kept:
                 continue
@@ -69,22 +78,25 @@ class Collector:
             if copied_bytes > min(freed_bytes, MAX_COPIED_BYTES):
                 self._kept.add(tree.digest)  # Otherwise each writer would copy all history.
                 continue
+            if copied_bytes > budget_bytes:
+                break
+            total_freed_bytes += freed_bytes
             delta.apply(opened.kind.from_entries(tombstones, writer, ignore_bad_entry))
             budget_bytes -= copied_bytes
             self._selected[writer] = tree
-        if not self._selected:
-            return None
-        self._ticket += 1
-        return delta
+        channel_bytes = sum(tree.size_bytes for tree in opened.trees.values())
+        if total_freed_bytes < _MIN_FREED_SHARE * channel_bytes and not is_urgent:
+            self.cancel()
+        return delta if self._selected else None
 
     def cancel(self) -> None:
-        """Keep the selected fragments, because their tombstones could not be written."""
-        self._selected, self._ticket = {}, self._opened.ticket
+        """Keep the selected fragments."""
+        self._selected = {}
 
     def pop_removable(self) -> list[PeerName]:
         """Return the selected writers, once their tombstones are published, unless they changed."""
         trees = self._opened.trees
-        if not self._selected or self._opened.kept < self._ticket:
+        if not self._selected or self._opened.kept < self.ticket:
             return []
         selected, self._selected = self._selected, {}
         departed = self._select_departed(trees.keys())

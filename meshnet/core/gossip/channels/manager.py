@@ -199,6 +199,17 @@ class ChannelManager:
         other peers lack the capacity, and StateError while the channel is rolling back or loading.
         Exceptions of the CRDT type propagate. A failed update has no effect.
         """
+        if (collector := self._collectors.get(opened.id)) is None:
+            return self._write(opened, delta)
+        collector.request_pass()
+        try:
+            return self._write(opened, delta)
+        except LocalProtocolError:
+            collector.request_pass(is_urgent=True)  # Make room for the next attempt.
+            self._collect_garbage()
+            raise
+
+    def _write(self, opened: OpenChannel[LatticeT], delta: LatticeT) -> int:
         if opened.is_undoing:
             raise StateError("updates are being rolled back after a failed disk write; try again")
         if opened.is_reading:
@@ -515,17 +526,18 @@ class ChannelManager:
     def _collect_garbage(self) -> None:
         """Copy the tombstones of superseded fragments, which `_publish` then removes."""
         for channel, collector in self._collectors.items():
-            is_due = collector.next_pass_at(self._now) == self._now
-            if not is_due or (tombstones := collector.select(self._now)) is None:
+            if collector.next_pass_at(self._now) != self._now:
                 continue
-            opened = self._open[channel]
-            ticket = opened.ticket + 1
+            opened, free_bytes = self._open[channel], self._gossip.replica.get_free_bytes(channel)
+            if (tombstones := collector.select(self._now, free_bytes)) is None:
+                continue
             try:
-                self.update(opened, tombstones)
+                self._write(opened, tombstones)
             except LocalProtocolError:  # The state is full.
                 collector.cancel()
             else:
-                opened.ticket, opened.signed = ticket, None  # Sign even if no tombstone is new.
+                opened.ticket += 1  # A new head is needed even if no tombstone is new.
+                opened.signed, collector.ticket = None, opened.ticket
 
     def next_event(self) -> ManagerEvent | None:
         return self._events.popleft() if self._events else None

@@ -306,7 +306,8 @@ class OpenChannel(Generic[LatticeT]):
     def _must_hold(self, now: float) -> bool:
         """Return True if removals must wait, as compaction separates them from their puts."""
         has_expired = self._hold_until is not None and now >= self._hold_until
-        return self._needs_atomicity and not has_expired and self._is_receiving()
+        may_hold = self._needs_atomicity and not (has_expired or self.is_undoing)
+        return may_hold and self._is_receiving()
 
     def _start_refold(self) -> None:
         self.refold = self.fold.start_recompute()

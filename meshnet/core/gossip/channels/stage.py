@@ -74,14 +74,14 @@ class Stage(Generic[LatticeT]):
         if self.is_empty or self.can_merge:
             return []
         if self._draft is not None:
-            if not may_remove:
+            if not may_remove and self._draft[1].has_removed_key:
                 return []
             (self.value, diff), self._draft = self._draft, None
             return diff.result()
         delta = self._join_deltas()
         if self.value.part_of(delta, MAX_STEP_ENTRIES) is not delta:
             self._create_draft()
-        elif may_remove or not self.removes(delta):
+        elif may_remove or not self.value.loses_key(delta):
             self._deltas.clear()
             self._entries = 0
             return self.value.apply(delta)

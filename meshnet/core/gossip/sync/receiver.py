@@ -129,6 +129,7 @@ class Receiver:
             pending=len(self._fetches) - (active is not None),
             pending_bytes=self._fetches.buffered_bytes,
         ):
+            self._remover.expect(neighbour, channel, head)
             self._context.report_full(neighbour, channel, head)
             return
         if not self._is_signed(neighbour, channel, head):

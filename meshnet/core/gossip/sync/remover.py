@@ -104,7 +104,7 @@ class Remover:
         """Apply the removals that await no further head, and drop those of closed links."""
         for (neighbour, channel), backlog in list(self._backlogs.items()):
             heads = backlog.heads
-            while heads and self._is_settled(channel, next(reversed(heads.values()))):
+            while heads and self._is_settled(channel, next(reversed(heads.values())), backlog):
                 heads.popitem()
             if not heads or self._context.neighbours.get(neighbour.peer) is not neighbour:
                 del self._backlogs[neighbour, channel]
@@ -112,12 +112,16 @@ class Remover:
                 for removal in backlog.removals.values():
                     self.receive(neighbour, removal, now)
 
-    def _is_settled(self, channel: ChannelId, head: Head) -> bool:
+    def _is_settled(self, channel: ChannelId, head: Head, backlog: _Backlog) -> bool:
         stored = self._replica.get(channel, head.writer)
         if stored is not None and stored.head.order >= head.order:
             return True
-        if not self._replica.has_capacity_for(channel, head):
-            return True  # Only a removal can make room.
+        if backlog.removals and not self._replica.has_capacity_for(channel, head):
+            # The removals must come first if only they make room.
+            room_bytes = self._replica.get_free_bytes(channel)
+            room_bytes += sum(each.head.size_bytes for each in backlog.removals.values())
+            room_bytes += stored.head.size_bytes if stored is not None else 0
+            return head.size_bytes <= room_bytes
         return self.is_removed(channel, head) or not self._context.may_write(channel, head.writer)
 
     def receive(self, neighbour: Neighbour, removal: Removal, now: float) -> None:
@@ -132,7 +136,7 @@ class Remover:
         stored, active = self._replica.get(*key), self._context.fetches.get(key)
         if stored is None and active is None:
             return  # Peers that have the fragment receive the removal from others.
-        if backlog is not None and backlog.heads and stored is not None:
+        if backlog is not None and backlog.heads:
             backlog.removals[head.writer] = removal
             return
         if stored is not None and stored.head.order > head.order:

@@ -9,12 +9,17 @@ from meshnet.core.gossip.channels.open_channel import MAX_HOLD_S
 from meshnet.core.gossip.state import replica
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.crdt import Batch, KeyChange, LwwMap, Origin, OrMap
+from meshnet.errors import LocalProtocolError
 from meshnet.ids import ADDRESS_OWNERS, ChannelId
 from meshnet.wire.identity import Identity
 from support.channels import Member, build_signed_fragment, fold_from_scratch
 from support.gossip_net import CHANNELS, GossipNetwork
 from support.matrix import IS_DEEP
 from support.samples import ALICE, BOB, CAROL
+
+
+def build_tree(count):
+    return MerkleTree.from_entries((b"%d" % number, bytes(99)) for number in range(count))
 
 
 def start_job(number, kind, fragments, *, durable=False):
@@ -93,7 +98,7 @@ def test_removal_does_not_overtake_the_fragment_that_supersedes_it(is_partitione
     network.unlink(departed, writer)
     if is_partitioned:
         network.unlink(relay, reader)
-    network.publish(writer, MerkleTree.from_entries((b"%d" % n, bytes(99)) for n in range(999)))
+    network.publish(writer, build_tree(999))
     network.nodes[writer].remove(CHANNELS[0], departed, network.now)
     for _ in range(2):
         while network.step() or network.advance_time():
@@ -132,3 +137,57 @@ def test_applications_cannot_exhaust_the_quota_of_built_in_channels(limit, monke
     (stored := replica.Replica()).put(CHANNELS[0], fragment)
     assert not stored.has_capacity_for(CHANNELS[1], fragment.head)
     assert stored.has_capacity_for(ADDRESS_OWNERS, fragment.head)
+
+
+def test_refused_update_makes_room_for_the_next_one(monkeypatch):
+    history = fragments = {}
+    for number in range(3):
+        history = history | (fragments := run_job(number, OrMap, fragments, {"a": bytes(9000)}))
+    monkeypatch.setattr(replica, "MAX_TOTAL_BYTES", 30_000)
+    job, opened = start_job(9, OrMap, history)
+    with pytest.raises(LocalProtocolError):
+        job.update(opened, OrMap.put, "a", bytes(8000))
+    job.flush()
+    job.update(opened, OrMap.put, "a", bytes(8000))
+    assert opened.value == {"a": bytes(8000)}
+
+
+def test_overwrite_does_not_wait_for_fragments_in_transit():
+    reader, state = Member(), OrMap()
+    reader.gossip.is_receiving = lambda _channel: True
+    opened = reader.channels.open("c", OrMap)
+    for sequence, value in enumerate([b"old", b"new"], 1):
+        state.apply(state.put(Origin(BOB.name, 1), "a", value))
+        fragment = build_signed_fragment(BOB, opened.id, state.to_entries(BOB.name), sequence)
+        reader.receive_fragment(opened.id, fragment)
+        reader.catch_up()
+        assert opened.value == {"a": value}
+
+
+def test_relay_that_still_fetches_the_removed_fragment_does_not_forward_its_removal():
+    network = GossipNetwork(4)
+    departed, writer, relay, reader = network.nodes
+    network.publish(departed, build_tree(999))
+    for peer in writer, reader:
+        network.nodes[peer].publish(CHANNELS[0], network.get_fragment(departed, departed))
+        network.link(peer, relay)
+    while (CHANNELS[0], departed) not in network.nodes[relay]._context.fetches:
+        network.step()
+    network.publish(writer, build_tree(1500))
+    network.nodes[writer].remove(CHANNELS[0], departed, network.now)
+    while network.step() or network.advance_time():
+        assert network.nodes[reader].replica.channel(CHANNELS[0])
+
+
+def test_fragment_stays_if_its_successor_does_not_fit(monkeypatch):
+    network = GossipNetwork(3)
+    departed, writer, reader = network.nodes
+    network.publish(departed, build_tree(300))
+    network.nodes[writer].publish(CHANNELS[0], network.get_fragment(departed, departed))
+    network.link(writer, reader)
+    network.converge()
+    monkeypatch.setattr(replica, "MAX_TOTAL_BYTES", build_tree(500).size_bytes)
+    network.publish(writer, build_tree(600))
+    network.nodes[writer].remove(CHANNELS[0], departed, network.now)
+    network.run()
+    assert network.get_fragment(reader, departed)
