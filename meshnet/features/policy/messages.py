@@ -49,7 +49,7 @@ class SettingsFact(NamedTuple):
     ``networks`` are the overlay's IP networks. Unless the overlay ``interface`` ``is_dedicated``,
     it also carries others. ``pod_prefix`` starts the ids of pods' endpoint records; it is empty
     unless the node belongs to a Kubernetes cluster. ``br_netfilter_error`` is empty if bridged
-    packets pass the IP hooks.
+    packets pass the IP hooks. A program's egress rules also apply on its ``egress_interface``.
     """
 
     interface: str
@@ -60,6 +60,7 @@ class SettingsFact(NamedTuple):
     pod_prefix: str = ""
     unguarded_namespaces: tuple[str, ...] = ()
     filters_ping: bool = False
+    egress_interface: str = ""
 
 
 class Started(NamedTuple):

@@ -33,11 +33,11 @@ T = TypeVar("T")
 class ProgramEnforcer:
     """Enforces the policies that select a program, and answers `meshnet policy`'s queries."""
 
-    def __init__(self, addresses: Addresses, device: str) -> None:
+    def __init__(self, addresses: Addresses, device: str, egress_device: str = "") -> None:
         self._addresses = addresses
         self._mesh = mesh = addresses.mesh
         networks = tuple(map(str, (*addresses.ranges, addresses.twins.network)))
-        settings = SettingsFact(device, networks=networks)
+        settings = SettingsFact(device, networks=networks, egress_interface=egress_device)
         self._engine = PolicyEngine(str(mesh.name), settings)
         self._reader = FactReader(mesh, settings)
         self._store = RecordStore(mesh, POLICIES)

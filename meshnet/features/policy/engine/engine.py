@@ -153,6 +153,7 @@ class PolicyEngine:
             self.networks,
             is_dedicated=settings.is_dedicated,
             filters_ping=settings.filters_ping,
+            egress_interface=settings.egress_interface,
         )
 
 

@@ -301,6 +301,7 @@ chain from_host_to_overlay {{
 chain output {{
   type filter hook output priority filter - 10;
   oifname "{interface}" goto from_host_to_overlay
+  oifname "{egress_interface}" goto from_host_to_overlay
 }}
 """  # noqa: E501  # An nftables rule is one line.
 # IGMP, ICMPv6 and the node's probes of another firewall are not logged. The verdict is a rule of
@@ -358,12 +359,18 @@ def build_drop_chains(reasons: Iterable[str]) -> str:
 
 
 def build_skeleton(
-    interface: str, networks: Collection[Network], *, is_dedicated: bool, filters_ping: bool = False
+    interface: str,
+    networks: Collection[Network],
+    *,
+    is_dedicated: bool,
+    filters_ping: bool = False,
+    egress_interface: str = "",
 ) -> str:
     """Build the fixed chains for the overlay ``interface``.
 
     Unless the interface ``is_dedicated``, it may carry the underlay, which is never filtered.
     With ``filters_ping``, an echo request needs a rule like any other packet.
+    The host's egress rules also apply on ``egress_interface``, if there is one.
     """
     fields = {"interface": interface, "dns_port": DNS_PORT, "dns_address": WELL_KNOWN_ADDRESS}
     fields |= {"probe_mac": PROBE_MAC.hex(":"), "mld": MLD_TYPES, "judged": hex(JUDGED_MARK)}
@@ -380,6 +387,7 @@ def build_skeleton(
         variants.append(
             {"ip": ip, "v": version, "overlay": overlay, "on_interface": on_interface}
             | {"to_underlay": "" if is_dedicated else to_underlay, "echo": echo}
+            | {"egress_interface": egress_interface}
             | {"from_client": test.format(client="sport", server="dport")}
             | {"from_server": test.format(client="dport", server="sport")}
         )
