@@ -11,7 +11,7 @@
 . "$(dirname "$0")/lib.sh"
 
 demo_tools='python3-venv iproute2 iputils-ping iperf3'
-test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables procps tcpdump'
+test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client passt procps tcpdump'
 # Without a font, text has no size in the browser.
 browser='chromium-headless-shell fonts-dejavu-core'
 system_tools="$browser cpio mmdebstrap qemu-system-x86"
@@ -32,6 +32,8 @@ is_there() {
     kmod) command -v modprobe ;;
     netbase) [ -s /etc/protocols ] ;; # nftables recommends it, and needs it to reload its own listing.
     nftables) command -v nft ;;
+    openssh-client) command -v ssh ;;
+    passt) command -v pasta ;;
     qemu-system-x86) command -v qemu-system-x86_64 ;;
     qemu-system-arm) command -v qemu-system-aarch64 ;;
     procps) command -v sysctl ;;

@@ -157,6 +157,7 @@ Architecture: $2
 Maintainer: $maintainer
 Installed-Size: $(find "$root/usr" -printf '%y %s\n' | awk '{ n += $1 == "d" ? 1 : int(($2 + 1023) / 1024) } END { print n }')
 Depends: python$python, libc6 (>= $glibc), iproute2, nftables
+Suggests: passt
 END
   # dpkg-deb lowers only the times that are later than SOURCE_DATE_EPOCH.
   find "$root" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
