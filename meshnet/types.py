@@ -38,6 +38,7 @@ from meshnet.features.policy.native.reports import (
     UpdateReport,
     VerdictReport,
 )
+from meshnet.features.programs.calls import Identity
 from meshnet.features.services.model import (
     Backend,
     Definition,
@@ -69,6 +70,7 @@ __all__ = [
     "HeldTunnel",
     "HostChanged",
     "HostReport",
+    "Identity",
     "IpamService",
     "KeyLifetime",
     "ListingReport",

@@ -10,10 +10,12 @@ import signal
 import subprocess
 import sys
 import tempfile
+import textwrap
 from pathlib import Path
 
 import pytest
 
+from meshnet.cli.lab.hosts import Underlay
 from meshnet.node.host.overlay_mtu import read_mtu_record
 from netns.attaching import AUTO, Site
 from netns.policies import attach_labelled, post_policy
@@ -33,9 +35,18 @@ from netns.programs import (
     start_as_user,
 )
 from netns.services import Backend, query_tcp
-from netns.tools import MESHNET, PASSWORD, get_error_line, tcp_connection, tcp_listener, wait_until
+from netns.tools import (
+    MESHNET,
+    PASSWORD,
+    get_error_line,
+    tcp_connection,
+    tcp_listener,
+    udp_socket,
+    wait_until,
+)
 from support.examples import EXAMPLES
 from support.matrix import deep_only
+from support.prerequisites import require
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -476,6 +487,7 @@ def test_a_program_initialises_no_range_beside_nodes(site):
     ("setup", "prefix", "arguments", "status", "remedy"),
     [
         ("chmod 600 /dev/net/tun", "", "true", 125, "chmod 666"),
+        ("true", "export PATH=/nonexistent", "--egress true", 125, "passt"),
         ("true", "", "--label a true", 2, "KEY=VALUE"),
         *(
             pytest.param(*case, marks=deep_only)
@@ -484,6 +496,7 @@ def test_a_program_initialises_no_range_beside_nodes(site):
                 # The limit belongs to the test's own user namespace.
                 ("true", "echo 0 >/proc/sys/user/max_net_namespaces", "true", 125, "user.max_"),
                 ("true", "export MESHNET_PASSWORD=another-password", "true", 125, "secret"),
+                (HIDE_NFT, "", "--egress true", 125, "nftables"),
                 ("true", "", "--name a/b true", 125, "letters"),
                 ("true", "", "--subnet 192.0.2.0/24 true", 125, "range"),
                 ("true", "", "/nonexistent", 127, "/nonexistent"),
@@ -500,3 +513,269 @@ def test_a_failure_is_one_line(world, setup, prefix, arguments, status, remedy):
 def test_the_example_runs_without_root(site):
     words = read_output(site.underlay.hosts[0], sys.executable, str(EXAMPLES / "web_service.py"))
     assert "received" in words
+
+
+_QUERY = f"""
+import os, sys
+from socket import *
+def query(host, port=8080, kind=SOCK_STREAM, timeout_s={TIMEOUT_S}, device=b""):
+    try:
+        with socket(AF_INET6 if ":" in host else AF_INET, kind) as sock:
+            sock.settimeout(timeout_s)
+            sock.setsockopt(SOL_SOCKET, SO_BINDTODEVICE, device)
+            sock.connect((host, port))
+            sock.send(b"?")
+            print(sock.recv(99).split()[0].decode())
+    except OSError as error:
+        print("timeout" if isinstance(error, TimeoutError) else "failed")
+"""
+OUTSIDE = Underlay.ipv4(2), Underlay.ipv6(2)
+
+
+def build_command(script, *options):
+    """Return a `meshnet run` of a Python script, in which ``query`` prints a `Backend`'s name."""
+    return *RUN, *options, sys.executable, "-uc", _QUERY + textwrap.dedent(script)
+
+
+@pytest.fixture
+def _outside(world):
+    """Run a server at the `OUTSIDE` addresses, which are on the underlay."""
+    require("pasta", "sh", "-c", "command -v pasta")
+    with Backend(world.two.namespace, "outside"):
+        yield
+
+
+def list_processes(namespace):
+    """Return the names of the processes that `USER` runs in a network namespace, by PID."""
+    inode = namespace.run("stat", "-Lc%i", "/proc/self/ns/net").stdout.strip()
+    listing = subprocess.check_output(["ps", "-eo", "netns=,uid=,pid=,comm="], text=True)
+    rows = map(str.split, listing.splitlines())
+    return {int(row[2]): row[3] for row in rows if row[:2] == [inode, str(USER)]}
+
+
+@pytest.mark.usefixtures("_outside")
+class TestEgress:
+    def test_a_command_reaches_both_networks_but_not_the_hosts_loopback(self, world):
+        script = f"""
+            for kind in SOCK_STREAM, SOCK_DGRAM:
+                for host in *{OUTSIDE}, "box", "{Underlay.ipv4(3)}", "127.0.0.1", "::1":
+                    query(host, kind=kind)
+                query("echo", 80, kind)
+            query("169.254.32.1", timeout_s=0.5)  # This is pasta's gateway address.
+        """
+        with Backend(world.laptop, "host"):
+            *words, gateway = read_output(world.laptop, *build_command(script, "--egress"))
+        assert words == ["outside", "outside", "box", "host", "failed", "failed", "box"] * 2
+        assert gateway != "host"
+        wait_until(lambda: not list_processes(world.laptop), TIMEOUT_S, "pasta exits")
+
+    def test_a_connection_that_the_host_cannot_open_fails(self, world):
+        script = f'for host in *{OUTSIDE}, "203.0.113.1", "2001:db8:9::1": query(host, 1)'
+        assert read_output(world.laptop, *build_command(script, "--egress")) == ["failed"] * 4
+
+    def test_only_replies_come_in(self, world):
+        script = f"""
+            listener, udp = create_server(("", 7000)), socket(type=SOCK_DGRAM)
+            udp.sendto(b"?", ("{OUTSIDE[0]}", 7001))
+            print(udp.recv(99).decode())
+        """
+        outside = world.two.namespace
+        with (
+            udp_socket(outside, port=7001) as server,
+            udp_socket(outside) as other,
+            start_as_user(world.laptop, *build_command(script, "--egress")) as process,
+        ):
+            server.settimeout(TIMEOUT_S)
+            _, client = server.recvfrom(99)
+            other.sendto(b"unsolicited", client)
+            with pytest.raises(subprocess.TimeoutExpired):
+                process.wait(1.5)  # By default, pasta looks for ports to forward once a second.
+            with pytest.raises(ConnectionRefusedError):
+                tcp_connection(outside, client[0], 7000)
+            server.sendto(b"reply", client)
+            assert read_words(process) == ["reply"]
+
+    def test_policies_apply(self, world):
+        policy = f'[job]\nselect = "name=job"\nconnect = [{{ to = "{OUTSIDE[0]}/32" }}]'
+        script = f"""
+            query("{OUTSIDE[0]}")
+            query("{OUTSIDE[1]}", timeout_s=1)
+            query("{Underlay.ipv4(3)}", kind=SOCK_DGRAM)
+        """
+        with world.applied(policy), Backend(world.laptop, "host"):
+            words = read_output(world.laptop, *build_command(script, "--egress", "--name", "job"))
+        assert words == ["outside", "timeout", "failed"]
+
+    def test_overlay_destinations_do_not_leave_through_the_host(self, world):
+        script = f"""
+            for host in {OUTSIDE}:
+                query(host)
+            for host in {[each.partition("/")[0] for each in world.box.addresses]}:
+                query(host)
+                query(host, kind=SOCK_DGRAM, device=b"egress0")
+        """
+        subnet = "10.33.5.0/24" if world.box.address.startswith("10.34.") else "10.34.5.0/24"
+        command = build_command(script, "--egress", "--subnet", subnet)
+        assert read_output(world.one.namespace, *command) == ["outside"] * 2 + ["failed"] * 4
+
+    def test_a_command_of_root_does_not_route_although_forwarding_is_enabled(self, world):
+        script = f"""
+            os.system("sysctl -qw net.ipv4.ip_forward=1")
+            query("{OUTSIDE[0]}")
+            print(gethostbyname(gethostname()))
+            sys.stdin.read()
+        """
+        command = build_command(script, "--egress", "--name", "router")
+        command = world.laptop.command("env", f"MESHNET_PASSWORD={PASSWORD}", *command)
+        client = attach_labelled(world.one, world.site.box(), name="routed")
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        with subprocess.Popen(command, text=True, **pipes) as process:
+            assert read_words(process) == ["outside"]
+            client.ip(f"route add {OUTSIDE[0]} via {read_words(process)[0]}")
+            assert is_refused(client, OUTSIDE[0], 8080)
+
+    @deep_only
+    def test_a_command_keeps_the_overlay_if_pasta_dies(self, world):
+        wait_until(lambda: not list_processes(world.laptop), TIMEOUT_S, "earlier programs exit")
+        command = build_command('print("ready"); input(); query("box")', "--egress")
+        with start_as_user(world.laptop, *command) as process:
+            read_words(process)
+            [pasta] = (pid for pid, name in list_processes(world.laptop).items() if "pas" in name)
+            os.kill(pasta, signal.SIGKILL)
+            assert "pasta" in process.stderr.readline()
+            assert process.communicate("\n", TIMEOUT_S) == ("box\n", "")
+
+    @deep_only
+    def test_pasta_exits_if_the_peer_process_is_killed(self, site):
+        site.host(1, *AUTO, *SECRET)
+        laptop = site.underlay.hosts[1]
+        with start_as_user(laptop, *RUN, "--egress", "sh", "-c", "echo ready; read x") as process:
+            read_words(process)
+            [peer] = (pid for pid, name in list_processes(laptop).items() if "pas" not in name)
+            os.kill(peer, signal.SIGKILL)
+            wait_until(lambda: not list_processes(laptop), TIMEOUT_S, "pasta exits")
+
+
+@pytest.mark.parametrize("options", [(), ("--egress",)], ids=["default", "egress"])
+def test_multicast_and_broadcast_go_to_the_overlay(world, options, request):
+    if options:
+        request.getfixturevalue("_outside")
+    script = """
+        query("box")
+        for host in "224.0.0.1", "255.255.255.255", "ff02::1":
+            sock = socket(AF_INET6 if ":" in host else AF_INET, SOCK_DGRAM)
+            sock.setsockopt(SOL_SOCKET, SO_BROADCAST, 1)
+            sock.sendto(host.encode(), (host, 7006 if ":" in host else 7004))
+        membership = inet_aton("239.1.2.3") + bytes(4)
+        socket(type=SOCK_DGRAM).setsockopt(SOL_IP, IP_ADD_MEMBERSHIP, membership)
+        print("sent")
+        input()
+    """
+    with (
+        udp_socket(world.box, port=7004) as ipv4,
+        udp_socket(world.box, "::", 7006) as ipv6,
+        start_as_user(world.laptop, *build_command(script, *options)) as process,
+    ):
+        assert read_words(process) + read_words(process) == ["box", "sent"]
+        received = {each.recv(99) for each in (ipv4, ipv4, ipv6)}
+    assert received == {b"224.0.0.1", b"255.255.255.255", b"ff02::1"}
+
+
+def test_ssh_applies_roots_nested_includes_and_still_refuses_another_users_file(world):
+    require("ssh", "ssh", "-V")
+    setup = f"""mount -t tmpfs -o mode=755 none /etc/ssh && cd /etc/ssh && umask 22 && mkdir d &&
+        echo 'dev:*:{USER}:{USER}::/nonexistent:' >passwd && mount --bind passwd /etc/passwd &&
+        echo 'Include d/*.conf' >ssh_config && echo 'include="/etc/ssh/a link" real' >d/a.conf &&
+        echo 'ServerAliveInterval 17' >real && ln -s real 'a link'"""
+    command = *RUN, "ssh", "-TG", "box"
+    words = read_output(world.laptop, *command, setup=setup)
+    assert words[words.index("serveraliveinterval") + 1] == "17"
+    assert run_as_user(world.laptop, *command, setup=f"{setup} && chown 1 real").returncode == 255
+
+
+def test_the_overlay_lasts_until_the_last_process_of_a_daemon_exits(world):
+    script = f"""
+        import time
+        listener = create_server(("", 80))
+        print(gethostbyname("daemon"))
+        os.closerange(0, 3)
+        for _ in range(20):
+            if os.fork():
+                os._exit(0)
+            os.setsid()
+            time.sleep(0.02)
+        listener.settimeout({TIMEOUT_S})
+        listener.accept()[0].send(b"alive")
+    """
+    [address] = read_output(world.laptop, *build_command(script, "--name", "daemon"))
+    with tcp_connection(world.box, address, 80) as connection:
+        assert connection.recv(99) == b"alive"
+    world.wait_clean()
+
+
+def test_children_that_are_forked_within_join_exit_cleanly_and_spare_the_parent(world):
+    body = """
+        import os
+        for status in 0, 7, None:
+            if not (pid := os.fork()):
+                net.socket().close()
+                if status is None:
+                    return
+                sys.exit(status)
+            print(os.waitstatus_to_exitcode((await asyncio.to_thread(os.waitpid, pid, 0))[1]))
+            sys.stdout.flush()
+        (await net.connect("box", 8080)).close()
+    """
+    python, *arguments = build_program(body)
+    # From version 3.12, Python warns of any fork in a process with threads.
+    words = read_output(world.laptop, python, "-Wignore::DeprecationWarning", *arguments)
+    assert words == ["0", "7", "0"]
+
+
+def test_the_name_is_the_hostname_and_resolves_to_the_overlay_address(world, tmp_path):
+    (hosts := tmp_path / "hosts").write_text("127.0.1.1 laptop Worker # a comment\n")
+    script = """
+        print(gethostname(), gethostbyname("laptop"), *gethostbyname_ex(gethostname())[2])
+        print(gethostbyname("worker.mesh.internal"))
+    """
+    command, before = build_command(script, "--name", "worker"), os.uname().nodename
+    *words, address = read_output(world.laptop, *command, setup=f"mount --bind {hosts} /etc/hosts")
+    assert words == ["worker", "127.0.1.1", address]
+    assert read_output(world.laptop, *RUN, "uname", "-n") == [before]
+
+
+def test_a_server_identifies_its_clients(world):
+    body = """
+        listener = net.listen(80)
+        print(*net.addresses, await net.identify("203.0.113.1"), flush=True)
+        while True:
+            client = await net.identify(listener.accept()[1][0])
+            print(client.name, client.labels.get("tier"), flush=True)
+    """
+    with start_as_user(world.laptop, *build_program(body)) as process:
+        *addresses, unknown = read_words(process)
+        assert unknown == "None"
+        for address in addresses:
+            tcp_connection(world.box, address, 80).close()
+            assert read_words(process) == ["box", "back"]
+        tcp_connection(world.one.namespace, addresses[0], 80).close()
+        assert read_words(process) == ["host-1", "None"]
+
+
+def test_the_httpx_recipe_raises_the_exceptions_of_httpx(world):
+    body = rf"""
+        async def truncate(reader, writer):
+            await reader.read(9999)
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
+            writer.close()
+        servers = net.listen(80), await net.start_server(truncate, 81)
+        async with open_httpx_client(net) as client:
+            for url in "://missing", "://box:1", "s://localhost:81", "://localhost:81", "://localhost":
+                read_s = 0.1 if url == "://localhost" else {TIMEOUT_S}
+                try:
+                    await client.get("http" + url, timeout=httpx.Timeout({TIMEOUT_S}, read=read_s))
+                except httpx.HTTPError as error:
+                    print(type(error).__name__)
+    """
+    words = read_output(world.laptop, *build_program(body, recipes=True))
+    assert words == [*["ConnectError"] * 3, "RemoteProtocolError", "ReadTimeout"]

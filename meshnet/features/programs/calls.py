@@ -41,6 +41,13 @@ class JoinRequest(NamedTuple):
     subnet: str | None
 
 
+class Identity(NamedTuple):
+    """The name and the labels of a container, pod, host or program, from `Overlay.identify`."""
+
+    name: str
+    labels: dict[str, str]
+
+
 def build_request(config: MeshConfig, labels: Mapping[str, str], subnet: str | None) -> JoinRequest:
     """Validate the arguments of `meshnet.join`, and fill in the defaults. Raises ConfigError."""
     name = check_config(config).nickname or f"program-{os.urandom(4).hex()}"

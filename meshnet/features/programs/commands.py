@@ -19,7 +19,12 @@ _file_option = partial(click.option, type=click.Path(readable=False), metavar="F
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
-@click.option("--name", default="", metavar="NAME", help="DNS name; by default a random one.")
+@click.option(
+    "--name",
+    default="",
+    metavar="NAME",
+    help="DNS name and hostname; by default a random DNS name.",
+)
 @click.option("--label", multiple=True, metavar="KEY=VALUE", help="Set a label; repeatable.")
 @click.option(
     "--peer",
@@ -38,6 +43,7 @@ _file_option = partial(click.option, type=click.Path(readable=False), metavar="F
     help="The mesh's name, as in the nodes' --network; not a container network.",
 )
 @click.option("--subnet", metavar="CIDR", help="Allocate the address from this subnet.")
+@click.option("--egress", is_flag=True, help="Also allow connections to the host's network.")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def run(
     name: str,
@@ -48,17 +54,18 @@ def run(
     token_file: str | None,
     network: str,
     subnet: str | None,
+    egress: bool,
     command: Sequence[str],
 ) -> None:
     """Run COMMAND as a host on the overlay, without root.
 
-    COMMAND reaches only the overlay: neither the Internet nor this host's localhost. It keeps your
-    user, files and terminal. Supply the mesh's secret by an option, or in MESHNET_PASSWORD,
-    MESHNET_PASSWORD_FILE, MESHNET_KEY_FILE, MESHNET_TOKEN or MESHNET_TOKEN_FILE, which COMMAND does
-    not inherit.
+    COMMAND reaches only the overlay, and with --egress also the LAN and the Internet, but never
+    this host's localhost. It keeps your user, files and terminal. Supply the mesh's secret by an
+    option, or in MESHNET_PASSWORD, MESHNET_PASSWORD_FILE, MESHNET_KEY_FILE, MESHNET_TOKEN or
+    MESHNET_TOKEN_FILE, which COMMAND does not inherit.
     """
     from meshnet.aio.config import MeshConfig
-    from meshnet.features.programs import calls, namespaces
+    from meshnet.features.programs import calls, files, namespaces
     from meshnet.settings.core import PEERS, SECRETS, TOKENS
     from meshnet.settings.parsing import split_values
     from meshnet.settings.secret_files import read_secrets, read_token
@@ -89,12 +96,16 @@ def run(
             click.echo(f"meshnet: {warning}", err=True)
         process, channel = calls.start_peer(is_detached=True)
         process.wait()
-        with channel, calls.call(channel, "join", calls.derive_keys(request)) as replies:
+        with channel, calls.call(channel, "join", calls.derive_keys(request), egress) as replies:
             replies.settimeout(None)  # The peer process has its own timeouts.
-            while isinstance(warning := calls.receive(replies)[0], str):
-                click.echo(f"meshnet: {warning}", err=True)
+            while isinstance(message := calls.receive(replies)[0], str):
+                click.echo(f"meshnet: {message}", err=True)
             with calls.call(channel, "namespaces") as reply:
-                namespaces.enter_namespaces(calls.receive(reply)[1])
+                _, fds = calls.receive(reply)
+        private = files.build_resolver_files(has_egress=egress)
+        private |= files.build_hostname_files(name, addresses=message) if name else {}
+        private |= files.copy_ssh_configs() if namespaces.has_user_namespace(fds) else {}
+        namespaces.enter_namespaces(fds, private, name)
     except MeshError as error:
         _fail(str(error), EXIT_NOT_JOINED)
     except OSError as error:

@@ -6,29 +6,34 @@ import contextlib
 import ctypes
 import errno
 import os
-import re
+import signal
+import socket
+import stat
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_network
 from pathlib import Path
 
 from meshnet.errors import TapError
-from meshnet.features.dns import DEFAULT_DOMAIN
+from meshnet.linux.netlink import apply_batch, pack_u32
 from meshnet.linux.netns import CURRENT_NETNS
 from meshnet.linux.privileges import advise_on_namespaces, find_tun_problem, is_root_with
-from meshnet.linux.resolv_conf import RESOLV_CONF
+from meshnet.linux.routing import routes
 
 DEVICE = "mesh0"
 NAME_SERVERS = ("127.0.0.1", "127.0.0.53")
 """The default of a missing resolv.conf, and the address in that of systemd-resolved."""
 
-# linux/sched.h, linux/mount.h, net/tcp_states.h
+# linux/sched.h, linux/mount.h, linux/prctl.h, net/tcp_states.h
 _CLONE_NEWNS, _CLONE_NEWUSER, _CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
+_CLONE_NEWUTS = 0x4000000
+_PR_SET_PDEATHSIG = 1
 _MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
 _SYN_SENT, _LISTEN = "02", "0A"
 _CAPABILITIES = ("NET_ADMIN", "SYS_ADMIN")
-_NSSWITCH_CONF = Path("/etc/nsswitch.conf")
-_NSCD_SOCKET = Path("/var/run/nscd/socket")
+_GROUP_NETWORKS = {4: ("224.0.0.0/4", "255.255.255.255/32"), 6: ("ff00::/8",)}
+_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def create_namespaces() -> list[int]:
@@ -77,6 +82,21 @@ def permit_unprivileged_sockets() -> None:
             Path("/proc/sys/net/ipv4", name).write_text(value)
 
 
+def route_multicast(version: int) -> None:
+    """Route multicast and broadcast to the overlay, in this thread's namespace. Raises OSError."""
+    next_hop = ((routes.RTA_OIF, pack_u32(socket.if_nametoindex(DEVICE))),)
+    # The kernel puts an IPv6 multicast route for each device into the local table.
+    table, scope = routes.MAIN if version == 4 else routes.LOCAL, routes.RT_SCOPE_LINK
+    for network in map(ip_network, _GROUP_NETWORKS[version]):
+        route = routes.Route(network, table=table, priority=1, next_hop=next_hop, scope=scope)
+        apply_batch([routes.build_replace_request(route)])
+
+
+def exit_with_parent() -> None:
+    """Make the kernel kill this process when the thread that forked it exits."""
+    _call_libc("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
 def has_unacknowledged_data() -> bool:
     """Return True if a TCP socket in this thread's namespace has yet to deliver data or a FIN."""
     tables = Path("/proc/thread-self/net").glob("tcp*")
@@ -84,8 +104,16 @@ def has_unacknowledged_data() -> bool:
     return any(row[3] not in (_SYN_SENT, _LISTEN) and int(row[4][:8], 16) for row in rows)
 
 
-def enter_namespaces(fds: Sequence[int]) -> None:
-    """Move this single-threaded process onto the overlay, with its own ids. Raises OSError."""
+def has_user_namespace(fds: Sequence[int]) -> bool:
+    """Return True if the descriptors from `create_namespaces` include a user namespace."""
+    return len(fds) > 1
+
+
+def enter_namespaces(fds: Sequence[int], files: Mapping[Path, bytes], hostname: str) -> None:
+    """Move this single-threaded process onto the overlay, with its own ids. Raises OSError.
+
+    The process sees ``files`` instead of the host's. An empty ``hostname`` keeps the host's.
+    """
     uid, gid = os.geteuid(), os.getegid()
     for fd in fds:
         _call_libc("setns", fd, 0)
@@ -95,13 +123,12 @@ def enter_namespaces(fds: Sequence[int]) -> None:
     except PermissionError as error:  # Docker's AppArmor profile denies it despite CAP_SYS_ADMIN.
         remedy = "in a container, pass --security-opt apparmor=unconfined"
         raise OSError(error.errno, f"mount(2) is denied: {remedy}") from error
-    _replace_file(RESOLV_CONF, f"nameserver {NAME_SERVERS[0]}\nsearch {DEFAULT_DOMAIN}\n".encode())
-    # The host's resolver daemons are reachable through Unix sockets, and would answer first.
-    with contextlib.suppress(FileNotFoundError):
-        others = re.sub(rb"(?m)^\s*hosts\s*:.*", b"", _NSSWITCH_CONF.read_bytes())
-        _replace_file(_NSSWITCH_CONF, others + b"\nhosts: files dns\n")
-    _replace_file(_NSCD_SOCKET, b"")
-    if len(fds) > 1:  # A nested user namespace maps root back to the caller.
+    for path, content in files.items():
+        _replace_file(path, content)
+    if hostname:
+        _call_libc("unshare", _CLONE_NEWUTS)
+        socket.sethostname(hostname)
+    if has_user_namespace(fds):  # A nested user namespace maps root back to the caller.
         _unshare_user(uid, gid)
 
 
@@ -110,7 +137,7 @@ def _replace_file(path: Path, content: bytes) -> None:
     if path.exists():
         with tempfile.NamedTemporaryFile(buffering=0) as file:
             file.write(content)
-            os.fchmod(file.fileno(), 0o644)
+            os.fchmod(file.fileno(), 0o644 if path.stat().st_mode & stat.S_IROTH else 0o600)
             _call_libc("mount", os.fsencode(file.name), bytes(path), None, _MS_BIND, None)
 
 
@@ -125,5 +152,5 @@ def _unshare_user(uid: int, gid: int) -> None:
 def _call_libc(name: str, *arguments: int | bytes | None) -> None:
     """Call a function that the module `os` lacks before Python 3.12. Raises OSError."""
     words = (ctypes.c_long(each) if isinstance(each, int) else each for each in arguments)
-    if getattr(ctypes.CDLL(None, use_errno=True), name)(*words) != 0:
+    if getattr(_LIBC, name)(*words) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import random
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from ipaddress import ip_address
 from socket import (
     AF_INET,
@@ -22,12 +24,13 @@ from socket import (
     gaierror,
 )
 from socket import socket as Socket  # noqa: N812  # `Overlay.socket` shadows the module.
-from typing import Any
+from typing import Any, NoReturn
 
 from meshnet.aio.config import MeshConfig
 from meshnet.aio.shield import wait_shielded
 from meshnet.errors import MeshError
 from meshnet.features.programs import calls
+from meshnet.features.programs.calls import Identity
 from meshnet.ids import Address
 
 _FAMILIES = {4: AF_INET, 6: AF_INET6}
@@ -72,6 +75,18 @@ class Overlay:
         if not found:
             raise gaierror(EAI_NONAME, f"{host!r} has no address in the mesh: see `meshnet ps`")
         return sorted(found, key=lambda each: (each.version, random.random()))
+
+    async def identify(self, address: Address | str) -> Identity | None:
+        """Return the name and the labels of the endpoint at an IP address, or None if unknown.
+
+        ``address`` may be IPv4-mapped, as the socket from `listen` reports an IPv4 client. Raises
+        ValueError if it is not an IP address.
+        """
+        parsed = ip_address(address)
+        unmapped = getattr(parsed, "ipv4_mapped", None) or parsed
+        with calls.call(self._peer, "identify", unmapped) as replies:
+            identity: Identity | None = await _receive(replies)
+        return identity
 
     async def connect(
         self,
@@ -146,6 +161,8 @@ async def join(
 
     Raises MeshError if the program cannot join. If it later loses the overlay, as when it cannot
     enforce a policy that selects it, the block is cancelled and raises MeshError.
+
+    A child that is forked within the block shares the overlay, and exits when it leaves the block.
     """
     request = calls.build_request(config, labels or {}, subnet)
     process, peer = calls.start_peer()
@@ -162,7 +179,8 @@ async def join(
                             scope.reschedule(0)
 
                     watcher.add_done_callback(cancel_block)
-                    yield net
+                    with _confine_forked_children():
+                        yield net
             except TimeoutError:
                 if not scope.expired():
                     raise
@@ -172,6 +190,41 @@ async def join(
                 await asyncio.wait([watcher])
     finally:
         await wait_shielded(asyncio.create_task(asyncio.to_thread(_stop, process, peer)))
+
+
+@contextlib.contextmanager
+def _confine_forked_children() -> Iterator[None]:
+    """Exit a forked child at the end of the block, as `multiprocessing` does after its target.
+
+    The child shares the event loop's epoll instance with its parent. If the child unwound further,
+    asyncio's cleanup would unregister the parent's descriptors.
+    """
+    pid = os.getpid()
+    try:
+        yield
+    except BaseException as error:
+        # GeneratorExit comes from the garbage collector, in a child of another thread.
+        if os.getpid() != pid and not isinstance(error, GeneratorExit):
+            _exit_child(error)
+        raise
+    if os.getpid() != pid:
+        _exit_child(SystemExit())
+
+
+def _exit_child(error: BaseException) -> NoReturn:
+    """Exit with the interpreter's status and message for ``error``, but without its cleanup."""
+    status = 1
+    try:
+        if not isinstance(error, SystemExit):
+            sys.excepthook(type(error), error, error.__traceback__)
+        elif isinstance(error.code, int | None):
+            status = error.code or 0
+        else:
+            sys.stderr.write(f"{error.code}\n")
+        sys.stderr.flush()
+        sys.stdout.flush()
+    finally:
+        os._exit(status)
 
 
 async def _receive(replies: Socket) -> Any:

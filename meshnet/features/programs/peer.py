@@ -33,7 +33,7 @@ from meshnet.features.dns import Resolver
 from meshnet.features.endpoints import PROGRAM_ID, Endpoints, Entry
 from meshnet.features.ipam import BOOK, Addresses, parse_range
 from meshnet.features.policy import ProgramEnforcer
-from meshnet.features.programs import calls, namespaces
+from meshnet.features.programs import calls, egress, namespaces, processes
 from meshnet.features.programs.namespaces import DEVICE
 from meshnet.features.services import ProgramBalancer, Services
 from meshnet.ids import (
@@ -42,6 +42,7 @@ from meshnet.ids import (
     PROVISIONAL_MTU,
     SUPPORTS_SERVICES,
     TRANSIENT,
+    Address,
     Endpoint,
     Interface,
     PeerName,
@@ -69,7 +70,7 @@ _MAX_ADVERTISED = 2
 
 
 def main(calls_fd: int, pidfd: int) -> None:
-    """Serve the program of ``pidfd`` until it exits or calls ``stop``."""
+    """Serve the program of ``pidfd`` until its last process exits, or it calls ``stop``."""
     # The last program of a mesh would warn that no peer has replicated its withdrawal.
     logging.getLogger("meshnet").setLevel(logging.ERROR)
     with contextlib.suppress(MeshError):  # The program exited before its first call.
@@ -80,7 +81,9 @@ class PeerProcess:
     """The state of a peer process. Creating it reads the first call, ``join``."""
 
     def __init__(self, channel: socket.socket, pidfd: int) -> None:
-        (_, request), [fd] = calls.receive(channel)
+        (_, request, *has_egress), [fd] = calls.receive(channel)
+        self._has_egress = any(has_egress)  # Only `meshnet run` passes this argument.
+        self._is_command = False
         self._request: calls.JoinRequest = request
         self._channel, self._pidfd, self._program = channel, pidfd, socket.socket(fileno=fd)
         self._stack = contextlib.AsyncExitStack()
@@ -102,16 +105,23 @@ class PeerProcess:
 
     async def _run(self) -> None:
         asyncio.get_running_loop().set_default_executor(self._threads)
+        self._gateway = egress.EgressGateway(self._namespaces[-1], self._notify)
         async with self._stack:
             try:
-                await wait_first(self._join(), self._serve_calls(), wait_readable([self._pidfd]))
+                await wait_first(self._join(), self._serve_calls(), self._wait_for_exit())
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_LINGER_S):
                         while await asyncio.to_thread(namespaces.has_unacknowledged_data):  # noqa: ASYNC110
                             await asyncio.sleep(_LINGER_POLL_S)
             finally:
+                self._gateway.close()
                 await asyncio.to_thread(_set_link_up, DEVICE, is_up=False)  # Fail closed.
                 await self._leave()
+
+    async def _wait_for_exit(self) -> None:
+        await wait_readable([self._pidfd])
+        if self._is_command:
+            await processes.wait_until_namespace_is_empty()
 
     async def _leave(self) -> None:
         if (mesh := self._mesh) is not None:
@@ -132,7 +142,7 @@ class PeerProcess:
         addresses = await self._start_ipam(mesh)
         own = await self._allocate(addresses)
         ips, mac = tuple(each.ip for each in own), mac_of(self._mac_seed)
-        endpoints = await enter(Endpoints(addresses))
+        endpoints = self._endpoints = await enter(Endpoints(addresses))
         names, labels = (mesh.config.nickname,), self._request.labels
         try:
             entry = Entry(PROGRAM_ID, "process", mac, ips, names, labels, since=int(time()))
@@ -141,11 +151,15 @@ class PeerProcess:
             raise ConfigError(f"invalid labels: {error}") from None
         services = await enter(Services(endpoints, open_socket=self._open_socket))
         balancer = await enter(ProgramBalancer(services, DEVICE, own, self._notify))
-        enforcer = await enter(ProgramEnforcer(addresses, DEVICE))
+        egress_device = egress.DEVICE if self._has_egress else ""
+        enforcer = await enter(ProgramEnforcer(addresses, DEVICE, egress_device))
         await enforcer.load()
+        if self._has_egress:
+            await self._gateway.start(addresses, ips)
         await balancer.apply_all()
         for address in own:
             await asyncio.to_thread(add_address, DEVICE, address)
+            await asyncio.to_thread(namespaces.route_multicast, address.version)
         # The announcement replaces the MAC address of a previous holder in the neighbours' caches.
         mesh.set_own_addresses(mac, ips, interface=DEVICE)
         self._resolver = await enter(Resolver(mesh))
@@ -156,7 +170,8 @@ class PeerProcess:
                     await mesh.wait_replicated()
                     await mesh.wait_connected(others)
         self._notify(ips)
-        works = balancer.run(), enforcer.run()
+        works = [balancer.run(), enforcer.run()]
+        works += [self._gateway.run(addresses)] if self._has_egress else []
         await wait_first(*works, mesh.wait_failed(), _fail_on_conflict(addresses))
 
     async def _start_mesh(self) -> Mesh:
@@ -251,9 +266,24 @@ class PeerProcess:
                 calls.send(replies, None, [sock.fileno()])
         elif method == "resolve":
             calls.send(replies, self._resolver.resolve(*arguments))
+        elif method == "identify":
+            calls.send(replies, _identify(self._endpoints, *arguments))
         else:
+            self._is_command = True
             self._resolver.serve(self._threads.submit(_open_dns_sockets).result())
             calls.send(replies, None, self._namespaces)
+
+
+def _identify(endpoints: Endpoints, address: Address) -> calls.Identity | None:
+    """Return the identity of the only endpoint that has ``address``, or None."""
+    # Any member can publish a record, but only the owner's is valid within the IPAM range.
+    owner = endpoints.holder_of(address)
+    users = [each for each in endpoints.find_users(address) if owner in (None, each[0])]
+    if len(users) != 1:
+        return None
+    [(host, entry)] = users
+    nickname = endpoints.mesh.nicknames().get(host, "") if entry.kind == "host" else ""
+    return calls.Identity(next(iter(entry.names), nickname), dict(entry.labels))
 
 
 def _set_link_up(name: str, *, is_up: bool) -> None:

@@ -1,0 +1,211 @@
+"""Gives a command outbound access to the host's network, through pasta(1).
+
+pasta translates the packets of a second TAP device into socket calls on the host. The command uses
+its overlay addresses on that device too, because cluster software advertises the source address of
+the default route.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import socket
+import subprocess
+import tempfile
+from collections.abc import Callable, Collection, Sequence
+from ipaddress import ip_address, ip_interface
+from pathlib import Path
+
+from meshnet.errors import FastPathError, JoinError
+from meshnet.features.ipam import Addresses
+from meshnet.features.programs import namespaces
+from meshnet.ids import Address, Network
+from meshnet.linux import links
+from meshnet.linux.addresses import add_address, host_addresses
+from meshnet.linux.firewall import nftables
+from meshnet.linux.firewall.tables import IP_FAMILIES
+from meshnet.linux.netlink import apply_batch
+from meshnet.linux.routing import routes
+
+DEVICE = "egress0"
+
+# pasta answers ARP and neighbour discovery for any address.
+_GATEWAYS = {4: ip_address("169.254.32.1"), 6: ip_address("fe80::1")}
+_LINK_LOCAL = ip_interface("fe80::2/64")
+# For an IP version in which the command has no overlay address.
+_FALLBACK_SOURCES = {4: ip_address("169.254.32.2"), 6: ip_address("fd6d:6573:686e::2")}
+# pasta's maximum. A smaller MTU would cause IP fragments, which pasta does not reassemble.
+_MTU = 65520
+# pasta starts within milliseconds, except on a busy host.
+_START_TIMEOUT_S = 20.0
+_START_POLL_S = 0.01
+# The overlay rarely gains a network.
+_POLL_INTERVAL_S = 1.0
+# The scopes in /proc/net/if_inet6 (net/ipv6.h).
+_SCOPE_GLOBAL, _SCOPE_LINK = "00", "20"
+_OPTIONS = (
+    *("--foreground", "--quiet", "--ns-ifname", DEVICE, "--mac-addr", "02:6d:00:00:00:01"),
+    # By default, pasta forwards all bound ports in both directions.
+    *("--tcp-ports", "none", "--udp-ports", "none", "--tcp-ns", "none", "--udp-ns", "none"),
+    "--no-map-gw",  # The gateway's address would otherwise lead to the host's loopback.
+    *("--no-dhcp", "--no-dhcpv6", "--no-ra"),
+    *("--runas", "0:0"),  # pasta would change to nobody, who cannot enter root's namespace.
+    # Newer versions close all inherited descriptors except the standard streams.
+    *("--netns", "/proc/self/fd/0", "--no-netns-quit"),
+)
+_TABLE = "meshnet_egress"
+# The timeout covers the first retransmissions of a SYN.
+_SET_OPTIONS = "flags dynamic, timeout; timeout 5s; size 65535;"
+# input: Debian 12's pasta delivers any sender's datagrams to a port that the command has used.
+# output: Debian 12's pasta refuses a connection by a RST without ACK, which TCP ignores (RFC 9293
+# section 3.10.7.3). The chain therefore refuses the retransmitted SYN.
+# forward: a new namespace inherits net.ipv4.ip_forward from the host.
+# postrouting: a socket that is bound to the device bypasses the routes.
+# Debian 12's pasta sends all replies to the last source address that it saw, even to `::`.
+_RULES = """
+table inet {table}
+delete table inet {table}
+table inet {table} {{
+  set refused4 {{ typeof ip daddr . tcp dport . tcp sport; {set_options} }}
+  set refused6 {{ typeof ip6 daddr . tcp dport . tcp sport; {set_options} }}
+  chain input {{
+    type filter hook input priority filter;
+    iifname != "{device}" accept
+    tcp flags == rst update @refused4 {{ ip saddr . tcp sport . tcp dport }}
+    tcp flags == rst update @refused6 {{ ip6 saddr . tcp sport . tcp dport }}
+    ct state established,related accept
+    icmpv6 type nd-neighbor-advert accept
+    drop
+  }}
+  chain output {{
+    type filter hook output priority filter;
+    tcp flags & syn == 0 accept
+    ip daddr . tcp dport . tcp sport @refused4 reject with tcp reset
+    ip6 daddr . tcp dport . tcp sport @refused6 reject with tcp reset
+  }}
+  chain forward {{
+    type filter hook forward priority filter; policy drop;
+  }}
+  chain postrouting {{
+    type filter hook postrouting priority filter;
+    oifname != "{device}" accept
+    ip6 saddr :: drop
+    icmpv6 type nd-neighbor-solicit accept
+    ip daddr {{ 0.0.0.0/8, 127.0.0.0/8, 224.0.0.0/4, 255.255.255.255 }} drop
+    ip6 daddr {{ ::/64, fe80::/10, ff00::/8 }} drop
+    {overlay}
+  }}
+}}
+"""
+
+
+class EgressGateway:
+    """A pasta process, with its routes and its firewall in the program's namespace."""
+
+    def __init__(self, netns_fd: int, warn: Callable[[str], None]) -> None:
+        self._netns_fd, self._warn = netns_fd, warn
+        self._excluded: set[Network] = set()
+        self._stack = contextlib.ExitStack()
+
+    async def start(self, addresses: Addresses, own: Sequence[Address]) -> None:
+        """Start pasta, and add the default routes. Raises MeshError or OSError."""
+        await self._exclude_overlay(addresses)
+        sources = _FALLBACK_SOURCES | {each.version: each for each in own}
+        template = _find_ipv6_interface()
+        if template is None or not await asyncio.to_thread(links.has_ipv6, "default"):
+            del sources[6]
+        # With an explicit interface, pasta needs no default route. It binds no socket to it.
+        options = ["--interface", template or "lo", *([] if 6 in sources else ["--ipv4-only"])]
+        for version, source in sources.items():
+            options += "--address", str(source), "--gateway", str(_GATEWAYS[version])
+        with tempfile.NamedTemporaryFile(buffering=0) as pid_file:
+            self._spawn_pasta(*options, "--pid", pid_file.name)
+            for _ in range(round(_START_TIMEOUT_S / _START_POLL_S)):
+                if pid_file.read():  # pasta writes the file once it is ready.
+                    return await asyncio.to_thread(_configure_device, sources.values())
+                if self._pasta.poll() is not None:
+                    break
+                await asyncio.sleep(_START_POLL_S)
+        remedy = "check that `pasta true` works for this user, or omit --egress"
+        raise JoinError(f"cannot start pasta ({self._explain_failure()}): {remedy}")
+
+    async def run(self, addresses: Addresses) -> None:
+        """Maintain the firewall, and warn if pasta exits, until cancelled. Raises MeshError."""
+        while self._pasta.poll() is None:
+            await self._exclude_overlay(addresses)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(addresses.news.wait(), _POLL_INTERVAL_S)
+        reason = f"pasta has exited with status {self._pasta.returncode}"
+        self._warn(f"the command has lost the host's network, as {reason}: restart the command")
+        await asyncio.Event().wait()
+
+    def close(self) -> None:
+        """Stop pasta if it runs, which removes its device."""
+        self._stack.close()
+
+    def _spawn_pasta(self, *options: str) -> None:
+        if shutil.which("pasta") is None:
+            raise JoinError("--egress needs pasta, which is not in PATH: install the package passt")
+        self._log = self._stack.enter_context(tempfile.TemporaryFile("w+", errors="replace"))  # noqa: SIM115
+        self._pasta = subprocess.Popen(
+            ["pasta", *_OPTIONS, *options],
+            stdin=self._netns_fd,
+            stderr=self._log,
+            preexec_fn=namespaces.exit_with_parent,
+        )
+        self._stack.callback(self._pasta.wait)
+        self._stack.callback(self._pasta.kill)
+
+    def _explain_failure(self) -> str:
+        if self._pasta.returncode is None:
+            return "timed out"
+        self._log.seek(0)
+        # Without /dev/log, Debian 12's pasta adds a complaint to each message.
+        lines = [line.strip() for line in self._log if line.strip() and "syslog" not in line]
+        return lines[-1] if lines else f"exit status {self._pasta.returncode}"
+
+    async def _exclude_overlay(self, addresses: Addresses) -> None:
+        """Keep overlay destinations from pasta, which would reach them as the host."""
+        static = (each.network for each in host_addresses() if each.ours)
+        networks = {*self._excluded, *addresses.ranges, addresses.twins.network, *static}
+        tables = await asyncio.to_thread(nftables.list_tables) if self._excluded else ()
+        if networks != self._excluded or all(each.name != _TABLE for each in tables):
+            await asyncio.to_thread(_load_firewall, networks)
+            self._excluded = networks
+
+
+def _find_ipv6_interface() -> str | None:
+    """Return an interface with the link-local address that pasta needs, if the host uses IPv6."""
+    with contextlib.suppress(FileNotFoundError):
+        rows = map(str.split, Path("/proc/thread-self/net/if_inet6").read_text().splitlines())
+        by_scope = {row[3]: row[5] for row in rows}
+        if _SCOPE_GLOBAL in by_scope:
+            return by_scope.get(_SCOPE_LINK)
+    return None
+
+
+def _load_firewall(overlay: Collection[Network]) -> None:
+    drops = "\n".join(f"{IP_FAMILIES[each.version]} daddr {each} drop" for each in overlay)
+    try:
+        nftables.load(
+            _RULES.format(table=_TABLE, device=DEVICE, overlay=drops, set_options=_SET_OPTIONS)
+        )
+    except FastPathError as error:
+        remedy = "install the package nftables, or omit --egress"
+        raise JoinError(f"cannot load the firewall for --egress ({error}): {remedy}") from None
+    for network in overlay:  # These routes make a connection fail instead of timing out.
+        if network.version == 4 or links.has_ipv6("lo"):
+            route = routes.Route(network, routes.RTN_UNREACHABLE, priority=routes.METRIC)
+            apply_batch([routes.build_replace_request(route)])
+
+
+def _configure_device(sources: Collection[Address]) -> None:
+    index = socket.if_nametoindex(DEVICE)
+    links.set_link(index, up=True, mtu=_MTU)
+    for source in sources:
+        if source.version == 6:  # The kernel's own link-local address is tentative for a second.
+            add_address(DEVICE, _LINK_LOCAL)
+        add_address(DEVICE, ip_interface(source))
+        route = routes.build_default_route(_GATEWAYS[source.version], source, index)
+        apply_batch([routes.build_replace_request(route)])
