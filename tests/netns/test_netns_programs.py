@@ -569,6 +569,7 @@ class TestEgress:
         assert gateway != "host"
         wait_until(lambda: not list_processes(world.laptop), TIMEOUT_S, "pasta exits")
 
+    @deep_only
     def test_a_connection_that_the_host_cannot_open_fails(self, world):
         script = f'for host in *{OUTSIDE}, "203.0.113.1", "2001:db8:9::1": query(host, 1)'
         assert read_output(world.laptop, *build_command(script, "--egress")) == ["failed"] * 4
@@ -762,6 +763,7 @@ def test_a_server_identifies_its_clients(world):
         assert read_words(process) == ["host-1", "None"]
 
 
+@deep_only
 def test_the_httpx_recipe_raises_the_exceptions_of_httpx(world):
     body = rf"""
         async def truncate(reader, writer):
