@@ -70,6 +70,10 @@ class Mesh(Portal[AsyncMesh]):
         """Wait until another peer stores this peer's earlier updates. Raises TimeoutError."""
         self.call(lambda mesh: mesh.wait_replicated(timeout_s=timeout_s))
 
+    def leave(self) -> None:
+        """Leave the mesh permanently, before `close`; see `meshnet.Mesh.leave`."""
+        self.call(lambda mesh: mesh.leave())
+
     def channel(self, name: str, kind: type[LatticeT]) -> Channel[LatticeT]:
         """Open a replicated CRDT; see `meshnet.Mesh.channel`."""
         return Channel(self, self.call(lambda mesh: mesh.channel(name, kind)))

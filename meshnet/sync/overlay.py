@@ -9,6 +9,7 @@ from socket import socket as Socket  # noqa: N812  # `Overlay.socket` shadows th
 
 from meshnet.aio.config import MeshConfig
 from meshnet.features.programs import overlay
+from meshnet.features.programs.calls import Identity
 from meshnet.ids import Address
 from meshnet.sync.portal import Portal
 
@@ -37,6 +38,11 @@ class Overlay(Portal[overlay.Overlay]):
     def resolve(self, host: str, family: int = AF_UNSPEC) -> list[Address]:
         """Return the addresses of a mesh name or an IP literal. Raises `socket.gaierror`."""
         return self.call(lambda net: net.resolve(host, family))
+
+    def identify(self, address: Address | str) -> Identity | None:
+        """Return the name and the labels of the endpoint at an IP address, or None."""
+        identity: Identity | None = self.call(lambda net: net.identify(address))
+        return identity
 
     def connect(
         self,
