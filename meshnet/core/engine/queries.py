@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 from meshnet.core.discovery.target import TargetState
 from meshnet.core.engine.components import Components
 from meshnet.core.membership.peer_records import MIN_NAME_DIGITS
-from meshnet.core.topology.records import FORCES_TCP, TCP_FALLBACK
+from meshnet.core.topology.records import FORCES_TCP, ORDERED_REMOVALS, TCP_FALLBACK
 from meshnet.ids import Address, ChannelId, Endpoint, PeerName, mac_of
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class Queries:
         """Return the capability bits that each known peer has set, without the engine's own."""
         records = self._components.records
         return {
-            peer: record.description.capabilities & ~(TCP_FALLBACK | FORCES_TCP)
+            peer: record.description.capabilities & ~(TCP_FALLBACK | FORCES_TCP | ORDERED_REMOVALS)
             for peer, record in records.items()
         }
 
