@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Iterable
 from typing import NoReturn
 
@@ -20,8 +21,11 @@ from meshnet.errors import ConfigError, StateError
 from meshnet.ports import StatePort
 from meshnet.troubles import Trouble
 
-# A crash loses at most this much of a peer's recorded absence. Leases last for days.
+# A crash loses at most this much of a peer's recorded absence.
 SAVE_INTERVAL_S = 3600.0
+# A short lease needs a shorter interval, or each power loss of all hosts would restart it.
+_SAVES_PER_LEASE = 16
+_MIN_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -101,8 +105,10 @@ class PersistedAbsences:
         await self._save()
 
     async def _save_periodically(self) -> NoReturn:
+        lease_s = self._engine.parts.config.peer_lease_s or math.inf
+        interval_s = min(SAVE_INTERVAL_S, max(_MIN_INTERVAL_S, lease_s / _SAVES_PER_LEASE))
         while True:
-            await asyncio.sleep(SAVE_INTERVAL_S)
+            await asyncio.sleep(interval_s)
             await self._save()
 
     async def _save(self) -> None:

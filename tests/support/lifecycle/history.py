@@ -106,7 +106,7 @@ async def black_out(fleet: Fleet, _host: Host) -> None:
         await asyncio.sleep(fleet.random.uniform(0, 2))
         fleet.boot_image(host, disk, host.nic.address)
     await asyncio.gather(*map(fleet.wait_joined, fleet.hosts))
-    fleet.leases_restarted_at = fleet.now  # Nodes persist the ages of leases only hourly.
+    fleet.leases_restarted_at = fleet.now  # Nodes persist the ages of leases periodically.
 
 
 async def preempt(fleet: Fleet, _host: Host) -> None:
