@@ -11,6 +11,7 @@ import pytest
 
 from meshnet import Mesh, MeshConfig
 from meshnet.aio import clock
+from meshnet.aio.state_waits import poll_until
 from meshnet.errors import StateError
 from meshnet.testing import MemoryState
 from support.local_node import local_mesh
@@ -46,6 +47,17 @@ def test_absence_keeps_counting_after_a_restart() -> None:
             async with Mesh(config, state=state.next_life()) as mesh:
                 assert 1000.0 <= await gone_s(mesh) < 1030.0
         assert state.absent_s[name] >= 1000.0
+
+    asyncio.run(test())
+
+
+def test_age_of_a_short_lease_is_persisted_before_it_expires() -> None:
+    async def test() -> None:
+        state = MemoryState()
+        async with asyncio.timeout(60), local_mesh(state=state, peer_lease_s=16) as mesh:
+            async with local_mesh(mesh.address) as other:
+                await asyncio.gather(mesh.wait_connected(), other.wait_connected())
+            await poll_until(lambda: state.absent_s)
 
     asyncio.run(test())
 
