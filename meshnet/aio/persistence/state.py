@@ -25,7 +25,6 @@ from meshnet.troubles import Trouble
 SAVE_INTERVAL_S = 3600.0
 # A short lease needs a shorter interval, or each power loss of all hosts would restart it.
 _SAVES_PER_LEASE = 16
-_MIN_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -106,7 +105,7 @@ class PersistedAbsences:
 
     async def _save_periodically(self) -> NoReturn:
         lease_s = self._engine.parts.config.peer_lease_s or math.inf
-        interval_s = min(SAVE_INTERVAL_S, max(_MIN_INTERVAL_S, lease_s / _SAVES_PER_LEASE))
+        interval_s = min(SAVE_INTERVAL_S, lease_s / _SAVES_PER_LEASE)
         while True:
             await asyncio.sleep(interval_s)
             await self._save()
