@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import datetime
 from http import HTTPStatus
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -86,6 +87,10 @@ class DockerApi(Value):
         """Create a Docker API client for the ``unix://`` URL in ``variable``, or the default."""
         host = os.environ.get(variable, "")
         return cls(host.removeprefix("unix://") if host.startswith("unix://") else default_path)
+
+    def has_socket(self) -> bool:
+        """Return True if the socket exists, without activating the runtime."""
+        return Path(self.path).exists()
 
     async def read(self, target: str) -> Any:
         """GET JSON from the Docker API; return None for a 404. Raises OSError or ValueError."""

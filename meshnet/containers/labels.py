@@ -49,7 +49,7 @@ _COMPOSE_NAME = re.compile(r"(.+)([_-])[0-9]+")
 # The runtimes report other values, such as "none" and "stopped", when no health check is running.
 HEALTH_STATES = ("starting", "healthy", "unhealthy")
 # These networks exist on every host, so they say nothing about a container's application.
-_DEFAULT_NETWORKS = ("bridge", "none", "podman")
+DEFAULT_NETWORKS = ("bridge", "none", "podman")
 # Every host stores these addresses, and a container's default route uses only one of them.
 _MAX_LOCAL_ADDRESSES = 16
 
@@ -93,7 +93,7 @@ def describe_container(
 
 def find_user_network(inspected: Mapping[str, Any]) -> str:
     """Return the name of a container's user-defined network, or "" unless it has exactly one."""
-    names = [name for name in _get_networks(inspected) if name not in _DEFAULT_NETWORKS]
+    names = [name for name in _get_networks(inspected) if name not in DEFAULT_NETWORKS]
     return names[0] if len(names) == 1 and is_publishable(names[0]) else ""
 
 

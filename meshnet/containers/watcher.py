@@ -33,9 +33,12 @@ ERRORS = (*API_ERRORS, MeshError)
 """The exceptions that a request to a runtime, or the update of a record, can cause."""
 API_GRACE_S = 20.0
 """The grace period of the troubles about an unreachable API: a runtime takes seconds to start."""
+REMOVAL_EVENTS = ("destroy", "remove")
+"""The events by which Docker and podman report that a container no longer exists."""
 
 # podman may restart a container within its network namespace, which only `start` reveals.
 _EVENTS = ["connect", "disconnect", "rename", "health_status", "start", *run_states.EVENTS]
+_EVENTS += [*REMOVAL_EVENTS, "died"]  # The filter of podman 4.3 knows `die` by that name only.
 # Each request holds a connection to the runtime, which may be starting hundreds of containers.
 _MAX_CONCURRENT_REQUESTS = 32
 # Network policy may isolate a container until an inspect succeeds, so the retries never end.
@@ -80,6 +83,9 @@ class Tracker(Subscriber, Protocol):
     async def handle_unknown(self, id_: str, *, is_unreachable: bool) -> None:
         """Note that the runtime has no such container, or that no API listens at its socket."""
 
+    async def handle_idle(self) -> None:
+        """Note that the watcher has stopped following the events."""
+
 
 @attrs.define
 class _Job:
@@ -89,6 +95,8 @@ class _Job:
     """The container's full id if that is known, as a name takes precedence over a short id."""
     is_due: asyncio.Event = attrs.Factory(asyncio.Event)
     is_in_flight: bool = False
+    is_neighbour: bool = False
+    """True if the container need not be attached, as it may share a network with one that is."""
     starting_inspects: int = 0
     """The inspects since the last request that have found the container not yet started."""
 
@@ -143,7 +151,7 @@ class ContainerWatcher:
         """Permit requests to a daemon that had stopped, as the caller knows that it runs."""
         self._stopped_run = None
 
-    def refresh(self, container: str) -> None:
+    def refresh(self, container: str, *, is_neighbour: bool = False) -> None:
         """Inspect a container, given its full or short id, and retry with backoff on failure.
 
         Each container has its own task, as the runtimes block an inspect while they start one.
@@ -153,6 +161,7 @@ class ContainerWatcher:
             job = self._jobs[id_] = _Job(container)
             self._tasks.spawn(self._run_job(id_, job))
         job.reference = max(job.reference, container, key=len)
+        job.is_neighbour |= is_neighbour
         job.starting_inspects = 0
         job.is_due.set()
 
@@ -176,7 +185,7 @@ class ContainerWatcher:
 
     async def find_by_name(self, name: str) -> Container | None:
         """Inspect a container once, unless the daemon is stopped. Raises one of `API_ERRORS`."""
-        if self._pid_file is not None and self._read_start_time() is None:
+        if self._pid_file is not None and self.read_start_time() is None:
             return None
         return await self.api.inspect(name)
 
@@ -197,7 +206,8 @@ class ContainerWatcher:
             while True:
                 is_done, min_s = False, _MIN_BACKOFF_S
                 async with self.request_slots:
-                    if not self._subscribers and not self._tracker.is_tracked(id_):
+                    is_wanted = self._subscribers or (job.is_neighbour and self._is_started)
+                    if not is_wanted and not self._tracker.is_tracked(id_):
                         return
                     job.is_due.clear()
                     if self._stopped_run is None:
@@ -254,6 +264,7 @@ class ContainerWatcher:
                     await self._poll()
                     following.cancel()
                 self._has_events, self._stopped_run = False, None
+                await self._tracker.handle_idle()
         except Exception as error:  # The subscribers' features fail too, so the node restarts them.
             while self._subscribers:
                 self._subscribers.popitem()[1].set_exception(error)
@@ -280,7 +291,7 @@ class ContainerWatcher:
                     await self._read_events()
             had_events, self._has_events = self._has_events, False
             await asyncio.sleep(_MIN_RECONNECT_DELAY_S)
-            while self._stopped_run and self._read_start_time() in (self._stopped_run, None):
+            while self._stopped_run and self.read_start_time() in (self._stopped_run, None):
                 await self._wait_for_subscriber(_POLL_INTERVAL_S)
             self.resume()
             if had_events:
@@ -296,7 +307,7 @@ class ContainerWatcher:
     async def _read_events(self) -> None:
         """Read one event stream to its end. Raises one of `API_ERRORS` if it cannot be opened."""
         async with self.api.events(event=_EVENTS) as events:
-            started_at, self._is_connected = self._read_start_time(), True
+            started_at, self._is_connected = self.read_start_time(), True
             for subscriber in self._subscribers:
                 self._tasks.spawn(self._resync(subscriber))
             timer = asyncio.get_running_loop().call_later(_SETTLE_S, self._trust_events)
@@ -340,7 +351,7 @@ class ContainerWatcher:
             except ERRORS:
                 self.refresh(event.container)
 
-    def _read_start_time(self) -> int | None:
+    def read_start_time(self) -> int | None:
         """Return the time at which the daemon wrote its pid file, or None if it has none."""
         with contextlib.suppress(OSError):
             return self._pid_file.stat().st_mtime_ns if self._pid_file else None

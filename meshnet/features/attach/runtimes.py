@@ -26,9 +26,11 @@ from meshnet.containers.labels import (
     may_be_truncated,
     select_labels,
 )
-from meshnet.containers.watcher import API_GRACE_S, ERRORS, ContainerWatcher
+from meshnet.containers.watcher import API_GRACE_S, ERRORS, REMOVAL_EVENTS, ContainerWatcher
 from meshnet.features.attach import Preview
 from meshnet.features.attach.ports import Ports
+from meshnet.features.attach.private_networks import PrivateNetworkTracker
+from meshnet.features.dns import get_local_containers
 from meshnet.features.endpoints import Entry
 from meshnet.features.ipam import PLUGIN_PREFIXES, PORT_ID_PREFIX, Service
 from meshnet.hostnames import select_names
@@ -170,12 +172,18 @@ class _Tracker:
         self._attachments: dict[str, set[str]] = {}
         """The inverse of `_containers`: a container may be on several mesh networks."""
         self._watched: dict[str, _Watched] = {}
+        self._local = get_local_containers(ports.mesh)
+        self._private = PrivateNetworkTracker(
+            self.watcher, self._local, lambda each: select_local_addresses(each, ports.service)
+        )
 
     def track(self, id_: str, container: str) -> None:
         self._add(id_, container)
         self.watcher.resume()
         self.watcher.refresh(container)
         is_plugin = (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES)
+        if is_plugin:
+            self._local.set_followed("podman", self.api.has_socket())
         if is_plugin and self._ports.admission.is_enforcing and self._is_new(id_, container):
             self._tasks.spawn(self._preview(id_, container))
 
@@ -215,6 +223,16 @@ class _Tracker:
         return list(self._watched)
 
     async def handle_description(self, container: Container) -> None:
+        # The updated record releases the container's DNS queries, which need its private names.
+        try:
+            await self._private.handle_description(container)
+        finally:
+            await self._update_records(container)
+
+    async def handle_idle(self) -> None:
+        self._private.clear()
+
+    async def _update_records(self, container: Container) -> None:
         short_id = container.id[:SHORT_ID_CHARACTERS]
         if (watched := self._watched.get(short_id)) is not None and watched.is_unreachable:
             self._handle_returned_api()
@@ -230,6 +248,7 @@ class _Tracker:
                 await self._ports.set_proxied(id_, container.published)
 
     async def handle_unknown(self, id_: str, *, is_unreachable: bool) -> None:
+        self._private.forget(id_)
         if not is_unreachable and (gone := self._watched.pop(id_, None)) and gone.is_unreachable:
             self._handle_returned_api()
         for attachment, entry in self._iter_entries(id_):
@@ -242,11 +261,12 @@ class _Tracker:
 
     async def handle_event(self, event: ContainerEvent) -> None:
         container, health = event.container[:SHORT_ID_CHARACTERS], event.health
+        self._private.handle_event(event)
         if (watched := self._watched.get(container)) is None:
             return
         for id_, _ in self._iter_entries(container):
             self._ports.run_states.handle_event(id_, event.action, event.attributes)
-        if event.action in ("kill", "die"):  # A stopping dockerd sends these too.
+        if event.action in ("kill", "die", *REMOVAL_EVENTS):  # A stopping dockerd sends these too.
             return
         if health not in HEALTH_STATES and not (event.action == "disconnect" and event.network):
             # Docker marks a paused container as unhealthy without a `health_status` event.

@@ -7,7 +7,7 @@ local clients to it (`rules`); see docs/guides/dns-server.md.
 - Offers: the server's domain and address; `provide_dns_service`, whose service starts the server
   for containers and emits failed look-ups; `look_up_name`, which resolves a name in a client's
   `Scope` (`build_scope`), and marks a service's records as `SERVICE`; and `Names` and `Resolver`,
-  for a mesh without a node.
+  for a mesh without a node; `get_local_containers`, for the names on private networks.
 - Needs: `endpoints` for the names of containers and services; `firewall` for the rules that direct
   queries to the server; `ipam` for the ranges, and the addresses to listen on.
 """
@@ -17,6 +17,7 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager, suppress
 from ipaddress import IPv4Address, ip_address
 from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakKeyDictionary
 
 from meshnet.errors import ConfigError
 from meshnet.exports import import_lazily
@@ -25,8 +26,10 @@ from meshnet.hostnames import is_valid_name
 from meshnet.ids import Address, ChannelId, join_host_port, split_host_port
 from meshnet.settings.parsing import split_values
 from meshnet.settings.setting import Setting, Settings
+from meshnet.signals import Signal
 
 if TYPE_CHECKING:
+    from meshnet.aio.mesh import Mesh
     from meshnet.features.dns.api import look_up_name as look_up_name
     from meshnet.features.dns.names import Names as Names
     from meshnet.features.dns.names import Resolver as Resolver
@@ -73,6 +76,46 @@ class BindAddress(NamedTuple):
     def store_key(self) -> str:
         """The key of its sockets in systemd's store, where a name must not contain a colon."""
         return f"{self.address.packed.hex()}-{self.port}"
+
+
+class LocalEndpoint(NamedTuple):
+    """A container's addresses (in hex), names and links (alias, target) on a runtime's network."""
+
+    network: str
+    addresses: list[str]
+    names: list[str]
+    links: list[tuple[str, str]]
+
+
+class LocalContainers:
+    """This host's containers on private networks: the user-defined ones other than the mesh's."""
+
+    def __init__(self) -> None:
+        self.endpoints: dict[str, list[LocalEndpoint]] = {}
+        self.is_followed = {"docker": False, "podman": False}
+        """Whether each runtime describes its new containers, whose queries then wait for that."""
+        self.on_change: Signal[[], None] = Signal()
+
+    def set_followed(self, runtime: str, is_followed: bool) -> None:
+        """Record whether the node can read a runtime's API."""
+        self.is_followed[runtime] = is_followed
+        self.on_change.emit()
+
+    def put(self, container: str, endpoints: list[LocalEndpoint]) -> None:
+        """Replace a container's endpoints. A container without any is removed."""
+        previous = self.endpoints.pop(container, [])
+        if endpoints:
+            self.endpoints[container] = endpoints
+        if endpoints != previous:
+            self.on_change.emit()
+
+
+_local_containers: WeakKeyDictionary[Mesh, LocalContainers] = WeakKeyDictionary()
+
+
+def get_local_containers(mesh: Mesh) -> LocalContainers:
+    """Return the table that the container features write, whether or not DNS is running."""
+    return _local_containers.setdefault(mesh, LocalContainers())
 
 
 def _parse_domain(text: str) -> str:

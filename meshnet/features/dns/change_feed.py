@@ -18,14 +18,14 @@ from collections.abc import (
     Iterator,
 )
 from ipaddress import IPv6Network, ip_address
-from itertools import count
+from itertools import chain, count
 from typing import NamedTuple, Self
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
 from meshnet.containers.labels import DECLARATION_PREFIX
 from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
-from meshnet.features.dns import ADDED_NAMES
+from meshnet.features.dns import ADDED_NAMES, LocalEndpoint, get_local_containers
 from meshnet.features.dns.index import Change
 from meshnet.features.dns.records import HOST, NO_HOST, SERVICE, STOPPED
 from meshnet.features.dns.sources import NameChannels
@@ -139,6 +139,8 @@ class ChangeFeed:
         self._is_syncing = True
         self._catalog = get_catalog(self._mesh)
         self._services = ServiceFeed(self._catalog, self._has_needle if needles else bool)
+        self._local = get_local_containers(self._mesh)
+        self._sent_local: dict[str, list[LocalEndpoint]] = {}
         self._stack = contextlib.ExitStack()
 
     async def __aenter__(self) -> Self:
@@ -147,6 +149,7 @@ class ChangeFeed:
         self._tasks.spawn(self._watch_events())
         self._services.mark_changed(self._catalog.services)
         self._stack.enter_context(self._catalog.on_change.subscribe(self._handle_service_changes))
+        self._stack.enter_context(self._local.on_change.subscribe(self._wakeup.set))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -202,8 +205,14 @@ class ChangeFeed:
             "expected": self._services.expire(clock.now()),
             "syncing": self._is_syncing,
         }
-        for change in self._diff_values(latest):
+        for change in chain(self._diff_local_containers(), self._diff_values(latest)):
             yield change
+
+    def _diff_local_containers(self) -> Iterator[Change]:
+        sent, current = self._sent_local, dict(self._local.endpoints)
+        self._sent_local = current
+        if changed := {k: current.get(k) for k in sent | current if sent.get(k) != current.get(k)}:
+            yield "private", changed
 
     def _handle_service_changes(self, keys: Collection[str]) -> None:
         self._services.mark_changed(keys)
@@ -236,6 +245,7 @@ class ChangeFeed:
             "reachable": served,
             "restarting": sorted(map(str, self._restarting)),
             "balancing": self._catalog.can_balance,
+            "followed": [name for name, is_on in self._local.is_followed.items() if is_on],
         }
         if self._mesh.is_locked:
             current["locked"] = True
@@ -349,17 +359,19 @@ class ChangeFeed:
 
     def _track_description(self, key: bytes, entry: Entry | None) -> None:
         self._undescribed.pop(key, None)
-        if entry is None or entry.image:
-            return
-        # A Docker container's project may be published before its names.
-        is_docker = entry.id.startswith(DOCKER_PREFIX)
-        if is_docker or (entry.id.startswith(PLUGIN_PREFIXES) and not entry.project):
+        if entry and not entry.image and entry.id.startswith((DOCKER_PREFIX, *PLUGIN_PREFIXES)):
             self._undescribed[key] = entry
 
     def _list_undescribed_addresses(self) -> list[str]:
         oldest = time.time() - _DESCRIPTION_TIMEOUT_S
         self._undescribed = {key: e for key, e in self._undescribed.items() if e.since > oldest}
-        return [each.packed.hex() for e in self._undescribed.values() for each in e.addresses]
+        # A container's project may be published before its names and its private networks.
+        return [
+            address.packed.hex()
+            for each in self._undescribed.values()
+            if each.id.startswith(DOCKER_PREFIX) or self._local.is_followed["podman"] or not each.project
+            for address in each.addresses
+        ]
 
     def _diff_unlisted_hosts(self) -> Iterator[Change]:
         """Yield DNS changes of hosts with no endpoint record (older release, or no IPAM)."""

@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from operator import attrgetter, itemgetter
 from typing import Any, Literal, NamedTuple
 
+from meshnet.features.dns.private_names import AddressesByName, PrivateNames
 from meshnet.features.dns.records import (
     ADDED,
     ALIAS,
@@ -36,6 +37,7 @@ from meshnet.features.dns.service_table import (
     qualify_name,
 )
 from meshnet.hostnames import Labels, is_valid_name, split_labels
+from meshnet.ids import Interface
 
 Change = tuple[str, Any]
 """A JSON-serialisable (kind, new value) update. Hosts are peer names, and addresses are in hex.
@@ -49,6 +51,8 @@ Change = tuple[str, Any]
   null while that is unknown.
 - ``policy``: ``[is_unscoped, merges_hosts]``, the settings of the module `policy`.
 - ``owners``: ``[first, last, host or ""]`` for each address interval in the mesh's ranges.
+- ``private``: ``{container: its LocalEndpoint list, or null if removed}``.
+- ``followed``: the runtimes whose containers on private networks will appear in ``private``.
 - ``listed``: ``[host, {key: the input of parse_name_record, or null if removed}]``.
 """
 
@@ -96,6 +100,8 @@ class NameIndex:
         self._by_local_address: dict[bytes, list[NameRecord]] = {}
         self._parents: Counter[Labels] = Counter()
         self._pending_count = 0
+        self._private = PrivateNames()
+        self._followed: Sequence[str] = ()
         self._services = ServiceTable()
         self._expected: dict[bytes, set[str]] = {}
         """The projects of the services that may be about to exist, by name."""
@@ -292,8 +298,7 @@ class NameIndex:
         ]
         if not records:
             # The source may be the docker_gwbridge address of a container that is just starting.
-            is_bridged = self.find_owner(client) is None and not ip_address(client).is_loopback
-            return None if self._pending_count and is_bridged else MESH_WIDE
+            return None if self._pending_count and self._is_bridged(client) else MESH_WIDE
         record = max(records, key=attrgetter("since"))
         if record.is_scope_pending:
             return None
@@ -312,7 +317,31 @@ class NameIndex:
         """Return True if the client may be a new container whose project is not known yet."""
         if self._is_unscoped or not self._undescribed:
             return False
-        return client in self._undescribed or self.find_scope(client) is None
+        address = self.find_overlay_address(client) or client
+        # A podman container's address on a private network is known only from its description.
+        if (
+            "podman" in self._followed
+            and self._is_bridged(address)
+            and address not in self._private
+        ):
+            return True
+        return address in self._undescribed or self.find_scope(client) is None
+
+    def _is_bridged(self, client: bytes) -> bool:
+        return self.find_owner(client) is None and not ip_address(client).is_loopback
+
+    def collect_private_names(self, client: bytes) -> AddressesByName:
+        """Return the names of a local client's private networks and links."""
+        address = client if client in self._private else self.find_overlay_address(client)
+        return self._private.collect(address, lambda each: self.find_owner(each) is not None)
+
+    def are_private_names_pending(self, client: bytes, bridges: Sequence[Interface]) -> bool:
+        """Return True if the client is on one of Docker's ``bridges``, and not described yet."""
+        records = self._by_local_address.get(client, ())
+        own = {client, *(address for each in records for address in each.local_addresses)}
+        if "docker" not in self._followed or any(each in self._private for each in own):
+            return False
+        return any(a in b.network and a != b.ip for a in map(ip_address, own) for b in bridges)
 
     def _find_siblings(self, record: NameRecord) -> Iterator[NameRecord]:
         """Yield the records of a container, which has one for each of its networks."""
@@ -361,6 +390,10 @@ class NameIndex:
             for first, last, host in sorted(value):
                 interval = bytes.fromhex(first), bytes.fromhex(last), host
                 self._intervals.setdefault(len(interval[0]), []).append(interval)
+        elif kind == "private":
+            self._private.update(value)
+        elif kind == "followed":
+            self._followed = value
         elif kind == "listed":
             self._update_host(*value)
 

@@ -253,9 +253,6 @@ class DnsService:
         self.channels = channels
         self.on_failed_lookup: Signal[[str, str, str, int], None] = Signal()
         """Emits the client's overlay address or "", the name, the code and a count."""
-        self.runtime_resolvers: Signal[[str, str], bool] = Signal()
-        """Each takes a client and a name that this server has failed to resolve, and returns True
-        if the client's runtime answers that look-up."""
         self._firewall = firewall
         self._sockets = Sockets()
         self._overlay_sockets: list[BindAddress] = []
@@ -421,8 +418,7 @@ class DnsService:
             identify = cache(partial(self._identify_client, self._list_overlay_networks()))
             for each in state.failures:
                 client = identify(each.client)
-                if not any(resolves(client, each.name) for resolves in self.runtime_resolvers):
-                    self.on_failed_lookup.emit(client, each.name, each.code, each.attempts)
+                self.on_failed_lookup.emit(client, each.name, each.code, each.attempts)
 
     def _list_overlay_networks(self) -> list[Network]:
         paired = Twins(self._node.mesh.config.network).network

@@ -14,9 +14,8 @@ from typing import Any, NoReturn
 from meshnet.errors import ListenError, MeshError, StateError, reason_of
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_ports, provide_runtime_watcher
-from meshnet.features.dns import DOMAIN, provide_dns_service
+from meshnet.features.dns import DOMAIN
 from meshnet.features.docker import NETWORK_ROUTE
-from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.ipam_driver import IpamDriver
 from meshnet.features.docker.leases import LeaseCollector
 from meshnet.features.docker.metadata import MetadataUpdater
@@ -75,7 +74,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             tasks.create_task(LeaseCollector(ports, docker_running, addresses.started_at).run())
             watcher = (await node.shared(provide_runtime_watcher).start()).docker
             metadata = MetadataUpdater(ports, watcher, docker_running, node.settings[DOMAIN])
-            tasks.create_task(_share_embedded_names(node, metadata.embedded_names))
             tasks.create_task(metadata.run())
             tasks.create_task(_request_shares(store, ports.service.addresses))
             while True:
@@ -100,12 +98,6 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
 async def _request_shares(store: NetworkStore, addresses: Addresses) -> None:
     for subnet in await store.list_subnets():
         addresses.request_share(subnet)
-
-
-async def _share_embedded_names(node: Node, names: EmbeddedNames) -> None:
-    dns = await node.shared(provide_dns_service).started()
-    with dns.runtime_resolvers.subscribe(names.resolves):
-        await asyncio.Event().wait()
 
 
 def _bind_plugin_socket() -> socket.socket:

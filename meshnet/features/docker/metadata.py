@@ -18,6 +18,7 @@ from meshnet.containers.docker_client import (
 )
 from meshnet.containers.labels import (
     DECLARATION_PREFIX,
+    DEFAULT_NETWORKS,
     SHORT_ID_CHARACTERS,
     Labels,
     is_publishable,
@@ -27,7 +28,7 @@ from meshnet.containers.labels import (
 from meshnet.containers.watcher import API_GRACE_S, ContainerWatcher
 from meshnet.errors import MeshError
 from meshnet.features.attach import Ports
-from meshnet.features.docker.embedded_names import EmbeddedNames, has_user_network
+from meshnet.features.dns import get_local_containers
 from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.docker.preview import list_member_addresses
 from meshnet.features.endpoints import Entry, decode_slot
@@ -57,7 +58,6 @@ class MetadataUpdater:
     def __init__(
         self, ports: Ports, watcher: ContainerWatcher, docker_running: asyncio.Event, domain: str
     ) -> None:
-        self.embedded_names = EmbeddedNames(domain)
         self._ports = ports
         self._watcher = watcher
         self._api = watcher.api
@@ -71,24 +71,24 @@ class MetadataUpdater:
 
     async def run(self) -> None:
         self._ports.mesh.troubles.follow("docker", self._iter_troubles)
-        if self._ports.service.addresses.ids(DOCKER_PREFIX):
+        if self._ports.service.addresses.ids(DOCKER_PREFIX) or self._watcher.read_start_time():
             self._docker_running.set()
+        local = get_local_containers(self._ports.mesh)
         with self._ports.admission.keys_added.subscribe(self._reselect_labels):
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._poll())
                 while True:
                     await self._docker_running.wait()
+                    local.set_followed("docker", self._api.has_socket())
                     await self._watcher.watch_host(self)
                     self._docker_running.clear()
 
     async def resync(self) -> None:
         """Inspect all containers that may have names. Raises one of `API_ERRORS`."""
-        self.embedded_names.clear()
         await self._refresh_listed(is_full=True)
 
     async def handle_description(self, container: Container) -> None:
         """Update one container's records. Raises one of `API_ERRORS`."""
-        self.embedded_names.update(container, self._ports.attached)
         endpoints = [(get_port_name(each.id), each) for each in container.endpoints]
         if not any(self._find_entry(port) for port, _ in endpoints):
             return
@@ -132,8 +132,6 @@ class MetadataUpdater:
         container, action = event.container, event.action
         for id_ in self._list_attachments(container):
             self._ports.run_states.handle_event(id_, action, event.attributes)
-        if action == "disconnect":
-            self.embedded_names.disconnect(container, event.network)
         if action in ("connect", "rename") or (
             action == "disconnect" and self._is_attached(container)
         ):
@@ -157,7 +155,8 @@ class MetadataUpdater:
         for listed in await self._api.read("/containers/json"):
             endpoints = parse_endpoints(listed)
             is_unnamed = any(get_port_name(each.id) in unnamed for each in endpoints)
-            if is_unnamed or (is_full and has_user_network(endpoints)):
+            has_names = any(each.network not in DEFAULT_NETWORKS for each in endpoints)
+            if is_unnamed or (is_full and has_names):
                 self._watcher.refresh(listed["Id"])
 
     def _reselect_labels(self) -> None:

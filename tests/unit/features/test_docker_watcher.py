@@ -13,19 +13,12 @@ from meshnet.containers import watcher
 from meshnet.containers.docker_client import DockerApi, parse_container
 from meshnet.features.attach import Admission
 from meshnet.features.docker import leases, metadata
-from meshnet.features.docker.embedded_names import EmbeddedNames
 from meshnet.features.docker.metadata import (
     MetadataUpdater,
     find_shared_networks,
     report_collisions,
 )
-from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.endpoints import Entry
-
-ADDRESSES = {
-    name: f"10.32.0.{number}"
-    for number, name in enumerate(("web", "proxy", "db", "cache", "mail", "old"), 1)
-}
 
 
 async def spin_event_loop():
@@ -34,11 +27,8 @@ async def spin_event_loop():
         await asyncio.sleep(0)
 
 
-def describe(name, networks=None):
-    settings = {"Networks": networks}
-    return parse_container(
-        {"Id": name, "Name": f"/{name}", "Config": {"Image": "web"}, "NetworkSettings": settings}
-    )
+def describe(name):
+    return parse_container({"Id": name, "Name": f"/{name}", "Config": {"Image": "web"}})
 
 
 async def run_watcher(ports, docker_running):
@@ -206,57 +196,6 @@ def test_health_events_need_no_request_which_would_activate_a_stopping_dockerd(m
     asyncio.run(scenario())
     inspect.assert_not_awaited()
     assert [call.args[1] for call in set_health.await_args_list] == ["healthy", "unhealthy"]
-
-
-def test_docker_resolves_only_the_names_that_a_client_shares_a_network_with():
-    def inspect(name, **aliases):
-        networks = {
-            network: {"EndpointID": network, "IPAddress": ADDRESSES[name], "Aliases": own}
-            for network, own in aliases.items()
-        }
-        names.update(describe(name, networks), {get_port_name("mesh")})
-
-    def list_resolved(client):
-        queried = "db", "sql", "cache", "cache.mesh.internal", "cache.example.org", "mail", "old"
-        return [each for each in queried if names.resolves(ADDRESSES[client], each)]
-
-    names = EmbeddedNames("mesh.internal")
-    inspect("web", mesh=None, back=None, bridge=None)
-    inspect("proxy", mesh=None)
-    inspect("db", mesh=None, back=["SQL"])
-    inspect("cache", back=None)
-    inspect("mail", other=None)
-    inspect("old", bridge=None)
-    assert list_resolved("web") == ["sql", "cache", "cache.mesh.internal"]
-    assert list_resolved("proxy") == []
-    names.disconnect("cache", "back")
-    names.disconnect("web", "back")  # The client has exited.
-    assert list_resolved("web") == ["sql"]
-    names.clear()
-    assert list_resolved("web") == []
-
-
-@pytest.mark.parametrize("network", ["mesh", "back"])
-def test_link_alias_resolves_only_for_its_client_and_while_its_target_runs(network):
-    def inspect(name, *links):
-        networks = {
-            each: {
-                "EndpointID": each,
-                "IPAddress": ADDRESSES[name],
-                "Links": links if each == network else (),
-            }
-            for each in ("mesh", "back")
-        }
-        names.update(describe(name, networks), {get_port_name("mesh")})
-
-    names = EmbeddedNames("mesh.internal")
-    inspect("web", "db:SQL", "absent:cache")
-    inspect("db")
-    assert names.resolves(ADDRESSES["web"], "sql.mesh.internal")
-    assert not names.resolves(ADDRESSES["web"], "cache")
-    assert not names.resolves(ADDRESSES["db"], "sql")
-    names.disconnect("db", network)
-    assert not names.resolves(ADDRESSES["web"], "sql")
 
 
 def container(name, project, network="mesh"):

@@ -42,6 +42,9 @@ class Daemon:
                 self.streams.append(writer)
                 await reader.read()
                 return
+            if b"/containers/json" in request:
+                writer.write(b"[]")
+                return
             document = {
                 "Id": CONTAINER,
                 "Name": "/web",
@@ -71,7 +74,7 @@ class FakePorts:
 
     def __init__(self, id_, **fields):
         self.id, self.entry, self.polls = id_, Entry(f"port/{id_}", **fields), 0
-        self.endpoints, self.store = self, AttachmentStore(None)
+        self.mesh, self.endpoints, self.store = self, self, AttachmentStore(None)
         self.admission, self.run_states = Admission(), RunStates(lambda _: None)
         twins = SimpleNamespace(original=lambda address: address)
         ipam = SimpleNamespace(twins=twins, range_with=lambda _: None)
@@ -197,12 +200,13 @@ def test_attached_container_and_docker_driver_share_one_stream_and_its_inspects(
             assert driver.handle_event.await_args.args[0].action == "pause"
             assert driver.handle_description.await_args.args[0].description.health == "unhealthy"
             assert ports.entry.health == "unhealthy"
-            assert await wait_until_quiet(dockerd, ports) == connections + 1
+            # One inspect, and one listing of the private network.
+            assert await wait_until_quiet(dockerd, ports) == connections + 2
 
             dockerd.close_streams()
             await wait_for(subscription.done)
             await ports.wait_for_polls()
-            assert dockerd.connections == connections + 1
+            assert dockerd.connections == connections + 2
 
             dockerd.health = "healthy"  # A call to the driver proves that dockerd runs again.
             subscription = asyncio.create_task(watcher.docker.watch_host(driver))

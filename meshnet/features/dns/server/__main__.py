@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import resource
 import socket
 import sys
@@ -29,7 +30,7 @@ from meshnet.features.dns.server.listener import Listener
 from meshnet.features.dns.server.lookups import INTERVAL_S, LookupTracker
 from meshnet.features.dns.server.zone import Tally, Zone
 from meshnet.hostnames import split_labels
-from meshnet.ids import join_host_port
+from meshnet.ids import Interface, join_host_port
 from meshnet.linux.addresses import HostAddress, host_addresses
 from meshnet.linux.firewall.interfaces import read_uplinks
 from meshnet.linux.links import find_link, find_link_by_index
@@ -45,6 +46,7 @@ _RETRY_S = 0.05
 
 # Bounds the time for which a dump of the routing tables delays queries.
 _MAX_ROUTES = 10_000
+_DOCKER_BRIDGE = re.compile(r"br-[0-9a-f]{12}")
 
 
 class LocalClients:
@@ -55,6 +57,8 @@ class LocalClients:
     """
 
     def __init__(self, on_change: Callable[[], None]) -> None:
+        self.docker_bridges: list[Interface] = []
+        """The host's addresses on the bridges of Docker's user-defined networks."""
         self._bridged: list[str] = []
         self._routed: list[str] | None = None
         """The addresses of the routed containers, or None if these are outdated."""
@@ -96,6 +100,8 @@ class LocalClients:
             ]
             if addresses != self._addresses:
                 self._bridged, self._addresses = _list_networks(addresses), addresses
+                docker = (each for each in addresses if _DOCKER_BRIDGE.fullmatch(each.interface))
+                self.docker_bridges[:] = (each.cidr for each in docker)  # The zone shares the list.
                 self._on_change()
 
 
@@ -181,7 +187,8 @@ class ServerProcess:
 
     def _rebuild_zone(self) -> None:
         domain, ttl_s = self._settings["domain"], self._settings["ttl_s"]
-        self._listener.zone = Zone(self._index, domain, ttl_s, self._counts)
+        bridges = self._local_clients.docker_bridges
+        self._listener.zone = Zone(self._index, domain, ttl_s, self._counts, bridges)
 
     async def _report_state(self) -> NoReturn:
         reported = None

@@ -8,6 +8,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshnet.features.dns.index import NameIndex
+from meshnet.features.dns.private_names import AddressesByName
 from meshnet.features.dns.records import MESH_WIDE, Scope
 from meshnet.features.dns.server.messages import (
     AAAA,
@@ -44,6 +45,7 @@ from meshnet.features.dns.server.messages import (
 )
 from meshnet.features.dns.service_table import Target, parse_derived_name
 from meshnet.hostnames import Labels, split_labels
+from meshnet.ids import Interface
 
 Tally = tuple[str, str]
 """The (query type, result) labels of a counter; docs/reference/dns.md lists them."""
@@ -84,9 +86,11 @@ class Deferred(NamedTuple):
 class _View:
     """The cached responses for the clients of one scope, which is None while it is unknown."""
 
-    def __init__(self, scope: Scope | None, is_project_pending: bool) -> None:
+    def __init__(self, scope: Scope | None, is_project_pending: bool, private: AddressesByName | None) -> None:
         self.scope = scope
         self.is_project_pending = is_project_pending
+        self.private = private
+        """The client's private names, or None while these are unknown."""
         self.responses: dict[bytes, tuple[bytes, Tally]] = {}
         """Responses that never vary, keyed by the query datagram without its id."""
         self.rotated: dict[tuple[Labels, int], deque[bytes]] = {}
@@ -96,8 +100,9 @@ class _View:
 class Zone:
     """Answers DNS queries from a `NameIndex`. Call `clear_cache` whenever the index changes."""
 
-    def __init__(self, index: NameIndex, domain: str, ttl_s: int, counts: Counter[Tally]) -> None:
+    def __init__(self, index: NameIndex, domain: str, ttl_s: int, counts: Counter[Tally], docker_bridges: Sequence[Interface] = ()) -> None:
         """Create an authoritative DNS zone that counts each query it answers in ``counts``."""
+        self._docker_bridges = docker_bridges
         self._index = index
         self._domain = split_labels(domain)
         self._ttl_s = ttl_s
@@ -164,9 +169,15 @@ class Zone:
     def _find_view(self, client: str) -> _View:
         self._reserve_cache(_ENTRY_OVERHEAD_BYTES)
         key: tuple[Scope | None, bool] = MESH_WIDE, False
+        private: AddressesByName | None = {}
         if source := client and ip_address(client).packed:
             key = self._index.find_scope(source), self._index.is_project_pending(source)
-        view = self._views_by_client[client] = self._views.setdefault(key, _View(*key))
+            is_pending = self._index.are_private_names_pending(source, self._docker_bridges)
+            private = None if is_pending else self._index.collect_private_names(source)
+        view = _View(*key, private)
+        if private == {}:
+            view = self._views.setdefault(key, view)
+        self._views_by_client[client] = view
         return view
 
     def _respond_and_cache(
@@ -266,6 +277,13 @@ class Zone:
     ) -> list[bytes] | Deferred:
         """Return the addresses of a name, unless data that is on its way may change them."""
         index, scope, service = self._index, view.scope, parse_derived_name(name).service
+        if view.private is None:
+            # After SERVFAIL, the client queries the short name, which Docker resolves.
+            is_ambiguous = index.belongs_to_project(service)
+            if len(service) == 1 and (is_ambiguous or not is_final):
+                return Deferred(query, is_optional=not is_ambiguous)
+        elif (private := self._find_private_addresses(name, view.private, scope)) is not None:
+            return private
         if scope is None and any(map(index.depends_on_scope, {name, service})):
             return Deferred(query)
         if not is_final and (
@@ -280,6 +298,18 @@ class Zone:
         # A missing record could make the name nonexistent, or make it resolve in another scope.
         is_uncertain = index.is_syncing and (not addresses or scope != MESH_WIDE)
         return Deferred(query) if is_uncertain else addresses
+
+    def _find_private_addresses(
+        self, name: Labels, private: AddressesByName, scope: Scope | None
+    ) -> list[bytes] | None:
+        """Return the addresses of a private name, or None if the mesh resolves the name."""
+        addresses = private.get(name)
+        if addresses == [] and scope and scope.project:
+            # The project may have moved the service to the mesh, and left a stopped container.
+            answers = self._index.resolve(name, scope).answers
+            if any(record.project == scope.project for record, _ in answers):
+                return None
+        return addresses
 
     def _find_names(self, query: Query, address: bytes) -> _LookupResult | Query | Deferred:
         names, type_ = self._index.find_names(address), query.type

@@ -1,0 +1,55 @@
+"""The names that a local container has from its runtime: those of private networks, and links.
+
+With ``ndots:1``, a client queries ``db.mesh.internal`` before its runtime sees ``db``. The server
+answers with the private address, because after NXDOMAIN the next search domain could have a ``db``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from meshnet.features.dns import LocalEndpoint
+from meshnet.hostnames import Labels, split_labels
+
+AddressesByName = Mapping[Labels, list[bytes]]
+
+
+class PrivateNames:
+    """The DNS server's copy of `LocalContainers`."""
+
+    def __init__(self) -> None:
+        self._containers: dict[str, list[LocalEndpoint]] = {}
+        self._clients: dict[str, list[LocalEndpoint]] = {}
+        """The endpoints of the container that has each address."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, PrivateNames) and vars(self) == vars(other)
+
+    def __contains__(self, address: bytes) -> bool:
+        return address.hex() in self._clients
+
+    def update(self, changed: Mapping[str, Any]) -> None:
+        """Replace the endpoints of some containers. A container without any is removed."""
+        for id_, endpoints in changed.items():
+            self._containers.pop(id_, None)
+            if endpoints:
+                self._containers[id_] = [LocalEndpoint(*each) for each in endpoints]
+        containers = self._containers.values()
+        self._clients = {a: own for own in containers for each in own for a in each.addresses}
+
+    def collect(self, client: bytes, is_overlay: Callable[[bytes], bool]) -> AddressesByName:
+        """Return a client's private names. The name of a stopped container has no address."""
+        own = {each.network: each for each in self._clients.get(client.hex(), ()) if each.addresses}
+        mesh = {name for name, each in own.items() if is_overlay(bytes.fromhex(each.addresses[0]))}
+        found: dict[Labels, list[bytes]] = {}
+        for endpoints in self._containers.values() if own else ():
+            # The mesh resolves the names on its own networks, to the replicas of all hosts.
+            taken = {name for each in endpoints if each.network in mesh for name in each.names}
+            for each in (each for each in endpoints if each.network in own):
+                links = (alias for alias, target in own[each.network].links if target in each.names)
+                for name in {*each.names, *links} - taken:
+                    addresses = found.setdefault(split_labels(name), [])
+                    addresses += map(bytes.fromhex, each.addresses)
+                taken.update(each.names if each.addresses else ())
+        return found
