@@ -37,7 +37,10 @@ SHORT_ID_CHARACTERS = 12
 UNPUBLISHABLE = "(unpublishable)"
 """Replaces a declaring label's value that a record cannot hold, so that the node can report it."""
 
-_PRIORITY_LABELS = frozenset((*SERVICE_LABELS, POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD))
+_ONE_OFF_LABEL = "com.docker.compose.oneoff"
+_PRIORITY_LABELS = frozenset(
+    (*SERVICE_LABELS, _ONE_OFF_LABEL, POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD)
+)
 # Every host stores the labels, and some images have labels with long descriptions.
 _MAX_LABEL_BYTES = 255
 _MAX_LABELS_BYTES = 1024
@@ -116,6 +119,13 @@ def find_project(labels: Mapping[str, str]) -> str:
     """Return the Compose project that a container's labels name, or an empty string."""
     projects = (labels.get(key, "") for key in PROJECT_LABELS)
     return next((each for each in projects if each and is_publishable(each)), "")
+
+
+def is_one_off(labels: Mapping[str, str], names: Collection[str] = ()) -> bool:
+    """Return True for a container of `docker compose run` that lacks its service's alias."""
+    return (
+        labels.get(_ONE_OFF_LABEL) == "True" and labels.get(COMPOSE_SERVICE_LABELS[0]) not in names
+    )
 
 
 def infer_project(names: Sequence[str]) -> str:

@@ -23,7 +23,7 @@ from typing import NamedTuple, Self
 
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks
-from meshnet.containers.labels import DECLARATION_PREFIX
+from meshnet.containers.labels import DECLARATION_PREFIX, is_one_off
 from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
 from meshnet.features.dns import ADDED_NAMES, LocalEndpoint, get_local_containers
 from meshnet.features.dns.index import Change
@@ -369,7 +369,9 @@ class ChangeFeed:
         return [
             address.packed.hex()
             for each in self._undescribed.values()
-            if each.id.startswith(DOCKER_PREFIX) or self._local.is_followed["podman"] or not each.project
+            if each.id.startswith(DOCKER_PREFIX)
+            or self._local.is_followed["podman"]
+            or not each.project
             for address in each.addresses
         ]
 
@@ -539,7 +541,8 @@ def _list_implied_keys(entry: Entry | None) -> frozenset[str]:
     keys = {each.service for each in entry.memberships}
     is_new = entry.since > time.time() - _MAX_NEW_AGE_S
     # A runtime's names for a container are published together with its labels, or after them.
-    is_declaring = is_new and dict(entry.labels).get(f"{DECLARATION_PREFIX}ports")
-    if is_declaring and (name := find_declared_name(entry)):
+    labels = dict(entry.labels)
+    is_declaring = is_new and labels.get(f"{DECLARATION_PREFIX}ports")
+    if is_declaring and not is_one_off(labels, entry.names) and (name := find_declared_name(entry)):
         keys.add(f"{entry.network}/{entry.project}/{name}".lower())
     return frozenset(keys)

@@ -21,6 +21,7 @@ from meshnet.containers.labels import (
     DEFAULT_NETWORKS,
     SHORT_ID_CHARACTERS,
     Labels,
+    is_one_off,
     is_publishable,
     may_be_truncated,
     select_labels,
@@ -299,6 +300,7 @@ async def _list_unnamed_services(
         )
         for container in await api.read(f"/containers/json?all=1&{filters}") or ()
         if not has_names(container["Id"])
+        and not is_one_off(container["Labels"])
         and (names := select_names([container["Labels"].get(_SERVICE_LABEL, "")]))
         for network in (container.get("NetworkSettings") or {}).get("Networks") or ()
         if network in networks

@@ -5,7 +5,13 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from meshnet.containers.labels import DECLARATION_PREFIX, UNPUBLISHABLE, Labels, find_project
+from meshnet.containers.labels import (
+    DECLARATION_PREFIX,
+    UNPUBLISHABLE,
+    Labels,
+    find_project,
+    is_one_off,
+)
 from meshnet.features.endpoints import Entry, find_declared_name
 from meshnet.features.ipam import DOCKER_PREFIX, PLUGIN_PREFIXES
 from meshnet.features.services import syntax
@@ -29,7 +35,7 @@ class Declaration(NamedTuple):
 
 def parse_declaration(entry: Entry) -> Declaration | None:
     """Return the service that a record declares, or None. Raises ValueError for invalid labels."""
-    own = tuple(each for each in entry.labels if each[0].startswith(DECLARATION_PREFIX))
+    own = _select_declaring_labels(entry)
     if not own or (definition := _parse_definition(own)) is None:
         return None
     # A plugin's record from release 0.1 lacks its scope until the node has restored it.
@@ -45,7 +51,7 @@ def parse_declaration(entry: Entry) -> Declaration | None:
 
 def find_intended_id(entry: Entry) -> ServiceId | None:
     """Return the service that a record's labels refer to, even if they are invalid, or None."""
-    if not any(key.startswith(DECLARATION_PREFIX) for key, _ in entry.labels):
+    if not _select_declaring_labels(entry):
         return None
     return ServiceId(
         find_declared_name(entry).lower(), entry.project.lower(), entry.network.lower()
@@ -56,6 +62,11 @@ def agrees_with(declaration: Declaration, definition: Definition) -> bool:
     """Return True if a command's definition has exactly the options that labels declare."""
     comparable = definition._replace(selector=(), published=(), is_declared=True)
     return comparable == declaration.definition
+
+
+def _select_declaring_labels(entry: Entry) -> Labels:
+    own = tuple(each for each in entry.labels if each[0].startswith(DECLARATION_PREFIX))
+    return () if is_one_off(dict(entry.labels), entry.names) else own
 
 
 @lru_cache(maxsize=_MAX_CACHED)

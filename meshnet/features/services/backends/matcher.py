@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable
 from typing import TypeVar
 
-from meshnet.containers.labels import POD_UID, find_project
+from meshnet.containers.labels import POD_UID, find_project, is_one_off
 from meshnet.containers.selectors import LABEL_PREFIX, NAME
 from meshnet.features.endpoints import Entry
 from meshnet.features.ipam import PLUGIN_PREFIXES
@@ -35,6 +35,8 @@ def collect_facts(entry: Entry, nickname: str) -> frozenset[Term]:
     labels = dict(entry.labels)
     is_pod = entry.id.startswith(PLUGIN_PREFIXES) and POD_UID in labels
     attributes = build_attributes(entry, nickname, is_pod=is_pod)
+    if is_one_off(labels, entry.names):  # It has the replicas' labels, but runs another command.
+        attributes = {key: values for key, values in attributes.items() if key == NAME}
     project = entry.project or find_project(labels)
     scope = (_PROJECT, project.lower()), (_NETWORK, entry.network.lower())
     return frozenset((*scope, *((key, each) for key in attributes for each in attributes[key])))

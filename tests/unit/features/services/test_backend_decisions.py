@@ -13,6 +13,7 @@ from meshnet.containers.run_states import RunStates, parse_signal
 from meshnet.features.attach import Admission
 from meshnet.features.endpoints import ContainerStatus, Entry
 from meshnet.features.services.backends.labels import parse_declaration
+from meshnet.features.services.backends.matcher import collect_facts
 from meshnet.features.services.backends.readiness import (
     CHECK_INTERVAL_S,
     Check,
@@ -50,6 +51,19 @@ def test_name_label_precedes_the_compose_service():
     compose = FILLER | {"com.docker.compose.service": "web"}
     assert declare(compose, ports="80").id.name == "web"
     assert declare(compose, ports="80", name="front").id.name == "front"
+
+
+@pytest.mark.parametrize(
+    ("one_off", "aliases", "is_backend"),
+    [("True", (), False), ("True", ("web",), True), ("False", (), True)],
+)
+def test_one_off_container_is_a_backend_only_with_its_services_alias(one_off, aliases, is_backend):
+    labels = {"com.docker.compose.service": "web", "com.docker.compose.oneoff": one_off}
+    selected = select_labels(FILLER | labels | {"meshnet.service.ports": "80"})
+    entry = Entry("c", "container", names=("job", *aliases), labels=selected, project="shop")
+    facts = collect_facts(entry, "host-1")
+    assert bool(parse_declaration(entry)) == (("service", "web") in facts) == is_backend
+    assert ("name", "job") in facts
 
 
 def test_empty_ports_label_cancels_a_declaration_of_the_image():
