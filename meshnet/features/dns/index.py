@@ -28,6 +28,7 @@ from meshnet.features.dns.records import (
     remove_records,
 )
 from meshnet.features.dns.service_table import (
+    ALL_TASKS,
     TASKS,
     DerivedName,
     ServiceTable,
@@ -129,7 +130,10 @@ class NameIndex:
         derived = parse_derived_name(name)
         if derived.protocol or not derived.is_tasks:
             return Resolution()
-        resolution = self._select_backends(self._find_services(derived.service, scope))
+        resolution = self._select_tasks(self._find_records(derived.service, scope))
+        if derived.backend == ALL_TASKS:
+            answers = [(r, address) for r in resolution.records for address in self._list_served(r)]
+            return Resolution(resolution.records, answers)
         if not derived.backend:
             return resolution
         records = [r for r in resolution.records if build_backend_label(r) == derived.backend]
@@ -227,6 +231,14 @@ class NameIndex:
 
     def _find_services(self, name: Labels, scope: Scope) -> list[NameRecord]:
         return [each for each in self._find_records(name, scope) if each.kind == SERVICE]
+
+    def _select_tasks(self, records: Sequence[NameRecord]) -> Resolution:
+        """Choose the ready backends of a name's services, or else its ready Compose replicas."""
+        if services := [each for each in records if each.kind == SERVICE]:
+            return self._select_backends(services)
+        replicas = [each for each in records if each.project and each.addresses]
+        ready = [each for each in replicas if each.health not in _HEALTH_RANKS]
+        return Resolution(replicas, self._select(ready).answers)
 
     def _select_backends(self, services: Sequence[NameRecord]) -> Resolution:
         members = {id(r): r for each in services for r in self._services.list_members(each)}

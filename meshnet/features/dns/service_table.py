@@ -19,6 +19,8 @@ from meshnet.hostnames import Labels, split_labels
 
 TASKS = b"tasks"
 """The label before a service's name that denotes its backends, as in Docker Swarm."""
+ALL_TASKS = b"all"
+"""The label before `TASKS` that includes the backends that are not ready."""
 
 _IS_UDP = {b"_tcp": False, b"_udp": True}
 # Many hosts lack /etc/services, and all hosts must give the same answer.

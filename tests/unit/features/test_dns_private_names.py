@@ -55,6 +55,7 @@ def test_private_name_wins_only_for_the_members_of_its_network(index):
     members, others = (APP, APP_ON_MESH, APP_ON_GATEWAY, WORKER), ("10.32.0.3", "172.20.0.2")
     assert resolve(index, "DB", *members, *others) == [DB] * 4 + [OTHER_DB] * 2
     assert resolve(index, "db.shop", APP) == [OTHER_DB]
+    assert resolve(index, "tasks.db", APP) == resolve(index, "all.tasks.db", APP) == [DB]
     assert resolve(index, "mail", APP) == [""]
 
 

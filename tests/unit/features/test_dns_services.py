@@ -124,6 +124,21 @@ def test_tasks_gives_the_ready_backends_and_restarting_hosts_only_as_a_last_reso
     assert server.resolve("tasks.web") == [9]
 
 
+def test_all_tasks_includes_unready_backends_but_no_unreachable_ones(server):
+    remote = build_entry("web", "10.32.1.9", memberships=[["//web", True, []]])
+    server.apply("listed", ["two", {"a": remote}])
+    assert server.resolve("all.tasks.web") == [1, 2, 3]
+
+
+def test_compose_service_has_tasks_without_a_vip():
+    states = enumerate(("", "healthy", "starting", "unhealthy"), 1)
+    replicas = (container("es", number, project="shop", health=each) for number, each in states)
+    server = Server({}, *replicas, container("es", 5, project="blog", health="starting"))
+    assert server.resolve("tasks.es", 3) == server.resolve("tasks.es.shop", 5) == [1, 2]
+    assert server.resolve("all.tasks.es", 3) == [1, 2, 3, 4]
+    assert (server.resolve("tasks.es", 5), server.resolve("all.tasks.es", 5)) == (None, [5])
+
+
 def test_existing_name_takes_precedence_over_tasks(server):
     server.apply("listed", ["one", {"new": container("tasks", 7, project="web")}])
     assert (server.resolve("tasks.web"), server.read("tasks.web", "SRV")) == ([7], [])
@@ -214,7 +229,7 @@ def test_each_project_resolves_its_own_service_or_containers():
     assert server.resolve("web") == [3, 201, 202]
     for _ in range(2):
         assert [server.resolve("web", client) for client in (1, 2, 3)] == [[201], [202], [3]]
-        assert [server.resolve("tasks.web", client) for client in (1, 2, 3)] == [[1], [2], None]
+        assert [server.resolve("tasks.web", client) for client in (1, 2, 3)] == [[1], [2], [3]]
         qualified = "web.shop", "web.shop.mesh", "web.blog", "web.wiki", "tasks.web.blog"
         assert [server.resolve(each, 1) for each in qualified] == [[201], [201], [202], [3], [2]]
         assert server.read("_80._tcp.web", "SRV", 1) == ["0 1 80 web.shop.mesh.mesh.internal."]

@@ -43,7 +43,7 @@ from meshnet.features.dns.server.messages import (
     parse_query,
     parse_reverse_name,
 )
-from meshnet.features.dns.service_table import Target, parse_derived_name
+from meshnet.features.dns.service_table import ALL_TASKS, Target, parse_derived_name
 from meshnet.hostnames import Labels, split_labels
 from meshnet.ids import Interface
 
@@ -86,7 +86,9 @@ class Deferred(NamedTuple):
 class _View:
     """The cached responses for the clients of one scope, which is None while it is unknown."""
 
-    def __init__(self, scope: Scope | None, is_project_pending: bool, private: AddressesByName | None) -> None:
+    def __init__(
+        self, scope: Scope | None, is_project_pending: bool, private: AddressesByName | None
+    ) -> None:
         self.scope = scope
         self.is_project_pending = is_project_pending
         self.private = private
@@ -100,7 +102,14 @@ class _View:
 class Zone:
     """Answers DNS queries from a `NameIndex`. Call `clear_cache` whenever the index changes."""
 
-    def __init__(self, index: NameIndex, domain: str, ttl_s: int, counts: Counter[Tally], docker_bridges: Sequence[Interface] = ()) -> None:
+    def __init__(
+        self,
+        index: NameIndex,
+        domain: str,
+        ttl_s: int,
+        counts: Counter[Tally],
+        docker_bridges: Sequence[Interface] = (),
+    ) -> None:
         """Create an authoritative DNS zone that counts each query it answers in ``counts``."""
         self._docker_bridges = docker_bridges
         self._index = index
@@ -303,7 +312,9 @@ class Zone:
         self, name: Labels, private: AddressesByName, scope: Scope | None
     ) -> list[bytes] | None:
         """Return the addresses of a private name, or None if the mesh resolves the name."""
-        addresses = private.get(name)
+        addresses, derived = private.get(name), parse_derived_name(name)
+        if addresses is None and derived.backend in (b"", ALL_TASKS) and not derived.protocol:
+            addresses = private.get(derived.service)
         if addresses == [] and scope and scope.project:
             # The project may have moved the service to the mesh, and left a stopped container.
             answers = self._index.resolve(name, scope).answers
