@@ -5,7 +5,8 @@ name: ${COMPOSE_PROJECT_NAME:-shop}
 x-mesh: &mesh
   networks: [mesh]
   dns: 169.254.32.53 # meshnet's DNS server, on every host.
-  dns_search: mesh.internal
+  # `meshnet docker network --env >> .env` adds the host's search domains, which this key replaces.
+  dns_search: ${MESH_DNS_SEARCH:-mesh.internal}
   dns_opt:
     - ndots:1 # Resolve a short name such as `web` in the mesh, not to this host's replicas.
     - attempts:5 # Retransmit queries more often while a node restarts.

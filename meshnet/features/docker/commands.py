@@ -6,6 +6,7 @@ import contextlib
 import json
 import shlex
 import shutil
+from itertools import pairwise
 from typing import Any, cast
 
 import click
@@ -33,11 +34,22 @@ def docker() -> None:
     default=None,
     help="Route its containers' multicast traffic to the mesh (the default).",
 )
+@click.option(
+    "--env", "as_env", is_flag=True, help="Print variables for a shell or Compose's .env."
+)
 @node_options
 def network(
-    name: str, subnet: str, ipv6: bool, multicast_route: bool | None, client: Client, as_json: bool
+    name: str,
+    subnet: str,
+    ipv6: bool,
+    multicast_route: bool | None,
+    as_env: bool,
+    client: Client,
+    as_json: bool,
 ) -> None:
     """Create the network NAME (default: mesh) for `docker run --network`. Run on each host."""
+    if as_env and as_json:
+        raise click.UsageError("--env and --json select different formats: remove one")
     response = client.call("POST", NETWORK_ROUTE, {"subnet": subnet})
     if shutil.which("docker") is None:
         raise ConfigError("command `docker` not found: install Docker")
@@ -71,6 +83,11 @@ def network(
     if as_json:
         result = {"network": name, "subnets": subnets, "name_server": server}
         click.echo(json.dumps(result | {"dns_options": options}))
+        return
+    if as_env:
+        domains = (value for option, value in pairwise(options) if option == "--dns-search")
+        click.echo(f"MESH={shlex.quote(' '.join(['--network', name, *options]))}")
+        click.echo(f"MESH_DNS_SEARCH={shlex.quote(' '.join(domains))}")
         return
     click.echo(f"network {name} has {' and '.join(subnets)}")
     click.echo(shlex.join(["docker", "run", "--network", name, *options, "IMAGE"]))

@@ -103,7 +103,8 @@ def _describe_shadowing(report: reports.DetailReport) -> str:
     return (
         f"On a host that has a backend, Docker resolves the short name {service['name']} to that "
         f"container, which bypasses the VIP. Use {dns_name}, or start the clients with "
-        f"`--dns-search {report['domain']} --dns-opt ndots:1` (in Compose, dns_search and dns_opt)."
+        f"`--dns-search {report['domain']} --dns-opt ndots:1` and the host's search domains, "
+        "as `meshnet docker network` prints them."
     )
 
 
