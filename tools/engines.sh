@@ -2,7 +2,8 @@
 # Unpacks the large programs that a test suite needs into .venv/engines: tools/engines.sh test|system|deep|bench
 #   test    Open vSwitch, promtool, systemd-analyze
 #   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
-#           keepalived, Avahi, the Kubernetes test cluster (tools/kubernetes.sh), and Debian's kernel and nft (tools/vm.sh)
+#           keepalived, Avahi, the Kubernetes test cluster (tools/kubernetes.sh), Debian's kernel, nft and newest Docker
+#           (tools/vm.sh), and conda-forge's Compose
 #   deep    what `system` unpacks, the parts of the cluster that kubeadm creates, and actionlint
 #   bench   what `system` unpacks, and HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
@@ -51,6 +52,18 @@ get() {
     say "could not fetch $*; tests that need $program are skipped" >&2
   fi
   rm -rf "$packages"
+}
+
+# Debian 12's Compose is 1.29.
+get_current_compose() {
+  local work status=0
+  [ ! -e "$engines/current-compose" ] || return 0
+  work=$(mktemp -d)
+  quietly "$work/log" env MAMBA_REGISTER_ENVS=false micromamba create -y -r "$work/mamba" -p "$work/conda" \
+    --override-channels -c conda-forge --no-deps 'docker-compose>=2.36' &&
+    install -Dt "$engines/current-compose" "$(find "$work/conda" -type f -name docker-compose -print -quit)" || status=$?
+  rm -rf "$work"
+  return "$status"
 }
 
 # A new machine has no package lists, and stale lists name packages that the mirror has dropped.
@@ -138,6 +151,8 @@ if is_root; then
   for part in "${parts[@]}"; do
     tools/kubernetes.sh "$part" || say "could not prepare $part for Kubernetes; the tests that need it are skipped" >&2 &
   done
+  { tools/vm.sh docker-forky && get_current_compose; } ||
+    say "could not prepare the current Docker and Compose; their tests are skipped" >&2 &
   tools/vm.sh kernel-bookworm nft-{bookworm,trixie} || say "could not prepare Debian's kernel and nft; their tests are skipped" >&2
   wait
 fi

@@ -2,6 +2,7 @@
 # Prepares parts of Debian's releases in .venv/engines/vm: tools/vm.sh PART...
 #   kernel-SUITE[-ARCHITECTURE]  the kernel, its modules, and an initramfs that mounts the root file system by 9p
 #   nft-SUITE                    nft with its libraries
+#   docker-SUITE                 dockerd, its client and containerd, which run with this host's libraries and runc
 # tests/vm/machine.py boots the kernels. A part appears only when it is complete, and a part that exists is kept.
 
 # shellcheck source=tools/lib.sh
@@ -95,8 +96,18 @@ exec "$loader" --library-path "${libraries%:}" "$root/usr/sbin/nft" "$@"
 END
 }
 
+# build_docker SUITE
+build_docker() {
+  use_suite "$1" "$(dpkg --print-architecture)"
+  unpack "$work/docker" docker.io docker-cli containerd
+  mkdir -p "$root/bin"
+  find "$work/docker/usr" -type f -executable \( -path '*bin/*' -o -path '*/libexec/*' \) -exec mv -t "$root/bin" {} +
+  "$root/bin/dockerd" --version >/dev/null
+}
+
 for part; do
-  [[ $part =~ ^(kernel|nft)-([a-z]+)(-([a-z0-9]+))?$ ]] || die 'usage: tools/vm.sh kernel-SUITE[-ARCHITECTURE]|nft-SUITE...'
+  [[ $part =~ ^(kernel|nft|docker)-([a-z]+)(-([a-z0-9]+))?$ ]] ||
+    die 'usage: tools/vm.sh kernel-SUITE[-ARCHITECTURE]|nft-SUITE|docker-SUITE...'
   [ ! -e "$parts/$part" ] || continue
   say "unpacking Debian's $part into .venv/engines/vm"
   "build_${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}" "${BASH_REMATCH[4]:-amd64}"

@@ -14,6 +14,8 @@ from support.engines import find_unpacked
 
 BUSYBOX = find_unpacked("bin/busybox", "usr/bin/busybox")
 CNI_PLUGINS = find_unpacked("usr/lib/cni")
+_CURRENT_DOCKER = find_unpacked("vm/docker-forky/bin")
+_CURRENT_COMPOSE = find_unpacked("current-compose/docker-compose")
 IMAGE = "localhost/web:1"
 """An image that serves `hello` over HTTP on port 80."""
 
@@ -66,8 +68,10 @@ _DAEMONS = {
 }
 
 
-def find_skip_reason():
+def find_skip_reason(needs_current=False):
     """Return the reason to skip the container runtime tests, or "" if they can run."""
+    if needs_current and not (_CURRENT_DOCKER and _CURRENT_COMPOSE):
+        return "not on this machine: the current Docker and Compose"
     is_available = Docker.is_available() and all(map(shutil.which, ("podman", "ctr", "curl")))
     return (
         ""
@@ -86,6 +90,10 @@ class RuntimeHost(BareHost):
 
     def run(self, line):
         return super().run(f"unset DOCKER_HOST CONTAINER_HOST; {line}")
+
+    def use_current_docker(self):
+        """Put the current Docker and `docker-compose` on the host's PATH, before dockerd starts."""
+        self.check_output(f"ln -sf {_CURRENT_DOCKER}/* {_CURRENT_COMPOSE} /usr/local/bin")
 
     def start(self, *names):
         for name in names:
