@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from meshnet.features.view.model.catalogue import CATALOGUE
 from meshnet.report import ExplainCause
 from meshnet.troubles import MORE
 from support.pages import section
@@ -66,3 +67,9 @@ def find_trouble_ids() -> set[str]:
 def test_documented_trouble_ids_match_the_code() -> None:
     table = section(PAGE, "Troubles")
     assert set(re.findall(r"^\| `(.*?)` \|", table, re.M)) == find_trouble_ids()
+
+
+def test_catalogue_has_the_documented_ids_and_levels() -> None:
+    rows = re.findall(r"^\| `(.*?)` \| (.*?) \|", section(PAGE, "Troubles"), re.M)
+    colours = {"bad": "red", "warn": "amber", "note": "note"}
+    assert sorted(rows) == sorted((id_, colours[kind.level]) for id_, kind in CATALOGUE.items())

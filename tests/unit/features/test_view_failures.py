@@ -68,6 +68,21 @@ def list_levels(page):
     return [t["level"] for t in sorted(page.items["troubles"].values(), key=lambda t: t["rank"])]
 
 
+@pytest.mark.parametrize(
+    ("id_", "levels"),
+    [
+        ("docker-option-ignored", ["note", "note"]),
+        ("kubernetes-key-rotation-paused", ["warn", "warn"]),
+        ("policy-host-too-old", ["warn"]),
+        ("from-a-newer-release", ["bad", "bad"]),
+    ],
+)
+def test_trouble_has_the_level_and_the_scope_of_its_kind(cluster, id_, levels):
+    for host in "ash", "birch":
+        cluster.trouble(host, id_, "text", get_peer_name("cedar"))
+    assert list_levels(cluster.build_page_state()) == levels
+
+
 class TestFailureLog:
     @given(st.lists(st.tuples(st.floats(0, 40), st.integers(1, 1000)), min_size=1, max_size=20))
     def test_replica_has_the_counts_of_its_host(self, events):

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from meshnet.features.view.facts import TroubleFact
 from meshnet.features.view.links import is_lossy
+from meshnet.features.view.model.catalogue import Scope, get_kind
 from meshnet.features.view.model.entities import (
     Item,
     Items,
@@ -24,37 +25,8 @@ RANKS = {"bad": 10, "warn": 20, "note": 30}
 """The position in the list, by level."""
 # A lost host explains much of the rest. A kernel's lack is permanent, and must not hide any news.
 _FIXED_RANKS = {"peer-lost": 0, "kernel-feature-missing": 40}
-# Severity by trouble id. All other troubles are "bad".
-_LEVELS = {
-    "relayed": "note",
-    "tcp-fallback": "note",
-    "conntrack-unread": "note",
-    "kernel-feature-missing": "note",
-    **dict.fromkeys(
-        (
-            *("cpu-starved", "relay-limited"),
-            *("packets-lost", "too-slow", "mtu-differs", "long-packets", "fast-path-deleted"),
-            *("flood", "content-ignored", "open-network", "password-doubt", "ignored-variables"),
-            *("too-many-links", "docker-unread", "dns-loop", "dns-not-on-host", "more-troubles"),
-            *("health-unknown", "mtu-too-large", "roster-half-full", "ephemeral-admin"),
-            *("token-closed", "release-waits", "addresses-stranded"),
-        ),
-        "warn",
-    ),
-}
 # Loss is measured over 20 probes, so a lower figure stands for a single lost one.
 _MIN_REPEATED_LOSS = 0.08
-# Both ends of a link report these troubles about each other.
-_PAIR_TROUBLES = frozenset({"relayed", "tcp-fallback", "no-frames", "packets-lost", "mtu-differs"})
-# Any number of hosts may report these troubles about the same subject.
-_SHARED_TROUBLES = frozenset(
-    {
-        *("peer-lost", "address-not-held", "mac-conflict", "flood", "content-ignored"),
-        *("no-answer", "link-refused"),
-    }
-)
-# Instances of these troubles differ only in the hosts that they name.
-_UNIFORM_TROUBLES = _PAIR_TROUBLES | {"peer-lost"}
 # Number of troubles of one kind at which they collapse into one entry. The threshold is higher if
 # each has its own text and command, because collapsing discards those.
 _COLLAPSE_SIMILAR_AT, _COLLAPSE_DISTINCT_AT = 3, 20
@@ -69,7 +41,11 @@ class TroubleReport(NamedTuple):
 
 
 def get_severity(trouble: TroubleFact) -> str:
-    return _LEVELS.get(trouble.id, "bad")
+    return get_kind(trouble.id).level
+
+
+def _concerns_pair(id_: str) -> bool:
+    return get_kind(id_).scope is Scope.PAIR
 
 
 def compute_outage_id(service_id: str) -> str:
@@ -80,14 +56,14 @@ def compute_outage_id(service_id: str) -> str:
 def compute_dedup_key(report: TroubleReport) -> str:
     """Return a key that is equal for all hosts' reports of the same trouble (health warning)."""
     trouble = report.trouble
-    if trouble.id in _PAIR_TROUBLES:
+    if _concerns_pair(trouble.id):
         return compute_id(trouble.id, *sorted((report.peer, trouble.about)))
-    if trouble.id in _SHARED_TROUBLES and trouble.about:
-        return compute_id(trouble.id, trouble.about)
     if trouble.id == "service-no-backend":
         return compute_outage_id(compute_id("service", trouble.about))
     if trouble.id == "address-conflict":
         return compute_id(trouble.id, trouble.about.partition(" ")[0])
+    if get_kind(trouble.id).scope is Scope.MESH and trouble.about:
+        return compute_id(trouble.id, trouble.about)
     return compute_id(trouble.id, report.peer, trouble.about)
 
 
@@ -98,7 +74,7 @@ def format_marker(report: TroubleReport, hosts: Items) -> str:
     if trouble.id == "peer-lost":
         return f"{other} unreachable"
     label = trouble.id.replace("-", " ")
-    return f"{name} and {other}: {label}" if trouble.id in _PAIR_TROUBLES else f"{name}: {label}"
+    return f"{name} and {other}: {label}" if _concerns_pair(trouble.id) else f"{name}: {label}"
 
 
 def merge_troubles(state: MeshState, links: Items) -> Items:
@@ -120,7 +96,8 @@ def merge_troubles(state: MeshState, links: Items) -> Items:
         kinds[report.trouble.id].append({"id": key, **formatter.build_item(report)})
     listed = []
     for kind, items in kinds.items():
-        are_similar = kind in _UNIFORM_TROUBLES or len({item["text"] for item in items}) == 1
+        differ_only_in_hosts = kind == "peer-lost" or _concerns_pair(kind)
+        are_similar = differ_only_in_hosts or len({item["text"] for item in items}) == 1
         is_few = len(items) < (_COLLAPSE_SIMILAR_AT if are_similar else _COLLAPSE_DISTINCT_AT)
         listed += items if is_few else [formatter.collapse(kind, items)]
     return {item["id"]: item for item in listed}
@@ -181,7 +158,7 @@ class _TroubleFormatter:
             # A command supplied by another host must be run only on that host.
             is_local = report.peer == self._state.network.peer
             item |= {"on": "any host"} if is_local and trouble.command else {}
-        elif trouble.id in _PAIR_TROUBLES and others:
+        elif _concerns_pair(trouble.id) and others:
             item |= self._describe_pair(report, others[0])
         elif trouble.id == "link-refused":
             refused = others[0] if others else self._add_refused_host(report)
@@ -262,6 +239,6 @@ class _TroubleFormatter:
             where = f" at site {escape_braces(next(iter(sites)))}" if is_one_site else ""
             item["text"] = f"{count} hosts{where} are unreachable, {{0}} for {{ago}}."
         else:
-            noun = "pairs of hosts" if kind in _PAIR_TROUBLES else "cases"
+            noun = "pairs of hosts" if _concerns_pair(kind) else "cases"
             item["text"] += f" The same applies to {count - 1} more {noun}."
         return item
