@@ -95,6 +95,18 @@ def read_labels(page: Page) -> list[str]:
     return [str(label).replace(" · ", " ") for label in _record_frame(page)[1]]
 
 
+def read_blocks(page: Page) -> list[str]:
+    """Return the text that the graph draws on each block."""
+    return [str(block) for block in _record_frame(page)[0]]
+
+
+def measure_width_share(page: Page) -> float:
+    """Return the fraction of the viewport's width that the blocks and labels span."""
+    blocks, labels, _, viewport = _record_frame(page)
+    edges = [x for plate in blocks + labels for x in plate.box[::2]]
+    return (max(edges) - min(edges)) / viewport[2]
+
+
 def find_graph_defects(page: Page) -> list[str]:
     """Describe each overlap, each label at the edge, and each line behind an unrelated block."""
     blocks, labels, lines, viewport = _record_frame(page)

@@ -6,6 +6,7 @@ from ipaddress import IPv4Address
 
 from meshnet.features.view import Listener
 from meshnet.features.view.facts import MACHINE, MachineFact, Process
+from meshnet.features.view.failure_log import Failure
 from meshnet.features.view.usage_log import HOST_KEY, Usage
 from support.emulated_mesh import UPTIME_S, EmulatedMesh, Service, get_peer_name
 
@@ -82,6 +83,53 @@ def application(*, has_faults: bool = True) -> EmulatedMesh:
         mesh.fail("denied", "proxy-2", "db", 6379, "db-only")
         mesh.fail("no-backend", "web-2", "10.34.0.2", 9200)
         mesh.fail("lookup", "worker", "cahce.shop.mesh.internal", detail="NXDOMAIN")
+    return mesh
+
+
+def wiki() -> EmulatedMesh:
+    """Build a Compose project of clustered servers, whose names repeat on three hosts."""
+    names = ["host-1", "host-2", "host-3"]
+    calls = {
+        "traefik": {"api": 8000},
+        "api": {"db": 5432},
+        "etcd": {"etcd": 2380},
+        "redis": {"redis": 6379},
+        "sentinel": {"redis": 6379, "sentinel": 26379},
+        "alertmanager": {"alertmanager": 9094},
+        "db": {},
+        "prometheus": {"api": 8000, "etcd": 2379, "alertmanager": 9093},
+    }
+    services = {
+        name: Service(
+            name,
+            names[:1] if name in ("db", "prometheus") else names,
+            {server: (port, 0.02) for server, port in ports.items()},
+            {"com.docker.compose.service": name, "tier": "app" if ports else "data"},
+        )
+        for name, ports in calls.items()
+    }
+    hosts = [(name, f"192.0.2.{10 + n}", "home") for n, name in enumerate(names)]
+    mesh = EmulatedMesh("wiki", "host-1", hosts, services)
+    for name, container in mesh.containers.items():
+        aliases = f"wiki-{container.service}-1", container.service
+        mesh.change_container(name, ago_s=UPTIME_S, names=aliases, project="wiki", hostname=name)
+    mesh.add_service("api", "10.34.0.1", 8000, dict.fromkeys(("api-1", "api-2", "api-3"), "ready"))
+    return mesh
+
+
+def wiki_with_dead_host() -> EmulatedMesh:
+    """Build `wiki` after host-3 has lost power. Prometheus has stopped scraping that host."""
+    mesh = wiki()
+    mesh.lose_host("host-3", ago_s=45)
+    clusters = [(name, name) for name in ("etcd", "redis", "sentinel", "alertmanager")]
+    for client, server in (*clusters, ("sentinel", "redis")):
+        for name in f"{client}-1", f"{client}-2":
+            mesh.fail("unanswered", name, f"{server}-3")
+            mesh.fail("lookup", name, f"{server}-3.mesh.internal", detail="NXDOMAIN")
+    for server in "api-3", "etcd-3", "alertmanager-3":
+        ends = (mesh.containers[name].address for name in ("prometheus", server))
+        failure = Failure("unanswered", "tcp", *ends, 0)
+        mesh.records["host-1"].failures.add(failure, 1, mesh.now() - 30)
     return mesh
 
 

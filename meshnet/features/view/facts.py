@@ -144,6 +144,7 @@ class EndpointFact(Value):
     image: str = ""
     health: str = ""
     project: str = ""
+    hostname: str = ""
 
 
 class ServicePort(Value):

@@ -193,4 +193,4 @@ def _decode_endpoint(peer: str, slot: bytes | None) -> EndpointFact | None:
         return None
     addresses, labels = tuple(map(str, entry.addresses)), dict(entry.labels)
     fields = entry.id, entry.kind, entry.since, labels, entry.names, addresses, entry.image
-    return EndpointFact(peer, *fields, entry.health, entry.project)
+    return EndpointFact(peer, *fields, entry.health, entry.project, entry.hostname)

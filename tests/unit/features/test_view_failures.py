@@ -382,6 +382,85 @@ class TestFailures:
         assert " -- 10.99.0.1 '-{0};$(id)" in trouble["command"]
 
 
+class TestCauses:
+    @staticmethod
+    def count_symptoms(cluster):
+        """Return the number of symptoms beneath each headline, by the headline's message."""
+        page = cluster.build_page_state(window_s=60)
+        troubles = page.items["troubles"]
+        causes = [each["cause"] for each in troubles.values() if "cause" in each]
+        assert all("cause" not in troubles[each] for each in causes)
+        messages = dict(zip(troubles, page.trouble_messages(), strict=True))
+        return {messages[i]: causes.count(i) for i in troubles if "cause" not in troubles[i]}
+
+    @pytest.mark.parametrize("name", ["pg-2.mesh.internal", "all.tasks.db", "_80._tcp.tasks.sql"])
+    def test_dead_host_explains_its_names_links_and_services(self, cluster, name):
+        cluster.add("birch", "db", DB, project="shop", hostname="pg-2")
+        add_service(cluster, "ready")
+        cluster.link("ash", "birch", loss=0.5)
+        cluster.lose("birch")
+        fail(cluster, "lookup", name, 0, "NXDOMAIN")
+        fail(cluster, "unanswered")
+        [(headline, count)] = self.count_symptoms(cluster).items()
+        assert (headline.split()[0], count) == ("birch", 4)
+
+    def test_symptoms_of_a_dead_host_hide_no_other_cause(self, cluster):
+        cluster.add("cedar", "db", "10.32.0.3", project="shop")
+        cluster.lose("birch")
+        for port in range(1, 25):
+            fail(cluster, "unanswered", port=port, count=100)
+        fail(cluster, "unanswered", "10.32.0.3", 1)
+        fail(cluster, "denied", detail="db-only")
+        assert sorted(self.count_symptoms(cluster).values()) == [0, 0, 17]
+
+    def test_timeouts_at_a_vip_are_symptoms_only_during_the_failover(self, cluster):
+        backends = Backend(DB, "ready"), Backend(WEB, "ready")
+        cluster.put(INVENTORY, "service/s", ServiceFact("s", "s", "", False, (VIP,), (), backends))
+        cluster.lose("birch")
+        for counts in [1], [0, 0]:
+            fail(cluster, "unanswered", VIP)
+            assert list(self.count_symptoms(cluster).values()) == counts
+            cluster.advance(8)
+
+    def test_host_that_is_cut_off_has_one_headline(self, cluster):
+        cluster.lose("birch")
+        cluster.lose("cedar")
+        cluster.trouble("ash", "cut-off", "alone")
+        fail(cluster, "unanswered")
+        assert self.count_symptoms(cluster) == {"ash: alone.": 1}
+
+    @pytest.mark.parametrize("state", ["stopped", "unhealthy"])
+    def test_unavailable_container_has_one_headline(self, cluster, state):
+        cluster.add("birch", "db", DB, project="shop", health="unhealthy")
+        if state == "stopped":
+            cluster.put(INVENTORY, "thing/birch/db", None)
+        fail(cluster, "lookup", "db", 0, "NXDOMAIN")
+        fail(cluster, "unanswered")
+        assert len(self.count_symptoms(cluster)) == 1
+
+    @pytest.mark.parametrize(("outcome", "counts"), [("unanswered", [1]), ("refused", [0, 0])])
+    def test_lossy_link_explains_only_timeouts(self, cluster, outcome, counts):
+        cluster.link("ash", "birch", loss=0.3)
+        fail(cluster, outcome)
+        headlines = self.count_symptoms(cluster)
+        assert list(headlines.values()) == counts
+        assert any("30 %" in each for each in headlines)
+
+    def test_each_policy_has_a_headline_until_the_failures_end(self, cluster):
+        for port, policy in enumerate(["one", "one", "other"], 1):
+            fail(cluster, "denied", port=port, detail=policy)
+        assert sorted(self.count_symptoms(cluster).values()) == [0, 1]
+        cluster.advance(5)
+        assert list(self.count_symptoms(cluster).values()) == [2]
+
+    def test_stale_address_is_named(self, cluster):
+        cluster.add("birch", "db", "10.32.0.3", id="restarted", project="shop")
+        cluster.advance(2)
+        fail(cluster, "unanswered")
+        [headline] = self.count_symptoms(cluster)
+        assert DB in headline
+
+
 class TestWindow:
     def test_burst_stays_for_the_window_with_its_mean(self, cluster):
         cluster.advance(2, ash={FLOW: (3e6, 0)}, birch={FLOW: (3e6, 0)})

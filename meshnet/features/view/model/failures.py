@@ -7,6 +7,7 @@ wire, so only the most specific outcome is kept.
 from __future__ import annotations
 
 import heapq
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cached_property
@@ -52,6 +53,8 @@ ACTIVE_S = 15.0
 # A host reports an attempt only once it knows that it has failed.
 _REPORT_DELAY_S = 2.0
 _AILING = ("starting", "unhealthy")
+# The labels that precede a service's name in its SRV names and in the names of its replicas.
+_DERIVED_PREFIX = re.compile(r"^(_[^.]+\._(tcp|udp)\.)?(([^.]+\.)?tasks\.)?")
 
 
 class _Report(NamedTuple):
@@ -269,9 +272,9 @@ class Failures:
     def _find_named(self, name: str, client: Item, last: float) -> Item | None:
         """Return the service or container that a name which did not resolve used to denote."""
         domain = f".{self._state.network.dns_domain}"
-        if "." in name and not name.endswith(domain):
+        label, *scope = _DERIVED_PREFIX.sub("", name.removesuffix(domain)).split(".")
+        if scope and not name.endswith(domain):
             return None
-        label, *scope = name.removesuffix(domain).split(".")
         projects = scope[:1] or [client["project"], ""]
         for service in self._services.items.values():
             if service["name"] == label and service["scope"] in projects:
@@ -279,6 +282,8 @@ class Failures:
                 return service if is_cause else None
         named = self._containers_by_name.get(label, ())
         items = [build_endpoint_item(fact) for fact in named if fact.project in projects]
+        if not items and not scope:  # A name that the client's project lacks resolves mesh-wide.
+            items = [build_endpoint_item(fact) for fact in named]
         present = [item for item in items if item["id"] in self._state.endpoints]
         for item in present:
             is_omitted = item["health"] in _AILING or not self._state.is_up(item["host"])
@@ -292,7 +297,7 @@ class Failures:
         found = defaultdict(list)
         current = filter_facts(EndpointFact, self._state.inventory.values())
         for fact in (*current, *(fact for _, fact in reversed(self._state.past_endpoints))):
-            for name in fact.names:
+            for name in filter(None, {*fact.names, fact.hostname}):
                 found[name.lower()].append(fact)
         return found
 

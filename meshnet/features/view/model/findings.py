@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import enum
 import shlex
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from difflib import get_close_matches
 from functools import cached_property
 from ipaddress import ip_address
@@ -41,6 +41,7 @@ _MIN_THROTTLED_FRACTION = 0.25
 _MIN_MEMORY_FRACTION = 0.95
 _CRASH_LOOP_RESTARTS = 3
 _MAX_FINDINGS_PER_KIND = 8
+_MAX_FINDINGS_PER_ROOT = 16
 _MAX_NAMED_CLIENTS = 3
 _MAX_SUGGESTION_CANDIDATES = 500
 # The page replaces a placeholder with the name of the item at that index of `Finding.about`.
@@ -138,30 +139,44 @@ class Findings:
         # Anyone on the Internet may cause a failure from outside.
         return "warn" if self._endpoints[failure["from"]]["name"] == OUTSIDE else "bad"
 
-    def describe_failures(self, failures: Items) -> Iterator[Finding]:
-        """Yield one finding for each combination of client service, target, port and outcome."""
-        groups: dict[tuple[str, ...], list[_Failure]] = defaultdict(list)
+    def describe_failures(
+        self, failures: Items, find_root: Callable[[Item], str]
+    ) -> Iterator[Finding]:
+        """Yield one finding for each root cause, client service, target, port and outcome.
+
+        Each root has its own limit, so that the symptoms of one cause displace no other cause.
+        """
+        groups: dict[tuple[str, str], list[_Failure]] = defaultdict(list)
         parsed = map(_parse_failure, failures.values())
         for failure in sorted(parsed, key=lambda each: (not each.is_active, each.id)):
             client, server = self._endpoints[failure.client], self._endpoints.get(failure.server)
             target = server["service"] if server else failure.server or failure.target
             kind = failure.outcome, failure.protocol, str(failure.port), failure.detail
-            groups[client["service"], target, *kind].append(failure)
+            id_ = compute_id(client["service"], target, *kind)
+            groups[find_root(failures[failure.id]), id_].append(failure)
+        counts: Counter[str] = Counter()
+        excess = defaultdict(list)
+        taken = set()
         # A port scan has many groups with one attempt each.
-        keys = sorted(groups, key=lambda key: _rank_group(groups[key]))
-        outages = set()
-        for key in keys[:_MAX_FINDINGS_PER_KIND]:
-            id_, first = compute_id(*key), groups[key][0]
-            if first.outcome == NO_BACKEND and first.is_active and first.server not in outages:
-                id_ = compute_outage_id(first.server)
-                outages.add(first.server)
-            yield self._describe_failure(id_, groups[key])
-        if rest := [groups[key] for key in keys[_MAX_FINDINGS_PER_KIND:]]:
-            yield self._summarise_failures(rest)
+        for (root, id_), group in sorted(groups.items(), key=lambda each: _rank_group(each[1])):
+            if root not in counts and len(counts) == _MAX_FINDINGS_PER_KIND:
+                excess["more-failures"].append(group)
+            elif counts[root] == _MAX_FINDINGS_PER_ROOT:
+                excess[compute_id("more-failures", root)].append(group)
+            else:
+                # The preferred ids omit the root, which may become known only later.
+                ids = [id_, compute_id(root, id_)]
+                if group[0].outcome == NO_BACKEND and group[0].is_active:
+                    ids.insert(0, compute_outage_id(group[0].server))
+                finding = self._describe_failure(next(i for i in ids if i not in taken), group)
+                taken.add(finding.id)
+                counts[root] += 1
+                yield finding
+        yield from (self._summarise_failures(*each) for each in excess.items())
 
-    def _summarise_failures(self, groups: list[list[_Failure]]) -> Finding:
+    def _summarise_failures(self, id_: str, groups: list[list[_Failure]]) -> Finding:
         """Return the finding of the first group, extended to stand for all the groups."""
-        finding = self._describe_failure("more-failures", groups[0])
+        finding = self._describe_failure(id_, groups[0])
         if not (others := [each[0] for each in groups[1:]]):
             return finding
         clients = dict.fromkeys(self._endpoints[each.client]["service"] for each in others)
@@ -252,6 +267,15 @@ class Findings:
         if failure.outcome == REFUSED:
             cause, remedy = _explain_refusal(containers.get(failure.server), protocol, failure.port)
             return _Explanation(f"refused{cause}", remedy)
+        return self._explain_timeout(failure)
+
+    def _explain_timeout(self, failure: _Failure) -> _Explanation:
+        server = self._state.endpoints.get(failure.server)
+        if server and failure.target not in server["addresses"]:
+            cause = f"{escape_braces(failure.target)} is a stale address of that container"
+            return _Explanation(cause, "Reload the client, so that it resolves the name again.")
+        if server and server["health"] == "unhealthy":
+            return _Explanation(f"{_SERVER} is unhealthy", "Find out why its health check fails.")
         remedy = "Check the address, and the firewalls and the path between the two."
         return _Explanation("no answer", remedy)
 
@@ -270,7 +294,7 @@ class Findings:
             return _Explanation(f"{_SERVER} has stopped", remedy)
         if not self._state.is_up(server["host"]):
             remedy = f"Restore {host}, or move the container."
-            return _Explanation(f"the host of {_SERVER} is unreachable", remedy)
+            return _Explanation(f"{escape_braces(host)} is unreachable", remedy)
         return None
 
     def _explain_outage(self, service: Item) -> _Explanation:

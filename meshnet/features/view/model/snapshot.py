@@ -6,6 +6,7 @@ import heapq
 from collections import Counter
 from collections.abc import Collection
 
+from meshnet.features.view.model.causes import Correlator
 from meshnet.features.view.model.entities import Item, Items, MeshState, is_container
 from meshnet.features.view.model.failures import Failures
 from meshnet.features.view.model.findings import Findings, rate_service
@@ -53,16 +54,18 @@ class Graph:
         active |= {end for each in self.failures.values() for end in _list_ends(each)}
         unlisted = (active & candidates.keys()) - state.endpoints.keys()
         self.endpoints = state.endpoints | {id_: candidates[id_] for id_ in unlisted}
+        correlator = Correlator(state, self.endpoints, self.services, self.troubles)
         findings = Findings(state, self.endpoints, self.services)
         for failure in self.failures.values():
             failure["level"] = findings.rate_failure(failure)
         outages = {each.id: each.build_item(state.time) for each in findings.describe_services()}
         self.troubles = outages | self.troubles
         for finding in (
-            *findings.describe_failures(self.failures),
+            *findings.describe_failures(self.failures, correlator.find_failure_root),
             *findings.describe_containers(self.usage, history.window_s),
         ):
             self.troubles[finding.id] = finding.build_item(state.time)
+        correlator.mark_symptoms(self.troubles, self.failures)
         for id_, service in self.services.items():
             outage = self.troubles.get(compute_outage_id(id_))
             service["level"] = outage["level"] if outage else rate_service(service)

@@ -143,6 +143,7 @@ class _TroubleFormatter:
         others = [each for each in trouble.about.split() if each in self._hosts]
         text = escape_braces(trouble.text.rstrip("."))
         item: Item = {
+            "kind": trouble.id,
             "level": get_severity(trouble),
             "rank": _FIXED_RANKS.get(trouble.id, RANKS[get_severity(trouble)]),
             "since": round(report.since),

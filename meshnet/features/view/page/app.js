@@ -249,6 +249,10 @@ const actions = {
     panel.expanded.add(title);
     draw();
   },
+  toggleSymptoms(id) {
+    banner.unfolded = toggle(banner.unfolded, id);
+    draw();
+  },
   toggleTroubles() {
     banner.isExpanded = !banner.isExpanded;
     draw();

@@ -1,6 +1,8 @@
 // The dimensions by which endpoints are grouped and filtered: six fixed ones, and "label:KEY" for each label.
 
 const LABEL = "label:";
+// The labels that runtimes, orchestrators and image builders add. The useful ones have fixed dimensions.
+const GENERATED_LABEL = /^(com\.docker|io\.(podman|buildah|kubernetes)|org\.opencontainers|meshnet)\.|-hash$/;
 
 const qualifyWorkload = ({ namespace, workload }) => (workload && namespace ? `${namespace}/${workload}` : workload);
 
@@ -37,11 +39,16 @@ export function getValue(endpoint, by) {
   return getLabel(endpoint, key) ?? getLabel(endpoint.hostItem, key) ?? "";
 }
 
-/** Return the dimensions in which the mesh has a value, plus those in `required`. Labels come last, sorted by key. */
+/** Return the dimensions in which the mesh has a value, plus those in `required`. Labels come last. */
 export function listDimensions(mesh, required) {
   const endpoints = [...mesh.endpoints.values()];
   const isOffered = (by) => by === "host" || required.includes(by) || endpoints.some((each) => getValue(each, by));
-  const keys = new Set(required.map(getLabelKey));
-  for (const { labels } of [...endpoints, ...mesh.hosts.values()]) for (const key in labels) keys.add(key);
-  return [...FIXED_DIMENSIONS.filter(isOffered), ...[...keys].filter(Boolean).sort().map(labelDimension)];
+  const values = new Map(required.map((by) => [getLabelKey(by), new Set()]));
+  for (const { labels } of [...endpoints, ...mesh.hosts.values()]) {
+    for (const key in labels) values.set(key, (values.get(key) ?? new Set()).add(labels[key]));
+  }
+  // The user's own labels come first, and among them those whose values tell endpoints apart.
+  const rank = (key) => 2 * GENERATED_LABEL.test(key) + (values.get(key).size < 2);
+  const keys = [...values.keys()].filter(Boolean).sort().sort((one, other) => rank(one) - rank(other));
+  return [...FIXED_DIMENSIONS.filter(isOffered), ...keys.map(labelDimension)];
 }

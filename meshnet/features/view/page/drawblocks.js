@@ -17,8 +17,9 @@ const MIN_LABELLED_CELL_WIDTH = 44;
 const MIN_RATE_WIDTH = 96;
 const MIN_FULL_RATE_WIDTH = 210;
 // The share of a row that is reserved for a name next to a status, and the gap between them in pixels.
-const MIN_NAME_SHARE = 0.3;
+const MIN_NAME_SHARE = 0.45;
 const GAP = 6;
+const MIN_SHRUNK_FONT_SIZE = 10;
 
 /** Return a block's brightness (0 to 1). Blocks outside the highlight or the search results are dimmed. */
 export function getBlockBrightness({ highlight, foundIds }, { id, group }) {
@@ -41,6 +42,7 @@ export function drawBlocks(frame) {
     if (fade(block, "opacity", block.isGone ? 0 : 1) === 0 && block.isGone) scene.blocks.delete(block.id);
     const isVisible = camera.intersects(block);
     if (isVisible) drawBlock(frame, block);
+    block.isAbbreviated = undefined;
     for (const cell of block.cells.values()) {
       if (fade(cell, "opacity", cell.isGone ? 0 : 1) === 0 && cell.isGone) block.cells.delete(cell.id);
       if (isVisible) drawCell(frame, cell);
@@ -121,7 +123,11 @@ function drawPair(painter, name, aside, { left, right, baseline }) {
   const reserved = Math.min(painter.measure(name.text, name.style), aside?.isUrgent ? width * MIN_NAME_SHARE : width);
   const style = aside && { ...aside.style, align: "right", noTruncate: true };
   const taken = aside ? painter.drawText(aside.text, right, baseline, width - reserved - GAP, style) : 0;
-  painter.drawText(name.text, left, baseline, taken > 0 ? width - taken - GAP : width, name.style);
+  const room = taken > 0 ? width - taken - GAP : width;
+  // A smaller font loses less than a truncation does.
+  const fittingSize = Math.floor((name.style.size * room) / (painter.measure(name.text, name.style) || 1) - 0.25);
+  const size = clamp(MIN_SHRUNK_FONT_SIZE, fittingSize, name.style.size);
+  painter.drawText(name.text, left, baseline, room, { ...name.style, size });
 }
 
 /** Draw a chevron that points right if the block is collapsed, and down otherwise. */
@@ -188,7 +194,7 @@ function drawCell(frame, cell) {
     drawLoad(frame, cell, box, { alpha, isLabelled });
   }
   context.globalAlpha = alpha;
-  if (isLabelled) drawRow(frame, endpoint, box);
+  if (isLabelled) drawRow(frame, { ...endpoint, label: chooseLabel(frame, cell) }, box);
   else if (endpoint.level) painter.drawIcon(endpoint.level, box.x + box.width / 2, box.y + box.height / 2, 9);
 
   const isReplica = highlight?.service && highlight.service === endpoint.service;
@@ -225,9 +231,21 @@ function drawLoad({ painter, scene, highlight }, cell, { x, y, width, height }, 
   }
 }
 
+const getRowFontSize = (camera) => clamp(9.5, ROW_HEIGHT * camera.scale * 0.62, 14);
+
+/** Return a cell's label. If one row of a block lacks room, all rows use their short labels, and so stay comparable. */
+function chooseLabel({ painter, camera }, { block, endpoint, width }) {
+  const size = getRowFontSize(camera);
+  const measureStatus = (status) => (status ? painter.measure(status, { size, weight: 600 }) + size + GAP : 0);
+  const overflows = ({ label, status }) =>
+    painter.measure(label, { size }) + measureStatus(status) > width * camera.scale - 1;
+  block.isAbbreviated ??= block.group.endpoints.some(overflows);
+  return (block.isAbbreviated && endpoint.shortLabel) || endpoint.label;
+}
+
 /** Draw a row's icon and label, and on the right its status, or else its heat or its rate. */
-function drawRow({ painter, camera, scene }, { label, level, status, heat, rate }, box) {
-  const size = clamp(9.5, ROW_HEIGHT * camera.scale * 0.62, 14);
+function drawRow({ painter, camera, scene }, { label, level, status, heat, rate, isAffected }, box) {
+  const size = getRowFontSize(camera);
   const middle = box.y + box.height / 2;
   const bounds = { left: box.x, right: box.x + box.width, baseline: middle + size * 0.33 };
   if (level) {
@@ -237,7 +255,7 @@ function drawRow({ painter, camera, scene }, { label, level, status, heat, rate 
   const style = { size: Math.max(9, size - 1), colour: "fg-2" };
   let aside = null;
   if (status) {
-    aside = { text: status, style: { ...style, weight: 600, colour: level || "fg-2" }, isUrgent: true };
+    aside = { text: status, style: { ...style, weight: 600, colour: level || "fg-2" }, isUrgent: !isAffected };
   } else if (heat) {
     aside = { text: heat.text, style: { ...style, colour: "fg" }, isUrgent: box.width > MIN_RATE_WIDTH };
   } else if (rate !== undefined && !scene.hasHeat && box.width > MIN_RATE_WIDTH - 20) {

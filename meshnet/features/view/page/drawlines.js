@@ -25,9 +25,9 @@ export function drawLines({ painter, camera }, lines, { isHighlighted, dotsAt = 
     context.setLineDash([]);
     context.fillStyle = context.strokeStyle;
     const last = legs.at(-1).at(-1);
-    if (line.isDirected) drawArrow(context, last, line.isIdle);
+    if (line.isDirected) drawArrow(context, last, line.isIdle || line.hasEnded);
     else if (line.level) [legs[0][0][0], last[3]].forEach(({ x, y }) => context.fillRect(x - 6, y - 6, 12, 12));
-    if (line.isFailure) drawCross(context, last);
+    if (line.isFailure && !line.hasEnded) drawCross(context, last);
     if (dotsAt !== null && line.hasDots && !line.isIdle) drawDots(painter, legs[0], dotsAt);
   }
   context.setLineDash([]);
@@ -60,8 +60,9 @@ function setTrafficStyle({ context, colours }, { share, isFlow, isIdle }, { isHi
   context.setLineDash([]);
 }
 
-function setTroubleStyle({ context, colours }, { level, isFailure }) {
-  Object.assign(context, { strokeStyle: colours[level], globalAlpha: 1, lineWidth: isFailure ? 2.2 : 2.8 });
+function setTroubleStyle({ context, colours }, { level, isFailure, isMinor, hasEnded }) {
+  const lineWidth = isMinor ? 1.2 : isFailure ? 2.2 : 2.8;
+  Object.assign(context, { strokeStyle: colours[level], globalAlpha: hasEnded ? 0.35 : 1, lineWidth });
   context.lineCap = level === "note" && !isFailure ? "round" : "butt";
   context.setLineDash(isFailure ? FAILURE_DASHES : LINK_DASHES[level]);
 }

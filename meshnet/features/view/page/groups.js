@@ -6,7 +6,7 @@ import { Filter } from "./filter.js";
 import { compareNames, formatPort } from "./format.js";
 import { buildHeat } from "./heat.js";
 import { NO_HOST, ghostId, groupId, trafficId } from "./ids.js";
-import { byRateDescending, findRepeatedNames } from "./mesh.js";
+import { byRateDescending, findRepeatedNames, isContainer } from "./mesh.js";
 import { getWorseLevel } from "./severity.js";
 
 /** In the option `collapsed`, this entry collapses all groups, and turns the other entries into exceptions. */
@@ -20,7 +20,7 @@ const cache = new WeakMap();
  * Return {by, filterKey, groups, edges, flows, failures} in drawing order, cached per mesh version.
  *
  * - `groups` maps ids to {id, name, note, state, level, endpoints, rate, isCollapsed, isGhost, service?, heat?}. Its
- *   endpoints are copies with `label` and `heat?`, sorted by label.
+ *   endpoints are copies with `label`, `shortLabel` and `heat?`, sorted by label.
  * - An edge is {id, a, b, rate, isIdle, ports, flows}, plus `link` and its `level` and `via` if by host.
  * - A flow through a VIP has `toGroup` if by service.
  * - A failure is {id, a, b, from, to?, level, isActive, text, items}, for all failures from one client to one target.
@@ -93,6 +93,7 @@ class ModelBuilder {
     }
     for (const { endpoints } of this.#groups.values()) {
       if (by !== "host") labelNamesakes(endpoints);
+      addShortLabels(endpoints.filter(isContainer), by);
       endpoints.sort((one, other) => compareNames(one.label, other.label));
     }
   }
@@ -173,6 +174,16 @@ function labelNamesakes(endpoints) {
   for (const endpoint of endpoints) {
     if (repeated.has(endpoint.name)) endpoint.label = endpoint.fullName;
   }
+}
+
+/** Set each endpoint's `shortLabel`, which omits the leading words that all labels of the block share. */
+function addShortLabels(containers, by) {
+  const [first, second] = containers;
+  // Only a service's header identifies its replicas. Other containers lose only their Compose project.
+  const name = second && by === "service" ? `${first.name} on ` : `${first?.project}-`;
+  const prefixes = [...name.matchAll(/[-_ ]/g)].map(({ index }) => name.slice(0, index + 1));
+  const shared = prefixes.findLast((prefix) => containers.every(({ label }) => label.startsWith(prefix))) ?? "";
+  for (const each of containers) each.shortLabel = each.label.slice(shared.length).replace(/^\d+( |$)/, "#$&");
 }
 
 /** Return an endpoint's name without a pod's template hash, and without a namespace that its block already shows. */

@@ -3,9 +3,11 @@
 import { formatNumber, formatRate, pluralise } from "./format.js";
 import { element, html, render, setText } from "./markup.js";
 import { drawRadios } from "./pickers.js";
+import { listHeadlines } from "./troubles.js";
 
 export function drawHeader({ mesh, live, view, options, found }) {
-  const troubles = live.troubles.size > 0 ? `(${live.troubles.size}) ` : "";
+  const count = listHeadlines(live).length;
+  const troubles = count > 0 ? `(${count}) ` : "";
   document.title = `${troubles}${mesh.network}, meshnet`;
   setText(element("network"), mesh.network);
   render(element("totals"), renderTotals(mesh));

@@ -10,6 +10,8 @@ import { bySeverity } from "./severity.js";
 // Above these numbers of lines, labels would be clutter.
 const MAX_TRAFFIC_LABELS = 48;
 const MAX_TROUBLE_LABELS = 40;
+// Among more problems than this, a minor failure is labelled only while it is highlighted.
+const FEW_TROUBLES = 2;
 // The arcs within one block run too close together to tell more labels apart. A highlight shows the others.
 const MAX_LABELLED_ARCS = 3;
 const STYLES = { traffic: { size: 11, weight: 500 }, trouble: { size: 12, weight: 650 } };
@@ -29,7 +31,8 @@ const COSTS = { hidden: 1, beside: 5, compact: 5, offCentre: 5 };
 const ARC_ROOM = { traffic: 36, trouble: 64 };
 
 const isArc = ({ stops }) => stops[0].block === stops[1].block;
-const getKind = (line) => (line.level ? "trouble" : "traffic");
+const isAlert = (line) => line.level && !line.hasEnded;
+const getKind = (line) => (isAlert(line) ? "trouble" : "traffic");
 
 /** Return the boxes, in graph units, that the lines and the labels beside arcs need in addition to the blocks. */
 export function getLabelRoom(lines) {
@@ -44,8 +47,9 @@ export function getLabelRoom(lines) {
 }
 
 /** Place the labels of those `lines` that have none among the labels `kept`, and return the new labels. */
-export function placeLabels({ painter, camera, scene }, lines, kept = []) {
-  const troubled = lines.filter((line) => line.level);
+export function placeLabels({ painter, camera, scene, highlight }, lines, kept = []) {
+  const labelsAll = lines === highlight?.lines || lines.filter((line) => line.level).length <= FEW_TROUBLES;
+  const troubled = lines.filter((line) => line.level && (labelsAll || !line.isMinor));
   const countArcs = ({ stops }) =>
     lines.filter((line) => isArc(line) && line.stops[0].block === stops[0].block).length;
   const traffic = lines.filter((line) => !line.level && !(isArc(line) && countArcs(line) > MAX_LABELLED_ARCS));
@@ -61,6 +65,8 @@ export function placeLabels({ painter, camera, scene }, lines, kept = []) {
     board.reserve({ ...camera.toScreen(block), width, height });
   }
   for (const label of kept) board.reserve({ ...label, ...camera.toScreen(label.centre) });
+  const unlabelled = lines.filter((line) => isAlert(line) && !troubled.includes(line));
+  for (const line of unlabelled.slice(0, MAX_TROUBLE_LABELS)) board.addLine(line);
   const pointsByLine = new Map(labelled.map((line) => [line, board.addLine(line)]));
 
   return labelled.flatMap((line) => {
@@ -80,8 +86,8 @@ function measureForms(painter, line) {
   if (!level) forms.push([words[0]]);
   return forms.map((rows, index) => {
     const width = Math.min(280, Math.max(...rows.map((row) => painter.measure(row, STYLES[getKind(line)]))));
-    const size = { width: width + (level ? ICON_WIDTH + 10 : 6), height: rows.length * ROW_HEIGHT + (level ? 7 : 1) };
-    return { rows, ...size, isPartial: index === 2 };
+    const [padX, padY] = isAlert(line) ? [ICON_WIDTH + 10, 7] : [6, 1];
+    return { rows, width: width + padX, height: rows.length * ROW_HEIGHT + padY, isPartial: index === 2 };
   });
 }
 
@@ -179,17 +185,17 @@ export function drawLabels({ painter, camera, highlight }, labels) {
   for (const { line, rows, width, height, centre } of labels) {
     const { x, y } = camera.toScreen(centre);
     const [left, top, colour] = [x - width / 2, y - height / 2, getColour(line)];
-    Object.assign(context, { fillStyle: colours[line.level ? "surface" : "bg"], globalAlpha: 1 });
+    Object.assign(context, { fillStyle: colours[isAlert(line) ? "surface" : "bg"], globalAlpha: 1 });
     context.beginPath();
     context.roundRect(left, top, width, height, 4);
     context.fill();
     context.globalAlpha = getAlpha(line);
-    if (line.level) {
+    if (isAlert(line)) {
       Object.assign(context, { strokeStyle: colours[colour], lineWidth: 1.5 });
       context.stroke();
       painter.drawIcon(line.level, left + 11, y, 13);
     }
-    const indent = line.level ? ICON_WIDTH : 0;
+    const indent = isAlert(line) ? ICON_WIDTH : 0;
     const style = { ...STYLES[getKind(line)], colour, align: "center" };
     rows.forEach((row, index) => {
       const baseline = y + 4 + (index - (rows.length - 1) / 2) * ROW_HEIGHT;

@@ -25,6 +25,8 @@ const SPACING = {
 };
 const MAX_CHANNEL = 170;
 const MAX_COLUMNS = 7;
+// Lines must detour around a split column, so a split has to enlarge the graph by this factor.
+const MIN_SPLIT_GAIN = 1.15;
 const SWEEPS = 6;
 
 export const clamp = (min, value, max) => Math.min(max, Math.max(min, value));
@@ -114,12 +116,15 @@ export function layoutColumns(heights, calls, aspect, isFew) {
   for (const id of ids) byRank[Math.floor(ranks.get(id) * fold)].push(id);
   reduceCrossings(byRank, calls);
   for (const column of byRank) column.sort((one, other) => ranks.get(one) - ranks.get(other));
-  // Split long columns, which occur when there are few edges.
-  const maxLength = isFew ? 6 : Math.max(8, Math.ceil(Math.sqrt(2 * ids.length)));
-  const all = byRank.flatMap((column) => split(column, maxLength));
-
   const getHeight = (column, gap) => column.reduce((sum, id) => sum + heights.get(id) + gap, -gap);
-  const minHeight = Math.max(...all.map((column) => getHeight(column, minGap)));
+  const getMinHeight = (columns) => Math.max(...columns.map((column) => getHeight(column, minGap)));
+  const getExtent = (columns) => Math.max(getMinHeight(columns) * aspect, columns.length * (BLOCK_WIDTH + minChannel));
+  // Split long columns, which occur when there are few edges.
+  const all = (isFew ? [6, 5, 4, 3] : [Math.max(8, Math.ceil(Math.sqrt(2 * ids.length)))])
+    .map((maxLength) => byRank.flatMap((column) => split(column, maxLength)))
+    .reduce((best, next) => (MIN_SPLIT_GAIN * getExtent(next) < getExtent(best) ? next : best));
+
+  const minHeight = getMinHeight(all);
   const channel = (minHeight * aspect - BLOCK_WIDTH) / (all.length - 1 || 1) - BLOCK_WIDTH;
   const step = BLOCK_WIDTH + clamp(minChannel, channel, MAX_CHANNEL);
   const height = ((all.length - 1) * step + BLOCK_WIDTH) / aspect;

@@ -15,6 +15,9 @@ const CONDITIONS = new Map([
 
 export const isReady = (backend) => backend.state === "ready";
 
+/** Return true for an endpoint that has stopped, or whose host is unreachable. */
+export const isDown = (endpoint) => endpoint?.state === "stopped" || endpoint?.hostItem?.state === "gone";
+
 export function assignLevels({ hosts, endpoints, links, services, failures, troubles }) {
   const levels = new Map();
   for (const { about, level } of troubles.values()) {
@@ -26,7 +29,9 @@ export function assignLevels({ hosts, endpoints, links, services, failures, trou
   }
   for (const link of links.values()) link.level = getLinkLevel(link, levels.get(link.id));
   for (const service of services.values()) service.status = service.backends.some(isReady) ? "" : "no backend";
-  const findings = indexFindings([...troubles.values()], [...failures.values()]);
+  // If a dead host's clients were marked too, every member of a cluster would look broken.
+  const unexplained = [...failures.values()].filter(({ to }) => !isDown(endpoints.get(to)));
+  const findings = indexFindings([...troubles.values()], unexplained);
   for (const [id, endpoint] of endpoints) Object.assign(endpoint, assessEndpoint(endpoint, findings.get(id)));
 }
 

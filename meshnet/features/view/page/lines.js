@@ -2,11 +2,11 @@
 //
 // A line is {key, ids, stops, level, words, isDirected} and what routing.js adds. `ids` are the selectable items that
 // it stands for, and `words` the parts of its label. A traffic line also has `rate`, `share` (its rate relative to the
-// highest), `isIdle` and `flows`; a failure's line has `isFailure` and `failures`.
+// highest), `isIdle` and `flows`; a failure's line has `isFailure`, `failures`, `hasEnded` and `isMinor`.
 
 import { formatPercent, formatPort, formatRate } from "./format.js";
-import { ROW_HEIGHT } from "./layout.js";
-import { LOSS_THRESHOLD } from "./levels.js";
+import { FEW_GROUPS, ROW_HEIGHT } from "./layout.js";
+import { LOSS_THRESHOLD, isDown } from "./levels.js";
 import { byRateDescending } from "./mesh.js";
 import { routeLines, samplePoints } from "./routing.js";
 import { getWorseLevel } from "./severity.js";
@@ -81,6 +81,17 @@ function buildFlowLines(scene, flows) {
   });
 }
 
+/** Build the lines within blocks. The members of a cluster all talk to each other, so their flows share one loop. */
+function buildInnerLines(scene, inner) {
+  return groupBy(inner, (flow) => scene.findBlock(flow.from)).flatMap(([block, flows]) => {
+    const lines = buildFlowLines(scene, flows);
+    const areDistinct = inner.length <= FEW_FLOWS && !REPLICA_GROUPINGS.includes(scene.by);
+    if (lines.length <= 1 || areDistinct) return lines;
+    const stops = [getHeaderStop(block), getHeaderStop(block)];
+    return { ...lines[0], ...describeTraffic(flows, sumRates(flows)), key: block.id, stops };
+  });
+}
+
 /** Build the line of an unhealthy link. It joins the hosts' headers and names them, as it concerns no container. */
 function buildLinkLine(scene, { id, a, b, via, level, link }) {
   const stops = [a, ...via, b].filter((each) => scene.blocks.has(each)).map((each) => scene.blocks.get(each));
@@ -101,8 +112,11 @@ function buildFailureLines(scene) {
     const end = pluck("to").some(Boolean) ? findStop(scene, server, pluck("to")) : getHeaderStop(server);
     const stops = [findStop(scene, client, pluck("from")), end];
     const level = pluck("level").reduce(getWorseLevel);
-    const words = pluck("isActive").includes(true) ? [text] : [text, "ended"];
-    return { key, ids: pluck("id"), stops, level, words, failures, isFailure: true, isDirected: true };
+    const hasEnded = !pluck("isActive").includes(true);
+    // The row of a server that is down already states the cause.
+    const isMinor = hasEnded || pluck("to").every((id) => isDown(scene.cells.get(id)?.endpoint));
+    const line = { key, ids: pluck("id"), stops, level, words: hasEnded ? [text, "ended"] : [text] };
+    return { ...line, failures, hasEnded, isMinor, isFailure: true, isDirected: true };
   });
 }
 
@@ -126,7 +140,8 @@ export function buildOverview(scene) {
     return limitLines(scene, buildFlowLines(scene, scene.flows), { areFlows: true, troubled });
   }
   const inner = scene.flows.filter((flow) => scene.findBlock(flow.from) === scene.findBlock(flow.to));
-  const innerLines = inner.length <= FEW_FLOWS && !scene.isRing ? buildFlowLines(scene, inner) : [];
+  const isFew = scene.present.length <= FEW_GROUPS;
+  const innerLines = scene.isRing || (inner.length > FEW_FLOWS && !isFew) ? [] : buildInnerLines(scene, inner);
   return limitLines(scene, [...scene.edges.filter(hasTraffic), ...innerLines], { areFlows: false, troubled });
 }
 

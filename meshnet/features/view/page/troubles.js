@@ -7,6 +7,8 @@ import { bySeverity, icon } from "./severity.js";
 
 // Above this number, the last slot becomes a button that shows the rest.
 const MAX_SHOWN = 5;
+// More symptoms beneath a headline would take the height that the graph needs.
+const MAX_SYMPTOMS = 2;
 // A resolved trouble stays visible for this long, struck through.
 const RESOLVED_MS = 10_000;
 const PLACEHOLDER = /(\{\{|\}\}|\{ago\}|\{\d+\})/;
@@ -48,8 +50,15 @@ export function byRankThenAge(one, other) {
   return (one.rank ?? 0) - (other.rank ?? 0) || bySeverity(one, other) || other.since - one.since;
 }
 
+/** Return the troubles that are not symptoms of another one. */
+export const listHeadlines = (mesh) => [...mesh.troubles.values()].filter((trouble) => !trouble.cause);
+
+const listSymptoms = (mesh, { id }) => [...mesh.troubles.values()].filter(({ cause }) => cause === id);
+
 export class TroubleBanner {
   isExpanded = false;
+  /** The ids of the headlines that list all their symptoms. */
+  unfolded = [];
   /** The active troubles with their expanded text, because a subject may disappear along with its trouble. */
   #active = null;
   #resolved = new Map();
@@ -65,15 +74,17 @@ export class TroubleBanner {
     const before = live.window === this.#windowS ? this.#active : null;
     this.#windowS = live.window;
     this.#active = new Map();
-    for (const trouble of live.troubles.values()) {
-      this.#active.set(trouble.id, { ...trouble, message: renderMessage(live, trouble) });
-      this.#resolved.delete(trouble.id);
+    for (const trouble of listHeadlines(live)) {
+      const ids = [trouble, ...(trouble.kind ? [] : listSymptoms(live, trouble))].map(({ id }) => id);
+      this.#active.set(trouble.id, { ...trouble, ids, message: renderMessage(live, trouble) });
     }
+    for (const id of live.troubles.keys()) this.#resolved.delete(id);
     if (!before) return;
     const added = [...this.#active.values()].filter((trouble) => !before.has(trouble.id));
     if (added.length > 0) announce(`New trouble: ${added.map((trouble) => trouble.mark).join(", ")}`);
     for (const trouble of before.values()) {
-      if (!this.#active.has(trouble.id)) this.#retainResolved({ ...trouble, isResolved: true });
+      // Unless a node reported the cause, a remaining symptom succeeds its headline.
+      if (!trouble.ids.some((id) => live.troubles.has(id))) this.#retainResolved({ ...trouble, isResolved: true });
     }
   }
 
@@ -88,7 +99,7 @@ export class TroubleBanner {
   }
 
   draw({ mesh, live, options }) {
-    const active = [...mesh.troubles.values()];
+    const active = listHeadlines(mesh);
     // Resolved troubles never displace active ones.
     const capacity = this.isExpanded ? Infinity : Math.max(0, MAX_SHOWN - active.length);
     const resolved = mesh === live ? [...this.#resolved.values()].slice(0, capacity) : [];
@@ -100,7 +111,8 @@ export class TroubleBanner {
     }
     const isLong = all.length > MAX_SHOWN;
     const shown = isLong && !this.isExpanded ? all.slice(0, MAX_SHOWN - 1) : all;
-    const items = shown.map((each) => (each.isResolved ? renderResolved(each) : renderItem(mesh, each, options.on)));
+    const renderActive = (each) => renderItem(mesh, each, options.on, this.unfolded.includes(each.id));
+    const items = shown.map((each) => (each.isResolved ? renderResolved(each) : renderActive(each)));
     const more = this.isExpanded ? "show fewer" : `and ${all.length - shown.length} more`;
     if (isLong) items.push(html`<li>${button("toggleTroubles", "", more, "link more")}</li>`);
     const cssClass = shown.length < all.length && "truncated";
@@ -112,13 +124,24 @@ function describeOmittedFailures({ omitted: { failures } }) {
   return failures > 0 && `The page omits ${pluralise(failures, "failure")} of connections or look-ups.`;
 }
 
-function renderItem(mesh, trouble, selected) {
+function renderItem(mesh, trouble, selected, isUnfolded) {
   const [message, remedy] = [renderMessage(mesh, trouble), renderRemedy(mesh, trouble)];
   const isSelected = getSubject(mesh, trouble) === selected;
   return html`<li class="${trouble.ended ? "ended" : ""}" aria-current="${String(isSelected)}">
     ${icon(trouble.level, 15)}
-    <div>${button("goToTrouble", trouble.id, message, "message")}${remedy && html`<p>${remedy}</p>`}</div>
+    <div>${button("goToTrouble", trouble.id, message, "message")}${remedy && html`<p>${remedy}</p>`}
+      ${renderSymptoms(mesh, trouble, isUnfolded)}</div>
   </li>`;
+}
+
+function renderSymptoms(mesh, headline, isUnfolded) {
+  const all = listSymptoms(mesh, headline).sort(byRankThenAge);
+  if (all.length === 0) return "";
+  const shown = isUnfolded ? all : all.filter(({ ended }) => !ended).slice(0, MAX_SYMPTOMS);
+  const count = pluralise(all.length, headline.ended ? "other failure" : "symptom");
+  return html`<div class="symptoms"><button class="link" data-action="toggleSymptoms" data-value="${headline.id}"
+    aria-expanded="${String(isUnfolded)}">${count}</button>
+    <div>${shown.map((each) => button("goToTrouble", each.id, renderMessage(mesh, each), "symptom"))}</div></div>`;
 }
 
 function renderResolved(trouble) {
