@@ -31,6 +31,7 @@ _DEBIAN_ROOTS = "tools/debian-root.sh bookworm && tools/debian-root.sh trixie"
 _ARM64 = "tools/vm.sh kernel-bookworm-arm64 && tools/vm-root.sh arm64"
 # Each test file of these tiers is a part, because a whole tier takes an hour or more.
 _SPLIT_TIERS = {"netns": (_KERNELS, _DEBIAN_ROOTS), "uml": (), "vm": (_KERNELS, _ARM64)}
+_PART_SETUP = {"netns/application": ("tools/application.sh",)}
 # The tests of a Kubernetes part share one cluster: its variables, and the test files.
 _CLUSTERS = {
     "dual-stack": ("", ""),
@@ -115,8 +116,8 @@ def list_parts() -> Iterator[Part]:
     yield Part("browser", f"{_PYTEST} tests/browser", _SYSTEM_SETUP)
     for tier, setup in _SPLIT_TIERS.items():
         for path in sorted(Path("tests", tier).glob("test_*.py")):
-            name = path.stem.removeprefix(f"test_{tier}_")
-            yield Part(f"{tier}/{name}", f"{_PYTEST} {path}", _SYSTEM_SETUP + setup)
+            name = f"{tier}/" + path.stem.removeprefix(f"test_{tier}_")
+            yield Part(name, f"{_PYTEST} {path}", _SYSTEM_SETUP + _PART_SETUP.get(name, setup))
     for name, (variables, files) in _CLUSTERS.items():
         command = f"{variables} {_PYTEST} tests/kubernetes/{files}"
         yield Part(f"kubernetes/{name}", command, _SYSTEM_SETUP)
