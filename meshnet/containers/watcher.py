@@ -28,6 +28,7 @@ from meshnet.containers.docker_client import (
 )
 from meshnet.containers.labels import SHORT_ID_CHARACTERS
 from meshnet.errors import MeshError, reason_of
+from meshnet.signals import Signal
 
 ERRORS = (*API_ERRORS, MeshError)
 """The exceptions that a request to a runtime, or the update of a record, can cause."""
@@ -114,6 +115,8 @@ class ContainerWatcher:
         self.request_slots = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
         self.error = ""
         """The reason why the last request has failed, or empty."""
+        self.inspected: Signal[[Container], None] = Signal()
+        """Emits the result of each inspect, for observers that request none."""
         self._tasks = tasks
         self._tracker = tracker
         self._pid_file = pid_file
@@ -241,6 +244,7 @@ class ContainerWatcher:
         if container is None or not container.id.startswith(reference):
             await self._tracker.handle_unknown(id_, is_unreachable=False)
             return True
+        self.inspected.emit(container)
         pending = self._list_subscribers()
         for subscriber in tuple(pending):
             with self.record_errors():

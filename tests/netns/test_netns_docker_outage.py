@@ -24,8 +24,9 @@ pytestmark = [
     pytest.mark.timeout(400),
 ]
 
-# Runs a node that collects leases early and often.
-NODE = """from meshnet.features.docker import leases
+# Runs a node that collects leases early and often, and tolerates a slow dockerd.
+NODE = """from meshnet.features.docker import former_addresses, leases
+former_addresses._TIMEOUT_S = 6.0
 leases._ENDPOINT_GRACE_S, leases._POLL_INTERVAL_S = 1.0, 0.2
 from meshnet.node.__main__ import main
 main()
@@ -139,6 +140,41 @@ def test_options_in_use_are_reported_and_do_not_stop_containers(host):
     host.check_output("docker network connect --driver-opt madeup=1 mesh web")
     [trouble] = host.get_troubles("docker-option-ignored")
     assert "madeup" in trouble["text"]
+
+
+def test_interface_name_takes_effect_or_is_reported(host):
+    for requested, actual in (("eth0", "eth0"), ("net10", "net10"), ("data", "ethmesh0")):
+        network = f"name=mesh,driver-opt=com.docker.network.endpoint.ifname={requested}"
+        host.check_output(f"{RUN} --name {requested} --network {network} {IMAGE}")
+        shown = host.check_output(f"docker exec {requested} /bin/busybox ip addr show {actual}")
+        assert f"{get_address(host, requested)}/24" in shown
+        is_reported = "ifname" in str(host.get_troubles("docker-option-ignored"))
+        assert is_reported == (requested != actual)
+
+
+def get_address(host, name):
+    """Return a container's address, once the node has inspected the container."""
+    return wait_until(lambda: host.get_endpoints(name), 60, name)[0]["addresses"][0]
+
+
+def test_former_address_returns_only_to_its_own_container(host):
+    former = {}
+    for name in ("web", "db"):
+        host.check_output(f"{RUN} --name {name} --network mesh --restart always {IMAGE}")
+        former[name] = get_address(host, name)
+    host.check_output(f"docker stop web db && {RUN} --name new --network mesh {IMAGE}")
+    assert get_address(host, "new") not in former.values()
+    for command, name in (("start", "db"), ("start", "web"), ("restart", "web")):
+        host.check_output(f"docker {command} {name}")
+        assert get_address(host, name) == former[name]
+        host.check_output(f"docker exec new /bin/busybox timeout 20 wget -qO- {former[name]}")
+    [crashed] = host.get_endpoints("db")
+    host.check_output("kill -9 $(docker inspect -f '{{.State.Pid}}' db)")
+    wait_until(lambda: crashed["id"] not in host.get_allocation_ids(), 60, "the exit")
+    assert get_address(host, "db") == former["db"]
+    host.check_output("docker restart web & docker restart db && wait $!")
+    assert get_address(host, "web") != former["db"]
+    assert get_address(host, "db") != former["web"]
 
 
 def test_slow_container_keeps_its_address_and_its_veth(host):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Mapping
 from ipaddress import ip_address, ip_network
 from typing import Any
@@ -13,6 +14,7 @@ from meshnet.errors import ConfigError
 from meshnet.feature import Node
 from meshnet.features.attach import Ports, choose_dns_server, provide_ports
 from meshnet.features.docker import DRIVER
+from meshnet.features.docker.former_addresses import FormerAddresses
 from meshnet.features.docker.leases import (
     find_lease_id,
     find_lease_ports,
@@ -21,9 +23,10 @@ from meshnet.features.docker.leases import (
     is_lease_running,
     release_lease,
 )
+from meshnet.features.docker.networks import create_docker_api
 from meshnet.features.docker.options import iter_unsupported_ipam
 from meshnet.features.docker.standby import GATEWAY_KEY, MAC_KEY, describe_pool
-from meshnet.features.ipam import Addresses, translate_ipam_errors
+from meshnet.features.ipam import Addresses, AddressInUse, translate_ipam_errors
 from meshnet.http.messages import Request
 from meshnet.ids import Address, Network
 from meshnet.values import Value
@@ -55,6 +58,7 @@ class IpamDriver:
         self._ports = node.shared(provide_ports)
         self._starting: dict[str, Address] = {}
         """Recently assigned addresses by MAC address; Docker requests the paired IPv6 one next."""
+        self.former_addresses = FormerAddresses(create_docker_api())
         self.started_at = clock.now()
         self.unsupported_by_pool: dict[str, list[str]] = {}
         """The settings without effect in each pool's latest request. dockerd replays the requests
@@ -124,15 +128,25 @@ class IpamDriver:
                 raise ConfigError("the IPv6 address is derived from the IPv4 address: remove --ip6")
             return paired.ip
         if requested is None:
-            requested = await addresses.allocate(generate_lease_id(), subpool)
+            requested = await self._allocate(subpool, addresses)
         else:
             # Its container may have exited while the node was down.
             await self._release(requested, only_if_abandoned=True)
             await addresses.claim(generate_lease_id(), requested)
+        self.former_addresses.forget(requested)
         self._starting[mac] = requested
         if len(self._starting) > _MAX_STARTING:
             del self._starting[next(iter(self._starting))]
         return requested
+
+    async def _allocate(self, subpool: Network, addresses: Addresses) -> Address:
+        """Lease the requesting container's former address if possible, and otherwise a new one."""
+        former = await self.former_addresses.find(addresses, subpool)
+        if former is not None and addresses.owner_of(former) == self._node.mesh.name:
+            with contextlib.suppress(AddressInUse):
+                await addresses.claim(generate_lease_id(), former)
+                return former
+        return await addresses.allocate(generate_lease_id(), subpool)
 
     async def release_address(self, request: Mapping[str, Any]) -> object:
         """Release an IP for Docker. A paired IPv6 one was freed with IPv4 and may be reused."""

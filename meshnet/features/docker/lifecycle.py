@@ -76,9 +76,11 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             metadata = MetadataUpdater(ports, watcher, docker_running, node.settings[DOMAIN])
             tasks.create_task(metadata.run())
             tasks.create_task(_request_shares(store, ports.service.addresses))
-            while True:
-                previewer = await networks.starting.get()
-                tasks.create_task(previewer.poll_until_admitted(watcher.request_slots))
+            record = partial(addresses.former_addresses.record, ports.service.addresses)
+            with watcher.inspected.subscribe(record):
+                while True:
+                    previewer = await networks.starting.get()
+                    tasks.create_task(previewer.poll_until_admitted(watcher.request_slots))
 
     server = HttpServer(
         {

@@ -33,6 +33,7 @@ from meshnet.features.docker.options import (
     iter_unsupported_endpoint_options,
     iter_unsupported_ipam,
     iter_unsupported_options,
+    parse_interface_prefix,
 )
 from meshnet.features.docker.preview import ContainerPreviewer, list_requested_ports
 from meshnet.features.docker.standby import ADDRESS_SPACE
@@ -77,6 +78,8 @@ class NetworkDriver:
         self._ipam = ipam
         self._ignored_by_port: dict[str, str] = {}
         """Endpoint options without effect. A refusal would keep existing containers down."""
+        self._prefix_by_port: dict[str, str] = {}
+        """The requested interface prefixes. A Join request lacks the endpoint's options."""
         self.starting: asyncio.Queue[ContainerPreviewer] = asyncio.Queue()
         """The new endpoints whose traffic is dropped until their host-local addresses are known."""
 
@@ -143,7 +146,10 @@ class NetworkDriver:
         except BaseException:
             remove_port(port)
             raise
-        if ignored := list(iter_unsupported_endpoint_options(request.get("Options") or ())):
+        options = request.get("Options") or {}
+        if prefix := parse_interface_prefix(options):
+            self._prefix_by_port[port] = prefix
+        if ignored := list(iter_unsupported_endpoint_options(options)):
             self._ignored_by_port[port] = format_options(ignored)
         # Docker rejects a response that repeats a value it has set itself.
         return {"Interface": {} if interface.get("MacAddress") else {"MacAddress": mac}}
@@ -166,9 +172,10 @@ class NetworkDriver:
         )
         if has_detour or ports.admission.is_enforcing:
             await self._start_preview(ports, request)
+        prefix = self._prefix_by_port.get(port, INTERFACE)
         # With no gateway, Docker adds its own bridge for egress and published ports.
         return {
-            "InterfaceName": {"SrcName": inner.name, "DstPrefix": INTERFACE},
+            "InterfaceName": {"SrcName": inner.name, "DstPrefix": prefix},
             "StaticRoutes": list(map(_format_route, routes)),
         }
 
@@ -187,6 +194,7 @@ class NetworkDriver:
     async def delete_endpoint(self, request: Mapping[str, Any]) -> object:
         port = get_port_name(request["EndpointID"])
         self._ignored_by_port.pop(port, None)
+        self._prefix_by_port.pop(port, None)
         await asyncio.to_thread(remove_port, port)
         await (await self._ports.start()).sync([port])
         return {}

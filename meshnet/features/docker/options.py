@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_interface, ip_network
 from typing import Any
@@ -30,6 +31,9 @@ _ENDPOINT_OPTIONS = (
     "com.docker.network.endpoint.macaddress",
     "com.docker.network.endpoint.sysctls",
 )
+_INTERFACE_OPTION = "com.docker.network.endpoint.ifname"
+# dockerd ignores a plugin's DstName, and appends an index to its DstPrefix (moby's remote driver).
+_INTERFACE_NAME = re.compile(r"([\w.-]{1,14})0", re.ASCII)
 _MAX_KEY_CHARACTERS = 60
 _MAX_NAMED = 5
 
@@ -71,9 +75,20 @@ def iter_unsupported_ipam(
     yield from (f"--ipam-opt {_shorten(key)}" for key in options)
 
 
-def iter_unsupported_endpoint_options(options: Iterable[str]) -> Iterator[str]:
+def parse_interface_prefix(options: Mapping[str, Any]) -> str | None:
+    """Return the prefix from which dockerd derives the requested interface name, or None."""
+    match = _INTERFACE_NAME.fullmatch(str(options.get(_INTERFACE_OPTION, "")))
+    return match[1] if match else None
+
+
+def iter_unsupported_endpoint_options(options: Mapping[str, Any]) -> Iterator[str]:
     """Yield each key of a CreateEndpoint request that has no effect, in command-line form."""
-    return (f"--driver-opt {_shorten(key)}" for key in options if key not in _ENDPOINT_OPTIONS)
+    for key in options:
+        if key == _INTERFACE_OPTION:
+            if parse_interface_prefix(options) is None:
+                yield f"--driver-opt {key} (interface_name must be a valid name that ends in 0)"
+        elif key not in _ENDPOINT_OPTIONS:
+            yield f"--driver-opt {_shorten(key)}"
 
 
 def format_options(options: Iterable[str]) -> str:
