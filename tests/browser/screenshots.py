@@ -5,6 +5,7 @@ cd tests && ../.venv/bin/python -m browser.screenshots
 
 from __future__ import annotations
 
+import os
 import tempfile
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from netns.compose_screenshots import deploy_and_capture
 from support import sample_meshes
 from support.browser import get_pixel, launch_chromium, open_page, wait_for_js
 from support.emulated_node import run_view
+from support.engines import find_unpacked
 from support.tree import ROOT
 
 MAX_BYTES = 200_000
@@ -37,6 +39,8 @@ def capture_busy_mesh(path: Path) -> None:
 
 
 def main() -> None:
+    # Debian 12's Compose names containers with underscores, unlike any current release.
+    os.environ.setdefault("COMPOSE", str(find_unpacked("current-compose/docker-compose")))
     with tempfile.TemporaryDirectory(prefix="screenshots-") as directory:
         capture_busy_mesh(Path(directory, "busy.png"))
         deploy_and_capture(Path(directory), ["wrong-port"])

@@ -422,6 +422,21 @@ class TestCauses:
             assert list(self.count_symptoms(cluster).values()) == counts
             cluster.advance(8)
 
+    def test_stopped_services_share_a_headline_once_their_host_runs_nothing(self, cluster):
+        cluster.add("birch", "cache", "10.32.0.3")
+        cluster.add("birch", "mail", "10.32.0.4")
+        for name, counts in ("db", [0]), ("cache", [0, 0]), ("mail", [2]):
+            cluster.put(INVENTORY, f"thing/birch/{name}", None)
+            fail(cluster, "lookup", name, 0, "NXDOMAIN")
+            assert list(self.count_symptoms(cluster).values()) == counts
+
+    @pytest.mark.parametrize("label", ["10-32-0-3", f"fd00{'-0000' * 6}-0003"])
+    def test_srv_target_leads_to_its_backend(self, cluster, label):
+        cluster.add("cedar", "db", "", addresses=("10.32.0.3", "fd00::3"))
+        cluster.lose("cedar")
+        fail(cluster, "lookup", f"{label}.tasks.sql.shop.mesh.internal", 0, "NXDOMAIN")
+        assert list(self.count_symptoms(cluster).values()) == [1]
+
     def test_host_that_is_cut_off_has_one_headline(self, cluster):
         cluster.lose("birch")
         cluster.lose("cedar")

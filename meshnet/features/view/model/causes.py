@@ -1,20 +1,29 @@
 """Correlates troubles by their root cause, so that one cause has one headline.
 
-A root is a key that the troubles of one cause share. An unreachable host or a faulty link is
-identified by its id.
+A root is a key that the troubles of one cause share. A faulty host or link is identified
+by its id.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 from meshnet.features.view.failure_log import DENIED, LOOKUP, REFUSED, UNANSWERED
 from meshnet.features.view.model.catalogue import Scope, get_kind
-from meshnet.features.view.model.entities import Item, Items, MeshState, build_link_id
+from meshnet.features.view.model.entities import Item, Items, MeshState, build_link_id, is_container
 from meshnet.features.view.model.services import has_ready_backend
 
 # A balancer selects a dead host's backends until it detects the loss, and clients then retransmit.
 _FAILOVER_S = 20.0
+
+
+def find_emptied_hosts(endpoints: Items) -> set[str]:
+    """Return the hosts on which several services have stopped, and no container is running."""
+    containers = list(filter(is_container, endpoints.values()))
+    stopped = {(each["host"], each["service"]) for each in containers if each["state"] == "stopped"}
+    running = {each["host"] for each in containers if each["state"] != "stopped"}
+    counts = Counter(host for host, _ in stopped)
+    return {host for host, count in counts.items() if count > 1} - running
 
 
 class Correlator:
@@ -27,6 +36,7 @@ class Correlator:
         self._endpoints = endpoints
         self._services = services
         self._lost = {id_ for id_, host in state.hosts.items() if host["state"] == "gone"}
+        self._emptied = find_emptied_hosts(endpoints)
         self._headlines: dict[str, str] = {}
         """The id of the trouble that reports each lost host and each faulty link."""
         for id_, trouble in reported.items():
@@ -51,10 +61,12 @@ class Correlator:
         if server := self._endpoints.get(failure["to"]):
             target = server["service"]
             link = build_link_id(self._endpoints[failure["from"]]["host"], server["host"])
-            if server["state"] == "stopped":
+            if server["state"] == "stopped" and server["host"] not in self._emptied:
                 return f"stopped {target}"
-            if server["host"] in self._lost:
+            if server["state"] == "stopped" or server["host"] in self._lost:
                 return str(server["host"])
+            if outcome == UNANSWERED and failure["target"] not in server["addresses"]:
+                return f"stale {server['host']}"
             if server["health"] == "unhealthy" and outcome != REFUSED:
                 return f"unhealthy {target}"
             if outcome == UNANSWERED and link in self._headlines:

@@ -11,6 +11,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cached_property
+from ipaddress import ip_address
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -54,7 +55,7 @@ ACTIVE_S = 15.0
 _REPORT_DELAY_S = 2.0
 _AILING = ("starting", "unhealthy")
 # The labels that precede a service's name in its SRV names and in the names of its replicas.
-_DERIVED_PREFIX = re.compile(r"^(_[^.]+\._(tcp|udp)\.)?(([^.]+\.)?tasks\.)?")
+_DERIVED_PREFIX = re.compile(r"^(_[^.]+\._(tcp|udp)\.)?((all\.)?tasks\.)?")
 
 
 class _Report(NamedTuple):
@@ -194,7 +195,8 @@ class Failures:
                 backend = {"backend": holder["id"], "backend_port": failure.port}
             failure = failure._replace(server=translation.vip, port=translation.port)
         elif outcome == LOOKUP:
-            server = self._find_named(failure.server, client, report.last)
+            server = self._find_srv_target(failure.server, report)
+            server = server or self._find_named(failure.server, client, report.last)
         elif server := self._services.by_vip.get(failure.server):
             outcome = _classify_vip_failure(failure, server)
         else:
@@ -268,6 +270,15 @@ class Failures:
     @cached_property
     def _containers_by_place(self) -> dict[tuple[str, str], Item]:
         return {(each["host"], each["name"]): each for each in self._state.endpoints.values()}
+
+    def _find_srv_target(self, name: str, report: _Report) -> Item | None:
+        """Return the backend that a name such as ``10-32-0-7.tasks.web`` denotes."""
+        label, separator, _ = name.partition(".tasks.")
+        try:
+            address = ip_address(label.replace("-", "." if label.count("-") == 3 else ":"))
+        except ValueError:
+            return None
+        return self._find_holder(str(address), report) if separator else None
 
     def _find_named(self, name: str, client: Item, last: float) -> Item | None:
         """Return the service or container that a name which did not resolve used to denote."""

@@ -22,6 +22,7 @@ from meshnet.features.view import Listener
 from meshnet.features.view.facts import ContainerFact
 from meshnet.features.view.failure_log import DENIED, LOOKUP, NO_BACKEND, REFUSED
 from meshnet.features.view.flow_meter import OUTSIDE
+from meshnet.features.view.model.causes import find_emptied_hosts
 from meshnet.features.view.model.entities import (
     Item,
     Items,
@@ -129,6 +130,7 @@ class Findings:
         self._state = state
         self._endpoints = endpoints
         self._services = services
+        self._emptied = find_emptied_hosts(endpoints)
 
     def rate_failure(self, failure: Item) -> str:
         """Return a failure's level."""
@@ -271,7 +273,7 @@ class Findings:
 
     def _explain_timeout(self, failure: _Failure) -> _Explanation:
         server = self._state.endpoints.get(failure.server)
-        if server and failure.target not in server["addresses"]:
+        if server and failure.is_active and failure.target not in server["addresses"]:
             cause = f"{escape_braces(failure.target)} is a stale address of that container"
             return _Explanation(cause, "Reload the client, so that it resolves the name again.")
         if server and server["health"] == "unhealthy":
@@ -289,6 +291,9 @@ class Findings:
         if (server := self._endpoints.get(id_)) is None:
             return None
         host = self._state.hosts[server["host"]]["name"]
+        if server["state"] == "stopped" and server["host"] in self._emptied:
+            cause = f"all containers on {escape_braces(host)} have stopped"
+            return _Explanation(cause, f"Check the container runtime on {host}, and start them.")
         if server["state"] == "stopped":
             remedy = f"Start it again on {host}, and see its log for the cause."
             return _Explanation(f"{_SERVER} has stopped", remedy)

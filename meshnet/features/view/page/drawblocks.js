@@ -71,7 +71,7 @@ function drawBlock(frame, block) {
   context.globalAlpha = block.opacity;
   context.fillStyle = isHollow ? colours.bg : colours.surface;
   context.fillRect(box.x, box.y, box.width, box.height);
-  const alpha = block.opacity * block.brightness;
+  const alpha = block.opacity * block.brightness * (isGhost && level === "note" && !isSelected ? 0.55 : 1);
   const header = { ...box, height: block.header.height * frame.camera.scale - 2 };
   if (heat) drawHeat(frame.painter, heat, header, alpha, true);
   context.globalAlpha = alpha;

@@ -180,7 +180,7 @@ function labelNamesakes(endpoints) {
 function addShortLabels(containers, by) {
   const [first, second] = containers;
   // Only a service's header identifies its replicas. Other containers lose only their Compose project.
-  const name = second && by === "service" ? `${first.name} on ` : `${first?.project}-`;
+  const name = second && by === "service" ? `${first.name} ` : `${first?.project}-`;
   const prefixes = [...name.matchAll(/[-_ ]/g)].map(({ index }) => name.slice(0, index + 1));
   const shared = prefixes.findLast((prefix) => containers.every(({ label }) => label.startsWith(prefix))) ?? "";
   for (const each of containers) each.shortLabel = each.label.slice(shared.length).replace(/^\d+( |$)/, "#$&");
