@@ -260,6 +260,12 @@ class MetadataUpdater:
         aliases = (each for each in endpoint.aliases if each != short_id)  # Docker adds that one.
         added = [each for each in entry.names if each not in self._names.get(entry.id, ())]
         requested = [container.name, *aliases]
+        # With a domain name, Docker still resolves the bare host name.
+        requested += (
+            each
+            for each in endpoint.dns_names
+            if each != short_id and hostname.startswith(f"{each}.")
+        )
         names = self._names[entry.id] = select_names(requested)
         warnings = "; ".join(explain_unserved_names(requested) + explain_unserved_names([hostname]))
         text, advice = f"container {short_id}: {warnings}", "Correct the container's names."
