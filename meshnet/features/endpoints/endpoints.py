@@ -42,6 +42,7 @@ from meshnet.features.endpoints import (
 from meshnet.features.endpoints.aliases import iter_continuations, split_entry
 from meshnet.features.endpoints.entry import MAX_ITEMS, pack_entry
 from meshnet.features.endpoints.inheritance import inherit_records, save_records_if_evicted
+from meshnet.features.endpoints.sorted_rows import SortedRows
 from meshnet.features.endpoints.stopped import (
     add_tombstones,
     build_tombstones,
@@ -82,55 +83,19 @@ _ADDRESS_BYTES = 1 + 16
 _SLOT_BYTES = PEER_NAME_BYTES + KEY_BYTES
 
 
-class _SortedRows:
-    """A multiset of fixed-size rows, sorted in one buffer that is a fraction of a dict's size."""
-
-    def __init__(self, row_bytes: int) -> None:
-        self._row_bytes = row_bytes
-        self._rows = bytearray()
-
-    def add(self, row: bytes) -> None:
-        offset = self._find_offset(row)
-        self._rows[offset:offset] = row
-
-    def remove(self, row: bytes) -> None:
-        """Remove a row, which must be present."""
-        offset = self._find_offset(row)
-        del self._rows[offset : offset + self._row_bytes]
-
-    def find(self, prefix: bytes) -> Iterator[bytes]:
-        """Yield the remainder of each row that starts with ``prefix``."""
-        offset = self._find_offset(prefix)
-        while self._rows.startswith(prefix, offset):
-            yield bytes(self._rows[offset + len(prefix) : offset + self._row_bytes])
-            offset += self._row_bytes
-
-    def find_between(self, first: bytes, last: bytes) -> Iterator[bytes]:
-        """Yield the remainder of each row whose prefix is from ``first`` to ``last``."""
-        end = self._find_offset(last + b"\xff" * self._row_bytes)
-        for offset in range(self._find_offset(first), end, self._row_bytes):
-            yield bytes(self._rows[offset + len(first) : offset + self._row_bytes])
-
-    def _find_offset(self, prefix: bytes) -> int:
-        rows, size = self._rows, self._row_bytes
-        return size * bisect_left(
-            range(0, len(rows), size), bytearray(prefix), key=lambda at: rows[at : at + size]
-        )
-
-
 class EndpointIndex:
     """Finds the records that have a MAC address by one of their addresses."""
 
     def __init__(self) -> None:
-        self._by_address = _SortedRows(_ADDRESS_BYTES + _SLOT_BYTES + MAC_BYTES)
-        self._by_mac = _SortedRows(MAC_BYTES + _SLOT_BYTES)
+        self._by_address = SortedRows(_ADDRESS_BYTES + _SLOT_BYTES + MAC_BYTES)
+        self._by_mac = SortedRows(MAC_BYTES + _SLOT_BYTES)
         self.duplicate_macs: set[bytes] = set()
         """The MAC addresses of more than one host or container interface."""
 
     def replace(self, slot: Slot, before: Entry | None, after: Entry | None) -> None:
         """Replace the indexed record of a slot; None stands for an empty slot."""
         packed = slot.host + slot.key
-        for entry, change in ((before, _SortedRows.remove), (after, _SortedRows.add)):
+        for entry, change in ((before, SortedRows.remove), (after, SortedRows.add)):
             if entry is None or not entry.mac:
                 continue
             for address in set(entry.addresses):
