@@ -6,6 +6,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -48,6 +49,17 @@ def test_updates_from_many_threads_all_replicate(mesh, other, pool):
     replica.wait_consistent(timeout_s=TIMEOUT_S)
     assert replica.read(lambda total: total.value) == 100
     assert other.connected_peers() == other.find_peers(mesh.name.short) == [mesh.name]
+
+
+def test_peer_that_leaves_is_forgotten(mesh, other):
+    name = other.name
+    mesh.wait_connected(timeout_s=TIMEOUT_S)
+    other.leave()
+    other.close()
+    deadline = time.monotonic() + TIMEOUT_S
+    while mesh.find_peers(name.short, gone=True):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
 
 
 def test_key_stays_present_while_threads_overwrite_it(mesh, pool):
