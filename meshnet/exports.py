@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from types import ModuleType
 
 
 def import_lazily(
@@ -12,10 +14,14 @@ def import_lazily(
 ) -> Callable[[str], object]:
     """Return a package's ``__getattr__``, which imports each name. A module may be relative."""
 
+    @functools.cache
+    def load(module: str) -> ModuleType:
+        return importlib.import_module(module, package)
+
     def import_name(name: str) -> object:
         for module, names in names_by_module.items():
             if name in names:
-                return getattr(importlib.import_module(module, package), name)
+                return getattr(load(module), name)
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     return import_name

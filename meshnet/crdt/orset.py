@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, Self, TypeVar, overload
 from meshnet.crdt.base import (
     MAX_COUNTER,
     MAX_KEY_BYTES,
+    MAX_VALUE_BYTES,
     ChangeT,
     ElementChange,
     KeyChange,
@@ -42,13 +43,12 @@ from meshnet.crdt.base import (
     format_collection,
     pack_u64,
     read_counter,
-    read_value,
 )
 from meshnet.crdt.dots import Dot, DotContext, DotRange, Origin
 from meshnet.crdt.incarnations import IncarnationIndex
 from meshnet.crdt.sorted_list import SortedList
 from meshnet.ids import PEER_NAME_BYTES, PeerName
-from meshnet.wire.cursor import Cursor, MalformedError, pack_text
+from meshnet.wire.cursor import Cursor, MalformedError, decode_text, pack_text
 
 _KeyT = TypeVar("_KeyT")
 _ItemT = TypeVar("_ItemT")
@@ -129,7 +129,7 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
     def _pack_put(self, put: _Put) -> bytes: ...
 
     @abstractmethod
-    def _read_put(self, cursor: Cursor) -> _Put: ...
+    def _parse_put(self, raw: bytes) -> _Put: ...
 
     def __contains__(self, key: object) -> bool:
         return key in self._by_key
@@ -267,14 +267,15 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         for dot_range in delta._removed:
             self._join_removed(dot_range, before)
         if self._has_only_new_keys(delta):
-            before = dict.fromkeys(delta._by_key) | before
             self._store_all(delta)
+            puts = delta._live.values()
+            changes = [self._change(put.key, before.pop(put.key, None), put) for put in puts]
         else:
+            changes = []
             for dot, put in delta._live.items():
                 self._join_live(dot, put, before)
-        return list(
-            filter(None, map(self._change, before, before.values(), map(self._winner, before)))
-        )
+        changes += [self._change(key, old, self._winner(key)) for key, old in before.items()]
+        return list(filter(None, changes))
 
     def _has_only_new_keys(self, delta: Self) -> bool:
         """Return True if each of several puts is unseen, and will be the only one of its key."""
@@ -296,7 +297,8 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
     def _fill(self, origin: Origin, puts: dict[int, _Put]) -> None:
         """Add one origin's puts, by their counters, to a new delta."""
         bulk = type(self)()
-        bulk._live = {Dot(*origin, counter): put for counter, put in puts.items()}
+        peer, incarnation = origin
+        bulk._live = {Dot(peer, incarnation, counter): put for counter, put in puts.items()}
         bulk._by_key = {put.key: dot for dot, put in bulk._live.items()}
         bulk._counters = {origin: SortedList(*sorted(puts))}
         is_plain = len(bulk._by_key) == len(puts) and MAX_COUNTER - 1 not in puts
@@ -475,16 +477,17 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         if len(entries) < _MIN_BULK_PUTS or cls.join_entry is not _ObservedRemove.join_entry:
             return super().from_entries(entries, writer, on_bad)
         puts: dict[int, dict[int, _Put]] = defaultdict(dict)
-        others, parse_put = {}, cls()._parse_put
+        others: dict[bytes, bytes | None] = {}
+        parse_put = cls()._parse_put
         for key, value in entries.items():
+            if value is None or key[:1] != _LIVE:
+                others[key] = value
+                continue
             try:
-                kind, incarnation, counter = _LIVE_KEY.unpack(key)
-                if kind == _LIVE and value is not None and 0 < counter < MAX_COUNTER:
-                    puts[incarnation][counter] = parse_put(value)
-                    continue
-            except (struct.error, MalformedError):
-                pass
-            others[key] = value
+                incarnation, counter = _parse_live_key(key)
+                puts[incarnation][counter] = parse_put(value)
+            except MalformedError:
+                others[key] = value
         state = super().from_entries(others, writer, on_bad)
         for incarnation, by_counter in puts.items():
             state._fill(Origin(writer, incarnation), by_counter)
@@ -495,8 +498,7 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
         kind = cursor.read_bytes(1)
         if kind == _LIVE:
             # The entry omits the writer's name, so a peer cannot forge another peer's dot.
-            dot = Dot(writer, cursor.read_u64(), read_counter(cursor))
-            cursor.finish()
+            dot = Dot(writer, *_parse_live_key(key))
             if value is None:
                 # A deleted entry is a removal, even if the fragment restarted without history.
                 self._join_removed(_dot_to_range(dot))
@@ -517,12 +519,6 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
                 self._join_retired(DotRange(Origin(writer, 0), first, _parse_last(value, first)))
         else:
             raise MalformedError(f"entry of unknown kind {kind!r}")
-
-    def _parse_put(self, raw: bytes) -> _Put:
-        cursor = Cursor(raw)
-        put = self._read_put(cursor)
-        cursor.finish()
-        return put
 
     def settle(self, whole: Self, writer: PeerName, about: Self) -> dict[bytes, bytes | None]:
         """Compact a writer's CRDT state: drop removed writes and retired tombstones; coalesce."""
@@ -636,8 +632,11 @@ class OrSet(_ObservedRemove[ElementChange], AbstractSet[str]):
     def _pack_put(self, put: _Put) -> bytes:
         return pack_text(put.key, MAX_KEY_BYTES)
 
-    def _read_put(self, cursor: Cursor) -> _Put:
-        return _Put(cursor.read_text(MAX_KEY_BYTES), 0, b"")
+    def _parse_put(self, raw: bytes) -> _Put:
+        cursor = Cursor(raw)
+        element = cursor.read_text(MAX_KEY_BYTES)
+        cursor.finish()
+        return _Put(element, 0, b"")
 
 
 class OrMap(_ObservedRemove[KeyChange], Mapping[str, bytes]):
@@ -711,9 +710,17 @@ class OrMap(_ObservedRemove[KeyChange], Mapping[str, bytes]):
         key = put.key.encode()
         return _PUT_HEADER.pack(put.lamport, len(key)) + key + put.value
 
-    def _read_put(self, cursor: Cursor) -> _Put:
-        lamport = read_counter(cursor)
-        return _Put(cursor.read_text(MAX_KEY_BYTES), lamport, read_value(cursor))
+    def _parse_put(self, raw: bytes) -> _Put:
+        key_at = _PUT_HEADER.size
+        if len(raw) < key_at:
+            raise MalformedError(f"truncated put of {len(raw)} bytes")
+        lamport, key_bytes = _PUT_HEADER.unpack_from(raw)
+        if not 0 < lamport < MAX_COUNTER:
+            raise MalformedError(f"counter {lamport} is out of range")
+        value_at = key_at + key_bytes
+        if not value_at <= len(raw) <= value_at + MAX_VALUE_BYTES:
+            raise MalformedError(f"put of {len(raw)} bytes is truncated or too long")
+        return _Put(decode_text(raw[key_at:value_at]), lamport, raw[value_at:])
 
 
 _PLANNERS: dict[object, Callable[..., _Plan]] = {
@@ -756,6 +763,16 @@ def _incarnation_to_range(origin: Origin) -> DotRange:
 def _removed_key(dot_range: DotRange) -> bytes:
     peer, incarnation = dot_range.origin
     return _REMOVED + peer + pack_u64(incarnation) + pack_u64(dot_range.first)
+
+
+def _parse_live_key(key: bytes) -> tuple[int, int]:
+    """Return the incarnation and the counter of a put's dot."""
+    if len(key) != _LIVE_KEY.size:
+        raise MalformedError(f"key of {len(key)} bytes for a put")
+    _, incarnation, counter = _LIVE_KEY.unpack(key)
+    if not 0 < counter < MAX_COUNTER:
+        raise MalformedError(f"counter {counter} is out of range")
+    return incarnation, counter
 
 
 def _parse_last(raw: bytes, first: int) -> int:

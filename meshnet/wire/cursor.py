@@ -79,13 +79,7 @@ class Cursor:
         size = self.read_u8()
         if size > max_bytes:
             raise MalformedError(f"string of {size} bytes, at most {max_bytes} allowed")
-        try:
-            text = self.read_bytes(size).decode()
-        except UnicodeDecodeError:
-            raise MalformedError("string is not UTF-8") from None
-        if not is_clean(text):
-            raise MalformedError("string contains control characters")
-        return text
+        return decode_text(self.read_bytes(size))
 
     def read_rest(self) -> bytes:
         rest, self._offset = self._data[self._offset :], len(self._data)
@@ -97,12 +91,24 @@ class Cursor:
             raise MalformedError(f"{len(self._data) - self._offset} trailing bytes")
 
 
+def decode_text(raw: bytes) -> str:
+    """Decode UTF-8. Raises MalformedError if it is invalid or has control characters."""
+    try:
+        text = raw.decode()
+    except UnicodeDecodeError:
+        raise MalformedError("string is not UTF-8") from None
+    if not is_clean(text):
+        raise MalformedError("string contains control characters")
+    return text
+
+
 def is_clean(text: str) -> bool:
     """Return True if ``text`` has no control characters, and so is safe for terminals and logs.
 
-    `str.isprintable` depends on Python's Unicode version, but all peers must agree on validity.
+    `str.isprintable` is only a fast path: what else it rejects depends on Python's Unicode version,
+    but all peers must agree on validity.
     """
-    return _CONTROLS.isdisjoint(text)
+    return text.isprintable() or _CONTROLS.isdisjoint(text)
 
 
 def sanitise(text: str) -> str:

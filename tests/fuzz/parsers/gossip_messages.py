@@ -46,7 +46,7 @@ COVERS = tuple(
     for name in (
         *("parse_want", "parse_nodes", "parse_delta", "parse_index_entry"),
         *("parse_have", "parse_feed"),
-        *("_read_tree", "_read_path", "_read_node", "_read_changes", "_read_key", "_read_value"),
+        *("_read_tree", "_read_path", "_read_node", "_read_changes"),
     )
 )
 

@@ -22,6 +22,7 @@ from meshnet.core.gossip.state.fragments import (
     read_channel,
 )
 from meshnet.core.gossip.state.merkle import (
+    ENTRY_BYTES,
     FANOUT,
     Change,
     Entry,
@@ -29,8 +30,8 @@ from meshnet.core.gossip.state.merkle import (
     MerkleTree,
     Node,
     Path,
+    compute_bitmap,
     compute_inner_digest,
-    get_entry_size,
     hash_key,
     iter_leaves,
 )
@@ -67,8 +68,7 @@ class InnerNode(Value):
 
     @property
     def digest(self) -> bytes:
-        bitmap = sum(1 << n for n, child in enumerate(self.children) if child is not None)
-        return compute_inner_digest(bitmap, [child for child in self.children if child is not None])
+        return compute_inner_digest(compute_bitmap(self.children), filter(None, self.children))
 
 
 class Entries(Value):
@@ -258,8 +258,8 @@ def parse_feed(body: bytes) -> Feed:
 
 def _pack_change(key: bytes, value: bytes | None) -> bytes:
     if value is None:
-        return len(key).to_bytes(2, "big") + key + b"\0"
-    return len(key).to_bytes(2, "big") + key + b"\1" + len(value).to_bytes(2, "big") + value
+        return _U16(len(key)) + key + b"\0"
+    return b"".join((_U16(len(key)), key, b"\1", _U16(len(value)), value))
 
 
 def _read_changes(cursor: Cursor, limit: int | None) -> tuple[Change, ...]:
@@ -267,10 +267,10 @@ def _read_changes(cursor: Cursor, limit: int | None) -> tuple[Change, ...]:
     while cursor.remaining:
         if limit is not None and len(changes) == limit:
             raise MalformedError(f"more than {limit} changes in one delta")
-        key = _read_key(cursor)
+        key = cursor.read_sized(MAX_KEY_BYTES, "key")
         if (present := cursor.read_u8()) > 1:
             raise MalformedError(f"unknown change form {present}")
-        changes.append((key, _read_value(cursor) if present else None))
+        changes.append((key, cursor.read_sized(MAX_VALUE_BYTES, "value") if present else None))
     return tuple(changes)
 
 
@@ -319,12 +319,11 @@ def _pack_node(node: Node | None) -> bytes:
     if node is None:
         return bytes((_EMPTY,))
     if isinstance(node, Inner) and node.size_bytes > MAX_INLINE_SUBTREE_BYTES:
-        bitmap = sum(1 << n for n, child in enumerate(node.children) if child is not None)
+        bitmap = compute_bitmap(node.children)
         digests = b"".join(child.digest for child in node.children if child is not None)
         return bytes((_INNER,)) + bitmap.to_bytes(2, "big") + digests
-    leaves = list(iter_leaves(node))
-    chunks = [bytes((_ENTRIES, len(leaves)))]
-    for leaf in leaves:
+    chunks = [bytes((_ENTRIES, node.count))]
+    for leaf in iter_leaves(node):
         key, value = leaf.key, leaf.value
         chunks += (_U16(len(key)), key, _U16(len(value)), value)
     return b"".join(chunks)
@@ -342,16 +341,14 @@ def _read_node(cursor: Cursor) -> WireNode:
     if form != _ENTRIES:
         raise MalformedError(f"unknown node form {form}")
     count = cursor.read_u8()
-    entries = tuple((_read_key(cursor), _read_value(cursor)) for _ in range(count))
+    entries = []
     # Each entry costs the receiver two hashes, however short it is.
-    if count > 1 and sum(map(get_entry_size, entries)) > MAX_INLINE_SUBTREE_BYTES:
+    size_bytes = count * ENTRY_BYTES
+    for _ in range(count):
+        key = cursor.read_sized(MAX_KEY_BYTES, "key")
+        value = cursor.read_sized(MAX_VALUE_BYTES, "value")
+        entries.append((key, value))
+        size_bytes += len(key) + len(value)
+    if count > 1 and size_bytes > MAX_INLINE_SUBTREE_BYTES:
         raise MalformedError(f"{count} entries exceed the size limit of one node")
-    return Entries(entries)
-
-
-def _read_key(cursor: Cursor) -> bytes:
-    return cursor.read_sized(MAX_KEY_BYTES, "key")
-
-
-def _read_value(cursor: Cursor) -> bytes:
-    return cursor.read_sized(MAX_VALUE_BYTES, "value")
+    return Entries(tuple(entries))

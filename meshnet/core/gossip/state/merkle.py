@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import compress
 
 from meshnet.wire.crypto import HASH_BYTES, blake2b
 
@@ -31,6 +32,7 @@ MAX_SHARED_LEAVES = 8192
 # The same keys are looked up repeatedly: the links to this peer's neighbours, in every record.
 MAX_CACHED_KEY_HASHES = 1024
 _DIGITS = {f"{number:x}": number for number in range(FANOUT)}
+_BITS = tuple(1 << number for number in range(FANOUT))
 
 Entry = tuple[bytes, bytes]
 """A key and its value."""
@@ -48,22 +50,19 @@ class Leaf:
     The key hash is computed on demand, because storing it would take half of the memory.
     """
 
-    __slots__ = ("digest", "key", "value")
+    __slots__ = ("digest", "key", "size_bytes", "value")
 
     count = 1
 
     def __init__(self, key: bytes, value: bytes) -> None:
         self.key = key
         self.value = value
+        self.size_bytes = ENTRY_BYTES + len(key) + len(value)
         self.digest = blake2b(len(key).to_bytes(2, "big") + key + value, b"meshnet-leaf")
 
     @property
     def key_hash(self) -> str:
         return hash_key(self.key)
-
-    @property
-    def size_bytes(self) -> int:
-        return ENTRY_BYTES + len(self.key) + len(self.value)
 
 
 class Inner:
@@ -77,16 +76,14 @@ class Inner:
     def __init__(self, children: Sequence[Node | None]) -> None:
         # A sparse array would save 0.5 KiB per peer record, but cost a popcount at each level.
         self.children = tuple(children)
-        count = size_bytes = bitmap = 0
+        count = size_bytes = 0
         digests = []
-        for number, child in enumerate(self.children):
-            if child is not None:
-                bitmap |= 1 << number
-                digests.append(child.digest)
-                count += child.count
-                size_bytes += child.size_bytes
+        for child in filter(None, children):
+            digests.append(child.digest)
+            count += child.count
+            size_bytes += child.size_bytes
         self.count, self.size_bytes = count, size_bytes
-        self.digest = compute_inner_digest(bitmap, digests)
+        self.digest = compute_inner_digest(compute_bitmap(children), digests)
 
 
 Node = Leaf | Inner
@@ -109,6 +106,11 @@ def get_entry_size(entry: Entry) -> int:
 def hash_key(key: bytes) -> str:
     """Return the hexadecimal hash of ``key``, which determines its position in the Merkle tree."""
     return blake2b(key, b"meshnet-spot").hex()
+
+
+def compute_bitmap(children: Sequence[object]) -> int:
+    """Return the positions of an inner node's present children as bits."""
+    return sum(compress(_BITS, children))
 
 
 def compute_inner_digest(bitmap: int, digests: Iterable[bytes]) -> bytes:
