@@ -11,10 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections.abc import Collection
 
-from meshnet.containers.docker_client import API_ERRORS, Container, DockerApi, parse_endpoints
+from meshnet.containers.docker_client import API_ERRORS, Container, DockerApi
 from meshnet.features.ipam import Addresses
 from meshnet.ids import Address, Network
 
@@ -51,16 +50,14 @@ class FormerAddresses:
         if free:
             with contextlib.suppress(*API_ERRORS):
                 async with asyncio.timeout(_TIMEOUT_S):
-                    requester = await self._identify_requester(pool, by_container, idle)
+                    requester = await self._identify_requester(by_container, idle)
         # The others are removed or starting. Forgetting them limits a batch to one timeout.
         for address, container in free.items():
             if container not in idle:
                 self.forget(address)
         return by_container.get(requester)
 
-    async def _identify_requester(
-        self, pool: Network, known: Collection[str], idle: set[str]
-    ) -> str:
+    async def _identify_requester(self, known: Collection[str], idle: set[str]) -> str:
         """Return the requester if it is ``known``, or else "". Raises one of `API_ERRORS`.
 
         Each container whose inspect completes is added to ``idle``.
@@ -72,9 +69,10 @@ class FormerAddresses:
                 await self._api.read(f"/containers/{container}/json")
             idle.add(container)
 
-        # Unlike an inspect, the list needs no container's lock.
+        # Unlike an inspect, the list needs no container's lock. A running container is a candidate
+        # too, as in `docker network connect`.
         listed = await self._api.read("/containers/json?all=1")
-        candidates: list[str] = [each["Id"] for each in listed if not _is_connected(each, pool)]
+        candidates: list[str] = [each["Id"] for each in listed]
         candidates.sort(key=lambda each: each not in known)
         pending = {asyncio.create_task(inspect(each)): each for each in candidates}
         try:
@@ -93,8 +91,3 @@ class FormerAddresses:
             for task in pending:
                 task.cancel()
             await asyncio.gather(*pending, return_exceptions=True)
-
-
-def _is_connected(listed: Mapping[str, Any], pool: Network) -> bool:
-    addresses = (address for each in parse_endpoints(listed) for address in each.addresses)
-    return listed["State"] == "running" and any(address in pool for address in addresses)

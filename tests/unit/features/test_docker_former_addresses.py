@@ -30,7 +30,8 @@ class FakeDockerd:
     async def read(self, target):
         self.requests += 1
         if target == "/containers/json?all=1":
-            return [{"Id": id_, "State": state} for id_, state in self.states.items()]
+            connected = {"NetworkSettings": {"Networks": {"mesh": {"IPAddress": str(POOL[9])}}}}
+            return [{"Id": i, "State": state} | connected for i, state in self.states.items()]
         if target.split("/")[2] in self.failing:
             raise ConnectionResetError
         if target.split("/")[2] in self.locked:
