@@ -14,6 +14,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import terminate
 from netns.attaching import Site
+from netns.bare_host import COMMAND
 from netns.engines import IMAGE, RuntimeHost, find_skip_reason
 from netns.tools import assert_no_traceback, wait_until
 from support.former_release import SECOND_RELEASE, unpack
@@ -175,6 +176,28 @@ def test_former_address_returns_only_to_its_own_container(host):
     host.check_output("docker restart web & docker restart db && wait $!")
     assert get_address(host, "web") != former["db"]
     assert get_address(host, "db") != former["web"]
+
+
+def test_diagnose_names_a_stale_address_and_a_private_name(host):
+    def list_causes(destination):
+        output = host.run(f"{COMMAND} diagnose proxy {destination} --json").stdout
+        return {each["cause"] for each in json.loads(output)["checks"]}
+
+    def has_stale_address():
+        host.run(f"docker exec proxy /bin/busybox timeout 3 wget -qO- {former}")
+        return "stale-address" in list_causes("web:80")
+
+    for name in ("proxy", "web"):
+        host.check_output(f"{RUN} --name {name} --network mesh {IMAGE}")
+        former = get_address(host, name)
+    assert not has_stale_address()
+    host.check_output(f"docker rm -f web && {RUN} --name web --network mesh {IMAGE}")
+    wait_until(has_stale_address, 60, "the stale address")
+    host.check_output("docker network create private && docker network connect private proxy")
+    host.check_output(f"{RUN} --name db --network private --network-alias web {IMAGE}")
+    wait_until(lambda: "private-name" in list_causes("web:80"), 60, "the private name")
+    assert "private-name" in list_causes("db:80")
+    assert "private-name" not in list_causes("proxy:80")
 
 
 def test_slow_container_keeps_its_address_and_its_veth(host):

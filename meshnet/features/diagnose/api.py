@@ -78,9 +78,12 @@ async def _diagnose(node: Node, source: str, destination: str, timeout_s: float)
         detail = f"{omitted} more replicas were not checked"
         resolution.add("endpoint", Finding("unknown", detail, "too-many", "Write NAME@HOST."))
     outside = resolution.outside[: rpc.MAX_TARGETS]
-    if sources and (targets or outside):
+    if sources and not resolution.loopback:
         ends = Evidence(sources, targets, {}, outside, parsed.protocol)
-        evidence = await _gather_evidence(node, ends, timeout_s)
+        evidence = await _gather_evidence(node, ends, timeout_s, parsed.name)
+        if private := list(checks.check_private_names(evidence, parsed.name)):
+            return build_report(source, destination, {"name": private})
+    if sources and (targets or outside):
         if resolution.is_mesh_name:
             findings["name"] += checks.check_dns_servers(evidence)
         findings["endpoint"] += checks.check_endpoints(evidence)
@@ -92,6 +95,8 @@ async def _diagnose(node: Node, source: str, destination: str, timeout_s: float)
         if resolution.is_balanced:
             findings["backends"] += checks.check_balancers(evidence)
         findings["listener"] += checks.check_listeners(evidence, parsed.protocol)
+        if resolution.is_mesh_name and not resolution.is_balanced:
+            findings["listener"] += checks.check_stale_addresses(evidence, resolver.is_unused)
     return build_report(source, destination, findings)
 
 
@@ -104,7 +109,9 @@ def _sample(items: Sequence[T], get_host: Callable[[T], PeerName], limit: int) -
     return [items[at] for at in sorted(range(len(items)), key=ranks.__getitem__)[:limit]]
 
 
-async def _gather_evidence(node: Node, ends: Evidence, timeout_s: float) -> Evidence:
+async def _gather_evidence(
+    node: Node, ends: Evidence, timeout_s: float, name: str = ""
+) -> Evidence:
     workloads, pairs = ends.list_workloads(), ends.list_host_pairs()
     ports = tuple({each.port for each in ends.targets if each.port})
 
@@ -112,7 +119,7 @@ async def _gather_evidence(node: Node, ends: Evidence, timeout_s: float) -> Evid
         ids = tuple(each.entry.id for each in workloads if each.peer == end.peer)
         others = (b if a.peer == end.peer else a for a, b in pairs if end.peer in (a.peer, b.peer))
         peers, flows = tuple(str(each.peer) for each in others), ends.list_flows(end.peer)
-        return rpc.InspectRequest(ids, peers, ports, flows=tuple(flows[: rpc.MAX_FLOWS]))
+        return rpc.InspectRequest(ids, peers, ports, flows=tuple(flows[: rpc.MAX_FLOWS]), name=name)
 
     hosts = {each.peer: each for each in workloads}
     requests = {end: build_request(end) for end in hosts.values()}

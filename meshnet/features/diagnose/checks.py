@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from ipaddress import IPv6Address, ip_address, ip_network
 from itertools import product
 from typing import Literal, NamedTuple
 
-from meshnet.features.diagnose.model import Finding, Outside, Status, Target, Workload
+from meshnet.features.diagnose.model import (
+    Finding,
+    Outside,
+    Status,
+    Target,
+    Workload,
+    parse_address,
+)
 from meshnet.features.diagnose.rpc import (
     CONFLICTS,
     FORCE_TCP,
@@ -120,6 +127,31 @@ def check_dns_servers(evidence: Evidence) -> Iterator[Finding]:
     """Check that the clients' hosts serve the mesh's names, and accept the queries."""
     for id_ in ("dns-not-listening", "host-firewall"):
         yield from _report_troubles(evidence._replace(targets=()), id_, "degraded")
+
+
+def check_private_names(evidence: Evidence, name: str) -> Iterator[Finding]:
+    """Report the clients for which a private network's name hides the mesh's."""
+    for source in evidence.sources:
+        host = evidence.hosts[source.peer]
+        if isinstance(host, HostState) and source.entry.id in host.private_clients:
+            detail = f"for {source}, {name} is on a private network, which meshnet does not carry"
+            remedy = "Check that container with its runtime, or write NAME.PROJECT for the mesh's."
+            yield Finding("unknown", detail, "private-name", remedy)
+
+
+def check_stale_addresses(
+    evidence: Evidence, is_unused: Callable[[Address], bool]
+) -> Iterator[Finding]:
+    """Report the clients that keep connecting to an overlay address that nothing has."""
+    remedy = "If it has cached a container's former address, restart it, or let it use a service."
+    for source in evidence.sources:
+        host = evidence.hosts[source.peer]
+        clients = set(map(str, source.entry.addresses))
+        for each in host.unanswered if isinstance(host, HostState) else ():
+            server = parse_address(each.server)
+            if each.client in clients and server is not None and is_unused(server):
+                detail = f"{source} tried {server}, which no container has, {each.age_s:.0f} s ago"
+                yield Finding("degraded", detail, "stale-address", remedy)
 
 
 def check_endpoints(evidence: Evidence) -> Iterator[Finding]:

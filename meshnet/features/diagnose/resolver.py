@@ -107,6 +107,13 @@ class Resolver:
     def _find_owners(self, addresses: Iterable[Address]) -> list[Workload]:
         return list(dict.fromkeys(filter(None, map(self._by_address.get, addresses))))
 
+    def is_unused(self, address: Address) -> bool:
+        """Return True for an address of the IPAM range that no workload or service has."""
+        if address in self._by_address or match_services(self._services, str(address)):
+            return False
+        endpoints = self._node.shared(endpoints_of).running
+        return endpoints is not None and endpoints.holder_of(address) is not None
+
     async def find_sources(self, text: str) -> list[Workload]:
         """Return the clients that FROM denotes. Raises ValueError or PolicyError."""
         name, host = self._directory.split_host(text)
@@ -218,8 +225,7 @@ class Resolver:
             return self._add_service(Resolution(), keys[0], destination, {address.version})
         if (owner := self._by_address.get(address)) is not None:
             return Resolution([Target(owner, (address,), destination.port)])
-        endpoints = self._node.shared(endpoints_of).running
-        if endpoints is not None and endpoints.holder_of(address) is not None:
+        if self.is_unused(address):
             detail = f"no container, host or service has the address {address}"
             remedy = "Use a name, or an address that `meshnet ps` lists."
             return Resolution().add("endpoint", Finding("failed", detail, "no-endpoint", remedy))

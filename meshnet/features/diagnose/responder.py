@@ -20,6 +20,7 @@ from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
 from meshnet.features.diagnose.firewall import trace_flows
 from meshnet.features.diagnose.rpc import PathState, ServiceRequest, ServiceResponse
+from meshnet.features.dns import DOMAIN, PrivateNames, get_local_containers
 from meshnet.features.endpoints import HOST_ID, ContainerStatus, Entry, endpoints_of
 from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.features.kubernetes import (
@@ -36,6 +37,7 @@ from meshnet.features.view import (
     read_container_listeners,
     read_listeners,
 )
+from meshnet.hostnames import split_labels
 from meshnet.ids import PeerName
 from meshnet.linux.containers.interfaces import ContainerInterface, read_container_interface
 from meshnet.linux.containers.processes import ProcessTable
@@ -107,7 +109,18 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
         traces is not None,
         traces or (),
         senders,
+        tuple(_find_private_clients(node, entries, request.name)),
     )
+
+
+def _find_private_clients(node: Node, entries: Sequence[Entry], name: str) -> Iterator[str]:
+    names = PrivateNames()
+    names.update(get_local_containers(node.mesh).endpoints)
+    labels = split_labels(name.lower().removesuffix(".").removesuffix(f".{node.settings[DOMAIN]}"))
+    for entry in entries:
+        own = [address.packed for address in entry.addresses]
+        if own and labels in names.collect(own[0], own.__contains__):
+            yield entry.id
 
 
 def _find_troubles(mesh: Mesh, entries: Sequence[Entry]) -> Iterator[rpc.HostTrouble]:
@@ -129,7 +142,7 @@ def _find_unanswered(
     clients = {str(address) for entry in entries for address in entry.addresses}
     now = clock.now()
     for each, count, updated_at in failures.iter_unanswered(now - rpc.UNANSWERED_WINDOW_S):
-        if each.client in clients and each.port in ports:
+        if each.client in clients and each.port in (0, *ports):  # ARP and ND have no port.
             age_s = now - updated_at
             yield rpc.Unanswered(each.client, each.server, each.protocol, each.port, count, age_s)
 

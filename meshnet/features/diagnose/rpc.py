@@ -47,7 +47,7 @@ class InspectRequest(Value):
     """Asks a host about its endpoints with these ``ids``, and its paths to ``peers``.
 
     It also asks for the unanswered attempts of those endpoints to connect to ``ports``, and for the
-    verdicts of its firewall on ``flows``.
+    verdicts of its firewall on ``flows``. ``name`` is the destination as the user typed it.
     """
 
     ids: tuple[str, ...] = ()
@@ -55,6 +55,7 @@ class InspectRequest(Value):
     ports: tuple[int, ...] = ()
     method: str = "inspect"
     flows: tuple[Flow, ...] = ()
+    name: str = ""
 
 
 class EndpointState(Value):
@@ -126,6 +127,7 @@ class HostState(Value):
     """The requested endpoints that exist, the paths by peer name, and the host's own state.
 
     ``traces`` has an item for each requested flow, unless the host is older, or lacks a firewall.
+    ``private_clients`` are the ids of the endpoints that have the name on a private network.
     """
 
     mtu: int
@@ -137,6 +139,7 @@ class HostState(Value):
     has_firewall: bool = True
     traces: tuple[Trace, ...] = ()
     senders: tuple[SenderState, ...] = ()
+    private_clients: tuple[str, ...] = ()
 
 
 class ServiceRequest(Value):

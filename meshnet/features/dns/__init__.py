@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from meshnet.features.dns.api import look_up_name as look_up_name
     from meshnet.features.dns.names import Names as Names
     from meshnet.features.dns.names import Resolver as Resolver
+    from meshnet.features.dns.private_names import PrivateNames as PrivateNames
     from meshnet.features.dns.records import SERVICE as SERVICE
     from meshnet.features.dns.records import Scope as Scope
     from meshnet.features.dns.records import build_scope as build_scope
@@ -43,6 +44,7 @@ else:
         {
             ".api": ["look_up_name"],
             ".names": ["Names", "Resolver"],
+            ".private_names": ["PrivateNames"],
             ".records": ["SERVICE", "Scope", "build_scope"],
         },
     )
