@@ -90,10 +90,10 @@ def measure_in_guest() -> None:
     """Measure each path, and write the results to the shared directory."""
     # The guest has no udev, which loads this module if the CPU supports it.
     subprocess.run(["modprobe", "-q", "aesni_intel"], check=False)
+    (config := Path("/etc/modprobe.d/esp-offload.conf")).parent.mkdir(exist_ok=True)
     rows = {}
     for has_offload in (False, True):
-        if has_offload:
-            subprocess.run(["modprobe", "esp4_offload"], check=True)
+        config.write_text("" if has_offload else "blacklist esp4_offload\n", encoding="ascii")
         with LabMesh(2, fastpath="odp", sealed=True, options=("--listen", "0.0.0.0:6783")) as mesh:
             enable_gro(mesh.underlay)
             wait_renegotiated(mesh)

@@ -57,7 +57,11 @@ pivot_root . old  # The kernel looks for modprobe in the real root.
 echo o > /proc/sysrq-trigger
 while :; do :; done
 """
+# esp4_offload hangs this kernel, whose stacks have no guard page and come within 1 KiB of
+# overflowing. The vm tier tests the module, in the same takeovers too.
 _COMMAND = """
+mkdir -p /etc/modprobe.d
+echo blacklist esp4_offload > /etc/modprobe.d/esp-offload.conf
 modprobe ipv6
 ip link set lo up
 cd {directory}

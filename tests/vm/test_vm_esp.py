@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -49,10 +50,10 @@ def open_tunnel(driver, version):
 @each_driver
 @each_version
 def test_super_frames_are_intact_and_encrypted_with_unique_nonces(driver, version):
-    subprocess.run(["modprobe", "esp4_offload"], check=True)
     data = (marker := os.urandom(MARKER_BYTES)) * (2**20 // MARKER_BYTES)
     with open_tunnel(driver, version) as (underlay, one, two):
         assert_encrypted_exchange(underlay, one, two)
+        assert version == 6 or Path("/sys/module/esp4_offload").exists()
         for end, other in (one, two), (two, one):
             end.namespace.ip(
                 f"link set wire0 address {end.mac.hex(':')}",

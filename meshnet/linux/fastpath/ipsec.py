@@ -45,6 +45,7 @@ NETLINK_XFRM = 6
 _NEW_SA, _DELETE_SA, _GET_SA = 0x10, 0x11, 0x12
 _DELETE_POLICY, _GET_POLICY, _PUT_POLICY, _GET_COUNTS = 0x14, 0x15, 0x19, 0x25
 _XFRMA_COUNTS, _XFRMA_TMPL, _XFRMA_ALG_AEAD, _XFRMA_REPLAY_ESN = 1, 5, 18, 23
+_XFRMA_OFFLOAD_DEV = 28
 _STATE_ESN = 128
 _IN, _OUT, _FORWARDED = 0, 1, 2
 _FOREVER = 2**64 - 1
@@ -75,6 +76,8 @@ _AEAD = struct.Struct("=64sII")
 _ESN = struct.Struct("=IIIIII")
 # Policy counts: in, out, forward. The per-socket counts follow.
 _COUNTS = struct.Struct("=III")
+# struct xfrm_user_offload: the index of the loopback device, and no flags
+_OFFLOAD_TO_LOOPBACK = pack_attr(_XFRMA_OFFLOAD_DEV, struct.pack("=iB3x", 1, 0))
 
 _CIPHER = b"rfc4106(gcm(aes))"
 _ICV_BITS = 128
@@ -148,6 +151,7 @@ class Ipsec:
         """The kernel's total policy count when this node's policies were last verified."""
         self._verify_at = 0.0
         self._has_had_keys = False
+        self._has_requested_offload = False
         with _install_loopback_sa(self._reqid):
             pass
 
@@ -200,7 +204,22 @@ class Ipsec:
             if ":" in host and error.errno == errno.EPROTONOSUPPORT:
                 kernel.worked_around.add(kernel.ESP6)
 
+    def _load_offload_module(self) -> None:
+        """Try once to load esp4_offload, which gives later SAs GSO and GRO.
+
+        An SA that asks for hardware offload makes the kernel request the module by its alias
+        (xfrm_get_type_offload in net/xfrm/xfrm_state.c). That needs no CAP_SYS_MODULE, and modprobe
+        applies its blacklist to an alias.
+        """
+        if not self._has_requested_offload:
+            self._has_requested_offload = True
+            request = _install_loopback_sa(self._reqid, _LOOPBACK, _OFFLOAD_TO_LOOPBACK)
+            with contextlib.suppress(OSError), request:
+                pass
+
     def _install_keys(self, host: str, state: _HostState, seal: Seal, source: str) -> None:
+        if ":" not in host:
+            self._load_offload_module()
         inbound = (source, seal.inbound.spi)
         if inbound not in state.inbound:
             self._has_had_keys = True
@@ -371,10 +390,11 @@ def _open_esp_probe(reqid: int) -> Iterator[socket.socket]:
 
 
 @contextlib.contextmanager
-def _install_loopback_sa(reqid: int, address: str = _LOOPBACK) -> Iterator[None]:
-    """Install a temporary loopback SA with a random key. Raises OSError."""
+def _install_loopback_sa(reqid: int, address: str = _LOOPBACK, more: bytes = b"") -> Iterator[None]:
+    """Install a temporary loopback SA with a random key and ``more`` attributes. Raises OSError."""
     key = EspKey(int.from_bytes(os.urandom(4), "big") | 0x100, os.urandom(36))
-    _send_batch([_build_sa_add(address, address, key, reqid)])
+    command, flags, body = _build_sa_add(address, address, key, reqid)
+    _send_batch([(command, flags, body + more)])
     try:
         yield
     finally:
