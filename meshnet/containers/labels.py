@@ -122,10 +122,12 @@ def find_project(labels: Mapping[str, str]) -> str:
 
 
 def is_one_off(labels: Mapping[str, str], names: Collection[str] = ()) -> bool:
-    """Return True for a container of `docker compose run` that lacks its service's alias."""
-    return (
-        labels.get(_ONE_OFF_LABEL) == "True" and labels.get(COMPOSE_SERVICE_LABELS[0]) not in names
-    )
+    """Return True for a container of `compose run`, unless Docker gave it its service's alias."""
+    service = labels.get(COMPOSE_SERVICE_LABELS[0])
+    if _ONE_OFF_LABEL in labels:
+        return labels[_ONE_OFF_LABEL] == "True" and service not in names
+    # podman-compose sets no such label, but names the container PROJECT_SERVICE_tmpN.
+    return bool(service) and any(n.rstrip("0123456789").endswith(f"_{service}_tmp") for n in names)
 
 
 def infer_project(names: Sequence[str]) -> str:

@@ -38,8 +38,8 @@ REMOVAL_EVENTS = ("destroy", "remove")
 """The events by which Docker and podman report that a container no longer exists."""
 
 # podman may restart a container within its network namespace, which only `start` reveals.
-_EVENTS = ["connect", "disconnect", "rename", "health_status", "start", *run_states.EVENTS]
-_EVENTS += [*REMOVAL_EVENTS, "died"]  # The filter of podman 4.3 knows `die` by that name only.
+_EVENTS = ["create", "connect", "disconnect", "rename", "health_status", "start", *REMOVAL_EVENTS]
+_EVENTS += [*run_states.EVENTS, "died"]  # The filter of podman 4.3 knows `die` by that name only.
 # Each request holds a connection to the runtime, which may be starting hundreds of containers.
 _MAX_CONCURRENT_REQUESTS = 32
 # Network policy may isolate a container until an inspect succeeds, so the retries never end.
@@ -84,9 +84,6 @@ class Tracker(Subscriber, Protocol):
     async def handle_unknown(self, id_: str, *, is_unreachable: bool) -> None:
         """Note that the runtime has no such container, or that no API listens at its socket."""
 
-    async def handle_idle(self) -> None:
-        """Note that the watcher has stopped following the events."""
-
 
 @attrs.define
 class _Job:
@@ -117,9 +114,11 @@ class ContainerWatcher:
         """The reason why the last request has failed, or empty."""
         self.inspected: Signal[[Container], None] = Signal()
         """Emits the result of each inspect, for observers that request none."""
+        self.epoch = 0
+        """Increases whenever the watcher may have missed events."""
         self._tasks = tasks
         self._tracker = tracker
-        self._pid_file = pid_file
+        self.pid_file = pid_file
         self._subscribers: dict[HostSubscriber, asyncio.Future[None]] = {}
         """Each has a future that ends its subscription."""
         self._has_new_subscriber = asyncio.Event()
@@ -188,7 +187,7 @@ class ContainerWatcher:
 
     async def find_by_name(self, name: str) -> Container | None:
         """Inspect a container once, unless the daemon is stopped. Raises one of `API_ERRORS`."""
-        if self._pid_file is not None and self.read_start_time() is None:
+        if self.pid_file is not None and self.read_start_time() is None:
             return None
         return await self.api.inspect(name)
 
@@ -216,7 +215,7 @@ class ContainerWatcher:
                     if self._stopped_run is None:
                         job.is_in_flight = True
                         # A failure may mean that dockerd is stopping, so a retry must not be early.
-                        min_s = _POLL_INTERVAL_S if self._pid_file else _MIN_BACKOFF_S
+                        min_s = _POLL_INTERVAL_S if self.pid_file else _MIN_BACKOFF_S
                         with self.record_errors():
                             is_done = await self._inspect(id_, job)
                             min_s = _MIN_BACKOFF_S
@@ -268,7 +267,7 @@ class ContainerWatcher:
                     await self._poll()
                     following.cancel()
                 self._has_events, self._stopped_run = False, None
-                await self._tracker.handle_idle()
+                self.epoch += 1
         except Exception as error:  # The subscribers' features fail too, so the node restarts them.
             while self._subscribers:
                 self._subscribers.popitem()[1].set_exception(error)
@@ -285,6 +284,7 @@ class ContainerWatcher:
             if not watched and not self._subscribers:
                 return
             if watched and not self._has_events and self._stopped_run is None:
+                self.epoch += not self._is_connected
                 unvisited = unvisited or deque(watched)
                 self.refresh(unvisited.popleft())
 
@@ -312,6 +312,7 @@ class ContainerWatcher:
         """Read one event stream to its end. Raises one of `API_ERRORS` if it cannot be opened."""
         async with self.api.events(event=_EVENTS) as events:
             started_at, self._is_connected = self.read_start_time(), True
+            self.epoch += 1
             for subscriber in self._subscribers:
                 self._tasks.spawn(self._resync(subscriber))
             timer = asyncio.get_running_loop().call_later(_SETTLE_S, self._trust_events)
@@ -358,7 +359,7 @@ class ContainerWatcher:
     def read_start_time(self) -> int | None:
         """Return the time at which the daemon wrote its pid file, or None if it has none."""
         with contextlib.suppress(OSError):
-            return self._pid_file.stat().st_mtime_ns if self._pid_file else None
+            return self.pid_file.stat().st_mtime_ns if self.pid_file else None
         return None
 
 

@@ -23,11 +23,10 @@ from support.engines import find_unpacked
 from support.matrix import IS_DEEP, sample
 from support.tree import ROOT
 
-_SKIP_REASON = (
-    find_skip_reason(needs_current=True) or find_compose_skip_reason() or find_dns_skip_reason()
-)
+_SKIP_REASON = find_skip_reason() or find_compose_skip_reason() or find_dns_skip_reason()
 pytestmark = pytest.mark.skipif(bool(_SKIP_REASON), reason=_SKIP_REASON)
 
+_VERSIONS = ["oldest"] if find_skip_reason(needs_current=True) else ["current", "oldest"]
 _MODULES = find_unpacked("compose/usr/lib/python3/dist-packages")
 DEBIAN_COMPOSE = f"PYTHONPATH={_MODULES} {find_unpacked('compose/usr/bin/docker-compose')}"
 # The network `mesh` is a bridge on the reference host.
@@ -64,6 +63,7 @@ STEPS = [
     ("blog", "up -d --force-recreate"),
     ("shop", "up -d --force-recreate --scale web=1"),
     ("shop", "stop db"),
+    ("shop", "run -d --name dump db"),
     ("wiki", "down"),
 ]
 INTRANET = "192.0.2.80"
@@ -144,7 +144,9 @@ class MeshHost(ProjectHost):
     def _create_network(self):
         self.check_output(f"{COMMAND} install --docker")
         guide = (ROOT / "docs/guides/docker.md").read_text()
-        self.check_output(f"meshnet docker network --env >> {self.directory}/.env")
+        (env := self.directory / ".env").write_text("UNTERMINATED=1")
+        self.check_output(f"meshnet docker network --env >> {env}")
+        assert "UNTERMINATED=1" in env.read_text().splitlines()
         settings = dict(re.findall(r"^    (dns\w*): (\S+)", guide, re.MULTILINE))
         return settings | {"dns_opt": json.loads(settings["dns_opt"])}
 
@@ -157,7 +159,7 @@ class MeshHost(ProjectHost):
         return targets
 
 
-@pytest.fixture(scope="module", params=sample(["current", "oldest"], 1))
+@pytest.fixture(scope="module", params=sample(_VERSIONS, 1))
 def hosts(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("n")
     with Site(directory) as site:
@@ -181,14 +183,14 @@ def predict(bridge):
         joined = set(networks[client] or ("blog_default", "mesh"))  # The sidecar has app's.
         declared = PROJECTS[project].get(service, {}).get("networks", ())
         if joined & {each if each == "mesh" else f"{project}_{each}" for each in declared}:
-            # The project's own service precedes other projects', as do the host's search domains.
+            # The project's own service precedes other projects', even while it is stopped.
             if any(projects.get(each, project) != project for each in found):
                 expected[client, name] = {
                     other
                     for other in containers
                     for endpoint in networks[other].values()
                     if projects[other] == project and service in (endpoint["Aliases"] or ())
-                } or {INTRANET}
+                } or {"255.255.255.255"}
         elif name == "broker.wiki.example":
             expected[client, name] = answers[on_mesh, "broker"]
         elif not found and "mesh" not in joined:

@@ -16,6 +16,7 @@ _SKIP_REASON = find_skip_reason() or find_dns_skip_reason()
 pytestmark = pytest.mark.skipif(bool(_SKIP_REASON), reason=_SKIP_REASON)
 
 LOOK_UP = "/musl-getaddrinfo db.mesh.internal."
+UNREACHABLE = "255.255.255.255"
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +57,7 @@ def create(host, runtime, project, service, network, command=":"):
         )
     ],
 )
-def test_private_database_keeps_its_name_from_creation_to_removal(host, project, runtime, options):
+def test_private_database_keeps_its_name_through_a_recreation(host, project, runtime, options):
     def run(arguments):
         return host.check_output(f"{runtime} {arguments}").strip()
 
@@ -64,16 +65,18 @@ def test_private_database_keeps_its_name_from_creation_to_removal(host, project,
         template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
         return run(f"inspect -f '{template}' {container}")
 
-    def wait_for_answer(expected):
+    def wait_for_answer(*expected):
         def has_answer():
             found = run(f"exec {app} {LOOK_UP}")
-            assert found != other or expected == other
-            return found == expected
+            assert found != other
+            return found in expected
 
         wait_until(has_answer, 60, f"the answer {expected}")
 
     app, db, network = f"{project}_app_1", f"{project}_db_1", f"{project}_default"
     other = host.get_endpoints("db")[0]["addresses"][0].partition("/")[0]
+    # Only Docker would resolve the short name to its other `db`.
+    stopped = {"outside": ["none"], "podman": ["none", UNREACHABLE]}.get(project, [UNREACHABLE])
     run(f"network create {options} {network}")
     create(host, runtime, project, "db", network)
     create(host, runtime, project, "app", network, f"{LOOK_UP} > /first")
@@ -82,13 +85,20 @@ def test_private_database_keeps_its_name_from_creation_to_removal(host, project,
     run(f"start {app}")
     read_first = f"{runtime} exec {app} busybox cat /first"
     first = wait_until(lambda: host.run(read_first).stdout.strip(), 60, "the first look-up")
-    assert first in ("none", "again")
+    assert first in (*stopped, "none", "again")
     run(f"start {db}")
     wait_for_answer(get_address(db))
     if project == "outside":
+        loop = f"until [ -e /stop ]; do {LOOK_UP} >> /all; busybox sleep 0.05; done"
+        run(f"exec -d {app} busybox sh -c '{loop}'")
         host.check_output("kill -9 $(cut -d ' ' -f 1 /run/meshnet.pid); sleep 1; meshnet install")
         wait_for_answer(get_address(db))
+        assert other not in run(f"exec {app} busybox sh -c '> /stop; busybox cat /all'").split()
     run(f"kill {db}")
-    wait_for_answer("none")
+    wait_for_answer(*stopped)
     run(f"rm -f {db}")
-    wait_for_answer(other)
+    wait_for_answer(*stopped)
+    create(host, runtime, project, "db", network)
+    wait_for_answer(*stopped)
+    run(f"start {db}")
+    wait_for_answer(get_address(db))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
 from meshnet.containers.docker_client import (
@@ -11,10 +12,13 @@ from meshnet.containers.docker_client import (
     format_filters,
     parse_endpoints,
 )
-from meshnet.containers.labels import COMPOSE_SERVICE_LABELS, DEFAULT_NETWORKS, SHORT_ID_CHARACTERS
+from meshnet.containers.labels import DEFAULT_NETWORKS, SHORT_ID_CHARACTERS
 from meshnet.containers.watcher import REMOVAL_EVENTS, ContainerWatcher
 from meshnet.features.dns import LocalContainers, LocalEndpoint
 from meshnet.ids import Address
+
+# A removed container keeps its names for this long, as it may be about to be recreated.
+_RETENTION_S = 60.0
 
 
 class PrivateNetworkTracker:
@@ -29,25 +33,32 @@ class PrivateNetworkTracker:
         self._watcher = watcher
         self._table = table
         self._select_private = select_private
-        self._listed: dict[str, tuple[NetworkEndpoint, ...]] = {}
-        """The endpoints of each tracked container in its latest listing, by short id."""
+        self._ids: set[str] = set()
+        """The short ids of this runtime's existing containers in the table."""
+        self._created: set[str] = set()
+        """The containers to list again: before its start, one joins networks without an event."""
+        self._listed_epoch: int | None = None
+        self._listing = asyncio.Lock()
+        self._has_clients = False
 
     async def handle_description(self, container: Container) -> None:
         """Update a container, and discover its neighbours. Raises one of `API_ERRORS`."""
-        id_ = container.id[:SHORT_ID_CHARACTERS]
         endpoints = [each for each in container.endpoints if each.network not in DEFAULT_NETWORKS]
         if not (container.is_running or container.is_starting):  # podman releases addresses later.
             endpoints = [each.replaced(addresses=()) for each in endpoints]
-        networks = [e.network for e in endpoints if e.links or self._select_private(e.addresses)]
-        if networks:
-            await self._discover(id_, networks)
-        if networks or self._listed:  # Any container may be the target of a link.
-            self._listed.setdefault(id_, ())
-            self._table.put(id_, [_convert(each, [container.name]) for each in endpoints])
+        if any(each.links or self._select_private(each.addresses) for each in endpoints):
+            self._has_clients = True
+            async with self._listing:
+                await self._discover()
+        if self._has_clients:  # Any container may be the target of a link.
+            self._ids.add(id_ := container.id[:SHORT_ID_CHARACTERS])
+            self._table.put(id_, [_convert(each, container.name) for each in endpoints])
 
     def handle_event(self, event: ContainerEvent) -> None:
         """Apply an event. Those of a stopping dockerd cause no request."""
         id_, action = event.container[:SHORT_ID_CHARACTERS], event.action
+        if not self._has_clients:
+            return
         if action in REMOVAL_EVENTS:
             self.forget(id_)
         elif action == "die" or (action == "disconnect" and event.network):
@@ -56,41 +67,52 @@ class PrivateNetworkTracker:
                 for each in self._table.endpoints.get(id_, ())
             ]
             self._table.put(id_, endpoints)
-        elif self._listed and action in ("start", "connect", "disconnect", "rename"):
+        elif action == "create" and "image" in event.attributes:  # Volumes have this event too.
+            self._created.add(id_)
+            self._watcher.refresh(event.container, is_neighbour=True)
+        elif action in ("start", "connect", "disconnect", "rename"):
             self._watcher.refresh(event.container, is_neighbour=True)
 
     def forget(self, id_: str) -> None:
-        self._listed.pop(id_, None)
-        self._table.put(id_, [])
+        """Drop a removed container's addresses now, and its names after `_RETENTION_S`."""
+        self._created.discard(id_)
+        if id_ in self._ids:
+            self._ids.remove(id_)
+            endpoints = self._table.endpoints.get(id_, ())
+            self._table.put(id_, [each._replace(addresses=[]) for each in endpoints if each.names])
+            asyncio.get_running_loop().call_later(_RETENTION_S, self._table.put, id_, [])
 
-    def clear(self) -> None:
-        for id_ in list(self._listed):
-            self.forget(id_)
-
-    async def _discover(self, own_id: str, networks: list[str]) -> None:
-        """Request an inspect of each member of ``networks`` that is new, changed or missing."""
-        missing = {i for i, own in self._listed.items() if any(e.network in networks for e in own)}
-        target = f"/containers/json?all=1&{format_filters(network=networks)}"
+    async def _discover(self) -> None:
+        """Request an inspect of each container that has changed without an event."""
+        epoch, created = self._watcher.epoch, set(self._created)
+        target, missing = "/containers/json?all=1", set[str]()
+        if epoch != self._listed_epoch:
+            missing.update(self._ids)
+        elif created:
+            target += f"&{format_filters(id=sorted(created))}"
+        else:
+            return
         for row in await self._watcher.api.read(target) or ():
-            id_, endpoints = row["Id"][:SHORT_ID_CHARACTERS], parse_endpoints(row)
-            missing.discard(id_)
-            if id_ not in self._listed:
-                # A listing omits the aliases, and an inspect blocks while its container starts.
-                names = [*filter(None, map((row.get("Labels") or {}).get, COMPOSE_SERVICE_LABELS))]
-                self._table.put(id_, [_convert(e, names)._replace(addresses=[]) for e in endpoints])
-            if id_ != own_id and self._listed.get(id_) != endpoints:
+            missing.discard(id_ := row["Id"][:SHORT_ID_CHARACTERS])
+            known = self._table.endpoints.get(id_, [])
+            endpoints = (e for e in parse_endpoints(row) if e.network not in DEFAULT_NETWORKS)
+            listed = {each.network: [a.packed.hex() for a in each.addresses] for each in endpoints}
+            if listed != {each.network: each.addresses for each in known if each.names}:
+                new = listed.keys() - {each.network for each in known}  # A listing has no aliases.
+                self._ids.add(id_)
+                self._table.put(id_, [*known, *(LocalEndpoint(each, [], [], []) for each in new)])
                 self._watcher.refresh(row["Id"], is_neighbour=True)
-            self._listed[id_] = endpoints
         for id_ in missing:
-            self._listed[id_] = ()
             self._watcher.refresh(id_, is_neighbour=True)
+        self._listed_epoch = epoch
+        self._created -= created
 
 
-def _convert(endpoint: NetworkEndpoint, names: list[str]) -> LocalEndpoint:
+def _convert(endpoint: NetworkEndpoint, name: str) -> LocalEndpoint:
     links = (each.lower().partition(":") for each in endpoint.links)
     return LocalEndpoint(
         endpoint.network,
         [each.packed.hex() for each in endpoint.addresses],
-        sorted({each.lower() for each in (*names, *endpoint.aliases, *endpoint.dns_names)}),
+        sorted({each.lower() for each in (name, *endpoint.aliases, *endpoint.dns_names)}),
         [(alias or target, target) for target, _, alias in links],
     )

@@ -229,9 +229,6 @@ class _Tracker:
         finally:
             await self._update_records(container)
 
-    async def handle_idle(self) -> None:
-        self._private.clear()
-
     async def _update_records(self, container: Container) -> None:
         short_id = container.id[:SHORT_ID_CHARACTERS]
         if (watched := self._watched.get(short_id)) is not None and watched.is_unreachable:
@@ -248,7 +245,8 @@ class _Tracker:
                 await self._ports.set_proxied(id_, container.published)
 
     async def handle_unknown(self, id_: str, *, is_unreachable: bool) -> None:
-        self._private.forget(id_)
+        if not is_unreachable:
+            self._private.forget(id_)
         if not is_unreachable and (gone := self._watched.pop(id_, None)) and gone.is_unreachable:
             self._handle_returned_api()
         for attachment, entry in self._iter_entries(id_):

@@ -119,7 +119,7 @@ def _find_private_clients(node: Node, entries: Sequence[Entry], name: str) -> It
     labels = split_labels(name.lower().removesuffix(".").removesuffix(f".{node.settings[DOMAIN]}"))
     for entry in entries:
         own = [address.packed for address in entry.addresses]
-        if own and labels in names.collect(own[0], own.__contains__):
+        if own and labels in (names.collect(own[0], own.__contains__) or ()):
             yield entry.id
 
 

@@ -86,6 +86,7 @@ class LocalEndpoint(NamedTuple):
     network: str
     addresses: list[str]
     names: list[str]
+    """Empty until the node has inspected the container."""
     links: list[tuple[str, str]]
 
 
@@ -99,7 +100,7 @@ class LocalContainers:
         self.on_change: Signal[[], None] = Signal()
 
     def set_followed(self, runtime: str, is_followed: bool) -> None:
-        """Record whether the node can read a runtime's API."""
+        """Record whether the node will describe a runtime's containers."""
         self.is_followed[runtime] = is_followed
         self.on_change.emit()
 

@@ -342,8 +342,8 @@ class NameIndex:
     def _is_bridged(self, client: bytes) -> bool:
         return self.find_owner(client) is None and not ip_address(client).is_loopback
 
-    def collect_private_names(self, client: bytes) -> AddressesByName:
-        """Return the names of a local client's private networks and links."""
+    def collect_private_names(self, client: bytes) -> AddressesByName | None:
+        """Return the names of a local client's private networks and links, if they are known."""
         address = client if client in self._private else self.find_overlay_address(client)
         return self._private.collect(address, lambda each: self.find_owner(each) is not None)
 

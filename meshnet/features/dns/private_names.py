@@ -14,6 +14,12 @@ from meshnet.hostnames import Labels, split_labels
 
 AddressesByName = Mapping[Labels, list[bytes]]
 
+UNREACHABLE = [bytes([255] * 4)]
+"""The answer for a stopped container if, after NXDOMAIN, Docker would find a namesake on the mesh.
+
+A connection to the limited broadcast address fails immediately, and no container can acquire it.
+"""
+
 
 class PrivateNames:
     """The DNS server's copy of `LocalContainers`."""
@@ -38,18 +44,22 @@ class PrivateNames:
         containers = self._containers.values()
         self._clients = {a: own for own in containers for each in own for a in each.addresses}
 
-    def collect(self, client: bytes, is_overlay: Callable[[bytes], bool]) -> AddressesByName:
-        """Return a client's private names. The name of a stopped container has no address."""
+    def collect(self, client: bytes, is_overlay: Callable[[bytes], bool]) -> AddressesByName | None:
+        """Return a client's private names, or None while those of a neighbour are unknown."""
         own = {each.network: each for each in self._clients.get(client.hex(), ()) if each.addresses}
         mesh = {name for name, each in own.items() if is_overlay(bytes.fromhex(each.addresses[0]))}
         found: dict[Labels, list[bytes]] = {}
+        on_mesh: set[str] = set()
         for endpoints in self._containers.values() if own else ():
             # The mesh resolves the names on its own networks, to the replicas of all hosts.
             taken = {name for each in endpoints if each.network in mesh for name in each.names}
+            on_mesh.update(taken if any(each.addresses for each in endpoints) else ())
             for each in (each for each in endpoints if each.network in own):
+                if not each.names and each.network not in mesh:
+                    return None
                 links = (alias for alias, target in own[each.network].links if target in each.names)
                 for name in {*each.names, *links} - taken:
                     addresses = found.setdefault(split_labels(name), [])
                     addresses += map(bytes.fromhex, each.addresses)
                 taken.update(each.names if each.addresses else ())
-        return found
+        return found | {n: UNREACHABLE for n in map(split_labels, on_mesh) if found.get(n) == []}

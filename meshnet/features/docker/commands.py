@@ -86,6 +86,7 @@ def network(
         return
     if as_env:
         domains = (value for option, value in pairwise(options) if option == "--dns-search")
+        click.echo()  # The file to which the user appends may lack a final newline.
         click.echo(f"MESH={shlex.quote(' '.join(['--network', name, *options]))}")
         click.echo(f"MESH_DNS_SEARCH={shlex.quote(' '.join(domains))}")
         return

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from meshnet.errors import ListenError, MeshError, StateError, reason_of
 from meshnet.feature import Node, Parts
 from meshnet.features.attach import provide_ports, provide_runtime_watcher
-from meshnet.features.dns import DOMAIN
+from meshnet.features.dns import DOMAIN, get_local_containers
 from meshnet.features.docker import NETWORK_ROUTE
 from meshnet.features.docker.ipam_driver import IpamDriver
 from meshnet.features.docker.leases import LeaseCollector
@@ -43,6 +43,7 @@ _log = logging.getLogger("meshnet")
 @contextlib.asynccontextmanager
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Serve the Docker plugin socket while the feature runs. Raises ListenError on failure."""
+    get_local_containers(node.mesh).set_followed("docker", True)  # This precedes the first query.
     addresses, store = IpamDriver(node), NetworkStore(node.mesh.state)
     networks = NetworkDriver(node, addresses, store)
     restarter = ContainerRestarter(node.mesh.troubles)

@@ -69,20 +69,24 @@ class MetadataUpdater:
         self._unserved: dict[str, list[Trouble]] = {}
         self._collisions: list[Trouble] = []
         self._ports_by_container: dict[str, list[str]] = {}
+        self._last_start_time: int | None = None
 
     async def run(self) -> None:
         self._ports.mesh.troubles.follow("docker", self._iter_troubles)
         if self._ports.service.addresses.ids(DOCKER_PREFIX) or self._watcher.read_start_time():
             self._docker_running.set()
         local = get_local_containers(self._ports.mesh)
+        # Without a pid file, only a call to the driver reveals that dockerd has started.
+        local.set_followed("docker", self._watcher.pid_file is not None)
         with self._ports.admission.keys_added.subscribe(self._reselect_labels):
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._poll())
                 while True:
                     await self._docker_running.wait()
-                    local.set_followed("docker", self._api.has_socket())
+                    local.set_followed("docker", True)
                     await self._watcher.watch_host(self)
                     self._docker_running.clear()
+                    self._last_start_time = self._watcher.read_start_time()
 
     async def resync(self) -> None:
         """Inspect all containers that may have names. Raises one of `API_ERRORS`."""
@@ -142,9 +146,11 @@ class MetadataUpdater:
             await self._set_health(container, event.health or "unhealthy")
 
     async def _poll(self) -> NoReturn:
-        """Periodically resync with dockerd if container names are missing."""
+        """Detect the start of dockerd, and resync with it if container names are missing."""
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
+            if self._watcher.read_start_time() not in (None, self._last_start_time):
+                self._docker_running.set()
             if self._docker_running.is_set() and self._find_unnamed_ports():
                 with self._watcher.record_errors():
                     await self._refresh_listed()

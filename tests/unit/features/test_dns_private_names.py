@@ -83,3 +83,22 @@ def test_undescribed_container_never_gets_a_projects_short_name(index):
     assert resolve(index, "db.shop", WORKER) == [OTHER_DB]
     index.apply("followed", [])
     assert resolve(index, "db", WORKER) == [OTHER_DB]
+
+
+def test_undescribed_container_resolves_its_own_project_immediately(index):
+    index.apply("private", {"app": None})
+    assert resolve(index, "app", APP_ON_GATEWAY) == ["10.32.0.2 10.32.0.3"]
+
+
+def test_uninspected_neighbour_defers_only_the_queries_from_its_network(index):
+    index.apply("private", {"db": [["back", [], [], []]]})
+    assert resolve(index, "db", APP, WORKER, "172.20.0.2") == [None, None, OTHER_DB]
+
+
+def test_stopped_container_is_unreachable_if_docker_would_resolve_a_namesake(index):
+    containers = {"db": [endpoint("back", "db")], "other": [endpoint("mesh", "db", OTHER_DB)]}
+    index.apply("private", containers)
+    assert resolve(index, "db", APP, WORKER) == ["255.255.255.255", ""]
+    assert resolve(index, "tasks.db", APP) == [""]
+    index.apply("listed", ["one", {"moved": build_entry("db", "10.32.0.8", project="blog")}])
+    assert resolve(index, "db", APP) == ["10.32.0.8"]

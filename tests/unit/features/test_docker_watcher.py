@@ -222,3 +222,23 @@ def test_collision_is_reported_only_where_docker_answers_from_another_project(
         for trouble in report_collisions(network, entries, local + remote, "mesh.internal")
     ]
     assert troubles == ["docker-name-collision"] * is_reported
+
+
+def test_dockerd_that_starts_after_the_node_is_followed(monkeypatch, tmp_path):
+    monkeypatch.setattr(metadata, "_POLL_INTERVAL_S", 0)
+
+    async def scenario():
+        ports = Mock(attached={}, admission=Admission())
+        ports.service.addresses.ids.return_value = []
+        dockerd = watcher.ContainerWatcher(DockerApi("unused"), Mock(), Mock(), tmp_path / "pid")
+        dockerd.watch_host = AsyncMock()
+        running = asyncio.create_task(MetadataUpdater(ports, dockerd, asyncio.Event(), "").run())
+        await spin_event_loop()
+        assert metadata.get_local_containers(ports.mesh).is_followed["docker"]
+        dockerd.watch_host.assert_not_awaited()
+        (tmp_path / "pid").touch()
+        await spin_event_loop()
+        dockerd.watch_host.assert_awaited_once()
+        assert running.cancel()
+
+    asyncio.run(scenario())

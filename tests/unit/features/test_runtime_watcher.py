@@ -200,13 +200,12 @@ def test_attached_container_and_docker_driver_share_one_stream_and_its_inspects(
             assert driver.handle_event.await_args.args[0].action == "pause"
             assert driver.handle_description.await_args.args[0].description.health == "unhealthy"
             assert ports.entry.health == "unhealthy"
-            # One inspect, and one listing of the private network.
-            assert await wait_until_quiet(dockerd, ports) == connections + 2
+            assert await wait_until_quiet(dockerd, ports) == connections + 1
 
             dockerd.close_streams()
             await wait_for(subscription.done)
             await ports.wait_for_polls()
-            assert dockerd.connections == connections + 2
+            assert dockerd.connections == connections + 1
 
             dockerd.health = "healthy"  # A call to the driver proves that dockerd runs again.
             subscription = asyncio.create_task(watcher.docker.watch_host(driver))
@@ -308,5 +307,18 @@ def test_missing_podman_api_is_a_trouble_with_a_health_check_and_until_it_appear
                 await wait_until_quiet(podman, ports)
                 ports.ids = set
                 await wait_for(podman.streams[-1].is_closing)  # podman's service can now exit.
+
+    asyncio.run(check())
+
+
+def test_private_names_outlast_the_event_stream(run):
+    async def check():
+        ports = FakePorts("web")
+        await ports.store.put("web", AttachRequest(container=f"docker/{CONTAINER[:12]}"))
+        async with serve(run / "docker.sock") as dockerd, watch(ports):
+            await wait_until_quiet(dockerd, ports)
+            ports.id = "other"
+            await wait_for(dockerd.streams[-1].is_closing)
+            assert CONTAINER[:12] in runtimes.get_local_containers(ports.mesh).endpoints
 
     asyncio.run(check())

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshnet.features.dns.index import NameIndex
-from meshnet.features.dns.private_names import AddressesByName
+from meshnet.features.dns.private_names import UNREACHABLE, AddressesByName
 from meshnet.features.dns.records import MESH_WIDE, Scope
 from meshnet.features.dns.server.messages import (
     AAAA,
@@ -289,7 +289,8 @@ class Zone:
         if view.private is None:
             # After SERVFAIL, the client queries the short name, which Docker resolves.
             is_ambiguous = index.belongs_to_project(service)
-            if len(service) == 1 and (is_ambiguous or not is_final):
+            may_be_private = len(service) == 1 and not self._is_in_project(service, scope)
+            if may_be_private and (is_ambiguous or not is_final):
                 return Deferred(query, is_optional=not is_ambiguous)
         elif (private := self._find_private_addresses(name, view.private, scope)) is not None:
             return private
@@ -315,12 +316,16 @@ class Zone:
         addresses, derived = private.get(name), parse_derived_name(name)
         if addresses is None and derived.backend in (b"", ALL_TASKS) and not derived.protocol:
             addresses = private.get(derived.service)
-        if addresses == [] and scope and scope.project:
-            # The project may have moved the service to the mesh, and left a stopped container.
-            answers = self._index.resolve(name, scope).answers
-            if any(record.project == scope.project for record, _ in answers):
-                return None
-        return addresses
+            addresses = [] if addresses == UNREACHABLE else addresses
+        # The project may have moved the service to the mesh, and left a stopped container.
+        is_stopped = addresses in ([], UNREACHABLE)
+        return None if is_stopped and self._is_in_project(name, scope) else addresses
+
+    def _is_in_project(self, name: Labels, scope: Scope | None) -> bool:
+        """Return True if the mesh resolves a name within the client's own project."""
+        if not (scope and scope.project):
+            return False
+        return any(r.project == scope.project for r, _ in self._index.resolve(name, scope).answers)
 
     def _find_names(self, query: Query, address: bytes) -> _LookupResult | Query | Deferred:
         names, type_ = self._index.find_names(address), query.type

@@ -220,3 +220,10 @@ def test_labels_and_records_keep_every_option_of_a_check(ports, check, timeout, 
     assert build_check(declared) == expected
     for definition in (declared, declared._replace(is_declared=False, selector=(("name", "a"),))):
         assert parse_record(pack_record(Record(definition))) == Record(definition)
+
+
+@pytest.mark.parametrize(("name", "is_backend"), [("shop_web_tmp417", False), ("shop_web_1", True)])
+def test_one_off_container_of_podman_compose_is_not_a_backend(name, is_backend):
+    labels = select_labels({"com.docker.compose.service": "web", "meshnet.service.ports": "80"})
+    entry = Entry("c", "container", names=(name, "web"), labels=labels, project="shop")
+    assert bool(parse_declaration(entry)) == is_backend
