@@ -461,6 +461,26 @@ class TestCauses:
         assert list(headlines.values()) == counts
         assert any("30 %" in each for each in headlines)
 
+    def test_light_loss_explains_no_timeouts(self, cluster):
+        cluster.link("ash", "birch", loss=0.1)
+        fail(cluster, "unanswered", count=500)
+        assert list(self.count_symptoms(cluster).values()) == [0, 0]
+
+    @pytest.mark.parametrize("lost", range(1, 5))
+    def test_links_of_a_dead_host_collapse_apart_from_other_links(self, lost):
+        names = "ash", "birch", "cedar", "dogwood", "elm"
+        cluster = FakeCluster(*names)
+        for pair in itertools.permutations(names, 2):
+            cluster.link(*pair, loss=0.5)
+        cluster.lose(names[lost])
+        assert sorted(self.count_symptoms(cluster).values()) == [0, 1]
+
+    def test_dns_errors_are_grouped_by_response_code_and_domain(self, cluster):
+        for name in "x.mesh.internal", "example.com", "example.net":
+            fail(cluster, "lookup", name, 0, "SERVFAIL")
+        fail(cluster, "lookup", "example.org", 0, "REFUSED")
+        assert sorted(self.count_symptoms(cluster).values()) == [0, 0, 1]
+
     def test_each_policy_has_a_headline_until_the_failures_end(self, cluster):
         for port, policy in enumerate(["one", "one", "other"], 1):
             fail(cluster, "denied", port=port, detail=policy)

@@ -15,6 +15,8 @@ from meshnet.features.view.model.services import has_ready_backend
 
 # A balancer selects a dead host's backends until it detects the loss, and clients then retransmit.
 _FAILOVER_S = 20.0
+# Below this loss, a SYN and its retransmission are rarely both lost.
+_MIN_HEAVY_LOSS = 0.25
 
 
 def find_emptied_hosts(endpoints: Items) -> set[str]:
@@ -30,7 +32,7 @@ class Correlator:
     """Finds the roots of failures and troubles. ``reported`` has the troubles of the nodes."""
 
     def __init__(
-        self, state: MeshState, endpoints: Items, services: Items, reported: Items
+        self, state: MeshState, endpoints: Items, services: Items, links: Items, reported: Items
     ) -> None:
         self._state = state
         self._endpoints = endpoints
@@ -45,9 +47,10 @@ class Correlator:
                 self._headlines |= dict.fromkeys(self._lost, id_)
             elif kind == "peer-lost":
                 self._headlines |= dict.fromkeys(self._lost.intersection(about), id_)
-            elif kind in ("no-frames", "packets-lost") and trouble["level"] != "note":
-                links = set(about) - state.hosts.keys() if self._lost.isdisjoint(about) else ()
-                self._headlines |= dict.fromkeys(links, id_)
+            elif kind in ("no-frames", "packets-lost") and self._lost.isdisjoint(about):
+                for link in links.keys() & about:
+                    if kind == "no-frames" or (links[link]["loss"] or 0) >= _MIN_HEAVY_LOSS:
+                        self._headlines[link] = id_
 
     def find_failure_root(self, failure: Item) -> str:
         """Return the root of a failed connection or look-up."""
@@ -80,7 +83,8 @@ class Correlator:
                 if outcome == UNANSWERED and abs(delay_s) < _FAILOVER_S:
                     return host
         elif outcome == LOOKUP and failure["detail"] not in ("NXDOMAIN", "NODATA"):
-            return "upstream DNS"
+            is_mesh_name = target.endswith(f".{self._state.network.dns_domain}")
+            return f"{'mesh' if is_mesh_name else 'upstream'} DNS {failure['detail']}"
         port = failure.get("backend_port", failure["port"]) if outcome == REFUSED else ""
         return f"{outcome} {target} {port}"
 

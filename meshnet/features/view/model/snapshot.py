@@ -54,7 +54,7 @@ class Graph:
         active |= {end for each in self.failures.values() for end in _list_ends(each)}
         unlisted = (active & candidates.keys()) - state.endpoints.keys()
         self.endpoints = state.endpoints | {id_: candidates[id_] for id_ in unlisted}
-        correlator = Correlator(state, self.endpoints, self.services, self.troubles)
+        correlator = Correlator(state, self.endpoints, self.services, self.links, self.troubles)
         findings = Findings(state, self.endpoints, self.services)
         for failure in self.failures.values():
             failure["level"] = findings.rate_failure(failure)

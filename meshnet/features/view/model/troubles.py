@@ -91,15 +91,20 @@ def merge_troubles(state: MeshState, links: Items) -> Items:
     for report in (*_iter_lossy_links(state, links), *([] if is_cut_off else _iter_lost(state))):
         first.setdefault(compute_dedup_key(report), report)
     formatter = _TroubleFormatter(state, links)
-    kinds: dict[str, list[Item]] = defaultdict(list)
+    lost = {id_ for id_, host in state.hosts.items() if host["state"] == "gone"}
+    kinds: dict[tuple[str, bool], list[Item]] = defaultdict(list)
     for key, report in first.items():
-        kinds[report.trouble.id].append({"id": key, **formatter.build_item(report)})
-    listed = []
-    for kind, items in kinds.items():
+        item: Item = {"id": key, **formatter.build_item(report)}
+        # A lost host explains the troubles of its own links, so they must not absorb other links'.
+        is_symptom = _concerns_pair(report.trouble.id) and not lost.isdisjoint(item["about"])
+        kinds[report.trouble.id, is_symptom].append(item)
+    listed: list[Item] = []
+    for (kind, is_symptom), items in kinds.items():
         differ_only_in_hosts = kind == "peer-lost" or _concerns_pair(kind)
         are_similar = differ_only_in_hosts or len({item["text"] for item in items}) == 1
         is_few = len(items) < (_COLLAPSE_SIMILAR_AT if are_similar else _COLLAPSE_DISTINCT_AT)
-        listed += items if is_few else [formatter.collapse(kind, items)]
+        id_ = compute_id(kind, "symptom") if is_symptom else compute_id(kind)
+        listed += items if is_few else [formatter.collapse(kind, items) | {"id": id_}]
     return {item["id"]: item for item in listed}
 
 
@@ -232,7 +237,7 @@ class _TroubleFormatter:
         items.sort(key=lambda item: (item["rank"], item["since"], item["id"]))
         first, count = items[0], len(items)
         mark = f"{kind.replace('-', ' ')} ({count} times)"
-        item = first | {"id": compute_id(kind), "mark": mark}
+        item = first | {"mark": mark}
         item["about"] = [*first["about"], *(each["about"][0] for each in items[1:])]
         if kind == "peer-lost":
             sites = Counter(self._hosts[id_]["labels"].get("site") for id_ in item["about"])
