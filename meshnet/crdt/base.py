@@ -187,6 +187,10 @@ class Lattice(ABC, Generic[ChangeT]):
         """
         return {}
 
+    def may_have_garbage(self) -> bool:
+        """Return False if `settle` can drop nothing from any fragment of this merged state."""
+        return True
+
     def part_of(self, delta: Self, limit: int) -> Self:  # noqa: ARG002 -- used by subclasses
         """Return the part of a CRDT delta to merge first, which removes at most ``limit`` items.
 

@@ -533,6 +533,10 @@ class _ObservedRemove(KeyedLattice[ChangeT]):
                     superfluous._join_removed(coalesced)
         return dropped | self.publish(superfluous, writer)
 
+    def may_have_garbage(self) -> bool:
+        is_customised = type(self).settle is not _ObservedRemove.settle
+        return is_customised or any(self._removed) or any(self._retired)
+
     def _collect_ranges(self) -> dict[Origin, list[DotRange]]:
         """Return the sorted ranges of all live and removed CRDT write IDs, by writer."""
         ranges: dict[Origin, list[DotRange]] = {}

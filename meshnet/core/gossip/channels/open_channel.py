@@ -178,7 +178,8 @@ class OpenChannel(Generic[LatticeT]):
         if self._compaction_scan is None:
             from meshnet.core.gossip.channels.compaction import CompactionScan
 
-            self._compaction_scan = CompactionScan(self.tree)
+            scanned = self.tree if self.value.may_have_garbage() else EMPTY
+            self._compaction_scan = CompactionScan(scanned)
         before = self.tree
         entries = self._compaction_scan.next_entries(before, limit)
         if entries is not None:

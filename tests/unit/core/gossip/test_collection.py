@@ -191,3 +191,13 @@ def test_fragment_stays_if_its_successor_does_not_fit(monkeypatch):
     network.nodes[writer].remove(CHANNELS[0], departed, network.now)
     network.run()
     assert network.get_fragment(reader, departed)
+
+
+def test_compaction_scans_a_map_only_once_it_has_tombstones(monkeypatch):
+    scans = []
+    monkeypatch.setattr(OrMap, "_collect_ranges", lambda about: scans.extend(about) or {})
+    items = {f"{number}": b"" for number in range(100)}
+    fragments = run_job(1, OrMap, {}, items)
+    assert not scans
+    run_job(2, OrMap, fragments, items)
+    assert scans
