@@ -83,6 +83,7 @@ async def test_an_ephemeral_host_reports_its_closed_token_and_is_listed_with_its
     admin = await site.start_admin()
     web = await site.join("web", admin, token=await admin.invite(uses=None, ephemeral=True))
     await until(lambda: web.members()["invitations"] and "token-closed" not in get_troubles(web))
+    await until(lambda: admin.has_synced)
     await admin.evict(invitations=[admin.members()["invitations"][0]["id"]])
     await until(lambda: "token-closed" in get_troubles(web))
     await stop(web, admin)
