@@ -82,7 +82,8 @@ class _Fields(metaclass=_FieldsType):
         fields = self.__match_args__
         if named or len(given) != len(fields):
             given = self._bind_arguments(given, named)
-        for set_field, value in zip(self._setters, given):  # noqa: B905 -- a keyword is slow
+        # The lengths are equal here, and passing `strict` would slow down every construction.
+        for set_field, value in zip(self._setters, given):  # noqa: B905
             set_field(self, value)
 
     def _bind_arguments(self, given: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
