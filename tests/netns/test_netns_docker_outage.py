@@ -198,6 +198,11 @@ def test_diagnose_names_a_stale_address_and_a_private_name(host):
     wait_until(lambda: "private-name" in list_causes("web:80"), 60, "the private name")
     assert "private-name" in list_causes("db:80")
     assert "private-name" not in list_causes("proxy:80")
+    host.check_output(f"{CREATE} --subnet 10.33.77.0/24 two && docker network connect two proxy")
+    host.check_output(f"{RUN} --name api --network two {IMAGE}")
+    get_address(host, "api")
+    assert "private-name" not in list_causes("api:80")
+    host.check_output("docker rm -f api proxy && docker network rm two")
 
 
 def test_slow_container_keeps_its_address_and_its_veth(host):

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager
 from difflib import get_close_matches
+from ipaddress import ip_address
 from itertools import dropwhile
 from statistics import median
 
@@ -114,12 +115,16 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
 
 
 def _find_private_clients(node: Node, entries: Sequence[Entry], name: str) -> Iterator[str]:
+    def is_overlay(packed: bytes) -> bool:
+        endpoints = node.shared(endpoints_of).running
+        return endpoints is not None and endpoints.holder_of(ip_address(packed)) is not None
+
     names = PrivateNames()
     names.update(get_local_containers(node.mesh).endpoints)
     labels = split_labels(name.lower().removesuffix(".").removesuffix(f".{node.settings[DOMAIN]}"))
     for entry in entries:
         own = [address.packed for address in entry.addresses]
-        if own and labels in (names.collect(own[0], own.__contains__) or ()):
+        if own and labels in (names.collect(own[0], is_overlay) or ()):
             yield entry.id
 
 
