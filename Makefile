@@ -21,12 +21,12 @@ image: ## Build the container image: make image [IMAGE=localhost/meshnet:VERSION
 	@[ -n '$(BUILDER)' ] || { echo 'make image needs podman or docker: please install one of them' >&2; exit 1; }
 	BUILDAH_FORMAT=docker $(BUILDER) build $(BUILD_OPTIONS) $(if $(BASE),--build-arg 'BASE=$(BASE)') -t '$(IMAGE)' -f deploy/Containerfile .
 
-deb: ## Build the Debian package of HEAD for this host in dist/, or for others: make deb [RELEASES='12 13'] [ARCHITECTURES='amd64 arm64']
+deb: ## Build the Debian package of HEAD for this host in dist/, or for others: make deb [ARCHITECTURES='amd64 arm64']
 	@tools/dist.sh deb
 
 dist: ## Build all files of a release from HEAD in dist/; it takes the variables of deb and image
 	@rm -rf dist
-	@RELEASES='$(or $(RELEASES),12 13)' ARCHITECTURES='$(or $(ARCHITECTURES),amd64 arm64)' BUILDER='$(BUILDER)' IMAGE='$(IMAGE)' \
+	@ARCHITECTURES='$(or $(ARCHITECTURES),amd64 arm64)' BUILDER='$(BUILDER)' IMAGE='$(IMAGE)' \
 	  tools/dist.sh python deb kubernetes sbom image checksums
 
 lock: ## Update the lock files in deploy/locks after a change of pyproject.toml; UPGRADE=1 moves to the newest versions

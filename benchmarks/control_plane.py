@@ -28,7 +28,7 @@ from scale.simulate import DEFAULT_DEGREE, Options, OutOfTimeError, Simulation
 
 RESULTS = Path(__file__).with_name("control-plane.json")
 PHASES = ("form", "fill", "idle", "disseminate", "partition", "restart", "die")
-FORM_ALTERNATIVES = ("resume", "stand")
+FORM_ALTERNATIVES = ("rush", "resume", "stand")
 _INTERRUPTED = 130
 # Matches a point of a curve in the JSON output, which is collapsed onto one line.
 _POINT = re.compile(r"\[\s+([\d.e-]+),\s+([\d.e-]+)\s+\]")

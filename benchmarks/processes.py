@@ -28,6 +28,14 @@ def rss_mib(pid: int) -> float:
     return int(line.split()[1]) / 1024
 
 
+def anonymous_mib(pid: int) -> float:
+    """Return the resident memory that no file backs, or 0 if the process has exited."""
+    try:
+        return int(_read(pid, "status").split("RssAnon:")[1].split()[0]) / 1024
+    except (OSError, IndexError):
+        return 0.0
+
+
 def sent_bytes(pid: int, interface: str) -> int:
     """Return the bytes sent on an interface of the process's network namespace."""
     return int(_read(pid, "net/dev").split(f" {interface}:")[1].split()[8])

@@ -16,6 +16,9 @@ import dns.message
 import pytest
 
 from meshnet.cli.lab.hosts import terminate
+from meshnet.features.dns.changes import (
+    HostRecords,
+)
 from netns import naming
 from netns.attaching import AUTO, Host, Site
 from netns.naming import Container
@@ -57,7 +60,7 @@ def test_removing_many_names_of_one_address_against_adding_them():
     _, index = build_zone(*(build_entry(f"web-{number}", "10.32.0.7") for number in range(10_000)))
     added_at = time.thread_time()
     for last in range(10_000, 0, -50):
-        index.apply("listed", ["one", dict.fromkeys(map(str, range(last - 50, last)))])
+        index.apply(HostRecords("one", dict.fromkeys(map(str, range(last - 50, last)))))
     ratio = (time.thread_time() - added_at) / (added_at - started_at)
     check_target("removing 10,000 names of one address, relative to adding them", ratio, 8)
 

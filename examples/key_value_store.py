@@ -21,7 +21,8 @@ async def serve(directory: str, *peers: str) -> None:
     if directory.startswith("-"):
         raise MeshError("options are not supported")
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # the store is crash-safe
-    config, state = MeshConfig(listen=LOOPBACK, peers=peers), FileState(directory)
+    config = MeshConfig(listen=LOOPBACK, peers=peers)
+    state = FileState(directory)
     async with Mesh(config, state=state) as mesh:
         store = mesh.channel("store", OrMap)
         print("to join:", sys.orig_argv[0], sys.argv[0], "DIRECTORY", mesh.address, flush=True)

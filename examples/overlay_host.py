@@ -41,7 +41,8 @@ def main() -> None:
         "--trust", action="append", default=[], metavar="SUBNET", help="do not encrypt within it"
     )
     arguments = parser.parse_args()
-    if not (password := os.environ.get("MESHNET_PASSWORD")):
+    password = os.environ.get("MESHNET_PASSWORD")
+    if not password:
         parser.error("set MESHNET_PASSWORD, because anyone could join a mesh without a password")
     config = MeshConfig(
         nickname=str(arguments.address.ip),

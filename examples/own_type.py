@@ -53,7 +53,8 @@ class Words(Lattice[str]):
 
 
 async def main() -> None:
-    one, other = Words("a", "b"), Words("b", "c")
+    one = Words("a", "b")
+    other = Words("b", "c")
     check_lattice_laws([Words(), one, other])  # 1 to 4 states
     writer = PeerName(bytes(16))
     delta = Words().add(Origin(writer, 1), "d")

@@ -28,10 +28,12 @@ async def run_peer(nickname: str, *peers: str) -> None:
     config = MeshConfig(nickname=nickname, listen="127.0.0.1:0", peers=peers)  # any free port
     async with Mesh(config) as mesh, asyncio.TaskGroup() as pings:
         print("to join:", sys.orig_argv[0], sys.argv[0], "NICKNAME", mesh.address, flush=True)
-        names, shown = mesh.channel("presence", LwwMap), list[str]()
+        names = mesh.channel("presence", LwwMap)
+        shown = list[str]()
         await names.update(LwwMap.put, str(mesh.name), nickname.encode())
         while True:
-            if (here := list_present(mesh, names)) != shown:
+            here = list_present(mesh, names)
+            if here != shown:
                 print("here:", *here, flush=True)
                 shown = here
             for peer in mesh.connected_peers():  # an unanswered ping reveals a failure
@@ -72,7 +74,10 @@ async def main() -> None:
 
 
 try:
-    asyncio.run(run_peer(*sys.argv[1:]) if sys.argv[1:] else main())
+    if sys.argv[1:]:
+        asyncio.run(run_peer(*sys.argv[1:]))
+    else:
+        asyncio.run(main())
 except ConfigError as error:
     print(f"{error}; usage: presence.py [NICKNAME [PEER ...]]", file=sys.stderr)
     sys.exit(2)

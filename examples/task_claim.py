@@ -21,8 +21,11 @@ CONVERGE_S = 0.2  # more than twice the propagation delay
 
 class Worker:
     def __init__(self, mesh: Mesh) -> None:
-        self.mesh, self.name, self.nickname = mesh, str(mesh.name), mesh.config.nickname
-        self.claims, self.results = mesh.channel("claims", LwwMap), mesh.channel("results", LwwMap)
+        self.mesh = mesh
+        self.name = str(mesh.name)
+        self.nickname = mesh.config.nickname
+        self.claims = mesh.channel("claims", LwwMap)
+        self.results = mesh.channel("results", LwwMap)
         self.log = mesh.channel("log", OrSet)  # every execution of a task
 
     def is_free(self, task: str) -> bool:
@@ -36,13 +39,15 @@ class Worker:
 
     async def work(self, tasks: list[str]) -> None:
         while left := [task for task in tasks if task not in self.results.value]:
-            # Choose at random, so that workers do not all contend for the first task.
             free = [task for task in left if self.is_free(task)]
-            if free and await self.claim(task := random.choice(free)):
+            if not free:
+                await asyncio.sleep(CONVERGE_S)
+                continue
+            # Choose at random, so that workers do not all contend for the first task.
+            task = random.choice(free)
+            if await self.claim(task):
                 await self.log.update(OrSet.add, f"{task} done by {self.nickname}")
                 await self.results.update(LwwMap.put, task, self.nickname.encode())
-            elif not free:
-                await asyncio.sleep(CONVERGE_S)
 
 
 async def main() -> None:

@@ -10,12 +10,15 @@ from meshnet import Mesh, MeshConfig
 from meshnet.testing import MemoryPort
 
 LOOPBACK = "127.0.0.1:0"  # any free port
-BROADCAST, LEFT, RIGHT = b"\xff" * 6, b"\x02\0\0\0\0\x01", b"\x02\0\0\0\0\x02"
+BROADCAST = b"\xff" * 6
+LEFT = b"\x02\0\0\0\0\x01"
+RIGHT = b"\x02\0\0\0\0\x02"
 EXPERIMENTAL = b"\x88\xb5"
 
 
 async def main() -> None:
-    left, right = MemoryPort(), MemoryPort()
+    left = MemoryPort()
+    right = MemoryPort()
     async with Mesh(MeshConfig(nickname="left", listen=LOOPBACK), left) as a:
         config = MeshConfig(nickname="right", listen=LOOPBACK, peers=[a.address])
         async with Mesh(config, right) as b:

@@ -22,7 +22,8 @@ def list_bridges() -> set[str]:
 
 async def main() -> None:
     before = list_bridges()
-    config, peer = MeshConfig(listen="127.0.0.1:0"), PeerName(os.urandom(16))
+    config = MeshConfig(listen="127.0.0.1:0")
+    peer = PeerName(os.urandom(16))
     with closing(Tap("example0", peer, config.mtu)) as tap, open_bridge("examplebr0", tap, peer):
         async with Mesh(config, tap) as mesh:
             path = await ovs.open_fast_path(mesh, driver="ovs")

@@ -14,18 +14,22 @@ from meshnet.tap import Tap, add_address
 KERNEL_ADDRESS = IPv4Interface("198.18.0.1/30")  # from the RFC 2544 test range
 HOST_IP = b"\xc6\x12\x00\x02"  # 198.18.0.2: the emulated host
 HOST_MAC = b"\x02\x00\x00\x00\x00\x02"
-ARP, IPV4 = b"\x08\x06", b"\x08\x00"
+ARP = b"\x08\x06"
+IPV4 = b"\x08\x00"
 TIMEOUT_S = 5.0
 
 
 def build_reply(frame: bytes) -> bytes | None:
     """Build the reply to an ARP request or ICMP echo request; return None for other frames."""
-    sender, kind, packet = frame[6:12], frame[12:14], frame[14:]
+    sender = frame[6:12]
+    kind = frame[12:14]
+    packet = frame[14:]
     if kind == ARP and packet[6:8] == b"\0\1" and packet[24:28] == HOST_IP:
         reply = packet[:6] + b"\0\2" + HOST_MAC + HOST_IP + packet[8:18]
         return sender + HOST_MAC + ARP + reply
     if kind == IPV4 and packet[9] == 1 and packet[16:20] == HOST_IP and packet[20] == 8:
-        source, icmp = packet[12:16], packet[20:]
+        source = packet[12:16]
+        icmp = packet[20:]
         # Update the checksum incrementally for the change of type from 8 to 0 (RFC 1624).
         checksum = int.from_bytes(icmp[2:4], "big") + 0x0800
         checksum = (checksum & 0xFFFF) + (checksum >> 16)
@@ -42,11 +46,13 @@ def main() -> None:
     try:
         add_address(tap.name, KERNEL_ADDRESS)
         ping = subprocess.Popen(["ping", "-c", "3", "-i", "0.2", "-w", "4", "198.18.0.2"])
-        deadline, answered = time.monotonic() + TIMEOUT_S, 0
+        deadline = time.monotonic() + TIMEOUT_S
+        answered = 0
         while ping.poll() is None and time.monotonic() < deadline:
             select.select([tap], [], [], 0.1)
             for frame in tap.read_frames(64):
-                if (reply := build_reply(frame)) is not None:
+                reply = build_reply(frame)
+                if reply is not None:
                     answered += 1
                     tap.write_frames([reply])
         ping.kill()

@@ -48,13 +48,15 @@ class Party:
 
 def main() -> None:
     one, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-    a, b = Party(Role.INITIATOR, one), Party(Role.RESPONDER, other)
+    a = Party(Role.INITIATOR, one)
+    b = Party(Role.RESPONDER, other)
     for writer, reader in ((a, b), (b, a), (a, b)):
         writer.step()
         reader.step()
     print(f"{a.identity.name.short} and {b.identity.name.short} completed the handshake")
 
-    sending, receiving = a.session(1, 2), b.session(2, 1)
+    sending = a.session(1, 2)
+    receiving = b.session(2, 1)
     a.sock.send(sending.seal(b"over anything"))
     datagram = b.sock.recv(65536)
     if b"over anything" in datagram:

@@ -35,7 +35,8 @@ async def fetch(config: meshnet.MeshConfig) -> None:
 async def main() -> None:
     with socket.create_server(("127.0.0.1", 0)) as unused:
         underlay = f"127.0.0.1:{unused.getsockname()[1]}"
-    key, app = secrets.token_bytes(32), web.Application()
+    key = secrets.token_bytes(32)
+    app = web.Application()
     app.router.add_get("/", greet)
     async with meshnet.join(meshnet.MeshConfig(nickname="hello", listen=underlay, psk=key)) as net:
         runner = web.AppRunner(app)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from meshnet.features.policy.native.policies import Policies as Policies
     from meshnet.features.programs.overlay import Overlay as Overlay
     from meshnet.features.programs.overlay import join as join
+    from meshnet.features.routes.library import Routes as Routes
     from meshnet.features.services.library import Services as Services
     from meshnet.features.services.names import Names as Names
     from meshnet.ids import Endpoint as Endpoint
@@ -40,6 +41,7 @@ _MODULE_BY_NAME = {
     "Overlay": "meshnet.features.programs.overlay",
     "PeerName": "meshnet.ids",
     "Policies": "meshnet.features.policy.native.policies",
+    "Routes": "meshnet.features.routes.library",
     "Services": "meshnet.features.services.library",
     "__version__": "meshnet.version",
     "errors": "meshnet.errors",
@@ -61,6 +63,7 @@ __all__ = [
     "Overlay",
     "PeerName",
     "Policies",
+    "Routes",
     "Services",
     "__version__",
     "errors",

@@ -21,7 +21,7 @@ from meshnet.features.endpoints.table import EndpointTable, HostChanged
 from meshnet.features.ipam.allocations import Use
 from meshnet.features.ipam.allocator import Lost
 from meshnet.features.ipam.reclaim import OwnerReport
-from meshnet.features.ipam.service import Service as IpamService
+from meshnet.features.ipam.service import IpamService
 from meshnet.features.policy.native.reports import (
     ChangeReport,
     EndReport,
@@ -39,6 +39,7 @@ from meshnet.features.policy.native.reports import (
     VerdictReport,
 )
 from meshnet.features.programs.calls import Identity
+from meshnet.features.routes.model import SubnetRoute
 from meshnet.features.services.model import (
     Backend,
     Definition,
@@ -47,6 +48,7 @@ from meshnet.features.services.model import (
     ServiceId,
     ServicePort,
 )
+from meshnet.formation import Formation
 from meshnet.store.journal import FileJournal
 from meshnet.wire.fragmentation import FragmentReassembler
 from meshnet.wire.key_lifetime import KeyLifetime
@@ -65,6 +67,7 @@ __all__ = [
     "FastPathHandover",
     "FileJournal",
     "FlowReport",
+    "Formation",
     "FragmentReassembler",
     "Handler",
     "HeldTunnel",
@@ -95,6 +98,7 @@ __all__ = [
     "Service",
     "ServiceId",
     "ServicePort",
+    "SubnetRoute",
     "SuggestionReport",
     "TargetHistory",
     "TrainReassembler",

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds the files of a release from HEAD in dist/: tools/dist.sh STEP...
 #   python      the sdist and the wheel
-#   deb         a package for each of the Debian RELEASES and ARCHITECTURES, by default for those of this host
-#   kubernetes  the manifests and the Helm chart
+#   deb         a package for each of the ARCHITECTURES, by default for that of this host
+#   kubernetes  the manifests and the Helm chart, which name IMAGE
 #   sbom        the software bill of materials
 #   image       the container image IMAGE for this host's architecture, which BUILDER builds
 #   checksums   SHA256SUMS, of all files in dist/
@@ -18,8 +18,10 @@ for step in "${@:-}"; do
   [[ $step != image || -n ${BUILDER:-} ]] || die 'the image needs podman or docker: please install one of them'
 done
 
-# The Python and the glibc of each Debian release.
-declare -A pythons=([12]=3.11 [13]=3.13) glibcs=([12]=2.36 [13]=2.40) machines=([amd64]=x86_64 [arm64]=aarch64)
+# The package has the libraries for each of these Pythons. The glibc is that of Debian 12, the oldest supported system.
+pythons=(3.11 3.12 3.13 3.14 3.15)
+glibc=2.36
+declare -A machines=([amd64]=x86_64 [arm64]=aarch64)
 
 umask 022
 export LC_ALL=C.UTF-8 TZ=UTC
@@ -87,13 +89,9 @@ build_python() {
 }
 
 build_deb() {
-  local release architecture host_release package
+  local architecture package
   command -v dpkg-deb >/dev/null || die 'the Debian package needs dpkg-deb: please install dpkg'
-  host_release=$(. /etc/os-release && echo "${VERSION_ID:-unstable}")
-  for release in ${RELEASES:=$host_release}; do
-    [ -n "${pythons[$release]:-}" ] ||
-      die "there is no package for release $release: set RELEASES to a Debian release (${!pythons[*]}), or use pipx"
-  done
+  command -v hardlink >/dev/null || die 'the Debian package needs hardlink: please install util-linux'
   for architecture in ${ARCHITECTURES:=$(dpkg --print-architecture)}; do
     [ -n "${machines[$architecture]:-}" ] ||
       die "there is no package for $architecture: set ARCHITECTURES to ${!machines[*]}, or use pipx"
@@ -105,38 +103,44 @@ build_deb() {
   for package in "$dist"/meshnet_*.deb; do
     [ ! -e "$package" ] || { say "deleting ${package##*/}, of an earlier build" && rm "$package"; }
   done
-  for release in $RELEASES; do
-    for architecture in $ARCHITECTURES; do build_one_deb "$release" "$architecture"; done
-  done
+  for architecture in $ARCHITECTURES; do build_one_deb "$architecture"; done
 }
 
-# build_one_deb RELEASE ARCHITECTURE: runs no program of the target, so any host can build any package.
-build_one_deb() {
-  local python=${pythons[$1]} glibc=${glibcs[$1]} deb_version
-  # Without the commit's time, apt would skip a later commit of the same version as already installed.
-  deb_version=${version/-/\~}-1+deb$1.$(date -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)
-  local root=$work/deb-$1-$2 templates=$src/deploy/debian
-  local program=$root/usr/lib/meshnet docs=$root/usr/share/doc/meshnet
-  local packages=$program/lib/python$python/site-packages
-
-  quietly "$log" "$uv" pip install --python "$tools" --target "$packages" --link-mode copy --require-hashes --only-binary :all: \
-    --python-version "$python" --python-platform "${machines[$2]}-manylinux_${glibc/./_}" -r "$src/deploy/locks/runtime.txt"
-  "$tools/bin/python" -m zipfile -e "$work"/python/*.whl "$packages"
+# install_libraries DIRECTORY PYTHON ARCHITECTURE: installs meshnet and its dependencies.
+install_libraries() {
+  quietly "$log" "$uv" pip install --python "$tools" --target "$1" --link-mode copy --require-hashes --only-binary :all: \
+    --python-version "$2" --python-platform "${machines[$3]}-manylinux_${glibc/./_}" -r "$src/deploy/locks/runtime.txt"
+  "$tools/bin/python" -m zipfile -e "$work"/python/*.whl "$1"
   # The dependencies' scripts name the build's interpreter. dpkg, not pip, owns the files that RECORD lists.
-  rm -rf "${packages:?}"/{bin,.lock} "$packages"/*.dist-info/RECORD
-  find "$packages" -type f -exec chmod 644 {} +
+  rm -rf "${1:?}"/{bin,.lock} "$1"/*.dist-info/RECORD "$1"/meshnet/node/install/*.sh
+  find "$1" -type f -exec chmod 644 {} +
+  sed -i -f "$src/deploy/debian/units.sed" "$1"/meshnet/node/install/*.service
+}
+
+# build_one_deb ARCHITECTURE: runs no program of the target, so any host can build any package.
+build_one_deb() {
+  local python packages deb_version
+  # Without the commit's time, apt would skip a later commit of the same version as already installed.
+  deb_version=${version/-/\~}-1.$(date -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)
+  local root=$work/deb-$1 templates=$src/deploy/debian
+  local program=$root/usr/lib/meshnet docs=$root/usr/share/doc/meshnet
+
+  for python in "${pythons[@]}"; do
+    packages=$program/lib/python$python/site-packages
+    install_libraries "$packages" "$python" "$1"
+  done
+  # Only the compiled modules differ. Symlinks would break upgrades, as dpkg never replaces a directory with one.
+  quietly "$log" hardlink --ignore-time --respect-name "$program/lib"
 
   mkdir -p "$program/bin" "$docs" "$root"/{DEBIAN,usr/bin,usr/lib/systemd/system}
-  ln -s "../../../bin/python$python" "$program/bin/python"
+  ln -s ../../../bin/python3 "$program/bin/python"
   printf '%s\n' 'home = /usr/bin' 'include-system-site-packages = false' >"$program/pyvenv.cfg"
   install "$templates/meshnet" "$program/bin"
   ln -s ../lib/meshnet/bin/meshnet "$root/usr/bin/meshnet"
-  install "$packages/meshnet/node/install/podman-restart.sh" "$program/podman-restart"
+  install "$src/meshnet/node/install/podman-restart.sh" "$program/podman-restart"
   install -m 644 "$packages/meshnet/features/docker/standby.py" "$program/docker-standby.py"
-  sed -i -f "$templates/units.sed" "$packages"/meshnet/node/install/*.service
   cp "$packages/meshnet/node/install/meshnet.service" "$root/usr/lib/systemd/system"
   ln -s ../systemd/system/meshnet.service "$program/meshnet.service"
-  rm "$packages"/meshnet/node/install/*.sh
 
   cp -r "$work/share/." "$root/usr/share"
   gzip -9n "$root"/usr/share/man/man1/*
@@ -148,15 +152,16 @@ build_one_deb() {
     gzip -9n >"$docs/changelog.Debian.gz"
 
   install "$templates"/{postinst,prerm,postrm} "$root/DEBIAN"
+  install -m 644 "$templates/triggers" "$root/DEBIAN"
   (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
   # The sum of the sizes in KiB, as in deb-substvars(5). That of du would depend on the file system.
   cat - "$templates/control" >"$root/DEBIAN/control" <<END
 Package: meshnet
 Version: $deb_version
-Architecture: $2
+Architecture: $1
 Maintainer: $maintainer
-Installed-Size: $(find "$root/usr" -printf '%y %s\n' | awk '{ n += $1 == "d" ? 1 : int(($2 + 1023) / 1024) } END { print n }')
-Depends: python$python, libc6 (>= $glibc), iproute2, nftables
+Installed-Size: $(find "$root/usr" -printf '%y %s %i\n' | awk '!seen[$3]++ { n += $1 == "d" ? 1 : int(($2 + 1023) / 1024) } END { print n }')
+Depends: python3 (>= ${pythons[0]}), python3 (<< 3.$((${pythons[-1]#3.} + 1))), libc6 (>= $glibc), iproute2, nftables
 Suggests: passt
 END
   # dpkg-deb lowers only the times that are later than SOURCE_DATE_EPOCH.
@@ -165,6 +170,12 @@ END
 }
 
 build_kubernetes() {
+  local image=${IMAGE:-localhost/meshnet:$version}
+  [[ $image =~ ^([[:alnum:]._:/-]+):([[:alnum:]._-]+)$ ]] || die "invalid IMAGE $image: expected REPOSITORY:TAG"
+  local repository=${BASH_REMATCH[1]} tag=${BASH_REMATCH[2]}
+  sed -i "s,localhost/meshnet:$version,$image," "$src"/deploy/kubernetes/*.yaml
+  sed -i "s,localhost/meshnet,$repository," "$src/deploy/helm/meshnet/values.yaml"
+  sed -i "s,^appVersion: .*,appVersion: \"$tag\"," "$src/deploy/helm/meshnet/Chart.yaml"
   cp "$src/deploy/kubernetes/meshnet.yaml" "$dist/meshnet-$version.yaml"
   for name in admission-policy cleanup; do cp "$src/deploy/kubernetes/$name.yaml" "$dist/meshnet-$name-$version.yaml"; done
   pack "$src/deploy/helm" meshnet >"$dist/meshnet-$version.tgz"

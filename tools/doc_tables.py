@@ -41,7 +41,7 @@ def build_options_table() -> str:
             for each in collect_settings(load())
         ]
     return _format_table(
-        ("option", "environment variable", "default", "applied at", "description"), rows
+        ("Option", "Environment variable", "Default", "Applied at", "Description"), rows
     )
 
 
@@ -56,7 +56,7 @@ def build_metrics_table() -> str:
         )
         for spec in (*METRICS, *(metric for feature in load() for metric in feature.metrics))
     ]
-    return _format_table(("metric", "type", "labels", "description"), rows)
+    return _format_table(("Metric", "Type", "Labels", "Description"), rows)
 
 
 TABLES: dict[str, tuple[str, Callable[[], str]]] = {

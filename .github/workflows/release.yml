@@ -1,4 +1,4 @@
-# Builds the files of a release, and attaches them to a GitHub release if a version was tagged.
+# Builds the files of a release. If a version was tagged, it pushes the image, and attaches the files to a GitHub release.
 # See docs/guides/releasing.md.
 name: release
 
@@ -25,6 +25,10 @@ jobs:
       - name: Check that the tag names the version
         if: github.ref_type == 'tag'
         run: grep -Fx "__version__ = \"${GITHUB_REF_NAME#v}\"" meshnet/version.py
+      - name: Name the image
+        run: |
+          version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' meshnet/version.py)
+          echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}:$version" >>"$GITHUB_ENV"
       - run: make dist BUILDER=docker ARCHITECTURES=${{ matrix.architecture }}
       - uses: actions/upload-artifact@v6
         with:
@@ -38,6 +42,7 @@ jobs:
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      packages: write
     steps:
       - uses: actions/checkout@v5
         with:
@@ -52,6 +57,21 @@ jobs:
           # This also proves that both builds agree on the files that have no architecture.
           for sums in "$PWD"/build/artifacts/*/SHA256SUMS; do (cd dist && sha256sum --check --quiet "$sums"); done
           tools/dist.sh checksums
+      - name: Name the image
+        run: |
+          version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' meshnet/version.py)
+          echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}:$version" >>"$GITHUB_ENV"
+      - name: Push the image for both architectures
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          for architecture in amd64 arm64; do
+            docker load --input dist/meshnet-image-*-"$architecture".tar.gz
+            docker tag "$IMAGE" "$IMAGE-$architecture"
+            docker push "$IMAGE-$architecture"
+          done
+          docker buildx imagetools create --tag "$IMAGE" "$IMAGE-amd64" "$IMAGE-arm64"
+        env:
+          GH_TOKEN: ${{ github.token }}
       - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes dist/*
         env:
           GH_TOKEN: ${{ github.token }}

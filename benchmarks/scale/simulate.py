@@ -116,6 +116,15 @@ class Simulation:
             host.connect(hosts[draw.randrange(number)])
         self._measure_forming("form")
 
+    def rush(self) -> None:
+        """Start all peers simultaneously, each with the first peer as its target."""
+        self._enter("rush")
+        self._add_hosts()
+        first, *others = self.cluster.hosts
+        for host in others:
+            host.connect(first)
+        self._measure_forming("rush")
+
     def resume(self) -> None:
         """Start all peers simultaneously with each other's records on disk, as after a power
         cut."""
@@ -290,6 +299,7 @@ class Simulation:
             "settled_s": formed_s,
             "packets": sent.packets,
             "bytes_per_peer": sent.bytes / len(hosts),
+            "most_links": max(len(_get_links(host)) for host in hosts),
             "links_per_peer": statistics.mean(len(_get_links(host)) for host in hosts),
         }
         self._measure_memory()

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from ipaddress import ip_address
-from typing import NoReturn
+from typing import NoReturn, Protocol
 
 from meshnet.aio.config import parse_advertise
-from meshnet.aio.host_interface import HostInterface
 from meshnet.aio.net.resolver import ResolveError, Resolver
 from meshnet.aio.troubles import Troubles
 from meshnet.core.topology.records import MAX_ENDPOINTS, is_dialable
@@ -22,10 +22,18 @@ RETRY_INTERVAL_S = 5.0
 _SOURCE = "mesh.advertise"
 
 
+class AdvertisingMesh(Protocol):
+    """The part of `Mesh` that `Advertiser` uses."""
+
+    overlay_hosts: Collection[str]
+
+    def set_advertised(self, endpoints: tuple[Endpoint, ...]) -> None: ...
+
+
 class Advertiser:
     """The task that keeps a peer's advertised addresses equal to those of its configured names."""
 
-    def __init__(self, mesh: HostInterface, troubles: Troubles) -> None:
+    def __init__(self, mesh: AdvertisingMesh, troubles: Troubles) -> None:
         self._mesh = mesh
         self._troubles = troubles
         self._task: asyncio.Task[None] | None = None

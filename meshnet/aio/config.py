@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, KeysView
 from functools import lru_cache
-from types import NoneType
 from typing import TypeVar, cast
 
 from attrs import astuple, define, evolve, field, fields
@@ -19,6 +18,7 @@ from meshnet.core.topology.records import MAX_ENDPOINTS, is_dialable
 from meshnet.errors import ConfigError
 from meshnet.ids import Endpoint, Network, split_host_port
 from meshnet.ports import Offload
+from meshnet.values import Value
 from meshnet.wire.ciphers import CipherId
 from meshnet.wire.cursor import MAX_NICKNAME_BYTES, pack_text
 from meshnet.wire.identity import PSK_BYTES
@@ -33,35 +33,42 @@ MAX_PEERS = 4096
 # Leases are only checked every 30 s.
 MIN_PEER_LEASE_S = 60.0
 MIN_EPHEMERAL_LEASE_S = 1.0
-# Settings that a running mesh cannot reload.
-_FIXED_SETTINGS = (
-    "nickname",
-    "network",
-    "listen",
-    "mtu",
-    "discovery",
-    "ciphers",
-    "rekey_after_s",
-    "conn_limit",
-    "degree",
-    "peer_lease_s",
-    "ephemeral",
-    "ephemeral_lease_s",
-    "offloads",
-    "relay_mbps",
-    "tcp_fallback",
-    "force_tcp",
-    "nat_traversal",
-    "multicast_snooping",
-)
+# The metadata of a field that `Mesh.reload` applies. Any other field needs a restart.
+_RELOADABLE = {"is_reloadable": True}
 
 T = TypeVar("T")
+
+
+class _TypeRule(Value):
+    """The types that a setting, or each item of a list, may have, and their name in an error."""
+
+    expected: str
+    kinds: tuple[type, ...]
+    is_list: bool = False
+
+
+# The rule for each annotation of `MeshConfig`, without its ``| None``.
+_TYPE_RULES = {
+    "str": _TypeRule("a string", (str,)),
+    "bytes": _TypeRule("bytes", (bytes,)),
+    "int": _TypeRule("an integer", (int,)),
+    "float": _TypeRule("a number", (int, float)),
+    "bool": _TypeRule("True or False", (bool,)),
+    "tuple[str, ...]": _TypeRule("address strings", (str,), is_list=True),
+    "tuple[str | bytes, ...]": _TypeRule(
+        "passwords (str) and psks (bytes)", (str, bytes), is_list=True
+    ),
+    "tuple[CipherId, ...]": _TypeRule("members of CipherId", (CipherId,), is_list=True),
+    "tuple[Offload, ...]": _TypeRule("members of Offload", (Offload,), is_list=True),
+}
 
 
 def _to_tuple(values: Iterable[T]) -> tuple[T, ...]:
     """Convert an iterable setting to a tuple; leave other values for validation to reject."""
     is_scalar = isinstance(values, str | bytes) or not isinstance(values, Iterable)
-    return cast("tuple[T, ...]", values) if is_scalar else tuple(values)
+    if is_scalar:
+        return cast("tuple[T, ...]", values)
+    return tuple(values)
 
 
 # One converter per element type, so that mypy can infer the constructor's signature.
@@ -108,12 +115,16 @@ class MeshConfig:
 
     nickname: str = ""
     network: str = "meshnet"
-    listen: str = f":{DEFAULT_PORT}"
-    advertise: tuple[str, ...] = field(default=(), converter=_to_strings)
-    peers: tuple[str, ...] = field(default=(), converter=_to_strings)
-    password: str | None = field(default=None, repr=False)
-    psk: bytes | None = field(default=None, repr=False)
-    also_accept: tuple[str | bytes, ...] = field(default=(), converter=_to_secrets, repr=False)
+    listen: str = field(
+        default=f":{DEFAULT_PORT}", metadata={"expected": "a string such as ':6783'"}
+    )
+    advertise: tuple[str, ...] = field(default=(), converter=_to_strings, metadata=_RELOADABLE)
+    peers: tuple[str, ...] = field(default=(), converter=_to_strings, metadata=_RELOADABLE)
+    password: str | None = field(default=None, repr=False, metadata=_RELOADABLE)
+    psk: bytes | None = field(default=None, repr=False, metadata=_RELOADABLE)
+    also_accept: tuple[str | bytes, ...] = field(
+        default=(), converter=_to_secrets, repr=False, metadata=_RELOADABLE
+    )
     mtu: int = DEFAULT_OVERLAY_MTU
     discovery: bool = True
     conn_limit: int = DEFAULT_CONN_LIMIT
@@ -121,20 +132,27 @@ class MeshConfig:
     ciphers: tuple[CipherId, ...] | None = None
     rekey_after_s: float = REKEY_AFTER_S
     peer_lease_s: float | None = DEFAULT_PEER_LEASE_S
-    trusted_subnets: tuple[str, ...] = field(default=(), converter=_to_strings)
+    trusted_subnets: tuple[str, ...] = field(
+        default=(), converter=_to_strings, metadata=_RELOADABLE
+    )
     offloads: tuple[Offload, ...] | None = None
     relay_mbps: int = DEFAULT_RELAY_MBPS
     tcp_fallback: bool = True
     nat_traversal: bool = True
     multicast_snooping: bool = False
     force_tcp: bool = False
-    owner: str | None = None
-    token: str | None = field(default=None, repr=False)
+    owner: str | None = field(default=None, metadata=_RELOADABLE)
+    token: str | None = field(default=None, repr=False, metadata=_RELOADABLE)
     ephemeral: bool = False
     ephemeral_lease_s: float = DEFAULT_EPHEMERAL_LEASE_S
 
     def __attrs_post_init__(self) -> None:
         self._check_types()
+        self._check_names_and_secrets()
+        self._check_limits()
+        self._check_addresses_and_owner()
+
+    def _check_names_and_secrets(self) -> None:
         secrets = [secret for secret in self.secrets if secret is not None]
         passwords = [secret for secret in secrets if isinstance(secret, str)]
         texts = [(repr(text), text) for text in (self.nickname, self.network, self.listen)]
@@ -154,8 +172,6 @@ class MeshConfig:
             )
         if self.password is not None and self.psk is not None:
             raise ConfigError("specify a password or a psk, not both")
-        if self.force_tcp and not self.tcp_fallback:
-            raise ConfigError("force_tcp needs the TCP fallback; remove tcp_fallback=False")
         if "" in passwords:
             raise ConfigError("the password is empty; omit it for an open network")
         for secret in secrets:
@@ -163,6 +179,10 @@ class MeshConfig:
                 raise ConfigError(f"a psk must be {PSK_BYTES} bytes long, got {len(secret)}")
         if len(secrets) > MAX_SECRETS:
             raise ConfigError(f"at most {MAX_SECRETS} passwords and keys can be accepted")
+
+    def _check_limits(self) -> None:
+        if self.force_tcp and not self.tcp_fallback:
+            raise ConfigError("force_tcp needs the TCP fallback; remove tcp_fallback=False")
         if not MIN_OVERLAY_MTU <= self.mtu <= MAX_OVERLAY_MTU:
             raise ConfigError(
                 f"invalid mtu {self.mtu}: expected {MIN_OVERLAY_MTU} to {MAX_OVERLAY_MTU}"
@@ -189,6 +209,8 @@ class MeshConfig:
             raise ConfigError(f"at most {MAX_ENDPOINTS} addresses can be advertised")
         if len(self.peers) > MAX_PEERS:
             raise ConfigError(f"at most {MAX_PEERS} peer addresses can be configured")
+
+    def _check_addresses_and_owner(self) -> None:
         self.listen_address()
         self.subnets()
         self.parse_owner()
@@ -212,27 +234,19 @@ class MeshConfig:
         return f"MeshConfig({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
 
     def _check_types(self) -> None:
-        for name in ("nickname", "network"):
-            self._check_type(name, "a string", str)
-        self._check_type("listen", "a string such as ':6783'", str)
-        for name in ("password", "owner", "token"):
-            self._check_type(name, "a string or None", str, NoneType)
-        self._check_type("psk", "bytes or None", bytes, NoneType)
-        self._check_list_type("also_accept", "passwords (str) and psks (bytes)", str, bytes)
-        for name in ("advertise", "peers", "trusted_subnets"):
-            self._check_list_type(name, "address strings", str)
-        for name in ("mtu", "conn_limit", "degree", "relay_mbps"):
-            self._check_type(name, "an integer", int)
-        switches = ("discovery", "tcp_fallback", "force_tcp", "nat_traversal", "multicast_snooping")
-        for name in (*switches, "ephemeral"):
-            self._check_type(name, "True or False", bool)
-        for name in ("rekey_after_s", "ephemeral_lease_s"):
-            self._check_type(name, "a number", int, float)
-        self._check_type("peer_lease_s", "a number or None", int, float, NoneType)
-        if self.ciphers is not None:
-            self._check_list_type("ciphers", "members of CipherId", CipherId)
-        if self.offloads is not None:
-            self._check_list_type("offloads", "members of Offload", Offload)
+        for setting in fields(MeshConfig):
+            annotation = str(setting.type)
+            rule = _TYPE_RULES[annotation.removesuffix(" | None")]
+            is_optional = annotation.endswith(" | None")
+            if is_optional and getattr(self, setting.name) is None:
+                continue
+            expected = setting.metadata.get("expected", rule.expected)
+            if rule.is_list:
+                self._check_list_type(setting.name, expected, *rule.kinds)
+            elif is_optional:
+                self._check_type(setting.name, f"{expected} or None", *rule.kinds)
+            else:
+                self._check_type(setting.name, expected, *rule.kinds)
 
     def _check_type(self, name: str, expected: str, *kinds: type) -> None:
         """Raise ConfigError unless the setting has one of these types. A bool is not a number."""
@@ -277,7 +291,9 @@ class MeshConfig:
             raise ConfigError(f"invalid token: {error}") from None
         if token is not None and owner not in (None, token.owner):
             raise ConfigError("the token belongs to a mesh with another owner; remove one of them")
-        return token.owner if token is not None else owner
+        if token is not None:
+            return token.owner
+        return owner
 
     def subnets(self) -> tuple[Network, ...]:
         """Return the parsed trusted subnets, in which peers may exchange unencrypted frames."""
@@ -306,7 +322,11 @@ def merge_reload(
 
     A running mesh can gain an ``owner``, but can neither change nor lose it.
     """
-    fixed = {name: getattr(old, name) for name in _FIXED_SETTINGS}
+    fixed = {
+        each.name: getattr(old, each.name)
+        for each in fields(MeshConfig)
+        if not each.metadata.get("is_reloadable")
+    }
     if owner is not None and new.parse_owner() not in (owner, old.parse_owner()):
         fixed |= {"owner": old.owner, "token": old.token}
     ignored = [name for name, value in fixed.items() if getattr(new, name) != value]
@@ -316,7 +336,9 @@ def merge_reload(
 def _format_value(name: str, value: object) -> str:
     """Format a setting's value for an error message, showing only the type of a secret."""
     setting = getattr(fields(MeshConfig), name)
-    return repr(value) if setting.repr else f"of type {type(value).__name__}"
+    if setting.repr:
+        return repr(value)
+    return f"of type {type(value).__name__}"
 
 
 def _parse_trusted_subnet(text: str) -> Network:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, overload
@@ -19,42 +19,34 @@ from meshnet.aio.driver.driver import Driver
 from meshnet.aio.engine_config import PskCache, build_engine_config, compute_advertised
 from meshnet.aio.event_log import EventLog
 from meshnet.aio.event_streams import EventStreams
-from meshnet.aio.host_interface import NOT_STARTED
-from meshnet.aio.loop_check import require_own_loop
-from meshnet.aio.members.interface import MemberInterface
+from meshnet.aio.loop_check import Loop, require_own_loop
 from meshnet.aio.messaging import MessageRouter, Reader, check_peer_name
 from meshnet.aio.net.route_lookup import is_local_host, set_fwmark
 from meshnet.aio.net.sockets import listen
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.aio.persistence.journal import read_journal
 from meshnet.aio.persistence.state import PersistedState, connect_persisted
-from meshnet.aio.pings import PendingPings
-from meshnet.aio.reaper import Reaper
 from meshnet.aio.removal_hooks import RemovalHooks
 from meshnet.aio.reports import build_data_path_report, build_fast_path_report, build_report
+from meshnet.aio.runtime import NOT_STARTED, Runtime
 from meshnet.aio.shield import wait_shielded
-from meshnet.aio.state_waits import StateWaits, poll_until
+from meshnet.aio.state_waits import poll_until
 from meshnet.aio.troubles import Troubles
 from meshnet.core.engine.engine import Engine
 from meshnet.core.engine.event_counters import EventCounts
 from meshnet.core.gossip.channels.manager import LatticeT
 from meshnet.crdt.base import Lattice
-from meshnet.errors import ConfigError, LocalProtocolError
+from meshnet.errors import ConfigError, LocalProtocolError, MembershipError
 from meshnet.events import (
-    ChannelEvent,
-    ChannelFound,
     Event,
-    LinkLost,
     MeshEvent,
-    MessageAnswered,
-    MessageReceived,
     ProbeAnswered,
-    StateSynced,
     TroubleBegan,
     TroubleEnded,
 )
-from meshnet.ids import ChannelId, PeerName, join_host_port
-from meshnet.ports import FastPath, FramePort, Offload, StatePort
+from meshnet.formation import Formation
+from meshnet.ids import Address, Endpoint, PeerName, join_host_port
+from meshnet.ports import FastPath, FramePort, Offload, OwnedState, StatePort
 from meshnet.troubles import Trouble
 
 if TYPE_CHECKING:
@@ -63,19 +55,29 @@ if TYPE_CHECKING:
     from meshnet.aio.channel import Channel
     from meshnet.aio.members.service import Members
     from meshnet.aio.rpc import Answer, Handler
-    from meshnet.aio.workers.pool import Process, StartWorker, WorkerPool
+    from meshnet.aio.workers.pool import Process, StartWorker
     from meshnet.core.discovery.target import TargetHistory
     from meshnet.core.engine.config import EngineConfig
     from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
+    from meshnet.core.multicast.snooper import MembershipSource
+    from meshnet.core.switch.arp_proxy import Neighbours
     from meshnet.report import (
         ConnectionReport,
+        EvictionReport,
         Explanation,
+        HostReport,
+        LockReport,
+        MembersReport,
+        MulticastReport,
         Report,
+        Role,
         RouteNote,
         TargetReport,
     )
 
 EventT = TypeVar("EventT", bound=MeshEvent)
+
+_MAX_ADMINS_NAMED = 5
 
 _log = logging.getLogger("meshnet")
 # Leave log handling to the application.
@@ -87,13 +89,14 @@ _started_generations: WeakKeyDictionary[StatePort, int] = WeakKeyDictionary()
 
 
 @require_own_loop
-class Mesh(MemberInterface):
+class Mesh:
     """One peer of the overlay: maintains links and sessions, and forwards the frames of ``port``.
 
     Use it as an async context manager, or call `start` and `stop`. Without ``state``, each start
     generates a new identity and nothing is persisted. The caller closes ``port`` and ``state``,
     and reopens the state for each start. Entering raises ListenError if the address cannot be
     bound, and LocalProtocolError if the mesh is running or the state was already used for a start.
+    A locked mesh raises MembershipError if it refuses a request.
 
         async with Mesh(MeshConfig(peers=["host-b"])) as mesh:
             await mesh.wait_connected()
@@ -107,22 +110,13 @@ class Mesh(MemberInterface):
         port: FramePort | None = None,
         state: StatePort | None = None,
     ) -> None:
-        self.config = check_config(config) if config is not None else MeshConfig()
+        if config is None:
+            config = MeshConfig()
+        self.config = check_config(config)
         if state is not None and not hasattr(state, "identity_seed"):
             raise ConfigError(f"invalid state {state!r}: expected FileState(DIRECTORY)")
         if port is not None and not hasattr(port, "read_frames"):
             raise ConfigError(f"invalid frame port {port!r}; the state is the third argument")
-        super().__init__(port)
-        self._state = state
-        self._persisted: PersistedState | None = None
-        self._stopping: asyncio.Future[None] | None = None
-        self._udp: UdpSocket | None = None
-        self._workers: WorkerPool | None = None
-        self._removal_hooks: RemovalHooks | None = None
-        self._reaper: Reaper | None = None
-        self._listen = ("", 0)
-        self._settings: EngineConfig | None = None
-        self._inherited: dict[str, object] = {}
         self.no_fast_path = "it was not requested"
         """The reason why no fast path is in use; empty after `use_fast_path`."""
         self.inherited_fast_path: FastPathHandover | None = None
@@ -133,36 +127,49 @@ class Mesh(MemberInterface):
         """The capability bits that this peer announces in its record. Set them before starting."""
         self.route_notes: list[RouteNote] = []
         """Notes on the host's routes, included in `report` and `explain`."""
-        self._changed = asyncio.Event()
-        self._log = EventLog(clock.now)
-        self._counts = EventCounts()
+        self.overlay_hosts: Collection[str] = ()
+        """This host's overlay addresses on devices other than the TAP; underlay traffic is never
+        sent from them. Changes take effect at the next `set_own_addresses`."""
         self.troubles = Troubles(self._on_trouble)
         """The registry of health warnings, to which features add their own."""
-        self._advertiser = Advertiser(self, self.troubles)
-        self._pings = PendingPings()
-        self._channels: dict[ChannelId, Channel[Any]] = {}
         self.sync_timeout_s = 5.0
         """How long updates wait for the initial sync, and `stop` and `leave` for replication. 0
         disables these waits. Set it before starting."""
-        self._waits = self._create_waits()
-        self._router: MessageRouter | None = None
-        self._events: EventStreams | None = None
         self.psk_cache = PskCache()
         """The keys derived from passwords. Replace it with a filled cache for a faster start."""
+        self._port = port
+        self._state = state
+        self._runtime: Runtime | None = None
+        """The latest run, which may have stopped."""
+        self._loop: Loop | None = None
+        self._settings: EngineConfig | None = None
+        """The engine's configuration at the latest start, even if that start failed."""
+        self._inherited: dict[str, object] = {}
+        self._interface = ""
+        self._own_addresses: tuple[Address, ...] = ()
+        self._changed = asyncio.Event()
+        self._log = EventLog(clock.now)
+        self._counts = EventCounts()
+        self._advertiser = Advertiser(self, self.troubles)
+        self._owner_gained = asyncio.Event()
+        self._owner_lock = asyncio.Lock()
+        """Held by a call that may give the running mesh its owner."""
 
-    def _create_waits(self) -> StateWaits:
-        channels = self._channels.values()
-        return StateWaits(lambda: self._running_engine, self._drain, channels, self.sync_timeout_s)
+    # Lifecycle.
 
     def inherit_identity(self, earlier: Mesh) -> None:
         """Make the next start a restart of the stopped ``earlier``, which keeps its admission.
 
         Raises LocalProtocolError if ``earlier`` has not run, or if this mesh has a state.
         """
-        if (old := earlier._settings) is None or earlier._engine or self._state is not None:
+        old = earlier._settings
+        if old is None or earlier._engine is not None or self._state is not None:
             raise LocalProtocolError("only a mesh without a state can succeed a stopped one")
-        same = {"identity": old.identity, "incarnation": old.incarnation}
-        self._inherited = same | {"generation": old.generation + 1}
+        self._inherited = {
+            "identity": old.identity,
+            "incarnation": old.incarnation,
+            "generation": old.generation + 1,
+        }
 
     async def start(self) -> Self:
         """Start the peer without an ``async with`` block, as in a notebook. Call `stop` later.
@@ -182,52 +189,68 @@ class Mesh(MemberInterface):
     async def __aenter__(self) -> Self:
         if self._driver is not None:
             raise LocalProtocolError("the mesh is already started; create another Mesh instead")
-        config, state = self.config, self._state
+        config = self.config
+        state = self._state
         if state is not None and _started_generations.get(state) == state.generation:
             raise LocalProtocolError(
                 "a mesh was already started on this state; close and reopen the state first"
             )
         listener, udp = listen(*config.listen_address(), mark=self.socket_mark)
         udp.use_offloads(Offload if config.offloads is None else config.offloads)
-        self._udp, self._waits = udp, self._create_waits()
         self._loop = asyncio.get_running_loop()
         try:
-            psks = await self.psk_cache.derive(config)
-            self._listen = listener.getsockname()[:2]
-            settings = build_engine_config(config, state, psks, self._listen, self.capabilities)
-            settings = self._settings = settings.replaced(**self._inherited)
-            self._inherited = {}  # No two starts may share a generation.
-            journal, records = await read_journal(self._state)
-            self._engine = Engine(settings, os.urandom, clock.now(), is_local_host=is_local_host)
-            self._router = MessageRouter(self._engine.unicast, self._drain)
-            self._engine.load(records, clock.now())
-            await self._restore_owner(config, state)
-            for peer in config.peers:
-                self._engine.connect(*parse_peer(peer), clock.now())
-            unusable = connect_persisted(state, self._engine) if state is not None else []
-            self._driver = Driver(self._engine, listener, udp, self._port, journal, self._on_event)
-            if state is not None:
-                _started_generations[state] = state.generation
-            await self._driver.start()
-            self.troubles.start(self._engine, udp, self._port)
+            unusable = await self._start_runtime(config, listener, udp)
         except BaseException:
-            await self._stop_members()
-            self._driver = self._engine = self._loop = None
+            self._loop = None
             listener.close()
             udp.close()
             raise
+        runtime = self._running
         if state is not None:
             # Create this last: it writes in a thread, and the caller closes the state if startup
             # fails.
-            self._persisted = PersistedState(state, self._engine, unusable)
-            self.troubles.follow("mesh.kept", self._persisted.troubles)
-        self._advertiser.start(config.advertise, self._listen)
-        lease_s = config.ephemeral_lease_s
-        self._reaper = Reaper(
-            self._engine, lease_s, lambda: self._hooks, lambda: self._members, self._drain
-        )
-        self.troubles.follow("mesh.releases", self._reaper.tracker.find_troubles)
+            runtime.persisted = PersistedState(state, runtime.engine, unusable)
+            self.troubles.follow("mesh.kept", runtime.persisted.troubles)
+        self._advertiser.start(config.advertise, runtime.listen_address)
+        reaper = runtime.start_reaper(config.ephemeral_lease_s)
+        self.troubles.follow("mesh.releases", reaper.tracker.find_troubles)
         return self
+
+    async def _start_runtime(
+        self, config: MeshConfig, listener: socket.socket, udp: UdpSocket
+    ) -> list[str]:
+        """Restore and start the engine. Return the persisted targets that are unusable."""
+        state = self._state
+        listen_address = listener.getsockname()[:2]
+        settings = await self._build_settings(config, listen_address)
+        journal, records = await read_journal(state)
+        engine = Engine(settings, os.urandom, clock.now(), is_local_host=is_local_host)
+        runtime = Runtime(engine, udp, listen_address, self.sync_timeout_s, self._on_event)
+        self._runtime = runtime
+        try:
+            engine.load(records, clock.now())
+            await self._restore_owner(config, state)
+            for peer in config.peers:
+                engine.connect(*parse_peer(peer), clock.now())
+            unusable = connect_persisted(state, engine) if state is not None else []
+            runtime.driver = Driver(engine, listener, udp, self._port, journal, runtime.dispatch)
+            if state is not None:
+                _started_generations[state] = state.generation
+            await runtime.driver.start()
+            self.troubles.start(engine, udp, self._port)
+        except BaseException:
+            await runtime.abort()
+            raise
+        return unusable
+
+    async def _build_settings(
+        self, config: MeshConfig, listen_address: tuple[str, int]
+    ) -> EngineConfig:
+        psks = await self.psk_cache.derive(config)
+        settings = build_engine_config(config, self._state, psks, listen_address, self.capabilities)
+        self._settings = settings.replaced(**self._inherited)
+        self._inherited = {}  # No two starts may share a generation.
+        return self._settings
 
     async def __aexit__(
         self,
@@ -238,55 +261,19 @@ class Mesh(MemberInterface):
         """Stop the peer gracefully, deferring cancellation for up to 1 s plus disk writes."""
         if self._driver is None:
             return
-        if self._stopping is None:
-            self._stopping = asyncio.ensure_future(self._stop(self._driver))
-        await wait_shielded(self._stopping, self._waits.abort_handover)
+        runtime = self._running
+        if runtime.stopping is None:
+            runtime.stopping = asyncio.ensure_future(self._stop(runtime))
+        await wait_shielded(runtime.stopping, runtime.waits.abort_handover)
 
-    async def _stop(self, driver: Driver) -> None:
+    async def _stop(self, runtime: Runtime) -> None:
         try:
-            await self._close(driver)
+            self._advertiser.stop()
+            await runtime.stop()
         finally:
-            self._driver = self._engine = self._stopping = self._loop = None
-            self._wake_waiters(driver)
-
-    async def _close(self, driver: Driver) -> None:
-        self._advertiser.stop()
-        if self._reaper is not None:
-            self._reaper.stop()
-            self._reaper = None
-        workers, self._workers = self._workers, None
-        try:
-            try:
-                if self._removal_hooks is not None:
-                    await self._removal_hooks.stop()
-                await self._waits.hand_over()
-                if driver.fast_path_io is not None:
-                    await driver.fast_path_io.stop()
-                if workers is not None:
-                    await workers.stop()
-            finally:
-                await driver.stop()
-        finally:
-            await self._stop_members()
-            if self._persisted is not None:
-                await self._persisted.stop()
-
-    def _wake_waiters(self, driver: Driver) -> None:
-        if not driver.failure.done():
-            driver.failure.set_result(LocalProtocolError(NOT_STARTED))
-        self._changed.set()
-        self._waits.wake()
-        self.troubles.stop()
-        if self._events is not None:
-            self._events.close()
-            self._events = None
-        if self._router is not None:
-            self._router.close()
-        for channel in self._channels.values():
-            channel.end()
-        self._channels.clear()
-        self._pings.close()
-        self._removal_hooks = None
+            self._loop = None
+            self._changed.set()
+            self.troubles.stop()
 
     async def reload(self, config: MeshConfig) -> list[str]:
         """Apply a new configuration, and return the changed settings that need a restart.
@@ -298,12 +285,14 @@ class Mesh(MemberInterface):
         old = self.config
         config, needs_restart = merge_reload(old, check_config(config), self._owner_key)
         psks = await self.psk_cache.derive(config)
-        engine = self._running_engine
+        runtime = self._running
+        engine = runtime.engine
         await self._reload_owner(config)
         engine.set_psks(psks, clock.now())
         if config.trusted_subnets != old.trusted_subnets:
             engine.set_trusted_subnets(config.subnets(), clock.now())
-        old_peers, new_peers = parse_peers(old.peers), parse_peers(config.peers)
+        old_peers = parse_peers(old.peers)
+        new_peers = parse_peers(config.peers)
         for address in new_peers:
             if address not in old_peers:
                 engine.connect(*address, clock.now())
@@ -313,8 +302,8 @@ class Mesh(MemberInterface):
                 self._unpersist_target(address)
         self.config = config
         if config.advertise != old.advertise:
-            engine.set_endpoints(compute_advertised(config, self._listen))
-            self._advertiser.start(config.advertise, self._listen)
+            engine.set_endpoints(compute_advertised(config, runtime.listen_address))
+            self._advertiser.start(config.advertise, runtime.listen_address)
         self._drain()
         return needs_restart
 
@@ -323,9 +312,7 @@ class Mesh(MemberInterface):
 
         Raises TapError if the frame port disappears, and LocalProtocolError if the mesh stops.
         """
-        if self._driver is None:
-            raise LocalProtocolError(NOT_STARTED)
-        raise await asyncio.shield(self._driver.failure)
+        raise await asyncio.shield(self._running_driver.failure)
 
     @property
     def is_ready(self) -> bool:
@@ -340,13 +327,14 @@ class Mesh(MemberInterface):
     @property
     def address(self) -> str:
         """The listening ``HOST:PORT``; other peers can dial it unless the host is a wildcard."""
-        _ = self._running_engine
-        return join_host_port(*self._listen)
+        return join_host_port(*self._running.listen_address)
 
     @property
     def state(self) -> StatePort | None:
         """The peer's persistent state store, in which features can open journals, or None."""
         return self._state
+
+    # The data path.
 
     def use_workers(self, count: int, start: StartWorker) -> None:
         """Spread frame forwarding over ``count`` processes, including this one.
@@ -354,7 +342,8 @@ class Mesh(MemberInterface):
         ``start`` launches one worker with its own queue of the frame port's device. Raises
         MeshError if a worker cannot be started, or if the mesh already has workers.
         """
-        if self._workers is not None:
+        runtime = self._running
+        if runtime.workers is not None:
             raise LocalProtocolError("the mesh already has workers")
         from meshnet.aio.workers.pool import WorkerPool
 
@@ -362,12 +351,18 @@ class Mesh(MemberInterface):
             set_fwmark(udp, self.socket_mark)
             return start(number, channel, udp)
 
-        engine, drain = self._running_engine, self._drain
-        assert self._driver is not None, "a running mesh has a driver"
-        send, at = self._driver.frame_io.send_punted, self._listen
-        self._workers = WorkerPool(engine, at, count, start_marked, drain, self.ping, send)
-        self._workers.start()
-        self.troubles.follow("mesh.workers", self._workers.troubles)
+        send = self._running_driver.frame_io.send_punted
+        runtime.workers = WorkerPool(
+            runtime.engine,
+            runtime.listen_address,
+            count,
+            start_marked,
+            runtime.drain,
+            self.ping,
+            send,
+        )
+        runtime.workers.start()
+        self.troubles.follow("mesh.workers", runtime.workers.troubles)
 
     def use_fast_path(
         self, port: FastPath, held: Sequence[HeldTunnel] = (), *, owns_port: bool = False
@@ -379,32 +374,31 @@ class Mesh(MemberInterface):
         """
         from meshnet.aio.driver.fastpath_io import FastPathIO
 
-        engine, driver = self._running_engine, self._driver
-        assert driver is not None, "a running mesh has a driver"
+        runtime = self._running
+        driver = self._running_driver
         if driver.fast_path_io is not None:
             raise LocalProtocolError("the mesh already has a fast path")
-        self.no_fast_path, network = "", self.config.network
+        self.no_fast_path = ""
+        listen_host, _ = runtime.listen_address
         driver.fast_path_io = FastPathIO(
-            engine, port, network, self._drain, held, owns_port, self._listen[0]
+            runtime.engine, port, self.config.network, runtime.drain, held, owns_port, listen_host
         )
         self._drain()
 
     async def hand_over_fast_path(self) -> FastPathHandover | None:
         """Leave the fast path's tunnels, if any, forwarding for a successor. Stop the mesh next."""
-        fast_path = self._driver.fast_path_io if self._driver is not None else None
-        return await fast_path.hand_over() if fast_path is not None else None
+        if self._driver is None or self._driver.fast_path_io is None:
+            return None
+        return await self._driver.fast_path_io.hand_over()
 
-    def connect(self, peer: str) -> None:
-        """Maintain a link to the peer at ``HOST[:PORT]``, across restarts if there is a state.
+    async def wait_idle(self) -> None:
+        """Let waiting frames pass. Await this between short slices of background work."""
+        if self._driver is None:
+            await asyncio.sleep(0)
+        else:
+            await self._driver.wait_idle()
 
-        Raises ConfigError for an invalid address.
-        """
-        address = parse_peer(peer)
-        self._running_engine.connect(*address, clock.now())
-        # Do not persist configured addresses: the configuration is authoritative for them.
-        if self._persisted is not None and address not in parse_peers(self.config.peers):
-            self._persisted.targets.add(join_host_port(*address))
-        self._drain()
+    # Channels.
 
     def channel(self, name: str, kind: type[LatticeT]) -> Channel[LatticeT]:
         """Open a CRDT that is replicated among all peers that open the same name and type.
@@ -416,14 +410,16 @@ class Mesh(MemberInterface):
         device nor root. Raises ConfigError for an invalid channel name or type name.
         """
         check_crdt_class(kind)
-        engine = self._running_engine
-        opened = engine.open_channel(name, kind, clock.now())
-        known = self._channels.get(opened.id)
+        runtime = self._running
+        opened = runtime.engine.open_channel(name, kind, clock.now())
+        known = runtime.channels.get(opened.id)
         if known is None:
             from meshnet.aio.channel import Channel
 
-            known = Channel(engine, opened, self._drain, self._waits.is_sync_imminent, self._loop)
-            self._channels[opened.id] = known
+            known = Channel(
+                runtime.engine, opened, runtime.drain, runtime.waits.is_sync_imminent, self._loop
+            )
+            runtime.channels[opened.id] = known
             self._drain()
         return known
 
@@ -436,7 +432,8 @@ class Mesh(MemberInterface):
 
     async def wait_for_channel(self, name: str, kind: type[Lattice[Any]] | str) -> None:
         """Wait until `has_channel` is true. Raises LocalProtocolError if the mesh stops."""
-        await self._waits.wait_for_channel(build_channel_id(name, kind))
+        channel = build_channel_id(name, kind)
+        await self._running.waits.wait_for_channel(channel)
 
     @property
     def has_synced(self) -> bool:
@@ -445,15 +442,19 @@ class Mesh(MemberInterface):
 
     @property
     def is_syncing(self) -> bool:
-        """True while this peer has a link, but `has_synced` is still false."""
-        return bool(self._running_engine.gossip.neighbours) and not self.has_synced
+        """True while this peer has a link or a referral, but `has_synced` is still false."""
+        return self._running_engine.views.has_contact() and not self.has_synced
+
+    def get_formation(self) -> Formation:
+        """Return whether a large mesh is forming, so that a feature can avoid adding load."""
+        return self._running_engine.views.get_formation(clock.now())
 
     async def wait_synced(self) -> None:
         """Wait until `has_synced` is true. Raises LocalProtocolError if the mesh stops.
 
         This needs another peer, so a peer that may be alone should use `asyncio.timeout`.
         """
-        await self._waits.wait_synced()
+        await self._running.waits.wait_synced()
 
     async def wait_replicated(self, *, timeout_s: float = 10.0) -> None:
         """Wait until a linked peer confirms that it stores all of this peer's earlier updates.
@@ -463,20 +464,24 @@ class Mesh(MemberInterface):
         """
         try:
             async with asyncio.timeout(timeout_s):
-                await self._waits.wait_replicated()
+                await self._running.waits.wait_replicated()
         except TimeoutError:
             raise TimeoutError(
                 f"no peer confirmed the updates within {timeout_s:g} s{self._format_failures()}"
             ) from None
 
-    def get_capabilities(self) -> dict[PeerName, int]:
-        """Return the `capabilities` of every known peer, reachable or not, including this one."""
-        return self._running_engine.views.get_capabilities()
+    # Dial targets.
 
-    def clear_capabilities(self, bits: int) -> None:
-        """Stop announcing these bits of `capabilities`."""
-        self.capabilities &= ~bits
-        self._running_engine.own_state.clear_capabilities(bits)
+    def connect(self, peer: str) -> None:
+        """Maintain a link to the peer at ``HOST[:PORT]``, across restarts if there is a state.
+
+        Raises ConfigError for an invalid address.
+        """
+        address = parse_peer(peer)
+        self._running_engine.connect(*address, clock.now())
+        # Do not persist configured addresses: the configuration is authoritative for them.
+        if self._persisted is not None and address not in parse_peers(self.config.peers):
+            self._persisted.targets.add(join_host_port(*address))
         self._drain()
 
     def forget(self, peer: str) -> bool:
@@ -492,11 +497,11 @@ class Mesh(MemberInterface):
 
     def get_target_history(self) -> dict[str, TargetHistory]:
         """Return what this peer has learned about each configured ``HOST:PORT``, for persisting."""
-        return self._running_engine.parts.targets.get_history()
+        return self._running_engine.views.get_target_history()
 
     def restore_target_history(self, address: str, history: TargetHistory) -> None:
         """Restore an earlier run's history of an address, if that address is still configured."""
-        self._running_engine.parts.targets.restore_history(*parse_peer(address), history)
+        self._running_engine.restore_target_history(*parse_peer(address), history)
 
     async def targets_kept(self) -> str:
         """Wait until the dial targets added or removed at run time are persisted.
@@ -507,6 +512,12 @@ class Mesh(MemberInterface):
             return ""
         await self._persisted.targets.wait_idle()
         return self._persisted.targets.error
+
+    def _unpersist_target(self, address: tuple[str, int]) -> None:
+        if self._persisted is not None:
+            self._persisted.targets.remove(join_host_port(*address))
+
+    # Messages and RPC.
 
     async def send(
         self, peer: PeerName, topic: str, payload: bytes, *, timeout_s: float = 5.0
@@ -519,7 +530,7 @@ class Mesh(MemberInterface):
         messages per peer and topic, a call waits for a slot within ``timeout_s``.
         """
         check_peer_name(peer)
-        await self._running_router.send(peer, topic, payload, timeout_s)
+        await self._router.send(peer, topic, payload, timeout_s)
 
     def read(self, topic: str) -> Reader:
         """Subscribe to the messages that other peers send on ``topic``.
@@ -530,8 +541,7 @@ class Mesh(MemberInterface):
 
         Entering raises ConfigError if the topic already has a reader.
         """
-        _ = self._running_engine
-        return Reader(topic, self._running_router)
+        return Reader(topic, self._running.router)
 
     def ask(
         self, peer: PeerName, topic: str, question: bytes = b"", *, timeout_s: float = 10.0
@@ -547,7 +557,7 @@ class Mesh(MemberInterface):
         check_peer_name(peer)
         if peer == self.name:
             raise LocalProtocolError("a peer cannot send a request to itself")
-        return self._running_router.rpc.request(peer, topic, question, timeout_s)
+        return self._router.rpc.request(peer, topic, question, timeout_s)
 
     def answer(self, topic: str, handler: Handler) -> AbstractAsyncContextManager[None]:
         """Serve other peers' RPC requests on ``topic`` while the returned context is entered.
@@ -559,7 +569,19 @@ class Mesh(MemberInterface):
         bytes or an async iterator of chunks. If it raises a `MeshError`, the client receives the
         message. Entering raises ConfigError if the topic already has a handler.
         """
-        return self._running_router.rpc.serve(topic, handler)
+        return self._router.rpc.serve(topic, handler)
+
+    # Peers.
+
+    def get_capabilities(self) -> dict[PeerName, int]:
+        """Return the `capabilities` of every known peer, reachable or not, including this one."""
+        return self._running_engine.views.get_capabilities()
+
+    def clear_capabilities(self, bits: int) -> None:
+        """Stop announcing these bits of `capabilities`."""
+        self.capabilities &= ~bits
+        self._running_engine.local_state.clear_capabilities(bits)
+        self._drain()
 
     def nicknames(self) -> dict[PeerName, str]:
         """Return the nickname, or else the short name, of every known peer, including this one."""
@@ -572,7 +594,7 @@ class Mesh(MemberInterface):
 
     def is_alive(self, peer: PeerName) -> bool:
         """Return True if ``peer`` has a link to this part of the mesh, even without a session."""
-        return self._running_engine.attendance.is_alive(peer)
+        return self._running_engine.membership.is_alive(peer)
 
     def has_said_goodbye(self, peer: PeerName) -> bool:
         """Return True if ``peer`` is unreachable because it shut down gracefully."""
@@ -616,10 +638,10 @@ class Mesh(MemberInterface):
         `TroubleBegan` per trouble. It ends when the mesh stops. A reader that falls `MAX_BEHIND`
         events behind gets LocalProtocolError, and must subscribe again.
         """
-        engine = self._running_engine
-        if self._events is None:
-            self._events = EventStreams(engine, self._loop)
-        return self._events.open(kinds, self.troubles.current())
+        runtime = self._running
+        if runtime.events is None:
+            runtime.events = EventStreams(runtime.engine, self._loop)
+        return runtime.events.open(kinds, self.troubles.current())
 
     def find_peers(self, text: str, *, gone: bool = False) -> list[PeerName]:
         """Find peers by name, by a name prefix of at least 8 digits, or by nickname.
@@ -627,6 +649,8 @@ class Mesh(MemberInterface):
         Among several matches, connected peers are preferred, or with ``gone``, unreachable ones.
         """
         return self._running_engine.views.find_peers(text, gone=gone)
+
+    # Removal of peers.
 
     def remove_peer(self, peer: PeerName, *, data: bool = False) -> int:
         """Remove an unreachable peer mesh-wide, and return the number of entries deleted.
@@ -636,10 +660,11 @@ class Mesh(MemberInterface):
         Raises LocalProtocolError if the peer is reachable, and ConfigError if it is not a PeerName.
         """
         check_peer_name(peer)
-        if self._removal_hooks is not None:
-            entries = self._removal_hooks.remove_peer(peer, data=data)
+        runtime = self._running
+        if runtime.removal_hooks is not None:
+            entries = runtime.removal_hooks.remove_peer(peer, data=data)
         else:
-            entries = self._running_engine.remove_peer(peer, clock.now(), data=data)
+            entries = runtime.engine.remove_peer(peer, clock.now(), data=data)
         self._drain()
         return entries
 
@@ -668,35 +693,287 @@ class Mesh(MemberInterface):
 
     async def steps_done(self) -> None:
         """Wait until pending `remove_peer` and `leave` calls, including their hooks, complete."""
-        if self._removal_hooks is not None:
-            await self._removal_hooks.wait_idle()
+        if self._runtime is not None and self._runtime.removal_hooks is not None:
+            await self._runtime.removal_hooks.wait_idle()
 
-    async def _create_members(self, owner: bytes, config: MeshConfig) -> Members:
+    # Locked meshes. A mesh without an owner imports nothing from `aio.members`.
+
+    @property
+    def is_locked(self) -> bool:
+        """True if this peer enforces a roster, so that only members can link to it."""
+        return self._members is not None and self._members.gate.is_enforcing
+
+    @property
+    def is_ephemeral(self) -> bool:
+        """True if its configuration or its invitation marks this peer as expected to vanish."""
+        if self._members is None:
+            return self.config.ephemeral
+        roster = self._members.gate.roster
+        is_marked = self.config.ephemeral or roster.our_name in roster.ephemeral_members
+        return is_marked and roster.our_name not in roster.admins
+
+    async def wait_released(self) -> None:
+        """Wait until this peer, which has a token, learns that it was evicted automatically.
+
+        It can then join again with a new identity. An operator's eviction does not end the wait.
+        """
+        while self._members is None:
+            self._owner_gained.clear()
+            await self._owner_gained.wait()
+        await self._members.released.wait()
+
+    def members(self) -> MembersReport:
+        """Return the owner, the members with their roles, and the open invitations."""
+        from meshnet.aio.members.reports import build_members_report
+
+        return build_members_report(self._running_engine)
+
+    def get_role(self, peer: PeerName) -> Role | None:
+        """Return a host's role, or None unless the mesh is locked. This takes constant time."""
+        return self._running_engine.views.get_role(peer)
+
+    def require_admin(self, action: str) -> None:
+        """Raise MembershipError, which names the admins, if the mesh is locked and this is none.
+
+        ``action`` completes the message: "only an admin can ...".
+        """
+        if self._members is None or not self.is_locked:
+            return
+        roster = self._members.gate.roster
+        if roster.our_name in roster.admins:
+            return
+        remedies = []
+        if roster.admins.isdisjoint(self._members.engine.views.reachable_peers()):
+            remedies.append(
+                "no admin is reachable; make one with `meshnet promote` and the recovery key"
+            )
+        names = sorted(roster.get_nickname(each) or each.short for each in roster.admins)
+        if names:
+            remedies.append(f"run this on {' or '.join(names[:_MAX_ADMINS_NAMED])}")
+        raise MembershipError(f"only an admin can {action}: {', or '.join(remedies)}", "not_admin")
+
+    async def lock(
+        self,
+        recovery_key: str | None = None,
+        *,
+        force: bool = False,
+        peers: Iterable[PeerName] | None = None,
+    ) -> LockReport:
+        """Make this peer an admin, admit the known peers, and keep all others out from now on.
+
+            recovery_key = (await mesh.lock())["recovery_key"]
+
+        Without ``recovery_key``, one is generated; store it offline. Other peers need its owner
+        first (`meshnet.generate_recovery_key`, ``MeshConfig.owner``), unless ``force`` cuts them
+        off until they have it. ``peers`` limits the admissions to peers that you have reviewed.
+        """
+        from meshnet.aio.members.commands import lock
+
+        async with self._owner_lock:
+            engine = self._running_engine
+            return await lock(engine, self._members, self._gain_owner, recovery_key, force, peers)
+
+    async def check_peers(self) -> list[HostReport]:
+        """Return the peers that `lock` would admit, each with the reason why it is unprepared."""
+        from meshnet.aio.members.commands import check_peers
+
+        return await check_peers(self._running_engine, self._members)
+
+    async def invite(
+        self, *, expires_s: float | None = 3600.0, uses: int | None = 1, ephemeral: bool = False
+    ) -> str:
+        """Return a token for ``MeshConfig.token``. None lifts the limit on its time or its uses.
+
+        Only this admin redeems a token with limited uses; any admin redeems another. The admins
+        evict the members of an ``ephemeral`` invitation soon after those are gone.
+        """
+        from meshnet.aio.members.commands import invite
+
+        return await invite(self._get_members("invite hosts"), expires_s, uses, ephemeral)
+
+    async def evict(
+        self,
+        *hosts: PeerName | str,
+        invitations: Iterable[str] = (),
+        gone: bool = False,
+        keep_invitation: bool = False,
+        recovery_key: str | None = None,
+        force: bool = False,
+    ) -> EvictionReport:
+        """Evict members permanently, release their addresses, and ask all others to confirm it.
+
+        ``hosts`` are names, name prefixes or admitted nicknames; ``gone`` adds the members without
+        a peer record. Their invitations are closed, unless ``keep_invitation``, and so are those
+        with the IDs ``invitations``. Evicting an admin needs ``recovery_key``. Unless ``force``, a
+        peer without a link refuses, because it may lack records, or mistake members for gone.
+        """
+        from meshnet.aio.members.commands import evict, select_hosts, select_invitations
+
+        members = self._get_members("evict hosts")
+        if isinstance(invitations, str):
+            raise MembershipError("invalid invitations: expected a list of IDs")
+        invitation_ids = list(invitations)
+        if not (hosts or gone or invitation_ids):
+            raise MembershipError("nothing to evict: name a host or an invitation")
+        targets = select_hosts(members, hosts, gone=gone)
+        closed = select_invitations(members, invitation_ids, () if keep_invitation else targets)
+        return await evict(members, targets, closed, recovery_key, gone=gone, force=force)
+
+    async def promote(self, host: PeerName | str, recovery_key: str) -> HostReport:
+        """Make a member, possibly this peer, an admin. Any member can call this."""
+        from meshnet.aio.members.commands import promote
+
+        return await promote(self._get_members(None), host, recovery_key)
+
+    def _get_members(self, admin_action: str | None) -> Members:
+        members = self._running.members
+        if members is None or not self.is_locked:
+            raise MembershipError("the mesh is not locked; run `meshnet lock` first", "not_locked")
+        if admin_action is not None:
+            self.require_admin(admin_action)
+        return members
+
+    @property
+    def _owner_key(self) -> bytes | None:
+        if self._members is None:
+            return None
+        return self._members.gate.roster.owner
+
+    async def _restore_owner(self, config: MeshConfig, state: StatePort | None) -> None:
+        stored = state.owner if isinstance(state, OwnedState) else None
+        owner = config.parse_owner() or stored
+        if owner is not None:
+            await self._gain_owner(owner, config)
+
+    async def _reload_owner(self, config: MeshConfig) -> None:
+        owner = config.parse_owner()
+        if self._members is None and owner is not None:
+            async with self._owner_lock:
+                await self._gain_owner(owner, config)
+        if self._members is not None:
+            self._members.use_token(config)
+
+    async def _gain_owner(self, owner: bytes, config: MeshConfig | None = None) -> Members:
+        """Load the roster of ``owner`` once, and pass it to the engine. Raises StateError."""
         from meshnet.aio.members.service import Members
 
         def release(peer: PeerName) -> Awaitable[None]:
             return self._hooks.before_removal.run(peer)
 
-        engine, sync = self._running_engine, self._sync_data_path
-        return await Members.open(self, engine, owner, config, self._drain, release, sync)
+        runtime = self._running
+        if runtime.members is None:
+            config = config or self.config
+            runtime.members = await Members.open(
+                self, runtime.engine, owner, config, runtime.drain, release, self._sync_data_path
+            )
+            self._owner_gained.set()
+        return runtime.members
 
     async def _sync_data_path(self) -> None:
         """Push the engine's state to the workers, and wait until the kernel has it too."""
-        if self._workers is not None:
-            self._workers.sync()
+        if self._runtime is not None and self._runtime.workers is not None:
+            self._runtime.workers.sync()
 
         def is_synced() -> bool:
-            fast_path = self._driver.fast_path_io if self._driver is not None else None
-            return fast_path.is_synced if fast_path else self.inherited_fast_path is None
+            if self._driver is None or self._driver.fast_path_io is None:
+                return self.inherited_fast_path is None
+            return self._driver.fast_path_io.is_synced
 
         await poll_until(is_synced)
 
+    # The host's device, and its underlay, overlay and group addresses.
+
     @property
-    def _hooks(self) -> RemovalHooks:
-        engine = self._running_engine
-        if self._removal_hooks is None:
-            self._removal_hooks = RemovalHooks(engine, self._drain, self._waits)
-        return self._removal_hooks
+    def port(self) -> FramePort | None:
+        """The device, such as a TAP, whose Ethernet frames this peer forwards, or None."""
+        return self._port
+
+    @property
+    def interface(self) -> str:
+        """The TAP device or bridge that holds the host's overlay addresses; empty if unknown."""
+        return self._interface
+
+    def set_advertised(self, endpoints: tuple[Endpoint, ...]) -> None:
+        """Replace the underlay addresses that this peer advertises to other peers."""
+        self._running_engine.set_endpoints(endpoints)
+        self._drain()
+
+    @property
+    def underlay_hosts(self) -> set[str]:
+        """The underlay hosts to which this peer currently sends link traffic or datagrams."""
+        return self._running_engine.views.underlay_hosts()
+
+    @property
+    def advertised(self) -> tuple[Endpoint, ...]:
+        """The underlay addresses that this peer advertises."""
+        return self._running_engine.local_state.endpoints
+
+    def path_changed(self, *, vanished: Collection[str] = ()) -> None:
+        """Signal a change of the host's addresses or routes, so that peers learn of it promptly.
+
+        ``vanished`` lists addresses that the host has lost. Connections from them are aborted,
+        because the kernel would not yet have noticed that they are dead.
+        """
+        self._running_driver.path_changed(vanished)
+
+    def set_own_addresses(
+        self, mac: bytes, addresses: Iterable[Address], *, router: bool = False, interface: str = ""
+    ) -> None:
+        """Set the host's overlay addresses, all at ``mac``, and announce them to its neighbours.
+
+        ``interface`` names their device, for the report. Set ``router`` if the host forwards IPv6.
+        A trouble is reported if another host claims one of the addresses.
+        """
+        own = tuple(addresses)
+        self._running_engine.set_own_addresses(mac, own, router=router, now=clock.now())
+        self._interface = interface
+        self._own_addresses = own
+        if self._driver is not None:
+            overlay = set(self.overlay_hosts)
+            # A bridge that includes the host's NIC may also hold underlay addresses.
+            if self._port is not None and interface == self._port.name:
+                overlay.update(map(str, own))
+            self._driver.overlay_addresses = frozenset(overlay)
+        self._drain()
+
+    def set_neighbours(self, neighbours: Neighbours) -> None:
+        """Replace the ARP/ND proxy table, which maps remote IP addresses to MAC addresses.
+
+        Local requests for these addresses are answered by this peer instead of being flooded. List
+        only reachable hosts. For a large table, pass a function that returns the MAC address or
+        None; it runs on the data path, so it must be fast and must not raise. Raises ConfigError
+        for an invalid MAC address.
+        """
+        self._running_engine.set_neighbours(neighbours)
+
+    def multicast_groups(self) -> MulticastReport:
+        """Return the mesh's multicast groups with their subscribers, and its multicast routers."""
+        return self._running_engine.reports.multicast_groups()
+
+    def set_multicast_memberships(self, read: MembershipSource) -> None:
+        """Call ``read`` at each IGMP and MLD query for local MACs' groups. It must not raise."""
+        snooper = self._running_engine.data_path.forwarder.multicast.snooper
+        if snooper is not None:
+            snooper.set_source(read, clock.now())
+            self._drain()
+
+    def local_addresses(self) -> dict[Address, bytes]:
+        """Return the IP-to-MAC bindings learned from local ARP/ND traffic, even stale ones."""
+        return self._running_engine.views.local_addresses()
+
+    def list_local_claims(self, within_s: float) -> list[tuple[Address, bytes]]:
+        """Return (IP address, source MAC address) of recent local ARP and ND broadcasts."""
+        return self._running_engine.views.list_local_claims(clock.now() - within_s)
+
+    def addresses_of_hosts(self) -> dict[PeerName, list[str]]:
+        """Return the last known overlay addresses of each peer's host, including this one."""
+        return self._running_engine.views.host_addresses()
+
+    def is_used_elsewhere(self, address: Address) -> bool:
+        """Return True if the IP ``address`` was last seen behind another peer, at any time."""
+        return self._running_engine.views.is_used_elsewhere(address)
+
+    # Diagnostics.
 
     async def ping(
         self, peer: PeerName, *, timeout_s: float = 1.0, passive: bool = False
@@ -706,14 +983,12 @@ class Mesh(MemberInterface):
         A ``passive`` ping times out like a keepalive. Raises ConfigError unless given a PeerName.
         """
         check_peer_name(peer)
-        if (probe_id := self._running_engine.ping(peer, clock.now(), passive=passive)) is None:
+        runtime = self._running
+        probe_id = runtime.engine.ping(peer, clock.now(), passive=passive)
+        if probe_id is None:
             return None
         self._drain()
-        return await self._pings.wait_for_reply(probe_id, timeout_s)
-
-    async def wait_idle(self) -> None:
-        """Let waiting frames pass. Await this between short slices of background work."""
-        await (self._driver.wait_idle() if self._driver is not None else asyncio.sleep(0))
+        return await runtime.pings.wait_for_reply(probe_id, timeout_s)
 
     def targets(self) -> list[TargetReport]:
         """Return the dial targets: configured addresses and discovered peers."""
@@ -735,62 +1010,94 @@ class Mesh(MemberInterface):
         Raises ConfigError for an invalid address.
         """
         found = self._running_engine.reports.explain_address(*parse_peer(address), clock.now())
-        return self._add_host_diagnostics(found) if found is not None else None
+        if found is None:
+            return None
+        return self._add_host_diagnostics(found)
 
     def _add_host_diagnostics(self, found: Explanation, *, troubles: bool = True) -> Explanation:
         from meshnet.core.engine.explain import explain_routes
 
         found["causes"] += explain_routes(found, self.route_notes)
-        tried = [row["address"] for row in found["attempts"]]
-        found["troubles"] = self.troubles.report([found["peer"], *tried]) if troubles else []
+        found["troubles"] = []
+        if troubles:
+            tried = [row["address"] for row in found["attempts"]]
+            found["troubles"] = self.troubles.report([found["peer"], *tried])
         return found
 
     def report(self) -> Report:
         """Return this peer's full status report, as printed by `meshnet report`."""
-        engine = self._running_engine
+        runtime = self._running
+        engine = runtime.engine
         data_path = build_data_path_report(
-            engine, self._driver, self._udp, self._port, self._workers
+            engine, runtime.driver, runtime.udp, self._port, runtime.workers
         )
-        fast_path = build_fast_path_report(self._driver, self.no_fast_path)
+        fast_path = build_fast_path_report(runtime.driver, self.no_fast_path)
         return build_report(self, engine, self._own_addresses, self._counts, data_path, fast_path)
 
-    def _unpersist_target(self, address: tuple[str, int]) -> None:
-        if self._persisted is not None:
-            self._persisted.targets.remove(join_host_port(*address))
-
-    @property
-    def _running_router(self) -> MessageRouter:
-        if self._router is None:
-            raise LocalProtocolError(NOT_STARTED)
-        return self._router
-
     def _on_event(self, event: Event) -> None:
-        if self._events is not None:
-            self._events.receive(event)
-        if isinstance(event, ChannelEvent):
-            channel = self._channels.get(event.channel)
-            if channel is not None:
-                channel.receive(event)
-            return
-        if isinstance(event, MessageReceived | MessageAnswered):
-            self._running_router.receive(event)
-            return
-        if isinstance(event, ChannelFound | StateSynced):
-            self._waits.wake()
-        elif isinstance(event, LinkLost) and self._engine is not None:
-            self._waits.handle_link_lost(self._engine)
-        if self._members is not None:
-            self._members.receive(event)
-        if self._reaper is not None:
-            self._reaper.receive(event)
         self._changed.set()
         self._counts.count(event)
         self.troubles.receive(event)
-        if isinstance(event, ProbeAnswered):
-            self._pings.receive(event)
-        else:
+        if not isinstance(event, ProbeAnswered):
             self._log.write(event)
 
     def _on_trouble(self, trouble: Trouble, has_begun: bool) -> None:
-        if self._events is not None:
-            self._events.publish(TroubleBegan(trouble) if has_begun else TroubleEnded(trouble))
+        if self._runtime is None or self._runtime.events is None:
+            return
+        if has_begun:
+            self._runtime.events.publish(TroubleBegan(trouble))
+        else:
+            self._runtime.events.publish(TroubleEnded(trouble))
+
+    # The runtime's parts, for calls that raise LocalProtocolError unless the mesh is running.
+
+    @property
+    def _running(self) -> Runtime:
+        if self._runtime is None or not self._runtime.is_running:
+            raise LocalProtocolError(NOT_STARTED)
+        return self._runtime
+
+    @property
+    def _running_engine(self) -> Engine:
+        return self._running.engine
+
+    @property
+    def _running_driver(self) -> Driver:
+        if self._driver is None:
+            raise LocalProtocolError(NOT_STARTED)
+        return self._driver
+
+    @property
+    def _hooks(self) -> RemovalHooks:
+        return self._running.ensure_removal_hooks()
+
+    @property
+    def _router(self) -> MessageRouter:
+        """The latest run's router, which itself rejects the calls that follow a stop."""
+        if self._runtime is None:
+            raise LocalProtocolError(NOT_STARTED)
+        return self._runtime.router
+
+    # The runtime's parts, for calls that are valid at any time.
+
+    @property
+    def _engine(self) -> Engine | None:
+        if self._runtime is None or not self._runtime.is_running:
+            return None
+        return self._runtime.engine
+
+    @property
+    def _driver(self) -> Driver | None:
+        return self._runtime.driver if self._runtime is not None else None
+
+    @property
+    def _members(self) -> Members | None:
+        return self._runtime.members if self._runtime is not None else None
+
+    @property
+    def _persisted(self) -> PersistedState | None:
+        return self._runtime.persisted if self._runtime is not None else None
+
+    def _drain(self) -> None:
+        if self._runtime is not None:
+            self._runtime.drain()

@@ -6,13 +6,12 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from meshnet._util.ticks import compute_poll_delay
 from meshnet.aio import clock
 from meshnet.aio.removal_hooks import RemovalHooks
-from meshnet.core.engine.departures import DepartureTracker
 from meshnet.core.engine.engine import Engine
 from meshnet.events import Event, PeerDiscovered, PeerRemoved
 from meshnet.ids import ADDRESS_OWNERS
-from meshnet.ticks import compute_poll_delay
 
 if TYPE_CHECKING:
     from meshnet.aio.members.service import Members
@@ -34,7 +33,7 @@ class Reaper:
         get_members: Callable[[], Members | None],
         drain: Callable[[], None],
     ) -> None:
-        self.tracker = DepartureTracker(engine.parts, lease_s, clock.now())
+        self.tracker = engine.create_departure_tracker(lease_s, clock.now())
         self._engine = engine
         self._interval_s = min(POLL_INTERVAL_S, lease_s / 4)
         self._get_hooks = get_hooks
@@ -60,7 +59,7 @@ class Reaper:
         self._poll_at = clock.now() + delay_s
 
     def _poll(self) -> None:
-        if self._engine.parts.is_stopping:
+        if self._engine.is_stopping:
             return
         releases = self.tracker.poll(now := clock.now())
         is_left_to_others = bool(releases.to_remove) and not self._may_remove()

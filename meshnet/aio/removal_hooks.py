@@ -50,7 +50,7 @@ class RemovalHooks:
         self._pacer = asyncio.Semaphore(MAX_REMOVALS_PER_ITERATION)
         self._tasks: set[asyncio.Task[None]] = set()
         self._stack = ExitStack()
-        self._stack.enter_context(engine.attendance.on_lease_expired.subscribe(self._queue_expiry))
+        self._stack.enter_context(engine.membership.on_lease_expired.subscribe(self._queue_expiry))
 
     def remove_peer(self, peer: PeerName, *, data: bool) -> int:
         """Remove a peer after its hooks run; return the count of replicated entries to delete."""
@@ -81,7 +81,7 @@ class RemovalHooks:
     def _queue_expiry(self, peer: PeerName) -> None:
         if not self._expired:
             self._spawn(self._remove_expired())
-        self._expired[peer] = self._engine.attendance.leases.get(peer)
+        self._expired[peer] = self._engine.membership.leases.get(peer)
 
     async def _remove_expired(self) -> None:
         while batch := dict(islice(self._expired.items(), MAX_CONCURRENT_EXPIRIES)):
@@ -90,7 +90,7 @@ class RemovalHooks:
                 self._expired.pop(peer, None)
 
     async def _expire(self, peer: PeerName, absence: Absence | None) -> None:
-        membership = self._engine.attendance
+        membership = self._engine.membership
         # The peer may have returned, or have been removed, while it was queued.
         if peer in self._to_remove or membership.is_alive(peer):
             return

@@ -55,10 +55,10 @@ def build_report(
         "network": mesh.config.network,
         "version": __version__,
         "troubles": mesh.troubles.report(),
-        "open": mesh.config.is_open and engine.parts.gate is None,
+        "open": mesh.config.is_open and engine.gate is None,
         "secrets": sum(secret is not None for secret in mesh.config.secrets),
         "listen": mesh.address,
-        "addresses": [str(endpoint) for endpoint in engine.own_state.endpoints],
+        "addresses": [str(endpoint) for endpoint in engine.local_state.endpoints],
         "tap": mesh.port.name if mesh.port is not None else "",
         "interface": mesh.interface,
         "overlay_addresses": [str(address) for address in own_addresses],
@@ -72,10 +72,10 @@ def build_report(
         "data_path": data_path,
         "fastpath": fast_path,
     }
-    if engine.parts.gate is not None:
+    if engine.gate is not None:
         from meshnet.aio.members.reports import summarise_roster
 
-        report["membership"] = summarise_roster(engine, engine.parts.gate.roster)
+        report["membership"] = summarise_roster(engine, engine.gate.roster)
     return report
 
 
@@ -112,7 +112,7 @@ def build_data_path_report(
         counters.drops[DropReason.TAP_QUEUE_FULL] = overflowed
     snooper = engine.data_path.forwarder.multicast.snooper
     return {
-        "on_demand": engine.parts.neighbours.exceeds_degree,
+        "on_demand": engine.views.exceeds_degree(),
         "offloads": _describe_offloads(driver, udp, port),
         "counters": {
             "frames_sent": counters.frames_sent,

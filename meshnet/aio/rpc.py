@@ -13,9 +13,9 @@ from itertools import count
 from typing import Any
 from weakref import WeakValueDictionary
 
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
 from meshnet.aio.loop_check import Loop, check_loop
-from meshnet.backoff import compute_backoff_s
 from meshnet.core.datapath.messaging import MAX_TOPIC_BYTES
 from meshnet.core.rpc import TOPIC
 from meshnet.core.rpc.client import ClientCall

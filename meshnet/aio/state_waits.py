@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection
 from itertools import count
 from typing import Protocol
 
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
-from meshnet.backoff import compute_backoff_s
 from meshnet.core.engine.engine import Engine
 from meshnet.ids import ChannelId
 
@@ -79,7 +79,7 @@ class StateWaits:
     async def wait_for_channel(self, channel: ChannelId) -> None:
         """Wait until the replica holds any peer's fragment of ``channel``."""
         while not (engine := self._get_engine()).views.has_channel(channel):
-            engine.parts.awaited_channels.add(channel)
+            engine.watch_for_channel(channel)
             await self._progress.wait()
 
     def is_sync_imminent(self) -> bool:
@@ -108,7 +108,7 @@ class StateWaits:
     def needs_handover(self) -> bool:
         """True if this run has updated a channel, and is to replicate that before it ends."""
         has_updates = any(channel.has_updates for channel in self._channels)
-        return has_updates and self._timeout_s > 0 and not self._get_engine().parts.is_stopping
+        return has_updates and self._timeout_s > 0 and not self._get_engine().is_stopping
 
     async def hand_over(self) -> None:
         """Replicate local updates before the links close, or log a warning if that fails."""
@@ -116,7 +116,7 @@ class StateWaits:
             return
         engine = self._get_engine()
         if not engine.gossip.neighbours:
-            if not (engine.gossip.has_synced or any(engine.parts.targets)):
+            if not (engine.gossip.has_synced or engine.views.has_targets()):
                 return  # This peer has always been the whole mesh.
             engine.redial(clock.now())
             self._drain()

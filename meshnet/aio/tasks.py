@@ -7,11 +7,13 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from meshnet.aio.mesh import Mesh
 from meshnet.errors import LocalProtocolError, reason_of
-from meshnet.events import MeshEvent
+
+if TYPE_CHECKING:
+    from meshnet.aio.mesh import Mesh
+    from meshnet.events import MeshEvent
 
 T = TypeVar("T")
 

@@ -12,13 +12,12 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from meshnet._util.ticks import compute_poll_delay
 from meshnet.aio import clock
 from meshnet.aio.net.overload import OverloadDetector
-from meshnet.core.engine.diagnostics import find_troubles
 from meshnet.core.engine.symptoms import Symptoms
 from meshnet.events import Event, LoopSuspected
 from meshnet.ids import format_mac
-from meshnet.ticks import compute_poll_delay
 from meshnet.troubles import Trouble, TroubleTable
 
 if TYPE_CHECKING:
@@ -148,7 +147,7 @@ class Troubles:
         """Set the MAC addresses that two hosts are known to share, whose flapping is not a loop."""
         macs = list(macs)
         if self._engine is not None:
-            self._engine.parts.macs.duplicates.set_ignored(macs)
+            self._engine.ignore_duplicate_macs(macs)
         self._duplicate_macs = frozenset(map(format_mac, macs))
         self._symptoms.discard_loops(self._duplicate_macs)
 
@@ -191,7 +190,7 @@ class Troubles:
         """Start periodic health checks of the engine, its UDP socket and its frame port."""
 
         def find() -> list[Trouble]:
-            return find_troubles(engine.parts, self._symptoms, clock.now())
+            return engine.views.find_troubles(self._symptoms, clock.now())
 
         self._engine = engine
         self.follow("mesh.state", find)
@@ -233,7 +232,7 @@ class Troubles:
         return found
 
     def _schedule_poll(self) -> None:
-        lost = len(self._engine.attendance.leases) if self._engine is not None else 0
+        lost = len(self._engine.membership.leases) if self._engine is not None else 0
         delay_s = compute_poll_delay(
             _MANY_LOST_INTERVAL_S if lost > _MANY_LOST else POLL_INTERVAL_S
         )

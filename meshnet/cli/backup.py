@@ -66,6 +66,7 @@ class _PolicyFile(_BackupFile):
 _FILES = (
     _PolicyFile("policies", "/v1/policy"),
     _BackupFile("services", "/v1/services"),
+    _BackupFile("routes", "/v1/routes"),
     _BackupFile("names", "/v1/dns"),
 )
 _directory_argument = click.argument("directory", type=click.Path(readable=False))
@@ -88,7 +89,7 @@ def _prefix_errors(prefix: str) -> Iterator[None]:
 @click.option("--force", is_flag=True, help="Write even an incomplete or empty backup.")
 @node_options
 def export(directory: str, force: bool, client: Client, as_json: bool) -> None:
-    """Back up the mesh's policies, services and added DNS names to files in DIRECTORY."""
+    """Back up the mesh's policies, services, routes and added DNS names to files in DIRECTORY."""
     texts: dict[Path, str] = {}
     omissions: list[str] = []
     # The names come first, because their route reports a node that has not synced yet.

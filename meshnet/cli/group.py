@@ -20,6 +20,7 @@ _ALIASES = {
     **dict.fromkeys(("services", "svc"), ("service",)),
     **dict.fromkeys(("policies", "netpol"), ("policy",)),
     **dict.fromkeys(("nodes", "hosts"), ("peers",)),
+    "routes": ("route",),
     "ps": ("show",),
     "show": ("ls", "list"),
     "info": ("status",),
@@ -37,7 +38,7 @@ _SECTIONS = {
     "Status": "status peers connections targets ps multicast view",
     "Troubleshooting": "diagnose explain ping flows report",
     "Membership": "connect forget rmpeer lock invite members promote evict",
-    "Workload": "attach detach run service policy dns ipam export apply",
+    "Workload": "attach detach run service route policy dns ipam export apply",
     "Container runtime": "docker kubernetes cni netavark",
     "Other": "*",
 }

@@ -90,6 +90,8 @@ def render_status(report: Report) -> Table:
         add_row(table, "Policy", policy)
     if services := _format_services(cast("Mapping[str, Any]", report).get("services") or {}):
         add_row(table, "Services", services)
+    routes = cast("Mapping[str, Any]", report).get("subnet_routes", {}).get("routes", ())
+    _add_list(table, "Routes", [f"{row['prefix']} {row['detail']}" for row in routes])
     if cluster := cast("Mapping[str, Any]", report).get("kubernetes"):
         add_row(table, "Kubernetes", _format_kubernetes(cluster))
         if change := cluster.get("key_change"):
@@ -98,7 +100,7 @@ def render_status(report: Report) -> Table:
     known = f"{len(report['peers'])} known, including this node"
     add_row(table, "Peers", known + (f"; {gone} unreachable" if gone else ""))
     add_row(table, "Channels", str(len(report["channels"])))
-    add_row(table, "Connections", counts or "none")
+    add_row(table, "Connections", (counts or "none") + _format_links(report))
     unencrypted = sum(_is_unencrypted(row) for row in report["connections"])
     if unencrypted:
         text = f"{unencrypted} of them UNENCRYPTED (trusted subnets)"
@@ -227,6 +229,14 @@ def _list_reasons(report: Report) -> list[str]:
         for row in report["connections"]
         if row["reason"] and covered.isdisjoint((row["peer"], row["address"]))
     ]
+
+
+def _format_links(report: Report) -> str:
+    """Count the links, if some connections are only sessions, as in a partial mesh."""
+    own = (peer for peer in report["peers"] if peer["name"] == report["name"])
+    links = sum(len(peer["connections"]) for peer in own)
+    established = sum(row["state"] == "established" for row in report["connections"])
+    return f"; {links} with a TCP link" if 0 < links < established else ""
 
 
 def render_peers(report: Report) -> Listing:

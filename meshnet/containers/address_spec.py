@@ -71,6 +71,8 @@ class InterfaceConfig(TypedDict):
     ranges: NotRequired[list[str]]
     """The mesh's IPv4 and IPv6 ranges, which the container must reach through this interface."""
     multicast_route: NotRequired[bool]
+    subnet_routes: NotRequired[dict[str, str]]
+    """The next hop for each IPv6 network that the host accepts subnet routes for."""
     routes: NotRequired[list[dict[str, str]]]
     """The static routes that the plugin has added, each with ``dst`` and ``gw``."""
 

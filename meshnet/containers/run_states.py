@@ -13,6 +13,7 @@ from typing import Any
 import attrs
 
 from meshnet.containers.labels import SHORT_ID_CHARACTERS
+from meshnet.linux.attachments import AttachmentId
 
 EVENTS = ("kill", "die", "pause", "unpause")
 """The events of Docker's API that `RunStates.handle_event` applies."""
@@ -55,15 +56,15 @@ class RunState:
 class RunStates:
     """The `RunState` of each attachment whose runtime has been queried, by attachment id."""
 
-    def __init__(self, on_change: Callable[[str], None]) -> None:
-        self._states: dict[str, RunState] = {}
-        self._pidfds: dict[str, int] = {}
+    def __init__(self, on_change: Callable[[AttachmentId], None]) -> None:
+        self._states: dict[AttachmentId, RunState] = {}
+        self._pidfds: dict[AttachmentId, int] = {}
         self._on_change = on_change
 
-    def get(self, id_: str) -> RunState | None:
+    def get(self, id_: AttachmentId) -> RunState | None:
         return self._states.get(id_)
 
-    def describe(self, id_: str, inspected: Mapping[str, Any] | None) -> None:
+    def describe(self, id_: AttachmentId, inspected: Mapping[str, Any] | None) -> None:
         """Apply an inspect document of Docker or podman, or None if the runtime has none."""
         previous, state = (
             self._states.get(id_),
@@ -79,7 +80,7 @@ class RunStates:
         if state != previous:
             self._on_change(id_)
 
-    def handle_event(self, id_: str, action: str, attributes: Mapping[str, str]) -> None:
+    def handle_event(self, id_: AttachmentId, action: str, attributes: Mapping[str, str]) -> None:
         """Apply an event of the attachment's container."""
         if (state := self._states.get(id_)) is None or action not in EVENTS:
             return
@@ -91,7 +92,7 @@ class RunStates:
             self._await_exit(id_, state)
         self._on_change(id_)
 
-    def watch_process(self, id_: str) -> None:
+    def watch_process(self, id_: AttachmentId) -> None:
         """Notice the exit of a container's main process, which a runtime reports up to 1 s later.
 
         The exit counts only as a stop signal, because the pid may be that of another namespace.
@@ -110,7 +111,7 @@ class RunStates:
             self._pidfds[id_] = os.pidfd_open(state.pid)
             asyncio.get_running_loop().add_reader(self._pidfds[id_], handle_exit)
 
-    def discard(self, id_: str) -> None:
+    def discard(self, id_: AttachmentId) -> None:
         """Forget an attachment."""
         if (state := self._states.pop(id_, None)) is not None:
             self._end_run(id_, state)
@@ -120,23 +121,23 @@ class RunStates:
         for id_ in list(self._states):
             self.discard(id_)
 
-    def _end_run(self, id_: str, state: RunState) -> None:
+    def _end_run(self, id_: AttachmentId, state: RunState) -> None:
         if state.survival_timer is not None:
             state.survival_timer.cancel()
         self._close_pidfd(id_)
 
-    def _close_pidfd(self, id_: str) -> None:
+    def _close_pidfd(self, id_: AttachmentId) -> None:
         if (pidfd := self._pidfds.pop(id_, None)) is not None:
             asyncio.get_running_loop().remove_reader(pidfd)
             os.close(pidfd)
 
-    def _await_exit(self, id_: str, state: RunState) -> None:
+    def _await_exit(self, id_: AttachmentId, state: RunState) -> None:
         if state.survival_timer is not None:
             state.survival_timer.cancel()
         delay_s = state.stop_timeout_s + _SURVIVAL_MARGIN_S
         state.survival_timer = asyncio.get_running_loop().call_later(delay_s, self._resume, id_)
 
-    def _resume(self, id_: str) -> None:
+    def _resume(self, id_: AttachmentId) -> None:
         self._states[id_].survival_timer = None
         self._on_change(id_)
 

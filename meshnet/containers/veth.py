@@ -55,6 +55,8 @@ _MAX_ROUTES = 1_000_000
 # Linux notifies bridges of a carrier change within a second (net/core/link_watch.c).
 _CARRIER_TIMEOUT_S = 2.0
 _POLL_S = 0.005
+# The container's own routes, whose metric is at most 1024 by default, take precedence.
+_SUBNET_METRIC = 2048
 # A node of an older release rejects these fields, and does not list the fields that it accepts.
 _NEWER_FIELDS = frozenset(
     (
@@ -313,7 +315,9 @@ def _add_static_routes(
     ranges = map(ip_network, config.get("ranges", ()))
     on_link += [range_ for range_ in ranges if any(each.ip in range_ for each in addresses)]
     hosts = {version: ip_address(r["gateway"]) for version, r in get_default_routes(config).items()}
-    for destination, requested, metric in options.routes:
+    accepted = config.get("subnet_routes", {}) if options.has_egress else {}
+    via_host = [(ip_network(key), ip_address(hop), _SUBNET_METRIC) for key, hop in accepted.items()]
+    for destination, requested, metric in (*options.routes, *via_host):
         host = hosts.get(destination.version)
         gateway = requested or host
         if gateway is None:

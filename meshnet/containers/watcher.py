@@ -16,8 +16,8 @@ from typing import NoReturn, Protocol
 
 import attrs
 
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio.tasks import Tasks
-from meshnet.backoff import compute_backoff_s
 from meshnet.containers import run_states
 from meshnet.containers.docker_client import (
     API_ERRORS,

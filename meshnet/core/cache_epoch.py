@@ -1,17 +1,17 @@
-"""Invalidation and limits of the flow caches, which store forwarding decisions."""
+"""Invalidation and limits of the forwarding caches, which store forwarding decisions."""
 
 from __future__ import annotations
 
 from typing import Any
 
 # Lifetime of a cache entry. The switch, sessions and PMTUD learn of traffic at most this late.
-FLOW_CACHE_TTL_S = 0.5
+FORWARDING_CACHE_TTL_S = 0.5
 # More flows than a busy host has within one entry lifetime.
 MAX_CACHED_FLOWS = 1024
 
 
 class CacheEpoch:
-    """Empties the flow caches when a session, address, path or MAC changes."""
+    """Empties the forwarding caches when a session, address, path or MAC changes."""
 
     def __init__(self) -> None:
         self._caches: list[dict[Any, Any]] = []

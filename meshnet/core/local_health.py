@@ -12,6 +12,7 @@ that lasts, which lowers the rate of new work until the node can keep up.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from meshnet.core.timers import STALL_THRESHOLD_S
 
@@ -51,6 +52,10 @@ class LocalHealth:
     """Tracks the recent peak of event-loop lag, with exponential decay."""
 
     def __init__(self) -> None:
+        self.estimate_remote_backoff_s: Callable[[float], float] = lambda _now: 0.0
+        """Returns a lower bound of the backoff while other peers are probably overloaded."""
+        self.estimate_remote_response_s: Callable[[float], float] = lambda _now: 0.0
+        """Returns how long other peers may suddenly take to respond, though this node is idle."""
         self._lag_s = 0.0
         self._recorded_at = -math.inf
         self._decay_s = DECAY_S
@@ -89,11 +94,13 @@ class LocalHealth:
 
     def get_min_timeout_s(self, now: float) -> float:
         """Return how long any peer must get to respond, given this node's event-loop lag."""
-        return LOST_RESPONSE_TIMES * self.estimate_response_s(now)
+        response_s = max(self.estimate_response_s(now), self.estimate_remote_response_s(now))
+        return LOST_RESPONSE_TIMES * response_s
 
     def get_overload_backoff_s(self, now: float) -> float:
         """Return how long to defer work that loads all peers; 0 unless this node is overloaded."""
-        return BACKOFF_FACTOR * max(0.0, self._estimate_pressure_s(now) - TOLERATED_PRESSURE_S)
+        backoff_s = BACKOFF_FACTOR * (self._estimate_pressure_s(now) - TOLERATED_PRESSURE_S)
+        return max(backoff_s, self.estimate_remote_backoff_s(now))
 
     def estimate_max_response_s(self, now: float) -> float:
         """Return how much of an RTT the event-loop lag of the last minutes could explain."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 from collections.abc import Hashable
 from typing import Generic, TypeVar
@@ -41,6 +42,7 @@ class TokenBuckets(Generic[K]):
         return len(self._buckets)
 
 
+@functools.lru_cache(maxsize=512)  # Each new connection is compared with all half-open ones.
 def compute_source_key(host: str) -> bytes:
     """Return a host's rate-limit key: its IPv4 address, or its IPv6 /64, which one host may own."""
     packed = ipaddress.ip_address(host).packed

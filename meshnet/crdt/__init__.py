@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.exports import export_lazily
+from meshnet._util.exports import export_lazily
 
 if TYPE_CHECKING:
     from meshnet.crdt.base import CounterExhausted as CounterExhausted

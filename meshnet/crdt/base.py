@@ -87,6 +87,9 @@ class Lattice(ABC, Generic[ChangeT]):
     """The type's identifier in channels. It must denote the same entry encoding on all peers."""
     needs_sync: ClassVar[bool] = True
     """True if a mutator must see other peers' writes, so that updates await the initial sync."""
+    _is_collectable: ClassVar[bool] = False
+    """True if channels act on `list_live_writers`. A subclass does not inherit this, because it may
+    have state that its base class takes for garbage."""
 
     @abstractmethod
     def apply(self, delta: Self) -> list[ChangeT]:
@@ -157,7 +160,8 @@ class Lattice(ABC, Generic[ChangeT]):
 
     def combine(self, origin: Origin, operations: Sequence[Operation]) -> Self:
         """Return the delta of a `Batch`. The default runs the operations on a copy of the state."""
-        scratch, combined = self.copy(), type(self)()
+        scratch = self.copy()
+        combined = type(self)()
         for operation in operations:
             delta = scratch.run_mutator(origin, operation)
             scratch.apply(delta)
@@ -259,6 +263,11 @@ class KeyedLattice(Lattice[ChangeT]):
         return [change for change in changes if change is not None]
 
 
+def is_collectable(kind: type[Lattice[Any]]) -> bool:
+    """Return True if a channel of this type may delete the fragments of departed writers."""
+    return bool(vars(kind).get("_is_collectable"))
+
+
 def check_mutator(kind: type[Lattice[Any]], mutator: Callable[..., Any], subject: str) -> None:
     """Raise TypeError for another CRDT's mutator, which could corrupt ``subject``."""
     name = getattr(mutator, "__name__", "")
@@ -287,7 +296,8 @@ def format_collection(crdt: Collection[str]) -> str:
         items = [f"{key!r}: {crdt[key]!r}" for key in keys]
     else:
         items = [repr(key) for key in keys]
-    if omitted := len(crdt) - len(keys):
+    omitted = len(crdt) - len(keys)
+    if omitted:
         items.append(f"... {omitted} more")
     return f"{type(crdt).__name__}({{{', '.join(items)}}})"
 

@@ -139,20 +139,27 @@ class Counter(Lattice[ValueChange[int]]):
             self._value -= self._totals.pop(origin).value
 
     def apply(self, delta: Self) -> list[ValueChange[int]]:
-        before, self._is_unmerged = self._value, False
+        before = self._value
+        self._is_unmerged = False
         for peer, retired in delta._retired.items():
             self._join_retired(peer, retired)
         for origin, totals in delta._totals.items():
             self._join(origin, totals)
-        return [ValueChange(before, self._value)] if before != self._value else []
+        if before == self._value:
+            return []
+        return [ValueChange(before, self._value)]
 
     def changes_since(self, before: Self) -> list[ValueChange[int]]:
-        return [] if self._value == before._value else [ValueChange(before._value, self._value)]
+        if self._value == before._value:
+            return []
+        return [ValueChange(before._value, self._value)]
 
     def copy(self) -> Self:
         clone = type(self)()
-        clone._totals, clone._value = self._totals.copy(), self._value
-        clone._incarnations, clone._retired = self._incarnations.copy(), self._retired.copy()
+        clone._totals = self._totals.copy()
+        clone._value = self._value
+        clone._incarnations = self._incarnations.copy()
+        clone._retired = self._retired.copy()
         return clone
 
     def __eq__(self, other: object) -> bool:

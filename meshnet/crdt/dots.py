@@ -86,7 +86,8 @@ class DotContext:
         if start < end and firsts[start] <= dot_range.first and dot_range.last <= lasts[start]:
             return False
         merged = _coalesce(firsts, lasts, start, end, dot_range)
-        firsts[start:end], lasts[start:end] = [merged.first], [merged.last]
+        firsts[start:end] = [merged.first]
+        lasts[start:end] = [merged.last]
         return True
 
     def touching(self, dot_range: DotRange) -> list[DotRange]:
@@ -109,7 +110,9 @@ class DotContext:
         """Return the writer's last range of CRDT write IDs that starts before ``counter``."""
         firsts, lasts = self._ranges.get(origin, _NO_RANGES)
         at = bisect_left(firsts, counter) - 1
-        return DotRange(origin, firsts[at], lasts[at]) if at >= 0 else None
+        if at >= 0:
+            return DotRange(origin, firsts[at], lasts[at])
+        return None
 
     def discard(self, dot_range: DotRange) -> None:
         """Remove a stored range of CRDT write IDs that other state has made redundant."""
@@ -126,7 +129,9 @@ class DotContext:
     def last(self, origin: Origin) -> int:
         """Return the highest CRDT write counter stored for the writer ``origin``, or 0."""
         _, lasts = self._ranges.get(origin, _NO_RANGES)
-        return lasts[-1] if lasts else 0
+        if not lasts:
+            return 0
+        return lasts[-1]
 
     def copy(self) -> DotContext:
         clone = DotContext()

@@ -32,7 +32,8 @@ from meshnet.ids import PeerName
 from meshnet.wire.cursor import Cursor, MalformedError, pack_text
 
 _REGISTER_KEY = b"value"
-_REMOVED, _PRESENT = 0, 1
+_REMOVED = 0
+_PRESENT = 1
 
 _MAX_CLOCK = 2**63
 """Lamport counters from this value up do not advance the map's clock.
@@ -56,7 +57,9 @@ class Write(NamedTuple):
 
     def with_min_lamport(self, writer: PeerName, lamport: int) -> Write:
         """Return this write with a counter of at least ``lamport``, if ``writer`` made it."""
-        return self._replace(lamport=max(self.lamport, lamport)) if self.writer == writer else self
+        if self.writer == writer:
+            return self._replace(lamport=max(self.lamport, lamport))
+        return self
 
     @property
     def _order(self) -> tuple[int, bytes, bool, bytes]:
@@ -68,6 +71,7 @@ class LwwRegister(Lattice[ValueChange[bytes | None]]):
 
     __slots__ = ("_write",)
     name = "lww-register"
+    _is_collectable = True
 
     def __init__(self) -> None:
         self._write: Write | None = None
@@ -75,7 +79,9 @@ class LwwRegister(Lattice[ValueChange[bytes | None]]):
     @property
     def value(self) -> bytes | None:
         """The value of the winning write, or None if the register is empty."""
-        return self._write.value if self._write is not None else None
+        if self._write is None:
+            return None
+        return self._write.value
 
     def put(self, origin: Origin, value: bytes | None) -> Self:
         """Return a delta that sets the CRDT register. Raises ValueError or CounterExhausted."""
@@ -92,11 +98,16 @@ class LwwRegister(Lattice[ValueChange[bytes | None]]):
     def apply(self, delta: Self) -> list[ValueChange[bytes | None]]:
         if delta._write is None or not delta._write.beats(self._write):
             return []
-        before, self._write = self.value, delta._write
-        return [ValueChange(before, self.value)] if before != self.value else []
+        before = self.value
+        self._write = delta._write
+        if before == self.value:
+            return []
+        return [ValueChange(before, self.value)]
 
     def changes_since(self, before: Self) -> list[ValueChange[bytes | None]]:
-        return [] if self.value == before.value else [ValueChange(before.value, self.value)]
+        if self.value == before.value:
+            return []
+        return [ValueChange(before.value, self.value)]
 
     def copy(self) -> Self:
         clone = type(self)()
@@ -110,7 +121,9 @@ class LwwRegister(Lattice[ValueChange[bytes | None]]):
         return f"{type(self).__name__}({self.value!r})"
 
     def list_live_writers(self) -> Collection[PeerName]:
-        return [self._write.writer] if self._write is not None else []
+        if self._write is None:
+            return []
+        return [self._write.writer]
 
     def to_entries(self, writer: PeerName, about: Self | None = None) -> dict[bytes, bytes]:  # noqa: ARG002
         if self._write is None or self._write.writer != writer:
@@ -143,6 +156,7 @@ class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
 
     __slots__ = ("_clock", "_live_count", "_writes")
     name = "lww-map"
+    _is_collectable = True
 
     def __init__(self) -> None:
         self._writes: dict[str, Write] = {}
@@ -150,7 +164,8 @@ class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
         self._live_count = 0
 
     def __getitem__(self, key: str) -> bytes:
-        if (value := self.get(key)) is None:
+        value = self.get(key)
+        if value is None:
             raise KeyError(key)
         return value
 
@@ -163,7 +178,9 @@ class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
     def get(self, key: str, default: object = None) -> object:
         """Return the value of ``key``, or ``default`` if the map lacks it."""
         write = self._writes.get(key)
-        return write.value if write is not None and write.value is not None else default
+        if write is not None and write.value is not None:
+            return write.value
+        return default
 
     def __contains__(self, key: object) -> bool:
         return isinstance(key, str) and self.get(key) is not None
@@ -180,7 +197,8 @@ class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
 
     def _iter_items(self) -> Iterator[tuple[str, bytes]]:
         for key in list(self._writes):
-            if (write := self._writes.get(key)) is not None and write.value is not None:
+            write = self._writes.get(key)
+            if write is not None and write.value is not None:
                 yield key, write.value
 
     def put(self, origin: Origin, key: str, value: bytes) -> Self:
@@ -197,7 +215,9 @@ class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
         Raises ValueError for an invalid key, or CounterExhausted at the counter's limit.
         """
         pack_text(key, MAX_KEY_BYTES)
-        return self._build_delta(origin, key, None) if key in self else type(self)()
+        if key in self:
+            return self._build_delta(origin, key, None)
+        return type(self)()
 
     def _build_delta(self, origin: Origin, key: str, value: bytes | None) -> Self:
         # Use the map's clock as well as the key's. If a tombstone was dropped with its writer, a
@@ -234,8 +254,11 @@ class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
         return self._writes.keys()
 
     def change_at(self, key: str, before: Self) -> KeyChange | None:
-        old, new = before.get(key), self.get(key)
-        return KeyChange(key, old, new) if old != new else None
+        old = before.get(key)
+        new = self.get(key)
+        if old == new:
+            return None
+        return KeyChange(key, old, new)
 
     @staticmethod
     def key_of(change: KeyChange) -> str:
@@ -246,7 +269,8 @@ class LwwMap(KeyedLattice[KeyChange], Mapping[str, bytes]):
 
     def copy(self) -> Self:
         clone = type(self)()
-        clone._writes, clone._clock = self._writes.copy(), self._clock
+        clone._writes = self._writes.copy()
+        clone._clock = self._clock
         clone._live_count = self._live_count
         return clone
 

@@ -3,8 +3,7 @@
 An absent policy opens its subjects, and an absent service loses its VIP, so a key must never be
 absent merely because fragments arrive out of order. `OrMap` does not guarantee that: its compaction
 and its coalesced tombstones let a fragment remove a write whose replacement is in another fragment.
-Here, a fragment supersedes a write only together with the put or the removal that replaces it.
-wire.md section 6.13 specifies the entries.
+wire.md section 6.13 specifies the entries, and the rule that prevents this.
 """
 
 from __future__ import annotations
@@ -127,7 +126,8 @@ class RecordMap(KeyedLattice[KeyChange]):
 
         Any member can exhaust a counter with one tombstone, but it cannot store one for each alias.
         """
-        versions, unused = self._versions.get(key, {}), _Version(0, is_superseded=True)
+        versions = self._versions.get(key, {})
+        unused = _Version(0, is_superseded=True)
         aliases = (PeerName(peer[:_ALIAS_PREFIX_BYTES] + pack_u64(number)) for number in count())
         latest = ((name, versions.get(name, unused).counter) for name in chain((peer,), aliases))
         return next((name, counter) for name, counter in latest if counter + 1 < MAX_COUNTER)
@@ -145,7 +145,8 @@ class RecordMap(KeyedLattice[KeyChange]):
                 for author, version in self._versions[key].items()
                 if not version.is_superseded
             ]
-            before, after = self.records.get(key), max(live)[-1] if live else None
+            before = self.records.get(key)
+            after = max(live)[-1] if live else None
             if before == after:
                 continue
             changes.append(KeyChange(key, before, after))
@@ -172,8 +173,11 @@ class RecordMap(KeyedLattice[KeyChange]):
         return self.records.keys()
 
     def change_at(self, key: str, before: Self) -> KeyChange | None:
-        old, new = before.records.get(key), self.records.get(key)
-        return KeyChange(key, old, new) if old != new else None
+        old = before.records.get(key)
+        new = self.records.get(key)
+        if old == new:
+            return None
+        return KeyChange(key, old, new)
 
     @staticmethod
     def key_of(change: KeyChange) -> str:
@@ -223,7 +227,8 @@ def _is_name_of(author: PeerName, writer: PeerName) -> bool:
 
 def _parse_version(raw: bytes, *, is_own: bool) -> _Version:
     cursor = Cursor(raw)
-    counter, state = read_counter(cursor), cursor.read_u8()
+    counter = read_counter(cursor)
+    state = cursor.read_u8()
     if state == 1:
         cursor.finish()
         return _Version(counter, is_superseded=True)

@@ -94,7 +94,9 @@ class SortedList(Generic[T]):
         at = bisect_left(self._chunks, item, key=_LAST)
         if at < len(self._chunks) and (position := bisect_left(self._chunks[at], item)):
             return self._chunks[at][position - 1]
-        return self._chunks[at - 1][-1] if at else None
+        if not at:
+            return None
+        return self._chunks[at - 1][-1]
 
     def copy(self) -> SortedList[T]:
         clone: SortedList[T] = SortedList()

@@ -1,7 +1,7 @@
 """The built-in features, one package each, and the feature loader (docs/guides/features.md).
 
-A package's `__init__` is its interface module: it declares the feature, and states what it offers
-and needs. Other features import nothing else of the package.
+A package's `__init__` is its interface module: it declares the feature, and follows the rules in
+docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ BUILT_IN = (
     "policy",  # After the sources of its policies, and before anything is attached.
     "attach",
     "services",  # Before the runtimes describe containers, whose labels may declare a service.
+    "routes",
     "programs",
     "docker",
     "cni",

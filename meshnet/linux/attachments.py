@@ -12,6 +12,7 @@ import json
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
+from typing import NewType
 
 from meshnet.ids import Address, Interface
 from meshnet.linux.links import VETH, Link, list_links
@@ -30,6 +31,10 @@ MAX_ALIAS_BYTES = 254
 _MARK = "meshnet "
 
 
+AttachmentId = NewType("AttachmentId", str)
+"""The id of an attachment, as stored in its port's alias. It is unique on its host."""
+
+
 class Attachment(Value):
     """The network configuration of the container behind a bridge port.
 
@@ -40,7 +45,7 @@ class Attachment(Value):
     ``is_shared`` is True once several targets in one network namespace have been attached.
     """
 
-    id: str
+    id: AttachmentId
     target: str
     mac: bytes
     since: int
@@ -73,7 +78,7 @@ def parse_alias(alias: str) -> Attachment | None:
     try:
         id_, target, mac, since, addresses, gateway, *later = json.loads(alias.removeprefix(_MARK))
         return Attachment(
-            str(id_),
+            AttachmentId(str(id_)),
             str(target),
             bytes.fromhex(mac),
             int(since),

@@ -32,6 +32,7 @@ from meshnet.linux.links import (
 )
 from meshnet.linux.privileges import explain_denial
 from meshnet.linux.routing.multicast_groups import list_application_groups
+from meshnet.linux.routing.subnet_table import list_subnet_routes
 
 _ALIAS_PREFIX = "meshnet:"
 
@@ -156,13 +157,15 @@ def list_foreign_ports(bridge: Link, links: Iterable[Link]) -> list[str]:
 
 
 def list_users(device: Link, links: Iterable[Link]) -> list[str]:
-    """Return the ports and multicast groups for which a bridge outlives its node. Raises OSError.
+    """Return the ports, multicast groups and subnet routes for which a bridge outlives its node.
 
-    A socket loses its memberships with their device, and its program is not notified.
+    A socket loses its memberships with their device, and its program is not notified. Raises
+    OSError.
     """
     is_deletable = device.kind == "bridge" and is_node_device(device)
     groups = list_application_groups(device.index) if is_deletable else ()
-    return [*list_foreign_ports(device, links), *map(str, groups)]
+    prefixes = dict.fromkeys(each.network for each in list_subnet_routes(device.name))
+    return [*list_foreign_ports(device, links), *map(str, (*groups, *prefixes))]
 
 
 def find_node_tap(bridge: Link, links: Iterable[Link]) -> Link | None:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
+from meshnet._util.socket_buffers import set_buffer_size
 from meshnet.ids import Network
 from meshnet.linux.device_stack import may_change_stacking
 from meshnet.linux.links import (
@@ -24,7 +25,6 @@ from meshnet.linux.links import (
 )
 from meshnet.linux.netlink import NETLINK_ROUTE, parse_attrs, parse_messages
 from meshnet.linux.routing.routes import RTA_DST, RTN_UNICAST, parse_route_devices
-from meshnet.socket_buffers import set_buffer_size
 from meshnet.values import Value
 
 # linux/rtnetlink.h

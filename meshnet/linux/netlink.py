@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from meshnet.socket_buffers import set_buffer_size
+from meshnet._util.socket_buffers import set_buffer_size
 
 # linux/netlink.h
 NETLINK_ROUTE = 0

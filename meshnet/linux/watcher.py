@@ -8,8 +8,8 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from typing import Self, TypeVar
 
+from meshnet._util.ticks import compute_poll_delay
 from meshnet.linux.monitor import Changes, ChangeSocket
-from meshnet.ticks import compute_poll_delay
 
 T = TypeVar("T")
 
@@ -19,6 +19,9 @@ DEBOUNCE_S = 0.05
 # often without notifications. One or two requests take well under a millisecond.
 POLL_INTERVAL_S = 5.0
 FALLBACK_POLL_INTERVAL_S = 2.0
+# On a node that gets 1 % of a core, those polls would take a sixth of its CPU time.
+STARVED_POLL_INTERVAL_S = 30.0
+MAX_LATENESS_S = 0.5
 
 _log = logging.getLogger("meshnet")
 
@@ -30,6 +33,7 @@ class ChangeWatcher:
         self._is_relevant = is_relevant
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
+        self._is_late = False
         self._socket: ChangeSocket | None = None
 
     def __enter__(self) -> Self:
@@ -56,11 +60,14 @@ class ChangeWatcher:
         """Wait for a relevant host network change plus the debounce delay, or for the timeout."""
         if timeout_s is None:
             interval_s = FALLBACK_POLL_INTERVAL_S if self._socket is None else POLL_INTERVAL_S
-            timeout_s = compute_poll_delay(interval_s)
+            is_starved = self._is_late and self._socket is not None
+            timeout_s = compute_poll_delay(STARVED_POLL_INTERVAL_S if is_starved else interval_s)
+        due_at = self._loop.time() + timeout_s
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
             await asyncio.sleep(DEBOUNCE_S)
+        self._is_late = self._loop.time() > due_at + MAX_LATENESS_S
         self._changed.clear()
 
     def wake(self) -> None:

@@ -19,6 +19,7 @@ _SECTIONS = {
     "Performance": "fastpath* flow-cache tunnel-shortcut offload workers",
     "DNS": "dns-* no-dns",
     "Container and firewall": "docker expose-to no-isolation no-masq* port-guards filter-ping",
+    "Subnet route": "*-routes",
     "Kubernetes": "kubernetes-* api-server pod-dir cni-* no-network-policy unguarded-namespace",
     "Monitoring": "log-* status-addr metrics view label no-sampling",
     "Other node": "*",

@@ -13,6 +13,7 @@ from typing import NoReturn
 
 import attrs
 
+from meshnet._util.ticks import compute_poll_delay
 from meshnet.aio.config import parse_peer
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.shield import wait_shielded
@@ -20,7 +21,6 @@ from meshnet.core.discovery.target import TargetHistory
 from meshnet.ids import join_host_port
 from meshnet.settings.options import NodeConfig
 from meshnet.store.target_notes import TargetNotes, read_target_notes, write_target_notes
-from meshnet.ticks import compute_poll_delay
 
 # Far below the 30 s after which a removal reaches the journal, and is thus not received again.
 _SAVE_INTERVAL_S = 2.0

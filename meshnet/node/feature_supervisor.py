@@ -9,10 +9,10 @@ import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.net.sockets import listen_tcp
-from meshnet.backoff import compute_backoff_s
 from meshnet.errors import ConfigError, MeshError, reason_of, sole
 from meshnet.feature import Feature, Node, Parts, Shared
 from meshnet.features import BUILT_IN

@@ -27,7 +27,7 @@ from meshnet.node.host.cleanup import clean_up_at_start
 from meshnet.node.host.devices import open_host_devices
 from meshnet.node.host.network_state import HostNetwork
 from meshnet.node.host.overlay_mtu import MtuSelector
-from meshnet.node.host.underlay_monitor import watch_underlay
+from meshnet.node.host.underlay_monitor import advertise_addresses, watch_underlay
 from meshnet.node.host_report import find_host_troubles
 from meshnet.node.last_error import clear_error
 from meshnet.node.reload import Reloader, get_security_warnings
@@ -49,6 +49,7 @@ from meshnet.troubles import Trouble
 from meshnet.wire.identity import Identity
 
 if TYPE_CHECKING:
+    from meshnet.ports import FramePort
     from meshnet.report import Report, ResetReport
 
 _CONNECT_TIME_S = 2.0
@@ -64,7 +65,8 @@ async def run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     Returns the exit status: 0, or `EXIT_REPLACED` after a takeover. Raises MeshError.
     """
     limit_malloc_arenas()
-    stop, reload = asyncio.Event(), asyncio.Event()
+    stop = asyncio.Event()
+    reload = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
@@ -108,106 +110,222 @@ async def _serve(
     Returns its name, and its current configuration if it must restart: with the mesh's MTU, or
     as a new peer after its automatic eviction.
     """
-    left, released = asyncio.Event(), asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
-        state = FileState(config.state_dir, repair=True, lock=successor.lock)
-        stack.callback(state.close)
-        predecessor.listen(state, config.api)
-        selector.save()
-        targets = ConfiguredTargets(config.state_dir)
-        config = targets.exclude_forgotten(config)
-        peer = Identity.of_seed(state.identity_seed).name
-        if successor.fast_path is None:
-            with contextlib.suppress(OSError):  # A remaining name conflict is reported on creation.
-                remove_tunnels(peer, tap=config.tap or "")
-        host_network = HostNetwork(config.tap or "", config.addresses)
-        # Registered first, so that it is closed after the device is removed.
-        stack.callback(lambda: None if predecessor.is_replaced else host_network.close())
-        host_devices = open_host_devices(
-            config, peer, stack, successor.tap, lambda: predecessor.is_replaced
+        node = _Node(stack, config, read, selector, successor, predecessor)
+        await node.start(stop)
+        await node.wait_for_end(stop, reload)
+        is_exiting = stop.is_set() or node.left.is_set() or predecessor.is_replaced
+        if is_exiting:  # Otherwise the node restarts in this process.
+            notify(STOPPING)
+        _log.info("node stopping", extra={"peer": node.peer.short})
+    if node.left.is_set():
+        from meshnet.node.reset import clean_up_peer
+
+        removed = clean_up_peer(config.state_dir)
+        _log.info("peer reset", extra={"text": ", ".join(removed)})
+    elif node.is_released and not is_exiting:
+        from meshnet.node.install.identity import renew_after_release
+
+        renew_after_release(config.state_dir)
+        _log.warning("rejoining as a new peer", extra={"peer": node.peer.short})
+    if is_exiting or stop.is_set():
+        return node.peer, None
+    return node.peer, node.reloader.config
+
+
+class _Node:
+    """One run of a node. Creating it acquires the state and the devices, but contacts no peer.
+
+    Each stage registers its clean-up on ``stack``, so the node shuts down in the reverse order:
+
+    1. The API stops serving.
+    2. The features stop, and a successor receives the data path.
+    3. The targets are saved, the mesh stops, and the features' ``at_end`` callbacks run.
+    4. The API's socket, the devices, the host's network settings and the state are released.
+    """
+
+    def __init__(
+        self,
+        stack: contextlib.AsyncExitStack,
+        config: NodeConfig,
+        read: Callable[[], NodeConfig],
+        selector: MtuSelector,
+        successor: Successor,
+        predecessor: Predecessor,
+    ) -> None:
+        self.left = asyncio.Event()
+        """Set when the API makes the peer leave the mesh."""
+        self.is_released = False
+        """True once the peer knows of its automatic eviction."""
+        self._stack = stack
+        self._selector = selector
+        self._successor = successor
+        self._predecessor = predecessor
+        self._state = self._open_state(config)
+        self._targets = ConfiguredTargets(config.state_dir)
+        self._config = self._targets.exclude_forgotten(config)
+        self.peer = Identity.of_seed(self._state.identity_seed).name
+        self._host_network = self._open_host_network()
+        self._devices = open_host_devices(
+            self._config, self.peer, stack, successor.tap, lambda: predecessor.is_replaced
         )
-        port = host_devices.port if host_devices is not None else None
+        port = self._devices.port if self._devices is not None else None
+        self._prepare_host(port)
+        self._mesh = self._create_mesh(port)
+        self._at_end = contextlib.ExitStack()
+        self._features = self._load_features()
+        self.reloader = Reloader(
+            self._mesh,
+            self._config,
+            lambda: selector.apply(self._targets.exclude_forgotten(read())),
+            self._features,
+        )
+        self._api = self._bind_api()
+
+    async def start(self, stop: asyncio.Event) -> None:
+        """Start the mesh, the features and the API. ``stop`` interrupts the features' start."""
+        links = self._stack.enter_context(contextlib.closing(LinkCache()))
+        await self._start_mesh()
+        self._add_health_checks(links)
+        await self._start_features(stop)
+        await self._start_api(stop)
+        self._stack.enter_context(tune_gc(asyncio.get_running_loop()))
+        self._log_start()
+
+    async def wait_for_end(self, stop: asyncio.Event, reload: asyncio.Event) -> None:
+        """Run the background tasks until the node must exit or restart. Raises MeshError."""
+        mesh = self._mesh
+        waits = [
+            stop.wait(),
+            self._wait_until_left(),
+            self._wait_until_released(),
+            mesh.wait_failed(),
+            watch_underlay(mesh, self._host_network),
+            self.reloader.reload_on_request(reload),
+            self._targets.save_periodically(mesh),
+            announce_readiness(mesh, self._features),
+            self._selector.wait_for_change(mesh, lambda: self.reloader.config),
+            self._predecessor.wait_for_successor(mesh, lambda: self.reloader.config.settings),
+        ]
+        if self._devices is not None:
+            waits.append(self._devices.watch_addresses(mesh))
+        await wait_first(*waits)
+        self._features.is_replaced = self._predecessor.is_replaced
+
+    # The stages, in order.
+
+    def _open_state(self, config: NodeConfig) -> FileState:
+        state = FileState(config.state_dir, repair=True, lock=self._successor.lock)
+        self._stack.callback(state.close)
+        self._predecessor.listen(state, config.api)
+        self._selector.save()
+        return state
+
+    def _open_host_network(self) -> HostNetwork:
+        tap = self._config.tap or ""
+        if self._successor.fast_path is None:
+            with contextlib.suppress(OSError):  # A remaining name conflict is reported on creation.
+                remove_tunnels(self.peer, tap=tap)
+        host_network = HostNetwork(tap, self._config.addresses)
+
+        def close_unless_replaced() -> None:
+            if not self._predecessor.is_replaced:
+                host_network.close()
+
+        # This precedes the device, so that it runs after the device is removed.
+        self._stack.callback(close_unless_replaced)
+        return host_network
+
+    def _prepare_host(self, port: FramePort | None) -> None:
+        tap = port.name if port is not None else None
         with contextlib.suppress(OSError):
-            clean_up_at_start(peer, port.name if port is not None else None, config)
+            clean_up_at_start(self.peer, tap, self._config)
         with contextlib.suppress(OSError):  # The underlay monitor retries, and logs the error.
-            host_network.refresh()
-        mesh = Mesh(config.mesh, port, state)
-        mesh.socket_mark, mesh.psk_cache = MARK, successor.psk_cache
-        mesh.capabilities = ENFORCES_POLICY | selector.get_capabilities(config)
+            self._host_network.refresh()
+
+    def _create_mesh(self, port: FramePort | None) -> Mesh:
+        config = self._config
+        mesh = Mesh(config.mesh, port, self._state)
+        mesh.socket_mark = MARK
+        mesh.psk_cache = self._successor.psk_cache
+        mesh.capabilities = ENFORCES_POLICY | self._selector.get_capabilities(config)
         if supports_services(config.settings):
             mesh.capabilities |= SUPPORTS_SERVICES | EXTENDED_CHECKS
         mesh.sync_timeout_s = 0.0  # The state is persistent, and a restart must not wait for peers.
-        mesh.inherited_fast_path = successor.fast_path
+        mesh.inherited_fast_path = self._successor.fast_path
+        return mesh
 
-        def leave() -> ResetReport:
-            mesh.leave()
-            left.set()
-            devices = host_devices.shared_devices() if host_devices is not None else []
-            where = str(config.state_dir)
-            return {"name": str(mesh.name), "state_dir": where, "devices": devices}
+    def _load_features(self) -> FeatureSupervisor:
+        settings = self._config.settings
+        features = load(settings[FEATURE])
+        devices = self._devices
+        if devices is None:
+            return FeatureSupervisor(features, self._mesh, settings, self._at_end, None, lambda: ())
 
         def take_addresses(addresses: Sequence[Interface]) -> None:
-            assert host_devices is not None, "only passed to features if the node has a device"
-            host_network.own = (*config.addresses, *addresses)
-            host_devices.set_allocated_addresses(addresses)
-            host_devices.announce(mesh)
+            self._host_network.own = (*self._config.addresses, *addresses)
+            devices.set_allocated_addresses(addresses)
+            devices.announce(self._mesh)
 
-        at_end = contextlib.ExitStack()
-        features = FeatureSupervisor(
-            load(config.settings[FEATURE]),
-            mesh,
-            config.settings,
-            at_end,
-            take_addresses if host_devices is not None else None,
-            lambda: host_devices.networks if host_devices is not None else (),
-        )
-        reloader = Reloader(
-            mesh, config, lambda: selector.apply(targets.exclude_forgotten(read())), features
+        return FeatureSupervisor(
+            features, self._mesh, settings, self._at_end, take_addresses, lambda: devices.networks
         )
 
-        def build_local_report() -> Report:
-            report = features.report()
-            report["secret_sources"] = list(reloader.config.secret_sources)
-            return report
-
+    def _bind_api(self) -> ApiServer:
         api = ApiServer(
-            mesh,
-            config.api,
-            reloader.reload,
-            leave,
-            report=build_local_report,
-            routes=features.routes,
-            targets=targets,
+            self._mesh,
+            self._config.api,
+            self.reloader.reload,
+            self._leave,
+            report=self._build_report,
+            routes=self._features.routes,
+            targets=self._targets,
         )
         api.bind()  # Bind before contacting any peer, because the path may be in use.
-        stack.callback(api.close)
-        links = stack.enter_context(contextlib.closing(LinkCache()))
-        stack.enter_context(at_end)
-        await stack.enter_async_context(mesh)
-        targets.restore(mesh)
-        if successor.has_predecessor:
+        self._stack.callback(api.close)
+        return api
+
+    async def _start_mesh(self) -> None:
+        mesh = self._mesh
+        self._stack.enter_context(self._at_end)
+        await self._stack.enter_async_context(mesh)
+        # Peers link while the features start, and cannot refer others to a record without these.
+        with contextlib.suppress(OSError):
+            advertise_addresses(mesh, self._host_network)
+        self._targets.restore(mesh)
+        if self._successor.has_predecessor:
             mesh.path_changed()  # The peers are running, so dial them without a tie-break delay.
-        stack.push_async_callback(targets.save, mesh)
-        mesh.troubles.follow("node.host", partial(find_host_troubles, mesh, links), in_thread=True)
-        damage = partial(find_damage_troubles, config.state_dir)
-        mesh.troubles.follow("node.state", damage, in_thread=True)
-        if state.counter_offset:
-            mesh.troubles.follow("node.disk", partial(find_disk_troubles, state), in_thread=True)
-        if host_devices is not None:
-            host_devices.announce(mesh)  # Features may depend on the announced device.
-            mesh.troubles.follow("node.local", host_devices.troubles, in_thread=True)
-        stack.push_async_callback(predecessor.release_data_path, mesh)
-        stack.push_async_callback(features.stop)
-        await wait_first(features.start(), stop.wait())
-        await api.start()
-        clear_error(config.api)
+        self._stack.push_async_callback(self._targets.save, mesh)
+        if self._devices is not None:
+            self._devices.announce(mesh)  # Features may depend on the announced device.
+
+    def _add_health_checks(self, links: LinkCache) -> None:
+        follow = partial(self._mesh.troubles.follow, in_thread=True)
+        follow("node.host", partial(find_host_troubles, self._mesh, links))
+        follow("node.state", partial(find_damage_troubles, self._config.state_dir))
+        if self._state.counter_offset:
+            follow("node.disk", partial(find_disk_troubles, self._state))
+        if self._devices is not None:
+            follow("node.local", self._devices.troubles)
+
+    async def _start_features(self, stop: asyncio.Event) -> None:
+        self._stack.push_async_callback(self._predecessor.release_data_path, self._mesh)
+        self._stack.push_async_callback(self._features.stop)
+        await wait_first(self._features.start(), stop.wait())
+
+    async def _start_api(self, stop: asyncio.Event) -> None:
+        await self._api.start()
+        clear_error(self._config.api)
         if not stop.is_set():  # Otherwise the fast path may not have been adopted.
-            await successor.confirm()
+            await self._successor.confirm()
         if has_service_manager():
-            crashes = stack.enter_context(track_crashes(config.api))
-            mesh.troubles.follow("node.crashes", partial(find_crash_troubles, crashes))
-        stack.push_async_callback(api.stop)
-        stack.enter_context(tune_gc(asyncio.get_running_loop()))
+            crashes = self._stack.enter_context(track_crashes(self._config.api))
+            self._mesh.troubles.follow("node.crashes", partial(find_crash_troubles, crashes))
+        self._stack.push_async_callback(self._api.stop)
+
+    def _log_start(self) -> None:
+        config = self._config
+        mesh = self._mesh
         _log.info(
             "node started",
             extra={"peer": mesh.name.short, "addr": mesh.address, "network": config.mesh.network},
@@ -220,48 +338,29 @@ async def _serve(
             mesh.troubles.tell("node.variables", [Trouble("ignored-variables", text, "", advice)])
         for warning in get_security_warnings(config.mesh, is_locked=mesh.is_locked):
             _log.warning(warning)
-        waits = [
-            stop.wait(),
-            _wait_until_left(mesh, left),
-            _wait_until_released(mesh, released),
-            mesh.wait_failed(),
-            watch_underlay(mesh, host_network),
-            reloader.reload_on_request(reload),
-            targets.save_periodically(mesh),
-            announce_readiness(mesh, features),
-            selector.wait_for_change(mesh, lambda: reloader.config),
-            predecessor.wait_for_successor(mesh, lambda: reloader.config.settings),
-        ]
-        if host_devices is not None:
-            waits.append(host_devices.watch_addresses(mesh))
-        await wait_first(*waits)
-        features.is_replaced = predecessor.is_replaced
-        is_exiting = stop.is_set() or left.is_set() or predecessor.is_replaced
-        if is_exiting:  # Otherwise the node restarts in this process.
-            notify(STOPPING)
-        _log.info("node stopping", extra={"peer": mesh.name.short})
-    if left.is_set():
-        from meshnet.node.reset import clean_up_peer
 
-        removed = clean_up_peer(config.state_dir)
-        _log.info("peer reset", extra={"text": ", ".join(removed)})
-    elif released.is_set() and not is_exiting:
-        from meshnet.node.install.identity import renew_after_release
+    # The running node.
 
-        renew_after_release(config.state_dir)
-        _log.warning("rejoining as a new peer", extra={"peer": peer.short})
-    return peer, None if is_exiting or stop.is_set() else reloader.config
+    def _build_report(self) -> Report:
+        report = self._features.report()
+        report["secret_sources"] = list(self.reloader.config.secret_sources)
+        return report
 
+    def _leave(self) -> ResetReport:
+        self._mesh.leave()
+        self.left.set()
+        devices = self._devices.shared_devices() if self._devices is not None else []
+        state_dir = str(self._config.state_dir)
+        return {"name": str(self._mesh.name), "state_dir": state_dir, "devices": devices}
 
-async def _wait_until_left(mesh: Mesh, left: asyncio.Event) -> None:
-    """Wait until this peer has left the mesh and the features' pre-removal hooks have run."""
-    await left.wait()
-    await mesh.steps_done()
+    async def _wait_until_left(self) -> None:
+        """Wait until this peer has left the mesh and the features' pre-removal hooks have run."""
+        await self.left.wait()
+        await self._mesh.steps_done()
 
-
-async def _wait_until_released(mesh: Mesh, released: asyncio.Event) -> None:
-    await mesh.wait_released()
-    released.set()
+    async def _wait_until_released(self) -> None:
+        await self._mesh.wait_released()
+        self.is_released = True
 
 
 async def announce_readiness(mesh: Mesh, features: FeatureSupervisor) -> NoReturn:
@@ -274,13 +373,14 @@ async def announce_readiness(mesh: Mesh, features: FeatureSupervisor) -> NoRetur
     # A node that did not have to wait, as after a restart, has had no time to connect.
     isolated = _explain_isolation(mesh) if clock.now() - started_at > _CONNECT_TIME_S else ""
     texts = _list_possible_causes(mesh) if unready else []
-    if reason := "; ".join(filter(None, [unready, *texts, isolated])):
+    reason = "; ".join(filter(None, [unready, *texts, isolated]))
+    if reason:
         _log.warning("node started with problems", extra={"reason": reason})
         notify(build_status_message(reason))
     notify(READY)
     if reason:
         while _explain_isolation(mesh) or (unready and _list_possible_causes(mesh)):  # noqa: ASYNC110
-            await asyncio.sleep(_STATUS_INTERVAL_S)
+            await asyncio.sleep(_STATUS_INTERVAL_S + mesh.get_formation().response_s)
         notify(build_status_message(""))
     await asyncio.Event().wait()
     raise AssertionError("the event is never set")
@@ -301,4 +401,6 @@ def _explain_isolation(mesh: Mesh) -> str:
         for row in rows
         if row["given"] and row["state"] != "ourselves" and not row.get("has_left")
     ]
-    return f"no peer is reachable ({'; '.join(causes[:_MAX_TARGETS_SHOWN])})" if causes else ""
+    if causes:
+        return f"no peer is reachable ({'; '.join(causes[:_MAX_TARGETS_SHOWN])})"
+    return ""

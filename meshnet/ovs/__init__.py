@@ -21,7 +21,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from meshnet.exports import export_lazily
+from meshnet._util.exports import export_lazily
 
 if TYPE_CHECKING:
     from meshnet.ovs.opening import open_fast_path as open_fast_path

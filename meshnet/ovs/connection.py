@@ -54,7 +54,9 @@ class FlowKind(enum.IntEnum):
 
     @property
     def table(self) -> int:
-        return REJECT_TABLE if self in (FlowKind.MUTED, FlowKind.REJECTED) else 0
+        if self in (FlowKind.MUTED, FlowKind.REJECTED):
+            return REJECT_TABLE
+        return 0
 
 
 REJECT_TABLE = 1
@@ -147,7 +149,8 @@ class Connection:
         Raises FastPathError if another process removed a flow or the switch disconnected.
         """
         self._drain()
-        packets, self._packets = self._packets, []
+        packets = self._packets
+        self._packets = []
         return packets
 
     def _drain(self) -> None:
@@ -178,7 +181,8 @@ class Connection:
     def count_packets(self, kind: FlowKind) -> int:
         """Count the packets that matched OpenFlow flows of one kind. Raises FastPathError."""
         request = self._next_xid()
-        cookie, mask = kind << _KIND_SHIFT, -1 << _KIND_SHIFT & 2**64 - 1
+        cookie = kind << _KIND_SHIFT
+        mask = -1 << _KIND_SHIFT & 2**64 - 1
         self._send(openflow.pack_aggregate_request(request, cookie, mask))
         return openflow.parse_packet_count(self._await_replies(request, _STATS_TIMEOUT_S)[0])
 

@@ -155,7 +155,8 @@ class OdpTunnels:
         return device
 
     def _add_tunnel_port(self, socket_id: int) -> None:
-        if stale := find_stale_device(self._tunnel_name, "vxlan"):
+        stale = find_stale_device(self._tunnel_name, "vxlan")
+        if stale:
             delete_link(stale.index)
         create_metadata_vxlan(self._tunnel_name, port=self.port)
         device = require_link(self._tunnel_name)
@@ -182,7 +183,9 @@ class OdpTunnels:
         self._hosts -= set(diff.closed)
         requests: list[RequestMessage] = []
         for change in changes:
-            mac, tunnel, host = change.mac, change.new_tunnel, change.new_source
+            mac = change.mac
+            tunnel = change.new_tunnel
+            host = change.new_source
             if change.new is not None:
                 self._source_hosts[mac] = host
             else:
@@ -224,7 +227,8 @@ class OdpTunnels:
         self._flow_count += {odp.NEW: 1, odp.DELETE: -1}.get(command, 0)
         header = genetlink.HEADER.pack(command, 1, 0) + odp.HEADER.pack(self._index)
         # Without NLM_F_CREATE, a new flow would silently replace one with the same match.
-        return self._flows, Flags.CREATE if command == odp.NEW else Flags.ACK, header + flow
+        flags = Flags.CREATE if command == odp.NEW else Flags.ACK
+        return self._flows, flags, header + flow
 
     def _send_batch(self, requests: Sequence[RequestMessage]) -> None:
         if requests:
@@ -232,7 +236,9 @@ class OdpTunnels:
                 raise OSError(error, os.strerror(error))
 
     def fileno(self) -> int | None:
-        return self._upcalls.fileno() if self._upcalls is not None else None
+        if self._upcalls is None:
+            return None
+        return self._upcalls.fileno()
 
     def handle_upcalls(self) -> None:
         """Handle a bounded batch of OVS upcalls without raising; the kernel drops any excess."""
@@ -251,7 +257,8 @@ class OdpTunnels:
 
     def _handle_upcall(self, upcall: odp.Upcall) -> None:
         if not upcall.tunnel_src:
-            if actions := self._tx_actions.get(upcall.eth_dst):
+            actions = self._tx_actions.get(upcall.eth_dst)
+            if actions:
                 self._forward(upcall, actions)
             return
         is_open = upcall.tunnel_src in self._hosts and upcall.tunnel_id == self.vni
@@ -322,10 +329,12 @@ class OdpTunnels:
             return 0  # Another process deleted the flow.
 
     def check(self) -> None:
-        family, datapath = genetlink.resolve_family("ovs_datapath"), odp.HEADER.pack(self._index)
+        family = genetlink.resolve_family("ovs_datapath")
+        datapath = odp.HEADER.pack(self._index)
         if odp.parse_flow_count(*genetlink.query(family, odp.GET, datapath)) != self._flow_count:
             raise FastPathError("another process changed the fast path's flows")
-        now, self._repeat_rejects = time.monotonic(), 0
+        now = time.monotonic()
+        self._repeat_rejects = 0
         if now >= self._upcalls_off_until:
             self._upcalls_off_until = math.inf
             self._send_upcalls_to(self._our_socket_id)
@@ -361,7 +370,9 @@ class OdpTunnels:
         return f"no Open vSwitch datapath: {reason}"
 
     # The names of release 0.1.
-    begin, end, dropped = prepare, finish, read_drop_counts
+    begin = prepare
+    end = finish
+    dropped = read_drop_counts
 
 
 def remove_stale_datapaths(peer: PeerName) -> list[str]:

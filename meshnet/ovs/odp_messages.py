@@ -14,9 +14,13 @@ from meshnet.ovs.former_names import accept_former_keywords
 from meshnet.values import Value
 from meshnet.wire.packets import MAC_BYTES
 
-NEW, DELETE, GET, SET = 1, 2, 3, 4
+NEW = 1
+DELETE = 2
+GET = 3
+SET = 4
 """Commands common to the datapath, vport and flow families."""
-MISS, EXECUTE = 1, 3
+MISS = 1
+EXECUTE = 3
 """Commands of the family ovs_packet."""
 LOCAL_PORT = 0
 """The port number of the datapath's internal device."""
@@ -26,25 +30,49 @@ NO_UPCALLS = 0
 HEADER = struct.Struct("=i")
 """struct ovs_header, which precedes the attributes: the index of the datapath's internal device."""
 
-_DP_NAME, _DP_UPCALL_PID, _DP_STATS, _DP_USER_FEATURES = 1, 2, 3, 5
+_DP_NAME = 1
+_DP_UPCALL_PID = 2
+_DP_STATS = 3
+_DP_USER_FEATURES = 5
 _DP_UNALIGNED = 1
-_VPORT_NUMBER, _VPORT_TYPE, _VPORT_NAME, _VPORT_UPCALL_PID = 1, 2, 3, 5
+_VPORT_NUMBER = 1
+_VPORT_TYPE = 2
+_VPORT_NAME = 3
+_VPORT_UPCALL_PID = 5
 _VPORT_NETDEV = 1
-_FLOW_KEY, _FLOW_ACTIONS, _FLOW_STATS, _FLOW_MASK, _FLOW_UFID = 1, 2, 3, 7, 9
-_PACKET, _PACKET_KEY, _PACKET_ACTIONS = 1, 2, 3
-_KEY_ENCAPSULATED, _KEY_IN_PORT, _KEY_ETHERNET, _KEY_VLAN, _KEY_ETHERTYPE = 1, 3, 4, 5, 6
+_FLOW_KEY = 1
+_FLOW_ACTIONS = 2
+_FLOW_STATS = 3
+_FLOW_MASK = 7
+_FLOW_UFID = 9
+_PACKET = 1
+_PACKET_KEY = 2
+_PACKET_ACTIONS = 3
+_KEY_ENCAPSULATED = 1
+_KEY_IN_PORT = 3
+_KEY_ETHERNET = 4
+_KEY_VLAN = 5
+_KEY_ETHERTYPE = 6
 _KEY_TUNNEL = 16
-_TUNNEL_ID, _TUNNEL_IPV4_SRC, _TUNNEL_IPV4_DST, _TUNNEL_TTL = 0, 1, 2, 4
-_TUNNEL_DONT_FRAGMENT, _TUNNEL_CSUM, _TUNNEL_TP_DST = 5, 6, 10
-_TUNNEL_IPV6_SRC, _TUNNEL_IPV6_DST = 12, 13
-_ACTION_OUTPUT, _ACTION_SET = 1, 3
+_TUNNEL_ID = 0
+_TUNNEL_IPV4_SRC = 1
+_TUNNEL_IPV4_DST = 2
+_TUNNEL_TTL = 4
+_TUNNEL_DONT_FRAGMENT = 5
+_TUNNEL_CSUM = 6
+_TUNNEL_TP_DST = 10
+_TUNNEL_IPV6_SRC = 12
+_TUNNEL_IPV6_DST = 13
+_ACTION_OUTPUT = 1
+_ACTION_SET = 3
 _UFID_BYTES = 16
 _ALL = b"\xff"
 _DATAPATH_STATS = struct.Struct("=QQQQ")
 _TTL = b"\x40"
 # The IEEE 802.1Q EtherType, and the TCI bit by which the kernel marks a tag as present. A flow
 # matches either untagged frames or the tagged frames that its key describes.
-_TAGGED, _TAG_PRESENT = b"\x81\x00", b"\x10\x00"
+_TAGGED = b"\x81\x00"
+_TAG_PRESENT = b"\x10\x00"
 
 
 class Destinations(enum.Enum):
@@ -158,11 +186,12 @@ def pack_rx_flow(
 ) -> bytes:
     """Encode the OVS flow for tunnelled frames from ``host`` with source ``mac`` (None: any)."""
     address = ipaddress.ip_address(host)
-    src, dst = (
-        (_TUNNEL_IPV4_SRC, _TUNNEL_IPV4_DST)
-        if address.version == 4
-        else (_TUNNEL_IPV6_SRC, _TUNNEL_IPV6_DST)
-    )
+    if address.version == 4:
+        src = _TUNNEL_IPV4_SRC
+        dst = _TUNNEL_IPV4_DST
+    else:
+        src = _TUNNEL_IPV6_SRC
+        dst = _TUNNEL_IPV6_DST
     size = len(address.packed)
     # The kernel requires a tunnel destination, even though the mask ignores it.
     tunnel = pack_attr(_TUNNEL_ID, tunnel_id.to_bytes(8, "big"))
@@ -172,7 +201,12 @@ def pack_rx_flow(
     key = pack_attr(_KEY_TUNNEL, tunnel + pack_attr(_TUNNEL_TTL, _TTL))
     key += pack_attr(_KEY_IN_PORT, pack_u32(tunnel_port))
     mask = pack_attr(_KEY_TUNNEL, tunnel_mask)
-    sender, src_mask = (mac, _ALL) if mac is not None else (bytes(6), b"\0")
+    if mac is None:
+        sender = bytes(6)
+        src_mask = b"\0"
+    else:
+        sender = mac
+        src_mask = _ALL
     value, dst_mask = to.value
     key += pack_attr(_KEY_ETHERNET, sender + value)
     mask += pack_attr(_KEY_ETHERNET, src_mask * 6 + dst_mask)

@@ -22,29 +22,46 @@ _CONTROLLER = 0xFFFFFFFD
 
 # TS-006 section 7.1, appendix A.1
 _HEADER = struct.Struct(">BBHI")
-HELLO, ERROR, ECHO_REQUEST, ECHO_REPLY = 0, 1, 2, 3
-_SET_CONFIG, PACKET_IN, FLOW_REMOVED = 9, 10, 11
-_FLOW_MOD, _MULTIPART_REQUEST, MULTIPART_REPLY = 14, 18, 19
-_BARRIER_REQUEST, BARRIER_REPLY = 20, 21
+HELLO = 0
+ERROR = 1
+ECHO_REQUEST = 2
+ECHO_REPLY = 3
+_SET_CONFIG = 9
+PACKET_IN = 10
+FLOW_REMOVED = 11
+_FLOW_MOD = 14
+_MULTIPART_REQUEST = 18
+MULTIPART_REPLY = 19
+_BARRIER_REQUEST = 20
+BARRIER_REPLY = 21
 # Section 7.3.4.1: cookie, its mask, table, command, idle and hard timeout, priority, buffer, out
 # port, out group, flags
 _FLOW = struct.Struct(">QQBBHHHIIIHxx")
-_ADD, _DELETE_STRICT = 0, 4
+_ADD = 0
+_DELETE_STRICT = 4
 _ALL_TABLES = 0xFF
 _SEND_FLOW_REMOVED = 1
 _ANY = 0xFFFFFFFF
 # Section 7.3.5: type, flags; 7.3.5.2: table, out port, out group, cookie, its mask
 _MULTIPART = struct.Struct(">HHxxxx")
-_AGGREGATE, _TABLES = 2, 3
+_AGGREGATE = 2
+_TABLES = 3
 _AGGREGATE_REQUEST = struct.Struct(">BxxxIIxxxxQQ")
 _AGGREGATE_REPLY = struct.Struct(">QQIxxxx")
 _TABLE_STATS = struct.Struct(">BxxxIQQ")
 _MORE = 1
 # Section 7.2.3.2; Open vSwitch's own class is 1.
 _OXM = struct.Struct(">HBB")
-_BASIC, _NXM = 0x8000, 1
-_IN_PORT, _ETH_DST, _ETH_SRC, _TUNNEL_ID = (_BASIC, 0), (_BASIC, 3), (_BASIC, 4), (_BASIC, 38)
-_TUN_SRC, _TUN_DST, _TUN_IPV6_SRC, _TUN_IPV6_DST = (_NXM, 31), (_NXM, 32), (_NXM, 109), (_NXM, 110)
+_BASIC = 0x8000
+_NXM = 1
+_IN_PORT = (_BASIC, 0)
+_ETH_DST = (_BASIC, 3)
+_ETH_SRC = (_BASIC, 4)
+_TUNNEL_ID = (_BASIC, 38)
+_TUN_SRC = (_NXM, 31)
+_TUN_DST = (_NXM, 32)
+_TUN_IPV6_SRC = (_NXM, 109)
+_TUN_IPV6_DST = (_NXM, 110)
 # Section 7.3.2: flags, miss_send_len
 _CONFIG = struct.Struct(">HH")
 # Section 7.4.1: buffer, length, reason, table, cookie; then the match, 2 bytes, and the packet
@@ -52,8 +69,10 @@ _PACKET_IN = struct.Struct(">IHBBQ")
 # Section 7.4.2: a flow-removed message starts with the cookie.
 _COOKIE_BYTES = 8
 # Sections 7.2.4 and 7.2.5
-_GOTO_TABLE, _APPLY_ACTIONS = 1, 4
-_OUTPUT, _SET_FIELD = 0, 25
+_GOTO_TABLE = 1
+_APPLY_ACTIONS = 4
+_OUTPUT = 0
+_SET_FIELD = 25
 _TYPE_AND_SIZE = struct.Struct(">HH")
 _OUTPUT_TO = struct.Struct(">HHIHxxxxxx")
 _ETHERNET_HEADER_BYTES = 14
@@ -230,10 +249,12 @@ class PacketIn(Value):
 
 def parse_packet_in(message: Message) -> PacketIn:
     """Parse an OpenFlow `PACKET_IN`. Raises RemoteProtocolError if malformed or not tunnelled."""
-    body, tunnel_src = message.body, b""
+    body = message.body
+    tunnel_src = b""
     try:
         _, size = _TYPE_AND_SIZE.unpack_from(body, _PACKET_IN.size)
-        offset, end = _PACKET_IN.size + _TYPE_AND_SIZE.size, _PACKET_IN.size + size
+        offset = _PACKET_IN.size + _TYPE_AND_SIZE.size
+        end = _PACKET_IN.size + size
         while offset < end:
             oxm_class, field, length = _OXM.unpack_from(body, offset)
             offset += _OXM.size + length

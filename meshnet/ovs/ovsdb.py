@@ -80,7 +80,8 @@ def apply(path: Path, *operations: Mapping[str, Any]) -> None:
 
 def _read_result(server: socket.socket) -> list[dict[str, Any] | None]:
     """Read an OVSDB transaction's result from a stream of undelimited JSON. Raises ValueError."""
-    received, decoder = "", json.JSONDecoder()
+    received = ""
+    decoder = json.JSONDecoder()
     while True:
         data = server.recv(_RECEIVE_BYTES)
         if not data:

@@ -87,7 +87,8 @@ class SwitchTunnels:
 
     def adopt(self, diff: FlowDiff, changes: Sequence[FlowChange]) -> Mapping[bool, Link]:
         device = require_link(self._name)
-        self._is_created, self.in_kernel = True, device.kind == _KINDS["system"]
+        self._is_created = True
+        self.in_kernel = device.kind == _KINDS["system"]
         self.connect(self._rundir / f"{self._name}.mgmt")
         self.prepare(diff, changes)  # A flow atomically replaces one with the same match.
         return {False: device, True: device}
@@ -109,8 +110,12 @@ class SwitchTunnels:
 
     def _create_bridge(self) -> Link:
         """Create the OVS bridge on the kernel datapath if possible, else on the user-space one."""
-        for datapath in ("system",) if self._kernel_only else ("system", "netdev"):
-            self._is_created, self.in_kernel = True, datapath == "system"
+        datapaths = ["system"]
+        if not self._kernel_only:
+            datapaths.append("netdev")
+        for datapath in datapaths:
+            self._is_created = True
+            self.in_kernel = datapath == "system"
             ovsdb.apply(self._database, *self._build_operations(datapath))
             device = find_link(self._name)
             if device is None:
@@ -128,7 +133,8 @@ class SwitchTunnels:
         """Delete the OVS bridge, even a killed node's. Raises FastPathError without a switch."""
         _remove_bridges(self._rundir, ["name", "==", self._name])
         # A killed switch leaves the device behind, and its successor does not know about it.
-        if stale := find_stale_device(self._name, _KINDS["netdev"]):
+        stale = find_stale_device(self._name, _KINDS["netdev"])
+        if stale:
             delete_link(stale.index)
 
     def _build_operations(self, datapath: str) -> Iterator[dict[str, Any]]:
@@ -161,7 +167,8 @@ class SwitchTunnels:
         yield _change_bridges("insert", ["named-uuid", "bridge"])
 
     def _raise_if_port_is_taken(self) -> None:
-        where, columns = [["name", "==", self._tunnel_name]], ["ofport", "error"]
+        where = [["name", "==", self._tunnel_name]]
+        columns = ["ofport", "error"]
         select = {"op": "select", "table": "Interface", "where": where, "columns": columns}
         [found] = ovsdb.transact(self._database, select)
         row = found["rows"][0]
@@ -178,17 +185,17 @@ class SwitchTunnels:
             remove += [flow for flow in before if flow not in after]
             add += [flow for flow in after if flow not in before]
             # Transmit flows stay until the bridge no longer uses them.
-            if (to := _get_open_tunnel(change.new)) is not None:
+            to = _get_open_tunnel(change.new)
+            if to is not None:
                 add.append(self._build_tx_flow(change.mac, to, diff.sources.get(to.host, "")))
         self._require_switch().update_flows(remove=remove, add=add)
 
     def finish(self, changes: Sequence[FlowChange]) -> None:
-        stale = [
-            self._build_tx_flow(change.mac, tunnel)
-            for change in changes
-            if (tunnel := _get_open_tunnel(change.old)) is not None
-            and _get_open_tunnel(change.new) is None
-        ]
+        stale = []
+        for change in changes:
+            tunnel = _get_open_tunnel(change.old)
+            if tunnel is not None and _get_open_tunnel(change.new) is None:
+                stale.append(self._build_tx_flow(change.mac, tunnel))
         self._require_switch().update_flows(remove=stale)
 
     def _build_rx_flows(self, mac: bytes, flow: Flow | None) -> Iterator[SwitchFlow]:
@@ -208,7 +215,9 @@ class SwitchTunnels:
         return Match(in_port=TUNNEL_PORT, eth_src=mac, tunnel_id=self.vni, tunnel_src=host)
 
     def fileno(self) -> int | None:
-        return self._switch.fileno() if self._switch is not None else None
+        if self._switch is None:
+            return None
+        return self._switch.fileno()
 
     def handle_upcalls(self) -> None:
         """Record and briefly block the senders of tunnel packets that the OVS bridge rejected."""
@@ -251,7 +260,9 @@ class SwitchTunnels:
                 self._remove_bridge()
 
     # The names of release 0.1.
-    begin, end, dropped = prepare, finish, read_drop_counts
+    begin = prepare
+    end = finish
+    dropped = read_drop_counts
 
 
 def _get_open_tunnel(flow: Flow | None) -> Endpoint | None:
@@ -261,7 +272,9 @@ def _get_open_tunnel(flow: Flow | None) -> Endpoint | None:
     it caches a drop, which would still discard frames when the tunnel returns to use. Meanwhile,
     no frame reaches the flow, because the bridge neither floods to this port nor learns on it.
     """
-    return (flow.goes_by or flow.comes_by) if flow is not None else None
+    if flow is None:
+        return None
+    return flow.goes_by or flow.comes_by
 
 
 def remove_stale_bridges(peer: PeerName, rundir: Path | None = None) -> list[str]:

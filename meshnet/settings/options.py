@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NoReturn
 
 from meshnet.aio.config import MeshConfig
-from meshnet.errors import ConfigError, reason_of, shorten
+from meshnet.errors import ConfigError, reason_of
 from meshnet.ids import Interface
 from meshnet.linux.kernel import has_multicast
 from meshnet.linux.links import MAX_NAME_BYTES
 from meshnet.settings import core
 from meshnet.settings.command_line import UsageError
+from meshnet.settings.exit_status import EXIT_FAILURE as EXIT_FAILURE
+from meshnet.settings.exit_status import EXIT_REPLACED as EXIT_REPLACED
+from meshnet.settings.exit_status import EXIT_USAGE as EXIT_USAGE
+from meshnet.settings.exit_status import fail as fail
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.secret_files import check_passwords, is_spent, read_secrets, read_token
 from meshnet.settings.setting import Settings
@@ -27,12 +29,6 @@ from meshnet.settings.sources import (
 )
 from meshnet.values import Value
 
-EXIT_FAILURE = 1
-"""Exit status after a runtime failure, where a restart may succeed."""
-EXIT_USAGE = 2
-"""Exit status after invalid options or settings, where a restart cannot succeed."""
-EXIT_REPLACED = 3
-"""Exit status after a successor has taken over (``--take-over``), which a restart would undo."""
 DEFAULT_BRIDGE = "meshbr0"
 """Name of the bridge if the node needs one and none is configured."""
 
@@ -198,9 +194,3 @@ def check_prefix_lengths(addresses: Sequence[Interface]) -> list[str]:
         # A /32 or /128 works if it lies within the subnet of another address.
         and not any(address.ip in other.network for other in addresses if other != address)
     ]
-
-
-def fail(message: str, status: int = EXIT_FAILURE, *, program: str = "meshnet.node") -> NoReturn:
-    """Write a one-line error message to stderr, and exit the node process with ``status``."""
-    sys.stderr.write(f"{program}: {shorten(message)}\n")
-    raise SystemExit(status)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from socket import AF_INET, AF_UNSPEC, SOCK_STREAM, getdefaulttimeout
 from socket import socket as Socket  # noqa: N812  # `Overlay.socket` shadows the module.
 
@@ -70,7 +70,11 @@ class Overlay(Portal[overlay.Overlay]):
 
 
 def join(
-    config: MeshConfig, *, labels: Mapping[str, str] | None = None, subnet: str | None = None
+    config: MeshConfig,
+    *,
+    labels: Mapping[str, str] | None = None,
+    subnet: str | None = None,
+    accept_routes: Sequence[str] = (),
 ) -> Overlay:
     """Make this program a host on the overlay until the result is closed; see `meshnet.join`.
 
@@ -80,4 +84,4 @@ def join(
     Raises MeshError if the program cannot join. If the program later loses the overlay, its calls
     and the end of the block raise MeshError.
     """
-    return Overlay(overlay.join(config, labels=labels, subnet=subnet))
+    return Overlay(overlay.join(config, labels=labels, subnet=subnet, accept_routes=accept_routes))

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.exports import export_lazily
+from meshnet._util.exports import export_lazily
 
 if TYPE_CHECKING:
     from meshnet.linux.addresses import add_address as add_address

@@ -41,9 +41,15 @@ _TUNSETIFF = 0x400454CA
 _TUNGETIFF = 0x800454D2
 _TUNSETOFFLOAD = 0x400454D0
 _TUNSETQUEUE = 0x400454D9
-_SIOCGIFFLAGS, _SIOCSIFFLAGS, _SIOCSIFMTU, _SIOCSIFHWADDR = 0x8913, 0x8914, 0x8922, 0x8924
+_SIOCGIFFLAGS = 0x8913
+_SIOCSIFFLAGS = 0x8914
+_SIOCSIFMTU = 0x8922
+_SIOCSIFHWADDR = 0x8924
 _IFF_UP = 0x0001
-_IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR, _IFF_TUN_EXCL = 0x0002, 0x1000, 0x4000, 0x8000
+_IFF_TAP = 0x0002
+_IFF_NO_PI = 0x1000
+_IFF_VNET_HDR = 0x4000
+_IFF_TUN_EXCL = 0x8000
 _IFF_MULTI_QUEUE = 0x0100
 _IFF_ATTACH_QUEUE = 0x0200
 _IFF_DETACH_QUEUE = 0x0400
@@ -264,9 +270,14 @@ def _create(name: str, extra_flags: int) -> int:
     # IFF_TUN_EXCL: never attach to a device that another process created.
     flags = _QUEUE_FLAGS | _IFF_TUN_EXCL | extra_flags
     try:
-        return _open_by_pytun(name, flags) if pytun else _open_by_ioctl(name, flags)
+        if pytun:
+            return _open_by_pytun(name, flags)
+        return _open_by_ioctl(name, flags)
     except OSError as error:
-        problems = [problem] if (problem := find_tun_problem()) else []
+        problems = []
+        problem = find_tun_problem()
+        if problem:
+            problems.append(problem)
         if list_missing_capabilities("NET_ADMIN") or (
             isinstance(error, PermissionError) and not problem
         ):

@@ -18,7 +18,7 @@ from typing import Any, Literal, NamedTuple
 
 from attrs import define, evolve, field, validators
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.testing.rng import SeededRng
 
 # The retransmission timeout of RFC 6298 section 5, with Linux's minimum and maximum.

@@ -38,7 +38,8 @@ def read_cookie_reply(reply: bytes, initiation: bytes, their_static: bytes) -> b
     """Decrypt a handshake cookie reply. Raises AuthenticationError if not for ``initiation``."""
     if len(reply) != COOKIE_REPLY_BYTES:
         raise AuthenticationError("COOKIE_REPLY has the wrong length")
-    nonce, sealed = reply[HEADER_BYTES:][:_NONCE_BYTES], reply[HEADER_BYTES + _NONCE_BYTES :]
+    nonce = reply[HEADER_BYTES:][:_NONCE_BYTES]
+    sealed = reply[HEADER_BYTES + _NONCE_BYTES :]
     mac1 = initiation[HEADER_BYTES:_MAC1_END]
     return crypto.xchacha_open(_derive_cookie_key(their_static), nonce, mac1, sealed)
 
@@ -81,7 +82,8 @@ class CookieJar:
 
     def _compute_cookie(self, source: Endpoint, now: float) -> bytes:
         if now - self._secret_created_at >= COOKIE_LIFETIME_S:
-            self._secret, self._secret_created_at = self._rng(crypto.KEY_BYTES), now
+            self._secret = self._rng(crypto.KEY_BYTES)
+            self._secret_created_at = now
         return crypto.keyed_blake2s_128(self._secret, str(source).encode())
 
 

@@ -1,11 +1,6 @@
 """The UDP datagram format: the outer header, and the parts inside the encrypted payload.
 
 See wire.md section 5. The data path inlines some parsing for speed, using the layouts defined here.
-
-    0        1        2                 4                          8                         16
-    +--------+--------+-----------------+--------------------------+--------------------------+
-    |  type  | flags  |    reserved     |      receiver index      |         counter          |
-    +--------+--------+-----------------+--------------------------+--------------------------+
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Fragmentation and reassembly of plaintexts that exceed the path MTU (wire.md section 5.11).
 
-A datagram's parts are fragmented together, so any part may exceed the MTU. Each fragment is
-encrypted in its own datagram, so only the session's peer can add one. Reassembly state is bounded.
+Unlike an IP fragment, each fragment is authenticated, so only the session's peer can add one.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """The data-session handshake: Noise IKpsk2 in two datagrams (wire.md section 4).
 
-The initiator knows the responder's key from its signed record. The first message carries a strictly
-increasing handshake counter, so a replay is never answered. Unauthenticated sources cannot create
-state, because the responder answers only members and holds one unconfirmed session per peer. It
-does not use that session's keys until the first datagram encrypted with them arrives.
-`meshnet.wire.cookies` defines the MACs that are checked before the Noise message is read.
+The handshake counter ensures that a replay is never answered. Unauthenticated sources cannot create
+state, because the responder answers only members. `meshnet.wire.cookies` defines the MACs that are
+checked before the Noise message is read.
 """
 
 from __future__ import annotations
@@ -106,14 +104,16 @@ class PendingHandshake:
         state, payload = self._state.read_with_any(psks, datagram[HEADER_BYTES:])
         try:
             cursor = Cursor(payload)
-            their_index, capabilities = cursor.read_u32(), cursor.read_u32()
+            their_index = cursor.read_u32()
+            capabilities = cursor.read_u32()
             chosen = cursor.read_u8()
         except MalformedError as error:
             raise AuthenticationError(str(error)) from error
         if chosen not in self._offered:
             raise AuthenticationError(f"cipher {chosen} was not offered")
         self.capabilities &= capabilities
-        indexes, cipher = (self.our_index, their_index), CipherId(chosen)
+        indexes = (self.our_index, their_index)
+        cipher = CipherId(chosen)
         return _create_session(
             state, self.peer, indexes, cipher, self.capabilities, self.remote, now, self._key_life
         )
@@ -180,7 +180,8 @@ def read_initiation(
     try:
         cursor = Cursor(payload)
         handshake_counter = cursor.read_u64()
-        index, capabilities = cursor.read_u32(), cursor.read_u32()
+        index = cursor.read_u32()
+        capabilities = cursor.read_u32()
         ciphers = tuple(cursor.read_bytes(cursor.read_u8()))
     except MalformedError as error:
         raise AuthenticationError(str(error)) from error

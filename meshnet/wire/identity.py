@@ -1,7 +1,6 @@
 """Peer identity (an Ed25519 key pair and the X25519 pair derived from it) and PSK derivation.
 
-Each encrypted handshake payload carries the sender's Ed25519 key. The receiver converts it, checks
-that it equals the Noise static key, and derives the PeerName from it (wire.md section 2).
+wire.md section 2 specifies the derivations, and section 3.2 how a link verifies an identity.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The LANE part, in which a peer describes one of its workers (wire.md section 5.12).
 
-A lane is a session between two worker processes, each with its own socket. Each peer generates its
-worker's receive key and sends it in the peers' encrypted session, so the key is as secret as that
-session's keys and lives no longer.
+The worker's key is as secret as the keys of the session that carries this part.
 """
 
 from __future__ import annotations

@@ -1,13 +1,10 @@
 """Sans-IO state machine for a TCP link: hello, Noise XXpsk3 handshake and encrypted records.
 
-See wire.md section 3. The dialler sends first, and the listener stays silent until it has read a
-valid hello, so a port scanner learns nothing. An unencrypted `CloseCode` is accepted only before
-the first encrypted record, because only an attacker would send one later.
+See wire.md section 3. The listener's initial silence hides it from port scanners.
 
-Rekeying runs a Noise IKpsk2 handshake inside the encrypted stream (section 3.6). Only the dialler
-starts it, so attempts never collide. The stream is ordered, so each direction switches keys at a
-defined point without stalling. Noise's `Rekey()` is not sufficient: it derives each key from the
-previous one, so a stolen key would decrypt all later traffic.
+Rekeys (section 3.6) never collide, because only one end starts them. The stream is ordered, so each
+direction switches keys at a defined point without stalling. Noise's `Rekey()` is not sufficient: it
+derives each key from the previous one, so a stolen key would decrypt all later traffic.
 
 `LinkProtocol.receive` may raise only `RemoteProtocolError`. Any other exception is a bug.
 """
@@ -45,6 +42,12 @@ ROSTER = 1 << 1
 """The capability bit of a peer that has an owner, and so exchanges rosters (section 8.3)."""
 ABSENCES = 1 << 2
 """The capability bit of a peer that exchanges the ages of leases (section 6.16)."""
+REFERRALS = 1 << 3
+"""The capability bit of a peer that sends and follows referrals (section 3.10)."""
+ACCEPTS_REFERRAL = 1 << 4
+"""The capability bit with which a dialler offers to accept a referral instead of this link."""
+REFERRED = 1 << 5
+"""The capability bit of a dialler that follows a referral."""
 
 # Limits buffering for unauthenticated sources. Message 2, the longest, is 32 + 48 + 48 + 16 bytes.
 MAX_HANDSHAKE_FRAME_BYTES = 1024
@@ -163,7 +166,9 @@ class LinkProtocol:
     def next_deadline(self) -> float:
         """Return when the link's keys next need a rekey or expiry check; infinity if none."""
         idle = self._dialler and self._handshake is None
-        return self._rekey_at if idle else self._expires_at
+        if idle:
+            return self._rekey_at
+        return self._expires_at
 
     def rekey_if_due(self, now: float) -> bool:
         """Start a rekey if one is due. Return False if the keys expired and the link is closed.
@@ -203,7 +208,9 @@ class LinkProtocol:
             raise RemoteProtocolError(str(error)) from error
 
     def next_event(self) -> LinkEvent | None:
-        return self._events.popleft() if self._events else None
+        if not self._events:
+            return None
+        return self._events.popleft()
 
     def data_to_send(self) -> bytes:
         data = bytes(self._out)
@@ -237,7 +244,10 @@ class LinkProtocol:
     def _advance(self, now: float) -> None:
         if self.state is LinkState.HELLO and not self._read_hello():
             return
-        while self.state is not LinkState.CLOSED and (frame := self._next_frame()) is not None:
+        while self.state is not LinkState.CLOSED:
+            frame = self._next_frame()
+            if frame is None:
+                break
             header, body = frame
             self._on_frame(header, body, now)
 
@@ -254,7 +264,8 @@ class LinkProtocol:
         self.state = LinkState.HANDSHAKE
         cursor = Cursor(received)
         cursor.read_bytes(len(MAGIC))
-        lowest, highest = cursor.read_u8(), cursor.read_u8()
+        lowest = cursor.read_u8()
+        highest = cursor.read_u8()
         cursor.read_u16()
         if cursor.read_bytes(NETWORK_ID_BYTES) != self._config.network_id:
             raise RemoteProtocolError(CloseCode.OTHER_NETWORK.text, CloseCode.OTHER_NETWORK)
@@ -263,10 +274,15 @@ class LinkProtocol:
                 f"{CloseCode.OTHER_VERSION.text}: theirs {lowest} to {highest}, ours {VERSION}",
                 CloseCode.OTHER_VERSION,
             )
-        hellos = ours + received if self._dialler else received + ours
+        if self._dialler:
+            role = noise.Role.INITIATOR
+            hellos = ours + received
+        else:
+            role = noise.Role.RESPONDER
+            hellos = received + ours
         self._handshake = noise.HandshakeState.start(
             noise.XX_PSK3,
-            noise.Role.INITIATOR if self._dialler else noise.Role.RESPONDER,
+            role,
             # The prologue includes both hellos, so tampering with either fails the handshake.
             prologue=b"meshnet link" + hellos,
             static=self._config.identity.static,
@@ -407,7 +423,8 @@ class LinkProtocol:
         else:
             # The dialler signals its key switch. Any holder of the old key could send this, so only
             # the next record proves knowledge of the new key, and hence of the PSK.
-            self._receive, self._next_receive = self._next_receive, None
+            self._receive = self._next_receive
+            self._next_receive = None
             self._rekey_unconfirmed = True
 
     def _open(self, receive: noise.CipherState, header: bytes, body: bytes) -> bytes:

@@ -43,6 +43,8 @@ class MessageType(enum.IntEnum):
     """A step of a locked mesh's roster exchange (section 8.3)."""
     ABSENCES = 14
     """How long peers have been unreachable (section 6.16)."""
+    REFERRAL = 15
+    """Other peers to dial instead of the sender, which then closes the link (section 3.10)."""
 
 
 class AbsenceReport(NamedTuple):

@@ -269,7 +269,7 @@ class HandshakeState:
             raise LocalProtocolError("the handshake is not finished")
         first, second = _hkdf(self._chaining_key, b"", 2)
         if self.role is Role.RESPONDER:
-            first, second = second, first
+            return Split(second, first, self._hash)
         return Split(first, second, self._hash)
 
     def _mix_hash(self, data: bytes) -> None:
@@ -294,9 +294,12 @@ class HandshakeState:
             self._cipher = CipherState(key)
             return
         # "es" is the initiator's ephemeral with the responder's static; "se" the reverse.
-        ours, theirs = token[0], token[1]
-        if self.role is Role.RESPONDER:
-            ours, theirs = theirs, ours
+        if self.role is Role.INITIATOR:
+            ours = token[0]
+            theirs = token[1]
+        else:
+            ours = token[1]
+            theirs = token[0]
         secret = self.ephemeral_secret if ours == "e" else self.static.secret
         public = self._remote_ephemeral if theirs == "e" else self.remote_static
         if public is None:

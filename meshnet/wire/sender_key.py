@@ -1,9 +1,8 @@
 """Sender keys, with which a source encrypts a broadcast once for all peers (wire.md section 5.9).
 
-The ciphertext is relayed unchanged. The key is distributed inside sessions and signed by its
-source, so a relay cannot substitute another. Every holder of the key can decrypt and also forge the
-source's broadcasts, so it protects against outsiders but not against members. Signing each datagram
-would stop members too, but would cost each receiver twelve times as much as encrypting 300 bytes.
+The source's signature prevents a relay from substituting another key, but every holder of the key
+can forge the source's broadcasts. Signing each datagram would prevent that, but would cost each
+receiver twelve times as much as encrypting 300 bytes.
 """
 
 from __future__ import annotations

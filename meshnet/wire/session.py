@@ -1,12 +1,10 @@
 """Data sessions: the UDP keys shared by two peers, and datagram encryption with those keys.
 
-The 16-byte outer header is both the associated data and the nonce (its last ``nonce_bytes``), so
-type, flags and index are authenticated, and a nonce repeats only if a counter does. Counters start
-at 0 for a fresh key and only increase. Keys are never stored, so a restart cannot reuse a nonce. A
-session that is `spent`, by age or usage, neither sends nor receives; rekeying happens much earlier.
+wire.md section 5.2 defines the nonce, and section 2.5 explains why it never repeats. A session that
+is `spent`, by age or usage, neither sends nor receives; rekeying happens much earlier.
 
-Frames between trusted subnets may be unencrypted (wire.md section 5.7). They have a separate
-counter and replay window, so that a forged frame cannot block encrypted traffic.
+Unencrypted frames (section 5.7) have a separate counter and replay window, so that a forged frame
+cannot block encrypted traffic.
 """
 
 from __future__ import annotations

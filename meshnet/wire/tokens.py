@@ -1,7 +1,6 @@
 """The text forms of a locked mesh's owner, recovery key and tokens (wire.md section 8.2).
 
-Each is a prefix, and base32 of the content and a checksum. Error messages never quote the text,
-because it may be a secret.
+Error messages never quote the text, because it may be a secret.
 """
 
 from __future__ import annotations

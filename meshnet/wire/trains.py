@@ -1,14 +1,8 @@
 """Trains: one ciphertext that spans several datagrams (wire.md section 5.18).
 
-    0              16            22       23         24
-    +--------------+-------------+--------+----------+---------------------------+
-    | outer header | token       | length | position | a slice of the ciphertext |
-    +--------------+-------------+--------+----------+---------------------------+
-
 A call of the cipher costs Python several times as much as encrypting a datagram, so a train needs
 only one. The price is that the loss of a datagram loses its train, which `compute_train_limit`
-bounds. The token is a MAC of the headers, so a sender without the key can create no reassembly
-state, and can add to a train only if it has seen that train.
+bounds.
 """
 
 from __future__ import annotations

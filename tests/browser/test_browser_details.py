@@ -10,6 +10,7 @@ from playwright.sync_api import Locator, Page, expect
 
 from meshnet.features.view import Listener
 from meshnet.features.view.facts import (
+    HOST,
     MACHINE,
     Backend,
     MachineFact,
@@ -45,6 +46,8 @@ def shop() -> Iterator[View]:
     labels = {"com.docker.compose.service": "cache", "hash": DIGEST, f"key{MARKUP}": MARKUP}
     mesh.change_container("cache", labels=labels | {"tier": "data"})
     mesh.records["birch"].facts.now[MACHINE] = MachineFact(4, 8 << 30, "6.1.0", f"error{MARKUP}")
+    birch = mesh.records["birch"].facts.now
+    birch[HOST] = birch[HOST].replaced(routes=(f"192.168.1.0/24 via office{MARKUP}",))
     backends = (Backend("10.99.0.1", "terminating", f"reason{MARKUP}"),)
     ports = (ServicePort("udp", 53, 5353),)
     mesh.inventory.now["service/other"] = ServiceFact(
@@ -138,7 +141,7 @@ def test_container_and_host_show_usage_contents_and_labels(show: Show, shop: Vie
     expect(page.locator("#panel .reason")).to_contain_text(f"error{MARKUP}")
     get_property(page, "Host").get_by_role("button").click()
     expect_details(page, "Host", "birch")
-    expect_properties(page, {"Kernel": "6.1.0"})
+    expect_properties(page, {"Kernel": "6.1.0", "Routes": f"192.168.1.0/24 via office{MARKUP}"})
     expect(get_chart(page, "Load")).to_contain_text("1.80on 4 CPUs")
     expect(get_chart(page, "Memory")).to_contain_text("1.9 GiBof 8 GiB")
     expect(page.locator("#panel .usage polyline")).to_have_count(3)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shutil
 
 import pytest
 import yaml
@@ -14,7 +16,7 @@ from kubernetes.hosts import CommandError, run, wait_until
 from kubernetes.images import ENGINES, build_former_image
 from kubernetes.traffic import Stream
 from meshnet.features.kubernetes.commands import kubernetes
-from support.former_release import THIRD_RELEASE
+from support.former_release import FOURTH_RELEASE, THIRD_RELEASE, read_file
 from support.matrix import deep_only
 from support.tree import ROOT
 
@@ -33,8 +35,8 @@ def index_objects(text):
     return {(each["kind"], each["metadata"]["name"]): each for each in objects}
 
 
-def render_chart(values, *options):
-    command = (HELM, "template", "meshnet", CHART, "-nmeshnet", "--values=-", *options)
+def render_chart(values, *options, chart=CHART):
+    command = (HELM, "template", "meshnet", chart, "-nmeshnet", "--values=-", *options)
     return index_objects(run(*command, stdin=json.dumps(values)))
 
 
@@ -77,6 +79,65 @@ def test_each_value_has_the_effect_of_its_option():
     assert render_chart(values, "--namespace=no", POLICY_API) == expected
 
 
+def test_the_conventional_values_reach_the_pod():
+    spec = {
+        "nodeSelector": {"kubernetes.io/os": "linux", "pool": "a"},
+        "tolerations": [{"key": "a", "operator": "Exists"}],
+        "priorityClassName": "network",
+        "imagePullSecrets": [{"name": "registry"}],
+    }
+    values = spec | {
+        "resources": {"requests": {"memory": "300Mi"}},
+        "image": {"pullPolicy": "Always"},
+        "podLabels": {"team": "no"},
+        "podAnnotations": {"note": "a: {{ b }}"},
+    }
+    expected = render_manifest()
+    pod = expected["DaemonSet", "meshnet"]["spec"]["template"]
+    pod["spec"] |= spec
+    pod["metadata"]["labels"] |= values["podLabels"]
+    pod["metadata"]["annotations"] = values["podAnnotations"]
+    pod["spec"]["containers"][0]["imagePullPolicy"] = "Always"
+    pod["spec"]["containers"][0]["resources"]["requests"]["memory"] = "300Mi"
+    assert render_chart(values) == expected
+
+
+def test_the_chart_works_as_a_subchart(tmp_path):
+    shutil.copytree(CHART, tmp_path / "charts/meshnet")
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}")
+    assert render_chart({"meshnet": {"enabled": True}}, chart=tmp_path) == render_manifest()
+    assert render_chart({"meshnet": {"enabled": False}}, POLICY_API, chart=tmp_path) == {}
+
+
+def test_the_reused_values_of_release_0_3_get_the_newer_defaults(tmp_path):
+    chart = shutil.copytree(CHART, tmp_path / "meshnet")
+    (chart / "values.yaml").write_text(read_file(FOURTH_RELEASE, "deploy/helm/meshnet/values.yaml"))
+    values = {"admissionPolicy": False, "cniBinDir": "/k3s/bin", "podMonitor": {"enabled": True}}
+    assert render_chart(values, POLICY_API, chart=chart) == render_chart(values, POLICY_API)
+
+
+def test_the_chart_has_the_shipped_alerting_rules():
+    values = {"prometheusRule": {"enabled": True, "labels": {"release": "a"}}}
+    rule = render_chart(values)["PrometheusRule", "meshnet"]
+    assert rule["metadata"]["labels"] == {"release": "a"}
+    assert rule["spec"] == yaml.safe_load((ROOT / "deploy/prometheus/alerts.yaml").read_text())
+
+
+@pytest.mark.parametrize(
+    ("env", "pod_ip", "address"),
+    [({}, "192.0.2.1", "192.0.2.1:6782"), ({"MESHNET_METRICS": ":99"}, "fd00::1", "[fd00::1]:99")],
+)
+def test_the_pod_monitor_targets_the_metrics_port(env, pod_ip, address):
+    objects = render_chart({"podMonitor": {"enabled": True}, "env": env})
+    monitor = objects["PodMonitor", "meshnet"]["spec"]
+    assert monitor["selector"] == objects["DaemonSet", "meshnet"]["spec"]["selector"]
+    assert [address] == [
+        rule["replacement"].replace("$1", pod_ip)
+        for rule in monitor["podMetricsEndpoints"][0]["relabelings"]
+        if rule.get("targetLabel") == "__address__" and re.fullmatch(rule["regex"], pod_ip)
+    ]
+
+
 def test_a_bare_off_disables_the_fast_path():
     daemon_set = render_chart({"env": {"MESHNET_FASTPATH": False}})["DaemonSet", "meshnet"]
     [container] = daemon_set["spec"]["template"]["spec"]["containers"]
@@ -90,6 +151,8 @@ def test_a_bare_off_disables_the_fast_path():
         ({"cniBinDir": "bin"}, "cniBinDir"),
         ({"env": {"MESHNET_PASSWORD": "secret"}}, "MESHNET_PASSWORD"),
         ({"env": {"MESHNET_OWNER": "meshnet-owner-a"}}, "MESHNET_OWNER"),
+        ({"podLabels": {"app.kubernetes.io/name": "a"}}, "podLabels"),
+        ({"podMonitor": {"enabled": True}, "args": ["--metrics=:1"]}, "MESHNET_METRICS"),
         ({"args": ["--nickname=a"]}, "args"),
     ],
 )
@@ -148,11 +211,12 @@ def cluster_ip(cluster, pods):
 
 
 @deep_only
-def test_upgrade_from_and_rollback_to_0_2_keep_the_key_and_connections(
-    add_on, image, pods, cluster_ip, helm
+@pytest.mark.parametrize("release", [THIRD_RELEASE, FOURTH_RELEASE], ids=["0.2", "0.3"])
+def test_upgrade_and_rollback_keep_the_key_and_connections(
+    add_on, image, pods, cluster_ip, helm, release
 ):
     cluster = add_on.cluster
-    former = build_former_image(image, THIRD_RELEASE, cluster.scratch)
+    former = build_former_image(image, release, cluster.scratch)
     cluster.load_image("localhost/meshnet:former", former)
     cluster.kubectl("delete", f"--filename={MANIFEST}", f"--filename={ADMISSION_POLICY}")
     helm("install", "meshnet", CHART, "--create-namespace", "--set=image.tag=former", "--wait")
@@ -171,7 +235,7 @@ def test_upgrade_from_and_rollback_to_0_2_keep_the_key_and_connections(
             first.wait_until_flowing()
             second.wait_until_flowing()
             standing.assert_all_continue()
-            if command[0] == "upgrade":  # Release 0.2 then inherits cached connections.
+            if command[0] == "upgrade":  # The former release then inherits cached connections.
                 standing.warm_up_all()
             assert daemons.isdisjoint(map(add_on.find_node_pid, DEFAULT_NODES))
             assert read_secret(cluster) == secret

@@ -60,7 +60,7 @@ async def deliver(mesh, *items):
             gossip.neighbour_down(RELAY)
             mesh._engine.handle_timer(clock.now())
             mesh._drain()
-        for channel in list(mesh._channels.values()):
+        for channel in list(mesh._running.channels.values()):
             await channel.wait_consistent()
 
 

@@ -187,6 +187,15 @@ def test_runtime_selects_a_version_that_a_chained_plugin_supports(
     assert host.list_troubles() == []
 
 
+def test_a_killed_installer_is_a_trouble_and_does_not_end_the_launcher(host, plugin):
+    def kill(_installer):
+        raise ChildProcessError("status -9")
+
+    root = host.bin.parent
+    reconciler.PluginReconciler(host.bin, host.conf, root / "api", root, kill).repair()
+    assert host.list_troubles() == ["kubernetes-cni-broken"]
+
+
 def test_only_one_plugin_of_the_chain_limits_the_bandwidth(host, plugin):
     def list_shapers():
         plugins = json.loads((host.conf / "10-meshnet.conflist").read_text())["plugins"]

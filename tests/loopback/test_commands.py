@@ -132,7 +132,7 @@ async def stop_with_stale_link(
         return next((row for row in first.report()["peers"] if row["name"] == str(peer)), None)
 
     await until(lambda: get_row(name) and (row := get_row(second.name)) and row["connections"][1:])
-    own_state = second._running_engine.own_state
+    own_state = second._running_engine.local_state
     publish = own_state._publish
     patch.setattr(own_state, "_publish", lambda: None)
     await third.stop()

@@ -17,6 +17,10 @@ import pytest
 
 from meshnet import Addresses, Names
 from meshnet.features.dns import FEATURE, MERGE_HOSTS, UNSCOPED, change_feed
+from meshnet.features.dns.changes import (
+    HostRecords,
+    UndescribedAddresses,
+)
 from meshnet.features.dns.records import MESH_WIDE, build_scope
 from meshnet.features.dns.server import listener
 from meshnet.features.dns.server.forwarder import Forwarder
@@ -276,7 +280,7 @@ def test_index_of_a_restarted_host_is_incomplete_until_a_peer_has_reconnected(mo
 @pytest.mark.parametrize("send", [dns.asyncquery.udp, dns.asyncquery.tcp])
 def test_query_of_an_undescribed_container_waits_for_its_scope_within_a_limit(send, monkeypatch):
     def describe(**fields):
-        index.apply("listed", ["one", {"client": build_entry("", "127.0.0.1", **fields)}])
+        index.apply(HostRecords("one", {"client": build_entry("", "127.0.0.1", **fields)}))
         zone.clear_cache()
 
     async def test():
@@ -300,18 +304,18 @@ def test_query_of_an_undescribed_container_waits_for_its_scope_within_a_limit(se
             assert [str(each) for each in (await asking).answer[0]] == ["10.32.0.2"]
             # Only another project has `cache`, so it resolves if the description never arrives.
             question = dns.message.make_query("cache", "A"), *question[1:]
-            index.apply("undescribed", [ip_address("127.0.0.1").packed.hex()])
+            index.apply(UndescribedAddresses([ip_address("127.0.0.1").packed.hex()]))
             describe(network="mesh")
             await until(lambda: not server._tasks)
             asking = asyncio.create_task(send(*question))
             await until(lambda: server._tasks)
             own = build_entry("cache", "10.32.0.4", project="shop")
-            index.apply("listed", ["one", {"own": own}])
-            index.apply("undescribed", [])
+            index.apply(HostRecords("one", {"own": own}))
+            index.apply(UndescribedAddresses([]))
             describe(project="shop")
             assert [str(each) for each in (await asking).answer[0]] == ["10.32.0.4"]
-            index.apply("listed", ["one", {"own": None}])
-            index.apply("undescribed", [ip_address("127.0.0.1").packed.hex()])
+            index.apply(HostRecords("one", {"own": None}))
+            index.apply(UndescribedAddresses([ip_address("127.0.0.1").packed.hex()]))
             describe(is_scope_pending=True)
             monkeypatch.setattr(listener, "MAX_DEFERRAL_S", 0.05)
             assert [str(each) for each in (await send(*question)).answer[0]] == ["10.32.0.3"]

@@ -133,7 +133,7 @@ def test_the_paired_addresses_in_an_ipv6_range_belong_to_the_mesh():
             address = await one.endpoints.addresses.allocate("pod")
             async with ChangeFeed(channels, ipv6_range=range_) as feed:
                 async for change in feed.changes():
-                    index.apply(*change)
+                    index.apply(change)
             assert index.find_owner(range_[int(address)].packed) == str(one.mesh.name)
 
     asyncio.run(test())
@@ -165,7 +165,7 @@ def test_service_is_expected_from_before_its_replica_resolves(fields, outcome, m
             while not has_resolved or index.expects_service(name):
                 await feed.wait()
                 async for change in feed.changes():
-                    index.apply(*change)
+                    index.apply(change)
                     if index.find_addresses(name) == [ONE.packed]:
                         assert index.expects_service(name) or (
                             has_resolved and outcome == "overdue"
@@ -195,7 +195,7 @@ def test_no_service_is_expected_for_a_container_without_service_labels(image):
             while not index.find_addresses(name):
                 await feed.wait()
                 async for change in feed.changes():
-                    index.apply(*change)
+                    index.apply(change)
                     assert not index.expects_service(name)
 
     asyncio.run(test())
@@ -211,7 +211,7 @@ def test_new_feed_defers_a_service_until_the_ability_to_balance_is_known():
             async with ChangeFeed(channels) as feed:
                 for is_known in (False, True):
                     async for change in feed.changes():
-                        index.apply(*change)
+                        index.apply(change)
                     assert index.expects_service((b"web",)) != is_known
                     catalog.set_balancing(False)
 

@@ -12,6 +12,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
+
 from meshnet import Addresses, FileState
 from meshnet.features.attach.store import MAX_RECORDS, AttachmentStore, AttachRequest
 from meshnet.features.endpoints import Entry, table
@@ -112,6 +114,27 @@ def test_transfer_rechecks_only_the_hosts_that_may_list_the_address():
                 await until(lambda n=count: len(list(one.endpoints.troubles())) == n)
             # The transfer of the third host's own share may still have been pending.
             assert [call.args[0] for call in check.call_args_list].count(three.mesh.name) <= 1
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("bystanders", [25, 100])
+def test_cost_of_a_transfer_is_independent_of_other_hosts_endpoints(bystanders):
+    async def test():
+        async with host("one") as one, host("two", one) as two:
+            web = await put_web(one)
+            address = await two.addresses.allocate("shared")
+            await until(lambda: one.addresses.owner_of(address) == two.mesh.name)
+            entries = [Entry(str(n), "process", MAC, (address,)) for n in range(bystanders)]
+            await asyncio.gather(*map(two.endpoints.put, entries))
+            await until(lambda: one.endpoints.report() == {"here": 1, "elsewhere": bystanders})
+            one.endpoints._find_unowned = check = Mock(wraps=one.endpoints._find_unowned)
+            await one.addresses.release("web")
+            await two.addresses.claim("new", web.addresses[0])
+            await until(lambda: list(one.endpoints.troubles()))
+            await one.endpoints.put(Entry("barrier", "process"))
+            await until(lambda: one.endpoints.report()["here"] == 2)
+            assert check.call_count <= 10
 
     asyncio.run(test())
 
@@ -217,8 +240,10 @@ def test_change_of_one_endpoint_does_not_decode_the_others(monkeypatch):
             await until(lambda: one.endpoints.report()["here"] == 50)
             parse = Mock(wraps=table.parse_entry)
             monkeypatch.setattr(table, "parse_entry", parse)
+            parse_header = Mock(wraps=table.parse_header)
+            monkeypatch.setattr(table, "parse_header", parse_header)
             await one.endpoints.put(Entry("port/new", "container"))
             await until(lambda: one.endpoints.report()["here"] == 51)
-            assert parse.call_count < 10
+            assert 0 < parse.call_count + parse_header.call_count < 10
 
     asyncio.run(test())

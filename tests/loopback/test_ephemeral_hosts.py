@@ -184,8 +184,8 @@ async def test_a_peer_without_ipam_leaves_a_release_to_others_and_stays_idle(sit
     await until(lambda: web.name in peer.nicknames())
     name = await stop(web, peer)
     overdue = departures.Releases([name], [], [], 0.0)
-    with patch.object(peer._reaper.tracker, "poll", return_value=overdue) as poll:
-        peer._reaper._poll()
+    with patch.object(peer._running.reaper.tracker, "poll", return_value=overdue) as poll:
+        peer._running.reaper._poll()
         await asyncio.sleep(0.6)
     assert poll.call_count <= 3
     assert name in peer.nicknames()

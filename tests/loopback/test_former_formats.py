@@ -107,6 +107,6 @@ def test_backup_files(tmp_path_factory):
 
     async def restore(site):
         await apply(site, **saved)
-        assert parse_backup(await export(site)) == parse_backup(saved)
+        assert parse_backup(await export(site)) == parse_backup(saved) | {"routes": {}}
 
     run_with_node(directory / "new", restore)

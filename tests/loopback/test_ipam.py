@@ -222,7 +222,7 @@ def test_addresses_of_a_dead_host_are_reclaimed_when_its_lease_expires() -> None
         async with host(state=MemoryState()) as one, host(one) as other:
             await other.allocate("db")
             await one.mesh.stop()
-            membership = other.mesh._engine.attendance
+            membership = other.mesh._engine.membership
             later = clock.now() + 2 * other.mesh.config.peer_lease_s
             await until(lambda: membership.leases.list_expired(later))
             membership.expire_leases(later)

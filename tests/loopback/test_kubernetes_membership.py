@@ -19,7 +19,7 @@ from meshnet.crdt.base import MAX_COUNTER
 from meshnet.crdt.lww import LwwMap
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.kubernetes import range_monitor
-from meshnet.features.kubernetes.membership import dialler, roster, rotation, service
+from meshnet.features.kubernetes.membership import dialler, rotation, service, tracker
 from meshnet.features.kubernetes.membership.service import CHANNEL
 from meshnet.features.kubernetes.membership.snapshot import (
     read_snapshot,
@@ -58,9 +58,9 @@ def _shorten_timers(monkeypatch: pytest.MonkeyPatch) -> None:
         (dialler, "MISSING_TROUBLE_DELAY_S", 0.0),
         (service, "MIN_INTERVAL_S", 0.05),
         (service, "STANDALONE_AFTER_S", 0.1),
-        (roster, "STEP_DELAY_S", 0.0),
-        (roster, "ORPHAN_GRACE_S", 0.1),
-        (roster, "UNREACHABLE_GRACE_S", 0.05),
+        (tracker, "STEP_DELAY_S", 0.0),
+        (tracker, "ORPHAN_GRACE_S", 0.1),
+        (tracker, "UNREACHABLE_GRACE_S", 0.05),
         (range_monitor, "MIN_POLL_INTERVAL_S", 0.2),
         (range_monitor, "POLL_S_PER_NODE", 0.0),
     ):

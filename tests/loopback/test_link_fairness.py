@@ -193,14 +193,14 @@ def test_udp_backlog_gets_one_budget_per_iteration(monkeypatch: pytest.MonkeyPat
         async with local_mesh() as mesh:
             host, _, port = str(mesh.address).rpartition(":")
             with monkeypatch.context() as patch, socket.socket(type=socket.SOCK_DGRAM) as client:
-                mesh._udp.buffered.append(None)
+                mesh._running.udp.buffered.append(None)
                 patch.setattr(UdpSocket, "receive", lambda _self: reads.append(None))
                 client.sendto(b"x", (host, int(port)))
                 while not reads:
                     await asyncio.sleep(0)
                 for _ in range(20):
                     await asyncio.sleep(0)
-                mesh._udp.buffered.clear()
+                mesh._running.udp.buffered.clear()
         assert 20 <= len(reads) <= 22
 
     asyncio.run(asyncio.wait_for(test(), 30))

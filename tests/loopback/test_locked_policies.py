@@ -19,6 +19,9 @@ from meshnet.core.gossip.state import replica
 from meshnet.crdt import LwwMap
 from meshnet.errors import LocalProtocolError
 from meshnet.features.dns import change_feed
+from meshnet.features.dns.changes import (
+    LockStatus,
+)
 from meshnet.features.dns.sources import NameChannels
 from meshnet.features.endpoints import READY, Endpoints, Entry, Membership
 from meshnet.features.policy import messages
@@ -236,7 +239,7 @@ async def test_dns_feed_does_not_reread_unchanged_nicknames(site, monkeypatch):
     admin = await site.start_admin()
     monkeypatch.setattr(change_feed, "POLL_INTERVAL_S", float("inf"))
     async with NameChannels(admin) as channels, change_feed.ChangeFeed(channels) as feed:
-        assert ("locked", True) in [change async for change in feed.changes()]
+        assert LockStatus(True) in [change async for change in feed.changes()]
         monkeypatch.setattr(change_feed, "get_selectable_nicknames", spy := Mock(return_value={}))
         async for _ in feed.changes():
             pass

@@ -131,14 +131,14 @@ def test_lagging_subscriber_gets_an_error_and_others_are_unaffected(
 def test_mesh_tracks_no_events_without_a_subscriber() -> None:
     async def test() -> None:
         async with local_mesh(nickname="a") as a:
-            assert a._events is None
+            assert a._running.events is None
             events = a.events()
-            assert a._events is not None
+            assert a._running.events is not None
             del events
             gc.collect()
             async with local_mesh(a, nickname="b"):
                 await a.wait_connected()
-                assert a._events._peers is None
+                assert a._running.events._peers is None
                 assert await anext(a.events())
 
     run(test)

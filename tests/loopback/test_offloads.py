@@ -177,9 +177,9 @@ def test_gro_is_disabled_temporarily_when_it_corrupts_datagrams() -> None:
                 await b.wait_connected()
                 right.send(ethernet(b"\xff" * 6, TO))
                 await left.receive()
-                assert b._udp is not None
-                b._udp._socket = CorruptingGroSocket(fileno=b._udp._socket.detach())
-                b._driver._watch(b._udp)
+                assert b._running.udp is not None
+                b._running.udp._socket = CorruptingGroSocket(fileno=b._running.udp._socket.detach())
+                b._driver._watch(b._running.udp)
                 payload = random.Random(1).randbytes(50_000)
                 headers = super_frame(payload, to=TO, source=FROM)
                 async with asyncio.timeout(20):
@@ -191,9 +191,9 @@ def test_gro_is_disabled_temporarily_when_it_corrupts_datagrams() -> None:
                     got = b""
                     while payload not in got:  # Frames sent earlier may still arrive.
                         got += (await right.receive())[len(headers) :]
-                    b._udp._gro._enable_at = 0.0  # Skip the one-minute delay.
-                    b._udp._socket = socket.socket(fileno=b._udp._socket.detach())
-                    b._driver._watch(b._udp)
+                    b._running.udp._gro._enable_at = 0.0  # Skip the one-minute delay.
+                    b._running.udp._socket = socket.socket(fileno=b._running.udp._socket.detach())
+                    b._driver._watch(b._running.udp)
                     while b.report()["data_path"]["offloads"]["gro"] != "on":
                         left.send_joined(headers, payload, SEGMENT)
                         await asyncio.sleep(0.01)

@@ -22,7 +22,7 @@ def test_overload_is_reported_by_kernel_drop_ratio(
     async def test() -> None:
         port = MemoryPort()
         async with local_mesh(port=port) as mesh:
-            engine, udp = mesh._engine, mesh._udp
+            engine, udp = mesh._engine, mesh._running.udp
             assert engine is not None
             assert udp is not None
             overload = OverloadDetector(engine, udp, port)

@@ -15,7 +15,7 @@ import pytest
 from meshnet.features.kubernetes.pod_layout import FORMER_CLUSTER_FILE
 from meshnet.node.pod.launcher import MAX_CRASHES
 from meshnet.node.pod.paths import get_marker_path
-from meshnet.node.pod.roster import Roster
+from meshnet.node.pod.succession import Succession
 from support import pod_programs, polling
 from support.matrix import deep_only
 
@@ -297,8 +297,8 @@ def test_a_new_pod_outranks_a_running_one_after_the_clock_was_stepped_back(tmp_p
         (tmp_path / name).mkdir()
     (tmp_path / "old/rank").write_text(str(2**60))
     with (
-        contextlib.closing(Roster(tmp_path / "api", tmp_path / "old")) as old,
-        contextlib.closing(Roster(tmp_path / "api", tmp_path / "new")) as new,
+        contextlib.closing(Succession(tmp_path / "api", tmp_path / "old")) as old,
+        contextlib.closing(Succession(tmp_path / "api", tmp_path / "new")) as new,
     ):
         old.claim()
         assert (old.has_successor, old.has_predecessor, old.is_superseded) == (True, False, False)

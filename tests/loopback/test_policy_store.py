@@ -199,7 +199,7 @@ def test_policies_survive_a_removal_by_the_former_release(tmp_path: Path) -> Non
                 name = author.name
             seen = asyncio.create_task(collect_until(store, expected | {"last": b""}))
             # Until then, this peer would ignore the removals, and apply them only 10 s later.
-            await wait_until(lambda: not survivor._engine.attendance.is_alive(name))
+            await wait_until(lambda: not survivor._engine.membership.is_alive(name))
             await wait_until(lambda: try_removal(client, str(name)))
             await wait_until(lambda: not survivor.has_channel("ordinary", LwwMap.name))
             await wait_until(lambda: name not in survivor.nicknames())

@@ -39,7 +39,7 @@ def get_known_peers(mesh: Mesh) -> set[str]:
 def is_alive(mesh: Mesh, peer: PeerName) -> bool:
     """Return True if any peer reports a link to ``peer``, which prevents its removal."""
     assert mesh._engine is not None
-    return mesh._engine.attendance.is_alive(peer)
+    return mesh._engine.membership.is_alive(peer)
 
 
 @asynccontextmanager
@@ -153,7 +153,7 @@ async def test_hooks_also_run_when_a_lease_expires() -> None:
 
         a.before_removal(hook)
         assert a._engine is not None
-        membership, later = a._engine.attendance, clock.now() + 2 * DEFAULT_PEER_LEASE_S
+        membership, later = a._engine.membership, clock.now() + 2 * DEFAULT_PEER_LEASE_S
         await until(lambda: membership.leases.list_expired(later) == [gone])
         for _ in range(3):  # The engine repeats this check every 30 s.
             membership.expire_leases(later)
@@ -169,7 +169,7 @@ async def test_expiries_run_in_batches_and_skip_a_renewed_lease(monkeypatch) -> 
         async with local_mesh(a, discovery=False) as d:
             other = d.name
             await until(lambda: str(other) in get_known_peers(a))
-        membership, later = a._running_engine.attendance, clock.now() + 2 * DEFAULT_PEER_LEASE_S
+        membership, later = a._running_engine.membership, clock.now() + 2 * DEFAULT_PEER_LEASE_S
         calls: list[PeerName] = []
 
         async def hook(peer: PeerName) -> None:

@@ -95,7 +95,7 @@ def test_empty_datagram_is_counted_as_truncated() -> None:
             host, _, port = mesh.address.rpartition(":")
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
                 client.sendto(b"", (host, int(port)))
-            assert select.select([mesh._udp], [], [], 30.0)[0]
+            assert select.select([mesh._running.udp], [], [], 30.0)[0]
             await mesh.wait_idle()
             counters = mesh._running_engine.counters
             assert (counters.datagrams_received, counters.drops) == (1, {DropReason.TRUNCATED: 1})

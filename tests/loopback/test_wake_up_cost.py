@@ -1,6 +1,6 @@
 """A wake-up for cached flows executes few lines, so that no feature creeps into it unnoticed.
 
-The RTT and the request rate follow these counts (docs/internals/architecture.md).
+The RTT and the request rate follow these counts (docs/internals/code-map.md).
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ async def measure(frames):
                 for frame in frames:
                     MemoryPort.send(left, frame.as_tap_read())
                 sent = count_lines(readers[left.fileno()])
-                received = count_lines(readers[other._udp.fileno()])
+                received = count_lines(readers[other._running.udp.fileno()])
                 if counters.frames_received == expected:
                     counts.append((sent, received))
                 for _ in frames:

@@ -1,18 +1,17 @@
-"""Tests that the files, methods and packages in the architecture page and CONTRIBUTING.md exist."""
+"""Tests that the files, methods and packages that the pages for contributors name exist."""
 
 from __future__ import annotations
 
 import ast
 import re
 
-import pytest
-
+from support.pages import page
 from support.tree import ROOT
 
-ARCHITECTURE = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
-CONTRIBUTING = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
-PATHS = sorted(set(re.findall(r"\b[a-z_]+(?:/[a-z_]+)*\.py\b", ARCHITECTURE)))
-METHODS = sorted(set(re.findall(r"\b([A-Z][a-z]\w+)\.([a-z_]\w*)\b", ARCHITECTURE)))
+ARCHITECTURE = page("internals/architecture.md")
+INTERNALS = ARCHITECTURE + page("internals/code-map.md") + page("internals/host-networking.md")
+PATHS = sorted(set(re.findall(r"`([a-z][a-z_]*(?:/[a-z_]+)*\.py)`", INTERNALS)))
+METHODS = sorted(set(re.findall(r"\b([A-Z][a-z]\w+)\.([a-z_]\w*)\b", INTERNALS)))
 
 
 def find_methods(path: str) -> set[tuple[str, str]]:
@@ -38,7 +37,13 @@ def test_every_named_method_is_defined_in_a_named_file() -> None:
     assert [".".join(method) for method in METHODS if method not in defined] == []
 
 
-@pytest.mark.parametrize("page", [ARCHITECTURE, CONTRIBUTING], ids=["architecture", "contributing"])
-def test_every_top_level_package_is_mentioned(page: str) -> None:
+def test_every_path_in_the_contributing_page_exists() -> None:
+    paths = set(re.findall(r"`(\w+(?:/\w+)+\.py)`", page("../CONTRIBUTING.md")))
+    source_paths = {path for path in paths if not (ROOT / path).is_file()}
+    assert source_paths
+    assert {path for path in source_paths if not (ROOT / "meshnet" / path).is_file()} == set()
+
+
+def test_every_top_level_package_is_mentioned() -> None:
     packages = {path.parent.name for path in ROOT.glob("meshnet/*/__init__.py")}
-    assert {name for name in packages if not re.search(rf"\b{name}\b", page)} == set()
+    assert {name for name in packages if not re.search(rf"\b{name}\b", ARCHITECTURE)} == set()

@@ -30,3 +30,11 @@ def test_docstring_names_the_features_that_the_package_imports(feature):
             imported.update(names.split(", "))
     needs = import_module(f"meshnet.features.{feature}").__doc__.split("Needs:")[1]
     assert set(re.findall(r"`(\w+)`", needs)) == imported & set(BUILT_IN) - {feature}
+
+
+def test_only_attach_uses_the_collaborators_of_the_port_table():
+    """Import contracts cannot see an access through an attribute."""
+    inside = re.compile(r"\b_?ports\.(mesh|service|endpoints|store|firewall|hooks|attached)\b")
+    others = set(sources("meshnet/features")) - set(sources("meshnet/features/attach"))
+    assert others
+    assert [path for path in others if inside.search(path.read_text(encoding="utf-8"))] == []

@@ -55,9 +55,7 @@ asyncio.run(report())
 print(*sys.modules)
 """
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    assert [name for name in loaded if "roster" in name or ".members." in name] == [
-        "meshnet.aio.members.interface"
-    ]
+    assert [name for name in loaded if "roster" in name or ".members." in name] == []
 
 
 @pytest.mark.parametrize(

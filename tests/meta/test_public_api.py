@@ -70,13 +70,15 @@ ENTRY_POINTS = [
 ]
 
 
-def describe_release(environment, *, is_second=False):
+def describe_release(environment, *, is_second=False, is_current=False):
     classes = {
         name: f"meshnet.{old if is_second else new}:{name}"
         for name, (old, new) in INDIRECT_CLASSES.items()
     }
     if not is_second:
         classes |= INDIRECT_CLASSES_OF_THIRD_RELEASE
+    if is_current:
+        classes["Service"] = "meshnet.types:IpamService"
     command = [sys.executable, ROOT / "tests/support/public_api.py", json.dumps(classes)]
     return json.loads(subprocess.check_output(command, env=environment))
 
@@ -96,7 +98,7 @@ def former(request):
 
 @pytest.fixture(scope="module")
 def current():
-    return describe_release(environment_of(ROOT))
+    return describe_release(environment_of(ROOT), is_current=True)
 
 
 def is_compatible(old, new):

@@ -1,4 +1,4 @@
-"""Checks that the README's commands and example work, and that the indexes list every page."""
+"""Checks that the README's commands and example work, and that the index lists every page."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-
-import pytest
 
 from support.tree import ROOT
 
@@ -32,9 +30,8 @@ def test_second_block_installs_a_host() -> None:
     assert get_block("sh", 1).splitlines()[-1] == "meshnet install"
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/README.md"])
-def test_index_links_to_every_page(name: str) -> None:
-    index = ROOT / name
+def test_index_links_to_every_page() -> None:
+    index = ROOT / "docs/README.md"
     text = index.read_text(encoding="utf-8")
     pages = {os.path.relpath(page, index.parent) for page in ROOT.glob("docs/**/*.md")}
     assert {page for page in pages - {index.name} if f"({page})" not in text} == set()

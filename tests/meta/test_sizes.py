@@ -3,6 +3,8 @@
 from support.tree import relative, sources
 
 MAX_LINES = 800
+# `Mesh` is one facade, which consists mostly of the documentation of its public methods.
+OWN_LIMITS = {"meshnet/aio/mesh.py": 1200}
 
 
 def test_no_module_exceeds_the_line_limit():
@@ -11,4 +13,6 @@ def test_no_module_exceeds_the_line_limit():
         for path in sources("meshnet")
     }
     assert lengths
-    assert {name: lines for name, lines in lengths.items() if lines > MAX_LINES} == {}
+    assert {
+        name: lines for name, lines in lengths.items() if lines > OWN_LIMITS.get(name, MAX_LINES)
+    } == {}

@@ -16,11 +16,11 @@ FEATURE = f"""
 from contextlib import asynccontextmanager
 from meshnet.errors import TapError
 from meshnet.feature import Feature, Parts
-from meshnet.features.attach import provide_admission, provide_ports
+from meshnet.features.attach import provide_attach_hooks, provide_ports
 
 @asynccontextmanager
 async def run(node):
-    admission, undescribed = await node.shared(provide_admission).start(), {{}}
+    admission, undescribed = await node.shared(provide_attach_hooks).start(), {{}}
 
     async def admit(ports, name):
         if ports.get_display_name(ports.attached[name].attachment.id) == "refused":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import signal
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace
@@ -255,6 +256,10 @@ def test_no_later_socket_takes_a_published_port(lab, event):
         create_service([host], "first", "role=near", publish=["8020:80", "8020:80/udp", "8022:80"])
         create_service([host], "vacant", "role=none", 0, publish=["8021:80", "8021:80/udp"])
         if event in ("crash", "reboot"):
+            query_both(lab.outsider, Underlay.ipv4(3), 8020)  # ARP needs both nodes.
+            # The backend's node would withdraw the fast path once it noticed.
+            lab.a.process.send_signal(signal.SIGSTOP)
+            stack.callback(lab.a.process.send_signal, signal.SIGCONT)
             host.kill()
         elif event == "stop":  # The host has no container, so the node removes its bridge.
             host.stop()
@@ -262,6 +267,7 @@ def test_no_later_socket_takes_a_published_port(lab, event):
             stack.enter_context(Backend(host.namespace, "later", port))
         # The fast path outlives a killed node.
         check(event in ("none", "takeover") or (event != "stop" and lab.path == "vxlan"))
+        lab.a.process.send_signal(signal.SIGCONT)
         if event == "reboot":
             host.namespace.nft("flush ruleset")
         if event == "takeover":

@@ -114,14 +114,18 @@ def test_trains_stop_when_the_path_becomes_lossy() -> None:
             exchange(one, other, 5, is_ipv6=True)
             return get_report(one)["data_path"]["counters"]["trains_sent"] - before
 
-        wait_until(count_trains, 120, "trains")
+        def get_limit() -> int:
+            return get_report(one)["connections"][0]["train_limit"]
+
+        # On a busy machine, losses during the same transfer may already have stopped the trains.
+        wait_until(lambda: count_trains() and get_limit(), 120, "trains")
         assert_succeeds(one.namespace.run("ethtool", "-K", "eth0", "tx-udp-segmentation", "off"))
         other.namespace.nft(
             "table netdev loss { chain c { type filter hook ingress device eth0 priority 0;"
             " numgen random mod 100 < 3 drop; }; }"
         )
         wait_until(lambda: not count_trains(), 120, "the fallback")
-        assert get_report(one)["connections"][0]["train_limit"] == 0
+        assert get_limit() == 0
 
         def count_incomplete() -> int:
             """Return the trains that have timed out, which a node checks only during traffic."""

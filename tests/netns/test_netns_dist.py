@@ -15,6 +15,7 @@ import pytest
 
 from kubernetes import images
 from meshnet.version import __version__
+from netns.tools import wait_until
 from support.checkout import Checkout
 from support.matrix import deep_only
 from support.tree import ROOT
@@ -24,6 +25,7 @@ pytestmark = [
     pytest.mark.timeout(1500),
 ]
 
+PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 LOCK = (ROOT / "deploy/locks/runtime.txt").read_text()
 PINS = set(re.findall(r"^([\w.-]+)==(\S+)", LOCK, re.M))
 
@@ -46,11 +48,11 @@ def check_manual(directory):
 
 def test_package_for_another_platform_has_the_expected_layout(tmp_path):
     checkout, root = Checkout(tmp_path / "checkout"), tmp_path / "root"
-    dist = checkout.build(tmp_path / "dist", "deb", RELEASES="13", ARCHITECTURES="arm64")
+    dist = checkout.build(tmp_path / "dist", "deb", ARCHITECTURES="arm64")
     # The commit's time makes the package of a later commit an upgrade.
     log = ["git", "log", "-1", "--format=%cd", "--date=format-local:%Y%m%d%H%M%S"]
     committed = read_output(*log, cwd=checkout.directory, env=os.environ | {"TZ": "UTC"}).strip()
-    package = dist / f"meshnet_{__version__}-1+deb13.{committed}_arm64.deb"
+    package = dist / f"meshnet_{__version__}-1.{committed}_arm64.deb"
     subprocess.run(["dpkg-deb", "--raw-extract", package, root], check=True)
     assert sorted(each.name for each in root.iterdir()) == ["DEBIAN", "usr"]
     for name in (
@@ -68,6 +70,9 @@ def test_package_for_another_platform_has_the_expected_layout(tmp_path):
 
     # ELF has the machine at offset 18, and 183 is EM_AARCH64.
     assert {each.read_bytes()[18] for each in root.rglob("*.so")} == {183}
+    for python in PYTHONS:
+        module = f"python{python}/site-packages/uvloop/loop.cpython-{python.replace('.', '')}-*.so"
+        assert any((root / "usr/lib/meshnet/lib").glob(module)), python
     bundled = {tuple(each.stem.lower().split("-")) for each in root.rglob("*.dist-info")}
     pins = {(name.replace("-", "_"), version) for name, version in PINS}
     assert {name for name, _ in pins - bundled} == {"python_pytun"}  # It is only for amd64.
@@ -86,6 +91,56 @@ def test_package_for_another_platform_has_the_expected_layout(tmp_path):
         checkout.build(tmp_path / "refused", "deb")
 
 
+def test_released_manifests_and_chart_name_the_released_image(tmp_path):
+    helm = images.ENGINES / "helm/usr/bin/helm"
+    if not helm.exists():
+        pytest.skip("Helm is missing: run tools/engines.sh system")
+    image = "registry.example:5000/owner/meshnet:next"
+    dist = Checkout(tmp_path / "checkout").build(tmp_path / "dist", "kubernetes", IMAGE=image)
+    for manifest in (
+        read_output(helm, "template", dist / f"meshnet-{__version__}.tgz"),
+        (dist / f"meshnet-{__version__}.yaml").read_text(),
+        (dist / f"meshnet-cleanup-{__version__}.yaml").read_text(),
+    ):
+        assert re.findall(r'image: "(.*)"', manifest) == [image]
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory):
+    """The directory /usr/lib/meshnet of this host's package."""
+    directory = tmp_path_factory.mktemp("package")
+    [package] = Checkout(directory / "checkout").build(directory / "dist", "deb").iterdir()
+    subprocess.run(["dpkg-deb", "--extract", package, directory / "root"], check=True)
+    return directory / "root/usr/lib/meshnet"
+
+
+@deep_only
+@pytest.mark.skipif(not shutil.which("micromamba"), reason="not on this machine: no micromamba")
+@pytest.mark.parametrize("version", PYTHONS)
+def test_package_runs_a_node_with_each_python(program, tmp_path, version):
+    """conda-forge's Python stands in for the distribution's, such as Ubuntu 24.04's 3.12."""
+    conda = tmp_path / "conda"
+    create = ["micromamba", "create", "-qy", "-r", tmp_path.parent / "mamba", "-p", conda]
+    create += ["--override-channels", "-c", "conda-forge", f"python={version}"]
+    subprocess.run(create, env=os.environ | {"MAMBA_REGISTER_ENVS": "false"}, check=True)
+    system_python = program.parents[1] / "bin/python3"
+    system_python.unlink(missing_ok=True)
+    system_python.symlink_to(conda / "bin/python3")
+    (program / "pyvenv.cfg").write_text(f"home = {conda}/bin\n")
+    python = [program / "bin/python", "-I"]
+    imports = "import httpcore2, msgspec, yaml, meshnet; print(meshnet.__file__)"
+    assert read_output(*python, "-c", imports).startswith(f"{program}/lib/python{version}/")
+    api = tmp_path / "api"
+    options = ["--no-tap", "--listen=127.0.0.1:0", f"--state-dir={tmp_path}/state", f"--api={api}"]
+    with subprocess.Popen([*python, "-m", "meshnet.node", *options]) as node:
+        try:
+            wait_until(api.exists, 120, "the node's API")
+            report = read_output(*python, "-m", "meshnet", "report", f"--api={api}")
+        finally:
+            node.terminate()
+    assert (json.loads(report)["version"], node.returncode) == (__version__, 0)
+
+
 @deep_only
 def test_make_dist_builds_every_file_reproducibly(tmp_path):
     if not (shutil.which("podman") and (images.ENGINES / "image-base").exists()):
@@ -98,7 +153,7 @@ def test_make_dist_builds_every_file_reproducibly(tmp_path):
     dist = checkout.directory / "dist"
     first = hash_files(dist)
     assert read_output("sha256sum", "--check", "SHA256SUMS", cwd=dist).count("OK") == len(first) - 1
-    assert len(list(dist.glob("*.deb"))) == 4
+    assert len(list(dist.glob("*.deb"))) == 2
 
     [archive] = dist.glob(f"meshnet-image-{__version__}-*.tar.gz")
     image = images.read_archive(archive, tmp_path)
@@ -123,7 +178,7 @@ def test_make_dist_builds_every_file_reproducibly(tmp_path):
     clone = tmp_path / "clone"
     checkout.git("clone", "--quiet", ".", str(clone))
     (clone / ".venv").symlink_to(sys.prefix)
-    variables = {"RELEASES": "12 13", "ARCHITECTURES": "amd64 arm64", "TZ": "JST-9", "LC_ALL": "C"}
+    variables = {"ARCHITECTURES": "amd64 arm64", "TZ": "JST-9", "LC_ALL": "C"}
     command = [clone / "tools/dist.sh", "python", "deb", "kubernetes", "sbom"]
     subprocess.run(command, env=os.environ | variables, umask=0o077, check=True)
     del first[archive.name], first["SHA256SUMS"]

@@ -22,12 +22,12 @@ pytestmark = pytest.mark.skipif(bool(_SKIP_REASON), reason=_SKIP_REASON)
 ADDRESS, PRINTER = "169.254.32.53", "192.168.1.5"
 
 
-@pytest.fixture(scope="module")
-def host(tmp_path_factory):
+def run_host(directory, is_current):
     """Yield a host with the network `mesh`, and with a name that Docker does not know."""
-    directory = tmp_path_factory.mktemp("d")
     with Site(directory) as site:
         host = site.bare_host(1, RuntimeHost)
+        if is_current:
+            host.use_current_docker()
         program = build_with_musl(directory)
         host.check_output(f"tar -rf /opt/root.tar -C {directory} {program.name}")
         host.check_output("printf 'search corp.example\\noptions ndots:2\\n' >> /etc/resolv.conf")
@@ -37,6 +37,18 @@ def host(tmp_path_factory):
         printed = host.check_output("meshnet docker network").splitlines()[-1]
         host.check_output(printed.replace("IMAGE", f"-d --name client {IMAGE} busybox sleep 600"))
         yield host
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory):
+    yield from run_host(tmp_path_factory.mktemp("d"), is_current=False)
+
+
+@pytest.fixture(scope="module")
+def current_host(tmp_path_factory):
+    if reason := find_skip_reason(needs_current=True):
+        pytest.skip(reason)
+    yield from run_host(tmp_path_factory.mktemp("d"), is_current=True)
 
 
 def resolve(host, name, container="client"):
@@ -81,17 +93,27 @@ def test_short_name_that_only_docker_resolves_is_no_failed_look_up(host):
     wait_until(lambda: failure in read_failed_lookups(host.api, client), 30, "the second failure")
 
 
-@pytest.mark.parametrize("offset", [0, 256], ids=["with the host", "without the host"])
-def test_printed_command_works_on_an_internal_network(host, offset):
+def resolve_on_an_internal_network(host, offset, options=""):
     drivers = "-d meshnet --ipam-driver meshnet"
     own = ip_address(host.call_api("report")["overlay_addresses"][0])
     subnet = ip_network((int(own) ^ offset, 24), strict=False)
     host.check_output(f"docker network create {drivers} --internal --subnet {subnet} inner")
     printed = host.check_output("meshnet docker network inner").splitlines()[-1]
-    command = printed.replace("IMAGE", f"--rm {IMAGE} /musl-getaddrinfo printer")
-    result = host.run(f"{command}; docker network rm inner > /dev/null")
     assert ADDRESS in printed
-    assert result.stdout.split() == [PRINTER], result.stderr
+    command = printed.replace("IMAGE", f"--rm {options} {IMAGE} /musl-getaddrinfo printer")
+    return host.check_output(f"{command}; docker network rm inner > /dev/null").split()
+
+
+@pytest.mark.parametrize("offset", [0, 256], ids=["with the host", "without the host"])
+class TestInternalNetwork:
+    def test_printed_command_works(self, current_host, offset):
+        assert resolve_on_an_internal_network(current_host, offset) == [PRINTER]
+
+    def test_mounted_resolv_conf_works_with_debians_docker(self, host, offset):
+        """Debian 12's fix for CVE-2024-29018 stops the embedded resolver from forwarding."""
+        host.check_output(f"printf 'nameserver {ADDRESS}\\nsearch mesh.internal\\n' > /opt/dns")
+        mount = "-v /opt/dns:/etc/resolv.conf:ro"
+        assert resolve_on_an_internal_network(host, offset, mount) == [PRINTER]
 
 
 def test_container_on_a_named_bridge_is_served_from_its_first_query(host):

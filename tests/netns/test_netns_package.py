@@ -15,9 +15,9 @@ from netns.attaching import Site
 from netns.bare_host import parse_host_address, parse_join_commands
 from netns.debian import APT, SUITES, DebianHost, require_root
 from netns.standing import CONTINUES, Route, Standing
-from netns.tools import wait_until
+from netns.tools import wait_for_stable_addresses, wait_until
 from support.checkout import LATER_VERSION, Checkout
-from support.former_release import THIRD_RELEASE, unpack_project
+from support.former_release import FOURTH_RELEASE, THIRD_RELEASE, unpack_project
 from support.matrix import deep_only
 from support.pages import section
 from support.tree import ROOT
@@ -46,11 +46,11 @@ def builds(tmp_path_factory):
         checkout = Checkout(directory / name)
 
         @cache
-        def build(release=None, architecture=native):
-            """Return a release's package, or without a release the wheel."""
-            output = directory / f"{name}-{release}-{architecture}"
-            step, pattern = ("deb", "*.deb") if release else ("python", "*.whl")
-            checkout.build(output, step, RELEASES=str(release), ARCHITECTURES=architecture)
+        def build(step="deb", architecture=native):
+            """Return the package, or for the step `python` the wheel."""
+            output = directory / f"{name}-{step}-{architecture}"
+            pattern = "*.deb" if step == "deb" else "*.whl"
+            checkout.build(output, step, ARCHITECTURES=architecture)
             return next(output.glob(pattern))
 
         return SimpleNamespace(checkout=checkout, build=build)
@@ -65,7 +65,7 @@ def image(builds, tmp_path_factory):
     """The directory of a closed Debian 13 host that has the package, and its file in /srv."""
     with Site(tmp_path_factory.mktemp("image"), 1) as site:
         host = boot(site, 1, 13)
-        host.apt_install(builds[0].build(13))
+        host.apt_install(builds[0].build())
     return host.directory
 
 
@@ -129,7 +129,7 @@ def test_package_installs_upgrades_and_is_removed_and_purged(site, builds, relea
     current, later = builds
     one, other = hosts = [boot(site, number, release) for number in (1, 2)]
     for host in hosts:
-        host.apt_install(current.build(release))
+        host.apt_install(current.build())
     assert one.run("command -v pip pip3 cc").stdout == ""
     assert one.run("systemctl is-enabled meshnet; systemctl is-active meshnet").stdout.split() == [
         "disabled",
@@ -153,7 +153,7 @@ def test_package_installs_upgrades_and_is_removed_and_purged(site, builds, relea
     with connect_containers(site, one, other) as standing:
         for build, version in ((later, LATER_VERSION), (current, __version__)):
             for host in hosts:
-                host.apt_install(build.build(release))
+                host.apt_install(build.build())
                 assert host.report()["version"] == version
                 standing.expect(lambda *_: {CONTINUES})
     assert get_identity(one) == identity
@@ -162,7 +162,7 @@ def test_package_installs_upgrades_and_is_removed_and_purged(site, builds, relea
 
     # An upgrade leaves a stopped node stopped, and the node starts at the next boot.
     other.check_output("systemctl stop meshnet")
-    other.apt_install(later.build(release))
+    other.apt_install(later.build())
     assert other.get_property("ActiveState") == "inactive"
     assert "systemctl status" in other.run("meshnet status").stderr
     other.reboot()
@@ -174,7 +174,7 @@ def test_package_installs_upgrades_and_is_removed_and_purged(site, builds, relea
     assert one.check_output("systemctl list-units --plain --no-legend 'meshnet*'") == ""
     kept = {path for path in one.check_output(FIND_FILES).split() if "/dpkg/" not in path}
     assert kept == {"/etc/meshnet", "/etc/meshnet/meshnet.toml", "/var/lib/meshnet"}
-    one.apt_install(current.build(release))
+    one.apt_install(current.build())
     assert parse_host_address(one.check_output("meshnet install")) == parse_host_address(output)
     assert get_identity(one) == identity
 
@@ -193,7 +193,7 @@ def test_package_installs_upgrades_and_is_removed_and_purged(site, builds, relea
 
 @each_release
 def test_package_takes_over_from_release_0_2_and_rolls_back(site, builds, release):
-    package = builds[0].build(release)
+    package = builds[0].build()
     one, other = (boot(site, number, release) for number in (1, 2))
     former = install_former_release(one)
     output = one.check_output(f"{former} install --docker")
@@ -237,14 +237,47 @@ def test_package_takes_over_from_release_0_2_and_rolls_back(site, builds, releas
     assert one.check_output(FIND_FILES) == ""
 
 
+@each_release
+def test_upgrade_from_and_rollback_to_0_3_reset_no_connection(site, builds, release, tmp_path):
+    checkout = Checkout(tmp_path / "former")
+    checkout.switch_to(FOURTH_RELEASE)
+    [former] = checkout.build(tmp_path / "dist", "deb", RELEASES=str(release)).iterdir()
+    one, other = hosts = [boot(site, number, release) for number in (1, 2)]
+    for host in hosts:
+        host.apt_install(former)
+    other.check_output(parse_join_commands(one.check_output("meshnet install"))[0])
+    one.check_output("meshnet cni install")
+    identity = get_identity(one)
+    with connect_containers(site, one, other) as standing:
+        for package, version in ((builds[1].build(), LATER_VERSION), (former, "0.3.0")):
+            for host in hosts:
+                host.apt_install(package)
+                assert host.report()["version"] == version
+                standing.expect(lambda *_: {CONTINUES})
+            assert get_identity(one) == identity
+            assert one.check_output("dpkg --verify meshnet") == ""
+            one.check_output(CNI_VERSION)
+    one.read_log()
+
+
+def test_replacing_python_compiles_the_bytecode_and_restarts_the_node(packaged_host):
+    host = packaged_host
+    find_bytecode = "find /usr/lib/meshnet -name 'installer.*.pyc'"
+    host.check_output(f"meshnet install && {find_bytecode} -delete")
+    pid = host.get_property("MainPID")
+    host.apt_install("--reinstall", "python3-minimal")
+    assert host.get_property("MainPID") not in (pid, "0")
+    assert len(host.check_output(find_bytecode).split()) == 1
+
+
 def test_package_upgrades_and_removes_a_node_without_systemd(site, builds):
     current, later = builds
     host = boot(site, 1, 13)
-    host.apt_install(current.build(13))
+    host.apt_install(current.build())
     host.check_output("mv /run/systemd/system /run/systemd/hidden")  # sd_booted(3)
     before = host.check_output(NETWORK_STATE)
     host.check_output("meshnet install && test -e /run/meshnet.pid")
-    host.apt_install(later.build(13))
+    host.apt_install(later.build())
     assert host.report()["version"] == LATER_VERSION
     host.check_output(f"{APT} purge meshnet")
     assert (host.check_output(NETWORK_STATE), host.check_output(FIND_FILES)) == (before, "")
@@ -275,6 +308,7 @@ def test_upgrade_restarts_a_node_that_is_still_starting(packaged_host):
 
 def test_removal_runs_the_packaged_command_whatever_is_in_the_path(packaged_host):
     host = packaged_host
+    wait_for_stable_addresses(host.network)  # A local route appears when DAD completes.
     before = host.check_output(NETWORK_STATE)
     host.check_output("meshnet install && ln -s /bin/true /usr/local/bin/meshnet")
     host.check_output("dpkg --remove meshnet")
@@ -306,7 +340,7 @@ def test_lintian_reports_no_error_or_warning(site, builds, release):
     host = boot(site, 1, release)
     host.apt_install("--no-install-recommends", "lintian")
     for architecture in ARCHITECTURES:
-        shutil.copy(builds[0].build(release, architecture), host.locate("/srv"))
+        shutil.copy(builds[0].build("deb", architecture), host.locate("/srv"))
     host.check_output("lintian --fail-on error,warning /srv/*.deb")
 
 
@@ -322,7 +356,9 @@ def test_python_tool_installs_and_upgrades_a_node(site, builds, tool, release, f
 
     def provide(build, source):
         if source == "wheel":
-            return f"/srv/{shutil.copy(build.build(), host.locate('/srv')).rpartition('/')[2]}"
+            return (
+                f"/srv/{shutil.copy(build.build('python'), host.locate('/srv')).rpartition('/')[2]}"
+            )
         shutil.copytree(build.checkout.directory / ".git", host.locate("/srv/meshnet.git"))
         return "git+file://localhost/srv/meshnet.git"
 

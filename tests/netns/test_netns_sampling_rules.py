@@ -98,7 +98,8 @@ def test_data_rules_subsample_exactly_the_heavy_flows(lab, ends):
     lab.call(lab.source.set_data_plans, [plan, Plan()])
     lab.send([*requests, reply, ip(*ends, 47, bytes(9)), pure_ack, long])
     samples = lab.source.data.read(lab.source.data.read_counts()[1])
-    expected = [(frame[: filters.SNAP_BYTES], len(frame)) for frame in (*light, long)]
+    # Each direction is a flow of its own, so the reply is light.
+    expected = [(frame[: filters.SNAP_BYTES], len(frame)) for frame in (*light, reply, long)]
     # By chance, one in 1,500 runs samples a frame of a heavy flow.
     assert [each for each in samples if each in expected] == expected
     assert len(samples) <= len(expected) + 1

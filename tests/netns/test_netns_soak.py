@@ -211,7 +211,7 @@ def measure_journals(host):
 def install_hosts(site):
     """Install the package once, and boot all hosts from that image."""
     checkout = Checkout(site.directory / "checkout")
-    [package] = checkout.build(site.directory / "dist", "deb", RELEASES=str(RELEASE)).iterdir()
+    [package] = checkout.build(site.directory / "dist", "deb").iterdir()
     image = site.directory / "image"
     with contextlib.closing(DebianHost(site.underlay.hosts[0], image, RELEASE)) as host:
         host.apt_install(package)

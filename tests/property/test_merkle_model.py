@@ -98,3 +98,14 @@ def test_digests_are_equal_only_for_equal_content(
         MerkleTree.from_entries(other.items()).digest,
     )
     assert (digests[0] == digests[1]) == (one == other)
+
+
+@given(CHANGES, CHANGES, st.booleans())
+def test_replaced_content_equals_a_new_tree(first, second, is_similar):
+    old = EMPTY.updated(first)
+    content = first + second if is_similar else second
+    new = old.replaced(content)
+    assert new.digest == EMPTY.updated(content).digest
+    check(new.root, "")
+    if new.digest == old.digest:
+        assert new.root is old.root

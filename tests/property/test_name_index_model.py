@@ -5,6 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshnet.features.dns.changes import (
+    HostRecords,
+    ServedHosts,
+)
 from meshnet.features.dns.index import NameIndex
 from meshnet.hostnames import split_labels
 
@@ -28,9 +32,9 @@ STEP = st.tuples(st.sampled_from(HOSTS), st.sampled_from("abc"), st.none() | ENT
 @given(st.lists(STEP, max_size=20), small_lists(HOSTS))
 def test_lookups_match_a_scan_and_removed_entries_leave_no_state(steps, reachable):
     index, entries = NameIndex(), {}
-    index.apply("reachable", reachable)
+    index.apply(ServedHosts(reachable))
     for host, key, entry in steps:
-        index.apply("listed", [host, {key: entry}])
+        index.apply(HostRecords(host, {key: entry}))
         entries[host, key] = entry
     pairs = {
         (name.lower(), bytes.fromhex(address))
@@ -46,6 +50,6 @@ def test_lookups_match_a_scan_and_removed_entries_leave_no_state(steps, reachabl
         expected = sorted(n for n, a in pairs if a == address)
         assert sorted(map(str.lower, index.find_names(address))) == expected
     for host in HOSTS:
-        index.apply("listed", [host, dict.fromkeys("abc")])
-    index.apply("reachable", [])
+        index.apply(HostRecords(host, dict.fromkeys("abc")))
+    index.apply(ServedHosts([]))
     assert vars(index) == vars(NameIndex())

@@ -38,7 +38,7 @@ def list_conflicts(host: Host) -> list[str]:
 
 
 def assert_kept(original: Host, *peers: Host) -> None:
-    assert not original.engine.own_state.superseded_counts
+    assert not original.engine.local_state.superseded_counts
     for peer in peers:
         assert peer.engine.parts.records[original.name].life == original.engine.config.life
         fragment = peer.engine.gossip.replica.get(TOPOLOGY, original.name)
@@ -126,3 +126,15 @@ def test_peer_without_a_session_challenges_on_demand() -> None:
     cluster.run_for(5)
     assert clone.engine.links.is_clone
     assert_kept(original, *peers)
+
+
+def test_restarted_peer_is_no_clone_while_its_record_is_delayed(monkeypatch) -> None:
+    cluster = Cluster()
+    original, _, far = form_chain(cluster)
+    monkeypatch.setattr(far.engine.gossip, "receive", lambda *_: None)
+    original.restart()
+    cluster.run_for(2)
+    original.connect(far)
+    cluster.run_for(5)
+    assert not list_conflicts(far)
+    assert original.name in far.engine.links.by_peer

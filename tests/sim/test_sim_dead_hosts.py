@@ -28,7 +28,7 @@ def join(contact: Host, nickname: str) -> Host:
 
 
 def get_age_s(host: Host, dead: Host) -> float:
-    return host.engine.attendance.leases.durations(host.cluster.now)[dead.name]
+    return host.engine.membership.leases.durations(host.cluster.now)[dead.name]
 
 
 @pytest.mark.parametrize("restarts", [False, True])

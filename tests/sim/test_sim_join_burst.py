@@ -138,7 +138,7 @@ def test_neighbour_that_keeps_inventing_links_causes_one_burst(monkeypatch):
     cluster = Cluster(seed=1, keep_packets=100)
     first = cluster.add("h1")
     [victim] = join(cluster, first, 1, 5.0)
-    local_state = first.engine.own_state
+    local_state = first.engine.local_state
     on_demand = []
     for turn in range(int(3 * MAX_BURST_S)):
         invented = [PeerName(bytes((1, *divmod(turn, 256), n)) * 4) for n in range(MIN_BURST_PEERS)]

@@ -9,15 +9,15 @@ import attrs
 import pytest
 
 from meshnet.features.kubernetes.api.records import KubernetesNode
-from meshnet.features.kubernetes.membership import roster as roster_module
+from meshnet.features.kubernetes.membership import tracker as tracker_module
 from meshnet.features.kubernetes.membership.dialler import MAX_CONCURRENT_PROBES, MAX_LISTENERS
-from meshnet.features.kubernetes.membership.roster import Member, Roster
 from meshnet.features.kubernetes.membership.targets import (
     SUCCESSORS,
     list_missing,
     map_addresses,
     select_targets,
 )
+from meshnet.features.kubernetes.membership.tracker import Member, MemberTracker
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 from support.matrix import sample
 
@@ -44,7 +44,7 @@ class Host:
     node: str
     address: str
     peer: PeerName
-    roster: Roster
+    tracker: MemberTracker
     watched: dict[str, KubernetesNode] = attrs.field(factory=dict)
     registers_at: int = 0
     isolated_until: int = 0
@@ -70,7 +70,7 @@ class World:
 
     def create_host(self, node: str, address: str = "") -> Host:
         peer = self.create_name()
-        return Host(node, address or peer.short, peer, Roster(peer))
+        return Host(node, address or peer.short, peer, MemberTracker(peer))
 
     def inject_fault(self) -> None:
         host = self.random.choice(self.hosts)
@@ -84,7 +84,7 @@ class World:
             case "partition":
                 host.isolated_until = until
             case "restart":
-                host.down_until, host.roster = until, Roster(host.peer)
+                host.down_until, host.tracker = until, MemberTracker(host.peer)
             case "stale":  # The watch misses events, or has an incomplete list, without an error.
                 host.stale_until = until
                 host.watched.pop(self.random.choice(self.hosts).node, None)
@@ -112,12 +112,12 @@ class World:
             if host.peer in connected and (own := host.watched.get(host.node)):
                 self.records[host.peer] = Member("ours", own.name, own.uid)
             reachable = connected if host.peer in connected else set()
-            host.roster.update(
+            host.tracker.update(
                 self.records, reachable, host.watched if is_online else None, self.now
             )
-            for peer in host.roster.list_removable(self.now):
+            for peer in host.tracker.list_removable(self.now):
                 node = self.nodes.get(self.records[peer].node)
-                if host.roster.confirm_removal(peer, node, self.now):
+                if host.tracker.confirm_removal(peer, node, self.now):
                     if violation := self.check_removal(host, peer):
                         return violation
                     del self.records[peer]
@@ -155,9 +155,9 @@ def test_the_simulation_detects_a_missing_safeguard(
     safeguard: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if safeguard == "grace":
-        monkeypatch.setattr(roster_module, "ORPHAN_GRACE_S", 0.0)
+        monkeypatch.setattr(tracker_module, "ORPHAN_GRACE_S", 0.0)
     else:
-        monkeypatch.setattr(Roster, "confirm_removal", lambda *_: True)
+        monkeypatch.setattr(MemberTracker, "confirm_removal", lambda *_: True)
     assert any("live node" in simulate(seed) for seed in SEEDS)
 
 

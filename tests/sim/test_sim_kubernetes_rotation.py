@@ -12,8 +12,8 @@ import pytest
 
 from meshnet.features.kubernetes.api.records import KubernetesNode
 from meshnet.features.kubernetes.membership.keyring import Keyring, MeshSecret, format_secret
-from meshnet.features.kubernetes.membership.roster import Member, Roster
 from meshnet.features.kubernetes.membership.secret import plan_secret
+from meshnet.features.kubernetes.membership.tracker import Member, MemberTracker
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 from support.matrix import sample
 
@@ -24,7 +24,7 @@ FAULTY_S, QUIET_S = 150, 90
 @attrs.define(eq=False)
 class Host:
     name: PeerName
-    roster: Roster
+    tracker: MemberTracker
     keyring: Keyring | None = None
     own_secret: str | None = None
     is_trusted: bool = False
@@ -51,7 +51,7 @@ class World:
 
     def add_host(self) -> None:
         name = PeerName(self.random.randbytes(PEER_NAME_BYTES))
-        self.hosts.append(Host(name, Roster(name)))
+        self.hosts.append(Host(name, MemberTracker(name)))
 
     def write(self, data: Mapping[str, str]) -> None:
         self.data, self.version = data, self.version + 1
@@ -76,7 +76,7 @@ class World:
                 self.write({})
             case "restart":
                 host.down_until, host.response = self.now + self.random.randrange(20), None
-                host.roster = Roster(host.name)
+                host.tracker = MemberTracker(host.name)
             case "outage":
                 host.offline_until = self.now + self.random.randrange(40)
             case "join" if len(self.hosts) < 6:
@@ -88,7 +88,7 @@ class World:
         reachable = {host.name for host in running}
         nodes = {str(host.name): KubernetesNode(str(host.name), "uid") for host in self.hosts}
         for host in self.random.sample(running, len(running)):
-            host.roster.update(self.records, reachable, nodes, self.now)
+            host.tracker.update(self.records, reachable, nodes, self.now)
             if host.offline_until <= self.now and self.random.random() < 0.7:
                 self.poll(host)
 
@@ -97,8 +97,8 @@ class World:
             host.response = self.version, self.data
             return
         (version, data), host.response = host.response, None
-        applied = host.roster.find_revision_applied_by_all(self.now)
-        proposed = None if host.roster.list_consenters(self.now) else host.own_secret
+        applied = host.tracker.find_revision_applied_by_all(self.now)
+        proposed = None if host.tracker.list_consenters(self.now) else host.own_secret
         plan = plan_secret(data, host.keyring, applied, self.now, self.random.randbytes, proposed)
         assert plan.keyring is not None
         if plan.data != data:
@@ -157,7 +157,7 @@ def test_a_password_in_the_pods_variables_takes_effect_after_its_rollout(seed: i
     for password in ("added", "changed", None, "added again"):
         for host in world.hosts:
             assert run_for(world.random.randrange(1, 40)) == current
-            host.own_secret, host.roster = password, Roster(host.name)
+            host.own_secret, host.tracker = password, MemberTracker(host.name)
         current = {password} if password else current
         assert run_for(QUIET_S) == current
 
@@ -165,5 +165,5 @@ def test_a_password_in_the_pods_variables_takes_effect_after_its_rollout(seed: i
 def test_the_simulation_detects_a_rotation_that_does_not_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Roster, "list_laggards", lambda *_: [])
+    monkeypatch.setattr(MemberTracker, "list_laggards", lambda *_: [])
     assert any(simulate(seed).startswith("split") for seed in SEEDS)

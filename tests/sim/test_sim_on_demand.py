@@ -176,8 +176,8 @@ def test_messages_and_pings_also_establish_sessions() -> None:
     hosts = wait_for_convergence(build_sparse_mesh(line(7), 7))
     cluster = hosts[0].cluster
     one, other, third = hosts[0], hosts[6], hosts[3]
-    other.engine.unicast.subscribed_topics.add("topic")
-    one.engine.unicast.send(other.name, "topic", b"hello", timeout_s=5.0, now=cluster.now)
+    other.engine.messaging.subscribed_topics.add("topic")
+    one.engine.messaging.send(other.name, "topic", b"hello", timeout_s=5.0, now=cluster.now)
     one.drain()
     cluster.run_for(2.0)
     assert [event.payload for event in other.events_of(MessageReceived)] == [b"hello"]

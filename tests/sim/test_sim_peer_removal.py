@@ -358,7 +358,7 @@ def test_lease_expiry_waits_for_removal_hook() -> None:
     *rest, lost = cluster.hosts
     expired: dict[PeerName, list[PeerName]] = {host.name: [] for host in rest}
     for host in rest:
-        host.engine.attendance.on_lease_expired = Signal([expired[host.name].append])
+        host.engine.membership.on_lease_expired = Signal([expired[host.name].append])
     lost.crash(silent=True)
     cluster.run_for(LEASE_S * (1 + LEASE_JITTER) + 150.0)
     assert all(has_record(host, lost) for host in rest)

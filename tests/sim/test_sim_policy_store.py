@@ -116,7 +116,7 @@ def test_every_host_shows_exactly_the_writes_that_are_not_replaced(seed: int) ->
             rng.choice((host.crash, host.stop))()
         else:
             for other in hosts:
-                if not host.engine.attendance.is_alive(other.name) and other is not host:
+                if not host.engine.membership.is_alive(other.name) and other is not host:
                     remove_peer(host, other.name, data=True)
         run_checked(rng.choice((0.001, 0.001, 0.05, 0.5, 8.0)))
     cluster.mend()

@@ -16,7 +16,7 @@ def count_retained_objects(host: Host) -> int:
     handshakes = engine.parts.sessions._handshakes
     tables = (engine.parts.sessions._states, handshakes._last_stamps, handshakes._pending)
     return count_reachable_objects(
-        (*parts, *tables, engine.parts.records, engine.links._links, engine.unicast)
+        (*parts, *tables, engine.parts.records, engine.links._links, engine.messaging)
     )
 
 

@@ -27,14 +27,14 @@ class RpcDriver:
 
     def __init__(self, host: Host) -> None:
         self.host, self.engine = host, host.engine
-        self.engine.unicast.subscribed_topics.add(TOPIC)
+        self.engine.messaging.subscribed_topics.add(TOPIC)
         self._numbers: dict[int, int] = {}
         self._seen = 0
         first_number = int.from_bytes(SeededRng(host.lives)(8), "big")
         self.rpc = RpcPeer(host.name, first_number, lambda _request: PARTS, self._send)
 
     def _send(self, message: Outgoing) -> None:
-        number = self.engine.unicast.send(
+        number = self.engine.messaging.send(
             message.peer,
             TOPIC,
             message.payload,

@@ -1,11 +1,11 @@
-"""Flows that use the flow cache, for testing that state changes invalidate cached entries."""
+"""Flows that use the forwarding cache, for testing that state changes invalidate cached entries."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S
+from meshnet.core.cache_epoch import FORWARDING_CACHE_TTL_S
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.datapath.forwarding import expand_runs
 from meshnet.core.switch.ethernet import DEFAULT_OVERLAY_MTU
@@ -30,7 +30,7 @@ PAYLOAD = bytes(range(250)) * 96
 SMALL = [ethernet(TO, FROM, bytes([number]) * 120) for number in range(3)]
 LARGE = [ethernet(TO, FROM, bytes(SEGMENT_BYTES))]
 """A frame that exceeds the MTU of some paths."""
-WITHIN_TTL_S = FLOW_CACHE_TTL_S / 4
+WITHIN_TTL_S = FORWARDING_CACHE_TTL_S / 4
 
 
 class Sent(NamedTuple):

@@ -38,6 +38,14 @@ class Checkout:
     def git(self, *arguments: str) -> None:
         subprocess.run(["git", *_IDENTITY, *arguments], cwd=self.directory, check=True)
 
+    def switch_to(self, commit: str) -> None:
+        """Replace the build inputs with those of a commit in the project's history."""
+        require_git_commit(commit)
+        archive = subprocess.check_output(["git", "archive", commit, *_BUILD_INPUTS], cwd=ROOT)
+        self.git("rm", "-r", "--quiet", *_BUILD_INPUTS)
+        subprocess.run(["tar", "-x"], input=archive, cwd=self.directory, check=True)
+        self._commit()
+
     def commit_later_version(self) -> None:
         file = self.directory / "meshnet/version.py"
         file.write_text(file.read_text().replace(f'"{__version__}"', f'"{LATER_VERSION}"'))

@@ -12,6 +12,7 @@ authorisation and faults.
 from __future__ import annotations
 
 import contextlib
+import gzip
 import json
 import socket
 import socketserver
@@ -390,6 +391,10 @@ class _Handler(BaseHTTPRequestHandler):
     def _respond(self, status: int, body: bytes, retry_after_s: int = 0) -> None:
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
+        # A real server's threshold is 128 KiB, which few tests would reach.
+        if len(body) > 512 and "gzip" in self.headers.get("Accept-Encoding", ""):
+            body = gzip.compress(body)
+            self.send_header("Content-Encoding", "gzip")
         self.send_header("Content-Length", str(len(body)))
         if retry_after_s:
             self.send_header("Retry-After", str(retry_after_s))

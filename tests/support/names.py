@@ -12,6 +12,11 @@ import dns.message
 import dns.rcode
 import dns.rrset
 
+from meshnet.features.dns.changes import (
+    AddressOwners,
+    HostRecords,
+    ServedHosts,
+)
 from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.server.zone import Zone
 
@@ -36,15 +41,16 @@ def build_zone(*entries, domain="mesh.internal", counts=None):
     """Return a zone and its index with all ``entries`` on host `one`, which owns half of the
     /23."""
     index = NameIndex()
-    index.apply("reachable", ["one"])
+    index.apply(ServedHosts(["one"]))
     index.apply(
-        "owners",
-        [
-            build_owner_record("10.32.0.0", "10.32.0.255", "one"),
-            build_owner_record("10.32.1.0", "10.32.1.255", "two"),
-        ],
+        AddressOwners(
+            [
+                build_owner_record("10.32.0.0", "10.32.0.255", "one"),
+                build_owner_record("10.32.1.0", "10.32.1.255", "two"),
+            ]
+        )
     )
-    index.apply("listed", ["one", {str(key): entry for key, entry in enumerate(entries)}])
+    index.apply(HostRecords("one", {str(key): entry for key, entry in enumerate(entries)}))
     return Zone(index, domain, 1, Counter() if counts is None else counts), index
 
 

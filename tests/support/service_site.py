@@ -12,13 +12,15 @@ from click.testing import CliRunner
 import meshnet.__main__  # noqa: F401  (registers the features' commands)
 from meshnet.cli.commands import cli
 from meshnet.errors import ApiError
-from meshnet.features import attach, diagnose, dns, endpoints, ipam, policy, services
+from meshnet.features import attach, diagnose, dns, endpoints, ipam, policy, routes, services
 from meshnet.features.endpoints import Entry
 from meshnet.ids import ENFORCES_POLICY, EXTENDED_CHECKS, SUPPORTS_SERVICES
 from meshnet.settings.core import STATE_DIR
 from support.local_node import local_mesh, run_local_node
 
-FEATURES = [each.FEATURE for each in (ipam, endpoints, dns, policy, services, attach, diagnose)]
+FEATURES = [
+    each.FEATURE for each in (ipam, endpoints, dns, policy, services, routes, attach, diagnose)
+]
 
 
 class Site:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 from meshnet import Mesh, MeshConfig
 from meshnet.aio import clock
-from meshnet.aio.messaging import MessageRouter
+from meshnet.aio.runtime import Runtime
 from meshnet.testing import Cluster, Host
 
 # The duration of a call in a thread, during which other tasks and hosts run.
@@ -59,9 +60,15 @@ class SimulatedMesh(Mesh):
     def __init__(self, host: Host) -> None:
         config = MeshConfig(nickname=host.nickname, network=host.cluster.network_name)
         super().__init__(config, state=host.disk)
-        self._host, self._engine = host, host.engine
+        self._host = host
         self.capabilities = host.engine.config.capabilities
-        self._router = MessageRouter(host.engine.unicast, self._drain)
+        self._runtime = Runtime(host.engine, None, ("", 0), self.sync_timeout_s, self._on_event)
+        self._runtime.driver = SimpleNamespace(
+            drain=self._drain_host,
+            wait_idle=lambda: asyncio.sleep(0),
+            failure=asyncio.Future(),
+            fast_path_io=None,
+        )
         self._selector = asyncio.get_running_loop().selector
         self._selector.meshes.append(self)
 
@@ -70,18 +77,17 @@ class SimulatedMesh(Mesh):
         self._host.crash()
         self._host.disk.close()
         self._selector.meshes.remove(self)
-        self._engine = None
-        stopped = type("StoppedDriver", (), {"failure": asyncio.Future()})
-        self._wake_waiters(stopped)
+        self._runtime._finish(self._driver)
+        self._changed.set()
+        self.troubles.stop()
 
     def dispatch(self) -> None:
         while self._host.events:
-            self._on_event(self._host.events.pop(0))
+            self._runtime.dispatch(self._host.events.pop(0))
 
-    def _drain(self) -> None:
-        if self._engine is not None:
-            self._host.drain()
-            self.dispatch()
+    def _drain_host(self) -> None:
+        self._host.drain()
+        self.dispatch()
 
     def report(self):
         return {"peers": self._running_engine.reports.peers(clock.now())}

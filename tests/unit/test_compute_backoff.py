@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 
 
 def test_delay_doubles_from_the_minimum_up_to_the_maximum() -> None:

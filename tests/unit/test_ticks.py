@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from meshnet.ticks import compute_poll_delay, compute_tick_delay
+from meshnet._util.ticks import compute_poll_delay, compute_tick_delay
 
 
 def test_polls_that_start_at_different_times_share_their_wakeups(monkeypatch):

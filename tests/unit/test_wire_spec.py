@@ -91,6 +91,8 @@ def parse_tables(text: str) -> list[list[Row]]:
             [cell.strip().strip("`") for cell in line.strip().strip("|").split("|")]
             for line in block.splitlines()
         ]
+        # Headers are in sentence case; acronyms keep theirs.
+        columns = [re.sub(r"^[A-Z](?=[a-z])", lambda m: m[0].lower(), name) for name in columns]
         found.append([dict(zip(columns, row, strict=True)) for row in rows])
     return found
 
@@ -169,7 +171,7 @@ def test_field_sizes_and_headroom_match_encrypted_datagrams(row: Row) -> None:
         "UDP": UDP_HEADER_BYTES,
         "outer header": HEADER_BYTES,
         "part header": PART_HEADER_BYTES,
-        "Ethernet header": ETHERNET_HEADER_BYTES,
+        "ethernet header": ETHERNET_HEADER_BYTES,
         "802.1Q": VLAN_TAG_BYTES if vlan else 0,
         "overlay MTU": DEFAULT_OVERLAY_MTU,
         "AEAD tag": cipher.tag_bytes,

@@ -25,7 +25,7 @@ pytestmark = deep_only
 BASE = PARTS / "root-arm64"
 CLONE = Path("/root/meshnet")
 # Those of Debian 12, which tools/vm-root.sh unpacks.
-RELEASE, PYTHON_VERSION, GLIBC_MINOR = "12", "3.11", 36
+PYTHON_VERSION, GLIBC_MINOR = "3.11", 36
 
 
 def download_wheels(directory: Path) -> None:
@@ -65,7 +65,7 @@ def prepare_pip(root: Path) -> list[str]:
 def prepare_package(root: Path) -> list[str]:
     """Build the package on this host, and return the guide's commands that follow the build."""
     dist = root / CLONE.relative_to("/") / "dist"
-    Checkout(root.parent / "checkout").build(dist, "deb", RELEASES=RELEASE, ARCHITECTURES="arm64")
+    Checkout(root.parent / "checkout").build(dist, "deb", ARCHITECTURES="arm64")
     return read_commands("Install the Debian package")[-2:]
 
 

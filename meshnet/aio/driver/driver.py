@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 # Limit reads per loop iteration, so that control traffic is not starved. These hold up to 1 MiB.
 _MAX_BURSTS = 8
-# Datagrams that miss the flow cache are limited by their CPU time instead of their count. An
+# Datagrams that miss the forwarding cache are limited by their CPU time instead of their count. An
 # overloaded node must answer hundreds of probes per iteration, but only a few handshakes fit.
 _UNCACHED_BUDGET_S = 0.005
 # Background work still progresses if the queues never empty.
@@ -227,11 +227,12 @@ class Driver:
         readable, now = self._readable_links, clock.now()
         self._links_handle = None
         self._engine.record_input_delay(now - next(iter(readable.values()), now), now)
-        until = time.thread_time() + _LINKS_BUDGET_S
+        factor = self._engine.gossip.get_budget_factor(now)
+        until = time.thread_time() + _LINKS_BUDGET_S * factor
         for link in list(readable):
             del readable[link]
             try:
-                link.process_slice()
+                link.process_slice(_SLOW_SLICE_S * factor)
             except Exception:
                 # As the loop does for `data_received`. The other links must still be served.
                 _log.exception("a link's data cannot be processed")
@@ -249,7 +250,7 @@ class Driver:
 
     def _flush_data(self) -> None:
         engine, failed = self._engine, 0
-        if engine.nat.ports.open is not self._spare_ports and not engine.parts.is_stopping:
+        if engine.nat.ports.open is not self._spare_ports and not engine.is_stopping:
             self._bind_spare_ports(engine.nat.ports.open)
         if (burst := engine.data_path.batch_relay.pop_relayed()) is not None:
             failed += self._udp.send_burst(burst)
@@ -309,7 +310,7 @@ class Driver:
         self._frames_readable()
         if needs_drain:
             self.drain()
-        elif cpu_deadline:  # A burst has missed the flow cache.
+        elif cpu_deadline:  # A burst has missed the forwarding cache.
             self._drain_later()
 
     def _read_buffered(self, udp: UdpSocket) -> None:
@@ -379,7 +380,9 @@ class Driver:
                 return
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 connected = await connect_tcp(endpoint, template=self._listener)
-                await self._loop.create_connection(lambda: link, sock=connected)
+            # This step is local. If it timed out on a busy host, uvloop would close the connection
+            # silently, and later reads and writes would raise.
+            await self._loop.create_connection(lambda: link, sock=connected)
             return
         except asyncio.CancelledError:
             link.abort_with_reason("the dial was cancelled")
@@ -395,8 +398,6 @@ class Driver:
             # The address may also belong to an underlay host.
             reason += f"; according to this host's routes, {_OVERLAY_ADDRESS_REASON}"
         if link.is_registered:
-            # On a busy host, the timeout can fire between `connection_made` and this task's
-            # resumption. uvloop then closes the connection silently, and writes to it raise.
             link.abort_with_reason(reason)
         else:
             self.dial_failed(dial.target_id, reason)
@@ -436,7 +437,7 @@ class Driver:
     @property
     def accepts_links(self) -> bool:
         has_capacity = len(self._links) < self._engine.config.conn_limit + MAX_UNAUTHENTICATED
-        return has_capacity and not self._engine.parts.is_stopping
+        return has_capacity and not self._engine.is_stopping
 
     def link_writable(self, link_id: LinkId, writable: bool) -> None:
         self._engine.link_writable(link_id, writable, clock.now())
@@ -536,7 +537,7 @@ class _LinkTransport(asyncio.Protocol):
             self._transport.pause_reading()
         self._driver.link_readable(self)
 
-    def process_slice(self) -> None:
+    def process_slice(self, slow_s: float = _SLOW_SLICE_S) -> None:
         """Feed the engine one chunk of received TCP data, and queue the link again for more."""
         assert self._transport is not None, "nothing is received before the connection is made"
         chunk = bytes(self._unread[: self._slice_bytes])
@@ -544,7 +545,7 @@ class _LinkTransport(asyncio.Protocol):
         if self._link_id is not None and chunk:
             started_at = time.thread_time()
             self._driver.link_data(self._link_id, chunk)
-            if time.thread_time() - started_at > _SLOW_SLICE_S:
+            if time.thread_time() - started_at > slow_s:
                 self._slice_bytes = max(_MIN_SLICE_BYTES, self._slice_bytes // 2)
             else:
                 max_bytes = _TUNNEL_SLICE_BYTES if self.is_tunnel else LINK_SLICE_BYTES

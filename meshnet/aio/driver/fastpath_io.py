@@ -9,8 +9,8 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
-from meshnet.backoff import compute_backoff_s
 from meshnet.core.engine.engine import Engine
 from meshnet.core.fastpath.flows import Totals
 from meshnet.core.fastpath.handover import FastPathHandover, HeldTunnel
@@ -72,7 +72,7 @@ class FastPathIO:
             listen_host=listen_host,
         )
         self._paths.adopt(held, clock.now())
-        self._paths.close_forbidden(engine.parts.permits, clock.now())
+        self._paths.close_forbidden(engine.views.permits, clock.now())
         self._totals = Totals()
         self._counters: dict[str, int] = {}
         self._failure = ""

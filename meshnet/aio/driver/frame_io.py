@@ -30,7 +30,7 @@ class PortIO:
     def read(self) -> bool:
         """Read and forward the host's Ethernet frames. Raises TapError if the device is gone.
 
-        Returns False if every frame hit the flow cache, in which case no deadline has changed.
+        Returns False if every frame hit the forwarding cache, so that no deadline has changed.
         """
         return False
 

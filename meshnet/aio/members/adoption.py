@@ -41,10 +41,10 @@ class Adopter:
     def __init__(
         self, engine: Engine, roster: Roster, open_channel: Callable[[str], Channel[RecordMap]]
     ) -> None:
-        assert engine.parts.authority is not None, "the engine has the roster"
+        assert engine.authority is not None, "the engine has the roster"
         self.wakeup = asyncio.Event()
         self._engine = engine
-        self._authority = engine.parts.authority
+        self._authority = engine.authority
         self._replica = engine.gossip.replica
         self._roster = roster
         self._open_channel = open_channel

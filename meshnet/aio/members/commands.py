@@ -1,4 +1,4 @@
-"""The commands that change a roster: lock, invite, evict and promote. See `MemberInterface`."""
+"""The commands that change a roster: lock, invite, evict and promote. See `Mesh.lock`."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ def select_hosts(members: Members, hosts: Iterable[PeerName | str], *, gone: boo
     roster = members.gate.roster
     selected = {_find_member(roster, host) for host in hosts}
     if gone:
-        selected |= roster.members.keys() - members.engine.parts.records.keys() - roster.admins
+        selected |= roster.members.keys() - members.engine.views.get_known_peers() - roster.admins
     if roster.our_name in selected:
         raise MembershipError("a host cannot evict itself; run this on another admin")
     return selected
@@ -253,7 +253,7 @@ async def evict(
         members.apply([record])  # A full disk must not keep a host in the mesh.
 
     # A member without a peer record has left, and learns of the eviction if it ever returns.
-    present = (roster.members.keys() & engine.parts.records.keys()) - {engine.name}
+    present = (roster.members.keys() & engine.views.get_known_peers()) - {engine.name}
     unconfirmed, reason, _ = await asyncio.gather(
         members.confirm(present, record), members.wait_enforced(), members.release_evicted(hosts)
     )

@@ -22,7 +22,7 @@ def format_invitation_id(key: bytes) -> str:
 
 def build_members_report(engine: Engine) -> MembersReport:
     """Report an engine's roster, which is empty if the mesh has no owner."""
-    if (gate := engine.parts.gate) is None:
+    if (gate := engine.gate) is None:
         return MembersReport(
             owner="",
             locked=False,
@@ -62,7 +62,7 @@ def _describe_member(
     engine: Engine, roster: Roster, host: PeerName, reachable: Collection[PeerName]
 ) -> MemberReport:
     # A host that is not a member receives no peer records.
-    is_gone = host not in engine.parts.records and engine.name in roster.members
+    is_gone = host not in engine.views.get_known_peers() and engine.name in roster.members
     row: MemberReport = {
         "name": str(host),
         "nickname": roster.get_nickname(host),

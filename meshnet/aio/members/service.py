@@ -23,7 +23,6 @@ from meshnet.aio.persistence.journal import RETRY_S
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.state_waits import poll_until
 from meshnet.aio.troubles import Troubles
-from meshnet.core.engine.departures import find_superseded
 from meshnet.core.engine.engine import Engine
 from meshnet.core.roster.decisions import build_release, list_redeemers, redeem
 from meshnet.core.roster.rules import Roster
@@ -98,8 +97,8 @@ class Members:
         release: Callable[[PeerName], Awaitable[None]],
         sync_data_path: Callable[[], Awaitable[None]],
     ) -> None:
-        assert engine.parts.gate is not None, "`open` has passed the roster to the engine"
-        self.gate = engine.parts.gate
+        assert engine.gate is not None, "`open` has passed the roster to the engine"
+        self.gate = engine.gate
         self.engine = engine
         self._release = release
         self.signing = asyncio.Lock()
@@ -199,7 +198,7 @@ class Members:
 
     def _find_troubles(self) -> list[Trouble]:
         troubles = list(find_roster_troubles(self.gate, self.engine.config.nickname))
-        troubles += find_join_troubles(self.gate, self.engine.parts.records, clock.now())
+        troubles += find_join_troubles(self.gate, self.engine.views.get_known_peers(), clock.now())
         troubles += self.adopter.find_troubles()
         if error := self._journal.error:
             text = f"recent changes to the roster will be lost on restart: {error}"
@@ -338,9 +337,10 @@ class Members:
         roster = self.gate.roster
         async with self.signing:
             if join.host not in roster.members:  # A retry consumes no further use.
-                parts, unix_time_s = self.engine.parts, int(time.time())
-                superseded = find_superseded(parts, join, unix_time_s)
-                decision = redeem(roster, join, unix_time_s, superseded, parts.membership.is_alive)
+                unix_time_s = int(time.time())
+                superseded = self.engine.views.find_superseded(join, unix_time_s)
+                is_alive = self.engine.membership.is_alive
+                decision = redeem(roster, join, unix_time_s, superseded, is_alive)
                 if not isinstance(decision, Admission):
                     self.gate.record_refusal(join, decision, clock.now())
                     self._probe_holders(join.nickname)

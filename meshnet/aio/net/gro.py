@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 
 MAX_FAILED_BURSTS = 3
 FAILURE_WINDOW_S = 1.0

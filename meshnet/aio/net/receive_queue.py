@@ -15,8 +15,8 @@ import socket
 import struct
 import time
 
+from meshnet._util.socket_buffers import read_queue_state, set_buffer_size
 from meshnet.aio import clock
-from meshnet.socket_buffers import read_queue_state, set_buffer_size
 
 # Missing from the socket module: asm-generic/sockios.h.
 _SIOCGSTAMPNS = 0x8907

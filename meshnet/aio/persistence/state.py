@@ -104,14 +104,14 @@ class PersistedAbsences:
         await self._save()
 
     async def _save_periodically(self) -> NoReturn:
-        lease_s = self._engine.parts.config.peer_lease_s or math.inf
+        lease_s = self._engine.config.peer_lease_s or math.inf
         interval_s = min(SAVE_INTERVAL_S, lease_s / _SAVES_PER_LEASE)
         while True:
             await asyncio.sleep(interval_s)
             await self._save()
 
     async def _save(self) -> None:
-        durations = self._engine.attendance.leases.durations(clock.now())
+        durations = self._engine.membership.leases.durations(clock.now())
         absent_s = {str(peer): round(gone_s, 1) for peer, gone_s in sorted(durations.items())}
         if absent_s == self._state.absent_s:
             return

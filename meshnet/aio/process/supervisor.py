@@ -9,10 +9,10 @@ import signal
 from collections.abc import Callable
 from typing import Protocol, TypedDict
 
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
 from meshnet.aio.process.child import ChildProcess
 from meshnet.aio.process.pidfd import open_pidfd
-from meshnet.backoff import compute_backoff_s
 from meshnet.errors import MeshError
 from meshnet.troubles import Trouble
 

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Iterator
 from typing import Any
 
-from meshnet.socket_buffers import set_buffer_size
+from meshnet._util.socket_buffers import set_buffer_size
 
 Message = tuple[str, tuple[Any, ...]]
 """The name of a call, and its arguments."""

@@ -1,21 +1,19 @@
 """Broadcast forwarding for meshes too large for all-pairs sessions (wire.md section 5.9).
 
-The source encrypts a frame once with its sender key. Peers then relay the ciphertext inside their
-sessions with their neighbours: along the source's shortest-path tree if it is known, and otherwise
-to every neighbour but the previous hop. Each peer accepts a counter only once, so loops, redundant
-paths and temporarily inconsistent trees cannot duplicate a frame.
+Because of the replay window, loops, redundant paths and temporarily inconsistent trees cannot
+duplicate a frame.
 
-A peer that lacks the key still relays the datagram, and requests the key from the peers that
-delivered it. If every hop had to decrypt first, the first frame under a new key would wait for a
-round trip at each hop. Datagrams that cannot be decrypted are deduplicated by their full content,
-so an attacker who forges a counter cannot suppress the genuine datagram.
+A peer relays a datagram even before it has the sender key, because the first frame under a new key
+would otherwise wait for a round trip at each hop. Datagrams that cannot be decrypted are
+deduplicated by their full content, so an attacker who forges a counter cannot suppress the genuine
+datagram.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.datapath.sender_keys import (
     MAX_KEY_PROVIDERS,

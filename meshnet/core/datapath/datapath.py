@@ -1,4 +1,4 @@
-"""The data path between TAP frames and encrypted datagrams (docs/internals/architecture.md).
+"""The data path between TAP frames and encrypted datagrams (docs/internals/code-map.md).
 
 It has four layers, each of which calls only those listed below it:
 
@@ -20,10 +20,10 @@ from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.datapath.interfaces import Broadcaster
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.rx import Receiver
-from meshnet.core.datapath.rx_flows import RxFlowCache
+from meshnet.core.datapath.rx_flows import RxForwardingCache
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import DEFAULT_RELAY_MBPS, Datagram, SendTunnelled, Transmitter
-from meshnet.core.datapath.tx_flows import TxFlowCache
+from meshnet.core.datapath.tx_flows import TxForwardingCache
 from meshnet.core.datapath.tx_trains import TrainSender
 from meshnet.core.local_health import LocalHealth
 from meshnet.core.multicast.snooper import Snooper
@@ -81,9 +81,9 @@ class DataPath:
         self.receiver = Receiver(our_name, forwarder, transmitter, sessions, counters)
         self.pmtud = transmitter.pmtud
         self.batch_relay = batch_relay = BatchRelay(our_name, transmitter)
-        self.tx_flows = TxFlowCache(forwarder, transmitter, batch_relay, sessions)
+        self.tx_flows = TxForwardingCache(forwarder, transmitter, batch_relay, sessions)
         self.tx_trains = TrainSender(self.tx_flows, forwarder, transmitter, batch_relay, sessions)
-        self.rx_flows = RxFlowCache(our_name, self.receiver, forwarder, batch_relay)
+        self.rx_flows = RxForwardingCache(our_name, self.receiver, forwarder, batch_relay)
         # Bind the layers' methods directly, to save one call on the hot path.
         self.receive_frames = forwarder.receive_frames
         self.datagrams_to_send = transmitter.datagrams_to_send

@@ -87,6 +87,8 @@ class Forwarder:
         self._arp_proxy: ArpProxy | None = None
         self._quarantine = Quarantine()
         self._announcer = Announcer()
+        self.is_cold_start: Callable[[float], bool] = lambda _now: False
+        """Returns True while most peers are too new to know an earlier holder of an address."""
         self._events: deque[Event] = deque()
         self._frames: list[Delivery] = []
         self._max_frame_bytes = switch.max_frame_bytes
@@ -378,7 +380,10 @@ class Forwarder:
         self._observe_claims(frame, ingress, now)
         if (snooper := self.multicast.snooper) is None:
             return True
-        return (snooper.handle_local if ingress is None else snooper.handle_remote)(frame, now)
+        if ingress is not None:
+            return snooper.handle_remote(frame, now)
+        needs_querier = self._sessions.on_demand and not self.multicast.directory.routers
+        return snooper.handle_local(frame, now, needs_querier=needs_querier)
 
     def _observe_claims(self, frame: bytes, ingress: PeerName | None, now: float) -> None:
         dispute = self.claims.observe(frame, ingress, now) if self.is_snooping else None
@@ -457,10 +462,12 @@ class Forwarder:
         )
 
     def handle_timer(self, now: float) -> None:
-        for peer, frames in self._announcer.pop_due(
-            now, self.local_health.get_overload_backoff_s(now)
-        ):
-            if peer is ALL_PEERS:
+        backoff_s = self.local_health.get_overload_backoff_s(now)
+        for peer, frames in self._announcer.pop_due(now, backoff_s):
+            is_costly = self._sessions.on_demand and (peer is ALL_PEERS or backoff_s > 0)
+            if is_costly and self._announcer.is_initial and self.is_cold_start(now):
+                self._announcer.postpone(peer, now)
+            elif peer is ALL_PEERS:
                 for at in range(0, len(frames), ANNOUNCEMENTS_PER_BROADCAST):
                     self._send_to_all(frames[at : at + ANNOUNCEMENTS_PER_BROADCAST], now)
             else:

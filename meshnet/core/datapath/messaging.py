@@ -1,17 +1,17 @@
 """Reliable peer-to-peer messages, retransmitted until acknowledged and delivered at most once.
 
-Messages travel in the two peers' data session, so relays cannot read or forge them (wire.md section
-5.8). An acknowledgement means that the message is queued for the remote subscriber.
+wire.md section 5.8 specifies the protocol.
 """
 
 from __future__ import annotations
 
 import enum
 from collections import deque
+from collections.abc import Callable
 
 import attrs
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.datapath.tx import Transmitter
 from meshnet.core.timers import Timers
 from meshnet.errors import DeliveryError, DropReason, LocalProtocolError
@@ -66,9 +66,19 @@ class _UnackedMessage:
 
 
 class ReliableMessaging:
-    """Sends and receives reliable messages. ``life`` is the random u64 ID of this process start."""
+    """Sends and receives reliable messages. ``life`` is the random u64 ID of this process start.
 
-    def __init__(self, our_name: PeerName, life: int, transmitter: Transmitter) -> None:
+    Retransmissions are at least ``get_pace_s(now)`` apart, unless the deadline is near.
+    """
+
+    def __init__(
+        self,
+        our_name: PeerName,
+        life: int,
+        transmitter: Transmitter,
+        get_pace_s: Callable[[float], float] = lambda _now: 0.0,
+    ) -> None:
+        self._get_pace_s = get_pace_s
         self._our_name = our_name
         self._life = life
         self._transmitter = transmitter
@@ -150,6 +160,9 @@ class ReliableMessaging:
             max_s=MAX_RETRANSMIT_BACKOFF_S,
             factor=RETRANSMIT_BACKOFF_FACTOR,
         )
+        # The pace must leave a message with a short timeout several attempts.
+        pace_s = min(self._get_pace_s(now), (message.deadline - now) / 4)
+        wait_s = max(wait_s, pace_s)
         message.attempts += 1
         self._timers.set(number, min(now + wait_s, message.deadline))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
-from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
+from meshnet.core.cache_epoch import FORWARDING_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.multicast.directory import GroupDirectory
 from meshnet.core.multicast.packets import find_group
@@ -53,7 +53,7 @@ class MulticastTable:
             or now >= self._expires_at
             or not 0 < len(self._cache) < MAX_CACHED_FLOWS
         ):
-            self._version, self._expires_at = self.directory.version, now + FLOW_CACHE_TTL_S
+            self._version, self._expires_at = self.directory.version, now + FORWARDING_CACHE_TTL_S
             self._cache.clear()
             reachable = self._switch.owners.reachable
             routed = reachable if self._sessions.is_partial_mesh else ()

@@ -74,7 +74,7 @@ class Receiver:
         The driver sets this if it has receive timestamps. It is called only for probes and acks.
         """
         self.deliver_cached: Callable[[bytes, bytes, Remote, float], bool] = lambda *_: False
-        """Given a header and a plaintext, returns True if the flow cache has taken its frames."""
+        """Given a header and a plaintext, returns True if the forwarding cache took its frames."""
         self.messages: list[tuple[PeerName, PartType, bytes]] = []
         """Received MESSAGE and MESSAGE_ACK parts, with their senders."""
         self.traversal: list[tuple[Session, bytes]] = []

@@ -1,10 +1,10 @@
-"""An entry of the receive flow cache, and the short path for the bundles of small frames."""
+"""An entry of the receive forwarding cache, and the short path for the bundles of small frames."""
 
 from __future__ import annotations
 
 import struct
 
-from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
+from meshnet.core.cache_epoch import FORWARDING_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.switch import ethernet
 from meshnet.ids import Remote
@@ -43,7 +43,7 @@ class RxFlow:
         self.is_relayed = kind == DatagramType.RELAYED
         self.window = session.clear_window if is_clear else session.window
         self.tag_bytes = 0 if is_clear else session.cipher.tag_bytes
-        self.expires_at = min(now + FLOW_CACHE_TTL_S, session.expires_at)
+        self.expires_at = min(now + FORWARDING_CACHE_TTL_S, session.expires_at)
         self.open, self.opened = open_nothing, bytearray()
         """A result of `bind_opener` and its target, if the datagrams are direct and encrypted."""
         self.readers: dict[int, RunReader] = {}

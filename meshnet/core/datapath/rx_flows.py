@@ -1,4 +1,4 @@
-"""Receive flow cache: looks up each flow once, and processes its bursts of datagrams as a whole.
+"""Receive forwarding cache: looks up each flow once, and processes its bursts as a whole.
 
 An entry expires quickly, or when the `CacheEpoch` advances. `Receiver` handles whatever the cache
 declines, frame by frame, and with the same result.
@@ -44,7 +44,7 @@ def _get_word(header: bytes) -> int:
 _TRAIN_BIT = _get_word(HEADER.pack(0, TRAIN_FLAG, 0, 0, 0))
 
 
-class RxFlowCache:
+class RxForwardingCache:
     """Processes bursts of underlay datagrams, caching the lookups for each flow."""
 
     def __init__(

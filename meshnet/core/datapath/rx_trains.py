@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
+from meshnet.core.cache_epoch import FORWARDING_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.datapath.tx import Transmitter
 from meshnet.errors import AuthenticationError, DropReason
@@ -114,11 +114,11 @@ class TrainReceiver:
 
 
 class TrainFlow:
-    """An entry of the receive flow cache: the trains of one session and source."""
+    """An entry of the receive forwarding cache: the trains of one session and source."""
 
     def __init__(self, session: Session, source: Remote, forwarder: Forwarder, now: float) -> None:
         self.session, self.source = session, source
-        self.expires_at = min(now + FLOW_CACHE_TTL_S, session.expires_at)
+        self.expires_at = min(now + FORWARDING_CACHE_TTL_S, session.expires_at)
         self._forwarder, self._counters = forwarder, forwarder.counters
         self._identify = bind_identifier(session.cipher, session.receive_key, session.our_index)
         self._shapes: dict[PacketKey, Shape] = {}

@@ -1,7 +1,6 @@
 """Stores broadcast sender keys, pending key requests, and the datagrams awaiting those keys.
 
-Every table has per-source and total limits. A missing key is requested from the peers that relayed
-the datagram, because they either have the key or have requested it too.
+Every table has per-source and total limits. wire.md section 5.9 specifies the requests.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class Transmitter:
             self.counters.frame_bytes_sent += sum(map(len, frames))
 
     def _send_frames(self, session: Session, parts: bytes, now: float) -> bool:
-        """Send frames, unencrypted to a trusted peer. Only this and `TxFlowCache` do so."""
+        """Send frames, unencrypted to a trusted peer. Only this and `TxForwardingCache` do so."""
         session.was_used = True
         remote = session.remote
         if (

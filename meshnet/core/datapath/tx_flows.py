@@ -1,4 +1,4 @@
-"""Transmit flow cache: looks up each flow once and reuses the result for subsequent frames.
+"""Transmit forwarding cache: looks up each flow once and reuses the result for subsequent frames.
 
 An entry records the peer, session and datagram size. It expires quickly, or when the `CacheEpoch`
 advances. Each super-frame is encrypted in place and sent before the next is read: batches of four
@@ -15,7 +15,7 @@ from itertools import repeat
 from operator import add
 from typing import TYPE_CHECKING, TypeVar
 
-from meshnet.core.cache_epoch import FLOW_CACHE_TTL_S, MAX_CACHED_FLOWS
+from meshnet.core.cache_epoch import FORWARDING_CACHE_TTL_S, MAX_CACHED_FLOWS
 from meshnet.core.datapath.forwarding import Forwarder
 from meshnet.core.datapath.multicast import Recipients
 from meshnet.core.datapath.pmtud import MAX_UNPROBED_BYTES
@@ -81,7 +81,7 @@ def _fragment_oversized(session: Session, parts: list[bytes], max_bytes: int) ->
 
 
 class _Flow:
-    """A transmit flow cache entry: the path of the frames between two MAC addresses."""
+    """A transmit forwarding cache entry: the path of the frames between two MAC addresses."""
 
     def __init__(self, session: Session, hop: Session | None, now: float) -> None:
         self.session = session
@@ -89,7 +89,7 @@ class _Flow:
         """The session with the next hop, if the peer is reached through a relay."""
         self.is_clear = session.is_clear
         self.counter_limit = session.cipher.max_datagrams
-        self.expires_at = min(now + FLOW_CACHE_TTL_S, session.expires_at)
+        self.expires_at = min(now + FORWARDING_CACHE_TTL_S, session.expires_at)
 
     def is_stale(self, now: float) -> bool:
         """Return True if the entry must be looked up again. The unicast paths inline this."""
@@ -101,7 +101,7 @@ class _Flow:
 
 
 class _BundleFlow(_Flow):
-    """A transmit flow cache entry for packets with one virtio header that need no segmentation."""
+    """A cache entry for packets with one virtio header that need no segmentation."""
 
     def __init__(
         self, session: Session, hop: Session | None, packet: bytes, max_bytes: int, now: float
@@ -130,7 +130,7 @@ _Bundles = dict[Session, tuple[_BundleFlow, list[bytes]]]
 
 
 class _SuperFlow(_Flow):
-    """A transmit flow cache entry for TCP super-frames with one MAC pair and segment layout."""
+    """A cache entry for TCP super-frames with one MAC pair and segment layout."""
 
     def __init__(
         self, session: Session, hop: Session | None, views: DatagramViews, now: float
@@ -141,7 +141,7 @@ class _SuperFlow(_Flow):
         self.segment_bytes = views.geometry.segment_bytes
 
 
-class TxFlowCache:
+class TxForwardingCache:
     """Encrypts local frames and super-frames, caching the lookups for each flow."""
 
     def __init__(

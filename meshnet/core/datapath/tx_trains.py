@@ -1,7 +1,7 @@
 """Sends the TCP packets of one read as trains, to the peers that have permitted them.
 
-A session starts without trains. While it has TCP traffic, the sender requests the receiver's limit,
-which follows the path's loss. `TxFlowCache` takes the packets that no train can carry.
+wire.md section 5.18 specifies how the sender obtains the receiver's limit. `TxForwardingCache`
+takes the packets that no train can carry.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshnet.core.datapath.pmtud import MAX_UNPROBED_BYTES
 from meshnet.core.datapath.relay import BatchRelay
 from meshnet.core.datapath.session_table import SessionTable
 from meshnet.core.datapath.tx import SealedBurst, Transmitter
-from meshnet.core.datapath.tx_flows import TxFlowCache
+from meshnet.core.datapath.tx_flows import TxForwardingCache
 from meshnet.wire.datagram import PartType, pack_part
 from meshnet.wire.offload.relayed import compute_prefix_bytes
 from meshnet.wire.offload.runs import WORD_BYTES
@@ -91,7 +91,7 @@ class TrainSender:
 
     def __init__(
         self,
-        tx_flows: TxFlowCache,
+        tx_flows: TxForwardingCache,
         forwarder: Forwarder,
         transmitter: Transmitter,
         batch_relay: BatchRelay,
@@ -120,7 +120,7 @@ class TrainSender:
         return flow[1] <= size_bytes <= flow[2]
 
     def send(self, packets: Iterable[bytes], now: float) -> list[SealedBurst | list[bytes]]:
-        """Return trains, and lists of the packets for `TxFlowCache`, in the order of sending.
+        """Return trains, and lists of the packets for `TxForwardingCache`, in the order of sending.
 
         All trains are sealed before any is sent, as the interpreter is slow after a system call.
         The other packets thus get later counters than the trains that follow them.

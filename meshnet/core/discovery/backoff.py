@@ -5,7 +5,7 @@ When a host fails, many peers lose it simultaneously. Jitter keeps them from red
 
 from __future__ import annotations
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.ports import Rng
 
 # The first retry is quick, because most links are lost to a node restart. With this ceiling, a host

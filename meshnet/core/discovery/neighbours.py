@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
+from meshnet.core.discovery.cold_start import ColdStart
 from meshnet.core.discovery.dial_delays import ROUTE_WAIT_S
 from meshnet.core.discovery.join_burst import JoinBurst
 from meshnet.core.discovery.link_limits import count_isolation_links, count_ring_links
@@ -29,6 +30,8 @@ FULL_MESH_AFTER_S = 60.0
 NEIGHBOUR_DEBOUNCE_S = 0.5
 # After a restart, our former neighbours have this long to respond before we dial other peers.
 RESTART_GRACE_S = 1.0
+# The peers with the most links lag far more than this node, which must not time them out.
+BACKOFF_PACES = 10.0
 
 
 class Neighbours:
@@ -44,6 +47,7 @@ class Neighbours:
         degree: int,
         targets: Targets,
         estimate_response_s: Callable[[float], float] = lambda _now: 0.0,
+        estimate_max_response_s: Callable[[float], float] = lambda _now: 0.0,
     ) -> None:
         self.degree = degree
         """Up to this number of other reachable peers, we want a link to each."""
@@ -64,7 +68,9 @@ class Neighbours:
         self._exceeds_degree = False
         self._small_since: float | None = None
         self._links_before = 0
-        self._burst = JoinBurst(estimate_response_s)
+        self.cold_start = ColdStart(self.ring_links, estimate_max_response_s)
+        self._burst = JoinBurst(estimate_response_s, self.cold_start.get_pace_s)
+        self._linking_until = self._publish_at = 0.0
 
     @property
     def is_partial_mesh(self) -> bool:
@@ -76,14 +82,43 @@ class Neighbours:
         """True if the mesh has more peers than the degree, and so is not a full mesh."""
         return self._exceeds_degree
 
+    @property
+    def ring_neighbours(self) -> frozenset[PeerName]:
+        return self._ring_neighbours
+
+    def expect_partial_mesh(self, now: float) -> None:
+        """Assume that the mesh exceeds the degree, before the routes that show it are known."""
+        if not self._exceeds_degree:
+            self._exceeds_degree = True
+            self._small_since = now
+            self.cold_start.suspect(now)
+            self._burst.expect(self._targets.discovered, now)
+            self._update_priorities(self._burst.deferred, now)
+
     def may_announce_to_all(self) -> bool:
         """Return True if this host's addresses are announced by broadcast, not to each peer."""
-        return self._exceeds_degree and not self._is_joining
+        return self._exceeds_degree and not self.is_joining
 
     @property
-    def _is_joining(self) -> bool:
+    def is_joining(self) -> bool:
         """True during a burst of most known peers, to which this node is therefore new as well."""
-        return 2 * len(self._burst.deferred) > self._targets.discovered_count
+        known = self._targets.discovered_count
+        is_early = self._exceeds_degree and self._burst.is_expected
+        return is_early or 2 * len(self._burst.deferred) > known
+
+    def estimate_backoff_s(self, now: float) -> float:
+        """Return the overload backoff that the busiest neighbours probably have."""
+        return BACKOFF_PACES * self.cold_start.get_pace_s(now) if self._burst.deferred else 0.0
+
+    def record_first_fragment(self, now: float) -> None:
+        """Prolong a paced burst, because a peer has only now written to one of its channels."""
+        if self._burst.deferred and self.cold_start.get_pace_s(now):
+            self._burst.extend(0.0, now)
+
+    def expects_links(self, now: float) -> bool:
+        """Return True if a paced cold start will add more links, which can share one record."""
+        is_linking = bool(self._burst.deferred) or now < self._publish_at
+        return is_linking and bool(self.cold_start.get_pace_s(now))
 
     def reaches(self, peer: PeerName) -> bool:
         """Return True if ``peer`` is reachable, directly or via relays."""
@@ -128,7 +163,7 @@ class Neighbours:
     def get_initial_priority(self, peer: PeerName, now: float) -> DialPriority:
         """Return the dial priority of a just-discovered peer, whose route may not be known yet."""
         discovered = self._targets.discovered_count
-        if discovered >= self.degree:
+        if discovered >= self.degree or self._exceeds_degree:
             self._end_grace(now)
         elif discovered < self._isolation_links and peer not in self._burst.deferred:
             # We know few peers, so we want a link to every reachable one. This one is probably
@@ -184,8 +219,12 @@ class Neighbours:
 
     def handle_timer(self, now: float) -> float | None:
         """Run due timers. After joining a large mesh, return when to announce our addresses."""
-        was_joining, announce_at = self._is_joining, None
+        was_joining, announce_at = self.is_joining, None
         if deferred := self._burst.pop_if_ended(now):
+            linking_s = self.cold_start.estimate_linking_s(len(deferred), now)
+            self._linking_until = now + linking_s
+            # The records follow the links, spread over half as long.
+            self._publish_at = self._linking_until + linking_s / 2 * self._our_name[0] / 255
             self._update_priorities(deferred, now)
             if was_joining and self._exceeds_degree:
                 announce_at = now + self._burst.estimate_linking_s() * (1 + self._our_name[0] / 255)
@@ -203,8 +242,13 @@ class Neighbours:
     def _update_priorities(self, peers: AbstractSet[PeerName], now: float) -> None:
         has_enough_links = self._targets.expected_link_count >= self.ring_links
         delay_s = NEIGHBOUR_DEBOUNCE_S if has_enough_links else 0.0
+        can_wait = self._targets.linked_count > 0
+        linking_s = max(0.0, self._linking_until - now) if can_wait else 0.0
         for peer in sorted(peers):
-            self._targets.set_priority(peer, self.get_priority(peer), now, delay_s=delay_s)
+            # Both ends of a link draw the same share of the time.
+            spread_s = linking_s * (self._our_name[0] ^ peer[0]) / 256
+            wait_s = max(delay_s, spread_s)
+            self._targets.set_priority(peer, self.get_priority(peer), now, delay_s=wait_s)
 
     def _end_grace(self, now: float) -> None:
         """End the grace period of newly discovered peers, marking those without a route."""

@@ -1,7 +1,6 @@
 """Pseudo-random rings that select a peer's neighbours when a full mesh is too large.
 
-Each ring contains all peers, in its own pseudo-random order. A peer wants a link to its
-predecessor and its successor on each ring. This has three advantages:
+wire.md section 6.6 defines the rings. They have three advantages:
 
 - Peers with the same membership view want the same links, without negotiation.
 - A peer that joins or leaves changes only two links per ring.

@@ -95,6 +95,8 @@ class Target:
     """True if this configured address's peer was removed, so that failed dials are expected."""
     was_reachable: bool = False
     """True if this process has had a route to the discovered peer."""
+    insists: bool = False
+    """True if the dials to this configured address must not end in a referral."""
     _dial_count: int = 0
 
     @property
@@ -146,6 +148,7 @@ class Target:
         self.was_peer_full = self.failure is DialFailure.PEER_FULL
         self.state, self.reason, self.failure = TargetState.LINKED, "", None
         self.has_left, self.close_code = False, None
+        self.insists = False
 
     def link_ended(self, reason: str, failure: DialFailure, lasted_s: float) -> None:
         """Record that the link to the target's peer closed after ``lasted_s`` seconds."""

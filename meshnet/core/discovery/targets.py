@@ -1,7 +1,8 @@
 """The dial targets of one peer: configured addresses and discovered peers.
 
 A target whose peer is linked is not dialled, whichever end established the link. A configured
-address is always wanted; `discovery.neighbours` decides for discovered peers.
+address is wanted unless `links.referrals` releases it; `discovery.neighbours` decides for
+discovered peers.
 """
 
 from __future__ import annotations
@@ -49,6 +50,10 @@ class Targets:
         return self._targets.get(target_id)
 
     @property
+    def discovered(self) -> AbstractSet[PeerName]:
+        return self._by_peer.keys()
+
+    @property
     def discovered_count(self) -> int:
         return len(self._by_peer)
 
@@ -66,6 +71,9 @@ class Targets:
         known = self.find_configured(host, port)
         if known is not None:
             known.has_left = False
+            if known.state is TargetState.RESTING:
+                known.reset()
+                known.insists = True
             if known.state in (TargetState.WAITING, TargetState.FAILED, TargetState.OURSELVES):
                 known.failures = 0
                 self._queue.set(known, now, now)
@@ -85,6 +93,27 @@ class Targets:
     def is_configured(self, peer: PeerName) -> bool:
         """Return True if ``peer`` responds at an address that the user configured."""
         return peer in self._configured_by_peer
+
+    def release(self, peer: PeerName) -> None:
+        """Stop dialling the configured addresses of ``peer``, whose link is about to close."""
+        for target in self._configured_by_peer.get(peer, {}).values():
+            target.link_established(by_its_dial=False)
+            target.reset()
+            target.mark_idle()
+            self._queue.cancel(target)
+
+    def is_released(self, peer: PeerName) -> bool:
+        """Return True if a configured address of ``peer`` is released."""
+        targets = self._configured_by_peer.get(peer, {}).values()
+        return any(target.state is TargetState.RESTING for target in targets)
+
+    def resume(self, peer: PeerName, now: float, *, insists: bool) -> None:
+        """Dial the released addresses of ``peer`` again."""
+        for target in self._configured_by_peer.get(peer, {}).values():
+            if target.state is TargetState.RESTING:
+                target.insists = insists
+                target.reset()
+                self._queue.set(target, now, now)
 
     def mark_left(self, peer: PeerName, endpoints: Iterable[Endpoint]) -> None:
         """Mark the configured addresses of a removed peer, which had announced ``endpoints``.

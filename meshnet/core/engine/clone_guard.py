@@ -1,7 +1,7 @@
 """Distinguishes a peer's restart from a clone of it (wire.md section 3.9).
 
-Both present a known identity with a new life, and a clone's counters may be the higher ones. The
-only difference is whether the *incumbent*, the process that the mesh already knows, still answers.
+Counters cannot decide, because a clone's may be the higher ones. The only difference is whether the
+*incumbent*, the process that the mesh already knows, still answers.
 """
 
 from __future__ import annotations
@@ -55,9 +55,11 @@ class CloneGuard:
         if link.had_incumbent_link or components.records.has_shut_down(peer):
             return None
         record = components.records[peer]
+        # At the incumbent's own address, the restarted process would answer the probes itself.
+        if any(endpoint.host == link.remote.host for endpoint in record.endpoints):
+            return None
         lacks_routes = now < components.started_at + CHALLENGE_TIMEOUT_S
-        has_moved = all(endpoint.host != link.remote.host for endpoint in record.endpoints)
-        if peer in components.router.routes or (lacks_routes and has_moved):
+        if peer in components.router.routes or lacks_routes:
             return record.life
         return None
 

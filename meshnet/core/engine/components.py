@@ -21,6 +21,7 @@ from meshnet.core.gossip.state.fragments import SEQUENCES_PER_START
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.links.manager import LinkManager, LinkOwner
 from meshnet.core.links.pruning import LinkPruner
+from meshnet.core.links.referrals import Referrals
 from meshnet.core.links.tunnels import Tunnels
 from meshnet.core.local_health import LocalHealth
 from meshnet.core.membership.absence_exchange import AbsenceExchange
@@ -94,7 +95,11 @@ class Components:
             config.effective_degree,
             self.targets,
             local_health.estimate_response_s,
+            local_health.estimate_max_response_s,
         )
+        local_health.estimate_remote_backoff_s = self.neighbours.estimate_backoff_s
+        local_health.estimate_remote_response_s = self.neighbours.cold_start.get_pace_s
+        cold_start = self.neighbours.cold_start
         self.links = LinkManager(
             config.link_config,
             create_link_owner(self),
@@ -122,6 +127,7 @@ class Components:
             get_broadcaster=lambda: self.broadcast,
             may_announce_to_all=self.neighbours.may_announce_to_all,
         )
+        self.data_path.forwarder.is_cold_start = cold_start.is_unsettled
         first_sequence = config.generation * HANDSHAKE_COUNTERS_PER_GENERATION
         first_sequence += config.counter_offset
         self.records = KnownRecords()
@@ -134,6 +140,7 @@ class Components:
             is_alive=lambda peer: self.membership.is_alive(peer),
             ephemeral_channels=BUILTIN_CHANNELS,
             estimate_response_s=local_health.estimate_response_s,
+            get_pace_s=cold_start.get_pace_s,
             may_write=self._may_write,
             is_exempt=self._is_exempt,
         )
@@ -174,13 +181,30 @@ class Components:
             is_local_host=is_local_host,
             ping_link=self.links.ping,
         )
-        self.messaging = ReliableMessaging(self.name, config.life, self.data_path.transmitter)
+        self.messaging = ReliableMessaging(
+            self.name,
+            config.life,
+            self.data_path.transmitter,
+            self.neighbours.cold_start.get_pace_s,
+        )
         self.liveness = LivenessCoordinator(
             self.links, self.tunnels, self.sessions, self.link_costs
         )
         self.pruner = LinkPruner(self.name, self.links, self.neighbours, self.records)
+        self.referrals = Referrals(
+            self.name,
+            self.links,
+            self.records,
+            self.neighbours,
+            self.targets,
+            lambda: self.gossip.replica.index.digest,
+            rng,
+            now,
+        )
         leases = Leases(config.peer_lease_s, config.absent_s, rng)
-        self.absences = AbsenceExchange(leases, self.links, self.gossip.replica)
+        self.absences = AbsenceExchange(
+            leases, self.links, self.gossip.replica, self.neighbours.expects_links
+        )
         self.membership = Membership(
             self.name, self.records, self.linked, self.gossip, leases, self.permits
         )
@@ -219,6 +243,7 @@ class Components:
             self.channels,
             self.macs,
             local_health,
+            self.neighbours,
         )
         self.events: deque[Event] = deque()
         """Events that do not come from a component's own event queue."""

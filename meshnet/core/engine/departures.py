@@ -1,8 +1,7 @@
 """Decides when a departed program or ephemeral host is released (docs/reference/membership.md).
 
-A partition looks like the simultaneous death of all hosts behind it. A release therefore needs a
-quorum: at least as many hosts must be alive as were lost since one lease before the peer vanished.
-Earlier losses do not count, so that the dead never outnumber a fleet that replaces its hosts.
+The quorum ignores the losses that precede the peer's by more than a lease, so that the dead never
+outnumber a fleet that replaces its hosts.
 """
 
 from __future__ import annotations

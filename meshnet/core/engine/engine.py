@@ -23,8 +23,10 @@ from typing import TYPE_CHECKING, Any
 from meshnet.core.datapath.datapath import Datagram
 from meshnet.core.engine.components import Components
 from meshnet.core.engine.config import EngineConfig
+from meshnet.core.engine.departures import DepartureTracker
 from meshnet.core.engine.dialer import Dial, Dialer
 from meshnet.core.engine.link_handler import LinkHandler
+from meshnet.core.engine.peer_status import PeerStatusTracker
 from meshnet.core.engine.queries import Queries
 from meshnet.core.engine.state_handler import StateHandler
 from meshnet.core.gossip.channels.manager import BadEntry, LatticeT, OpenChannel
@@ -41,8 +43,11 @@ from meshnet.ports import Rng
 from meshnet.wire.datagram import DatagramType
 
 if TYPE_CHECKING:
+    from meshnet.core.discovery.target import TargetHistory
     from meshnet.core.engine.reports import Reporter
     from meshnet.core.engine.roster_handler import RosterHandler
+    from meshnet.core.roster.authority import ChannelAuthority
+    from meshnet.core.roster.gate import RosterGate
     from meshnet.core.roster.rules import Roster
     from meshnet.core.switch.arp_proxy import Neighbours
     from meshnet.wire.roster_messages import Join
@@ -72,18 +77,23 @@ class Engine:
     ) -> None:
         self.config = config
         self.name = config.identity.name
-        self.parts = parts = Components(config, rng, now, LinkHandler, is_local_host)
+        parts = Components(config, rng, now, LinkHandler, is_local_host)
+        self.parts = parts
         self.counters = parts.counters
         self.data_path = parts.data_path
         self.gossip = parts.gossip
         self.channels = parts.channels
-        self.unicast = parts.messaging
+        self.messaging = parts.messaging
         self.links = parts.links
         self.tunnels = parts.tunnels
         self.nat = parts.nat
-        self.attendance = parts.membership
-        self.own_state = parts.local_state
+        self.membership = parts.membership
+        self.local_state = parts.local_state
         self.views = Queries(parts)
+        # The test kit exposes the engine, so its former attribute names keep working.
+        self.unicast = self.messaging
+        self.attendance = self.membership
+        self.own_state = self.local_state
         self._sessions = parts.sessions
         self._route_updates = parts.route_updates
         self._state_handler = StateHandler(parts)
@@ -128,6 +138,10 @@ class Engine:
             self.links.forget(target, now)
         return True
 
+    def restore_target_history(self, host: str, port: int, history: TargetHistory) -> None:
+        """Restore an earlier run's history of a configured address that has not responded yet."""
+        self.parts.targets.restore_history(host, port, history)
+
     def set_psks(self, psks: tuple[bytes, ...], now: float) -> None:
         """Offer the first PSK and accept all of them from now on.
 
@@ -157,7 +171,7 @@ class Engine:
 
     def set_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
         """Replace the underlay addresses that this peer announces to the mesh."""
-        self.own_state.set_endpoints(tuple(endpoints))
+        self.local_state.set_endpoints(tuple(endpoints))
 
     def open_channel(self, name: str, kind: type[LatticeT], now: float) -> OpenChannel[LatticeT]:
         """Open a replicated channel by name and CRDT type. Raises ConfigError for a bad name."""
@@ -166,8 +180,12 @@ class Engine:
         self._now = now
         opened = self.channels.open(name, kind)
         if self.channels.can_flush:
-            self.own_state.flush_soon(now)
+            self.local_state.flush_soon(now)
         return opened
+
+    def watch_for_channel(self, channel: ChannelId) -> None:
+        """Emit `ChannelFound` when the first fragment of ``channel`` arrives."""
+        self.parts.awaited_channels.add(channel)
 
     def update(self, channel: OpenChannel[LatticeT], delta: LatticeT, now: float) -> int:
         """Merge a CRDT delta into a channel; return a ticket that a later event acknowledges.
@@ -177,7 +195,7 @@ class Engine:
         try:
             return self.channels.update(channel, delta)
         finally:
-            self.own_state.flush_soon(now)  # A refused update may have started a collection.
+            self.local_state.flush_soon(now)  # A refused update may have started a collection.
 
     def set_own_addresses(
         self, mac: bytes, addresses: Sequence[Address], *, router: bool, now: float
@@ -188,6 +206,10 @@ class Engine:
     def set_neighbours(self, neighbours: Neighbours) -> None:
         """Replace the ARP/ND proxy table. Raises ConfigError for an invalid MAC address."""
         self.data_path.forwarder.set_neighbours(neighbours)
+
+    def ignore_duplicate_macs(self, macs: Iterable[bytes]) -> None:
+        """Set the duplicate MAC addresses that the caller reports instead of the engine."""
+        self.parts.macs.duplicates.set_ignored(macs)
 
     def ping(self, peer: PeerName, now: float, *, passive: bool = False) -> int | None:
         """Probe the session with ``peer``; return the id that `ProbeAnswered` carries on a reply.
@@ -206,25 +228,27 @@ class Engine:
 
     def entries_to_remove(self, peer: PeerName, *, data: bool = False) -> int:
         """Count the replicated entries that removing a peer would delete; raise as removal does."""
-        return self.attendance.count_entries(peer, self._channels_to_remove(data=data))
+        return self.membership.count_entries(peer, self._channels_to_remove(data=data))
 
     def let_go(self, channel: OpenChannel[Any], peer: PeerName, now: float) -> int:
         """Remove an unreachable peer's entries from a CRDT channel mesh-wide; return the count."""
         return self._remove(peer, (channel.id,), now)
 
     def _channels_to_remove(self, *, data: bool) -> Collection[ChannelId]:
-        return self.gossip.replica.channels() if data else BUILTIN_CHANNELS
+        if data:
+            return self.gossip.replica.channels()
+        return BUILTIN_CHANNELS
 
     def _remove(self, peer: PeerName, channels: Collection[ChannelId], now: float) -> int:
         self._now = now
-        entries = self.attendance.remove(peer, channels, now)
+        entries = self.membership.remove(peer, channels, now)
         self._state_handler.process_events(now)
         return entries
 
     def leave(self, now: float) -> None:
         """Stop the engine and leave the mesh permanently, so that other peers forget this one."""
         self.parts.is_stopping = True
-        self.own_state.stop()
+        self.local_state.stop()
         for channel in BUILTIN_CHANNELS:
             self.gossip.remove(channel, self.name, now)
         self.stop(now)
@@ -240,7 +264,7 @@ class Engine:
     def stop(self, now: float) -> None:
         """Close every link gracefully. The driver must then drain and send the remaining output."""
         self.parts.is_stopping = True
-        self.own_state.stop()
+        self.local_state.stop()
         self._send_gossip()
         self.links.close_all(CloseCode.SHUTDOWN, "we are shutting down", now)
 
@@ -274,9 +298,9 @@ class Engine:
         """Report that the last batch of state journal records could not be written to disk."""
         self._now = now
         if self.channels.write_failed(reason):
-            self.own_state.flush_later(now)
+            self.local_state.flush_later(now)
         else:
-            self.own_state.flush_soon(now)
+            self.local_state.flush_soon(now)
         self._state_handler.process_events(now)
 
     def link_writable(self, link_id: LinkId, writable: bool, now: float) -> None:
@@ -284,7 +308,8 @@ class Engine:
         self._now = now
         if self.parts.gate is not None:
             self.parts.gate.set_writable(link_id, writable, now)
-        if (peer := self.links.get_peer(link_id)) is not None:
+        peer = self.links.get_peer(link_id)
+        if peer is not None:
             self.gossip.set_writable(peer, writable)
         else:
             self.tunnels.set_writable(link_id, writable)
@@ -297,7 +322,9 @@ class Engine:
         """Report that an outbound TCP connection attempt failed, so that its target backs off."""
         if is_tunnel_dial(target_id):
             self.tunnels.dial_failed(target_id, reason, now)
-        elif (target := self.parts.targets.get(target_id)) is not None:
+            return
+        target = self.parts.targets.get(target_id)
+        if target is not None:
             address = str(target)
             self.parts.targets.failed(target_id, reason, now, rejected=False)
             self.parts.events.append(DialFailed(address, reason, target.failures))
@@ -307,7 +334,7 @@ class Engine:
         self._process_datagrams(self.data_path.receive_datagrams(datagrams, now), now)
 
     def follow_burst(self, now: float) -> bool:
-        """Finish processing a datagram burst for which the receive flow cache returned nothing.
+        """Finish processing a datagram burst for which the forwarding cache returned nothing.
 
         Deliver its frames before receiving the next burst. Return False if it held only frames, in
         which case the other outputs need not be drained yet.
@@ -355,14 +382,14 @@ class Engine:
 
     def _process_session_signals(self, now: float) -> None:
         if self.parts.liveness.process_signals(now):
-            self.own_state.costs_changed(now)
+            self.local_state.costs_changed(now)
         self.nat.process_signals(now)
 
     def _receive_messages(self, now: float) -> None:
         receiver = self.data_path.receiver
         messages, receiver.messages = receiver.messages, []
         for peer, kind, body in messages:
-            drop = self.unicast.receive(peer, kind, body, now)
+            drop = self.messaging.receive(peer, kind, body, now)
             if drop is not None:
                 self.counters.drops[drop] += 1
 
@@ -382,6 +409,32 @@ class Engine:
         if self.parts.gate is not None:
             self.parts.gate.handle_timer(now)
         routes_due = self._route_updates.poll(now)
+        self._run_periodic_tasks(now)
+        self.local_state.handle_timer(now)
+        self.parts.macs.handle_timer(now)
+        self.gossip.handle_timer(now)
+        self.channels.work(now)
+        if self.channels.can_flush:
+            self.local_state.flush_soon(now)
+        self._state_handler.process_events(now)
+        self._sessions.handle_timer(now)
+        self._process_session_signals(now)
+        if self.data_path.sessions.paths_changed or routes_due:
+            self._route_updates.step(now)
+        announce_at = self.parts.neighbours.handle_timer(now)
+        if announce_at is not None:
+            self.data_path.forwarder.announce_to_all(announce_at)
+        self.nat.handle_timer(now)
+        self.data_path.handle_timer(now)
+        self.parts.broadcast.handle_timer(now)
+        self.messaging.handle_timer(now)
+        if self.data_path.sessions.on_demand != self.parts.neighbours.is_partial_mesh:
+            self._route_updates.step(now)  # Sessions start or stop being on demand.
+        self.parts.pruner.handle_timer(now)
+        self.parts.referrals.poll(now)
+        self._dial_due(now)
+
+    def _run_periodic_tasks(self, now: float) -> None:
         for task in self._timers.pop_due(now):
             if task is _Task.SWEEP:
                 self.data_path.switch.sweep(now)
@@ -390,29 +443,8 @@ class Engine:
             else:
                 self.channels.schedule_persist_remote()
                 self.parts.router.evict_unused_trees(now)
-                self.attendance.expire_leases(now)
+                self.membership.expire_leases(now)
                 self._timers.set(_Task.PERSIST, now + PERSIST_INTERVAL_S)
-        self.own_state.handle_timer(now)
-        self.parts.macs.handle_timer(now)
-        self.gossip.handle_timer(now)
-        self.channels.work(now)
-        if self.channels.can_flush:
-            self.own_state.flush_soon(now)
-        self._state_handler.process_events(now)
-        self._sessions.handle_timer(now)
-        self._process_session_signals(now)
-        if self.data_path.sessions.paths_changed or routes_due:
-            self._route_updates.step(now)
-        if (announce_at := self.parts.neighbours.handle_timer(now)) is not None:
-            self.data_path.forwarder.announce_to_all(announce_at)
-        self.nat.handle_timer(now)
-        self.data_path.handle_timer(now)
-        self.parts.broadcast.handle_timer(now)
-        self.unicast.handle_timer(now)
-        if self.data_path.sessions.on_demand != self.parts.neighbours.is_partial_mesh:
-            self._route_updates.step(now)  # Sessions start or stop being on demand.
-        self.parts.pruner.handle_timer(now)
-        self._dial_due(now)
 
     def timer_output_sent(self, now: float) -> None:
         """Report that the output of `handle_timer` is sent, which bounds its probes' send times."""
@@ -456,9 +488,10 @@ class Engine:
             return self.parts.events.popleft()
         if self.parts.gate is not None and self.parts.gate.events:
             return self.parts.gate.events.popleft()
-        sources = (self.links, self._sessions, self.data_path, self.unicast, self.parts.macs)
-        for part in (self.own_state, *sources):
-            if (event := part.next_event()) is not None:
+        sources = (self.links, self._sessions, self.data_path, self.messaging, self.parts.macs)
+        for part in (self.local_state, *sources):
+            event = part.next_event()
+            if event is not None:
                 return event
         change = self.channels.next_event()
         if isinstance(change, BadEntry):
@@ -468,28 +501,47 @@ class Engine:
 
     def next_deadline(self) -> float | None:
         """Return when the engine's next timer is due, or None if no timer is pending."""
-        gate = self.parts.gate
-        return earliest(
-            self._now if gate is not None and gate.has_more_to_send else None,
+        deadlines = [
             self._timers.next_deadline(),
             self._route_updates.due_at,
-            self.own_state.next_deadline(),
+            self.local_state.next_deadline(),
             self.gossip.next_deadline(),
             self.links.next_deadline(),
             self._sessions.next_deadline(),
             self.nat.next_deadline(),
             self.data_path.next_deadline(),
             self.parts.broadcast.next_deadline(),
-            self.unicast.next_deadline(),
+            self.messaging.next_deadline(),
             self.parts.neighbours.next_deadline(),
             self.parts.pruner.next_deadline(),
-            self.parts.targets.next_deadline() if not self.parts.is_stopping else None,
-            self.tunnels.next_deadline() if not self.parts.is_stopping else None,
-            self._now if self.gossip.has_more_to_send else None,
             self.parts.macs.next_deadline(self._now),
             self.channels.next_work_at(self._now),
-            self.parts.router.next_deadline(self._now) if not self.parts.is_stopping else None,
-        )
+        ]
+        if not self.parts.is_stopping:
+            deadlines.append(self.parts.targets.next_deadline())
+            deadlines.append(self.tunnels.next_deadline())
+            deadlines.append(self.parts.router.next_deadline(self._now))
+        gate = self.parts.gate
+        if self.gossip.has_more_to_send or (gate is not None and gate.has_more_to_send):
+            deadlines.append(self._now)
+        return earliest(*deadlines)
+
+    # Queries. `views` has those about peers, paths and addresses.
+
+    @property
+    def is_stopping(self) -> bool:
+        """True once `stop` or `leave` has been called."""
+        return self.parts.is_stopping
+
+    @property
+    def gate(self) -> RosterGate | None:
+        """The roster's gate, or None before `use_roster`."""
+        return self.parts.gate
+
+    @property
+    def authority(self) -> ChannelAuthority | None:
+        """The roster's rules for fragments, or None before `use_roster`."""
+        return self.parts.authority
 
     def routes(self) -> Mapping[PeerName, Route]:
         """Return the route to every reachable peer."""
@@ -501,6 +553,14 @@ class Engine:
         from meshnet.core.engine.reports import Reporter
 
         return Reporter(self.parts)
+
+    def create_departure_tracker(self, lease_s: float, now: float) -> DepartureTracker:
+        """Return a tracker that selects the departed programs and ephemeral hosts to release."""
+        return DepartureTracker(self.parts, lease_s, now)
+
+    def create_peer_status_tracker(self) -> PeerStatusTracker:
+        """Return a tracker that turns the engine's events into changes of reachability."""
+        return PeerStatusTracker(self.parts)
 
     def _send_gossip(self) -> None:
         for peer, kind, body in self.gossip.messages_to_send():

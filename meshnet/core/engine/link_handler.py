@@ -10,6 +10,7 @@ from meshnet.errors import CloseCode
 from meshnet.ids import PeerName
 from meshnet.wire.crypto import convert_public_to_x25519
 from meshnet.wire.datagram import PartType, pack_part
+from meshnet.wire.link import ACCEPTS_REFERRAL, REFERRED
 from meshnet.wire.messages import GOSSIP_MESSAGES, MessageType, parse_batch
 
 
@@ -32,9 +33,17 @@ class LinkHandler:
         if not first:
             components.gossip.neighbour_down(identity.peer)
             components.tunnels.link_changed(identity.peer, now)
-        components.local_state.link_up(identity.peer, first=first)
+        components.local_state.link_up(
+            identity.peer, first=first, is_referred=self.is_referred_to(identity.peer)
+        )
+        if identity.capabilities & REFERRED and components.referrals.is_starting(now):
+            components.neighbours.expect_partial_mesh(now)
         was_reachable = components.neighbours.reaches(identity.peer)
-        components.gossip.neighbour_up(identity.peer, was_reachable=was_reachable)
+        components.gossip.neighbour_up(
+            identity.peer,
+            was_reachable=was_reachable,
+            expects_state=self._expects_state(link, identity.capabilities),
+        )
         if not was_reachable:
             components.absences.send_all(link, now)
         components.sessions.peer_reachable(
@@ -52,8 +61,21 @@ class LinkHandler:
                 components.records.starting.add(identity.peer)
             components.liveness.link_up(identity.peer)
             components.router.link_changed(identity.peer)
-            components.local_state.link_added(now, is_urgent=not was_reachable)
+            is_urgent = not (was_reachable or self.is_referred_to(identity.peer))
+            components.local_state.link_added(now, is_urgent=is_urgent)
             self._links_changed(now)
+
+    def _expects_state(self, link: Link, their_capabilities: int) -> bool:
+        """Return True if this peer joins through others, and neither end configured ``link``."""
+        if (link.protocol.capabilities | their_capabilities) & ACCEPTS_REFERRAL:
+            return False
+        return self._has_upstream() or bool(their_capabilities & REFERRED)
+
+    def _has_upstream(self) -> bool:
+        """Return True if this peer is following a referral, or has dialled a configured peer."""
+        offers = (each.protocol.capabilities for each in self._components.linked.values())
+        has_dialled = any(bits & ACCEPTS_REFERRAL for bits in offers)
+        return has_dialled or self._components.referrals.is_following
 
     def link_down(
         self, peer: PeerName, reason: str, *, goodbye: bool, peer_knows: bool, now: float
@@ -61,6 +83,8 @@ class LinkHandler:
         components = self._components
         components.membership.links_changed()
         components.gossip.neighbour_down(peer)
+        if not (components.gossip.has_synced or self._has_upstream()):
+            components.gossip.release_digests()
         components.link_costs.forget(peer)
         components.tunnels.link_changed(peer, now)
         if goodbye:
@@ -102,6 +126,12 @@ class LinkHandler:
     def select_eviction(self, newcomer: PeerName) -> PeerName | None:
         return self._components.pruner.select_eviction(newcomer)
 
+    def build_referral(self, link: Link, now: float) -> bytes | None:
+        return self._components.referrals.build_referral(link, now)
+
+    def is_referred_to(self, peer: PeerName | None) -> bool:
+        return self._components.referrals.is_referred_to(peer)
+
     def link_ponged(self, peer: PeerName, rtt_s: float, now: float) -> None:
         if self._components.liveness.link_ponged(peer, rtt_s, now):
             self._components.local_state.costs_changed(now)
@@ -115,12 +145,23 @@ class LinkHandler:
         elif kind is MessageType.RELAYED:
             components.router.receive(link.peer, body, now)
         elif kind is MessageType.UNNEEDED:
-            components.pruner.receive_unneeded(link.peer, now)
+            if components.referrals.release_if_redundant(link, now):
+                self._close_unneeded(link, now)
+            else:
+                components.pruner.receive_unneeded(link.peer, now)
+        elif kind is MessageType.REFERRAL and link.protocol.capabilities & ACCEPTS_REFERRAL:
+            # If the close has not arrived yet, the link counts as a route to the referrer.
+            self._close_unneeded(link, now)
+            components.referrals.receive_referral(link.peer, body, now)
         elif kind is MessageType.ABSENCES:
             components.absences.receive(link, body, now)
         elif kind in GOSSIP_MESSAGES:
             components.gossip.receive(link.peer, kind, body, now)
             self._state_handler.process_events(now)
+
+    def _close_unneeded(self, link: Link, now: float) -> None:
+        code = CloseCode.UNNEEDED_LINK
+        self._components.links.close(link, code, code.text, now)
 
     def _links_changed(self, now: float) -> None:
         self._components.pruner.links_changed(now)

@@ -122,7 +122,9 @@ class LivenessCoordinator:
         if self._is_direct(peer):
             return False
         self._links.ping(peer, now)
-        return self._mark_without_udp(peer)
+        backoff_s = self._sessions.local_health.get_overload_backoff_s(now)
+        is_overdue = now >= self._links.by_peer[peer].opened_at + backoff_s
+        return is_overdue and self._mark_without_udp(peer)
 
     def link_ponged(self, peer: PeerName, rtt_s: float, now: float) -> bool:
         """Record a link RTT sample; return True if the link's cost must be announced again."""

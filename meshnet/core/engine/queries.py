@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import KeysView
 from itertools import islice
 from typing import TYPE_CHECKING, Literal
 
-from meshnet.core.discovery.target import TargetState
+from meshnet.core.discovery.join_burst import MAX_BURST_S
+from meshnet.core.discovery.target import TargetHistory, TargetState
 from meshnet.core.engine.components import Components
+from meshnet.core.engine.departures import find_superseded
+from meshnet.core.engine.diagnostics import find_troubles
+from meshnet.core.gossip.sync.exchange import PACED_HOPS
 from meshnet.core.membership.peer_records import MIN_NAME_DIGITS
 from meshnet.core.topology.records import FORCES_TCP, ORDERED_REMOVALS, TCP_FALLBACK
+from meshnet.errors import CloseCode
+from meshnet.formation import Formation
 from meshnet.ids import Address, ChannelId, Endpoint, PeerName, mac_of
+from meshnet.wire.link import ACCEPTS_REFERRAL
 
 if TYPE_CHECKING:
+    from meshnet.core.engine.symptoms import Symptoms
     from meshnet.report import Role
+    from meshnet.troubles import Trouble
+    from meshnet.wire.roster_messages import Join
 
 
 class Queries:
@@ -20,6 +31,34 @@ class Queries:
 
     def __init__(self, components: Components) -> None:
         self._components = components
+
+    def get_known_peers(self) -> KeysView[PeerName]:
+        """Return the peers that have a peer record, reachable or not."""
+        return self._components.records.keys()
+
+    def permits(self, peer: PeerName) -> bool:
+        """Return True unless the mesh is locked, and ``peer`` is not a member."""
+        return self._components.permits(peer)
+
+    def exceeds_degree(self) -> bool:
+        """Return True if the mesh is so large that sessions are established on demand."""
+        return self._components.neighbours.exceeds_degree
+
+    def has_targets(self) -> bool:
+        """Return True if this peer has any address or peer to dial."""
+        return any(self._components.targets)
+
+    def get_target_history(self) -> dict[str, TargetHistory]:
+        """Return what this peer has learned about each configured ``HOST:PORT``."""
+        return self._components.targets.get_history()
+
+    def find_superseded(self, join: Join, unix_time_s: int) -> list[PeerName]:
+        """Return the members whose nickname passes to a joining host."""
+        return find_superseded(self._components, join, unix_time_s)
+
+    def find_troubles(self, symptoms: Symptoms, now: float) -> list[Trouble]:
+        """Return the health warnings that follow from the tables and from ``symptoms``."""
+        return find_troubles(self._components, symptoms, now)
 
     def peers_with_session(self) -> list[PeerName]:
         """Return the peers that have a current data session."""
@@ -31,6 +70,44 @@ class Queries:
         if not self._components.neighbours.exceeds_degree:
             return with_session
         return list(dict.fromkeys([*with_session, *self._components.router.routes]))
+
+    def has_contact(self) -> bool:
+        """Return True if this peer has a link, or is following a referral."""
+        return bool(self._components.linked) or self._components.referrals.is_following
+
+    def get_formation(self, now: float) -> Formation:
+        """Return this peer's view of the formation of the mesh."""
+        components = self._components
+        neighbours, has_synced = components.neighbours, components.gossip.has_synced
+        if not neighbours.is_partial_mesh:
+            is_waiting = now < components.started_at + MAX_BURST_S and self._awaits_first_host(now)
+            return Formation(is_forming=is_waiting, is_newcomer=is_waiting)
+        is_forming = neighbours.is_joining or not has_synced
+        response_s = components.sessions.local_health.estimate_response_s(now)
+        return Formation(
+            is_forming,
+            is_newcomer=is_forming and not self._is_first_host(),
+            neighbours=frozenset(components.linked),
+            response_s=max(response_s, PACED_HOPS * neighbours.cold_start.get_pace_s(now)),
+            is_congested=neighbours.expects_links(now),
+        )
+
+    def _is_first_host(self) -> bool:
+        """Return True if a neighbour has configured this peer, or this peer has configured none."""
+        components = self._components
+        diallers = filter(None, (link.authenticated for link in components.linked.values()))
+        is_configured = any(each.capabilities & ACCEPTS_REFERRAL for each in diallers)
+        return is_configured or not components.targets.list_configured()
+
+    def _awaits_first_host(self, now: float) -> bool:
+        """Return True if overload, here or there, may explain a configured peer's silence."""
+        components = self._components
+        if components.sessions.local_health.get_overload_backoff_s(now):
+            return not self._is_first_host()
+        if components.linked:
+            return False
+        codes = [target.close_code for target in components.targets.list_configured()]
+        return CloseCode.TIMEOUT in codes or any(link.outbound for link in components.links)
 
     def get_path_type(self, peer: PeerName) -> Literal["direct", "relay", "on_demand", ""]:
         """Return the type of path that frames to ``peer`` take, or "" if it is unreachable.
@@ -122,10 +199,11 @@ class Queries:
     def host_addresses(self) -> dict[PeerName, list[str]]:
         """Return, per peer, the overlay IP addresses that its host last claimed in ARP or ND."""
         claimed, us = self._components.data_path.forwarder.claims.addresses(), self._components.name
-        return {
-            peer: list(dict.fromkeys(claimed.get((mac_of(peer), peer if peer != us else None), ())))
-            for peer in self._components.records
-        }
+        found: dict[PeerName, list[str]] = {peer: [] for peer in self._components.records}
+        for peer in {origin or us for _, origin in claimed} & found.keys():
+            origin = None if peer == us else peer
+            found[peer] += dict.fromkeys(claimed.get((mac_of(peer), origin), ()))
+        return found
 
     def is_used_elsewhere(self, address: Address) -> bool:
         """Return True if an IP address was last claimed in ARP or ND on another peer's segment."""

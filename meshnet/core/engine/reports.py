@@ -156,6 +156,9 @@ class Reporter:
 
     def route_list(self) -> list[report.RouteReport]:
         """Return a status report row for the route to every reachable peer."""
+        return self._list_routes(sorted(self._router.routes))
+
+    def _list_routes(self, peers: Iterable[PeerName]) -> list[report.RouteReport]:
         return [
             {
                 "peer": str(peer),
@@ -166,7 +169,8 @@ class Reporter:
                 "tcp": (is_tunnelled := self._router.is_tunnelled(peer)),
                 "force_tcp": is_tunnelled and bool(describe_forced_tcp(self._components, peer)),
             }
-            for peer, route in sorted(self._router.routes.items())
+            for peer in peers
+            if (route := self._router.routes.get(peer)) is not None
         ]
 
     def channels(self) -> list[report.ChannelReport]:
@@ -207,7 +211,7 @@ class Reporter:
         """Explain the connection state of ``peer``: causes, route and connection attempts."""
         targets = self._targets.find_by_peer(peer)
         rows = [row for row in self._list_connections(targets) if row["peer"] == str(peer)]
-        routes = [row for row in self.route_list() if row["peer"] == str(peer)]
+        routes = self._list_routes([peer])
         attempts = list_attempts(
             targets,
             self._sessions.get_state(peer),

@@ -45,6 +45,8 @@ class StateHandler:
         while (event := components.gossip.next_event()) is not None:
             if isinstance(event, Changed):
                 components.channels.handle_change(event)
+                if not event.before:
+                    components.neighbours.record_first_fragment(now)
                 if event.channel == TOPOLOGY and event.writer != components.name:
                     self._record_changed(event, now)
                 elif event.channel == TOPOLOGY:
@@ -109,6 +111,15 @@ class StateHandler:
             return
         if known is None or known.links != record.links:
             components.membership.record_changed(writer)
+            # This node's own join changes the links of its neighbours.
+            if not components.is_loading and writer not in components.linked:
+                components.neighbours.cold_start.observe(
+                    writer,
+                    len(record.links),
+                    len(components.records),
+                    now,
+                    is_change=known is not None,
+                )
         if known is not None and not components.is_loading:
             components.membership.leases.renew(writer, now)
         if known is None:
@@ -134,6 +145,9 @@ class StateHandler:
             for peer in sorted(lost & components.linked.keys()):
                 if components.records.announces_link(peer, writer):
                     components.sessions.check_liveness(peer, now)
+            if lost and linked and not components.records.announces_link(components.name, writer):
+                # The link that we have yet to publish may now be the writer's only one.
+                components.local_state.link_added(now, is_urgent=True)
             if components.name in lost:
                 # The writer reports our link as lost. If it does not need the link it will not
                 # redial, and nothing else would reveal the loss soon.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 
 # Heartbeat interval of a healthy tunnel while it is busy or idle. With many tunnels, the busy
 # interval is at least `INTERVAL_PER_TUNNEL_S` times their number, to bound the work.

@@ -1,14 +1,7 @@
 """Negotiates kernel fast paths with peers, and records why a peer has none.
 
-Two peers advertise their VXLAN endpoints to each other in encrypted messages. The tunnel is
-unencrypted if their session is, and otherwise runs inside ESP. Each end generates the keys for the
-traffic it receives, and replaces them with every session. Each end then sends maximum-size
-heartbeats through the tunnel. While they are answered, the kernel forwards the frames for that
-peer; otherwise the node takes over within a second. Each end decides only for its own egress, and
-accepts frames on either path.
-
-Before a node stops for a successor, both ends *hold* their tunnel: their kernels keep using it
-without heartbeats, for a limited time, while the successor negotiates new keys underneath.
+wire.md section 5.13 specifies the negotiation, the heartbeats that decide whether a tunnel is used,
+and how both ends *hold* a tunnel during a takeover.
 """
 
 from __future__ import annotations
@@ -19,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import attrs
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.fastpath.flows import FlowTable
 from meshnet.core.fastpath.handover import HeldTunnel

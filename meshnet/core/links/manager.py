@@ -33,7 +33,10 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.ports import Rng
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.link import (
+    ACCEPTS_REFERRAL,
     KEYS_EXPIRED,
+    REFERRALS,
+    REFERRED,
     ROSTER,
     TUNNEL,
     LinkAuthenticated,
@@ -145,6 +148,12 @@ class LinkOwner(Protocol):
     def select_eviction(self, newcomer: PeerName) -> PeerName | None:
         """Return the peer whose link to evict in favour of ``newcomer``, or None."""
 
+    def build_referral(self, link: Link, now: float) -> bytes | None:
+        """Return the REFERRAL with which to hand the dialler on, or None to keep its link."""
+
+    def is_referred_to(self, peer: PeerName | None) -> bool:
+        """Return True if a referral has named ``peer``."""
+
     def link_ponged(self, peer: PeerName, rtt_s: float, now: float) -> None:
         """Handle an RTT sample from a ping over the TCP link to a peer."""
 
@@ -245,7 +254,7 @@ class LinkManager:
         if not outbound and (idle := self._admission.select_eviction(self._links.values())):
             self.close(idle, CloseCode.TIMEOUT, "evicted: too many half-open connections", now)
         serial = next(self._serials) if outbound else 0
-        config = self._config.replaced(capabilities=TUNNEL) if is_tunnel else self._config
+        config = self._config.replaced(capabilities=self._choose_capabilities(target_id))
         protocol = LinkProtocol(config, dialler=outbound, rng=self._rng, serial=serial)
         link = Link(
             link_id, protocol, remote, outbound, target_id, opened_at=now, last_received_at=now
@@ -253,6 +262,19 @@ class LinkManager:
         link.is_tunnel = is_tunnel
         self._links[link_id] = self._dirty[link_id] = link
         self._timers.set((_Task.HANDSHAKE_TIMEOUT, link_id), now + HANDSHAKE_TIMEOUT_S)
+
+    def _choose_capabilities(self, target_id: int | None) -> int:
+        capabilities = self._config.capabilities
+        if target_id is None:
+            return capabilities
+        if is_tunnel_dial(target_id):
+            return TUNNEL
+        target = self._targets.get(target_id)
+        if target is None or not capabilities & REFERRALS:
+            return capabilities
+        if target.configured and not target.insists:
+            return capabilities | ACCEPTS_REFERRAL
+        return capabilities | REFERRED if self.owner.is_referred_to(target.peer) else capabilities
 
     def receive(self, link_id: LinkId, data: bytes, now: float) -> None:
         """Process an arbitrary chunk of a link's byte stream; ignore it if the link is closed."""
@@ -409,6 +431,8 @@ class LinkManager:
             self.owner.tunnel_up(link, now)
             return
         known = self._by_peer.get(identity.peer)
+        if known is None and self._try_referral(link, identity, now):
+            return
         # The peer may already have rejected us at its own limit; then no eviction is needed.
         is_closed = link.protocol.state is LinkState.CLOSED
         needs_slot = known is None and self.is_full and not is_closed
@@ -429,6 +453,22 @@ class LinkManager:
             self._events.append(LinkEstablished(identity.peer, link.remote, link.outbound))
         self._schedule_check(link, floor_to_second(now + LINK_KEEPALIVE_S))
         self.owner.link_up(link, first=known is None, now=now)
+
+    def _try_referral(self, link: Link, identity: LinkAuthenticated, now: float) -> bool:
+        """Refer the dialler if appropriate; return True if either end has sent a referral."""
+        code, offered = CloseCode.UNNEEDED_LINK, link.protocol.capabilities
+        if offered & ACCEPTS_REFERRAL and link.protocol.received_close is code:
+            # The target backs off, unless the REFERRAL that precedes the close releases it.
+            self._targets.authenticated(link.target_id, identity.peer, now)
+            self._targets.failed(link.target_id, code.text, now, rejected=False)
+            return True
+        if link.outbound or not (offered & REFERRALS and identity.capabilities & ACCEPTS_REFERRAL):
+            return False
+        if (referral := self.owner.build_referral(link, now)) is None:
+            return False
+        self.send_on(link, MessageType.REFERRAL, referral)
+        self.close(link, code, code.text, now)
+        return True
 
     def _try_evict(self, link: Link, identity: LinkAuthenticated, now: float) -> bool:
         # Record this first, because a peer at a configured address has precedence.
@@ -459,6 +499,9 @@ class LinkManager:
             # Each redial would move us to the end of an overloaded peer's accept queue.
             target = self._targets.get(link.target_id) if link.target_id is not None else None
             is_slow = target is not None and target.close_code is code
+            # Hosts that start together lag together, and the dialled one has more work.
+            has_lagged = self._local_health.estimate_max_response_s(now) > LINK_SUSPECT_S
+            is_slow |= link.outbound and has_lagged
             can_wait = now + HANDSHAKE_TIMEOUT_S <= link.opened_at + LINK_TIMEOUT_S
             if can_wait and (is_progressing or is_overloaded or is_slow or link.is_vouched_for):
                 self._timers.set((task, link.id), now + HANDSHAKE_TIMEOUT_S)

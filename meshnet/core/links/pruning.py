@@ -1,8 +1,7 @@
 """Link pruning: closes links that neither end needs, by agreement (wire.md section 3.7).
 
-In a partial mesh, a peer with many links sends UNNEEDED on some that it does not want. The receiver
-closes the link unless it wants it or has few links itself. So a link that either end wants survives
-even if their views of the mesh differ, and no peer is left without links.
+Because both ends must agree, a link that either end wants survives even if their views of the mesh
+differ. A peer with few links refuses, so none is left without links.
 """
 
 from __future__ import annotations
@@ -74,6 +73,10 @@ class LinkPruner:
         if self._next_round is None or now < self._next_round:
             return
         self._next_round = floor_to_second(now + ROUND_S)
+        if spread_s := self._neighbours.cold_start.estimate_linking_s(len(self._records), now):
+            # Routes still use the surplus links, and each loss makes all neighbours publish early.
+            self._next_round += spread_s * (1 + self._our_name[0] / 255)
+            return
         linked, wants = self._links.by_peer, self._neighbours.wants
         unwanted = {peer: self._unwanted_since.get(peer, now) for peer in linked if not wants(peer)}
         self._unwanted_since = unwanted

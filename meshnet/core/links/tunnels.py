@@ -1,8 +1,8 @@
 """TCP tunnels, which carry datagrams between neighbours that cannot use UDP (wire.md section 3.8).
 
 A tunnel is a second connection beside the link, so frames cause no head-of-line blocking for gossip
-or for the link's liveness checks. It serves as one hop of a relayed session, which keeps frames
-encrypted end to end, and lets a route change move traffic between TCP and UDP without a handshake.
+or for the link's liveness checks. As one hop of a relayed session, it lets a route change move
+traffic between TCP and UDP without a handshake.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.counters import Counters
 from meshnet.core.links.link import Link, LinkId
 from meshnet.core.links.manager import LinkManager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from meshnet.core.gossip.state.replica import Replica
 from meshnet.core.links.link import Link
@@ -24,7 +24,14 @@ from meshnet.wire.messages import (
 class AbsenceExchange:
     """Push-pull gossip of absences, which is silent while all peers agree."""
 
-    def __init__(self, leases: Leases, links: LinkManager, replica: Replica) -> None:
+    def __init__(
+        self,
+        leases: Leases,
+        links: LinkManager,
+        replica: Replica,
+        expects_links: Callable[[float], bool],
+    ) -> None:
+        self._expects_links = expects_links
         self._leases = leases
         self._links = links
         self._replica = replica
@@ -35,6 +42,8 @@ class AbsenceExchange:
 
     def send_changes(self, now: float) -> None:
         """Report the guessed and the changed absences to all neighbours."""
+        if self._expects_links(now):
+            return  # In a cold start, records precede their routes.
         if peers := self._leases.pop_unreported():
             self._send(peers, self._links.by_peer.values(), now)
 

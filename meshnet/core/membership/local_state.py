@@ -11,7 +11,8 @@ import math
 from collections import Counter, deque
 from collections.abc import Collection, MutableMapping
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
+from meshnet.core.discovery.neighbours import Neighbours
 from meshnet.core.gossip.channels.manager import ChannelManager
 from meshnet.core.gossip.state.events import WrittenElsewhere
 from meshnet.core.gossip.state.fragments import Fragment
@@ -20,7 +21,7 @@ from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.local_health import LocalHealth
 from meshnet.core.membership.mac_table import MacTable
 from meshnet.core.switch.mac_owners import MACS
-from meshnet.core.timers import TimerKey, Timers
+from meshnet.core.timers import TimerKey, Timers, floor_to_second
 from meshnet.core.topology.cost import NO_UDP_COST, LinkCosts
 from meshnet.core.topology.records import TOPOLOGY, Description, PeerRecord, build_record_entries
 from meshnet.events import IdentityConflict
@@ -45,6 +46,8 @@ MAX_NEW_LINK_DELAY_S = 20.0
 OVERLOAD_RECHECK_S = 1.0
 # Limits the overload backoff of a change that affects which peers are reachable, or loses frames.
 MAX_URGENT_BACKOFF_S = 4.0
+# In a paced cold start, the newcomers that link within this many paces share one record.
+PACES_PER_RECORD = 3.0
 # Minimum interval between records that change only costs, which are long-term averages anyway.
 # Measurements from an overloaded host must not add load to all the others.
 COST_INTERVAL_S = 10.0
@@ -81,6 +84,7 @@ class LocalState:
         channels: ChannelManager,
         macs: MacTable,
         local_health: LocalHealth,
+        neighbours: Neighbours,
     ) -> None:
         self.superseded_counts: Counter[ChannelId] = Counter()
         """For each channel, how often the mesh held a newer fragment of ours than we did."""
@@ -94,6 +98,7 @@ class LocalState:
         self._channels = channels
         self._macs = macs
         self._local_health = local_health
+        self._neighbours = neighbours
         self._written_elsewhere: dict[ChannelId, Fragment] = {}
         self._stopping = False
         self._was_linked = False
@@ -121,16 +126,17 @@ class LocalState:
             self._description = self._description.replaced(capabilities=announced & ~bits)
             self._publish()
 
-    def link_up(self, peer: PeerName, *, first: bool) -> None:
+    def link_up(self, peer: PeerName, *, first: bool, is_referred: bool = False) -> None:
         """Prepare our peer record for a new link; ``first`` is False for a replacement link.
 
         A record without links signals a shutdown, so peers would drop their sessions with us. That
-        is harmless only just after a start, when no sessions exist.
+        is harmless only just after a start, when no sessions exist. A peer that
+        ``is_referred`` spares its large mesh that record.
         """
         record = self._records.get(peer)
         if first and record is not None and self._name in record.links:
             self._link_costs.seed(peer, record.costs[self._name])
-        if self._was_linked and not self._records[self._name].links:
+        if (self._was_linked or is_referred) and not self._records[self._name].links:
             self._publish()
 
     def link_lost(self, now: float, *, is_urgent: bool = True) -> None:
@@ -217,8 +223,13 @@ class LocalState:
         backoff_s = self._local_health.get_overload_backoff_s(now)
         if self._has_urgent_change:
             backoff_s = min(backoff_s, MAX_URGENT_BACKOFF_S)
+            if self._records[self._name].links <= set(self._linked):  # No link has been lost.
+                pace_s = self._neighbours.cold_start.get_pace_s(now)
+                backoff_s = max(backoff_s, PACES_PER_RECORD * pace_s)
+        elif self._neighbours.expects_links(now):
+            backoff_s = math.inf
         if now < self._published_at + backoff_s:
-            self._timers.set(_Task.PUBLISH, now + OVERLOAD_RECHECK_S)
+            self._timers.set(_Task.PUBLISH, floor_to_second(now) + OVERLOAD_RECHECK_S)
             return
         self._published_at = now
         self._recent_records += 1

@@ -1,9 +1,7 @@
 """Membership: which peers are alive, which are unreachable, and their removal.
 
-An unreachable peer is remembered and dialled until its lease expires or an operator removes it. In
-both cases one peer's removal takes effect mesh-wide. A live peer is unaffected by a removal
-(wire.md section 6.7). Having it republish its record would not be enough, because a malicious peer
-could remove each new record as it appears.
+A live peer is unaffected by a removal (wire.md section 6.7). Having it republish its record would
+not be enough, because a malicious peer could remove each new record as it appears.
 """
 
 from __future__ import annotations

@@ -95,8 +95,12 @@ class Snooper:
         self._source = source
         self.query_soon(now)
 
-    def handle_local(self, frame: bytes, now: float) -> bool:
-        """Learn from a flooded local frame. Return False if it must not leave this host."""
+    def handle_local(self, frame: bytes, now: float, *, needs_querier: bool = False) -> bool:
+        """Learn from a flooded local frame. Return False if it must not leave this host.
+
+        With ``needs_querier``, a report leaves only if a querier exists (RFC 4541 section 2.1.1).
+        Each new IPv6 address would otherwise cost a large mesh two broadcasts.
+        """
         if (message := parse_control(frame)) is None:
             return True
         sender = frame[MAC_BYTES : 2 * MAC_BYTES]
@@ -119,6 +123,8 @@ class Snooper:
             for member in members if doubts_all else members.keys() & {sender}:
                 self._leaving.setdefault((group, member), LEAVE_QUERIES)
                 self.query_soon(now)
+        if needs_querier and now > self._foreign_query_at + ROUTER_TIMEOUT_S:
+            return False
         is_only_for_us = (
             message.kind in (Kind.OLD_REPORT, Kind.CURRENT_STATE)
             and now < self._queried_at + IGMPV1_RESPONSE_S

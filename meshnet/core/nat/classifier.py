@@ -10,7 +10,7 @@ import enum
 
 import attrs
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.nat.messages import Reflect, Request, Response
 from meshnet.core.nat.observations import Observations
 from meshnet.core.nat.spare_ports import SparePorts, bind_endpoint, get_local_port

@@ -1,15 +1,14 @@
 """Tracks which peers are behind NAT, from the addresses at which other peers see them.
 
-A peer that sees another at an address which that one does not announce tells it so, and thereby
-becomes its *observer*. The `Status` messages are soft state, repeated with backoff instead of being
-acknowledged. A mesh without NAT sends none.
+wire.md section 4.5 defines these *observers*. The `Status` messages are soft state, repeated with
+backoff instead of being acknowledged. A mesh without NAT sends none.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.nat.messages import MAX_CANDIDATES, Status
 from meshnet.core.nat.transport import TraversalTransport
 from meshnet.core.sessions.manager import SessionManager

@@ -1,7 +1,7 @@
 """Schedules rounds of hole punching for relayed sessions, and uses the paths that they find.
 
-The peer with the lesser name leads: it starts each round, and initiates the handshake on the first
-path that responds. The relayed session carries all traffic until that handshake completes.
+The peer that starts the rounds (wire.md section 4.5) *leads*. The relayed session carries all
+traffic until the handshake on the new path completes.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.nat.messages import Offer, Response
 from meshnet.core.nat.observations import Observations
 from meshnet.core.nat.punch_round import PunchRound, uses_spare_port

@@ -1,7 +1,7 @@
 """Decides whose fragments count in a locked mesh's permanent channels (wire.md section 8.6).
 
-An absent policy fails open. A fragment that a record disqualifies is therefore *frozen*: it stays
-as it is, until an admin has *adopted* its content, and has marked that in its own fragment.
+A disqualified fragment is *frozen* until an admin has *adopted* it, rather than deleted, because an
+absent policy fails open.
 """
 
 from __future__ import annotations

@@ -1,20 +1,12 @@
 """The roster exchange, which lets only members link, and informs them first (wire.md section 8.3).
 
-After Noise, a link is *pending*: it counts as half-open, and carries only roster messages.
-
-1. Both ends send their digest, and members also a *summary*: the digests of the credential and
-   of each bucket. Unless the rosters or the credentials are equal, each sends its credential.
-2. An end that then regards the other as a member sends its record IDs, and gets what it lacks.
-   A bucket's digest replaces its IDs if the other end's summary has the same digest.
-   For a non-member, it has an admin redeem the token, or closes the link after its own credential.
-3. Each end sends ACCEPT after those records. The link is up after both ACCEPTs.
-
-On an established link, new records are flooded, and the digests repeat with each keepalive. A
-tunnel needs no exchange, because it is accepted only beside an established link.
+Each link has an `_Exchange`, whose `_Phase` records its progress. The specification defines the
+steps, and the terms *pending*, *credential*, *bucket* and *summary*.
 """
 
 from __future__ import annotations
 
+import enum
 from collections import deque
 from collections.abc import Callable, Iterable
 
@@ -58,6 +50,19 @@ _BURST_MESSAGES = 16
 _NO_OWNER = "the other end does not enforce the roster (--owner)"
 
 
+class _Phase(enum.Enum):
+    """This end's progress on a pending link. It only moves forward, and a refusal halts it."""
+
+    AWAITING_CREDENTIAL = enum.auto()
+    DECIDING = enum.auto()
+    """The peer's credential has arrived, or its DIGEST has shown it to be unnecessary."""
+    REDEEMING = enum.auto()
+    """The driver has been asked to redeem the peer's token. A member skips this phase."""
+    ACCEPTING = enum.auto()
+    """Both ends are known to be members. ACCEPT follows the records that the peer lacks."""
+    ACCEPT_SENT = enum.auto()
+
+
 @attrs.define(eq=False, repr=False)
 class _Exchange:
     """The state of the roster exchange on one link."""
@@ -65,6 +70,7 @@ class _Exchange:
     link: Link
     peer: PeerName
     outbox: Outbox
+    phase: _Phase = _Phase.AWAITING_CREDENTIAL
     sent_digest: bytes = b""
     credential_digest: bytes | None = None
     """The credential's digest in this host's summary, if it has sent one."""
@@ -79,19 +85,19 @@ class _Exchange:
     is_writable: bool = True
     burst_left: int = _BURST_MESSAGES
     sent_join: Join | None = None
-    join: Join | None = None
-    is_redeeming: bool = False
-    """True once the driver has been asked to redeem ``join``."""
+    their_join: Join | None = None
     refusal: tuple[CloseCode, str] | None = None
     """The code and reason with which a pending link closes once its outbox is empty."""
-    has_credential: bool = False
-    """True once the peer's credential has arrived, or its DIGEST has shown it to be unnecessary."""
-    is_accepting: bool = False
-    """True once both ends are known to be members."""
+    # The peer's messages can set these two in any phase.
     is_informed: bool = False
-    """True once the records that the peer lacks are queued. ACCEPT follows them."""
-    sent_accept: bool = False
+    """True once the records that the peer lacks are queued."""
     received_accept: bool = False
+
+    @property
+    def is_undecided(self) -> bool:
+        """True while the link is pending, and this end has not begun to accept it."""
+        is_accepted = self.phase in (_Phase.ACCEPTING, _Phase.ACCEPT_SENT)
+        return self.link.pending is not None and not is_accepted
 
 
 class RosterGate:
@@ -152,8 +158,8 @@ class RosterGate:
         if exchange is not None and exchange.refusal is None and not self._trusts(exchange):
             exchange.outbox.messages.append((RosterMessage.JOIN_REFUSED, bytes((refusal,))))
             exchange.refusal = _explain_refusal(refusal, exchange.peer.short)
-            if exchange.join is not None:
-                self.record_refusal(exchange.join, refusal, now)
+            if exchange.their_join is not None:
+                self.record_refusal(exchange.their_join, refusal, now)
             self._advance(exchange, now)
 
     def record_refusal(self, join: Join, refusal: JoinRefusal, now: float) -> None:
@@ -197,7 +203,8 @@ class RosterGate:
 
     def receive(self, link: Link, message: bytes, now: float) -> None:
         kind, body = parse_roster_message(message)
-        if (exchange := self._exchanges.get(link.id)) is None:
+        exchange = self._exchanges.get(link.id)
+        if exchange is None:
             assert link.peer is not None, "every pending link has an exchange"
             exchange = self._open(link, link.peer)
         if exchange.refusal is not None:
@@ -211,8 +218,8 @@ class RosterGate:
                 self._receive_batch(exchange, parse_batch(body), now)
             case RosterMessage.PART | RosterMessage.LAST_PART:
                 self._receive_part(exchange, body, now, is_last=kind is RosterMessage.LAST_PART)
-            case RosterMessage.CREDENTIAL_END:
-                exchange.has_credential = True
+            case RosterMessage.CREDENTIAL_END if exchange.phase is _Phase.AWAITING_CREDENTIAL:
+                exchange.phase = _Phase.DECIDING
             case RosterMessage.IDS | RosterMessage.LAST_IDS:
                 self._receive_ids(exchange, body, is_last=kind is RosterMessage.LAST_IDS)
             case RosterMessage.ACCEPT:
@@ -238,7 +245,8 @@ class RosterGate:
             self._send_digest(exchange)
 
     def set_writable(self, link_id: LinkId, writable: bool, now: float) -> None:
-        if (exchange := self._exchanges.get(link_id)) is not None:
+        exchange = self._exchanges.get(link_id)
+        if exchange is not None:
             exchange.is_writable = writable
             self._advance(exchange, now)
 
@@ -255,8 +263,10 @@ class RosterGate:
     # Received messages.
 
     def _receive_digest(self, exchange: _Exchange, digest: bytes, summary: bytes) -> None:
-        roster, is_first = self.roster, exchange.their_digest is None
-        exchange.their_digest, exchange.their_summary = digest, summary
+        roster = self.roster
+        is_first = exchange.their_digest is None
+        exchange.their_digest = digest
+        exchange.their_summary = summary
         if exchange.link.pending is None:
             if is_first:  # This end's earlier digests arrived before the peer had an owner.
                 exchange.is_informed = True
@@ -268,7 +278,7 @@ class RosterGate:
         elif not is_first:
             raise MalformedError("second roster digest on a pending link")
         elif digest == exchange.sent_digest or summary[:HASH_BYTES] == exchange.credential_digest:
-            exchange.has_credential = True
+            exchange.phase = _Phase.DECIDING
             if roster.digest != exchange.sent_digest:  # Either end may have been evicted since.
                 exchange.outbox.add(roster.list_credential(exchange.peer))
         else:
@@ -280,7 +290,8 @@ class RosterGate:
         if len(exchange.partial) > MAX_RECORD_BYTES:
             raise MalformedError("oversized roster record")
         if is_last:
-            raw, exchange.partial = bytes(exchange.partial), bytearray()
+            raw = bytes(exchange.partial)
+            exchange.partial = bytearray()
             self._receive_batch(exchange, [raw], now)
             return
         pending = [each for each in self._exchanges.values() if each.partial and each.link.pending]
@@ -291,7 +302,8 @@ class RosterGate:
 
     def _receive_batch(self, exchange: _Exchange, encoded: list[bytes], now: float) -> None:
         records = [parse_record(raw, self.roster.owner) for raw in encoded]
-        self._merge(valid := self.roster.select_valid(records), exchange, now)
+        valid = self.roster.select_valid(records)
+        self._merge(valid, exchange, now)
         if not self._trusts(exchange):
             exchange.outbox.add(self.roster.find_closures(exchange.peer, valid))
             exchange.void_records += sum(each.id not in self.roster.records for each in records)
@@ -300,25 +312,27 @@ class RosterGate:
 
     def _receive_ids(self, exchange: _Exchange, body: bytes, *, is_last: bool) -> None:
         if not self._trusts(exchange):
-            exchange.join = None  # The peer regards itself as admitted, and no longer waits.
+            exchange.their_join = None  # The peer regards itself as admitted, and no longer waits.
             return
-        roster, ids = self.roster, set(parse_ids(body))
+        roster = self.roster
+        ids = set(parse_ids(body))
         exchange.shared_ids |= (roster.records.keys() & ids) | (roster.buckets.keys() & ids)
         if is_last:
-            shared, exchange.shared_ids = exchange.shared_ids, set()
+            shared = exchange.shared_ids
+            exchange.shared_ids = set()
             for digest, bucket in roster.buckets.items():
                 if digest not in shared:
                     exchange.outbox.add(roster.records[id_] for id_ in bucket if id_ not in shared)
             exchange.is_informed = True
 
     def _receive_join(self, exchange: _Exchange, join: Join) -> None:
-        if exchange.join is not None or exchange.their_digest is not None:
+        if exchange.their_join is not None or exchange.their_digest is not None:
             raise MalformedError("JOIN is not the first roster message")
         try:
             verify_join(join, self.roster.owner)
         except AuthenticationError:
             raise MalformedError("JOIN does not verify") from None
-        exchange.join = join
+        exchange.their_join = join
 
     # Progress.
 
@@ -341,8 +355,8 @@ class RosterGate:
         if link.id not in self._exchanges:
             return
         obstacle = self._find_obstacle(exchange)
-        if link.pending is not None and not exchange.is_accepting:
-            if exchange.has_credential and exchange.refusal is None:
+        if exchange.is_undecided:
+            if exchange.phase is not _Phase.AWAITING_CREDENTIAL and exchange.refusal is None:
                 self._decide(exchange, obstacle, now)
         elif obstacle is not None:
             # The credential has the eviction of either end. A redial gets what exceeds one burst.
@@ -355,47 +369,61 @@ class RosterGate:
         self._flush(exchange)
         if exchange.refusal is not None and not exchange.outbox:
             self._links.close(link, *exchange.refusal, now)
-        elif link.pending is not None and exchange.is_accepting and exchange.is_informed:
-            if not (exchange.sent_accept or exchange.outbox):
-                exchange.sent_accept = True
+        elif link.pending is not None:
+            if exchange.phase is _Phase.ACCEPTING and exchange.is_informed and not exchange.outbox:
+                exchange.phase = _Phase.ACCEPT_SENT
                 self._send(exchange, RosterMessage.ACCEPT, b"")
-            if exchange.sent_accept and exchange.received_accept:
+            if exchange.phase is _Phase.ACCEPT_SENT and exchange.received_accept:
                 self._links.establish(link, now)
 
     def _find_obstacle(self, exchange: _Exchange) -> str | None:
         """Return why the roster forbids a link, or None if it permits the link."""
         if not self._trusts(exchange):
-            host, subject = exchange.peer, exchange.peer.short
-        elif not self.permits(self.roster.our_name):
-            host, subject = self.roster.our_name, "this host"
-        else:
-            return None
-        return f"{subject} {'was evicted' if host in self.roster.evicted else 'is not a member'}"
+            return self._explain_exclusion(exchange.peer, exchange.peer.short)
+        if not self.permits(self.roster.our_name):
+            return self._explain_exclusion(self.roster.our_name, "this host")
+        return None
+
+    def _explain_exclusion(self, host: PeerName, subject: str) -> str:
+        if host in self.roster.evicted:
+            return f"{subject} was evicted"
+        return f"{subject} is not a member"
 
     def _decide(self, exchange: _Exchange, obstacle: str | None, now: float) -> None:
         """Accept or refuse a peer whose credential has arrived, unless an admission may follow."""
-        join, is_trusted = exchange.join, self._trusts(exchange)
         if obstacle is None:
             self._start_accepting(exchange)
-        elif (self.join if is_trusted else join) is None:
+        elif self._trusts(exchange):
+            # This host is the non-member. With a token, it waits for its admission.
+            if self.join is None:
+                exchange.refusal = CloseCode.NOT_A_MEMBER, obstacle
+        elif exchange.their_join is None:
             exchange.refusal = CloseCode.NOT_A_MEMBER, obstacle
-        elif join is not None and not (is_trusted or exchange.is_redeeming):
-            if (refusal := check_join(self.roster, join)) is not None:
-                self.refuse_join(exchange.link.id, refusal, now)
-            else:
-                exchange.is_redeeming = exchange.link.is_vouched_for = True
-                self.events.append(JoinRequested(exchange.link.id, join.host, pack_join(join)))
+        elif exchange.phase is _Phase.DECIDING:
+            self._start_redeeming(exchange, exchange.their_join, now)
+
+    def _start_redeeming(self, exchange: _Exchange, join: Join, now: float) -> None:
+        refusal = check_join(self.roster, join)
+        if refusal is not None:
+            self.refuse_join(exchange.link.id, refusal, now)
+            return
+        exchange.phase = _Phase.REDEEMING
+        exchange.link.is_vouched_for = True
+        self.events.append(JoinRequested(exchange.link.id, join.host, pack_join(join)))
 
     def _start_accepting(self, exchange: _Exchange) -> None:
         roster = self.roster
-        exchange.is_accepting = exchange.link.is_vouched_for = True
+        exchange.phase = _Phase.ACCEPTING
+        exchange.link.is_vouched_for = True
         has_changed = roster.digest != exchange.sent_digest
         if exchange.their_digest == exchange.sent_digest:  # Neither end sends its IDs.
             exchange.is_informed = True
-            exchange.outbox.add(roster.records.values() if has_changed else ())
+            if has_changed:
+                exchange.outbox.add(roster.records.values())
         else:
             # Either end may have been admitted since the credential was sent.
-            exchange.outbox.add(roster.list_credential(exchange.peer) if has_changed else ())
+            if has_changed:
+                exchange.outbox.add(roster.list_credential(exchange.peer))
             exchange.outbox.add_ids(
                 digest if digest in exchange.their_summary else b"".join(bucket)
                 for digest, bucket in roster.buckets.items()
@@ -421,7 +449,8 @@ class RosterGate:
         return exchange
 
     def _send_digest(self, exchange: _Exchange) -> None:
-        roster, summary = self.roster, b""
+        roster = self.roster
+        summary = b""
         exchange.sent_digest = roster.digest
         # The number of buckets would reveal a small roster's size to an outsider.
         if exchange.link.pending is not None and self._find_obstacle(exchange) is None:

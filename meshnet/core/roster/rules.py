@@ -1,7 +1,7 @@
 """The rules that compute a locked mesh's members from signed records (wire.md section 8.4).
 
-The result depends only on the set of records, so hosts with the same records agree. No rule uses a
-clock: an eviction lists the records that survive it, which defeats backdating.
+The result depends only on the set of records, never on their order. Keep lists take the place of
+timestamps, which an evicted admin could backdate.
 """
 
 from __future__ import annotations

@@ -1,17 +1,14 @@
 """Session establishment and rekeying: when to initiate a handshake, and over which path.
 
-The peer that dialled the link initiates first, because it knows a working address. The other peer
-initiates if that fails. All candidate paths are tried in rotation.
-
-A rekey is a new handshake that runs while the old keys stay in use. The peer with the lesser name
-initiates it (wire.md section 4.1); the other peer does so only as a fallback.
+wire.md sections 4 and 4.1 have the rules. The link's dialler goes first because it knows a working
+address.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.core.sessions.handshakes import Handshakes
 from meshnet.core.sessions.path_quality import TEST_HANDSHAKES, TEST_INTERVAL_S
@@ -166,6 +163,7 @@ class SessionEstablisher:
 
     def set_direct(self, state: PeerState, direct: Iterable[Endpoint], now: float) -> None:
         """Replace a peer's candidate UDP addresses for handshakes, given in order of preference."""
+        direct = self._handshakes.trusted.prefer_used(direct)
         former, state.direct = state.direct, tuple(dict.fromkeys(direct))
         if state.path == "relay" and set(former) != set(state.direct):
             # A new address may allow a direct path. The delay keeps a malicious peer that announces
@@ -296,6 +294,8 @@ class SessionEstablisher:
             self._teardown.schedule_expiry(state)
             return
         replaced, state.current = state.current, session
+        if session.clear_with is not None:
+            self._handshakes.trusted.record_use(session.clear_with)
         session.rtt_s = state.rtt_s or 0.0
         # Datagrams sent on the replaced session since the last check still count as traffic.
         unseen = replaced.send_counter - state.checked_counter if replaced is not None else 0

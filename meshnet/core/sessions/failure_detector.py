@@ -1,8 +1,8 @@
 """Failure detection for sessions: probes a peer that does not respond to our traffic.
 
 Detection is driven by traffic, so a failure is noticed within a second of the first unanswered
-packet, and an idle session costs only its keepalives, which count as traffic too. Any authenticated
-datagram is a response. A session is lost only after a whole burst of probes goes unanswered.
+packet, and an idle session costs only its keepalives, which count as traffic too. wire.md
+section 4.3 has the timeouts.
 
 Random probing as in SWIM would take about 8 s to find a failure among a hundred peers, and would
 also probe peers that carry no traffic. Where SWIM uses indirect probes, we ping over the link.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.datapath.datapath import Datagram, DataPath
 from meshnet.core.local_health import LocalHealth
 from meshnet.core.sessions.peer_state import NO_ANSWER, PeerState

@@ -3,8 +3,8 @@
 Probes are small and rare, so they pass a policer that drops much of the traffic. The gaps in a
 session's replay window show the loss of all datagrams, at no cost per datagram.
 
-A path that was left stays *held down* until many consecutive handshakes over it succeed. Their
-sessions are discarded, so the test needs no support from the peer, and disturbs no traffic.
+A *held-down* path (wire.md section 4.3) is tested with handshakes, because that needs no support
+from the peer, and disturbs no traffic.
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
 """Probes, which measure RTT and loss and serve as keepalives; see also `failure_detector`.
 
-While there is traffic, both ends measure the path. On an idle session they alternate: one probe and
-its ack show each end that the other is alive, and refresh NAT mappings. The end that was probed
-last sends the next probe, and the other end steps in if it does not.
+The ends of an idle session can alternate (wire.md section 4.3), because one probe and its ack show
+each end that the other is alive, and refresh NAT mappings.
 
 Link costs must not depend on CPU load, or load would cause gossip, and thus more load. Their RTT
 samples therefore exclude the time that a probe and its ack wait at either host, and a probe is not
-lost while its ack may be waiting. Timeouts and pings use the whole RTT, as applications see it.
+lost while its ack may be waiting. The send time is known only as an interval, from which
+`topology.cost` picks the sample. A PONG has no ACK_DELAY, so a link's sample is the lesser of its
+last two RTTs, less up to four times this node's peak event-loop lag of the last minutes. Timeouts
+and pings use the whole RTT, as applications see it.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ their arrival is announced to the other switches with RARP.
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Address, IPv6Address
 
@@ -29,6 +30,8 @@ from meshnet.wire.packets import build_ip_packet, build_pseudo_header, insert_ch
 # announcements 2 s apart. One schedule serves both, and tolerates one loss.
 ANNOUNCEMENTS = 3
 ANNOUNCE_INTERVAL_S = 1.0
+# The mean delay of a postponed broadcast. The jitter spreads the hosts over as long.
+POSTPONEMENT_S = 20.0
 # Each address costs a frame per new peer. A host with more addresses puts a router in front.
 MAX_ANNOUNCED = 64
 
@@ -152,6 +155,9 @@ class Announcer:
         self._frames: tuple[bytes, ...] = ()
         self.by_address: dict[bytes, bytes] = {}
         """The announcement of each packed IP address."""
+        self.is_initial = True
+        """False once the host has added an address to, or replaced, one of the same kind."""
+        self._addresses: set[Address] = set()
         self._is_deferred = False
         self._remaining: dict[PeerName | None, int] = {}
         self._timers: Timers[PeerName | None] = Timers()
@@ -166,6 +172,11 @@ class Announcer:
         now: float,
     ) -> None:
         """Set this host's addresses, and announce any change to ``peers`` by ARP or ND."""
+        kinds = {(each.version, each.is_link_local) for each in self._addresses}
+        if self.is_initial:
+            added = set(addresses) - self._addresses
+            self.is_initial = kinds.isdisjoint((each.version, each.is_link_local) for each in added)
+            self._addresses |= added
         self.by_address = {
             each.packed: build_announcement(each, mac, router=router)
             for each in addresses[:MAX_ANNOUNCED]
@@ -190,6 +201,13 @@ class Announcer:
         """Cancel the pending gratuitous ARP and neighbour advertisements to ``peer``."""
         self._remaining.pop(peer, None)
         self._timers.cancel(peer)
+
+    def postpone(self, peer: PeerName | None, now: float) -> None:
+        """Replace the series to ``peer`` with one later broadcast, after a jittered delay."""
+        self.peer_down(peer)
+        jitter = zlib.crc32(b"".join(self._frames)) / 2**32
+        self._timers.set(ALL_PEERS, now + POSTPONEMENT_S * (0.5 + jitter))
+        self._remaining[ALL_PEERS] = 1
 
     def next_deadline(self) -> float | None:
         return self._timers.next_deadline()

@@ -1,10 +1,8 @@
 """Determines which peer owns each MAC address from signed announcements (wire.md section 6.8).
 
-Each peer signs the list of addresses on its local segment. With data-plane learning alone, any
-member could attract a host's traffic anonymously. The kernel fast path also needs these locations,
-because its frames bypass the switch. An address that moves is announced with a higher move count,
-which decides ownership regardless of frames. A single shared map of address to peer would instead
-leave a tombstone for every container that exits.
+With data-plane learning alone, any member could attract a host's traffic anonymously. The kernel
+fast path also needs these locations, because its frames bypass the switch. A single shared map of
+address to peer would leave a tombstone for every container that exits.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Quarantines frames whose source MAC address is owned by a peer other than their sender.
 
 A host that has just moved looks like this until its new peer announces it. Its first frame may be
-the only sign of the move, so the frame is queued briefly. If the sender still does not own the
-address, the frame is dropped, which blocks MAC spoofing (source guard). The announcement does not
-travel with the frame, because broadcasts are relayed encrypted and would need their own format.
+the only sign of the move, so the frame is queued briefly. Dropping it if no announcement follows
+(wire.md section 6.8) blocks MAC spoofing. The announcement does not travel with the frame, because
+broadcasts are relayed encrypted and would need their own format.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The link-state graph from which routes are computed, and the packed path metric.
 
-A link is valid only if both ends announce it, and it has the higher of the two costs. A peer thus
-cannot attract traffic by announcing a fictitious link or a low cost, a link disappears as soon as
-one end loses it, and route costs are symmetric.
+Because both ends must announce a link and its cost (wire.md section 6.5), a peer cannot attract
+traffic by announcing a fictitious link or a low cost, a link disappears as soon as one end loses
+it, and route costs are symmetric.
 
 A path metric is one integer, where lower is better. From the most significant bits, it packs the
 total cost, the hop count (8 bits) and the next hop's name (128 bits). One addition extends a path,

@@ -1,8 +1,8 @@
 """Incremental shortest-path routing over the link-state graph.
 
-Paths are ranked by cost, then hop count, then the next hop's name, so a table depends only on the
-graph and not on the order of changes. Routing is loop-free among peers with the same graph, because
-each next hop has a cheaper path.
+The ranking of paths (wire.md section 6.5) leaves no tie between next hops, so a table depends only
+on the graph and not on the order of changes. Routing is loop-free among peers with the same graph,
+because each next hop has a cheaper path.
 
 Updates use the two phases of Frigioni, Marchetti-Spaccamela and Nanni (J. Algorithms 34, 2000):
 

@@ -1,12 +1,7 @@
 """Negotiates lanes, which are sessions between the worker processes of two peers.
 
-Workers forward frames in parallel with their node. Worker N of one peer has a lane to worker N of
-another, if that worker exists. The nodes exchange each worker's key, index and port in their own
-encrypted session (`meshnet.wire.lanes`). A handshake per lane would cost each end four
-Diffie-Hellman operations, and would require workers to hold the node's identity.
-
-Each key is sent once and used by one worker. A replacement worker gets new keys, so no counter is
-reused under a key, however its predecessor exited.
+The nodes exchange the keys for their workers (wire.md section 5.12). A handshake per lane would
+cost each end four Diffie-Hellman operations, and would require workers to hold the node's identity.
 """
 
 from __future__ import annotations
@@ -15,7 +10,7 @@ from collections.abc import Collection
 
 import attrs
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.datapath.datapath import DataPath
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint, PeerName

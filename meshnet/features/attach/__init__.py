@@ -4,8 +4,8 @@ The node may lack the privilege to enter namespaces, so the command (`operations
 creates the veth pair and configures its container end (`meshnet.containers`). The node
 allocates the addresses (`api`), and then tracks the bridge ports (`ports`, `reconciler`).
 
-- Offers: `provide_admission`, to delay, refuse or observe attachments; `provide_ports`, the table
-  of the containers' bridge ports; `provide_runtime_watcher`, for their runtimes' descriptions;
+- Offers: `provide_attach_hooks`, to delay, refuse or observe attachments; `provide_ports`, the
+  table of the containers' bridge ports; `provide_runtime_watcher`, for runtimes' descriptions;
   `attach` and `choose_dns_server`, for a driver in the node; and ``POST /v1/attach``, for a plugin.
 - Needs: `dns` for the containers' DNS server; `endpoints` for their records; `firewall` for their
   rules; `ipam` for their addresses.
@@ -13,7 +13,7 @@ allocates the addresses (`api`), and then tracks the bridge ports (`ports`, `rec
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -21,10 +21,10 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from meshnet._util.exports import import_lazily
 from meshnet.errors import MeshError
-from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Node, Parts
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.ipam import service_of
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from meshnet.features.attach.ports import Ports as Ports
     from meshnet.features.attach.runtimes import RuntimeWatcher
     from meshnet.features.endpoints import Entry
-    from meshnet.linux.attachments import Attachment
+    from meshnet.linux.attachments import Attachment, AttachmentId
     from meshnet.linux.links import Link
 else:
     __getattr__ = import_lazily(
@@ -71,11 +71,19 @@ class Preview(NamedTuple):
     bridges: tuple[str, ...] = ()
 
 
-class Admission:
+class PortReader(Protocol):
+    """Read access to the containers' bridge ports, as of their last sync; see `Ports`."""
+
+    def find_port(self, name: str) -> Port | None: ...
+    def iter_ports(self) -> Iterator[Port]: ...
+    def get_entry(self, id_: AttachmentId) -> Entry | None: ...
+
+
+class AttachHooks:
     """The interface through which network policy and services control and observe attachments."""
 
     def __init__(self) -> None:
-        self.hooks: list[Callable[[Ports, str], Awaitable[None]]] = []
+        self.admission_hooks: list[Callable[[PortReader, str], Awaitable[None]]] = []
         """Awaited in order with a port's name, before the port comes up. An exception fails the
         attach. A runtime describes a container only after the hooks have returned."""
         self.on_change: Signal[[], None] = Signal()
@@ -92,10 +100,10 @@ class Admission:
         self._keys_by_feature: dict[str, frozenset[str]] = {}
 
     def add_hook(
-        self, hook: Callable[[Ports, str], Awaitable[None]], *, is_first: bool = False
+        self, hook: Callable[[PortReader, str], Awaitable[None]], *, is_first: bool = False
     ) -> None:
-        """Add one of the `hooks` for the node's lifetime, so that an attach fails closed."""
-        self.hooks.insert(0 if is_first else len(self.hooks), hook)
+        """Add an admission hook for the node's lifetime, so that an attach fails closed."""
+        self.admission_hooks.insert(0 if is_first else len(self.admission_hooks), hook)
 
     def set_enforcing(self, is_enforcing: bool) -> None:
         """Record whether there are policies."""
@@ -110,9 +118,9 @@ class Admission:
 
 
 @asynccontextmanager
-async def provide_admission(_node: Node) -> AsyncIterator[Admission]:
-    """Create the node's `Admission`, as a resource shared between features."""
-    yield Admission()
+async def provide_attach_hooks(_node: Node) -> AsyncIterator[AttachHooks]:
+    """Create the node's `AttachHooks`, as a resource shared between features."""
+    yield AttachHooks()
 
 
 def provide_ports(node: Node) -> AbstractAsyncContextManager[Ports]:
@@ -138,7 +146,7 @@ async def provide_runtime_watcher(node: Node) -> AsyncIterator[RuntimeWatcher]:
     tasks.spawn(watcher.resume())
     try:
         with (
-            ports.admission.keys_added.subscribe(watcher.reselect_labels),
+            ports.hooks.keys_added.subscribe(watcher.reselect_labels),
             ports.endpoints.local_changes.subscribe(watcher.watch_backend),
         ):
             yield watcher

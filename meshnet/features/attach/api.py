@@ -21,7 +21,7 @@ from meshnet.containers.labels import find_project, infer_project, is_publishabl
 from meshnet.containers.targets import NETNS_DIR
 from meshnet.errors import ConfigError, MeshError, TapError
 from meshnet.feature import Node, Shared
-from meshnet.features.attach import provide_admission
+from meshnet.features.attach import provide_attach_hooks
 from meshnet.features.attach.members import (
     add_member,
     keep_members,
@@ -35,12 +35,17 @@ from meshnet.features.attach.runtimes import RuntimeWatcher, select_local_addres
 from meshnet.features.attach.store import AttachRequest, Member
 from meshnet.features.dns import DOMAIN, NO_DNS, PORT
 from meshnet.features.endpoints import Entry
-from meshnet.features.firewall import provide_firewall
-from meshnet.features.ipam import IPV6_RANGE, PORT_ID_PREFIX, Service, translate_ipam_errors
+from meshnet.features.firewall import ACCEPT_ROUTES, provide_firewall
+from meshnet.features.ipam import (
+    IPV6_RANGE,
+    IpamService,
+    to_record_id,
+    translate_ipam_errors,
+)
 from meshnet.hostnames import explain_unserved_names, is_servable_name, select_names, strip_domain
 from meshnet.http.messages import Request
 from meshnet.ids import Address, Interface, Network
-from meshnet.linux.attachments import Attachment
+from meshnet.linux.attachments import Attachment, AttachmentId
 from meshnet.linux.firewall.port_mappings import PortMapping, check_mappings
 from meshnet.linux.links import has_ipv6
 from meshnet.linux.routing.routes import covers
@@ -134,7 +139,7 @@ async def handle_request(
         if port := request.read(_NodeQuery).port:
             await watcher.start()  # Its start applies the detaches that the node has missed.
             members["members"] = await _list_targets(port, await shared.start())
-        label_keys = sorted((await node.shared(provide_admission).start()).label_keys)
+        label_keys = sorted((await node.shared(provide_attach_hooks).start()).label_keys)
         return _describe_node(node, shared.running) | members | {"label_keys": label_keys}
     try:
         with translate_ipam_errors():
@@ -150,7 +155,7 @@ async def handle_request(
     except OSError as error:
         raise TapError(f"cannot configure the port: {error.strerror}") from error
     if (found := ports.attached.get(body.port)) is not None:
-        entry = ports.endpoints.get(PORT_ID_PREFIX + found.attachment.id)
+        entry = ports.get_entry(found.attachment.id)
         # A plugin's repeated ADD is for a container that the runtime has already described.
         if found.attachment.target or not (entry and entry.image):
             runtimes.track(found.attachment.id)
@@ -201,9 +206,9 @@ async def attach(body: AttachBody, node: Node, ports: Ports) -> InterfaceConfig:
         body = await _apply_pools(body, service, warnings)
     subnets = list(map(parse_subnet, body.subnets))
     mac = bytes.fromhex(body.mac.replace(":", ""))
-    new = Attachment(body.id, body.target, mac, int(time.time()))
+    new = Attachment(AttachmentId(body.id), body.target, mac, int(time.time()))
     async with ports.updating(body.port, new) as found:
-        id_, lost = PORT_ID_PREFIX + found.id, ports.displaced.get(found.id, ())
+        id_, lost = to_record_id(found.id), ports.displaced.get(found.id, ())
         previous = ports.store.get(found.id) if body.port in ports.attached else AttachRequest()
         replacements = _build_replacement_specs(lost, service)
         body = body.replaced(addresses=body.addresses or tuple(replacements))
@@ -216,7 +221,7 @@ async def attach(body: AttachBody, node: Node, ports: Ports) -> InterfaceConfig:
             if paired is not None and body.has_ipv6 and (body.wants_ipv6 or spec == AddressSpec()):
                 addresses[paired.ip] = paired
         attachment = found.replaced(mac=mac, addresses=tuple(addresses.values()), gateway=None)
-        stored, keys = _merge_request(body, found, previous), ports.admission.label_keys
+        stored, keys = _merge_request(body, found, previous), ports.hooks.label_keys
         if body.sharers or previous.members:
             published = ports.endpoints.get(id_) or Entry(id_, body.kind)
             stored, entry = _share(body, found, published, previous, stored, keys)
@@ -267,7 +272,7 @@ async def _roll_back(port: str, before: _Snapshot, ports: Ports, *, is_new: bool
         await ports.store.put(before.attachment.id, before.request, ports.ids())
 
 
-async def _apply_pools(body: AttachBody, service: Service, warnings: list[str]) -> AttachBody:
+async def _apply_pools(body: AttachBody, service: IpamService, warnings: list[str]) -> AttachBody:
     """Request an address from each pool within the range, and add a warning for each other pool."""
     range_, usable = await service.addresses.known_range(), []
     for text in body.pools[:_MAX_ADDRESS_SPECS]:
@@ -312,8 +317,8 @@ async def _detach(body: _DetachBody, node: Node, ports: Ports) -> InterfaceConfi
     await ports.sync([body.port])
     if body.port not in ports.attached:
         if body.id not in ports.ids():
-            await ports.store.put(body.id, AttachRequest())
-        return _build_config(Attachment(body.id, "", b"", 0), node, ports, ())
+            await ports.store.put(AttachmentId(body.id), AttachRequest())
+        return _build_config(Attachment(AttachmentId(body.id), "", b"", 0), node, ports, ())
     async with ports.updating(body.port, ports.attached[body.port].attachment) as found:
         if body.sharers:
             found = await keep_members(body.port, found, body.sharers, ports)
@@ -387,7 +392,7 @@ def _merge_request(body: AttachBody, before: Attachment, previous: AttachRequest
     return merged._replace(has_no_multicast_route=not body.multicast_route)
 
 
-def _build_replacement_specs(lost: Iterable[Interface], service: Service) -> Iterator[str]:
+def _build_replacement_specs(lost: Iterable[Interface], service: IpamService) -> Iterator[str]:
     """Yield a same-subnet request for each IP lost in a conflict, except paired IPv6 addresses."""
     for each in lost:
         if (range_ := service.addresses.range_with(each.ip)) is not None:
@@ -402,7 +407,7 @@ def _parse_specs(texts: tuple[str, ...]) -> list[AddressSpec]:
 
 
 async def _assign_address(
-    spec: AddressSpec, id_: str, service: Service, subnets: Iterable[Network]
+    spec: AddressSpec, id_: str, service: IpamService, subnets: Iterable[Network]
 ) -> Interface:
     addresses, address = service.addresses, spec.address
     if address is None:
@@ -459,10 +464,14 @@ def _build_config(
         gateway.version: {"gateway": str(gateway), "source": str(source)}
         for gateway, source in ports.list_default_routes(attachment)
     }
+    accepted = ports.list_ipv6_routes(
+        attachment, () if 6 in routes else node.settings[ACCEPT_ROUTES]
+    )
     return {
         "addresses": list(map(str, attachment.addresses)),
         "route": routes.get(4),
         "ipv6_route": routes.get(6),
+        "subnet_routes": {str(network): str(hop) for network, hop in accepted.items()},
         "mtu": ports.mesh.config.mtu,
         "name_server": str(attachment.name_server or ""),
         "domain": node.settings[DOMAIN],

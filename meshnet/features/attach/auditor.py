@@ -14,12 +14,13 @@ from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple, NoReturn
 
+from meshnet._util.ticks import compute_poll_delay
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.errors import MeshError
 from meshnet.features.attach.ports import Ports
 from meshnet.features.endpoints import Entry
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.ipam import to_record_id
 from meshnet.ids import Address, PeerName
 from meshnet.linux import links
 from meshnet.linux.attachments import pack_alias
@@ -28,7 +29,6 @@ from meshnet.linux.containers.interfaces import (
     find_port_name,
     read_container_interface,
 )
-from meshnet.ticks import compute_poll_delay
 from meshnet.troubles import Trouble
 
 POLL_INTERVAL_S = 2.0
@@ -127,7 +127,7 @@ class AddressAuditor:
             return None
         if any(each.ip == address for each in port.attachment.addresses):
             return None
-        own = self._ports.mesh.name, PORT_ID_PREFIX + port.attachment.id
+        own = self._ports.mesh.name, to_record_id(port.attachment.id)
         users = self._ports.endpoints.find_users(address)
         return next(((host, entry) for host, entry in users if (host, entry.id) != own), None)
 

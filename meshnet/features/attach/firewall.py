@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from meshnet.features.attach.store import AttachmentStore
 from meshnet.features.endpoints import Endpoints
 from meshnet.features.firewall import FirewallService
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.ipam import to_record_id
 from meshnet.linux import links
 from meshnet.linux.attachments import Attachment
 from meshnet.linux.firewall.container_rules import Containers, build_container_ruleset
@@ -106,7 +106,7 @@ class ContainerFirewall:
 
     def _pack_sources(self, attachment: Attachment) -> set[tuple[bytes, int]]:
         """Return the source addresses with which a container may use its runtime's bridge."""
-        entry = self._endpoints.get(PORT_ID_PREFIX + attachment.id)
+        entry = self._endpoints.get(to_record_id(attachment.id))
         return {
             (source.packed, own.network.prefixlen)
             for own in attachment.addresses

@@ -14,7 +14,7 @@ from meshnet.errors import MeshError
 from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.store import AttachRequest, Member
 from meshnet.features.endpoints import Entry
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.ipam import to_record_id
 from meshnet.linux.attachments import Attachment, read_shared_targets
 
 Members = tuple[Member, ...]
@@ -71,7 +71,7 @@ async def keep_members(
     port: str, found: Attachment, targets: Collection[str], ports: Ports
 ) -> Attachment:
     """Remove all members of a port except ``targets``, together with their names."""
-    id_, previous = PORT_ID_PREFIX + found.id, ports.store.get(found.id)
+    id_, previous = to_record_id(found.id), ports.store.get(found.id)
     entry = ports.endpoints.get(id_) or Entry(id_)
     before = list_members(found, previous, entry)
     if not (members := tuple(each for each in before if each.target in targets)):

@@ -11,7 +11,7 @@ import contextlib
 import errno
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, KeysView
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, KeysView
 from itertools import chain, count
 
 from meshnet.aio.mesh import Mesh
@@ -21,7 +21,7 @@ from meshnet.containers.run_states import RunState, RunStates
 from meshnet.containers.targets import NETNS_DIR
 from meshnet.errors import ConfigError
 from meshnet.feature import Node
-from meshnet.features.attach import Admission, Port, Preview, provide_admission
+from meshnet.features.attach import AttachHooks, Port, Preview, provide_attach_hooks
 from meshnet.features.attach.firewall import ContainerFirewall
 from meshnet.features.attach.store import AttachmentStore, AttachRequest
 from meshnet.features.endpoints import ContainerStatus, Endpoints, Entry, endpoints_of
@@ -30,21 +30,25 @@ from meshnet.features.ipam import (
     DOCKER_PREFIX,
     PLUGIN_PREFIXES,
     PORT_ID_PREFIX,
-    Service,
+    IpamService,
     service_of,
+    to_attachment_id,
+    to_record_id,
 )
 from meshnet.hostnames import is_valid_name
-from meshnet.ids import Address, Interface
+from meshnet.ids import Address, Interface, Network
 from meshnet.linux import links
 from meshnet.linux.attachments import (
     MAX_BRIDGE_PORTS,
     PORT_PREFIX,
     Attachment,
+    AttachmentId,
     pack_alias,
     parse_alias,
 )
 from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.linux.links import Link
+from meshnet.linux.routing.routes import MIN_NETWORK_PREFIX
 
 NO_BRIDGE = "this node has no bridge: start the node with --address auto or --bridge meshbr0"
 
@@ -67,7 +71,9 @@ async def open_ports(node: Node) -> AsyncIterator[Ports]:
     firewall = ContainerFirewall(
         await node.shared(provide_firewall).start(), store, endpoints, service.addresses.ipv6_range
     )
-    ports = Ports(service, endpoints, store, firewall, await node.shared(provide_admission).start())
+    ports = Ports(
+        service, endpoints, store, firewall, await node.shared(provide_attach_hooks).start()
+    )
     try:
         with (
             service.addresses.expected_claims.subscribe(lambda ip: ip in store.static_addresses),
@@ -85,56 +91,76 @@ def find_bridge(mesh: Mesh) -> Link | None:
     return device if device is not None and device.kind == "bridge" else None
 
 
-def find_podman_id(id_: str, entry: Entry | None) -> str:
+def find_podman_id(id_: AttachmentId, entry: Entry | None) -> str:
     """Return the short container id in a plugin's attachment id if it may be podman's, or ""."""
     is_pod = entry is not None and POD_UID in dict(entry.labels)
     return found[1] if not is_pod and (found := _PODMAN_ID.search(id_)) else ""
 
 
 class Ports:
-    """The bridge ports of one node's containers. Its methods raise OSError on netlink errors."""
+    """The bridge ports of one node's containers. Its methods raise OSError on netlink errors.
+
+    Its collaborators and tables are for this package. Other features use only its methods,
+    ``has_synced`` and ``run_states``.
+    """
 
     def __init__(
         self,
-        service: Service,
+        service: IpamService,
         endpoints: Endpoints,
         store: AttachmentStore,
         firewall: ContainerFirewall,
-        admission: Admission,
+        hooks: AttachHooks,
     ) -> None:
         self.mesh = endpoints.mesh
         self.service = service
         self.endpoints = endpoints
         self.store = store
         self.firewall = firewall
-        self.admission = admission
+        self.hooks = hooks
         self.bridge: Link | None = None
         self.attached: dict[str, Port] = {}
         """The ports by name, as of the last sync."""
-        self.displaced: dict[str, tuple[Interface, ...]] = {}
+        self.displaced: dict[AttachmentId, tuple[Interface, ...]] = {}
         """Addresses lost in a conflict, by attachment id, until the container is reattached."""
         self.needs_full_sync = True
         """True if the next sync must scan all ports."""
         self.has_synced = False
         """True once a full sync has completed."""
-        self.previews: dict[str, Preview] = {}
+        self.previews: dict[AttachmentId, Preview] = {}
         """By attachment id. A preview is obsolete once its container is described."""
-        self.run_states = RunStates(lambda id_: endpoints.notify(PORT_ID_PREFIX + id_))
+        self.run_states = RunStates(lambda id_: endpoints.notify(to_record_id(id_)))
         self._lock = asyncio.Condition()
         """Serialises the syncs, and signals the end of each update."""
-        self._updating: dict[str, str] = {}
+        self._updating: dict[str, AttachmentId] = {}
         """Maps ports being updated to their ids. They may have addresses not yet in the alias."""
         # These indexes keep the cost of one attachment independent of the number of ports.
-        self._ids: Counter[str] = Counter()
-        self._names_by_id: dict[str, set[str]] = {}
+        self._ids: Counter[AttachmentId] = Counter()
+        self._names_by_id: dict[AttachmentId, set[str]] = {}
         self._names_by_index: dict[int, str] = {}
         self._names_by_claim: dict[str, str] = {}
 
-    def ids(self) -> KeysView[str]:
+    def ids(self) -> KeysView[AttachmentId]:
         """Return a live view of the ids of all attachments, including those in progress."""
         return self._ids.keys()
 
-    def find_names(self, id_: str) -> list[str]:
+    def find_port(self, name: str) -> Port | None:
+        """Return the port with this interface name as of the last sync, or None."""
+        return self.attached.get(name)
+
+    def iter_ports(self) -> Iterator[Port]:
+        """Iterate over the ports as of the last sync. The caller must not await meanwhile."""
+        return iter(self.attached.values())
+
+    def list_ports(self, id_: AttachmentId) -> list[Port]:
+        """Return the ports of an attachment, sorted by name; usually at most one."""
+        return [self.attached[name] for name in sorted(self.find_names(id_))]
+
+    def get_entry(self, id_: AttachmentId) -> Entry | None:
+        """Return the endpoint record of an attachment, or None."""
+        return self.endpoints.get(to_record_id(id_))
+
+    def find_names(self, id_: AttachmentId) -> list[str]:
         """Return the names of the ports that have the attachment ``id_``; usually at most one."""
         return list(self._names_by_id.get(id_, ()))
 
@@ -146,17 +172,17 @@ class Ports:
         """Return the name of the port whose attachment has this route claim, or None."""
         return self._names_by_claim.get(claim)
 
-    def get_display_name(self, id_: str) -> str:
+    def get_display_name(self, id_: AttachmentId) -> str:
         """Return a human-readable name for an attached container."""
-        entry = self.endpoints.get(PORT_ID_PREFIX + id_)
+        entry = self.get_entry(id_)
         return entry.names[0] if entry is not None and entry.names else id_
 
-    def is_undescribed(self, id_: str) -> bool:
+    def is_undescribed(self, id_: AttachmentId) -> bool:
         """Return True if a container may have labels, names or addresses that its record lacks.
 
         The result depends only on persistent state, so a restart of the node does not change it.
         """
-        record_id = PORT_ID_PREFIX + id_
+        record_id = to_record_id(id_)
         if (entry := self.endpoints.get(record_id)) is None:
             return True
         if entry.image:  # A runtime's description sets it together with all other metadata.
@@ -168,26 +194,26 @@ class Ports:
         is_podman = record_id.startswith(_CNI_PREFIX) and is_named and find_podman_id(id_, entry)
         return bool(is_podman) or self.store.get(id_).is_record_lost
 
-    def find_container(self, id_: str) -> tuple[str, str]:
+    def find_container(self, id_: AttachmentId) -> tuple[str, str]:
         """Return the runtime and the short id of an attached container, or two empty strings.
 
         Docker's network driver does not learn either.
         """
-        if (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES):
-            container = find_podman_id(id_, self.endpoints.get(PORT_ID_PREFIX + id_))
+        if to_record_id(id_).startswith(PLUGIN_PREFIXES):
+            container = find_podman_id(id_, self.get_entry(id_))
             return "podman" if container else "", container
         runtime, _, container = self.store.get(id_).container.partition("/")
         return runtime, container
 
     def watch_backend(self, record_id: str) -> None:
         """Watch the main process of a record's container, if a service selects it."""
-        id_ = record_id.removeprefix(PORT_ID_PREFIX)
+        id_ = to_attachment_id(record_id)
         if self.run_states.get(id_) and (e := self.endpoints.get(record_id)) and e.memberships:
             self.run_states.watch_process(id_)
 
     def get_status(self, record_id: str) -> ContainerStatus | None:
         """Return the status of a record's container, or None if it has no port."""
-        id_ = record_id.removeprefix(PORT_ID_PREFIX)
+        id_ = to_attachment_id(record_id)
         if id_ == record_id or not (names := self.find_names(id_)):
             return None
         (link, attachment), run = self.attached[min(names)], self.run_states.get(id_)
@@ -205,22 +231,30 @@ class Ports:
             stopping=None if awaits_runtime else (run or RunState()).stopping,
         )
 
+    def get_preview(self, id_: AttachmentId) -> Preview | None:
+        """Return what is known of an undescribed container, or None."""
+        return self.previews.get(id_)
+
     def set_preview(self, record_id: str, preview: Preview) -> None:
         """Note what is known of the undescribed container that has this endpoint record."""
-        id_ = record_id.removeprefix(PORT_ID_PREFIX)
+        id_ = to_attachment_id(record_id)
         if id_ in self._ids and self.previews.get(id_) != preview:
             self.previews[id_] = preview
-            self.admission.on_change.emit()
+            self.hooks.on_change.emit()
 
-    async def set_proxied(self, id_: str, proxied: tuple[PortMapping, ...]) -> None:
+    def get_proxied(self, id_: AttachmentId) -> tuple[PortMapping, ...]:
+        """Return the ports that Docker publishes for the attachment ``id_``."""
+        return self.store.get(id_).proxied
+
+    async def set_proxied(self, id_: AttachmentId, proxied: tuple[PortMapping, ...]) -> None:
         """Store the ports that Docker publishes for the attachment ``id_``."""
         if id_ in self._ids and (stored := self.store.get(id_)).proxied != proxied:
             await self.store.put(id_, stored._replace(proxied=proxied), self.ids())
-            self.admission.on_change.emit()
+            self.hooks.on_change.emit()
 
     async def admit(self, name: str) -> None:
         """Run the admission hooks for a port. Raises whatever a hook raises."""
-        for hook in tuple(self.admission.hooks):
+        for hook in tuple(self.hooks.admission_hooks):
             await hook(self, name)
 
     async def update_record(self, entry: Entry) -> None:
@@ -230,9 +264,9 @@ class Ports:
         try:
             await self.endpoints.put(entry)
         finally:
-            self.admission.on_change.emit()
+            self.hooks.on_change.emit()
         if entry.local_addresses != previous.local_addresses:  # The firewall depends on them.
-            await self.sync(self.find_names(entry.id.removeprefix(PORT_ID_PREFIX)))
+            await self.sync(self.find_names(to_attachment_id(entry.id)))
 
     def list_egress_pairs(self, attachment: Attachment) -> list[tuple[Address, Address]]:
         """Return the (host address, container address) pairs that can serve for egress.
@@ -253,6 +287,19 @@ class Ports:
                 routes.setdefault(gateway.version, (gateway, source))
         return list(routes.values())
 
+    def list_ipv6_routes(
+        self, attachment: Attachment, accepted: Iterable[Network]
+    ) -> dict[Network, Address]:
+        """Map the IPv6 networks of --accept-routes to this host's address on a container's link.
+
+        Most containers have no IPv6 default route via their host, and the node cannot add a route
+        to a running container.
+        """
+        own = (each.ip for each in self.service.host.all if each.version == 6)
+        hop = next((a for a in own for each in attachment.addresses if a in each.network), None)
+        networks = (n for n in accepted if n.version == 6 and n.prefixlen >= MIN_NETWORK_PREFIX)
+        return dict.fromkeys(networks, hop) if hop else {}
+
     def choose_gateway(self, attachment: Attachment) -> Address | None:
         """Return a usable gateway for a container, preferring its current one, or None."""
         usable = [gateway for gateway, _ in self.list_egress_pairs(attachment)]
@@ -269,7 +316,11 @@ class Ports:
         if is_needed:
             await service.host.require_address(_HOST_ADDRESS_TIMEOUT_S)
 
-    def check_port_conflicts(self, requested: Collection[PortMapping], id_: str) -> None:
+    def list_publishers(self, mapping: PortMapping) -> list[AttachmentId]:
+        """Return the attachments that publish a host port which conflicts with ``mapping``."""
+        return [id_ for id_, _ in self.store.find_conflicts([mapping]) if id_ in self._ids]
+
+    def check_port_conflicts(self, requested: Collection[PortMapping], id_: AttachmentId) -> None:
         """Raise ConfigError if another container already publishes one of these host ports."""
         for other, theirs in self.store.find_conflicts(requested):
             if other != id_ and other in self.ids():
@@ -295,7 +346,10 @@ class Ports:
         elif (link := _find_port(name)).master and not self._is_on_bridge(link):
             raise ConfigError(f"{name} is a port of another bridge: detach it there first")
         else:
-            ids, taken = chain([new.id], (f"{new.id}~{n}" for n in count(2))), self.ids()
+            ids, taken = (
+                chain([new.id], (AttachmentId(f"{new.id}~{n}") for n in count(2))),
+                self.ids(),
+            )
             found = new.replaced(id=next(id_ for id_ in ids if id_ not in taken))
         self._updating[name] = found.id
         self._ids[found.id] += 1
@@ -330,10 +384,10 @@ class Ports:
                     self.needs_full_sync = True
                     raise
                 finally:
-                    self.admission.on_change.emit()
+                    self.hooks.on_change.emit()
         await self.firewall.reconcile()
 
-    async def _sync(self, names: Collection[str], ids_before: set[str]) -> None:
+    async def _sync(self, names: Collection[str], ids_before: set[AttachmentId]) -> None:
         is_full, self.needs_full_sync = self.needs_full_sync, False
         self.bridge, found = await asyncio.to_thread(self._read, None if is_full else names)
         ours = {port.link.name: port for port in found if self._is_ours(port)}
@@ -343,15 +397,13 @@ class Ports:
         for port in ours.values():
             self._remember(port)
         changed = {*ids_before, *(port.attachment.id for port in ours.values())}
-        self.endpoints.notify(*(PORT_ID_PREFIX + id_ for id_ in changed))
+        self.endpoints.notify(*(to_record_id(id_) for id_ in changed))
         async for name in iter_cooperatively(ours):
             if name not in self._updating:
                 await self._reconcile_port(*ours[name])
         if is_full:
             known = chain(self.service.addresses.ids(PORT_ID_PREFIX), self.endpoints.ids())
-            ids_before = {
-                id_.removeprefix(PORT_ID_PREFIX) for id_ in known if id_.startswith(PORT_ID_PREFIX)
-            }
+            ids_before = {to_attachment_id(id_) for id_ in known if id_.startswith(PORT_ID_PREFIX)}
         await self._release({id_ for id_ in ids_before if id_ not in self._ids})
         if self.bridge is not None:
             await self.firewall.update(self.attached, None if is_full else {*names, *ours})
@@ -365,7 +417,7 @@ class Ports:
         self._names_by_index[port.link.index] = name
         self._names_by_claim |= dict.fromkeys(attachment.route_claims, name)
 
-    def _forget(self, name: str) -> str:
+    def _forget(self, name: str) -> AttachmentId:
         """Remove a port from `attached` and the indexes, and return the id of its attachment."""
         link, attachment = self.attached.pop(name)
         self._uncount(attachment.id)
@@ -380,7 +432,7 @@ class Ports:
                 del self._names_by_claim[claim]
         return attachment.id
 
-    def _uncount(self, id_: str) -> None:
+    def _uncount(self, id_: AttachmentId) -> None:
         self._ids[id_] -= 1
         if not self._ids[id_]:
             del self._ids[id_]
@@ -410,11 +462,11 @@ class Ports:
 
     def _is_ours(self, port: Port) -> bool:
         """Return True if a container's veth is on this node's bridge or has addresses from it."""
-        held = self.service.addresses.lookup(PORT_ID_PREFIX + port.attachment.id)
+        held = self.service.addresses.lookup(to_record_id(port.attachment.id))
         return self._is_on_bridge(port.link) or any(a.ip in held for a in port.attachment.addresses)
 
     async def _reconcile_port(self, link: Link, attachment: Attachment) -> None:
-        addresses, id_ = self.service.addresses, PORT_ID_PREFIX + attachment.id
+        addresses, id_ = self.service.addresses, to_record_id(attachment.id)
         held = addresses.lookup(id_)
         used = {each: addresses.twins.original(each.ip) for each in attachment.addresses}
         for address in set(held).difference(used.values()):
@@ -434,7 +486,7 @@ class Ports:
         await self._publish_endpoint(attachment)
 
     async def _publish_endpoint(self, attachment: Attachment, entry: Entry | None = None) -> None:
-        id_ = PORT_ID_PREFIX + attachment.id
+        id_ = to_record_id(attachment.id)
         published = self.endpoints.get(id_)
         if entry is None and published is None and _is_container(attachment):
             lost = self.store.get(attachment.id)._replace(is_record_lost=True)
@@ -447,12 +499,12 @@ class Ports:
         if entry != published:
             await self.endpoints.put(entry)
 
-    async def _release(self, ids: set[str]) -> None:
+    async def _release(self, ids: set[AttachmentId]) -> None:
         for id_ in ids:
             self.displaced.pop(id_, None)
             self.previews.pop(id_, None)
             self.run_states.discard(id_)
-        if stale := [PORT_ID_PREFIX + id_ for id_ in ids]:
+        if stale := [to_record_id(id_) for id_ in ids]:
             ours = (id_ for id_ in stale if not id_.startswith(DOCKER_PREFIX))
             await asyncio.gather(*map(self.service.addresses.release, ours))
             for id_ in ids:

@@ -32,9 +32,15 @@ from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.private_networks import PrivateNetworkTracker
 from meshnet.features.dns import get_local_containers
 from meshnet.features.endpoints import Entry
-from meshnet.features.ipam import PLUGIN_PREFIXES, PORT_ID_PREFIX, Service
+from meshnet.features.ipam import (
+    PLUGIN_PREFIXES,
+    IpamService,
+    to_attachment_id,
+    to_record_id,
+)
 from meshnet.hostnames import select_names
 from meshnet.ids import Address
+from meshnet.linux.attachments import AttachmentId
 from meshnet.troubles import Trouble
 
 _DOCKER_SOCKET, _PODMAN_SOCKET = "/run/docker.sock", "/run/podman/podman.sock"
@@ -72,12 +78,12 @@ class RuntimeWatcher:
         ids = list(self._ports.ids())
         async for id_ in iter_cooperatively(ids):
             with contextlib.suppress(*ERRORS):
-                await self._restore_scope(PORT_ID_PREFIX + id_)
+                await self._restore_scope(to_record_id(id_))
             self.track(id_)
         async for id_ in iter_cooperatively(ids):
             await self._identify(id_)
 
-    def track(self, id_: str) -> None:
+    def track(self, id_: AttachmentId) -> None:
         """Describe the attachment ``id_`` in the background, if a runtime knows its container."""
         runtime, container = self._ports.find_container(id_)
         if runtime in self._runtimes:
@@ -85,7 +91,7 @@ class RuntimeWatcher:
 
     def watch_backend(self, record_id: str) -> None:
         """Follow the events of a record's container, if a service selects it."""
-        id_ = record_id.removeprefix(PORT_ID_PREFIX)
+        id_ = to_attachment_id(record_id)
         runtime, container = self._ports.find_container(id_)
         if runtime in self._runtimes:
             self._runtimes[runtime].watch_backend(id_, container)
@@ -93,11 +99,11 @@ class RuntimeWatcher:
     def reselect_labels(self) -> None:
         """Describe the containers again whose records may lack a label that a policy names."""
         for id_ in self._ports.ids():
-            entry = self._ports.endpoints.get(PORT_ID_PREFIX + id_)
+            entry = self._ports.get_entry(id_)
             if entry is not None and may_be_truncated(entry.labels):
                 self.track(id_)
 
-    def explain_missing_api(self, id_: str) -> str:
+    def explain_missing_api(self, id_: AttachmentId) -> str:
         """Return a warning if the runtime of an attachment has no API socket, or else ""."""
         name = self._ports.find_container(id_)[0]
         if name not in self._runtimes or Path(path := self._runtimes[name].api.path).exists():
@@ -130,11 +136,11 @@ class RuntimeWatcher:
             if restored != entry:
                 await self._ports.endpoints.put(restored)
 
-    async def _identify(self, id_: str) -> None:
+    async def _identify(self, id_: AttachmentId) -> None:
         """Find and track a container whose id was lost, or not stored by an older release."""
         ports = self._ports
         for name, runtime in self._runtimes.items():  # `meshnet attach` uses the same order.
-            entry, stored = ports.endpoints.get(PORT_ID_PREFIX + id_), ports.store.get(id_)
+            entry, stored = ports.get_entry(id_), ports.store.get(id_)
             if entry is None or stored.container or "/" in id_:
                 return
             if not (stored.from_runtime or stored.is_record_lost):
@@ -167,9 +173,9 @@ class _Tracker:
         self.watcher = ContainerWatcher(api, tasks, self, pid_file)
         self._ports = ports
         self._tasks = tasks
-        self._containers: dict[str, str] = {}
+        self._containers: dict[AttachmentId, str] = {}
         """The short id of each attachment's container."""
-        self._attachments: dict[str, set[str]] = {}
+        self._attachments: dict[str, set[AttachmentId]] = {}
         """The inverse of `_containers`: a container may be on several mesh networks."""
         self._watched: dict[str, _Watched] = {}
         self._local = get_local_containers(ports.mesh)
@@ -177,17 +183,17 @@ class _Tracker:
             self.watcher, self._local, lambda each: select_local_addresses(each, ports.service)
         )
 
-    def track(self, id_: str, container: str) -> None:
+    def track(self, id_: AttachmentId, container: str) -> None:
         self._add(id_, container)
         self.watcher.resume()
         self.watcher.refresh(container)
-        is_plugin = (PORT_ID_PREFIX + id_).startswith(PLUGIN_PREFIXES)
+        is_plugin = to_record_id(id_).startswith(PLUGIN_PREFIXES)
         if is_plugin:
             self._local.set_followed("podman", self.api.has_socket())
-        if is_plugin and self._ports.admission.is_enforcing and self._is_new(id_, container):
+        if is_plugin and self._ports.hooks.is_enforcing and self._is_new(id_, container):
             self._tasks.spawn(self._preview(id_, container))
 
-    def watch_backend(self, id_: str, container: str) -> None:
+    def watch_backend(self, id_: AttachmentId, container: str) -> None:
         run, entry = self._ports.run_states.get(id_), self._get_entry(id_, container)
         if run is not None and run.container and entry is not None and entry.memberships:
             self._add(id_, container)
@@ -204,7 +210,7 @@ class _Tracker:
             is_match = found.started_at < entry.since + 1
         return found.id[:SHORT_ID_CHARACTERS] if is_match else ""
 
-    def list_unknown_health(self) -> list[str]:
+    def list_unknown_health(self) -> list[AttachmentId]:
         """Return the attachments that have a health check, while the API is unreachable."""
         unreachable = {key: each for key, each in self._watched.items() if each.is_unreachable}
         timers = _list_health_timers() if unreachable else ()
@@ -282,19 +288,19 @@ class _Tracker:
                 watched.is_unreachable = False
                 self.watcher.refresh(container)
 
-    def _is_new(self, id_: str, container: str) -> bool:
+    def _is_new(self, id_: AttachmentId, container: str) -> bool:
         """Return True if an undescribed container was attached so recently that it may not run."""
         entry = self._get_entry(id_, container)
         is_recent = entry is not None and entry.since > time.time() - _MAX_CREATE_AGE_S
         return is_recent and self._ports.is_undescribed(id_)
 
-    async def _preview(self, id_: str, container: str) -> None:
+    async def _preview(self, id_: AttachmentId, container: str) -> None:
         """Read a starting container's labels from podman's event log, which needs no lock."""
         since = int(time.time()) - _MAX_CREATE_AGE_S
         with contextlib.suppress(*ERRORS):
             async with self.api.events(since, container=[container], event=["create"]) as log:
                 [actor] = [event["Actor"] async for event in log]
-            entry, label_keys = self._get_entry(id_, container), self._ports.admission.label_keys
+            entry, label_keys = self._get_entry(id_, container), self._ports.hooks.label_keys
             if entry and self._is_new(id_, container) and actor["ID"].startswith(container):
                 labels = {
                     k: v for k, v in actor["Attributes"].items() if k not in _EVENT_ATTRIBUTES
@@ -305,7 +311,7 @@ class _Tracker:
                 )
                 self._ports.set_preview(entry.id, Preview(label_keys.isdisjoint(_EVENT_ATTRIBUTES)))
 
-    def _iter_entries(self, container: str) -> Iterator[tuple[str, Entry]]:
+    def _iter_entries(self, container: str) -> Iterator[tuple[AttachmentId, Entry]]:
         """Yield a container's attachments, each with its record as of that moment."""
         for id_ in sorted(self._attachments.get(container, ())):
             if self._containers.get(id_) != container:  # The caller has awaited meanwhile.
@@ -315,13 +321,13 @@ class _Tracker:
             else:
                 yield id_, entry
 
-    def _get_entry(self, id_: str, container: str) -> Entry | None:
+    def _get_entry(self, id_: AttachmentId, container: str) -> Entry | None:
         """Return the record of an attachment, unless it now belongs to another container."""
         is_current = self._ports.find_container(id_)[1] == container
-        return self._ports.endpoints.get(PORT_ID_PREFIX + id_) if is_current else None
+        return self._ports.get_entry(id_) if is_current else None
 
     def _add_metadata(self, entry: Entry, container: Container) -> Entry:
-        described, label_keys = container.description, self._ports.admission.label_keys
+        described, label_keys = container.description, self._ports.hooks.label_keys
         labels = select_labels(container.labels, label_keys, entry.labels)
         others = (each for each in container.networks_by_address if each not in entry.addresses)
         entry = entry.replaced(
@@ -346,7 +352,7 @@ class _Tracker:
             self.watcher.start()
         return self._watched[container]
 
-    def _add(self, id_: str, container: str) -> None:
+    def _add(self, id_: AttachmentId, container: str) -> None:
         if self._containers.get(id_, container) != container:
             self._remove(id_)
         if len(self._containers) > 2 * len(self._ports.ids()):  # This amortises the scan.
@@ -358,7 +364,7 @@ class _Tracker:
         for id_ in self._containers.keys() - self._ports.ids():
             self._remove(id_)
 
-    def _remove(self, id_: str) -> None:
+    def _remove(self, id_: AttachmentId) -> None:
         container = self._containers.pop(id_)
         self._attachments[container].remove(id_)
         if not self._attachments[container]:
@@ -374,7 +380,9 @@ def _list_health_timers() -> set[str]:
     return set()
 
 
-def select_local_addresses(addresses: Iterable[Address], service: Service) -> tuple[Address, ...]:
+def select_local_addresses(
+    addresses: Iterable[Address], service: IpamService
+) -> tuple[Address, ...]:
     """Return those of a container's addresses that are outside the mesh's ranges."""
     ipam = service.addresses
     return tuple(each for each in addresses if ipam.range_with(ipam.twins.original(each)) is None)

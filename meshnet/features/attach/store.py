@@ -18,7 +18,7 @@ from meshnet.aio.shield import wait_shielded
 from meshnet.containers.address_spec import parse_address_spec
 from meshnet.errors import StateError
 from meshnet.ids import Address
-from meshnet.linux.attachments import MAX_BRIDGE_PORTS
+from meshnet.linux.attachments import MAX_BRIDGE_PORTS, AttachmentId
 from meshnet.linux.firewall.port_mappings import PortMapping
 from meshnet.ports import StatePort
 
@@ -67,22 +67,22 @@ class AttachmentStore:
     def __init__(self, state: StatePort | None) -> None:
         """Load the containers' saved attach requests, blocking on disk I/O. Raises StateError."""
         self._journal = state.journal_of("attach") if state is not None else None
-        self._requests: dict[str, AttachRequest] = {}
-        self._publishers: dict[int, set[str]] = {}
+        self._requests: dict[AttachmentId, AttachRequest] = {}
+        self._publishers: dict[int, set[AttachmentId]] = {}
         """The ids that publish a host port, by block of ports."""
-        self._reattachable: dict[str, AttachRequest] = {}
+        self._reattachable: dict[AttachmentId, AttachRequest] = {}
         self._lock = asyncio.Lock()
         self.static_addresses: Counter[Address] = Counter()
         """The explicitly requested addresses, each with its number of requests."""
         for id_, *rest in map(json.loads, self._journal.records() if self._journal else ()):
             self._set(id_, _parse_request(*rest) if rest else AttachRequest())
 
-    def get(self, id_: str) -> AttachRequest:
+    def get(self, id_: AttachmentId) -> AttachRequest:
         return self._requests.get(id_, AttachRequest())
 
     def find_conflicts(
         self, requested: Collection[PortMapping]
-    ) -> Iterator[tuple[str, PortMapping]]:
+    ) -> Iterator[tuple[AttachmentId, PortMapping]]:
         """Yield each stored mapping that shares a host port with ``requested``, and its id."""
         blocks = _find_port_blocks(requested)
         for id_ in {id_ for block in blocks for id_ in self._publishers.get(block, ())}:
@@ -100,13 +100,15 @@ class AttachmentStore:
             if id_ not in attached and request.is_namespace == for_namespaces
         }
 
-    async def put(self, id_: str, request: AttachRequest, attached: Container[str] = ()) -> None:
+    async def put(
+        self, id_: AttachmentId, request: AttachRequest, attached: Container[str] = ()
+    ) -> None:
         """Store a container's attach request, or delete it if empty. Disk errors are ignored.
 
         A full store evicts the oldest record, preferring unattached ones without arguments.
         """
 
-        def priority(one: str) -> tuple[bool, bool]:
+        def priority(one: AttachmentId) -> tuple[bool, bool]:
             return one in attached, bool(self.get(one).to_args())
 
         async with self._lock:
@@ -120,7 +122,7 @@ class AttachmentStore:
             with contextlib.suppress(StateError):
                 await wait_shielded(asyncio.create_task(asyncio.to_thread(self._write, changed)))
 
-    def _set(self, id_: str, request: AttachRequest) -> None:
+    def _set(self, id_: AttachmentId, request: AttachRequest) -> None:
         previous = self._requests.pop(id_, AttachRequest())
         if before := _count_static_addresses(previous):
             self.static_addresses -= before
@@ -135,13 +137,13 @@ class AttachmentStore:
             self._requests[id_] = request
             self.static_addresses.update(_count_static_addresses(request))
 
-    def _write(self, ids: list[str]) -> None:
+    def _write(self, ids: list[AttachmentId]) -> None:
         if self._journal is not None and self._journal.wants_compaction:
             self._journal.compact(list(map(self._pack_record, self._requests)))
         elif self._journal is not None:
             self._journal.append(list(map(self._pack_record, ids)))
 
-    def _pack_record(self, id_: str) -> bytes:
+    def _pack_record(self, id_: AttachmentId) -> bytes:
         return json.dumps([id_, *self._requests.get(id_, ())], default=_encode_published).encode()
 
 
@@ -172,7 +174,7 @@ def _parse_request(
     )
 
 
-def _build_reattach_command(id_: str, request: AttachRequest) -> str:
+def _build_reattach_command(id_: AttachmentId, request: AttachRequest) -> str:
     """Build the shell command that reattaches a container, and then its sidecar containers."""
     arguments = [[id_, *request.to_args()]]
     arguments += (

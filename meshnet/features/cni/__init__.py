@@ -6,15 +6,19 @@
 
 from __future__ import annotations
 
+import json
 import re
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
+from typing import Any
 
 from meshnet.feature import Feature, LazyList
 
 BIN_DIR, CONF_DIR = Path("/opt/cni/bin"), Path("/etc/cni/net.d")
 PROGRAM = "meshnet-cni"
 DEFAULT_NETWORK = "mesh"
+COPIES_DIR = ".meshnet"
+"""The subdirectory of the plugin directory for the interpreter's copies. Shell globs skip it."""
 ERROR_FILE = "cni-error"
 """The file in the Kubernetes pod's directory that says why the runtime cannot use the plugin."""
 _CONFIG_SUFFIXES = (".conf", ".conflist", ".json")
@@ -37,6 +41,13 @@ def list_configurations(conf_dir: Path) -> list[Path]:
     """Return all network configuration files, in the order of a runtime. Raises OSError."""
     paths = (path for path in conf_dir.iterdir() if path.suffix in _CONFIG_SUFFIXES)
     return sorted(path for path in paths if not path.is_dir())
+
+
+def read_configuration(path: Path) -> Any:
+    """Return a network configuration's JSON, or None if missing or invalid. Raises OSError."""
+    with suppress(FileNotFoundError, ValueError, RecursionError):
+        return json.loads(path.read_bytes())
+    return None
 
 
 def uses_plugin(configuration: Path) -> bool:

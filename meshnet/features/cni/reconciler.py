@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import operator
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from meshnet.errors import ConfigError
-from meshnet.features.cni import ERROR_FILE, list_configurations, standalone, uses_plugin
+from meshnet.features.cni import (
+    COPIES_DIR,
+    ERROR_FILE,
+    list_configurations,
+    read_configuration,
+    uses_plugin,
+)
 
 # Debounce: another installer may write a file in place, which is invalid until it has finished.
 QUIET_PERIOD_S = 0.2
@@ -22,7 +30,16 @@ _log = logging.getLogger("meshnet")
 class PluginReconciler:
     """Installs and repairs the plugin's files, and writes what it cannot repair to `ERROR_FILE`."""
 
-    def __init__(self, bin_dir: Path, conf_dir: Path, api: Path, pod_dir: Path) -> None:
+    def __init__(
+        self,
+        bin_dir: Path,
+        conf_dir: Path,
+        api: Path,
+        pod_dir: Path,
+        run_installer: Callable[[Callable[[], bool]], bool] = operator.call,
+    ) -> None:
+        """``run_installer`` calls its argument, possibly in a child process to save memory."""
+        self._run_installer = run_installer
         self._bin_dir, self._conf_dir, self._api = bin_dir, conf_dir, api
         self._error_file = pod_dir / ERROR_FILE
         self._mount_roots = self._read_mount_roots()
@@ -35,9 +52,7 @@ class PluginReconciler:
         fingerprint, self._fingerprint = self._take_fingerprint(), None
         try:
             self._check_mounts()
-            has_changed = standalone.install(
-                self._bin_dir, self._conf_dir, api=self._api, verify=verify
-            )
+            has_changed = self._install_files(verify=verify)
         except ConfigError as error:
             self._retry_at = time.monotonic() + RETRY_DELAY_S
             self._record_error(str(error))
@@ -59,12 +74,25 @@ class PluginReconciler:
         except ConfigError as error:
             _log.error("plugin not installed", extra={"reason": str(error)})
 
+    def _install_files(self, *, verify: bool) -> bool:
+        def install() -> bool:
+            from meshnet.features.cni import standalone
+
+            return standalone.install(self._bin_dir, self._conf_dir, api=self._api, verify=verify)
+
+        try:
+            return self._run_installer(install)
+        except OSError as error:
+            raise ConfigError(
+                f"cannot install the CNI plugin: {error}; check the pod's log"
+            ) from error
+
     def _take_fingerprint(self) -> list[object]:
         """Return a value that changes with the configurations, the plugins and the copies."""
         found: list[object] = [self._read_mount_roots()]
         with contextlib.suppress(OSError):  # A missing directory changes the value, too.
             paths = [*list_configurations(self._conf_dir), *self._bin_dir.iterdir()]
-            paths += (self._bin_dir / standalone.COPIES_DIR).glob("*/*")
+            paths += (self._bin_dir / COPIES_DIR).glob("*/*")
             for path in sorted(paths):
                 status = path.lstat()
                 found.append((path, status.st_ino, status.st_size, status.st_ctime_ns))
@@ -89,7 +117,7 @@ class PluginReconciler:
         """Return an error if the runtime's network has meshnet, but lacks another executable."""
         with contextlib.suppress(OSError, LookupError, TypeError, AttributeError, ValueError):
             path = list_configurations(self._conf_dir)[0]
-            network = standalone.read_configuration(path) if uses_plugin(path) else None
+            network = read_configuration(path) if uses_plugin(path) else None
             for plugin in network.get("plugins", [network]) if network else ():
                 program = self._bin_dir / plugin["type"]
                 # A link's target may exist only on the host.

@@ -16,15 +16,16 @@ import subprocess
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 from meshnet.errors import ConfigError, reason_of
 from meshnet.features.cni import (
     BIN_DIR,
     CONF_DIR,
+    COPIES_DIR,
     PROGRAM,
     get_conflist_name,
     interpreter,
+    read_configuration,
 )
 from meshnet.features.cni.conflist import build_pod_conflist, query_versions
 from meshnet.features.cni.outage import remove_record
@@ -33,8 +34,6 @@ from meshnet.linux.lock_file import lock_descriptor
 from meshnet.settings.paths import SERVICE_API
 from meshnet.store.files import commit_temp, discard_temp, read_file, sync_directory, write_temp
 
-COPIES_DIR = ".meshnet"
-"""The subdirectory of the plugin directory that holds the copies. Shell globs skip it."""
 LOOPBACK = "loopback"
 """The standard plugin that containerd runs for every pod. meshnet supplies it if it is missing."""
 
@@ -222,13 +221,6 @@ def _may_replace(script: Path) -> bool:
             return _MARK.encode() in file.read(2 * _MAX_SHEBANG_BYTES)
     except FileNotFoundError:
         return not script.is_symlink()  # The link's target may exist only on the host.
-
-
-def read_configuration(path: Path) -> Any:
-    """Return a network configuration's JSON, or None if missing or invalid. Raises OSError."""
-    with contextlib.suppress(ValueError, RecursionError):
-        return json.loads(read_file(path) or b"")
-    return None
 
 
 def _write_conflist(path: Path, options: Mapping[str, object], bin_dir: Path) -> bool:

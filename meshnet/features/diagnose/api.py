@@ -22,6 +22,7 @@ from meshnet.features.diagnose.model import (
     parse_destination,
 )
 from meshnet.features.diagnose.resolver import Resolver
+from meshnet.features.diagnose.routes import check_routes
 from meshnet.features.policy import FlowJudge, Member
 from meshnet.http.messages import BAD_REQUEST, Refused, Request
 from meshnet.ids import POLICIES, PeerName
@@ -92,6 +93,8 @@ async def _diagnose(node: Node, source: str, destination: str, timeout_s: float)
         findings["policy"] += await _test_policy(node, evidence, parsed.port, timeout_s)
         findings["policy"] += checks.check_guards(evidence)
         findings["firewall"] += checks.check_firewalls(evidence)
+        for check, finding in await check_routes(node, evidence, timeout_s):
+            findings[check].append(finding)
         if resolution.is_balanced:
             findings["backends"] += checks.check_balancers(evidence)
         findings["listener"] += checks.check_listeners(evidence, parsed.protocol)
@@ -114,12 +117,15 @@ async def _gather_evidence(
 ) -> Evidence:
     workloads, pairs = ends.list_workloads(), ends.list_host_pairs()
     ports = tuple({each.port for each in ends.targets if each.port})
+    outside = tuple(str(each.address) for each in ends.outside)
 
     def build_request(end: Workload) -> rpc.InspectRequest:
         ids = tuple(each.entry.id for each in workloads if each.peer == end.peer)
         others = (b if a.peer == end.peer else a for a, b in pairs if end.peer in (a.peer, b.peer))
         peers, flows = tuple(str(each.peer) for each in others), ends.list_flows(end.peer)
-        return rpc.InspectRequest(ids, peers, ports, flows=tuple(flows[: rpc.MAX_FLOWS]), name=name)
+        return rpc.InspectRequest(
+            ids, peers, ports, flows=tuple(flows[: rpc.MAX_FLOWS]), name=name, outside=outside
+        )
 
     hosts = {each.peer: each for each in workloads}
     requests = {end: build_request(end) for end in hosts.values()}

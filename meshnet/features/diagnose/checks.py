@@ -245,7 +245,7 @@ def check_paths(evidence: Evidence) -> Iterator[Finding]:
         ]
         # Only one end may know why the path is indirect, for example if the other is older.
         causes = {cause for _, _, path in paths for cause in path.causes}
-        if views := [_judge_path(near, far, path, causes) for near, far, path in paths]:
+        if views := [judge_path(near, far, path, causes) for near, far, path in paths]:
             yield min(views, key=lambda each: ("failed", "degraded", "ok").index(each.status))
         else:
             ends = evidence.hosts[source.peer], evidence.hosts[destination.peer]
@@ -264,7 +264,8 @@ def _report_filtered_bridge(evidence: Evidence, workload: Workload) -> Iterator[
     yield from _report_troubles(ends, "bridge-filtered", "degraded" if has_passed else "failed")
 
 
-def _judge_path(near: Workload, far: Workload, path: PathState, causes: Collection[str]) -> Finding:
+def judge_path(near: Workload, far: Workload, path: PathState, causes: Collection[str]) -> Finding:
+    """Return the finding for the path that the host of ``near`` has measured."""
     between = f"{near.host} and {far.host}"
     explain = f"`meshnet explain {far.host} --host {near.host}`"
     if path.lost >= path.sent:
@@ -349,7 +350,9 @@ def check_policy(report: VerdictReport) -> Iterator[Finding]:
             elif end["reason"] == "audited":
                 remedy = "Add a rule for it before the audit ends; see `meshnet policy suggest`."
                 yield Finding("degraded", f"{label}: {end['detail']}", "audited", remedy)
-            else:
+            elif end["reason"] == "open":
+                yield Finding("ok", f"no policy restricts {direction}")
+            elif end["reason"] != "external":
                 yield Finding("ok", end["detail"] if end["policies"] else f"{direction} is allowed")
 
 
@@ -408,15 +411,16 @@ def check_firewalls(evidence: Evidence) -> Iterator[Finding]:
         else:
             for flow, trace in zip(flows, host.traces, strict=False):
                 if flow.via == TO_HOST and flow.source in unrouted and flow.destination in outside:
-                    yield _judge_trace(end.host, flow, _NO_GATEWAY)
+                    yield judge_trace(end.host, flow, _NO_GATEWAY)
                 else:
-                    yield _judge_trace(end.host, flow, trace)
+                    yield judge_trace(end.host, flow, trace)
             if omitted := len(flows) - len(host.traces):
                 detail = f"{omitted} more connections were not probed on {end.host}"
                 yield Finding("unknown", detail, "too-many", "Write NAME@HOST.")
 
 
-def _judge_trace(host: str, flow: Flow, trace: Trace) -> Finding:
+def judge_trace(host: str, flow: Flow, trace: Trace) -> Finding:
+    """Return the finding for the verdict of a host's firewall on a flow."""
     label = f"{flow.port}/{flow.protocol} from {flow.source} to {flow.destination}"
     if trace.outcome == "passed":
         return Finding("ok", f"the firewall of {host} accepts {flow.port}/{flow.protocol}")

@@ -34,7 +34,7 @@ from meshnet.features.endpoints import (
     iter_workloads,
     match_services,
 )
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.ipam import PORT_ID_PREFIX, to_attachment_id
 from meshnet.features.policy import Directory
 from meshnet.features.services import provide_services
 from meshnet.hostnames import is_loopback_name, strip_domain
@@ -494,4 +494,4 @@ def _get_namespace(workload: Workload) -> str:
 def _get_name(entry: Entry) -> str:
     if POD_UID in (labels := dict(entry.labels)):
         return f"{labels.get(POD_NAMESPACE)}/{labels.get(POD_NAME)}"
-    return next(iter(entry.names), entry.id.removeprefix(PORT_ID_PREFIX))
+    return next(iter(entry.names), to_attachment_id(entry.id))

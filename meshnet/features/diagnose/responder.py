@@ -20,10 +20,11 @@ from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.diagnose import rpc
 from meshnet.features.diagnose.firewall import trace_flows
+from meshnet.features.diagnose.model import parse_address
 from meshnet.features.diagnose.rpc import PathState, ServiceRequest, ServiceResponse
 from meshnet.features.dns import DOMAIN, PrivateNames, get_local_containers
 from meshnet.features.endpoints import HOST_ID, ContainerStatus, Entry, endpoints_of
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.ipam import to_attachment_id
 from meshnet.features.kubernetes import (
     READY,
     fetch_backends,
@@ -31,6 +32,7 @@ from meshnet.features.kubernetes import (
     provide_service_watch,
 )
 from meshnet.features.policy import provide_policy, read_guard
+from meshnet.features.routes import open_router
 from meshnet.features.view import (
     Listener,
     ListenerError,
@@ -42,6 +44,7 @@ from meshnet.hostnames import split_labels
 from meshnet.ids import PeerName
 from meshnet.linux.containers.interfaces import ContainerInterface, read_container_interface
 from meshnet.linux.containers.processes import ProcessTable
+from meshnet.linux.firewall.forwarding import is_ipv6_enabled
 from meshnet.linux.links import Link, find_link_by_index
 
 # Limits the size of the response, which a container could inflate by opening sockets.
@@ -74,7 +77,7 @@ async def serve_request(node: Node, payload: bytes) -> bytes:
 
 
 async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
-    if max(map(len, (request.ids, request.peers, request.ports))) > rpc.MAX_ITEMS:
+    if max(map(len, (request.ids, request.peers, request.ports, request.outside))) > rpc.MAX_ITEMS:
         raise DeliveryError("malformed message: it names too many endpoints, peers or ports")
     if len(request.flows) > rpc.MAX_FLOWS:
         raise DeliveryError("malformed message: it has too many flows")
@@ -100,6 +103,9 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
         asyncio.to_thread(trace_flows, mesh, request.flows),
     )
     policy = node.shared(provide_policy).running
+    router = await open_router(node) if request.outside else None
+    outside = list(filter(None, map(parse_address, request.outside)))
+    routes = {str(each): found for each in outside if router and (found := router.look_up(each))}
     return rpc.HostState(
         mesh.config.mtu,
         states,
@@ -111,6 +117,9 @@ async def _inspect(node: Node, request: rpc.InspectRequest) -> rpc.HostState:
         traces or (),
         senders,
         tuple(_find_private_clients(node, entries, request.name)),
+        routes,
+        not any(r.state == "active" and ":" in r.prefix for r in routes.values())
+        or is_ipv6_enabled(),
     )
 
 
@@ -192,8 +201,8 @@ async def _inspect_endpoint(
 
 def _find_port(node: Node, id_: str) -> Link | None:
     ports = node.shared(provide_ports).running
-    names = ports.find_names(id_.removeprefix(PORT_ID_PREFIX)) if ports else []
-    return ports.attached[names[0]].link if ports and names else None
+    found = ports.list_ports(to_attachment_id(id_)) if ports else []
+    return found[0].link if found else None
 
 
 async def _inspect_sender(node: Node, entry: Entry) -> rpc.SenderState | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from meshnet.features.routes import RouteStatus
 from meshnet.features.view import Listener
 from meshnet.values import Value
 
@@ -48,6 +49,7 @@ class InspectRequest(Value):
 
     It also asks for the unanswered attempts of those endpoints to connect to ``ports``, and for the
     verdicts of its firewall on ``flows``. ``name`` is the destination as the user typed it.
+    ``outside`` has the addresses whose subnet routes it asks for.
     """
 
     ids: tuple[str, ...] = ()
@@ -56,6 +58,7 @@ class InspectRequest(Value):
     method: str = "inspect"
     flows: tuple[Flow, ...] = ()
     name: str = ""
+    outside: tuple[str, ...] = ()
 
 
 class EndpointState(Value):
@@ -128,6 +131,7 @@ class HostState(Value):
 
     ``traces`` has an item for each requested flow, unless the host is older, or lacks a firewall.
     ``private_clients`` are the ids of the endpoints that have the name on a private network.
+    ``routes`` maps each requested outside address to its subnet route, if it has one.
     """
 
     mtu: int
@@ -140,6 +144,8 @@ class HostState(Value):
     traces: tuple[Trace, ...] = ()
     senders: tuple[SenderState, ...] = ()
     private_clients: tuple[str, ...] = ()
+    routes: dict[str, RouteStatus] | None = None
+    forwards_ipv6: bool = True
 
 
 class ServiceRequest(Value):

@@ -19,8 +19,8 @@ from ipaddress import IPv4Address, ip_address
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
+from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError
-from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.hostnames import is_valid_name
 from meshnet.ids import Address, ChannelId, join_host_port, split_host_port

@@ -18,7 +18,12 @@ from meshnet.errors import StateError
 from meshnet.feature import Node
 from meshnet.features.dns import DOMAIN, MERGE_HOSTS, NO_DNS, UNSCOPED, provide_dns_service
 from meshnet.features.dns.change_feed import ChangeFeed
-from meshnet.features.dns.index import Change, NameIndex, State
+from meshnet.features.dns.changes import (
+    HostRecords,
+    ResolutionPolicy,
+    pack_change,
+)
+from meshnet.features.dns.index import NameIndex, State
 from meshnet.features.dns.records import (
     MESH_WIDE,
     NO_HOST,
@@ -176,18 +181,18 @@ async def look_up_name(node: Node, name: str, scope: Scope = MESH_WIDE) -> list[
 async def _load_index(node: Node, needles: Collection[bytes]) -> NameIndex:
     """Return an index of the hosts, and of the records whose encoding contains a needle."""
     index = NameIndex()
-    index.apply(*_build_policy(node))
+    index.apply(_build_policy(node))
     async with (
         NameChannels(node.mesh) as channels,
         ChangeFeed(channels, needles, node.settings[IPV6_RANGE]) as feed,
     ):
         async for change in feed.changes():
-            index.apply(*change)
+            index.apply(change)
     return index
 
 
-def _build_policy(node: Node) -> Change:
-    return "policy", [node.settings[UNSCOPED], node.settings[MERGE_HOSTS]]
+def _build_policy(node: Node) -> ResolutionPolicy:
+    return ResolutionPolicy(node.settings[UNSCOPED], node.settings[MERGE_HOSTS])
 
 
 async def _list_records(node: Node) -> Iterator[NameReport]:
@@ -202,14 +207,14 @@ async def _list_records(node: Node) -> Iterator[NameReport]:
         NameChannels(node.mesh) as channels,
         ChangeFeed(channels, (), node.settings[IPV6_RANGE]) as feed,
     ):
-        async for kind, value in feed.changes():
-            if kind != "listed":
-                index.apply(kind, value)  # Reachability and ownership arrive first.
-            elif value[0] in nicknames:
-                host, entries = value
+        async for change in feed.changes():
+            if not isinstance(change, HostRecords):
+                index.apply(change)  # Reachability and ownership arrive first.
+            elif change.host in nicknames:
+                entries = filter(None, change.records.values())
                 rows = (
                     _build_row(record, name, address, get_state(record, address), nicknames)
-                    for record in (parse_name_record(host, f) for f in entries.values() if f)
+                    for record in (parse_name_record(change.host, each) for each in entries)
                     for name in record.names
                     for address in record.addresses
                 )
@@ -398,9 +403,10 @@ async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[by
             if (settings := service.build_server_settings()) != sent_settings:
                 yield pack_event("settings", sent_settings := settings)
             if (policy := _build_policy(node)) != sent_policy:
-                yield pack_event(*(sent_policy := policy))
+                sent_policy = policy
+                yield pack_event(*pack_change(policy))
             async for change in feed.changes():
-                yield pack_event(*change)
+                yield pack_event(*pack_change(change))
             if is_first:
                 yield pack_event("ready", None)
             elif clock.now() > heartbeat_at + HEARTBEAT_S:

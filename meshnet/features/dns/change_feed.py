@@ -26,7 +26,20 @@ from meshnet.aio.tasks import Tasks
 from meshnet.containers.labels import DECLARATION_PREFIX, is_one_off
 from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
 from meshnet.features.dns import ADDED_NAMES, LocalEndpoint, get_local_containers
-from meshnet.features.dns.index import Change
+from meshnet.features.dns.changes import (
+    AddressOwners,
+    BalancerStatus,
+    Change,
+    ExpectedServices,
+    FollowedRuntimes,
+    HostRecords,
+    LockStatus,
+    PrivateEndpoints,
+    RestartingHosts,
+    ServedHosts,
+    SyncStatus,
+    UndescribedAddresses,
+)
 from meshnet.features.dns.records import HOST, NO_HOST, SERVICE, STOPPED
 from meshnet.features.dns.sources import NameChannels
 from meshnet.features.endpoints import (
@@ -120,7 +133,7 @@ class ChangeFeed:
         self._peers = Reachability(self._mesh, lambda p: channels.endpoints.value.has_host(p))
         self._restarting: list[PeerName] = []
         self._owners_changed = True
-        self._sent: dict[str, object] = {}
+        self._sent: dict[type[Change], Change] = {}
         self._sent_slots: dict[tuple[str, PeerName], dict[bytes, bytes]] = {}
         self._host_slots: dict[PeerName, bytes] = {}
         """The slot that holds each host's own endpoint record."""
@@ -188,23 +201,23 @@ class ChangeFeed:
                     if entries:
                         # The consumer must not answer with a record whose service is expected.
                         if (expected := self._services.announce()) is not None:
-                            self._sent["expected"] = expected
-                            yield "expected", expected
-                        yield "listed", [str(host), entries]
+                            self._sent[ExpectedServices] = expected
+                            yield expected
+                        yield HostRecords(str(host), entries)
                     await asyncio.sleep(0)
         while self._provisional and self._provisional[0][0] <= now:
             _, host, key = self._provisional.popleft()
-            yield "listed", [str(host), {key: None}]
+            yield HostRecords(str(host), {key: None})
         is_due = clock.now() >= self._polled_at + POLL_INTERVAL_S
         if is_due or self._advertised.keys() & self._host_slots.keys():
             self._polled_at = clock.now()
             for change in self._diff_unlisted_hosts():
                 yield change
-        latest = {
-            "undescribed": self._list_undescribed_addresses(),
-            "expected": self._services.expire(clock.now()),
-            "syncing": self._is_syncing,
-        }
+        latest: list[Change] = [
+            UndescribedAddresses(self._list_undescribed_addresses()),
+            self._services.expire(clock.now()),
+            SyncStatus(self._is_syncing),
+        ]
         for change in chain(self._diff_local_containers(), self._diff_values(latest)):
             yield change
 
@@ -212,7 +225,7 @@ class ChangeFeed:
         sent, current = self._sent_local, dict(self._local.endpoints)
         self._sent_local = current
         if changed := {k: current.get(k) for k in sent | current if sent.get(k) != current.get(k)}:
-            yield "private", changed
+            yield PrivateEndpoints(changed)
 
     def _handle_service_changes(self, keys: Collection[str]) -> None:
         self._services.mark_changed(keys)
@@ -241,25 +254,25 @@ class ChangeFeed:
     def _diff_global_state(self) -> Iterator[Change]:
         self._restarting = self._peers.list_restarting(clock.now())
         served = sorted(map(str, self._peers.reachable.union(self._restarting)))
-        current: dict[str, object] = {
-            "reachable": served,
-            "restarting": sorted(map(str, self._restarting)),
-            "balancing": self._catalog.can_balance,
-            "followed": [name for name, is_on in self._local.is_followed.items() if is_on],
-        }
+        current: list[Change] = [
+            ServedHosts(served),
+            RestartingHosts(sorted(map(str, self._restarting))),
+            BalancerStatus(self._catalog.can_balance),
+            FollowedRuntimes([name for name, is_on in self._local.is_followed.items() if is_on]),
+        ]
         if self._mesh.is_locked:
-            current["locked"] = True
+            current.append(LockStatus(True))
         if self._owners_changed:
             self._owners_changed = False
             owners, network = read_owners(self._channels.owners), self._mesh.config.network
-            current["owners"] = list(_encode_owners(owners, network, self._ipv6_range))
+            current.append(AddressOwners(list(_encode_owners(owners, network, self._ipv6_range))))
         return self._diff_values(current)
 
-    def _diff_values(self, current: dict[str, object]) -> Iterator[Change]:
-        for kind, value in current.items():
-            if kind not in self._sent or value != self._sent[kind]:
-                self._sent[kind] = value
-                yield kind, value
+    def _diff_values(self, current: list[Change]) -> Iterator[Change]:
+        for change in current:
+            if change != self._sent.get(type(change)):
+                self._sent[type(change)] = change
+                yield change
 
     def _update_nicknames(self) -> set[PeerName]:
         """Read the nicknames of a locked mesh, and return the hosts whose records they change."""
@@ -389,7 +402,7 @@ class ChangeFeed:
         before, self._advertised = self._advertised, advertised
         for host in before.keys() | advertised.keys():
             if before.get(host) != advertised.get(host):
-                yield "listed", [str(host), {_ADVERTISED_KEY: advertised.get(host)}]
+                yield HostRecords(str(host), {_ADVERTISED_KEY: advertised.get(host)})
 
 
 def _decode(slot: bytes) -> Entry | None:
@@ -432,15 +445,15 @@ def _encode_record(
 
 def _encode_owners(
     owner_map: OwnerMap, network: str, ipv6_range: IPv6Network | None
-) -> Iterator[list[str]]:
+) -> Iterator[tuple[str, str, str]]:
     pairings = [Twins(network)]
     if ipv6_range and all(can_pair(each, ipv6_range) for each in list_effective_ranges(owner_map)):
         pairings.append(Twins(network, ipv6_range))
     for first, last, peer in iter_intervals(owner_map):
         owner = "" if peer is None else str(peer)
-        yield [first.packed.hex(), last.packed.hex(), owner]
+        yield first.packed.hex(), last.packed.hex(), owner
         for twins in pairings if first.version == 4 else ():
-            yield [twins.of(first).packed.hex(), twins.of(last).packed.hex(), owner]
+            yield twins.of(first).packed.hex(), twins.of(last).packed.hex(), owner
 
 
 class _Expectation(NamedTuple):
@@ -481,7 +494,7 @@ class ServiceFeed:
         while self._changed:
             keys = [self._changed.pop() for _ in range(min(_BATCH, len(self._changed)))]
             services = self._catalog.services
-            yield "listed", [NO_HOST, {key: self._encode(key, services.get(key)) for key in keys}]
+            yield HostRecords(NO_HOST, {key: self._encode(key, services.get(key)) for key in keys})
 
     def track(self, slot: Hashable, before: Entry | None, after: Entry | None, now: float) -> None:
         """Note that the endpoint record in ``slot`` has changed."""
@@ -494,13 +507,13 @@ class ServiceFeed:
         elif keys and previous:
             self._expectations[slot] = previous._replace(keys=keys)
 
-    def announce(self) -> list[list[str]] | None:
-        """Return the value of the change ``expected`` if `track` has added to it, or else None."""
+    def announce(self) -> ExpectedServices | None:
+        """Return the expected services if `track` has added one, or else None."""
         has_grown, self._has_grown = self._has_grown, False
         return self._encode_expected() if has_grown else None
 
-    def expire(self, now: float) -> list[list[str]]:
-        """Drop fulfilled and overdue expectations. Return the value of the change ``expected``."""
+    def expire(self, now: float) -> ExpectedServices:
+        """Drop fulfilled and overdue expectations, and return the remaining services."""
         self._expectations = {
             slot: each
             for slot, each in self._expectations.items()
@@ -513,9 +526,9 @@ class ServiceFeed:
     def _is_missing(self, key: str) -> bool:
         return key not in self._catalog.services or key in self._changed
 
-    def _encode_expected(self) -> list[list[str]]:
+    def _encode_expected(self) -> ExpectedServices:
         fields = (key.split("/") for key in sorted(self._expected) if key.count("/") == 2)
-        return [[name, project] for _, project, name in fields]
+        return ExpectedServices([(name, project) for _, project, name in fields])
 
     def _encode(self, key: str, service: ServiceSummary | None) -> list[object] | None:
         if service is None or not is_servable_name(service.name):

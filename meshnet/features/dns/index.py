@@ -10,8 +10,23 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from operator import attrgetter, itemgetter
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple, assert_never
 
+from meshnet.features.dns.changes import (
+    AddressOwners,
+    BalancerStatus,
+    Change,
+    ExpectedServices,
+    FollowedRuntimes,
+    HostRecords,
+    LockStatus,
+    PrivateEndpoints,
+    ResolutionPolicy,
+    RestartingHosts,
+    ServedHosts,
+    SyncStatus,
+    UndescribedAddresses,
+)
 from meshnet.features.dns.private_names import AddressesByName, PrivateNames
 from meshnet.features.dns.records import (
     ADDED,
@@ -39,23 +54,6 @@ from meshnet.features.dns.service_table import (
 )
 from meshnet.hostnames import Labels, is_valid_name, split_labels
 from meshnet.ids import Interface
-
-Change = tuple[str, Any]
-"""A JSON-serialisable (kind, new value) update. Hosts are peer names, and addresses are in hex.
-
-- ``reachable``: the hosts whose names are served.
-- ``restarting``: those among them that are unreachable, but expected to return.
-- ``syncing``: true while the mesh may have names that the index lacks.
-- ``undescribed``: the addresses of new local containers whose Compose project may yet be reported.
-- ``expected``: ``[name, project]`` for each service that may be about to exist.
-- ``balancing``: false if this host cannot balance, so a service's name stands for its backends;
-  null while that is unknown.
-- ``policy``: ``[is_unscoped, merges_hosts]``, the settings of the module `policy`.
-- ``owners``: ``[first, last, host or ""]`` for each address interval in the mesh's ranges.
-- ``private``: ``{container: its LocalEndpoint list, or null if removed}``.
-- ``followed``: the runtimes whose containers on private networks will appear in ``private``.
-- ``listed``: ``[host, {key: the input of parse_name_record, or null if removed}]``.
-"""
 
 State = Literal["ok", "out of reach", "not held"]
 Answer = tuple[NameRecord, bytes]
@@ -377,39 +375,44 @@ class NameIndex:
 
     # Updates.
 
-    def apply(self, kind: str, value: Any) -> None:
+    def apply(self, change: Change) -> None:
         """Apply one update from the DNS change feed to the name index."""
-        if kind == "reachable":
-            self._reachable = set(value)
-        elif kind == "restarting":
-            self._restarting = set(value)
-        elif kind == "syncing":
-            self.is_syncing = value
-        elif kind == "locked":
-            self._is_locked = value
-        elif kind == "undescribed":
-            self._undescribed = set(map(bytes.fromhex, value))
-        elif kind == "expected":
-            self._expected = {}
-            for name, project in value:
-                self._expected.setdefault(name.encode(), set()).add(project)
-        elif kind == "balancing":
-            self.can_balance, self._is_balancing_known = value is not False, value is not None
-        elif kind == "policy":
-            self._is_unscoped, self._merges_hosts = value
-        elif kind == "owners":
-            self._intervals = {}
-            for first, last, host in sorted(value):
-                interval = bytes.fromhex(first), bytes.fromhex(last), host
-                self._intervals.setdefault(len(interval[0]), []).append(interval)
-        elif kind == "private":
-            self._private.update(value)
-        elif kind == "followed":
-            self._followed = value
-        elif kind == "listed":
-            self._update_host(*value)
+        match change:
+            case HostRecords(host, records):
+                self._update_host(host, records)
+            case ServedHosts(hosts):
+                self._reachable = set(hosts)
+            case RestartingHosts(hosts):
+                self._restarting = set(hosts)
+            case SyncStatus(is_syncing):
+                self.is_syncing = is_syncing
+            case LockStatus(is_locked):
+                self._is_locked = is_locked
+            case UndescribedAddresses(addresses):
+                self._undescribed = set(map(bytes.fromhex, addresses))
+            case ExpectedServices(services):
+                self._expected = {}
+                for name, project in services:
+                    self._expected.setdefault(name.encode(), set()).add(project)
+            case BalancerStatus(can_balance):
+                self.can_balance = can_balance is not False
+                self._is_balancing_known = can_balance is not None
+            case ResolutionPolicy(is_unscoped, merges_hosts):
+                self._is_unscoped = is_unscoped
+                self._merges_hosts = merges_hosts
+            case AddressOwners(intervals):
+                self._intervals = {}
+                for first, last, host in sorted(intervals):
+                    interval = bytes.fromhex(first), bytes.fromhex(last), host
+                    self._intervals.setdefault(len(interval[0]), []).append(interval)
+            case PrivateEndpoints(by_container):
+                self._private.update(by_container)
+            case FollowedRuntimes(runtimes):
+                self._followed = runtimes
+            case _:
+                assert_never(change)
 
-    def _update_host(self, host: str, changed: Mapping[str, Any]) -> None:
+    def _update_host(self, host: str, changed: Mapping[str, object]) -> None:
         records = self._records.setdefault(host, {})
         self._remove([records.pop(key) for key in changed if key in records])
         for key, fields in changed.items():

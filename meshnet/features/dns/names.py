@@ -107,7 +107,7 @@ class Names:
     async def _catch_up(self) -> None:
         async with self._lock:
             async for change in self._feed.changes():
-                self._index.apply(*change)
+                self._index.apply(change)
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 

@@ -8,7 +8,7 @@ the addresses of those that exited.
 
 - Offers: nothing to other features.
 - Needs: `attach` for the ports and the watcher of dockerd; `dns` for the containers' DNS server;
-  `endpoints` for their records; `ipam` for their addresses.
+  `endpoints` for their records; `firewall` for the accepted routes; `ipam` for their addresses.
 """
 
 from __future__ import annotations

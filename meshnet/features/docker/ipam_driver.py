@@ -12,7 +12,7 @@ from meshnet.aio import clock
 from meshnet.containers.address_spec import parse_subnet
 from meshnet.errors import ConfigError
 from meshnet.feature import Node
-from meshnet.features.attach import Ports, choose_dns_server, provide_ports
+from meshnet.features.attach import choose_dns_server, provide_ports
 from meshnet.features.docker import DRIVER
 from meshnet.features.docker.former_addresses import FormerAddresses
 from meshnet.features.docker.leases import (
@@ -26,7 +26,13 @@ from meshnet.features.docker.leases import (
 from meshnet.features.docker.networks import create_docker_api
 from meshnet.features.docker.options import iter_unsupported_ipam
 from meshnet.features.docker.standby import GATEWAY_KEY, MAC_KEY, describe_pool
-from meshnet.features.ipam import Addresses, AddressInUse, translate_ipam_errors
+from meshnet.features.ipam import (
+    Addresses,
+    AddressInUse,
+    IpamService,
+    service_of,
+    translate_ipam_errors,
+)
 from meshnet.http.messages import Request
 from meshnet.ids import Address, Network
 from meshnet.values import Value
@@ -41,9 +47,9 @@ class _NetworkRequest(Value):
     subnet: str = ""
 
 
-def format_create_hint(ports: Ports) -> str:
+def format_create_hint(ipam: IpamService) -> str:
     """Return instructions for creating a mesh network correctly, for error messages."""
-    subnet = ports.service.subnet or ports.service.addresses.range
+    subnet = ipam.subnet or ipam.addresses.range
     return (
         "create the network with `meshnet docker network NAME`, which runs: docker network create "
         f"-d {DRIVER} --ipam-driver {DRIVER} --subnet {subnet} NAME"
@@ -66,17 +72,24 @@ class IpamDriver:
         self.docker_running = asyncio.Event()
         """Set when Docker requests an address, as it does when it or a container starts."""
 
+    async def start_ipam(self) -> IpamService:
+        """Start the port table, which reserves containers' static addresses, and return IPAM."""
+        await self._ports.start()
+        return await self._node.shared(service_of).start()
+
     async def get_network_parameters(self, request: Request) -> object:
         """Return the subnets and DNS server that `meshnet docker network` should use."""
-        body, ports = request.read(_NetworkRequest), await self._ports.start()
-        addresses = ports.service.addresses
+        body = request.read(_NetworkRequest)
+        ports = await self._ports.start()
+        ipam = await self.start_ipam()
+        addresses = ipam.addresses
         with translate_ipam_errors():
             range_ = await addresses.known_range()
-            subnet = parse_subnet(body.subnet) if body.subnet else ports.service.subnet or range_
+            subnet = parse_subnet(body.subnet) if body.subnet else ipam.subnet or range_
             _check_pool(subnet, addresses)
             await ports.ensure_host_address()
         has_ipv6 = addresses.twin_of(subnet[0]) is not None
-        host = ports.service.host.all
+        host = ipam.host.all
         server = await choose_dns_server([a for a in host if a.ip in range_], self._node, ports)
         return {
             "subnet": str(subnet),
@@ -85,15 +98,15 @@ class IpamDriver:
         }
 
     async def request_pool(self, request: Mapping[str, Any]) -> object:
-        ports = await self._ports.start()
+        ipam = await self.start_ipam()
         if not request.get("Pool"):  # Docker would retry forever to find a pool without a route.
-            raise ConfigError(f"--subnet is required: {format_create_hint(ports)}")
+            raise ConfigError(f"--subnet is required: {format_create_hint(ipam)}")
         pool = ip_network(request["Pool"], strict=False)
         subpool = ip_network(request.get("SubPool") or pool, strict=False)
-        _check_pool(pool, ports.service.addresses)
-        ports.service.addresses.request_share(subpool)
+        _check_pool(pool, ipam.addresses)
+        ipam.addresses.request_share(subpool)
         # A paired IPv6 address follows from the IPv4 address, not from the IPv6 range.
-        is_paired = pool[0] in ports.service.addresses.twins.network
+        is_paired = pool[0] in ipam.addresses.twins.network
         self.unsupported_by_pool.pop(str(pool), None)
         self.unsupported_by_pool[str(pool)] = list(
             iter_unsupported_ipam(
@@ -110,7 +123,7 @@ class IpamDriver:
         self.docker_running.set()
         pool, subpool = map(ip_network, request["PoolID"].split(","))
         options = request.get("Options") or {}
-        addresses = (await self._ports.start()).service.addresses
+        addresses = (await self.start_ipam()).addresses
         address = ip_address(request["Address"]) if request.get("Address") else None
         if options.get("RequestAddressType") == GATEWAY_KEY:
             address = address or pool[0]
@@ -150,20 +163,24 @@ class IpamDriver:
 
     async def release_address(self, request: Mapping[str, Any]) -> object:
         """Release an IP for Docker. A paired IPv6 one was freed with IPv4 and may be reused."""
-        address, ports = ip_address(request["Address"]), await self._ports.start()
-        if address not in ports.service.addresses.twins.network:
+        address = ip_address(request["Address"])
+        ipam = await self.start_ipam()
+        if address not in ipam.addresses.twins.network:
             await self._release(address)
         return {}
 
     async def _release(self, address: Address, *, only_if_abandoned: bool = False) -> None:
         """Release an IP unless a running container has it; Docker's request may be stale."""
         ports = await self._ports.start()
-        if (id_ := find_lease_id(address, ports.service.addresses)) is not None:
-            await ports.sync(find_lease_ports(id_, ports))
-            if not is_lease_running(id_, ports) and (
-                not only_if_abandoned or is_lease_abandoned(id_, ports, self.started_at)
-            ):
-                await release_lease(id_, ports)
+        addresses = (await self.start_ipam()).addresses
+        id_ = find_lease_id(address, addresses)
+        if id_ is None:
+            return
+        await ports.sync(find_lease_ports(id_, ports))
+        if is_lease_running(id_, ports):
+            return
+        if not only_if_abandoned or is_lease_abandoned(id_, ports, addresses, self.started_at):
+            await release_lease(id_, ports, addresses)
 
 
 def _check_pool(pool: Network, addresses: Addresses) -> None:

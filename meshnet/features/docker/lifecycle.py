@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 from meshnet.errors import ListenError, MeshError, StateError, reason_of
 from meshnet.feature import Node, Parts
-from meshnet.features.attach import provide_ports, provide_runtime_watcher
+from meshnet.features.attach import provide_attach_hooks, provide_ports, provide_runtime_watcher
 from meshnet.features.dns import DOMAIN, get_local_containers
 from meshnet.features.docker import NETWORK_ROUTE
 from meshnet.features.docker.ipam_driver import IpamDriver
@@ -21,6 +21,7 @@ from meshnet.features.docker.leases import LeaseCollector
 from meshnet.features.docker.metadata import MetadataUpdater
 from meshnet.features.docker.network_driver import NetworkDriver
 from meshnet.features.docker.networks import NetworkStore
+from meshnet.features.docker.requests import check_request
 from meshnet.features.docker.restarter import ContainerRestarter
 from meshnet.features.docker.standby import (
     SOCKET,
@@ -30,10 +31,12 @@ from meshnet.features.docker.standby import (
     evict_standby,
 )
 from meshnet.features.docker.standby_launcher import TransientStandby, is_systemd_service
+from meshnet.features.endpoints import endpoints_of
 from meshnet.features.ipam import Addresses, AddressInUse
 from meshnet.http.messages import Request
 from meshnet.http.server import HttpServer
 from meshnet.http.unix import bind_unix
+from meshnet.schema import ValidationError
 
 Method = Callable[[Mapping[str, Any]], Awaitable[object]]
 
@@ -44,16 +47,18 @@ _log = logging.getLogger("meshnet")
 async def run_feature(node: Node) -> AsyncIterator[Parts]:
     """Serve the Docker plugin socket while the feature runs. Raises ListenError on failure."""
     get_local_containers(node.mesh).set_followed("docker", True)  # This precedes the first query.
-    addresses, store = IpamDriver(node), NetworkStore(node.mesh.state)
-    networks = NetworkDriver(node, addresses, store)
+    hooks = await node.shared(provide_attach_hooks).start()
+    ipam_driver = IpamDriver(node)
+    store = NetworkStore(node.mesh.state)
+    networks = NetworkDriver(node, ipam_driver, store, hooks)
     restarter = ContainerRestarter(node.mesh.troubles)
     # Unlisted methods get 404, which Docker takes as unimplemented.
     methods: dict[str, Method] = {
         name: partial(_return_static, response) for name, response in STATIC_RESPONSES.items()
     } | {
-        "IpamDriver.RequestPool": addresses.request_pool,
-        "IpamDriver.RequestAddress": addresses.request_address,
-        "IpamDriver.ReleaseAddress": addresses.release_address,
+        "IpamDriver.RequestPool": ipam_driver.request_pool,
+        "IpamDriver.RequestAddress": ipam_driver.request_address,
+        "IpamDriver.ReleaseAddress": ipam_driver.release_address,
         "NetworkDriver.CreateNetwork": networks.create_network,
         "NetworkDriver.DeleteNetwork": networks.delete_network,
         "NetworkDriver.CreateEndpoint": networks.create_endpoint,
@@ -68,16 +73,20 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             tasks.create_task(store.sync_once())
             if not is_systemd_service():
                 tasks.create_task(_keep_standby(store))
-            ports, docker_running = (
-                await node.shared(provide_ports).started(),
-                addresses.docker_running,
+            ports = await node.shared(provide_ports).started()
+            addresses = (await ipam_driver.start_ipam()).addresses
+            endpoints = await node.shared(endpoints_of).start()
+            docker_running = ipam_driver.docker_running
+            tasks.create_task(
+                LeaseCollector(ports, addresses, docker_running, ipam_driver.started_at).run()
             )
-            tasks.create_task(LeaseCollector(ports, docker_running, addresses.started_at).run())
             watcher = (await node.shared(provide_runtime_watcher).start()).docker
-            metadata = MetadataUpdater(ports, watcher, docker_running, node.settings[DOMAIN])
+            metadata = MetadataUpdater(
+                ports, addresses, endpoints, hooks, watcher, docker_running, node.settings[DOMAIN]
+            )
             tasks.create_task(metadata.run())
-            tasks.create_task(_request_shares(store, ports.service.addresses))
-            record = partial(addresses.former_addresses.record, ports.service.addresses)
+            tasks.create_task(_request_shares(store, addresses))
+            record = partial(ipam_driver.former_addresses.record, addresses)
             with watcher.inspected.subscribe(record):
                 while True:
                     previewer = await networks.starting.get()
@@ -91,7 +100,9 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
     )
     await server.start(_bind_plugin_socket())
     try:
-        yield Parts(routes={("POST", NETWORK_ROUTE): addresses.get_network_parameters}, work=work())
+        yield Parts(
+            routes={("POST", NETWORK_ROUTE): ipam_driver.get_network_parameters}, work=work()
+        )
     finally:
         # The standby binds the path as soon as the server has stopped.
         await asyncio.to_thread(SOCKET.unlink, missing_ok=True)
@@ -133,8 +144,13 @@ async def _return_static(response: object, _request: Mapping[str, Any]) -> objec
 async def _handle_request(
     method: Method, restarter: ContainerRestarter, request: Request
 ) -> object:
+    name = request.path.removeprefix("/")
     try:
-        return await method(json.loads(request.body or b"{}") or {})
+        body = json.loads(request.body or b"{}") or {}
+        check_request(name, body)
+        return await method(body)
+    except ValidationError as error:
+        reason = f"malformed request from Docker: {error}"
     except (TimeoutError, StateError) as error:  # Peers are unreachable, or the disk is full.
         reason = f"{UNAVAILABLE}: {error}"
         restarter.request_scan()
@@ -142,7 +158,8 @@ async def _handle_request(
         reason = f"{error}: see meshnet ps"
     except (MeshError, OSError, ValueError) as error:
         reason = str(error)
-    except (LookupError, TypeError, AttributeError) as error:
-        reason = f"malformed request from Docker: {reason_of(error)}"
+    except Exception as error:
+        _log.exception("request failed", extra={"text": request.path})
+        return build_error(name, f"bug in meshnet: {reason_of(error)}; see the node's log")
     _log.info("Docker request rejected", extra={"text": request.path, "reason": reason})
-    return build_error(request.path.removeprefix("/"), reason)
+    return build_error(name, reason)

@@ -28,14 +28,18 @@ from meshnet.containers.labels import (
 )
 from meshnet.containers.watcher import API_GRACE_S, ContainerWatcher
 from meshnet.errors import MeshError
-from meshnet.features.attach import Ports
+from meshnet.features.attach import AttachHooks, Ports
 from meshnet.features.dns import get_local_containers
 from meshnet.features.docker.network_driver import get_port_name
 from meshnet.features.docker.preview import list_member_addresses
-from meshnet.features.endpoints import Entry, decode_slot
-from meshnet.features.ipam import DOCKER_PREFIX, PORT_ID_PREFIX
+from meshnet.features.endpoints import Endpoints, Entry, decode_slot
+from meshnet.features.ipam import (
+    DOCKER_PREFIX,
+    Addresses,
+)
 from meshnet.hostnames import explain_unserved_names, select_names
 from meshnet.ids import Address
+from meshnet.linux.attachments import AttachmentId
 from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 from meshnet.troubles import Trouble
 
@@ -57,9 +61,19 @@ class MetadataUpdater:
     """
 
     def __init__(
-        self, ports: Ports, watcher: ContainerWatcher, docker_running: asyncio.Event, domain: str
+        self,
+        ports: Ports,
+        addresses: Addresses,
+        endpoints: Endpoints,
+        hooks: AttachHooks,
+        watcher: ContainerWatcher,
+        docker_running: asyncio.Event,
+        domain: str,
     ) -> None:
         self._ports = ports
+        self._addresses = addresses
+        self._endpoints = endpoints
+        self._hooks = hooks
         self._watcher = watcher
         self._api = watcher.api
         self._docker_running = docker_running
@@ -72,13 +86,13 @@ class MetadataUpdater:
         self._last_start_time: int | None = None
 
     async def run(self) -> None:
-        self._ports.mesh.troubles.follow("docker", self._iter_troubles)
-        if self._ports.service.addresses.ids(DOCKER_PREFIX) or self._watcher.read_start_time():
+        self._endpoints.mesh.troubles.follow("docker", self._iter_troubles)
+        if self._addresses.ids(DOCKER_PREFIX) or self._watcher.read_start_time():
             self._docker_running.set()
-        local = get_local_containers(self._ports.mesh)
+        local = get_local_containers(self._endpoints.mesh)
         # Without a pid file, only a call to the driver reveals that dockerd has started.
         local.set_followed("docker", self._watcher.pid_file is not None)
-        with self._ports.admission.keys_added.subscribe(self._reselect_labels):
+        with self._hooks.keys_added.subscribe(self._reselect_labels):
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._poll())
                 while True:
@@ -100,9 +114,9 @@ class MetadataUpdater:
         self._ports_by_container[container.id] = [port for port, _ in endpoints]
         for id_ in self._list_attachments(container.id):
             self._ports.run_states.describe(id_, container.document)
-        others = [each for port, each in endpoints if port not in self._ports.attached]
+        others = [each for port, each in endpoints if self._ports.find_port(port) is None]
         local_addresses = await self._read_local_addresses(container.id, others)
-        description, label_keys = container.description, self._ports.admission.label_keys
+        description, label_keys = container.description, self._hooks.label_keys
         new = {
             each.network: entry.id
             for port, each in endpoints
@@ -112,7 +126,7 @@ class MetadataUpdater:
             # The container's queries wait for its description, so the reservations precede that.
             await self._reserve_siblings(container.id, description.project, new)
         for port, endpoint in endpoints:
-            if (found := self._ports.attached.get(port)) is not None:
+            if (found := self._ports.find_port(port)) is not None:
                 await self._ports.set_proxied(found.attachment.id, container.published)
             if (entry := self._find_entry(port)) is not None:
                 await self._ports.update_record(
@@ -179,10 +193,10 @@ class MetadataUpdater:
         """Update the health of a described container that has a health check."""
         for port in self._ports_by_container.get(container, ()):
             if (entry := self._find_entry(port)) and entry.health not in ("", health):
-                await self._ports.endpoints.put(entry.replaced(health=health))
+                await self._endpoints.put(entry.replaced(health=health))
 
-    def _list_attachments(self, container: str) -> list[str]:
-        ports = map(self._ports.attached.get, self._ports_by_container.get(container, ()))
+    def _list_attachments(self, container: str) -> list[AttachmentId]:
+        ports = map(self._ports.find_port, self._ports_by_container.get(container, ()))
         return [port.attachment.id for port in ports if port is not None]
 
     def _is_attached(self, container: str) -> bool:
@@ -191,13 +205,15 @@ class MetadataUpdater:
 
     def _find_entry(self, port: str) -> Entry | None:
         """Return the endpoint record of the container on a bridge port, or None."""
-        found = self._ports.attached.get(port)
-        return self._ports.endpoints.get(PORT_ID_PREFIX + found.attachment.id) if found else None
+        found = self._ports.find_port(port)
+        return self._ports.get_entry(found.attachment.id) if found else None
 
     def _find_unnamed_ports(self) -> set[str]:
         """Return the bridge ports of running containers whose Docker metadata is not fetched."""
         entries = {
-            n: self._find_entry(n) for n, p in self._ports.attached.items() if p.link.has_carrier
+            link.name: self._ports.get_entry(attachment.id)
+            for link, attachment in self._ports.iter_ports()
+            if link.has_carrier
         }
         return {
             n for n, e in entries.items() if e and e.id.startswith(DOCKER_PREFIX) and not e.image
@@ -205,7 +221,7 @@ class MetadataUpdater:
 
     def _prune(self) -> None:
         """Forget the containers that no longer have an endpoint record."""
-        self._names = {id_: n for id_, n in self._names.items() if self._ports.endpoints.get(id_)}
+        self._names = {id_: n for id_, n in self._names.items() if self._endpoints.get(id_)}
         attached = filter(self._is_attached, self._ports_by_container)
         self._ports_by_container = {id_: self._ports_by_container[id_] for id_ in attached}
         self._unserved = {id_: t for id_, t in self._unserved.items() if t and id_ in self._names}
@@ -219,8 +235,8 @@ class MetadataUpdater:
             yield Trouble("docker-unread", text, "", advice, "", API_GRACE_S)
 
     async def _find_collisions(self) -> list[Trouble]:
-        endpoints = self._ports.endpoints
-        local = (self._find_entry(port) for port in self._ports.attached)
+        endpoints = self._endpoints
+        local = (self._ports.get_entry(port.attachment.id) for port in self._ports.iter_ports())
         networks = find_shared_networks(e for e in local if e and e.id.startswith(DOCKER_PREFIX))
         projects = {e.project.encode() for each in networks.values() for e in each if e.project}
         mesh_wide: list[Entry] = []
@@ -250,12 +266,12 @@ class MetadataUpdater:
             return id_ == container or any(each and each.image for each in entries)
 
         unnamed = await _list_unnamed_services(self._api, project, networks, has_names)
-        await self._ports.endpoints.reserve(e for e in unnamed if is_publishable(e.network))
+        await self._endpoints.reserve(e for e in unnamed if is_publishable(e.network))
         for network, record_id in networks.items():
             if declaring := [each for each in unnamed if each.network == network and each.labels]:
                 with contextlib.suppress(TimeoutError, MeshError):
                     async with asyncio.timeout(_DECLARATION_TIMEOUT_S):
-                        for hook in self._ports.admission.declaration_hooks:
+                        for hook in self._hooks.declaration_hooks:
                             await asyncio.shield(hook(record_id, declaring))
 
     def _merge_names(

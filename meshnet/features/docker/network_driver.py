@@ -15,7 +15,7 @@ from meshnet.containers.address_spec import MULTICAST_OPTION
 from meshnet.containers.veth import INTERFACE, announce_addresses, get_link, remove_port
 from meshnet.errors import ConfigError
 from meshnet.feature import Node
-from meshnet.features.attach import AttachBody, Ports, attach, provide_ports
+from meshnet.features.attach import AttachBody, AttachHooks, Ports, attach, provide_ports
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
 from meshnet.features.docker.ipam_driver import IpamDriver, format_create_hint
 from meshnet.features.docker.leases import find_lease_id, generate_lease_id
@@ -37,26 +37,29 @@ from meshnet.features.docker.options import (
 )
 from meshnet.features.docker.preview import ContainerPreviewer, list_requested_ports
 from meshnet.features.docker.standby import ADDRESS_SPACE
-from meshnet.features.ipam import PORT_ID_PREFIX
-from meshnet.ids import Address, Interface
+from meshnet.features.firewall import ACCEPT_ROUTES
+from meshnet.features.ipam import Addresses, to_attachment_id
+from meshnet.ids import Address, Interface, Network
 from meshnet.linux import links
 from meshnet.linux.attachments import PORT_PREFIX
 from meshnet.linux.routing.container_routes import IPV4_MULTICAST, subtract_networks
 from meshnet.linux.routing.underlay_bypass import has_strict_rp_filter
+from meshnet.schema import ValidationError
 from meshnet.troubles import Trouble
 
 _INNER_PREFIX = "vethi"
 # With a prefix, this fills the 15 characters allowed in an interface name.
 _ID_CHARACTERS = 10
 # libnetwork's route types.
-_NEXT_HOP, _CONNECTED = 0, 1
+_NEXT_HOP = 0
+_CONNECTED = 1
 _SANDBOX_ID_CHARACTERS = 12
 
 
 class _Route(NamedTuple):
     """A container's route through its mesh interface, which is on-link without a next hop."""
 
-    destination: IPv4Network
+    destination: Network
     next_hop: Address | None = None
 
 
@@ -71,7 +74,10 @@ def _get_inner_name(endpoint: str) -> str:
 class NetworkDriver:
     """Handles libnetwork's NetworkDriver calls. Methods raise MeshError, OSError or ValueError."""
 
-    def __init__(self, node: Node, ipam: IpamDriver, networks: NetworkStore) -> None:
+    def __init__(
+        self, node: Node, ipam: IpamDriver, networks: NetworkStore, hooks: AttachHooks
+    ) -> None:
+        self._hooks = hooks
         self._node = node
         self._ports = node.shared(provide_ports)
         self._networks = networks
@@ -87,21 +93,25 @@ class NetworkDriver:
         """Report the networks and the containers that have an option without effect."""
         yield from self._networks.iter_troubles(self._node.mesh.config.mtu)
         ports = self._ports.running
+        if ports is None:
+            return
         for port, ignored in self._ignored_by_port.items():
-            if ports is not None and port in ports.attached:
-                name = ports.get_display_name(ports.attached[port].attachment.id)
+            found = ports.find_port(port)
+            if found is not None:
+                name = ports.get_display_name(found.attachment.id)
                 text = f"container {name} has options without effect: {ignored}"
                 yield Trouble("docker-option-ignored", text, port, "Reconnect it without them.")
 
     async def create_network(self, request: Mapping[str, Any]) -> object:
         pools = [*(request.get("IPv4Data") or ()), *(request.get("IPv6Data") or ())]
         if any(pool.get("AddressSpace") != ADDRESS_SPACE for pool in pools):
-            hint = format_create_hint(await self._ports.start())
+            hint = format_create_hint(await self._ipam.start_ipam())
             raise ConfigError(f"Docker's IPAM would assign the same addresses on each host: {hint}")
         if any(pool.get("AuxAddresses") for pool in pools):
             raise ConfigError("replace --aux-address by: meshnet ipam claim reserved/NAME ADDRESS")
         self._check_options(request.get("Options") or {}, pools)
-        network, overlay_mtu = parse_create_request(request), self._node.mesh.config.mtu
+        network = parse_create_request(request)
+        overlay_mtu = self._node.mesh.config.mtu
         if network.mtu is not None and network.mtu > overlay_mtu:
             raise ConfigError(
                 f"{MTU_OPTION} {network.mtu} exceeds the mesh's MTU: use at most {overlay_mtu}"
@@ -130,17 +140,22 @@ class NetworkDriver:
 
     async def create_endpoint(self, request: Mapping[str, Any]) -> object:
         ports = await self._ports.start()
-        endpoint, interface = request["EndpointID"], request["Interface"]
+        ipam = await self._ipam.start_ipam()
+        endpoint = request["EndpointID"]
+        interface = request["Interface"]
         addresses = [
             ip_interface(interface[key]) for key in ("Address", "AddressIPv6") if interface.get(key)
         ]
-        id_ = find_lease_id(addresses[0].ip, ports.service.addresses) or generate_lease_id()
-        port, inner = get_port_name(endpoint), _get_inner_name(endpoint)
+        if not addresses:
+            raise ValidationError("Interface has no address")
+        id_ = find_lease_id(addresses[0].ip, ipam.addresses) or generate_lease_id()
+        port = get_port_name(endpoint)
+        inner = _get_inner_name(endpoint)
         try:
             requested_mac = interface.get("MacAddress") or ""
             mac = await asyncio.to_thread(_create_veth, port, inner, requested_mac)
             specs = tuple(map(str, addresses))
-            body = AttachBody(port, mac, id_.removeprefix(PORT_ID_PREFIX), "", specs)
+            body = AttachBody(port, mac, to_attachment_id(id_), "", specs)
             config = await attach(body, self._node, ports)
             await asyncio.to_thread(_prepare_veth, port, inner, config["mtu"], addresses)
         except BaseException:
@@ -161,16 +176,24 @@ class NetworkDriver:
         network = networks.get(request.get("NetworkID", ""))
         if network is not None and network.mtu is not None and network.mtu < inner.mtu:
             await asyncio.to_thread(links.set_link, inner.index, mtu=network.mtu)
-        ports, port = await self._ports.start(), get_port_name(request["EndpointID"])
+        ports = await self._ports.start()
+        port = get_port_name(request["EndpointID"])
+        ipam = await self._ipam.start_ipam()
         sandbox_key = request.get("SandboxKey", "")
-        routes = await _claim_routes(ports, port, sandbox_key, network, networks.values())
+        routes = await _claim_routes(
+            ports,
+            ipam.addresses,
+            port,
+            sandbox_key,
+            network,
+            networks.values(),
+            self._node.settings[ACCEPT_ROUTES],
+        )
         # Such a container reaches the rest of the range through the gateway bridge.
         has_detour = (
-            network
-            and not network.is_internal
-            and ports.service.addresses.range not in network.subnets
+            network and not network.is_internal and ipam.addresses.range not in network.subnets
         )
-        if has_detour or ports.admission.is_enforcing:
+        if has_detour or self._hooks.is_enforcing:
             await self._start_preview(ports, request)
         prefix = self._prefix_by_port.get(port, INTERFACE)
         # With no gateway, Docker adds its own bridge for egress and published ports.
@@ -181,12 +204,16 @@ class NetworkDriver:
 
     async def _start_preview(self, ports: Ports, request: Mapping[str, Any]) -> None:
         """Queue the preview of a starting container. Network policy needs a first result now."""
-        network_id, endpoint = request["NetworkID"], request["EndpointID"]
+        network_id = request.get("NetworkID", "")
+        endpoint = request["EndpointID"]
         port = get_port_name(endpoint)
-        previewer = ContainerPreviewer(ports, create_docker_api(), network_id, port, endpoint)
-        if ports.admission.is_enforcing and port in ports.attached:
+        previewer = ContainerPreviewer(
+            ports, self._hooks, create_docker_api(), network_id, port, endpoint
+        )
+        found = ports.find_port(port)
+        if self._hooks.is_enforcing and found is not None:
             published = list_requested_ports(request.get("Options") or {})
-            await ports.set_proxied(ports.attached[port].attachment.id, published)
+            await ports.set_proxied(found.attachment.id, published)
             await previewer.poll_before_start()
             await ports.admit(port)
         self.starting.put_nowait(previewer)
@@ -202,10 +229,12 @@ class NetworkDriver:
 
 async def _claim_routes(
     ports: Ports,
+    addresses: Addresses,
     port: str,
     sandbox_key: str,
     network: DockerNetwork | None,
     local_networks: Collection[DockerNetwork],
+    accepted: Collection[Network],
 ) -> list[_Route]:
     """Return the routes for an endpoint on ``network`` (None: unknown), and record its claims.
 
@@ -221,9 +250,10 @@ async def _claim_routes(
     omit the subnets of this host's networks, and only one interface of a container claims each
     kind.
     """
-    if port not in ports.attached:
+    attached = ports.find_port(port)
+    if attached is None:
         return []
-    attachment = ports.attached[port].attachment
+    attachment = attached.attachment
     sandbox = PurePath(sandbox_key).name[:_SANDBOX_ID_CHARACTERS]
     own = [each.network for each in attachment.addresses if isinstance(each.network, IPv4Network)]
     wanted: dict[str, list[_Route]] = {}
@@ -237,8 +267,11 @@ async def _claim_routes(
             gateway = ports.choose_gateway(attachment)
             wanted[f"{sandbox}/dns"] = _list_dns_routes(gateway, own[0], joinable)
         else:
-            destinations = subtract_networks(_list_destinations(ports, own[0]), own + joinable)
+            destinations = subtract_networks(_list_destinations(addresses, own[0]), own + joinable)
             wanted[f"{sandbox}/range"] = list(map(_Route, destinations))
+    if network is not None and not network.is_internal:
+        via_host = ports.list_ipv6_routes(attachment, accepted).items()
+        wanted[f"{sandbox}/ipv6"] = [_Route(*each) for each in via_host]
     claims = tuple(
         claim
         for claim, routes in wanted.items()
@@ -260,13 +293,13 @@ def _list_dns_routes(
     return [*to_host, _Route(IPv4Network(WELL_KNOWN_ADDRESS), host)]
 
 
-def _list_destinations(ports: Ports, subnet: IPv4Network) -> list[IPv4Network]:
+def _list_destinations(addresses: Addresses, subnet: IPv4Network) -> list[IPv4Network]:
     """Return the mesh's ranges for which a container on ``subnet`` needs a route.
 
     Such a route prevents `docker network connect` to any network that is created later. Only a
     strict rp_filter, which containers inherit from the host, justifies that.
     """
-    ranges = ports.service.addresses.ranges if has_strict_rp_filter("default") else ()
+    ranges = addresses.ranges if has_strict_rp_filter("default") else ()
     return [each for each in ranges if isinstance(each, IPv4Network) and each != subnet]
 
 

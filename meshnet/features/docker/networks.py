@@ -14,9 +14,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Network
 from typing import Any, NamedTuple
 
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
 from meshnet.aio.shield import wait_shielded
-from meshnet.backoff import compute_backoff_s
 from meshnet.containers.address_spec import MULTICAST_OPTION, parse_multicast_option
 from meshnet.containers.docker_client import API_ERRORS, DockerApi
 from meshnet.errors import ConfigError, StateError

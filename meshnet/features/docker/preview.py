@@ -15,7 +15,7 @@ from ipaddress import ip_interface
 from typing import Any
 from urllib.parse import quote
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.containers.docker_client import API_ERRORS, DockerApi, format_filters, merge_bindings
 from meshnet.containers.labels import (
     SHORT_ID_CHARACTERS,
@@ -23,9 +23,8 @@ from meshnet.containers.labels import (
     is_publishable,
     select_labels,
 )
-from meshnet.features.attach import Ports, Preview
+from meshnet.features.attach import AttachHooks, Ports, Preview
 from meshnet.features.endpoints import Entry
-from meshnet.features.ipam import PORT_ID_PREFIX
 from meshnet.ids import Address
 from meshnet.linux import links
 from meshnet.linux.firewall.port_mappings import PortMapping
@@ -46,9 +45,16 @@ class ContainerPreviewer:
     """Copies what Docker reveals about one starting container into its endpoint record."""
 
     def __init__(
-        self, ports: Ports, api: DockerApi, network_id: str, port: str, endpoint_id: str
+        self,
+        ports: Ports,
+        hooks: AttachHooks,
+        api: DockerApi,
+        network_id: str,
+        port: str,
+        endpoint_id: str,
     ) -> None:
         self._ports = ports
+        self._hooks = hooks
         self._api = api
         self._network_id = network_id
         self._port = port
@@ -103,7 +109,7 @@ class ContainerPreviewer:
         labels = container.get("Labels") or {}
         await self._ports.update_record(
             entry.replaced(
-                labels=select_labels(labels, self._ports.admission.label_keys),
+                labels=select_labels(labels, self._hooks.label_keys),
                 project=find_project(labels),
                 network=self._network_name if is_publishable(self._network_name) else "",
                 local_addresses=self._addresses,
@@ -113,10 +119,10 @@ class ContainerPreviewer:
         return not self._awaited
 
     def _get_undescribed(self) -> Entry | None:
-        port = self._ports.attached.get(self._port)
+        port = self._ports.find_port(self._port)
         if port is None or not self._ports.is_undescribed(port.attachment.id):
             return None
-        return self._ports.endpoints.get(PORT_ID_PREFIX + port.attachment.id)
+        return self._ports.get_entry(port.attachment.id)
 
     async def _find_container(self) -> Mapping[str, Any] | None:
         """Identify the container by its endpoint's name, and note the bridges that it will join."""

@@ -15,7 +15,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.containers.docker_client import API_ERRORS, format_filters
 from meshnet.features.docker import DRIVER
 from meshnet.features.docker.networks import create_docker_api

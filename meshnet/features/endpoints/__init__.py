@@ -17,7 +17,7 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
-from meshnet.exports import import_lazily
+from meshnet._util.exports import import_lazily
 from meshnet.feature import Feature, Metric, Node, Parts
 from meshnet.features.ipam import service_of
 from meshnet.ids import Address, ChannelId, Interface, Network, PeerName

@@ -40,7 +40,7 @@ from meshnet.features.endpoints import (
     Slot,
 )
 from meshnet.features.endpoints.aliases import iter_continuations, split_entry
-from meshnet.features.endpoints.entry import MAX_ITEMS, pack_entry
+from meshnet.features.endpoints.entry import MAX_ITEMS, EntryHeader, pack_entry
 from meshnet.features.endpoints.inheritance import inherit_records, save_records_if_evicted
 from meshnet.features.endpoints.sorted_rows import SortedRows
 from meshnet.features.endpoints.stopped import (
@@ -49,7 +49,7 @@ from meshnet.features.endpoints.stopped import (
     expire_tombstones,
     remove_tombstones,
 )
-from meshnet.features.endpoints.table import KEY_BYTES, EndpointTable, decode_slot
+from meshnet.features.endpoints.table import KEY_BYTES, EndpointTable, decode_header, decode_slot
 from meshnet.features.ipam import BOOK, PORT_ID_PREFIX, Addresses
 from meshnet.ids import PEER_NAME_BYTES, Address, PeerName, format_mac
 from meshnet.signals import Signal
@@ -92,7 +92,7 @@ class EndpointIndex:
         self.duplicate_macs: set[bytes] = set()
         """The MAC addresses of more than one host or container interface."""
 
-    def replace(self, slot: Slot, before: Entry | None, after: Entry | None) -> None:
+    def replace(self, slot: Slot, before: EntryHeader | None, after: EntryHeader | None) -> None:
         """Replace the indexed record of a slot; None stands for an empty slot."""
         packed = slot.host + slot.key
         for entry, change in ((before, SortedRows.remove), (after, SortedRows.add)):
@@ -374,7 +374,7 @@ class Endpoints:
 
     def _report_unowned_addresses(self) -> Iterator[Trouble]:
         reachable = {self.mesh.name, *self._reachable}
-        hosts = [p for p in self._summaries.keys() & reachable if self._summaries[p].not_owned]
+        hosts = [p for p, each in self._summaries.items() if each.not_owned and p in reachable]
         nicknames = self.mesh.nicknames() if hosts else {}
         for host in hosts:
             by_slot = self._summaries[host].not_owned.values()
@@ -439,11 +439,11 @@ class Endpoints:
         keys = [key for key, slot in slots.items() if recheck or slot is not indexed.get(key)]
         async for key in iter_cooperatively([*keys, *indexed.keys() - slots.keys()]):
             before, slot = indexed.pop(key, b""), slots.get(key, b"")
-            entry = decode_slot(slot)
+            entry = decode_header(slot)
             if slot:
                 indexed[key] = slot
             if slot != before:
-                previous = decode_slot(before)
+                previous = decode_header(before)
                 self._index.replace(Slot(host, key), previous, entry)
                 summary.count += (entry is not None) - (previous is not None)
             summary.not_owned.pop(key, None)
@@ -455,12 +455,14 @@ class Endpoints:
             del self._summaries[host]
             self._unindexed.discard(host)
 
-    def _is_indexed(self, entry: Entry) -> bool:
+    def _is_indexed(self, entry: EntryHeader) -> bool:
         """Return True if the index has all the addresses that determine a record's owners."""
         indexed = entry.addresses if entry.mac else ()
         return all(self.addresses.twins.original(each) in indexed for each in entry.addresses)
 
-    def _find_unowned(self, host: PeerName, entry: Entry) -> dict[PeerName, tuple[str, Address]]:
+    def _find_unowned(
+        self, host: PeerName, entry: EntryHeader
+    ) -> dict[PeerName, tuple[str, Address]]:
         return {
             holder: (entry.id, address)
             for address in reversed(entry.addresses)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import partial
 from ipaddress import IPv4Address, IPv6Address
+from typing import NamedTuple
 
 from meshnet.containers.labels import COMPOSE_SERVICE_LABELS as COMPOSE_SERVICE_LABELS
 from meshnet.containers.labels import DECLARATION_PREFIX as DECLARATION_PREFIX
@@ -25,6 +27,15 @@ MAX_ITEMS = 255
 _PORT = struct.Struct(">?HH")
 _TAKEN_PORT = struct.Struct(">?H")
 _FAMILIES: dict[int, type[Address]] = {4: IPv4Address, 16: IPv6Address}
+
+
+class EntryHeader(NamedTuple):
+    """The leading fields of an `Entry`, which are much cheaper to decode than all of them."""
+
+    id: str
+    kind: str
+    mac: bytes
+    addresses: tuple[Address, ...]
 
 
 def find_declared_name(entry: Entry) -> str:
@@ -57,20 +68,11 @@ def pack_entry(entry: Entry) -> bytes:
 
 def parse_entry(packed: bytes) -> Entry:
     """Decode a host or container record, ignoring extra trailing fields. Raises MalformedError."""
-    if len(packed) > MAX_ENDPOINT_BYTES:
-        raise MalformedError(f"oversized endpoint: {len(packed)} bytes")
     cursor = Cursor(packed)
-
-    def text() -> str:
-        return cursor.read_text(_MAX_TEXT_BYTES)
-
-    id_, kind, mac = text(), text(), cursor.read_bytes(cursor.read_u8())
-    if not _is_mac(mac):
-        raise MalformedError("invalid unicast MAC address")
-    addresses = _read_addresses(cursor)
-    names = tuple(text() for _ in range(cursor.read_u8()))
-    labels = tuple((text(), text()) for _ in range(cursor.read_u8()))
-    fields = id_, kind, mac, addresses, names, labels, text(), cursor.read_u64()
+    text = partial(cursor.read_text, _MAX_TEXT_BYTES)
+    header = _read_header(cursor)
+    names, labels, image, since = _read_details(cursor)
+    fields = *header, names, labels, image, since
     try:
         extended = *fields, text(), text(), text(), text(), _read_addresses(cursor)
     except MalformedError:
@@ -83,6 +85,37 @@ def parse_entry(packed: bytes) -> Entry:
         return Entry(*extended)
     entry = Entry(*extended, memberships, _read_taken_ports(cursor))
     return entry if own_names == names else entry.replaced(names=own_names)
+
+
+def parse_header(packed: bytes) -> EntryHeader:
+    """Decode only the leading fields of a record. Raises MalformedError."""
+    return _read_header(Cursor(packed))
+
+
+def validate_entry(packed: bytes) -> None:
+    """Raise MalformedError if `parse_entry` would, which accepts any bytes after these fields."""
+    cursor = Cursor(packed)
+    _read_header(cursor)
+    _read_details(cursor)
+
+
+def _read_header(cursor: Cursor) -> EntryHeader:
+    if cursor.remaining > MAX_ENDPOINT_BYTES:
+        raise MalformedError(f"oversized endpoint: {cursor.remaining} bytes")
+    id_ = cursor.read_text(_MAX_TEXT_BYTES)
+    kind = cursor.read_text(_MAX_TEXT_BYTES)
+    mac = cursor.read_bytes(cursor.read_u8())
+    if not _is_mac(mac):
+        raise MalformedError("invalid unicast MAC address")
+    return EntryHeader(id_, kind, mac, _read_addresses(cursor))
+
+
+def _read_details(cursor: Cursor) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...], str, int]:
+    """Read a record's names, labels, image and start time."""
+    text = partial(cursor.read_text, _MAX_TEXT_BYTES)
+    names = tuple(text() for _ in range(cursor.read_u8()))
+    labels = tuple((text(), text()) for _ in range(cursor.read_u8()))
+    return names, labels, text(), cursor.read_u64()
 
 
 def id_in(packed: bytes) -> str:
@@ -110,8 +143,7 @@ def _edit_names(entry: Entry) -> tuple[Sequence[str], bytes]:
     """Return the names that older releases read, and the bytes that `_restore_names` needs.
 
     Those releases know no services. They answer a service's name with its ready backends, because
-    exactly these list that name. The bytes are the number of appended names, and for each
-    membership the position, from 1, at which its name was withheld, or 0.
+    exactly these list that name. The bytes are the *name edits* of wire.md section 6.11.
     """
     if not entry.memberships or len(entry.names) > MAX_ITEMS:
         return entry.names, b""

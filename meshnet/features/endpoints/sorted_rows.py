@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 
 # An insertion shifts the rows of one chunk. With a single buffer, loading would be quadratic.
-MAX_CHUNK_ROWS = 128
+MAX_CHUNK_ROWS = 32
 
 
 class SortedRows:

@@ -15,7 +15,14 @@ from meshnet.crdt import Lattice, MalformedError
 from meshnet.crdt.base import pack_u64, read_counter
 from meshnet.crdt.dots import Origin
 from meshnet.features.endpoints import CHANNEL, Entry
-from meshnet.features.endpoints.entry import id_in, pack_entry, parse_entry
+from meshnet.features.endpoints.entry import (
+    EntryHeader,
+    id_in,
+    pack_entry,
+    parse_entry,
+    parse_header,
+    validate_entry,
+)
 from meshnet.ids import PeerName
 from meshnet.values import Value
 from meshnet.wire.cursor import Cursor
@@ -32,6 +39,10 @@ def decode_slot(slot: bytes) -> Entry | None:
     return parse_entry(packed) if (packed := slot[_VERSION_BYTES:]) else None
 
 
+def decode_header(slot: bytes) -> EntryHeader | None:
+    return parse_header(packed) if (packed := slot[_VERSION_BYTES:]) else None
+
+
 class HostChanged(Value):
     """A change notification: ``host`` has updated its records in the replicated container table."""
 
@@ -41,7 +52,7 @@ class HostChanged(Value):
 class EndpointTable(Lattice[HostChanged]):
     """A CRDT that holds the endpoint (host and container) records of all hosts."""
 
-    __slots__ = ("_hosts", "_indexes", "revision")
+    __slots__ = ("_hosts", "_indexes", "_revisions", "revision")
     name = CHANNEL.type
     needs_sync = False
 
@@ -49,12 +60,17 @@ class EndpointTable(Lattice[HostChanged]):
         self._hosts = hosts or {}
         self.revision = 0
         """Increases whenever this instance may have changed."""
+        self._revisions: dict[PeerName, int] = {}
         self._indexes: dict[PeerName, _Index] = {}
         """Built lazily for hosts whose endpoints are looked up by id, usually only this one."""
 
     def hosts(self) -> list[PeerName]:
         """Return the hosts that have entries in the table."""
         return list(self._hosts)
+
+    def list_changed_hosts(self, revision: int) -> list[PeerName]:
+        """Return the hosts whose entries may have changed since an earlier `revision`."""
+        return [host for host, changed in self._revisions.items() if changed > revision]
 
     def of(self, host: PeerName) -> Iterator[Entry]:
         """Iterate over a snapshot of one host's container records; the table may change."""
@@ -144,6 +160,7 @@ class EndpointTable(Lattice[HostChanged]):
                 index.change(key, current.get(key, b""), slot)
         current |= newer
         self.revision += 1
+        self._revisions[host] = self.revision
         return bool(newer)
 
     def changes_since(self, before: Self) -> list[HostChanged]:
@@ -170,7 +187,7 @@ class EndpointTable(Lattice[HostChanged]):
         if value is not None:
             read_counter(Cursor(value))
             if packed := value[_VERSION_BYTES:]:
-                parse_entry(packed)
+                validate_entry(packed)
             self._join(writer, {key: value})
 
 

@@ -1,7 +1,8 @@
 """Isolates the overlay, and applies all features' firewall rules (docs/guides/isolation.md).
 
 - Offers: `provide_firewall`, with whose `FirewallService` a feature declares and applies its rules;
-  and `provide_dns_usage`, by which DNS reports the ports that another firewall must accept.
+  `provide_dns_usage`, by which DNS reports the ports that another firewall must accept; and the
+  settings that list outside networks, with their parser.
 - Needs: `fastpath` for its settings and UDP port; `ipam` for the overlay's ranges; `workers` for
   the setting that selects worker processes.
 """
@@ -13,8 +14,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from ipaddress import ip_interface, ip_network
 from typing import TYPE_CHECKING
 
+from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError
-from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Metric, Node, Parts
 from meshnet.features.ipam import IPV6_RANGE
 from meshnet.ids import Address, Network
@@ -31,11 +32,13 @@ MAX_NETWORKS = 256
 """The limit of each option that lists networks, which the rules contain literally."""
 
 
-def _parse_networks(text: str) -> tuple[Network, ...]:
-    return tuple(_parse_network(each.strip()) for each in text.split(",") if each.strip())
+def parse_networks(text: str) -> tuple[Network, ...]:
+    """Parse comma-separated networks in CIDR notation. Raises ValueError."""
+    return tuple(parse_network(each.strip()) for each in text.split(",") if each.strip())
 
 
-def _parse_network(text: str) -> Network:
+def parse_network(text: str) -> Network:
+    """Parse a network in CIDR notation, or an address, without its zone. Raises ValueError."""
     try:
         address = ip_interface(text)
     except ValueError:
@@ -45,14 +48,14 @@ def _parse_network(text: str) -> Network:
             f"{text} has host bits set; use {address.network} for the network, "
             f"or {ip_network(address.ip)} for the host"
         )
-    return address.network
+    return ip_network((address.packed, address.network.prefixlen))
 
 
 EXPOSE_TO: Setting[tuple[Network, ...]] = Setting(
     "expose-to",
     (),
     "outside network that may route into the overlay through this host; repeatable",
-    parse=_parse_networks,
+    parse=parse_networks,
     metavar="CIDR",
 )
 NO_ISOLATION = Setting(
@@ -64,7 +67,7 @@ NO_MASQUERADE_TO: Setting[tuple[Network, ...]] = Setting(
     "no-masquerade-to",
     (),
     "outside network that sees the containers' own addresses, and routes them back; repeatable",
-    parse=_parse_networks,
+    parse=parse_networks,
     metavar="CIDR",
 )
 NO_MASQUERADE = Setting(
@@ -72,12 +75,28 @@ NO_MASQUERADE = Setting(
     False,
     "disable egress NAT, so that all outside networks see the containers' own addresses",
 )
+ACCEPT_ROUTES: Setting[tuple[Network, ...]] = Setting(
+    "accept-routes",
+    (),
+    "network within which this host and its containers use the mesh's subnet routes; repeatable",
+    parse=parse_networks,
+    metavar="CIDR",
+)
+FORWARD_ROUTES: Setting[tuple[Network, ...]] = Setting(
+    "forward-routes",
+    (),
+    "network within which this host may be the gateway of subnet routes; repeatable",
+    parse=parse_networks,
+    metavar="CIDR",
+)
+NETWORK_LISTS = (EXPOSE_TO, NO_MASQUERADE_TO, ACCEPT_ROUTES, FORWARD_ROUTES)
+"""The settings that list outside networks."""
 
 
 def _check_settings(settings: Settings) -> None:
     from meshnet.settings.core import NO_TAP
 
-    for setting in (EXPOSE_TO, NO_MASQUERADE_TO):
+    for setting in NETWORK_LISTS:
         if (count := len(settings[setting])) and settings[NO_TAP]:
             raise ConfigError(f"{setting.option} needs a TAP device; omit --no-tap")
         if count > MAX_NETWORKS:
@@ -150,7 +169,14 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
 FEATURE = Feature(
     "firewall",
     _run,
-    settings=(EXPOSE_TO, NO_ISOLATION, NO_MASQUERADE_TO, NO_MASQUERADE),
+    settings=(
+        EXPOSE_TO,
+        NO_ISOLATION,
+        NO_MASQUERADE_TO,
+        NO_MASQUERADE,
+        ACCEPT_ROUTES,
+        FORWARD_ROUTES,
+    ),
     metrics=[
         Metric(
             "meshnet_firewall_dropped_packets",

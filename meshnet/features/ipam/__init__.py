@@ -1,6 +1,6 @@
 """Decentralised IP address management for hosts and containers; see docs/guides/ipam.md.
 
-- Offers: `service_of`, whose `Service` has the allocator (`Addresses`) and the host's own addresses
+- Offers: `service_of`, whose `IpamService` has the allocator (`Addresses`) and the host's addresses
   (`HostAddresses`); the owners of all addresses (`read_owners` of the `OwnerMap` channel `BOOK`),
   from which `list_effective_ranges` derives the mesh's ranges and `iter_intervals` the owned
   intervals; `find_local_networks`, for conflicts with a range; the reserved allocation ids; and the
@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from ipaddress import IPv4Network, IPv6Network, ip_interface, ip_network
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NewType, cast
 
+from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError, MeshError, StateError
-from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.http.messages import BAD_REQUEST, CONFLICT, Refused
 from meshnet.ids import ADDRESS_OWNERS, Address, Network
@@ -32,7 +32,8 @@ if TYPE_CHECKING:
     from meshnet.features.ipam.ownership import iter_intervals as iter_intervals
     from meshnet.features.ipam.ownership import list_effective_ranges as list_effective_ranges
     from meshnet.features.ipam.ranges import Twins as Twins
-    from meshnet.features.ipam.service import Service as Service
+    from meshnet.features.ipam.service import IpamService as IpamService
+    from meshnet.linux.attachments import AttachmentId
 else:
     __getattr__ = import_lazily(
         __name__,
@@ -43,7 +44,7 @@ else:
             ".owner_map": ["OwnerMap"],
             ".ownership": ["iter_intervals", "list_effective_ranges"],
             ".ranges": ["Twins"],
-            ".service": ["Service"],
+            ".service": ["IpamService"],
         },
     )
 
@@ -74,6 +75,9 @@ UNDERLAY_PREFIX = "underlay/"
 SERVICE_PREFIX = "meshnet.service/"
 """The prefix for VIPs, followed by ``NETWORK/PROJECT/NAME``. Users may have ids ``service/*``."""
 
+RecordId = NewType("RecordId", str)
+"""The id of an attachment's addresses in IPAM, and of its endpoint record."""
+
 # Weave Net's default first. They avoid ranges common in VPNs and providers: 10.0.0.0/12,
 # 10.96.0.0/12 (Kubernetes services), 172.16.0.0/12 and 192.168.0.0/16 (Docker), and 100.64.0.0/10,
 # which Tailscale drops on all other devices. The last is for hosts that route all of 10.0.0.0/8; it
@@ -85,6 +89,16 @@ PAIRED_RANGES = (*DEFAULT_RANGES, IPv4Network("100.96.0.0/12"))
 
 class AddressInUse(MeshError):
     """The requested address is already allocated to another id."""
+
+
+def to_record_id(id_: AttachmentId) -> RecordId:
+    """Return the id of an attachment's addresses and endpoint record."""
+    return RecordId(PORT_ID_PREFIX + id_)
+
+
+def to_attachment_id(record_id: str) -> AttachmentId:
+    """Reverse `to_record_id`. The id of any other allocation or record is returned unchanged."""
+    return cast("AttachmentId", record_id.removeprefix(PORT_ID_PREFIX))
 
 
 def is_service(id_: str) -> bool:
@@ -213,7 +227,7 @@ def _validate_settings(settings: Settings) -> None:
         )
 
 
-def service_of(node: Node) -> AbstractAsyncContextManager[Service]:
+def service_of(node: Node) -> AbstractAsyncContextManager[IpamService]:
     """Open the node's IPAM service, as a resource shared between features (`Node.shared`)."""
     from meshnet.features.ipam.service import open_service
 

@@ -20,6 +20,7 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.rpc import Question
 from meshnet.aio.stream import Stream
 from meshnet.aio.tasks import Tasks, watch_events
+from meshnet.core.timers import earliest
 from meshnet.errors import ConfigError, DeliveryError, MeshError, StateError
 from meshnet.events import (
     ChannelChanged,
@@ -65,6 +66,8 @@ T = TypeVar("T")
 DEFAULT_RANGE = DEFAULT_RANGES[0]
 # RPC timeout; equal to the maximum retry backoff.
 RPC_TIMEOUT_S = 2.0
+# An overloaded donor needs many iterations of its event loop to persist a transfer.
+RPC_RESPONSE_TIMES = 3.0
 # Same retry interval as the mesh uses for its own state.
 DISK_RETRY_S = 10.0
 
@@ -228,7 +231,7 @@ class Addresses:
         mesh = self.mesh
         if self.ranges:
             return False
-        if mesh.is_syncing or self._channel.is_behind:
+        if mesh.is_syncing or self._channel.is_behind or self._allocator.formation.is_newcomer:
             return True
         role = mesh.get_role(mesh.name)
         if role == "admin" or (mesh.has_synced and mesh.connected_peers()):
@@ -490,10 +493,9 @@ class Addresses:
 
     async def _send_request(self, peer: PeerName, request: IpamRequest) -> None:
         response = None
+        timeout_s = RPC_TIMEOUT_S + RPC_RESPONSE_TIMES * self._allocator.formation.response_s
         try:
-            payload = await self.mesh.ask(
-                peer, TOPIC, pack_request(request), timeout_s=RPC_TIMEOUT_S
-            )
+            payload = await self.mesh.ask(peer, TOPIC, pack_request(request), timeout_s=timeout_s)
             self._reclaimer.record_participation(peer, participates=True)
             parsed = parse_response(payload, peer)
             response = None if has_forged(parsed.transfer or OwnerMap()) else parsed
@@ -542,6 +544,7 @@ class Addresses:
             reachable = self.mesh.connected_peers()
             expects_peers = bool(reachable or allocator.ownership.has_owner or self.mesh.targets())
             allocator.set_peers(reachable, expects_peers=expects_peers)
+            allocator.formation = self.mesh.get_formation()
             allocator.is_joining = self._is_joining()
             allocator.is_ephemeral = self.mesh.is_ephemeral
             allocator.handle_timer(now)
@@ -565,6 +568,8 @@ class Addresses:
                 for stream in self._streams:
                     stream.add([lost])
             deadline = allocator.next_deadline()
+            if allocator.formation.is_forming:  # No event marks the end of the formation.
+                deadline = earliest(deadline, now + RPC_TIMEOUT_S + allocator.formation.response_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if deadline is None else deadline - clock.now()):
                     await self._wakeup.wait()

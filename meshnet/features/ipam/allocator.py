@@ -1,8 +1,7 @@
 """The sans-IO protocol by which peers share an address range without a coordinator.
 
-A peer that knows of no owner polls all others. A peer that is low on free addresses requests more,
-and one that needs an address owned by another peer requests that address. No response is essential:
-each transfer is also recorded in the owner map, and a lost response changes nothing.
+docs/internals/ipam.md has the rules. No response is essential: each transfer is also recorded in
+the owner map, and a lost response changes nothing.
 
 The driver owns the clock, the disk and the mesh. After each call to `Allocator`, and at
 `next_deadline`, it
@@ -19,13 +18,14 @@ released.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection
+from hashlib import blake2s
 from math import inf
 
 import attrs
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.core.timers import earliest
 from meshnet.features.ipam import STATIC, AddressInUse, describe_holder, is_service
 from meshnet.features.ipam.allocations import Allocations, Use, check_id
@@ -39,7 +39,8 @@ from meshnet.features.ipam.messages import (
 )
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.ipam.ownership import Ownership
-from meshnet.features.ipam.shares import Rebalancer
+from meshnet.features.ipam.shares import FULL_SHARE, Rebalancer
+from meshnet.formation import Formation
 from meshnet.ids import Address, Network, PeerName
 from meshnet.values import Value
 
@@ -56,6 +57,12 @@ MAX_BACKOFF_S = 2.0
 """Bounds of the exponential backoff for retrying an unsuccessful request."""
 MAX_SPARE_BACKOFF_S = 60.0
 """Maximum backoff for requests for spare space, on which no caller is waiting."""
+NEWCOMERS_PER_DONOR = 3
+"""Overloaded newcomers ask only their neighbours, until one in this many peers is an owner."""
+LOWEST_VOTERS = 4
+"""In a partial mesh, all candidates poll this many peers with the lowest names."""
+ABSTAIN = Outcome.IN_USE
+"""The response of a peer that is no candidate for the range. Every release ignores it."""
 
 _Key = tuple[PeerName, IpamRequest]
 """Identifies a request by peer and content, excluding the age, which varies between retries."""
@@ -122,6 +129,7 @@ class Allocator:
         """If False, this peer waits for another to initialise the range."""
         self.is_joining = False
         """True while this peer has evidence of a mesh whose state it has not received."""
+        self.formation = Formation()
         self.is_ephemeral = False
         """If True, this peer takes no address from a user on the address's owner."""
         self.is_transient = is_transient
@@ -130,6 +138,9 @@ class Allocator:
         self._expects_peers = False
         self._ownerless: set[PeerName] = set()
         """Other peers that know of no owner."""
+        self._candidates: set[PeerName] = set()
+        self._abstainers: set[PeerName] = set()
+        """The peers that have polled this one while it abstained, and the reverse."""
         self._quiet_since: float | None = None
         self._initialised_at = 0.0
         self._waiting: dict[tuple[str, Network], None] = {}
@@ -242,7 +253,7 @@ class Allocator:
             if retry.in_flight or key in requested
         }
         if not self.is_transient:
-            self.requests += self.rebalancer.handle_timer(now)
+            self.requests += self.rebalancer.handle_timer(now, self.formation)
 
     def next_deadline(self) -> float | None:
         """Return the IP allocator's next timer deadline, or None if it awaits a state change."""
@@ -268,15 +279,27 @@ class Allocator:
             # The peer with the lowest name may have failed: poll all peers again immediately.
             self._quiet_since, self._ownerless = now, set()
             self._retries = {key: retry for key, retry in self._retries.items() if retry.in_flight}
-        keys: list[_Key] = [(peer, OwnersRequest()) for peer in self._reachable]
+        keys: list[_Key] = [(peer, OwnersRequest()) for peer in self._list_voters()]
         if self._is_range_configured and not self._has_lowest_name():
             # Propose the range to the winner, which may have only a default.
             keys.append((min(self._ownerless), SpaceRequest(self._range, is_spare=True)))
+        if self._is_range_configured and self.formation.is_newcomer:
+            proposal = SpaceRequest(self._range, is_spare=True)
+            keys += [(peer, proposal) for peer in sorted(self._candidates)]
         return {self._queue_request(key, now) for key in keys}
+
+    def _list_voters(self) -> Collection[PeerName]:
+        """Return the peers to poll. In a large mesh, polling all would open N² sessions."""
+        if self.formation.is_newcomer:
+            return ()
+        if self.formation.neighbours is None:
+            return self._reachable
+        return sorted({*self.formation.neighbours, *sorted(self._reachable)[:LOWEST_VOTERS]})
 
     def _abort_slow_initialisation(self, now: float) -> None:
         """Abort an IP range initialisation that is slow to persist; a peer may have taken over."""
-        if self.ownership.is_initialising and now - self._initialised_at >= QUIET_PERIOD_S:
+        timeout_s = QUIET_PERIOD_S + self.formation.response_s
+        if self.ownership.is_initialising and now - self._initialised_at >= timeout_s:
             self.ownership.abort_initialisation()
             self._ownerless = set()
 
@@ -288,7 +311,7 @@ class Allocator:
             return None
         all_responded = not any(retry.in_flight for retry in self._retries.values())
         if self.is_joining or (self._ownerless and all_responded):
-            wait_s = QUIET_PERIOD_S
+            wait_s = QUIET_PERIOD_S + self.formation.response_s
         elif self.may_have_lost_owners:
             if self._expects_peers:
                 return None
@@ -329,15 +352,34 @@ class Allocator:
         return {self._queue_request((owner, AddressRequest(address, None)), now, age_s)}
 
     def _request_space(self, request: SpaceRequest, now: float) -> set[_Key]:
-        """Request free IPs from the reachable peer that owns most, falling back to the next."""
-        owned = self.ownership.count_by_owner(request.subnet)
-        owners = sorted(filter(owned.__contains__, self._reachable), key=lambda peer: -owned[peer])
-        keys: list[_Key] = [(peer, request) for peer in owners]
+        """Request free IPs from the best donor, falling back to the next."""
+        keys: list[_Key] = [(peer, request) for peer in self._list_donors(request.subnet)]
         if not any(key in self._retries and self._retries[key].in_flight for key in keys):
             due = next((key for key in keys if self._is_due(key, now)), None)
             if due is not None:
                 self._queue_request(due, now)
         return set(keys)
+
+    def _list_donors(self, subnet: Network) -> list[PeerName]:
+        """Return the owners to ask, in order: by size, or spread out while a large mesh forms."""
+        formation = self.formation
+        owned = self.ownership.count_by_owner(subnet)
+        owners = sorted(filter(owned.__contains__, self._reachable), key=lambda peer: -owned[peer])
+        if not formation.neighbours or not (formation.is_newcomer or formation.is_congested):
+            return owners
+        near = [peer for peer in owners if peer in formation.neighbours]
+        # A smaller donor would leave both peers short, and both would rebalance later.
+        mean = owned.total() // (len(self._reachable) + 1)
+        enough = min(mean, (NEWCOMERS_PER_DONOR + 1) * FULL_SHARE)
+        rich = [peer for peer in owners if owned[peer] > max(enough, 2 * MIN_TRANSFER)]
+        if near and near[0] in rich:
+            return near
+        has_few_donors = len(owners) * NEWCOMERS_PER_DONOR < len(self._reachable)
+        if formation.is_congested and has_few_donors and not near:
+            return []
+        # Rendezvous hashing gives each newcomer its own stable order.
+        rich.sort(key=lambda peer: blake2s(self._me + peer).digest())
+        return rich + owners[len(rich) :]
 
     def _is_due(self, key: _Key, now: float) -> bool:
         retry = self._retries.get(key)
@@ -364,6 +406,8 @@ class Allocator:
                     self._quiet_since, self._ownerless = now, set()
                 elif outcome == Outcome.NO:
                     self._add_ownerless(peer, now)
+                elif outcome == ABSTAIN:
+                    self._abstainers.add(peer)
             case SpaceRequest(subnet, is_spare=True):
                 self.rebalancer.handle_response(peer, subnet, outcome, now)
                 max_s = MAX_SPARE_BACKOFF_S
@@ -398,7 +442,22 @@ class Allocator:
             count = self.rebalancer.compute_deficit(peer, self._me, owned) or count
             # Otherwise the last free addresses would pass from peer to peer.
             count = min(count, self.ownership.count_spare(request.subnet))
+        elif self.formation.is_forming and not owned[peer]:
+            count = max(count, self._compute_first_share(peer, owned))
+        elif self.formation.is_congested and owned[peer] >= FULL_SHARE // 2:
+            return 0  # The request is a retry, and gossip is delivering the earlier transfer.
         return min(count, (self.ownership.count_free(request.subnet) + 1) // 2)
+
+    def _compute_first_share(self, peer: PeerName, owned: Counter[PeerName]) -> int:
+        """Return enough addresses for a new host and those that will ask it; 0 for a program."""
+        deficit = self.rebalancer.compute_deficit(peer, self._me, owned)
+        if not deficit:
+            return 0
+        own_share = min(deficit, FULL_SHARE)
+        waiting = set(self.formation.neighbours or ()) - owned.keys()
+        if peer not in waiting:
+            return own_share
+        return max(own_share, owned[self._me] // (len(waiting) + 1))
 
     def handle_request(self, peer: PeerName, request: IpamRequest, now: float) -> IpamResponse:
         """Return the response to a peer's IPAM request; send it once pending writes are on disk."""
@@ -407,7 +466,7 @@ class Allocator:
             return IpamResponse(Outcome.NO)
         match request:
             case SpaceRequest(subnet, is_spare=True) if not self.ownership.ranges:
-                if peer in self._ownerless and not self._is_range_configured:
+                if peer in self._ownerless | self._abstainers and not self._is_range_configured:
                     self._range, self._is_range_configured = subnet, True
                 return IpamResponse(Outcome.NO)
             case SpaceRequest(subnet):
@@ -426,6 +485,9 @@ class Allocator:
             case OwnersRequest():
                 if self.ownership.has_owner:
                     return IpamResponse(Outcome.YES)
+                if self.formation.is_newcomer:
+                    self._candidates.add(peer)
+                    return IpamResponse(ABSTAIN)
                 self._add_ownerless(peer, now)
                 return IpamResponse(Outcome.NO)
         return IpamResponse(Outcome.YES if transfer is not None else Outcome.NO, transfer)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import Self
 
 from meshnet.crdt import Lattice, MalformedError
@@ -165,14 +166,15 @@ def _parse_key(key: bytes) -> tuple[Network, int]:
     """Decode the key of an IPAM ownership entry, which is 9 bytes for IPv4 and 21 for IPv6."""
     if len(key) not in (9, 21):
         raise MalformedError(f"invalid key length: {len(key)} bytes")
-    cursor = Cursor(key)
-    prefix = cursor.read_u8()
-    address = ipaddress.ip_address(cursor.read_bytes(len(key) - 5))
+    return _parse_range(key[:-4]), int.from_bytes(key[-4:], "big")
+
+
+@lru_cache(maxsize=16)
+def _parse_range(packed: bytes) -> Network:
     try:
-        range_ = ipaddress.ip_network((address, prefix))
+        return ipaddress.ip_network((ipaddress.ip_address(packed[1:]), packed[0]))
     except ValueError as error:
         raise MalformedError(str(error)) from None
-    return range_, cursor.read_u32()
 
 
 def _pack_record(record: OwnerRecord) -> bytes:

@@ -47,8 +47,7 @@ def _find_overlapping(segments: list[Segment], first: int, last: int) -> slice:
 class Ownership:
     """This peer's view of address ownership, and the free lists of the addresses that it owns.
 
-    Only the owner of an address allocates or transfers it. An unowned interval passes to the owner
-    of the preceding address, so exactly one peer reclaims it.
+    docs/internals/ipam.md defines which peer may allocate, transfer or reclaim an address.
     """
 
     def __init__(

@@ -106,6 +106,8 @@ class RangeMap:
         end = bisect_right(self._records, record.last + 1, key=_first)
         merged: list[OwnerRecord] = []
         moves: list[Move] = []
+        if _outrank(self._records[start:end], record):
+            return []
         for first, last, old in _split(self._records[start:end], record):
             if last < record.first or first > record.last:
                 assert old is not None
@@ -141,6 +143,18 @@ def add_move(moves: list[Move], move: Move) -> None:
     if moves and moves[-1].last + 1 == move.first and moves[-1][2:] == move[2:]:
         move = Move(moves.pop().first, *move[1:])
     moves.append(move)
+
+
+def _outrank(records: list[OwnerRecord], old: OwnerRecord) -> bool:
+    """Return True if the sorted ``records`` outrank ``old`` at each of its offsets.
+
+    Hosts that start together may each initialise the range, and such a record spans all others.
+    """
+    offset, rank = old.first, (old.version, old.owner)
+    for first, last, version, owner, _ in records:
+        if first <= offset <= last and (version, owner) > rank:
+            offset = last + 1
+    return offset > old.last
 
 
 def _split(

@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import NoReturn
 
+from meshnet._util.ticks import compute_poll_delay
 from meshnet.aio import clock
 from meshnet.errors import ConfigError, MeshError
 from meshnet.feature import Node
@@ -25,9 +26,9 @@ from meshnet.features.ipam import (
     IPV6_RANGE,
     OBSERVED_PREFIX,
     PAIRED_RANGES,
-    PORT_ID_PREFIX,
     RANGE,
     STATIC,
+    to_record_id,
 )
 from meshnet.features.ipam.addresses import Addresses
 from meshnet.features.ipam.allocations import Use
@@ -49,7 +50,6 @@ from meshnet.settings.core import STATE_DIR
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.pod import POD_DIR
 from meshnet.store.damage import list_damaged
-from meshnet.ticks import compute_poll_delay
 from meshnet.troubles import Trouble
 
 # Between polls, allocating an observed address is unlikely, because the range is large.
@@ -109,7 +109,7 @@ def _scan_devices(interface: str) -> tuple[set[str], dict[bytes, str]]:
     return {OBSERVED_PREFIX + link.name for link in links}, ids
 
 
-class Service:
+class IpamService:
     """A node's IPAM service: its allocator (``addresses``) and host address manager (``host``)."""
 
     def __init__(self, node: Node, addresses: Addresses) -> None:
@@ -155,7 +155,7 @@ class Service:
 
 
 @contextlib.asynccontextmanager
-async def open_service(node: Node) -> AsyncIterator[Service]:
+async def open_service(node: Node) -> AsyncIterator[IpamService]:
     """Start the IPAM service of ``node``. Raises MeshError or OSError on failure."""
     found, subnets = await asyncio.to_thread(_find_existing_allocations, node)
     range_ = await _choose_initial_range(node, found)
@@ -181,7 +181,7 @@ async def open_service(node: Node) -> AsyncIterator[Service]:
     ) as addresses:
         for subnet in filter(None, (*subnets, node.settings[DEFAULT_SUBNET])):
             addresses.request_share(subnet)
-        yield Service(node, addresses)
+        yield IpamService(node, addresses)
 
 
 async def _choose_initial_range(node: Node, found: Sequence[Use]) -> Network:
@@ -215,7 +215,9 @@ def _find_existing_allocations(node: Node) -> tuple[list[Use], set[Network]]:
     found = {use.address: use for use in find_host_allocations(node)}
     for attachment in list_bridge_attachments(node.mesh.interface).values():
         subnets.update(address.network for address in attachment.addresses)
-        uses = [(PORT_ID_PREFIX + attachment.id, address.ip) for address in attachment.addresses]
+        uses: list[tuple[str, Address]] = [
+            (to_record_id(attachment.id), address.ip) for address in attachment.addresses
+        ]
         uses += [(HOST, each) for each in (attachment.gateway, attachment.name_server) if each]
         for id_, address in uses:
             found.setdefault(address, Use(id_, address, attachment.since - epoch_s))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection
 from meshnet.core.timers import earliest
 from meshnet.features.ipam.messages import Outcome, SpaceRequest
 from meshnet.features.ipam.ownership import Ownership
+from meshnet.formation import Formation
 from meshnet.ids import Network, PeerName
 
 # Twice the number of ports of a Linux bridge.
@@ -19,6 +20,8 @@ FULL_SHARE = 2048
 # Debounces changes. The jitter limits hosts that start together to ten requests a second in all.
 REBALANCE_DELAY_S = 1.0
 JITTER_PER_PEER_S = 0.1
+# Overloaded hosts send only about this many requests per response time, in all.
+MAX_CONCURRENT_REQUESTS = 5
 # Both limits apply per subnet until the hosts change, so that rebalancing always terminates. A
 # donor of release 0.3 only doubles a share, and so needs up to 27 requests.
 MAX_REQUESTS = 32
@@ -59,6 +62,7 @@ class Rebalancer:
         self._failures: Counter[tuple[PeerName, Network]] = Counter()
         self._in_flight: dict[Network, PeerName] = {}
         self._check_at: float | None = None
+        self._is_postponed = False
         self._retry_at: float | None = None
 
     @property
@@ -89,15 +93,22 @@ class Rebalancer:
         self._requests.clear()
         self._failures.clear()
 
-    def handle_timer(self, now: float) -> list[tuple[PeerName, SpaceRequest]]:
+    def handle_timer(self, now: float, formation: Formation) -> list[tuple[PeerName, SpaceRequest]]:
         """Run a due check, and return its requests. Pass their outcomes to `handle_response`."""
         if self._retry_at is not None and now >= self._retry_at:
             self._retry_at = self._revision = None
             self._failures.clear()
         if self._check_at is None and self._revision != self._ownership.revision:
-            jitter_s = JITTER_PER_PEER_S * len(self._live) * self._me[-1] / 256
-            self._check_at = now + REBALANCE_DELAY_S + jitter_s
+            self._check_at = now + self._compute_delay_s(formation)
         if self._check_at is None or now < self._check_at:
+            return []
+        if formation.is_forming or formation.is_congested:
+            self._check_at = now + REBALANCE_DELAY_S + formation.response_s
+            self._is_postponed = True
+            return []
+        if self._is_postponed:  # All hosts finish forming together.
+            self._check_at = now + self._compute_delay_s(formation)
+            self._is_postponed = False
             return []
         self._check_at, self._revision = None, self._ownership.revision
         owned = self._ownership.count_by_owner()
@@ -114,6 +125,11 @@ class Rebalancer:
                 self._requests[subnet] += 1
                 due.append((donor, SpaceRequest(subnet, is_spare=True)))
         return due
+
+    def _compute_delay_s(self, formation: Formation) -> float:
+        """Spread the hosts' requests over time, because they all go to the largest owner."""
+        interval_s = max(JITTER_PER_PEER_S, formation.response_s / MAX_CONCURRENT_REQUESTS)
+        return REBALANCE_DELAY_S + interval_s * len(self._live) * self._me[-1] / 256
 
     def _maintain_succession(self, owned: Counter[PeerName]) -> None:
         """Arrange for live hosts to reclaim the addresses of dead ones (docs/internals/ipam.md)."""

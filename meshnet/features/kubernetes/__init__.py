@@ -19,8 +19,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError
-from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts
 from meshnet.settings.pod import POD_DIR
 from meshnet.settings.setting import Setting, Settings
@@ -43,7 +43,7 @@ else:
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 NOT_LOCKABLE = "the Kubernetes add-on does not support a locked mesh"
 """Every Node can replace the add-on's Secret, so the cluster proves nothing about a host's key."""
-_EXTRA_MODULES = ("httpx2", "msgspec", "yaml")
+_EXTRA_MODULES = ("httpcore2", "msgspec", "yaml")
 
 
 def _parse_namespace(text: str) -> tuple[str, ...]:

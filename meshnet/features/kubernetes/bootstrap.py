@@ -19,7 +19,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 from typing import Any
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.errors import ConfigError, MeshError, shorten
 from meshnet.features import load
 from meshnet.features.ipam import IPV6_RANGE, RANGE, can_pair

@@ -17,6 +17,7 @@ from meshnet.features.kubernetes.membership.service import run_membership
 from meshnet.features.kubernetes.node_status import run_events, run_network_condition
 from meshnet.features.kubernetes.pods import run_pod_metadata
 from meshnet.features.kubernetes.policy.lifecycle import provide_source
+from meshnet.features.kubernetes.proxy_monitor import run_proxy_monitor
 from meshnet.features.kubernetes.range_monitor import run_range_monitor
 
 _TASKS: tuple[Callable[[Node, Cluster], Coroutine[Any, Any, object]], ...] = (
@@ -25,6 +26,7 @@ _TASKS: tuple[Callable[[Node, Cluster], Coroutine[Any, Any, object]], ...] = (
     run_pod_metadata,
     run_membership,
     run_range_monitor,
+    run_proxy_monitor,
 )
 
 

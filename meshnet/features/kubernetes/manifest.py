@@ -35,6 +35,8 @@ DEFAULT_IMAGE = f"localhost/meshnet:{__version__}"
 NAMESPACE = "meshnet"
 CLEANUP_NAMESPACE = "kube-system"
 """The clean-up runs after the add-on's own namespace has been deleted."""
+REQUESTS = "{cpu: 100m, memory: 200Mi}"
+"""The pod's resource requests, which docs/reference/kubernetes.md compares with measurements."""
 IMAGE_PATTERN = r"[\w\[][-\w.:/@\[\]]{0,511}"
 SECRET_PATTERN = r"[a-z0-9][-a-z0-9.]{0,252}"
 # The plugin's path is part of a `#!` line, which cannot contain whitespace.
@@ -174,7 +176,7 @@ spec:
               valueFrom: {{fieldRef: {{apiVersion: v1, fieldPath: spec.nodeName}}}}{variables}
           # A CPU limit would throttle the traffic of all pods on the host.
           resources:
-            requests: {{cpu: 100m, memory: 200Mi}}
+            requests: {REQUESTS}
           # The probes test a file, because the old pod's node may answer on a port. There is no liveness probe:
           # the container restarts an unresponsive node itself, and may wait indefinitely for the API server.
 {_render_probes()}\

@@ -12,10 +12,10 @@ from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import watch_events
-from meshnet.backoff import compute_backoff_s
 from meshnet.events import TroubleBegan, TroubleEnded
 from meshnet.feature import Node
 from meshnet.features.kubernetes.api.errors import ApiStatusError, KubernetesError

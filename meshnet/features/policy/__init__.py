@@ -19,10 +19,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from ipaddress import IPv4Address
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError
-from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.ids import POLICIES
 from meshnet.settings.setting import Setting, Settings
@@ -37,6 +37,11 @@ if TYPE_CHECKING:
     from meshnet.features.policy.native.reports import VerdictReport as VerdictReport
     from meshnet.features.policy.program import ProgramEnforcer as ProgramEnforcer
     from meshnet.features.policy.service import PolicyService as PolicyService
+    from meshnet.features.policy.updates import NamespaceUpdate as NamespaceUpdate
+    from meshnet.features.policy.updates import NetworkPolicyUpdate as NetworkPolicyUpdate
+    from meshnet.features.policy.updates import NodeUpdate as NodeUpdate
+    from meshnet.features.policy.updates import PodUpdate as PodUpdate
+    from meshnet.features.policy.updates import pack_update as pack_update
 else:
     __getattr__ = import_lazily(
         __name__,
@@ -48,6 +53,13 @@ else:
             ".native.reports": ["VerdictReport"],
             ".program": ["ProgramEnforcer"],
             ".service": ["PolicyService"],
+            ".updates": [
+                "NamespaceUpdate",
+                "NetworkPolicyUpdate",
+                "NodeUpdate",
+                "PodUpdate",
+                "pack_update",
+            ],
         },
     )
 
@@ -59,15 +71,11 @@ TOPIC = "meshnet.policy"
 MASQUERADED_CLIENT = IPv4Address(0)
 """As the source of a judged connection, an outside client that another host has masqueraded."""
 
-# The kinds of `Fact` that a `Source` supplies, each with its key and its value.
+# The kinds of `Fact` that a `Source` supplies. The module `updates` defines them.
 POD = "pod"
-"""The UID that the kubelet passes to CNI: `PodFact`. A finished or hostNetwork pod has none."""
 NAMESPACE = "namespace"
-"""Name: the labels, as pairs."""
 NODE = "node"
-"""Peer name: the IP addresses of that peer's Node."""
 NETWORK_POLICY = "network-policy"
-"""``NAMESPACE/NAME``: the object's ``spec``, as JSON text."""
 
 PORT_GUARDS = Setting(
     "port-guards",
@@ -92,11 +100,11 @@ class PodFact(NamedTuple):
 
 
 class Fact(NamedTuple):
-    """Something that the rules depend on has a new ``value``, or is deleted if that is None."""
+    """An encoded update of something that the rules depend on. `pack_update` creates it."""
 
     kind: str
     key: str
-    value: Any
+    value: object
 
 
 class Denial(NamedTuple):

@@ -8,9 +8,17 @@ from typing import TypeVar
 from meshnet.aio.mesh import Mesh
 from meshnet.features.attach import Port, Ports, Preview
 from meshnet.features.endpoints import EndpointTable, decode_slot, get_selectable_nicknames
-from meshnet.features.ipam import PORT_ID_PREFIX
-from meshnet.features.policy import Fact, messages
+from meshnet.features.ipam import to_record_id
+from meshnet.features.policy import Fact
 from meshnet.features.policy.messages import PortFact, SettingsFact
+from meshnet.features.policy.updates import (
+    EndpointUpdate,
+    HostUpdate,
+    NativeUpdate,
+    PortUpdate,
+    SettingsUpdate,
+    pack_update,
+)
 from meshnet.ids import PeerName
 
 K = TypeVar("K")
@@ -42,53 +50,59 @@ class FactReader:
     def read_settings(self, settings: SettingsFact) -> Iterator[Fact]:
         if settings != self._settings:
             self._settings = settings
-            yield Fact(messages.SETTINGS, "", settings)
+            yield pack_update(SettingsUpdate("", settings))
 
     def read_policies(self, records: Mapping[str, bytes]) -> Iterator[Fact]:
         """Yield the changes of the native policies. ``records`` must be immutable."""
         previous, self._records = self._records, records
         for name, value in _diff(previous, records):
-            yield Fact(messages.NATIVE, name, None if value is None else value.decode("latin-1"))
+            yield pack_update(
+                NativeUpdate(name, None if value is None else value.decode("latin-1"))
+            )
 
     def read_nicknames(self) -> Iterator[Fact]:
         previous, self._nicknames = self._nicknames, get_selectable_nicknames(self._mesh)
         for peer, nickname in _diff(previous, self._nicknames):
-            yield Fact(messages.HOST, str(peer), nickname)
+            yield pack_update(HostUpdate(str(peer), nickname))
 
     def read_endpoints(self, table: EndpointTable, host: PeerName) -> Iterator[Fact]:
         """Yield the changes of one host's endpoint records, which the node need not decode."""
+        return map(pack_update, self._diff_endpoints(table, host))
+
+    def _diff_endpoints(self, table: EndpointTable, host: PeerName) -> Iterator[EndpointUpdate]:
         previous, slots = self._slots.pop(host, {}), table.slots_of(host)
         if slots:
             self._slots[host] = slots
         for key, slot in _diff(previous, slots):
-            yield Fact(messages.ENDPOINT, f"{host}/{key.hex()}", slot and slot.hex())
+            yield EndpointUpdate(f"{host}/{key.hex()}", slot.hex() if slot else None)
 
     def read_local(self, table: EndpointTable, ports: Ports | None) -> list[Fact]:
         """Return the changes of this host's records and ports, as of one instant.
 
         A container that counted as described before its labels were sent would not be isolated.
         """
-        facts = list(self.read_endpoints(table, self._mesh.name))
+        endpoints = list(self._diff_endpoints(table, self._mesh.name))
+        facts = list(map(pack_update, endpoints))
         if ports is None:
             return facts
-        current = {
-            PORT_ID_PREFIX + id_: (port, ports.previews.get(id_), ports.store.get(id_).proxied)
-            for port in ports.attached.values()
+        current: dict[str, tuple[Port, object, object]] = {
+            to_record_id(id_): (port, ports.get_preview(id_), ports.get_proxied(id_))
+            for port in ports.iter_ports()
             for id_ in [port.attachment.id]
         }
-        entries = (decode_slot(bytes.fromhex(fact.value or "")) for fact in facts)
+        entries = (decode_slot(bytes.fromhex(each.value or "")) for each in endpoints)
         changed = {entry.id for entry in entries if entry is not None and entry.id in current}
         changed.update(id_ for id_, _ in _diff(self._ports, current))
         self._ports = current
         for id_ in changed:
             port = current[id_][0] if id_ in current else None
-            facts.append(Fact(messages.PORT, id_, port and _build_port_fact(port, ports)))
+            facts.append(pack_update(PortUpdate(id_, port and _build_port_fact(port, ports))))
         return facts
 
 
 def _build_port_fact(port: Port, ports: Ports) -> PortFact:
     link, attachment = port
-    proxied = ports.store.get(attachment.id).proxied
+    proxied = ports.get_proxied(attachment.id)
     return PortFact(
         link.index,
         link.name,
@@ -96,6 +110,6 @@ def _build_port_fact(port: Port, ports: Ports) -> PortFact:
         tuple(str(each.ip) for each in attachment.addresses),
         link.group_fwd_mask,
         ports.is_undescribed(attachment.id),
-        *ports.previews.get(attachment.id, Preview()),
+        *(ports.get_preview(attachment.id) or Preview()),
         tuple((m.protocol, m.host_address, m.host_port, m.port, m.count) for m in proxied),
     )

@@ -12,7 +12,7 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.tasks import preload_module, wait_first
 from meshnet.errors import TapError
 from meshnet.feature import Lazy, Node, Parts, bind_routes
-from meshnet.features.attach import provide_admission
+from meshnet.features.attach import provide_attach_hooks
 from meshnet.features.policy import (
     CHANNEL,
     PORT_GUARDS,
@@ -24,7 +24,7 @@ from meshnet.features.policy import (
 from meshnet.linux.bridge import has_dormant_ports
 
 if TYPE_CHECKING:
-    from meshnet.features.attach import Ports
+    from meshnet.features.attach import PortReader
 
 ROUTES = {
     ("GET", "/v1/policy"): Lazy("meshnet.features.policy.api:show_policies"),
@@ -101,14 +101,14 @@ async def _install_gate(node: Node) -> AsyncIterator[None]:
     """Keep each new port down until the policy covers it, even while this feature is failing."""
     shared, sources = node.shared(provide_policy), await node.shared(provide_sources).start()
 
-    async def admit(_ports: Ports, _port: str) -> None:
+    async def admit(_ports: PortReader, _port: str) -> None:
         await _wait_for_first_exchange(node.mesh)
         if shared.running is None and not _is_used(node, sources):
             return
         if error := (await (await shared.start()).commit()).error:
             raise TapError(f"this host cannot apply the network policy: {error}")
 
-    (await node.shared(provide_admission).start()).add_hook(admit)
+    (await node.shared(provide_attach_hooks).start()).add_hook(admit)
     yield
 
 

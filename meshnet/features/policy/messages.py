@@ -11,17 +11,12 @@ from typing import Any, NamedTuple
 from meshnet.aio.process.messages import MessageCodec
 from meshnet.features.policy import Denial, Fact
 
-# The kinds of `Fact` that the node itself supplies, each with its key and its value.
+# The kinds of `Fact` that the node itself supplies. The module `updates` defines them.
 HOST = "host"
-"""Peer name: nickname."""
 ENDPOINT = "endpoint"
-"""``PEER/SLOT``: the slot of the channel ``endpoints``, in hexadecimal; None if empty."""
 PORT = "port"
-"""The id of a local container's endpoint record: `PortFact`."""
 NATIVE = "native"
-"""A key of the channel ``policies``: its value, decoded as Latin-1."""
 SETTINGS = "settings"
-"""An empty key: `SettingsFact`."""
 
 
 class PortFact(NamedTuple):

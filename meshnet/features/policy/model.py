@@ -1,7 +1,6 @@
 """The terms in which both front ends describe policies, and the workloads that they select.
 
-The semantics are those of Kubernetes' NetworkPolicy. A workload is open in a direction until a
-policy for that direction selects it. It then allows only what some rule of those policies allows.
+The semantics are those of Kubernetes' NetworkPolicy; see docs/reference/policy.md.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.errors import TapError
 from meshnet.events import ChannelChanged, MembersChanged, PeerReachable, PeerRemoved
 from meshnet.feature import Node
-from meshnet.features.attach import Admission, provide_admission, provide_ports
+from meshnet.features.attach import AttachHooks, provide_attach_hooks, provide_ports
 from meshnet.features.endpoints import CHANNEL as ENDPOINTS
 from meshnet.features.endpoints import EndpointTable
 from meshnet.features.firewall import FirewallService, provide_firewall
@@ -84,7 +84,7 @@ class _Call(NamedTuple):
 async def open_service(node: Node) -> AsyncIterator[PolicyService]:
     """Create the policy service of ``node``, which does nothing until it runs."""
     sources = await node.shared(provide_sources).start()
-    admission = await node.shared(provide_admission).start()
+    admission = await node.shared(provide_attach_hooks).start()
     async with RecordStore(node.mesh, POLICIES) as store:
         host = await open_host(node, sources)
         service = PolicyService(node, store, sources, admission, host)
@@ -104,7 +104,7 @@ class PolicyService:
         node: Node,
         store: RecordStore,
         sources: Sources,
-        admission: Admission,
+        admission: AttachHooks,
         host: PolicyHost,
     ) -> None:
         self.store = store

@@ -6,8 +6,9 @@ services and policies. A command also gets private `files`, and optionally `egre
 lasts as long as its `processes`. The library removes departed programs (`meshnet.aio.reaper`).
 
 - Offers: nothing to other features.
-- Needs: `dns` for name resolution; `endpoints` for the program's record; `ipam` for its address;
-  `policy` for enforcement in its namespace; `services` for load balancing there.
+- Needs: `dns` for name resolution; `endpoints` for the program's record; `firewall` for the parser
+  of networks; `ipam` for its address; `policy`, `routes` and `services` for enforcement, subnet
+  routes and load balancing in its namespace.
 """
 
 from __future__ import annotations

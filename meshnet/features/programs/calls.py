@@ -1,7 +1,8 @@
 """Starts a peer process, and encodes the calls to it.
 
 Each call carries a socket of its own for the replies, so threads, tasks and forked workers need no
-lock. The messages are pickled, because both ends run the same code for the same user.
+lock. The messages are pickled, because both ends run as the same user. Their encoding must not
+change, because after a package upgrade, a running program starts a peer of the new release.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from meshnet.aio.config import MeshConfig, check_config
 from meshnet.aio.process.pidfd import open_pidfd
 from meshnet.errors import ConfigError, JoinError
 from meshnet.hostnames import is_servable_name
+from meshnet.ids import Address, Network
 from meshnet.wire.identity import psk_of_password
 
 # The default limit of a Unix datagram (net.core.wmem_default).
@@ -34,11 +36,12 @@ PEER_EXITED = "the program's peer process has exited: join the mesh again"
 
 
 class JoinRequest(NamedTuple):
-    """The argument of the first call, whose replies are the addresses, warnings, and an error."""
+    """The validated arguments of `meshnet.join`."""
 
     config: MeshConfig
     labels: tuple[tuple[str, str], ...]
     subnet: str | None
+    accept_routes: tuple[Network, ...] = ()
 
 
 class Identity(NamedTuple):
@@ -48,7 +51,74 @@ class Identity(NamedTuple):
     labels: dict[str, str]
 
 
-def build_request(config: MeshConfig, labels: Mapping[str, str], subnet: str | None) -> JoinRequest:
+class Join(NamedTuple):
+    """The first call. Its replies are each a `JoinReply`, until an error ends the membership."""
+
+    request: JoinRequest
+    has_egress: bool = False
+
+
+class OpenSocket(NamedTuple):
+    """A call whose reply carries a new socket on the overlay."""
+
+    family: int
+    type: int
+    proto: int
+
+
+class Resolve(NamedTuple):
+    """A call whose reply is the list of a name's addresses."""
+
+    name: str
+
+
+class Identify(NamedTuple):
+    """A call whose reply is the `Identity` at an address, or None."""
+
+    address: Address
+
+
+class ShareNamespaces(NamedTuple):
+    """A call that starts a command's DNS server, and whose reply carries the namespaces."""
+
+
+class Stop(NamedTuple):
+    """A call without a reply. Its socket closes once the peer has left the mesh."""
+
+
+class Joined(NamedTuple):
+    """The program is on the overlay."""
+
+    addresses: tuple[Address, ...]
+
+
+class Degraded(NamedTuple):
+    """A warning, which may precede or follow `Joined`."""
+
+    reason: str
+
+
+Query = OpenSocket | Resolve | Identify | ShareNamespaces
+Call = Join | Query | Stop
+JoinReply = Joined | Degraded
+
+_CALL_TYPES: dict[str, type[Call]] = {
+    "join": Join,
+    "socket": OpenSocket,
+    "resolve": Resolve,
+    "identify": Identify,
+    "namespaces": ShareNamespaces,
+    "stop": Stop,
+}
+_METHODS = {kind: method for method, kind in _CALL_TYPES.items()}
+
+
+def build_request(
+    config: MeshConfig,
+    labels: Mapping[str, str],
+    subnet: str | None,
+    accept_routes: Sequence[str] = (),
+) -> JoinRequest:
     """Validate the arguments of `meshnet.join`, and fill in the defaults. Raises ConfigError."""
     name = check_config(config).nickname or f"program-{os.urandom(4).hex()}"
     if not is_servable_name(name):
@@ -60,7 +130,21 @@ def build_request(config: MeshConfig, labels: Mapping[str, str], subnet: str | N
     # The default port belongs to the host's node, and a program that dials needs no fixed port.
     listen = ":0" if config.peers and config.listen == MeshConfig().listen else config.listen
     config = attrs.evolve(config, nickname=name, listen=listen)
-    return JoinRequest(config, tuple(labels.items()), subnet)
+    return JoinRequest(
+        config,
+        tuple(labels.items()),
+        subnet,
+        _parse_accepted(accept_routes) if accept_routes else (),
+    )
+
+
+def _parse_accepted(texts: Sequence[str]) -> tuple[Network, ...]:
+    from meshnet.features.firewall import parse_networks
+
+    try:
+        return parse_networks(texts if isinstance(texts, str) else ",".join(map(str, texts)))
+    except ValueError as error:
+        raise ConfigError(f"invalid network for accepted routes: {error}") from None
 
 
 def derive_keys(request: JoinRequest) -> JoinRequest:
@@ -103,7 +187,7 @@ def start_peer(*, is_detached: bool = False) -> tuple[subprocess.Popen[bytes], s
     return process, ours
 
 
-def call(peer: socket.socket, method: str, *arguments: object) -> socket.socket:
+def call(peer: socket.socket, message: Call) -> socket.socket:
     """Send a call, and return the socket for its replies. Raises MeshError or OSError."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs, contextlib.ExitStack() as stack:
@@ -111,11 +195,32 @@ def call(peer: socket.socket, method: str, *arguments: object) -> socket.socket:
         if peer.fileno() < 0:
             raise JoinError("the program has left the overlay: use it within `async with join()`")
         try:
-            send(peer, (method, *arguments), [theirs.fileno()])
+            send(peer, (_METHODS[type(message)], *message), [theirs.fileno()])
         except ConnectionError:
             raise JoinError(PEER_EXITED) from None
         stack.pop_all()
     return ours
+
+
+def receive_call(channel: socket.socket) -> tuple[Call | None, int]:
+    """Return a call, or None if it is unknown, and the socket for its replies. Raises MeshError."""
+    (method, *arguments), [fd] = receive(channel)
+    if method not in _CALL_TYPES:
+        return None, fd
+    return _CALL_TYPES[method](*arguments), fd
+
+
+def send_join_reply(replies: socket.socket, reply: JoinReply) -> None:
+    """Send a reply to `Join`, which is encoded as its only field. Raises OSError."""
+    send(replies, reply[0])
+
+
+def receive_join_reply(replies: socket.socket) -> JoinReply:
+    """Return the next reply to `Join`. Raises the MeshError that has ended the membership."""
+    field, _ = receive(replies)
+    if isinstance(field, str):
+        return Degraded(field)
+    return Joined(field)
 
 
 def send(channel: socket.socket, message: object, fds: Sequence[int] = ()) -> None:

@@ -44,6 +44,13 @@ _file_option = partial(click.option, type=click.Path(readable=False), metavar="F
 )
 @click.option("--subnet", metavar="CIDR", help="Allocate the address from this subnet.")
 @click.option("--egress", is_flag=True, help="Also allow connections to the host's network.")
+@click.option(
+    "--accept-routes",
+    multiple=True,
+    envvar="MESHNET_ACCEPT_ROUTES",
+    metavar="CIDR",
+    help="Use the mesh's subnet routes within this network; repeatable.",
+)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def run(
     name: str,
@@ -55,6 +62,7 @@ def run(
     network: str,
     subnet: str | None,
     egress: bool,
+    accept_routes: Sequence[str],
     command: Sequence[str],
 ) -> None:
     """Run COMMAND as a host on the overlay, without root.
@@ -91,19 +99,25 @@ def run(
             also_accept=others,
             token=read_token(token, file, warnings),
         )
-        request = calls.build_request(config, dict(each.split("=", 1) for each in label), subnet)
+        labels = dict(each.split("=", 1) for each in label)
+        request = calls.build_request(config, labels, subnet, accept_routes)
         for warning in warnings:
             click.echo(f"meshnet: {warning}", err=True)
         process, channel = calls.start_peer(is_detached=True)
         process.wait()
-        with channel, calls.call(channel, "join", calls.derive_keys(request), egress) as replies:
+        with (
+            channel,
+            calls.call(channel, calls.Join(calls.derive_keys(request), egress)) as replies,
+        ):
             replies.settimeout(None)  # The peer process has its own timeouts.
-            while isinstance(message := calls.receive(replies)[0], str):
-                click.echo(f"meshnet: {message}", err=True)
-            with calls.call(channel, "namespaces") as reply:
+            outcome = calls.receive_join_reply(replies)
+            while isinstance(outcome, calls.Degraded):
+                click.echo(f"meshnet: {outcome.reason}", err=True)
+                outcome = calls.receive_join_reply(replies)
+            with calls.call(channel, calls.ShareNamespaces()) as reply:
                 _, fds = calls.receive(reply)
         private = files.build_resolver_files(has_egress=egress)
-        private |= files.build_hostname_files(name, addresses=message) if name else {}
+        private |= files.build_hostname_files(name, addresses=outcome.addresses) if name else {}
         private |= files.copy_ssh_configs() if namespaces.has_user_namespace(fds) else {}
         namespaces.enter_namespaces(fds, private, name)
     except MeshError as error:

@@ -9,7 +9,7 @@ import os
 import random
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from socket import (
     AF_INET,
@@ -24,10 +24,11 @@ from socket import (
     gaierror,
 )
 from socket import socket as Socket  # noqa: N812  # `Overlay.socket` shadows the module.
-from typing import Any, NoReturn
+from typing import Any, NoReturn, assert_never
 
 from meshnet.aio.config import MeshConfig
 from meshnet.aio.shield import wait_shielded
+from meshnet.aio.tasks import wait_readable
 from meshnet.errors import MeshError
 from meshnet.features.programs import calls
 from meshnet.features.programs.calls import Identity
@@ -57,7 +58,7 @@ class Overlay:
 
         Pass the socket only IP addresses, because it resolves a name with the host's resolver.
         """
-        with calls.call(self._peer, "socket", family, type, proto) as replies:
+        with calls.call(self._peer, calls.OpenSocket(family, type, proto)) as replies:
             _, [fd] = calls.receive(replies)
         return Socket(type=type, fileno=fd)
 
@@ -69,7 +70,7 @@ class Overlay:
         try:
             found = [ip_address(host)]
         except ValueError:
-            with calls.call(self._peer, "resolve", str(host)) as replies:
+            with calls.call(self._peer, calls.Resolve(str(host))) as replies:
                 found = await _receive(replies)
         found = [each for each in found if family in (AF_UNSPEC, _FAMILIES[each.version])]
         if not found:
@@ -84,7 +85,7 @@ class Overlay:
         """
         parsed = ip_address(address)
         unmapped = getattr(parsed, "ipv4_mapped", None) or parsed
-        with calls.call(self._peer, "identify", unmapped) as replies:
+        with calls.call(self._peer, calls.Identify(unmapped)) as replies:
             identity: Identity | None = await _receive(replies)
         return identity
 
@@ -148,7 +149,11 @@ class Overlay:
 
 @contextlib.asynccontextmanager
 async def join(
-    config: MeshConfig, *, labels: Mapping[str, str] | None = None, subnet: str | None = None
+    config: MeshConfig,
+    *,
+    labels: Mapping[str, str] | None = None,
+    subnet: str | None = None,
+    accept_routes: Sequence[str] = (),
 ) -> AsyncIterator[Overlay]:
     """Make this program a host on the overlay for the duration of an ``async with`` block.
 
@@ -158,18 +163,19 @@ async def join(
     The nickname is the program's DNS name. Policies and services select the program by that name
     and by ``labels``. Its address is from ``subnet``, or else from the mesh's whole range. With
     ``peers``, a default ``listen`` stands for a free port, and a default ``mtu`` for the mesh's.
+    The program uses the mesh's subnet routes within the networks ``accept_routes``.
 
     Raises MeshError if the program cannot join. If it later loses the overlay, as when it cannot
     enforce a policy that selects it, the block is cancelled and raises MeshError.
 
     A child that is forked within the block shares the overlay, and exits when it leaves the block.
     """
-    request = calls.build_request(config, labels or {}, subnet)
+    request = calls.build_request(config, labels or {}, subnet, accept_routes)
     process, peer = calls.start_peer()
     try:
         request = await asyncio.to_thread(calls.derive_keys, request)
-        with calls.call(peer, "join", request) as replies:
-            net = Overlay(peer, request.config.nickname, await _receive(replies))
+        with calls.call(peer, calls.Join(request)) as replies:
+            net = Overlay(peer, request.config.nickname, await _receive_addresses(replies))
             watcher = asyncio.create_task(_wait_for_error(replies))
             try:
                 async with asyncio.timeout(None) as scope:
@@ -228,31 +234,35 @@ def _exit_child(error: BaseException) -> NoReturn:
 
 
 async def _receive(replies: Socket) -> Any:
-    """Return the next reply that is not a warning."""
+    await wait_readable([replies.fileno()])
+    message, _ = calls.receive(replies)
+    return message
+
+
+async def _receive_addresses(replies: Socket) -> tuple[Address, ...]:
+    """Log the peer process's warnings until it sends the addresses. Raises MeshError."""
     while True:
-        # `aio.tasks.wait_readable` would make the program import all of `Mesh`.
-        loop, readable = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_reader(replies.fileno(), readable.set)
-        try:
-            await readable.wait()
-        finally:
-            loop.remove_reader(replies.fileno())
-        message, _ = calls.receive(replies)
-        if not isinstance(message, str):
-            return message
-        _log.warning("program is degraded", extra={"reason": message})
+        await wait_readable([replies.fileno()])
+        reply = calls.receive_join_reply(replies)
+        match reply:
+            case calls.Joined(addresses):
+                return addresses
+            case calls.Degraded(reason):
+                _log.warning("program is degraded", extra={"reason": reason})
+            case _:
+                assert_never(reply)
 
 
 async def _wait_for_error(replies: Socket) -> MeshError:
     try:
         while True:
-            await _receive(replies)
+            await _receive_addresses(replies)
     except MeshError as error:
         return error
 
 
 def _stop(process: subprocess.Popen[bytes], peer: Socket) -> None:
-    with peer, contextlib.suppress(MeshError, OSError), calls.call(peer, "stop") as replies:
+    with peer, contextlib.suppress(MeshError, OSError), calls.call(peer, calls.Stop()) as replies:
         calls.receive(replies)  # The peer process closes the socket once it has left the mesh.
     process.kill()
     process.wait()

@@ -15,10 +15,12 @@ import logging
 import os
 import socket
 import sys
+from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from ipaddress import ip_address, ip_interface
 from time import time
-from typing import Any
+from typing import assert_never
 
 import attrs
 import uvloop
@@ -81,10 +83,11 @@ class PeerProcess:
     """The state of a peer process. Creating it reads the first call, ``join``."""
 
     def __init__(self, channel: socket.socket, pidfd: int) -> None:
-        (_, request, *has_egress), [fd] = calls.receive(channel)
-        self._has_egress = any(has_egress)  # Only `meshnet run` passes this argument.
+        join, fd = calls.receive_call(channel)
+        assert isinstance(join, calls.Join), "a program joins before any other call"
+        self._has_egress = join.has_egress
         self._is_command = False
-        self._request: calls.JoinRequest = request
+        self._request = join.request
         self._channel, self._pidfd, self._program = channel, pidfd, socket.socket(fileno=fd)
         self._stack = contextlib.AsyncExitStack()
         self._mesh: Mesh | None = None
@@ -101,11 +104,11 @@ class PeerProcess:
             uvloop.run(self._run())
         except* (MeshError, OSError) as errors:
             error = sole(errors)
-            self._notify(error if isinstance(error, MeshError) else JoinError(str(error)))
+            self._report_failure(error if isinstance(error, MeshError) else JoinError(str(error)))
 
     async def _run(self) -> None:
         asyncio.get_running_loop().set_default_executor(self._threads)
-        self._gateway = egress.EgressGateway(self._namespaces[-1], self._notify)
+        self._gateway = egress.EgressGateway(self._namespaces[-1], self._warn)
         async with self._stack:
             try:
                 await wait_first(self._join(), self._serve_calls(), self._wait_for_exit())
@@ -128,13 +131,17 @@ class PeerProcess:
             mesh.leave()
             await mesh.steps_done()
 
-    def _notify(self, message: object) -> None:
-        """Send the program its addresses, a warning or an error."""
+    def _warn(self, reason: str) -> None:
         try:
-            calls.send(self._program, message)
+            calls.send_join_reply(self._program, calls.Degraded(reason))
         except OSError:  # The program has exited, or `meshnet run` has executed its command.
-            if isinstance(message, str | MeshError):
-                sys.stderr.write(f"meshnet: {message}\n")
+            sys.stderr.write(f"meshnet: {reason}\n")
+
+    def _report_failure(self, error: MeshError) -> None:
+        try:
+            calls.send(self._program, error)
+        except OSError:
+            sys.stderr.write(f"meshnet: {error}\n")
 
     async def _join(self) -> None:
         enter = self._stack.enter_async_context
@@ -150,7 +157,7 @@ class PeerProcess:
         except ValueError as error:
             raise ConfigError(f"invalid labels: {error}") from None
         services = await enter(Services(endpoints, open_socket=self._open_socket))
-        balancer = await enter(ProgramBalancer(services, DEVICE, own, self._notify))
+        balancer = await enter(ProgramBalancer(services, DEVICE, own, self._warn))
         egress_device = egress.DEVICE if self._has_egress else ""
         enforcer = await enter(ProgramEnforcer(addresses, DEVICE, egress_device))
         await enforcer.load()
@@ -169,10 +176,31 @@ class PeerProcess:
                 if others := sum(map(mesh.is_alive, mesh.nicknames().keys() - {mesh.name})):
                     await mesh.wait_replicated()
                     await mesh.wait_connected(others)
-        self._notify(ips)
-        works = [balancer.run(), enforcer.run()]
+        works = (
+            [await self._start_routes(mesh, addresses, own)] if self._request.accept_routes else []
+        )
+        with contextlib.suppress(OSError):  # The program has exited.
+            calls.send_join_reply(self._program, calls.Joined(ips))
+        works += balancer.run(), enforcer.run()
         works += [self._gateway.run(addresses)] if self._has_egress else []
         await wait_first(*works, mesh.wait_failed(), _fail_on_conflict(addresses))
+
+    async def _start_routes(
+        self, mesh: Mesh, addresses: Addresses, own: list[Interface]
+    ) -> Awaitable[None]:
+        """Install the accepted subnet routes, and return the work that maintains them."""
+        from meshnet.features.routes import RouteClient, Routes
+
+        routes = await self._stack.enter_async_context(Routes(mesh))
+        on_host = self._stack.enter_context(ThreadPoolExecutor(1))
+        client = RouteClient(mesh, routes, {}, on_host, has_underlay=self._has_egress)
+        overlay = [*addresses.ranges, *(each.network for each in own)]
+        update = partial(client.update, self._request.accept_routes, overlay)
+        await update(settle_s=0)  # The program has already waited for its peers.
+        for status in client.statuses.values():
+            if status.state == "unavailable":
+                self._warn(f"the route to {status.prefix} is {status.detail}")
+        return client.run(update)
 
     async def _start_mesh(self) -> Mesh:
         """Start a mesh and sync it. Start another one if the first has the wrong overlay MTU."""
@@ -248,30 +276,36 @@ class PeerProcess:
         while True:
             await wait_readable([self._channel.fileno()])
             try:
-                (method, *arguments), [fd] = calls.receive(self._channel)
+                call, fd = calls.receive_call(self._channel)
             except MeshError:  # `meshnet run` has executed its command.
                 await asyncio.Event().wait()
-            if method == "stop":
+            if isinstance(call, calls.Stop):
                 self._stack.callback(os.close, fd)
                 return
             with socket.socket(fileno=fd) as replies, contextlib.suppress(ConnectionError):
                 try:
-                    self._serve_call(replies, method, *arguments)
+                    self._serve_call(replies, call)
                 except (OSError, TypeError, OverflowError) as error:  # The arguments are invalid.
                     calls.send(replies, error)
 
-    def _serve_call(self, replies: socket.socket, method: str, *arguments: Any) -> None:
-        if method == "socket":
-            with self._open_socket(*arguments) as sock:
-                calls.send(replies, None, [sock.fileno()])
-        elif method == "resolve":
-            calls.send(replies, self._resolver.resolve(*arguments))
-        elif method == "identify":
-            calls.send(replies, _identify(self._endpoints, *arguments))
-        else:
-            self._is_command = True
-            self._resolver.serve(self._threads.submit(_open_dns_sockets).result())
-            calls.send(replies, None, self._namespaces)
+    def _serve_call(self, replies: socket.socket, call: calls.Query | calls.Join | None) -> None:
+        match call:
+            case calls.OpenSocket():
+                with self._open_socket(*call) as sock:
+                    calls.send(replies, None, [sock.fileno()])
+            case calls.Resolve(name):
+                calls.send(replies, self._resolver.resolve(name))
+            case calls.Identify(address):
+                calls.send(replies, _identify(self._endpoints, address))
+            case calls.ShareNamespaces():
+                self._is_command = True
+                self._resolver.serve(self._threads.submit(_open_dns_sockets).result())
+                calls.send(replies, None, self._namespaces)
+            case calls.Join() | None:
+                reason = "the peer process does not support this call: restart the program"
+                calls.send(replies, JoinError(reason))
+            case _:
+                assert_never(call)
 
 
 def _identify(endpoints: Endpoints, address: Address) -> calls.Identity | None:

@@ -6,6 +6,7 @@ kernel.
 
 - Offers: `provide_services`, for the definitions and backends (`Services`); `provide_balancer`,
   whose balancer counts rejected connections; and `ProgramBalancer`, for a mesh without a node.
+  For subnet routes, which share the services' channels: `ServiceRecords` and `stream_report`.
 - Needs: `attach` for the backends' ports; `dns` for the services' names; `endpoints` for the
   backends' records; `fastpath` for the UDP port that it reserves; `firewall` for its rules on the
   host; `ipam` for VIPs; `policy` for selectors and verdicts; `workers` for the setting that selects
@@ -18,25 +19,35 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+from meshnet._util.exports import import_lazily
 from meshnet.errors import DeliveryError
-from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
-from meshnet.features.attach import provide_admission
+from meshnet.features.attach import provide_attach_hooks
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.ipam import RANGE
 
 if TYPE_CHECKING:
+    from meshnet.features.services.api import stream_report as stream_report
     from meshnet.features.services.balancer.balancer import Balancer
+    from meshnet.features.services.definitions.store import ServiceRecords as ServiceRecords
     from meshnet.features.services.library import Services as Services
     from meshnet.features.services.program import ProgramBalancer as ProgramBalancer
     from meshnet.settings.setting import Settings
 else:
     __getattr__ = import_lazily(
-        __name__, {".library": ["Services"], ".program": ["ProgramBalancer"]}
+        __name__,
+        {
+            ".api": ["stream_report"],
+            ".definitions.store": ["ServiceRecords"],
+            ".library": ["Services"],
+            ".program": ["ProgramBalancer"],
+        },
     )
 
 TOPIC = "meshnet.services"
 """The RPC topic on which a node reports whether it balances a service."""
+ROUTE_KEY_PREFIX = "route:"
+"""Starts the name of a subnet route's record, which no service's name can do."""
 
 # The section of a node without services is empty.
 _METRICS = (
@@ -86,7 +97,7 @@ async def provide_services(node: Node) -> AsyncIterator[Services]:
         if balancer.write_error and has_tables(node.mesh.interface):
             raise DeliveryError(f"it cannot update its nftables rules: {balancer.write_error}")
 
-    admission = await node.shared(provide_admission).start()
+    admission = await node.shared(provide_attach_hooks).start()
     services = Services(await node.shared(endpoints_of).start())
     backends = services.backends
     if supports_services(node.settings):

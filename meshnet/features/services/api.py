@@ -113,7 +113,7 @@ class _ApplyRequest(Value):
     force: bool = False
 
 
-def _stream_report(
+def stream_report(
     handler: Callable[[Node, Request], Awaitable[_Report]],
 ) -> Callable[[Node, Request], Awaitable[object]]:
     """Stream the report of a route's handler, and raise Refused for its errors."""
@@ -187,7 +187,7 @@ async def _explain_absence(node: Node, query: _ShowRequest) -> Refused:
     return _build_not_found(query.name, *(warnings[key][1] for key in keys[:1]))
 
 
-@_stream_report
+@stream_report
 async def list_services(node: Node, request: Request) -> _Report:
     """Return the services in a scope, and warnings about labels that have no effect."""
     scope = request.read(_ListRequest)
@@ -208,7 +208,7 @@ async def list_services(node: Node, request: Request) -> _Report:
     return {"services": rows, "warnings": warnings}
 
 
-@_stream_report
+@stream_report
 async def show_service(node: Node, request: Request) -> reports.DetailReport:
     """Return a service with its containers."""
     query = request.read(_ShowRequest)
@@ -239,7 +239,7 @@ async def show_service(node: Node, request: Request) -> reports.DetailReport:
     }
 
 
-@_stream_report
+@stream_report
 async def create_service(node: Node, request: Request) -> reports.CreationReport:
     """Create or change a service, and wait until the reachable hosts have applied it."""
     body = request.read(_CreateRequest)
@@ -306,7 +306,7 @@ async def _resolve_scope(
     return ServiceId(parsed.name, network=parsed.project) if is_network else parsed
 
 
-@_stream_report
+@stream_report
 async def remove_services(node: Node, request: Request) -> reports.RemovalReport:
     """Remove services, unless labels would restore them at once."""
     body = request.read(_RemoveRequest)
@@ -354,7 +354,7 @@ async def _check_labels(services: Services, service: Service) -> str:
     return f"{service.id} will return with the options of its labels, because {cause}"
 
 
-@_stream_report
+@stream_report
 async def drain_container(node: Node, request: Request) -> reports.DrainReport:
     """Stop or resume new connections to a local container."""
     body = request.read(_DrainRequest)
@@ -376,7 +376,7 @@ async def drain_container(node: Node, request: Request) -> reports.DrainReport:
     }
 
 
-@_stream_report
+@stream_report
 async def export_services(node: Node, _request: Request) -> _Report:
     """Return the commanded services, and the reasons why some may be missing."""
     if node.mesh.has_channel(*SERVICES) and not supports_services(node.settings):
@@ -389,7 +389,7 @@ async def export_services(node: Node, _request: Request) -> _Report:
     return {"services": await backup.list_saved(services), "omissions": omissions}
 
 
-@_stream_report
+@stream_report
 async def apply_services(node: Node, request: Request) -> _Report:
     """Validate all services of a backup, and then create or change them."""
     body = request.read(_ApplyRequest)

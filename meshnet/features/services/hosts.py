@@ -1,6 +1,6 @@
 """Finds the hosts that cannot balance: older releases, and those that say so by RPC.
 
-The request is the SHA-256 of a service's options, followed by its key. The response is JSON.
+wire.md section 6.14 specifies the request and the response.
 """
 
 from __future__ import annotations

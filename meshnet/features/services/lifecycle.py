@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from meshnet.aio.tasks import preload_module, wait_first
 from meshnet.errors import MeshError
 from meshnet.feature import Lazy, Node, Parts, bind_routes
-from meshnet.features.attach import provide_admission
+from meshnet.features.attach import provide_attach_hooks
 from meshnet.features.endpoints import endpoints_of
 from meshnet.features.firewall import provide_firewall
 from meshnet.features.services import TOPIC, provide_balancer, provide_services, supports_services
@@ -58,7 +58,7 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
 
         return build_report(services.running, balancer.running)
 
-    hooks = (await node.shared(provide_admission).start()).declaration_hooks
+    hooks = (await node.shared(provide_attach_hooks).start()).declaration_hooks
     with hooks.subscribe(declare):
         async with node.mesh.answer(TOPIC, partial(_HANDLE_RPC.call_async, node)):
             work = _work(node) if is_enabled else _serve_names(node)

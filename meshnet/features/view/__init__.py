@@ -9,8 +9,8 @@ builds the `model` for the `page`. The command in `flows` builds the same model.
   listening sockets of the host or a container.
 - Needs: `attach` for the local ports and runtimes; `dns` for failed look-ups; `endpoints` for the
   workloads; `flow_cache` for the traffic that bypasses the sampling; `ipam` for the allocation ids;
-  `kubernetes` for pods and Services; `policy` for denials; `services` for rejected connections to
-  VIPs.
+  `kubernetes` for pods and Services; `policy` for denials; `routes` for the gateways in use;
+  `services` for rejected connections to VIPs.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
+from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError
-from meshnet.exports import import_lazily
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting, Settings

@@ -11,6 +11,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import TYPE_CHECKING, NoReturn
 
+from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.errors import DeliveryError
@@ -23,7 +24,6 @@ from meshnet.features.view.codec import (
 from meshnet.features.view.recorder import POLL_INTERVAL_S, Recorder
 from meshnet.http.streams import pack_event
 from meshnet.ids import TRANSIENT, PeerName
-from meshnet.ticks import compute_tick_delay
 
 if TYPE_CHECKING:
     from meshnet.aio.rpc import Question

@@ -25,6 +25,8 @@ class HostFact(Value):
     blind: str = ""
     records_failures: bool = False
     """False for release 0.1, which records neither failures nor usage."""
+    routes: tuple[str, ...] = ()
+    """The prefix and the gateway or the state of each subnet route, as text."""
 
 
 class MachineFact(Value):

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import shlex
 from collections.abc import AsyncIterator
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from meshnet.aio import clock
@@ -34,6 +35,7 @@ _DISCOVERY_GRACE_S = 4.0
 # With this many lost hosts, a scan of peers waits for the interval, unless reachability changes.
 _MANY_LOST, _MANY_LOST_INTERVAL_S = 256, 18.0
 _SUGGESTED_PASSWORD_FILE = "/root/meshnet.password"
+_get_peer_details = attrgetter("nickname", "overlay", "has_left", "role")
 
 
 class Inventory:
@@ -150,21 +152,26 @@ class Inventory:
             previous = self._facts.get(f"peer/{name}")
             if previous is None and not is_up and now - discovered_at[peer] < _DISCOVERY_GRACE_S:
                 continue
-            since = now
-            if isinstance(previous, PeerFact) and previous.is_up == is_up:
-                since = previous.since
-            addresses, role = tuple(overlay.get(peer, ())), roles.get(peer) or ""
-            peers[name] = PeerFact(name, nickname, is_up, since, addresses, peer in left, role)
+            details = tuple(overlay.get(peer, ())), peer in left, roles.get(peer) or ""
+            if not isinstance(previous, PeerFact) or previous.is_up != is_up:
+                peers[name] = PeerFact(name, nickname, is_up, now, *details)
+            elif _get_peer_details(previous) != (nickname, *details):
+                peers[name] = PeerFact(name, nickname, is_up, previous.since, *details)
+            else:
+                peers[name] = previous
         self._facts.put_all("peer", peers, clock.now())
         is_complete = len(peers) == len(nicknames)
         self._last_peer_state = (nicknames, reachable, left, roles) if is_complete else None
 
     async def _refresh_endpoints(self, table: EndpointTable) -> None:
         revision = table.revision
-        if self._listed is not None and self._listed[0] is table and self._listed[1] == revision:
-            return
-        hosts = {str(host): host for host in table.hosts()}
-        async for peer in iter_cooperatively(hosts.keys() | self._slots.keys()):
+        if self._listed is not None and self._listed[0] is table:
+            hosts = {str(host): host for host in table.list_changed_hosts(self._listed[1])}
+            peers = set(hosts)
+        else:
+            hosts = {str(host): host for host in table.hosts()}
+            peers = hosts.keys() | self._slots.keys()
+        async for peer in iter_cooperatively(peers):
             slots = self._slots.setdefault(peer, {})
             new = table.slots_of(hosts[peer]) if peer in hosts else {}
             changed = [] if new == slots else [s for s in slots | new if slots.get(s) != new.get(s)]

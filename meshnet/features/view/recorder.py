@@ -10,9 +10,11 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NoReturn
 
+from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.feature import Node
+from meshnet.features.routes import provide_router
 from meshnet.features.view import LABEL
 from meshnet.features.view.facts import HOST, AddressFact, HostFact, TroubleFact
 from meshnet.features.view.failure_log import FailureLog
@@ -23,7 +25,6 @@ from meshnet.features.view.record import Rates, Record
 from meshnet.features.view.sampler import Sampler
 from meshnet.features.view.series import STEP_S, compute_step
 from meshnet.ids import PeerName
-from meshnet.ticks import compute_tick_delay
 from meshnet.version import __version__
 
 POLL_INTERVAL_S = 0.4
@@ -69,6 +70,8 @@ class Recorder:
                 step = max(step, compute_step(clock.now())) + 1  # A timer may fire slightly early.
                 await asyncio.sleep(step * STEP_S - clock.now())
                 self.record.add_step(step, await self.collect_rates(flow_counter))
+                if not self.watchers and self._node.mesh.get_formation().is_congested:
+                    continue
                 if not self.inventory.is_throttled:
                     self.refresh()
                 await self.inventory.refresh()
@@ -126,6 +129,8 @@ class Recorder:
             facts.put_all("link", self._links.update(rows, now), now)
 
     def _build_host_fact(self) -> HostFact:
+        router = self._node.shared(provide_router).running
+        routes = router.list_statuses() if router is not None else []
         return HostFact(
             self._since,
             __version__,
@@ -136,6 +141,7 @@ class Recorder:
             self.sampler.since,
             self.sampler.inactive_reason,
             records_failures=True,
+            routes=tuple(f"{r.prefix} {r.detail.partition(':')[0]}" for r in routes),
         )
 
     def _build_trouble_facts(self, now: float) -> dict[str, TroubleFact]:

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NoReturn
 
+from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.aio.tasks import wait_readable
 from meshnet.errors import MeshError, reason_of
@@ -19,7 +20,6 @@ from meshnet.features.view.packets.rates import Budget, Plan, RatePlanner
 from meshnet.features.view.sample_sources import DATA_CAPACITY, RuleSource, Source
 from meshnet.linux.firewall.nflog import LogSocket
 from meshnet.linux.packet_sampler import SampleSocket
-from meshnet.ticks import compute_tick_delay
 
 # Read samples in batches, because a wakeup costs as much as processing 20 samples.
 _BATCH_DELAY_S = 1.0

@@ -15,6 +15,7 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 
+from meshnet._util.socket_buffers import set_buffer_size
 from meshnet.ids import PeerName
 from meshnet.linux.bridge import find_owner
 from meshnet.linux.fastpath import fdb
@@ -40,7 +41,6 @@ from meshnet.linux.netlink import (
     parse_attrs,
 )
 from meshnet.ports import Flow
-from meshnet.socket_buffers import set_buffer_size
 from meshnet.values import Value
 from meshnet.wire.fast_path import ETHERTYPE, compute_heartbeat_mac
 

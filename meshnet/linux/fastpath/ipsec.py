@@ -1,9 +1,9 @@
 """Encrypts fast path tunnels with the kernel's IPsec (XFRM).
 
-Uses ESP in transport mode (RFC 4303) with AES-256-GCM (RFC 4106) and 64-bit sequence numbers. A
-policy in each direction requires ESP. Policies are installed before the first SA and removed after
-the last, so if the node dies, traffic is dropped rather than sent in plaintext. `LeakFilter`
-drops it if another program removes the policies.
+wire.md section 5.13 specifies the ESP parameters. A policy in each direction requires ESP. Policies
+are installed before the first SA and removed after the last, so if the node dies, traffic is
+dropped rather than sent in plaintext. `LeakFilter` drops it if another program removes the
+policies.
 
 Packets that other local programs send to a tunnel port must not be encrypted, or any user could
 inject authenticated frames. The kernel's tunnels therefore send from privileged ports, and the

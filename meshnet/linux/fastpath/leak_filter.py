@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.ids import Endpoint, PeerName
 from meshnet.linux.fastpath.stale_tunnels import list_leak_filter_tables, remove_leak_filter
 from meshnet.linux.firewall.incremental.writer import GenerationDetector, ModelWriter

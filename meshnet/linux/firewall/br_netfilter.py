@@ -7,9 +7,8 @@ sysctls ``bridge-nf-call-*`` apply to all bridges, so the node uses its own brid
 An nftables set records which options the node has enabled. A later run or `meshnet reset` can thus
 disable those, and leave the administrator's alone.
 
-The process that loads the module first chooses the values of the three sysctls. They start enabled,
-which would subject every bridge on the host to the firewall's FORWARD chain. They are reset to 0,
-unless something else on the host relies on them.
+The process that loads the module first chooses the values of the three sysctls.
+docs/reference/firewall.md has the rules, under "Loading the module".
 """
 
 from __future__ import annotations

@@ -162,7 +162,7 @@ def build_container_ruleset(
         if (nat := containers.nat.select(version)).masqueraded:
             bridge = host.overlay.name
             tables += _build_nat_tables(bridge, version, nat, containers.routed, unmasqueraded)
-            tables.append(_build_timeout_table(bridge, version))
+            tables.append(build_timeout_table(bridge, version))
     has_detours = any(table.id.family == "ip" for table in detours)
     return Ruleset(tuple(tables), is_bridging=True, nat=containers.nat, has_detours=has_detours)
 
@@ -204,7 +204,7 @@ def _build_nat_tables(
     yield Table(build_table_id(ip, ISOLATION, bridge), guards, sources)
 
 
-def _build_timeout_table(bridge: str, version: int) -> Table:
+def build_timeout_table(bridge: str, version: int) -> Table:
     """Build a table for the timeouts alone, which connections would lose with each replacement."""
     chains = HALF_CLOSED_TIMEOUT.format(matches=_TRANSLATED.format(bridge=bridge))
     return Table(build_table_id(IP_FAMILIES[version], "timeouts", bridge), chains, is_kept=True)

@@ -21,6 +21,7 @@ from meshnet.linux.firewall import (
     iptables,
     nftables,
 )
+from meshnet.linux.firewall.container_rules import build_timeout_table
 from meshnet.linux.firewall.incremental.writer import GenerationDetector, ModelWriter
 from meshnet.linux.firewall.interfaces import Interfaces
 from meshnet.linux.firewall.isolation_rules import (
@@ -48,6 +49,7 @@ from meshnet.linux.firewall.tables import (
     parse_table_interface,
 )
 from meshnet.linux.links import set_device_sysctl
+from meshnet.linux.routing.subnet_table import remove_subnet_routes
 from meshnet.values import Value
 
 # Listing the interfaces is slow with many containers, so not every `apply` repeats it.
@@ -138,6 +140,12 @@ class HostFirewall:
         for version in policy.list_routed_versions(host):
             is_routing[version] |= bool(masqueraded[version]) or routes_services
         is_routing[4] |= bool(vip_ranges and host.list_networks(4))
+        policy = policy._replace(
+            forwarded=[network for each in rulesets for network in each.forwarded],
+            via_gateways=[network for each in rulesets for network in each.via_gateways],
+        )
+        gateway_versions = set(filter(host.list_networks, {n.version for n in policy.forwarded}))
+        is_routing |= dict.fromkeys(gateway_versions, True)
         exempting = [
             backend
             for version in IP_FAMILIES
@@ -153,11 +161,18 @@ class HostFirewall:
             replaces_rp_filter=replaces_rp_filter,
         )
         filters_bridge = any(each.filters_bridge for each in rulesets) or _is_policy_active(host)
+        # A gateway's replies are bridged to a container. If conntrack missed them, another firewall
+        # would drop the container's further packets as invalid.
+        is_asymmetric = any(nat.masqueraded or each.version == 6 for each in policy.via_gateways)
+        filters_bridge |= is_asymmetric and bool(nat.addresses) and survey.has_foreign_rules
         is_kubernetes = any(each.needs_br_netfilter for each in rulesets)
         filters_ipv6 = filters_bridge or (is_kubernetes and policy.routes_ipv6)
         filtered = IP_FAMILIES if filters_ipv6 else (4,) if is_kubernetes else ()
         self._br_netfilter.prepare(host.overlay, filtered, is_kubernetes=is_kubernetes)
         tables = [table for each in rulesets for table in each.tables]
+        tables += (
+            build_timeout_table(interface, v) for v in gateway_versions if not masqueraded[v]
+        )
         tables += self._br_netfilter.build_record(interface)
         tables += self._build_own_tables(
             *(host, policy, survey, is_routing, exempting, vip_ranges, masqueraded),
@@ -346,13 +361,14 @@ def _is_policy_active(host: Interfaces) -> bool:
 
 
 def remove_rules(interfaces: Collection[str]) -> None:
-    """Remove the firewall state for these interfaces, and for those that no longer exist.
+    """Remove the firewall state and the subnet routes for these interfaces, and for missing ones.
 
     Raises TapError on failure. The tables go last, because they guard what the other steps close.
     """
     try:
         survey, is_ours = survey_firewall(), _select_interfaces(interfaces)
         tables = [table for table in survey.tables if is_ours(parse_table_interface(table))]
+        remove_subnet_routes(interfaces)
         gateway_bridge.set_filter(is_loosened=False)
         if forwarding.is_enabled_by_node():
             _release_forwarding(interfaces)

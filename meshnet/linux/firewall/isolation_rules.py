@@ -173,6 +173,7 @@ class Policy(NamedTuple):
     applies in neither direction between the overlay and the ``unmasqueraded`` networks. With
     ``routes_ipv6``, the host is the IPv6 gateway of its containers and services too.
     ``tunnel`` has the UDP port and the VNI of the fast path, if one is open.
+    ``forwarded`` and ``via_gateways`` are those of the features' rulesets.
     """
 
     exposed: Sequence[Network]
@@ -180,6 +181,8 @@ class Policy(NamedTuple):
     unmasqueraded: Sequence[Network] = ()
     routes_ipv6: bool = False
     tunnel: tuple[int, int] | None = None
+    forwarded: Sequence[Network] = ()
+    via_gateways: Sequence[Network] = ()
 
     def list_routed_versions(self, host: Interfaces) -> list[int]:
         """Return the IP versions in which the host routes for containers and services."""
@@ -209,6 +212,7 @@ class Boundary(Value):
     filters_bridge: bool = False
     unmasqueraded: Sequence[Network] = ()
     untracked_tunnel: tuple[int, int] | None = None
+    forwarded: Sequence[Network] = ()
 
 
 class Routing(NamedTuple):
@@ -239,17 +243,25 @@ def plan_boundary(
     is_managed = bool(survey.manager) and host.overlay.kind == "bridge"
     is_shared = survey.has_foreign_rules or survey.has_legacy_tables
     may_untrack = version == 4 and is_isolated and not is_shared
+    forwarded = [each for each in policy.forwarded if each.version == version]
+    # The operator enables IPv6 forwarding for a client's containers.
+    is_for_routes = bool(forwarded) or any(n.version == version == 6 for n in policy.via_gateways)
     return Boundary(
         version,
         exposed,
         guards_host=is_isolated,
         guards_inbound=is_isolated or routing.is_by_node or (is_exempted and bool(exposed)),
-        guards_outbound=is_managed or routing.is_by_node or is_exempted or is_suggested,
+        guards_outbound=is_managed
+        or routing.is_by_node
+        or is_exempted
+        or is_suggested
+        or is_for_routes,
         covers_transit=is_managed and is_node_device(host.overlay),
         tracks_fragments=routing.is_needed or survey.has_foreign_rules,
         filters_bridge=routing.filters_bridge,
         unmasqueraded=[each for each in policy.unmasqueraded if each.version == version],
         untracked_tunnel=policy.tunnel if may_untrack else None,
+        forwarded=forwarded,
     )
 
 
@@ -264,7 +276,9 @@ def build_isolation_tables(
     ``masqueraded`` has the packed addresses of the containers whose gateway is this host.
     """
     version, interface = boundary.version, host.overlay.name
-    ip, fields = IP_FAMILIES[version], build_matches(host, version, boundary.exposed)
+    reachable = [*boundary.exposed, *boundary.forwarded]
+    ip, fields = IP_FAMILIES[version], build_matches(host, version, reachable)
+    fields["from_exposed"] = _match_networks("saddr", boundary.exposed)
     address = (f"ipv{version}_addr",)
     fields |= _match_vip_ranges(host, version, vip_ranges)
     tunnel = boundary.untracked_tunnel

@@ -9,6 +9,7 @@ import socket
 import struct
 from collections import deque
 
+from meshnet._util.socket_buffers import read_queue_state, set_buffer_size
 from meshnet.linux import kernel
 from meshnet.linux.netlink import (
     NETLINK_NETFILTER,
@@ -20,7 +21,6 @@ from meshnet.linux.netlink import (
     pack_request,
     parse_messages,
 )
-from meshnet.socket_buffers import read_queue_state, set_buffer_size
 
 # linux/netfilter/nfnetlink_log.h
 _PACKET, _CONFIG = 4 << 8 | 0, 4 << 8 | 1

@@ -123,6 +123,9 @@ class Ruleset(Value):
     With ``vip_ranges``, the host forwards IPv4 traffic as it does for egress NAT, and DNAT of their
     addresses exempts no connection from isolation. ``routes_loopback`` asks for route_localnet on
     the bridge, which ``tables`` must then guard.
+
+    The host forwards the overlay's traffic to the ``forwarded`` networks, as their gateway. It
+    routes its containers' traffic for the networks ``via_gateways`` back into the overlay.
     """
 
     tables: tuple[Table, ...] = ()
@@ -134,6 +137,8 @@ class Ruleset(Value):
     filters_bridge: bool = False
     vip_ranges: tuple[Network, ...] = ()
     routes_loopback: bool = False
+    forwarded: tuple[Network, ...] = ()
+    via_gateways: tuple[Network, ...] = ()
 
 
 def build_table_id(family: str, kind: str, interface: str) -> TableId:

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from meshnet._util.socket_buffers import set_buffer_size
 from meshnet.ids import Address
 from meshnet.linux.firewall import iptables, nftables
 from meshnet.linux.firewall.probes import PROBE_TTL, pack_probe
@@ -27,7 +28,6 @@ from meshnet.linux.netlink import (
     parse_messages,
     parse_str,
 )
-from meshnet.socket_buffers import set_buffer_size
 
 MAX_PROBES = 64
 """The number of source ports that the table matches."""

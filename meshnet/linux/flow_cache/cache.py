@@ -22,7 +22,7 @@ from meshnet.linux.flow_cache import layout
 from meshnet.linux.flow_cache.invalidation import Invalidator
 from meshnet.linux.flow_cache.layout import MAX_ENTRIES, Candidate, Maps, Pending, Slot, State
 from meshnet.linux.flow_cache.ports import Ports, Programs
-from meshnet.linux.flow_cache.programs import Forwarder, Learner, Program
+from meshnet.linux.flow_cache.programs import IngressProgram, Learner, Program
 from meshnet.linux.flow_cache.table import Entry, Request, Table
 from meshnet.linux.links import find_link_by_index
 from meshnet.linux.privileges import explain_denial
@@ -273,7 +273,7 @@ def _load_programs(
         return [loader.load_program(syscall.SCHED_CLS, kind(maps).build())]
 
     if not has_shortcut:
-        return {Hook.INGRESS: load(Forwarder), Hook.EGRESS: load(Learner)}, None, None
+        return {Hook.INGRESS: load(IngressProgram), Hook.EGRESS: load(Learner)}, None, None
     from meshnet.linux.flow_cache import shortcut
 
     port = {Hook.INGRESS: load(shortcut.Encapsulator), Hook.EGRESS: load(Learner)}

@@ -45,7 +45,7 @@ class Port(NamedTuple):
     mtu: int
     action: Action
     is_filtered: bool
-    """True if the forwarder would bypass someone else's ingress filter."""
+    """True if the ingress program would bypass someone else's ingress filter."""
 
 
 class Ports:

@@ -1,8 +1,7 @@
 """The flow cache's two tc programs, which run on each port of the bridge. Sans-IO.
 
-The *forwarder* redirects the incoming packets that have a valid entry. It tags a packet that could
-create or renew an entry, and leaves it to the bridge and netfilter. If that packet reaches a port's
-egress, the *learner* renews the entry, or requests one from the node.
+The *ingress program* redirects the packets that have a valid entry. The *learner* runs on
+egress, and renews or requests entries. docs/internals/flow-cache.md describes the life of an entry.
 """
 
 from __future__ import annotations
@@ -206,7 +205,7 @@ class Program(Assembler):
         self.call(Helper.SKB_STORE_BYTES, SKB, offset, Pointer(source), source.size, flags)
 
 
-class Forwarder(Program):
+class IngressProgram(Program):
     """The program on each port's ingress."""
 
     def emit_body(self) -> None:
@@ -333,7 +332,7 @@ class Learner(Program):
             self.parse(family)
             with self.unless(FLAGS, "==", 0):
                 self._close_reverse_entry(family)
-            # The forwarder repeats only bridging and NAT, but neither routing nor mangling. A
+            # The ingress program repeats bridging and NAT, but neither routing nor mangling. A
             # copy that a rule mirrors (TEE) has the tag too, but the bridge's source MAC address.
             for field in layout.HOP_LIMIT, layout.TRAFFIC_CLASS, layout.SOURCE_MAC, family.protocol:
                 self.jump_if(HEADER[field], "!=", ingress[field], self.done)

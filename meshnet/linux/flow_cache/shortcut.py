@@ -19,8 +19,8 @@ from meshnet.linux.flow_cache.programs import (
     PENDING,
     SKB,
     SLOT,
-    Forwarder,
     Helper,
+    IngressProgram,
     Program,
     Purpose,
     Skb,
@@ -51,8 +51,8 @@ _FIXED_GSO, _INNER_IPV6 = 1 << 0, 1 << 8
 _ETHERNET_IN_UDP_IN_IPV4 = 1 << 1 | 1 << 4 | 1 << 6 | _ETHERNET_BYTES << 56
 
 
-class Encapsulator(Forwarder):
-    """The forwarder of a cache with the shortcut."""
+class Encapsulator(IngressProgram):
+    """The ingress program of a cache with the shortcut."""
 
     def transmit(self) -> None:
         stale, through_port = Label(), Label()
@@ -110,7 +110,7 @@ class EncapsulationLearner(Program):
         self.renew(Slot.OUTER_EXPIRY, Slot.OUTER_EPOCH, _LIFETIME_NS)
 
 
-class Decapsulator(Forwarder):
+class Decapsulator(IngressProgram):
     """The program on an underlay device's ingress."""
 
     def emit_body(self) -> None:
@@ -145,7 +145,7 @@ class Decapsulator(Forwarder):
 
 
 class DecapsulationLearner(Program):
-    """The program that precedes the forwarder on the VXLAN device's ingress."""
+    """The program that precedes the ingress program on the VXLAN device's ingress."""
 
     def emit_body(self) -> None:
         self.match_tag(Purpose.DECAPSULATION, -_OUTER_BYTES)

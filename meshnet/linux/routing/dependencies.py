@@ -23,6 +23,7 @@ from meshnet.linux.commands import run_program
 from meshnet.linux.resolv_conf import RESOLVED_UPSTREAM_CONF, read_resolver, read_system_servers
 from meshnet.linux.resolved import get_resolved_incarnation, is_resolved_in_netns
 from meshnet.linux.routing.routes import list_host_routes
+from meshnet.linux.routing.rules import SUBNET_TABLE
 from meshnet.values import Value
 
 # linux/inet_diag.h
@@ -77,6 +78,7 @@ def list_dependencies(max_routes: int) -> list[Dependency]:
         found += [
             Dependency(gateway, Role.GATEWAY)
             for route in list_host_routes(max_routes)
+            if route.table != SUBNET_TABLE
             for gateway, _ in route.list_gateways()
         ]
     except OSError as error:

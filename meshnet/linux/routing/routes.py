@@ -27,7 +27,7 @@ _RTM_DELROUTE = 25
 _RTM_GETROUTE = 26
 RTA_DST = 1
 RTA_OIF = 4
-_RTA_GATEWAY = 5
+RTA_GATEWAY = 5
 RTA_PRIORITY = 6
 _RTA_PREFSRC = 7
 _RTA_METRICS = 8
@@ -56,11 +56,11 @@ METRIC = 6783
 RT_SCOPE_LINK = 253
 # VPNs install their default route in parts: OpenVPN as two /1 routes (`redirect-gateway def1`), and
 # others as everything except a few networks. No real IPv4 network is wider than a /8.
-_MIN_NETWORK_PREFIX = 8
+MIN_NETWORK_PREFIX = 8
 
 # Attributes that describe a route's next hop; the kernel accepts them back verbatim.
 _NEXT_HOP_ATTRS = (
-    *(RTA_OIF, _RTA_GATEWAY, _RTA_PREFSRC, _RTA_METRICS, _RTA_MULTIPATH, _RTA_VIA),
+    *(RTA_OIF, RTA_GATEWAY, _RTA_PREFSRC, _RTA_METRICS, _RTA_MULTIPATH, _RTA_VIA),
     *(_RTA_ENCAP_TYPE, _RTA_ENCAP),
 )
 
@@ -87,12 +87,12 @@ class Route(Value):
 
     @property
     def has_gateway(self) -> bool:
-        return any(kind in (_RTA_GATEWAY, _RTA_VIA, _RTA_MULTIPATH) for kind, _ in self.next_hop)
+        return any(kind in (RTA_GATEWAY, _RTA_VIA, _RTA_MULTIPATH) for kind, _ in self.next_hop)
 
     @property
     def is_catch_all(self) -> bool:
         """True for a default route, or for a part of one that a VPN has split."""
-        return self.network.prefixlen < _MIN_NETWORK_PREFIX
+        return self.network.prefixlen < MIN_NETWORK_PREFIX
 
     def list_gateways(self) -> list[tuple[Address, int]]:
         """Return the gateway and the output interface index of each next hop that has a gateway."""
@@ -106,7 +106,7 @@ class Route(Value):
             (ipaddress.ip_address(packed), device)
             for hop, device in hops
             # RTA_VIA starts with a 16-bit address family.
-            if (packed := hop.get(_RTA_GATEWAY) or hop.get(_RTA_VIA, b"")[2:])
+            if (packed := hop.get(RTA_GATEWAY) or hop.get(_RTA_VIA, b"")[2:])
         ]
 
 
@@ -143,7 +143,7 @@ def lookup_route(host: str, mark: int) -> tuple[bytes | None, ...]:
     except OSError:
         return ()
     values = dict(parse_attrs(body[_ROUTE.size :]))
-    return tuple(map(values.get, (RTA_OIF, _RTA_GATEWAY, _RTA_VIA, _RTA_PREFSRC)))
+    return tuple(map(values.get, (RTA_OIF, RTA_GATEWAY, _RTA_VIA, _RTA_PREFSRC)))
 
 
 @lru_cache(maxsize=128)  # Each poll dumps the same routes.
@@ -193,7 +193,7 @@ def build_default_route(gateway: Address, source: Address | None, device: int) -
     """Build a default route via ``gateway``, which yields to one added without a metric."""
     next_hop = (
         (RTA_OIF, pack_u32(device)),
-        (_RTA_GATEWAY, gateway.packed),
+        (RTA_GATEWAY, gateway.packed),
         *([(_RTA_PREFSRC, source.packed)] if source else []),
     )
     everything = ipaddress.ip_network((gateway, 0), strict=False)

@@ -53,7 +53,9 @@ OVERLAY_TABLE = 6784
 """The table that keeps the overlay's routes ahead of a VPN's table."""
 PIN_TABLE = 6785
 """The table that holds the next hops of pinned addresses."""
-NODE_TABLES = (TABLE, OVERLAY_TABLE, PIN_TABLE)
+SUBNET_TABLE = 6786
+"""The table of subnet routes, which the node's own packets skip."""
+NODE_TABLES = (TABLE, OVERLAY_TABLE, PIN_TABLE, SUBNET_TABLE)
 # The priority of Linux's rule for the main table.
 MAIN_PRIORITY = 32766
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -161,10 +163,11 @@ def place_rule(family: int, table: int, priority: int | None, found: Sequence[Ru
 
 def _pack_rule(family: int, table: int, priority: int) -> bytes:
     mark = pack_attr(_FRA_FWMARK, pack_u32(MARK)) + pack_attr(_FRA_FWMASK, pack_u32(0xFFFFFFFF))
+    flags = _FIB_RULE_INVERT if table == SUBNET_TABLE else 0
     return (
-        _RULE.pack(family, 0, 0, 0, 0, 0, 0, _FR_ACT_TO_TBL, 0)
+        _RULE.pack(family, 0, 0, 0, 0, 0, 0, _FR_ACT_TO_TBL, flags)
         + pack_attr(_FRA_PRIORITY, pack_u32(priority))
-        + (mark if table == TABLE else b"")
+        + (mark if table in (TABLE, SUBNET_TABLE) else b"")
         + pack_attr(_FRA_TABLE, pack_u32(table))
         + pack_attr(_FRA_PROTOCOL, bytes((PROTO_MESHNET,)))
     )

@@ -21,9 +21,16 @@ MAX_ROUTES = 256
 _log = logging.getLogger("meshnet")
 
 
-async def watch_underlay(mesh: Mesh, host_network: HostNetwork) -> NoReturn:
-    """Report underlay changes to the mesh, and advertise addresses if bound to the wildcard."""
+def advertise_addresses(mesh: Mesh, host_network: HostNetwork) -> None:
+    """Advertise the host's underlay addresses, if the mesh is bound to the wildcard."""
     host, port = split_host_port(mesh.address, None)
+    if host in ("::", "0.0.0.0") and not mesh.config.advertise:
+        usable = host_network.select_advertised(mesh.underlay_hosts, MAX_ENDPOINTS, host == "::")
+        mesh.set_advertised(tuple(Endpoint.of(address, port) for address in usable))
+
+
+async def watch_underlay(mesh: Mesh, host_network: HostNetwork) -> NoReturn:
+    """Report underlay changes to the mesh, and keep its advertised addresses current."""
     before: Collection[str] | None = None
     logged: set[str] = set()
     with RouteWatcher() as watcher:
@@ -35,10 +42,7 @@ async def watch_underlay(mesh: Mesh, host_network: HostNetwork) -> NoReturn:
             )
 
         async for found in poll(refresh, watcher):
-            if host in ("::", "0.0.0.0") and not mesh.config.advertise:
-                peers = mesh.underlay_hosts
-                usable = host_network.select_advertised(peers, MAX_ENDPOINTS, host == "::")
-                mesh.set_advertised(tuple(Endpoint.of(address, port) for address in usable))
+            advertise_addresses(mesh, host_network)
             problems = {note["text"] for note in host_network.notes if note["is_wrong"]}
             for text in sorted(problems - logged):
                 _log.warning("the overlay is in the way of the underlay", extra={"reason": text})

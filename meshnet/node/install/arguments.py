@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.features import load
-from meshnet.features.firewall import EXPOSE_TO, NO_MASQUERADE_TO
+from meshnet.features.firewall import NETWORK_LISTS
 from meshnet.node.install.config_editor import TomlValue
 from meshnet.settings.command_line import UsageError, parse_command_line, parse_early_options
 from meshnet.settings.conversion import merge_values
@@ -32,7 +32,7 @@ def parse_node_options(
                 str(Path(name).resolve()) if name.endswith(".py") else name
                 for name in values[FEATURE.name]
             )
-        for name in values.keys() & {EXPOSE_TO.name, NO_MASQUERADE_TO.name}:
+        for name in values.keys() & {each.name for each in NETWORK_LISTS}:
             values[name] = tuple(filter(str.strip, values[name]))  # An empty one clears the list.
     except UsageError as error:
         fail(f"{error} (see --help)", EXIT_USAGE, program="meshnet install")

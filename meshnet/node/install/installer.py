@@ -71,6 +71,7 @@ from meshnet.settings.options import NodeConfig
 from meshnet.settings.parsing import AUTO
 from meshnet.settings.sources import collect_settings
 from meshnet.store.state import FileState
+from meshnet.values import Value
 from meshnet.wire.identity import Identity
 
 Echo = Callable[[str], None]
@@ -117,148 +118,286 @@ def install(
     locked mesh, and ``delete_password`` ends a migration to one. ``new_identity`` makes the host a
     new peer. Raises MeshError on failure, and if the mesh refuses the host or its new secret.
     """
-    before = read(paths.SETTINGS)
-    current = _parse_current_settings(before or "")
-    changes = parse_node_options(arguments, as_list(current.get("feature")))
-    _reject_unsupported_options(changes)
-    copies_secret = not changes.keys().isdisjoint(("password-file", "key-file"))
-    changes_secret = is_secret_change(changes)
-    warnings: list[str] = []
-    variables = {name: value for name, value in os.environ.items() if value}
-    has_moved = identity.has_moved() and not new_identity
-    if delete_password:
-        membership.check_password_is_unused(changes)
-    if (stored_owner := membership.read_stored_owner()) is not None:
-        current.setdefault("owner", stored_owner)
-    key = membership.plan_lock(changes, current) if lock else None
-    secret = None
-    if not (lock or delete_password):
-        secret = plan_secret_file(
-            changes,
-            current,
-            is_first=before is None,
-            is_locked=stored_owner is not None,
-            may_rejoin=new_identity or has_moved,
-            variables=variables,
-            warn=warnings.append,
+    flags = _Flags(quiet, lock, delete_password, new_identity)
+    installation = _Installation(arguments, flags, echo, restart=restart)
+    installation.apply()
+    installation.resolve_clone()
+    installation.report_service()
+    installation.verify_connection()
+    installation.finalise_settings()
+    return installation.summarise(command)
+
+
+class _Flags(Value):
+    """The arguments of `install` that select its mode."""
+
+    quiet: bool
+    lock: bool
+    delete_password: bool
+    new_identity: bool
+
+
+class _Installation:
+    """One run of `install`. Creating it plans the secret and the settings, and validates them."""
+
+    def __init__(
+        self, arguments: Sequence[str], flags: _Flags, echo: Echo, *, restart: bool
+    ) -> None:
+        self._arguments = arguments
+        self._flags = flags
+        self._echo = echo
+        self._restart = restart
+        self._previous_text = read(paths.SETTINGS)
+        self._current = _parse_current_settings(self._previous_text or "")
+        self._changes = parse_node_options(self._arguments, as_list(self._current.get("feature")))
+        _reject_unsupported_options(self._changes)
+        copies_secret = not self._changes.keys().isdisjoint(("password-file", "key-file"))
+        self._changes_secret = is_secret_change(self._changes)
+        self._warnings: list[str] = []
+        self._has_moved = identity.has_moved() and not self._flags.new_identity
+        if self._flags.delete_password:
+            membership.check_password_is_unused(self._changes)
+        self._stored_owner = membership.read_stored_owner()
+        if self._stored_owner is not None:
+            self._current.setdefault("owner", self._stored_owner)
+        self._lock_key = None
+        if flags.lock:
+            self._lock_key = membership.plan_lock(self._changes, self._current)
+        self._secret = self._plan_secret()
+        self._has_new_token = "token-file" in self._changes
+        # Without peers, a new identity or a generated password starts a mesh.
+        is_generated = self._secret is not None and not copies_secret
+        self._is_new_mesh = is_generated or not paths.IDENTITY.exists()
+        _choose_addresses(
+            self._changes,
+            self._current,
+            has_settings=self._previous_text is not None,
+            echo=self._echo,
         )
-    warnings += _list_ignored_variables(variables)
-    has_new_token = "token-file" in changes
-    # Without peers, a new identity or a generated password starts a mesh.
-    is_new = not paths.IDENTITY.exists() or (secret is not None and not copies_secret)
-    _choose_addresses(changes, current, has_settings=before is not None, echo=echo)
-    text = update_settings(_CONFIG_HEADER if before is None else before, changes)
-    # With this key, an older installer fails before it replaces the program.
-    if stored_owner is not None and "owner" not in parse_settings(text):
-        text = update_settings(text, {"owner": stored_owner})
-    if secret is not None and not has_new_token:
-        text = remove_setting(text, "token-file")  # The node would ignore the new password.
-    elif delete_password or (stored_owner is not None and is_password_deleted(current)):
-        text = reduce(remove_setting, membership.PASSWORD_KEYS, text)
-    if "peers" in changes and "mtu" not in changes and _is_mtu_provisional(current):
-        text = remove_setting(text, "mtu")
-    config = _validate(PlannedFile(paths.SETTINGS, text), secret)
-    if has_new_token and not (config.mesh.peers or paths.IDENTITY.exists()):
-        raise ConfigError("a token needs the address of a member; run `meshnet install PEER`")
-    manager = detect_service()
-    was_stopped = paths.IDENTITY.exists() and not manager.is_running
-    if has_new_token and was_stopped and stored_owner not in (None, changes["owner"]):
-        raise ConfigError("this host's state is of another locked mesh; run `meshnet reset` first")
-    if new_identity and paths.IDENTITY.exists():
-        text = _renew_identity(manager, text, config, changes, echo)
-        config = _validate(PlannedFile(paths.SETTINGS, text), secret)
-    files = [secret] if secret is not None else []
-    previous_secret = read(secret.path) if secret is not None else None
-    had_working_password = stored_owner is None and (has_link() or (was_stopped and has_new_token))
-    shows_password = delete_password and "password" in current
-    files.append(
-        PlannedFile(paths.SETTINGS, text, 0o600, shows_password, keeps_backup=not delete_password)
-    )
-    if isinstance(manager, SystemdService):
-        files += _plan_unit(echo)
-    files += _plan_unmanaged_devices(manager, config)
-    was_running = manager.is_running
-    # The original may have stopped since peers refused this node, so the node must dial again.
-    restart = restart or (has_moved and not has_link())
-    changed = _apply(manager, files, echo, restart=restart)
-    if isinstance(manager, SystemdService):
-        changed += _apply_standby(manager, echo, is_wanted=config.settings[DOCKER])
-    recovery_key = membership.lock_mesh(key, manager, echo) if lock else None
-    if delete_password:
-        membership.delete_password_files(current, echo)
-    if "peers" in changes and config.mesh.peers:  # This overrides an earlier `meshnet forget`.
-        with contextlib.suppress(ApiError):
-            Client(paths.API).connect(config.mesh.peers)
-    if has_moved and identity.is_original_running():
-        echo("This host is a clone: its machine ID has changed, and the original is running.")
-        text = _renew_identity(manager, text, config, changes, echo)
-        changed += [str(paths.IDENTITY)]
-        _apply(manager, [PlannedFile(paths.SETTINGS, text, 0o600)], echo)
-        config, has_moved = load_config(paths.SETTINGS, ()), False
-    if has_moved and identity.has_moved():  # A released node may have renewed its identity.
-        warnings.append(identity.MOVED_WARNING)
-    # If no peer was reached, the next run probes for the original again.
-    if not has_moved or has_link() or not (config.mesh.peers or knows_peers()):
-        identity.record_machine_id()
-    if is_unchanged := not (changed or restart or recovery_key):
-        echo("Nothing to change.")
-    if other_build := find_other_build():
-        echo(f"This host has another build of meshnet; to switch to it, run: {other_build} install")
-    echo(f"The node is running; {manager.boot_note}.")
-    is_replaced = before is not None and secret is not None and str(secret.path) in changed
-    if config.mesh.peers or has_new_token or is_replaced:
+        self._text = self._plan_settings()
+        self._config = _validate(PlannedFile(paths.SETTINGS, self._text), self._secret)
+        if self._has_new_token and not (self._config.mesh.peers or paths.IDENTITY.exists()):
+            raise ConfigError("a token needs the address of a member; run `meshnet install PEER`")
+        self._manager = detect_service()
+        self._was_stopped = paths.IDENTITY.exists() and not self._manager.is_running
+        has_other_owner = self._stored_owner not in (None, self._changes.get("owner"))
+        if self._has_new_token and self._was_stopped and has_other_owner:
+            raise ConfigError(
+                "this host's state is of another locked mesh; run `meshnet reset` first"
+            )
+        # `apply` records the host's previous condition, which later stages compare or restore.
+        self._previous_secret: str | None = None
+        self._had_working_password = False
+        self._was_running = False
+        # The outcome.
+        self._changed: list[str] = []
+        self._recovery_key: str | None = None
+        self._is_unchanged = False
+
+    def _plan_secret(self) -> PlannedFile | None:
+        variables = {name: value for name, value in os.environ.items() if value}
+        secret = None
+        if not (self._flags.lock or self._flags.delete_password):
+            secret = plan_secret_file(
+                self._changes,
+                self._current,
+                is_first=self._previous_text is None,
+                is_locked=self._stored_owner is not None,
+                may_rejoin=self._flags.new_identity or self._has_moved,
+                variables=variables,
+                warn=self._warnings.append,
+            )
+        self._warnings += _list_ignored_variables(variables)
+        return secret
+
+    def _plan_settings(self) -> str:
+        text = self._previous_text
+        if text is None:
+            text = _CONFIG_HEADER
+        text = update_settings(text, self._changes)
+        # With this key, an older installer fails before it replaces the program.
+        if self._stored_owner is not None and "owner" not in parse_settings(text):
+            text = update_settings(text, {"owner": self._stored_owner})
+        if self._secret is not None and not self._has_new_token:
+            text = remove_setting(text, "token-file")  # The node would ignore the new password.
+        elif self._flags.delete_password or (
+            self._stored_owner is not None and is_password_deleted(self._current)
+        ):
+            text = reduce(remove_setting, membership.PASSWORD_KEYS, text)
+        adopts_mtu = "peers" in self._changes and "mtu" not in self._changes
+        if adopts_mtu and _is_mtu_provisional(self._current):
+            text = remove_setting(text, "mtu")
+        return text
+
+    def _plan_files(self) -> list[PlannedFile]:
+        files = []
+        if self._secret is not None:
+            files.append(self._secret)
+        shows_password = self._flags.delete_password and "password" in self._current
+        files.append(
+            PlannedFile(
+                paths.SETTINGS,
+                self._text,
+                0o600,
+                shows_password,
+                keeps_backup=not self._flags.delete_password,
+            )
+        )
+        if isinstance(self._manager, SystemdService):
+            files += _plan_unit(self._echo)
+        files += _plan_unmanaged_devices(self._manager, self._config)
+        return files
+
+    def apply(self) -> None:
+        """Write the files, start or reload the node, and lock the mesh if that is requested."""
+        if self._flags.new_identity and paths.IDENTITY.exists():
+            self._text = _renew_identity(
+                self._manager, self._text, self._config, self._changes, self._echo
+            )
+            self._config = _validate(PlannedFile(paths.SETTINGS, self._text), self._secret)
+        if self._secret is not None:
+            self._previous_secret = read(self._secret.path)
+        self._had_working_password = self._stored_owner is None and (
+            has_link() or (self._was_stopped and self._has_new_token)
+        )
+        files = self._plan_files()
+        self._was_running = self._manager.is_running
+        # The original may have stopped since peers refused this node, so the node must dial again.
+        self._restart = self._restart or (self._has_moved and not has_link())
+        self._changed = _apply(self._manager, files, self._echo, restart=self._restart)
+        if isinstance(self._manager, SystemdService):
+            self._changed += _apply_standby(
+                self._manager, self._echo, is_wanted=self._config.settings[DOCKER]
+            )
+        if self._flags.lock:
+            self._recovery_key = membership.lock_mesh(self._lock_key, self._manager, self._echo)
+        if self._flags.delete_password:
+            membership.delete_password_files(self._current, self._echo)
+        # This overrides an earlier `meshnet forget`.
+        if "peers" in self._changes and self._config.mesh.peers:
+            with contextlib.suppress(ApiError):
+                Client(paths.API).connect(self._config.mesh.peers)
+
+    def resolve_clone(self) -> None:
+        """Give the host a new identity if it is the clone of a running one."""
+        if self._has_moved and identity.is_original_running():
+            self._echo(
+                "This host is a clone: its machine ID has changed, and the original is running."
+            )
+            self._text = _renew_identity(
+                self._manager, self._text, self._config, self._changes, self._echo
+            )
+            self._changed += [str(paths.IDENTITY)]
+            _apply(self._manager, [PlannedFile(paths.SETTINGS, self._text, 0o600)], self._echo)
+            self._config = load_config(paths.SETTINGS, ())
+            self._has_moved = False
+        # A released node may have renewed its identity.
+        if self._has_moved and identity.has_moved():
+            self._warnings.append(identity.MOVED_WARNING)
+        # If no peer was reached, the next run probes for the original again.
+        if not self._has_moved or has_link() or not (self._config.mesh.peers or knows_peers()):
+            identity.record_machine_id()
+
+    def report_service(self) -> None:
+        """Print that the node is running, and whether this run has changed anything."""
+        self._is_unchanged = not (self._changed or self._restart or self._recovery_key)
+        if self._is_unchanged:
+            self._echo("Nothing to change.")
+        other_build = find_other_build()
+        if other_build:
+            remedy = f"to switch to it, run: {other_build} install"
+            self._echo(f"This host has another build of meshnet; {remedy}")
+        self._echo(f"The node is running; {self._manager.boot_note}.")
+
+    def verify_connection(self) -> None:
+        """Wait for a link, and roll back a secret that the mesh refuses. Raises MeshError."""
+        is_replaced = (
+            self._previous_text is not None
+            and self._secret is not None
+            and str(self._secret.path) in self._changed
+        )
+        if not (self._config.mesh.peers or self._has_new_token or is_replaced):
+            return
         result = wait_for_connection(
-            only_configured=bool(config.mesh.peers), may_rejoin=config.mesh.token is not None
+            only_configured=bool(self._config.mesh.peers),
+            may_rejoin=self._config.mesh.token is not None,
         )
         is_unverified = is_replaced and not (result.is_linked or membership.is_member())
-        had_mesh = had_working_password or (not has_new_token and knows_peers())
-        if secret is None or not (is_unverified and had_mesh):
-            _check_admission(result, is_joining="peers" in changes, has_token=has_new_token)
-        elif changes_secret and not has_new_token:
-            warnings.append(advise_on_secret_change(secret.path, current))
+        had_mesh = self._had_working_password or (not self._has_new_token and knows_peers())
+        if self._secret is None or not (is_unverified and had_mesh):
+            _check_admission(
+                result, is_joining="peers" in self._changes, has_token=self._has_new_token
+            )
+        elif self._changes_secret and not self._has_new_token:
+            self._warnings.append(advise_on_secret_change(self._secret.path, self._current))
         else:
-            _roll_back(manager, {secret.path: previous_secret, paths.SETTINGS: before})
-            raise ApiError(result.explain_rollback(secret.path.name))
-        if result.is_linked and not config.has_mtu:
+            _roll_back(
+                self._manager,
+                {self._secret.path: self._previous_secret, paths.SETTINGS: self._previous_text},
+            )
+            raise ApiError(result.explain_rollback(self._secret.path.name))
+        if result.is_linked and not self._config.has_mtu:
             wait_for_final_mtu()
-        echo(result.text)
-    membership.discard_token(parse_settings(text), echo)
-    membership.suggest_password_deletion(parse_settings(text), echo)
-    if _pin_mtu(config, echo) and str(paths.SETTINGS) not in changed:
-        changed.append(str(paths.SETTINGS))
-    allocated = get_allocated_addresses(wait=True) if config.has_address_of_mesh else []
-    if config.has_address_of_mesh and not allocated and "peers" in changes:
-        _check_mesh_range(config)
-    addresses = [*config.addresses, *allocated]
-    troubles = get_firewall_troubles(wait=bool(addresses) and not (was_running and is_unchanged))
-    warnings += get_warnings()
-    for warning in warnings:
-        echo(f"Warning: {warning}.")
-    for trouble in troubles:
-        echo(format_trouble(trouble))
-    if config.has_address_of_mesh and not allocated:
-        echo("No overlay address has been allocated yet; run `meshnet status` for the cause.")
-    for address in addresses:
-        echo(f"This host has the address {address.ip}.")
-    line = None
-    if not quiet and membership.fetch_roster() is not None:
-        echo(f"To add another host, {_INVITE}.")
-    elif not quiet:
+        self._echo(result.text)
+
+    def finalise_settings(self) -> None:
+        """Discard a redeemed token, and pin the mesh's MTU."""
+        membership.discard_token(parse_settings(self._text), self._echo)
+        membership.suggest_password_deletion(parse_settings(self._text), self._echo)
+        if _pin_mtu(self._config, self._echo) and str(paths.SETTINGS) not in self._changed:
+            self._changed.append(str(paths.SETTINGS))
+
+    def summarise(self, command: Sequence[str]) -> InstallResult:
+        """Print the warnings, the addresses and the next step. Raises ConfigError."""
+        allocated = []
+        if self._config.has_address_of_mesh:
+            allocated = get_allocated_addresses(wait=True)
+        if self._config.has_address_of_mesh and not allocated and "peers" in self._changes:
+            _check_mesh_range(self._config)
+        addresses = [*self._config.addresses, *allocated]
+        troubles = get_firewall_troubles(
+            wait=bool(addresses) and not (self._was_running and self._is_unchanged)
+        )
+        self._warnings += get_warnings()
+        for warning in self._warnings:
+            self._echo(f"Warning: {warning}.")
+        for trouble in troubles:
+            self._echo(format_trouble(trouble))
+        if self._config.has_address_of_mesh and not allocated:
+            self._echo(
+                "No overlay address has been allocated yet; run `meshnet status` for the cause."
+            )
+        for address in addresses:
+            self._echo(f"This host has the address {address.ip}.")
+        line = None
+        if not self._flags.quiet:
+            line = self._print_next_step(command, addresses, allocated)
+        return {
+            "addresses": [str(address) for address in addresses],
+            "changed": self._changed,
+            "next_host": line,
+            "troubles": troubles,
+            "recovery_key": self._recovery_key,
+            "warnings": self._warnings,
+        }
+
+    def _print_next_step(
+        self, command: Sequence[str], addresses: list[Interface], allocated: list[Interface]
+    ) -> str | None:
+        """Print how to add another host. Return the join command if it was printed."""
+        if membership.fetch_roster() is not None:
+            self._echo(f"To add another host, {_INVITE}.")
+            return None
+        line = None
         # The join command contains the password, which must stay out of the logs of routine runs.
-        if (is_new and not config.mesh.peers) or (is_unchanged and not arguments):
-            line = build_join_command(config, _list_key_files(text), command, allocated)
-        if line is None and "owner" in changes:
-            echo("Once every host has the owner, run `meshnet lock` on the future admin.")
+        is_first_host = self._is_new_mesh and not self._config.mesh.peers
+        if is_first_host or (self._is_unchanged and not self._arguments):
+            line = build_join_command(self._config, _list_key_files(self._text), command, allocated)
+        if line is None and "owner" in self._changes:
+            self._echo("Once every host has the owner, run `meshnet lock` on the future admin.")
         else:
-            _print_join_command(line, addresses, echo)
-    return {
-        "addresses": [str(address) for address in addresses],
-        "changed": changed,
-        "next_host": line,
-        "troubles": troubles,
-        "recovery_key": recovery_key,
-        "warnings": warnings,
-    }
+            _print_join_command(line, addresses, self._echo)
+        return line
 
 
 def _list_ignored_variables(variables: Collection[str]) -> list[str]:
@@ -331,7 +470,8 @@ def read_join_command(command: Sequence[str]) -> str:
     """
     if os.geteuid() != 0:
         raise ConfigError("the join command contains the password; run this as root or with sudo")
-    if (text := read(paths.SETTINGS)) is None:
+    text = read(paths.SETTINGS)
+    if text is None:
         raise ConfigError("no node is installed on this host; run `meshnet install` first")
     config = load_config(paths.SETTINGS, ())
     if not Client(paths.API).answers:
@@ -458,7 +598,9 @@ def parse_subnet(text: str) -> Network | None:
         network = ipaddress.ip_network(text)
     except ValueError:
         return None
-    return network if network.num_addresses > 2 else None
+    if network.num_addresses > 2:
+        return network
+    return None
 
 
 def _check_mesh_range(config: NodeConfig) -> None:
@@ -491,7 +633,8 @@ def _check_range(echo: Echo) -> None:
 def _validate(settings: PlannedFile, secret: PlannedFile | None) -> NodeConfig:
     """Validate the planned configuration in a temporary directory. Raises ConfigError."""
     with tempfile.TemporaryDirectory() as name:
-        copy, options = Path(name) / settings.path.name, []
+        copy = Path(name) / settings.path.name
+        options = []
         write(PlannedFile(copy, settings.text, 0o600))
         if secret is not None:
             options = [f"--{secret.path.name}-file", f"{name}/{secret.path.name}"]
@@ -508,7 +651,9 @@ def _plan_unit(echo: Echo) -> list[PlannedFile]:
     text = choose_unit(read(paths.UNIT), read(paths.BUNDLE_DIR / paths.SHIPPED_UNIT.name), new)
     if text != new:
         echo(f"Keeping the edited {paths.UNIT}; the shipped version is {paths.SHIPPED_UNIT}")
-    return [] if paths.IS_PACKAGED else [PlannedFile(paths.UNIT, text)]
+    if paths.IS_PACKAGED:
+        return []
+    return [PlannedFile(paths.UNIT, text)]
 
 
 def _plan_unmanaged_devices(manager: Service, config: NodeConfig) -> Iterator[PlannedFile]:
@@ -577,11 +722,14 @@ def _apply_standby(manager: SystemdService, echo: Echo, *, is_wanted: bool) -> l
     if not is_wanted:
         return list(map(str, manager.remove_standby()))
     text = (Path(__file__).parent / paths.STANDBY_UNIT.name).read_text(encoding="utf-8")
-    if is_changed := read(paths.STANDBY_UNIT) != text:
+    is_changed = read(paths.STANDBY_UNIT) != text
+    if is_changed:
         write(PlannedFile(paths.STANDBY_UNIT, text))
         echo(str(paths.STANDBY_UNIT))
     manager.start_standby(restart=is_changed)
-    return [str(paths.STANDBY_UNIT)] if is_changed else []
+    if not is_changed:
+        return []
+    return [str(paths.STANDBY_UNIT)]
 
 
 def _reload_node() -> list[str]:
@@ -590,7 +738,9 @@ def _reload_node() -> list[str]:
     Raises ApiError if the node rejects the settings; it then keeps its old ones.
     """
     client = Client(paths.API)
-    return client.reload()["unchanged"] if client.answers else ["it was unresponsive"]
+    if client.answers:
+        return client.reload()["unchanged"]
+    return ["it was unresponsive"]
 
 
 def _update_file(file: PlannedFile, echo: Echo) -> None:

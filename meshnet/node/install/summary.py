@@ -12,6 +12,7 @@ from pathlib import Path
 from meshnet.aio.config import MeshConfig
 from meshnet.client import Client
 from meshnet.errors import ApiError, CloseCode
+from meshnet.features.firewall import ACCEPT_ROUTES
 from meshnet.features.ipam import DEFAULT_RANGES, HOST, RANGE
 from meshnet.ids import Interface
 from meshnet.node.host.overlay_mtu import read_mtu_record
@@ -85,6 +86,7 @@ def wait_for_connection(*, only_configured: bool, may_rejoin: bool = False) -> C
                 time.sleep(_POLL_S)  # The node restarts to adopt the mesh's MTU, or to rejoin.
                 continue
             return ConnectionSummary(f"Cannot query the connection state: {error}")
+        is_linked = any(row["state"] == "established" for row in rows)
         # The configured peers may all have left the mesh, or have been forgotten.
         rows = [row for row in rows if row["given"] and only_configured] or rows
         others = [row for row in rows if row["state"] != "ourselves"]
@@ -96,10 +98,8 @@ def wait_for_connection(*, only_configured: bool, may_rejoin: bool = False) -> C
         waited = time.monotonic() - started
         if not rows and waited > _SCAN_TIMEOUT_S:
             return ConnectionSummary("The node knows no other hosts yet.")
-        linked = [
-            row["nickname"] or row["address"] for row in rows if row["state"] == "established"
-        ]
-        if linked:
+        linked = [row["nickname"] or row["address"] for row in rows if _has_accepted(row)]
+        if linked and is_linked:
             return ConnectionSummary(f"Connected to {', '.join(linked)}.", is_linked=True)
         reasons = "; ".join(f"{r['address']}: {r['reason'] or 'no response yet'}" for r in rows)
         rejections = [_has_rejected(row) for row in rows]
@@ -114,6 +114,11 @@ def wait_for_connection(*, only_configured: bool, may_rejoin: bool = False) -> C
             text = f"Not connected yet; the node keeps retrying. {reasons}"
             return ConnectionSummary(text, is_rejected, reasons=reasons)
         time.sleep(_POLL_S)
+
+
+def _has_accepted(row: TargetReport) -> bool:
+    """Return True if a target has a link to this host, or has referred it to other peers."""
+    return row["state"] == "established" or (row["given"] and row["state"] == "resting")
 
 
 def _has_rejected(row: TargetReport) -> bool:
@@ -217,6 +222,7 @@ def build_join_command(
     words += [
         f"{RANGE.option}={a.network}" for a in allocated[:1] if a.network != DEFAULT_RANGES[0]
     ]
+    words += [f"{ACCEPT_ROUTES.option}={each}" for each in config.settings[ACCEPT_ROUTES]]
     # These settings must match on all hosts.
     mesh, defaults = config.mesh, MeshConfig()
     words += [f"--network={mesh.network}"] if mesh.network != defaults.network else []

@@ -21,7 +21,7 @@ from meshnet.node.logs import start_logging
 from meshnet.node.pod.init import Init
 from meshnet.node.pod.networkd import remove_exemption
 from meshnet.node.pod.paths import build_path_parser, get_marker_path
-from meshnet.node.pod.roster import is_any_pod_running
+from meshnet.node.pod.succession import is_any_pod_running
 from meshnet.node.reset import clean_up_peer
 from meshnet.settings.options import fail
 from meshnet.settings.paths import SERVICE_API

@@ -25,7 +25,6 @@ class EventRecorder:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._due_at: dict[str, float] = {}
-        logging.getLogger("httpx2").setLevel(logging.WARNING)  # It logs each request as info.
 
     def report(self, trouble: Trouble) -> None:
         """Record or refresh the trouble's Event if that is due. Call this while it lasts."""

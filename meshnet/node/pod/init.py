@@ -11,15 +11,14 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from attrs import define
+from meshnet.values import Mutable
 
 # An sd_notify(3) message is at most PIPE_BUF bytes long.
 _MAX_MESSAGE_BYTES = 4096
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD)
 
 
-@define
-class Child:
+class Child(Mutable):
     """A child process. ``status`` is its exit status once reaped, or the negated fatal signal.
 
     ``notified_at`` is the monotonic time of its first ``READY=1``. ``is_stopping`` is True once it

@@ -25,10 +25,11 @@ from meshnet.client import Client
 from meshnet.errors import ApiError, MeshError, StateError
 from meshnet.features.ipam import HOST
 from meshnet.features.kubernetes.pod_layout import FORMER_CLUSTER_FILE, GRACE_PERIOD_S
+from meshnet.node.pod.forked import call_in_child
 from meshnet.node.pod.init import Child, Init
 from meshnet.node.pod.paths import get_marker_path
-from meshnet.node.pod.roster import Roster
-from meshnet.settings.options import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE
+from meshnet.node.pod.succession import Succession
+from meshnet.settings.exit_status import EXIT_FAILURE, EXIT_REPLACED, EXIT_USAGE
 from meshnet.store.identity import IDENTITY_FILE
 from meshnet.troubles import Trouble
 from meshnet.values import Value
@@ -116,7 +117,7 @@ class Launcher:
         self._install_plugin = install_plugin
         self._repair_plugin = repair_plugin
         self._init = Init(plan.pod_dir / "notify")
-        self._roster = Roster(plan.api, plan.pod_dir)
+        self._succession = Succession(plan.api, plan.pod_dir)
         self._probe = NodeProbe(plan.api)
         self._crash_times: deque[float] = deque(maxlen=MAX_CRASHES)
 
@@ -144,12 +145,14 @@ class Launcher:
         if status:
             return status
         while self._stand_by(was_replaced=status == EXIT_REPLACED):
-            peers = self._probe.list_reachable_peers() if self._roster.has_predecessor else set()
-            self._roster.claim()
+            peers = (
+                self._probe.list_reachable_peers() if self._succession.has_predecessor else set()
+            )
+            self._succession.claim()
             status = self._run_until_replaced(variables, peers)
             if status != EXIT_REPLACED:
                 return status
-            self._roster.release()
+            self._succession.release()
         return 0
 
     def _leave_former_cluster(self) -> bool:
@@ -157,13 +160,16 @@ class Launcher:
         if not (notice := self._plan.pod_dir / FORMER_CLUSTER_FILE).exists():
             return False
         notice.unlink()
-        if self._roster.has_predecessor or self._roster.has_successor:
+        if self._succession.has_predecessor or self._succession.has_successor:
             return False  # Another pod's node may be serving pods from that state.
+        call_in_child(self._remove_former_mesh)
+        _log.warning("state removed", extra={"reason": "this host was in another cluster"})
+        return True
+
+    def _remove_former_mesh(self) -> None:
         from meshnet.node.pod.cleanup import remove_former_mesh
 
         remove_former_mesh(self._plan.state_dir, self._plan.api)
-        _log.warning("state removed", extra={"reason": "this host was in another cluster"})
-        return True
 
     def _check_for_foreign_node(self) -> None:
         """Raise StateError if the state directory belongs to a node that no pod has started.
@@ -180,10 +186,10 @@ class Launcher:
     def _yield_to_predecessor(self) -> None:
         """Let the older pod resume, and wait until it has gone or the next attempt is due."""
         self._set_ready(False)
-        self._roster.release()
+        self._succession.release()
         retry_at = time.monotonic() + self._plan.retry_delay_s
         self._wait_during(
-            _PARTITION, lambda: self._roster.has_predecessor and time.monotonic() < retry_at
+            _PARTITION, lambda: self._succession.has_predecessor and time.monotonic() < retry_at
         )
 
     def _wait_during(self, trouble: Trouble, is_lasting: Callable[[], bool]) -> None:
@@ -213,7 +219,7 @@ class Launcher:
     def _stand_by(self, *, was_replaced: bool) -> bool:
         """Wait while a newer pod claims the node. Return False if the container is to stop."""
         is_standing_by = False
-        while self._roster.is_superseded and not self._init.is_stopping:
+        while self._succession.is_superseded and not self._init.is_stopping:
             if not is_standing_by:
                 _log.info("pod standing by", extra={"reason": "a newer pod runs the node"})
                 self._set_ready(True)
@@ -244,7 +250,7 @@ class Launcher:
             # A node that has stopped for a successor exits with a failure if the successor dies
             # during the takeover. That is no crash, and must not make this pod unready.
             has_yielded = node.status == EXIT_REPLACED or (node.is_stopping and node.status != 0)
-            if has_yielded or self._roster.is_superseded:
+            if has_yielded or self._succession.is_superseded:
                 return EXIT_REPLACED
             self._set_ready(False)
             text = _describe_status(node.status)
@@ -260,7 +266,7 @@ class Launcher:
         if node.status in (0, EXIT_USAGE):
             # After `meshnet reset`, for example, the bootstrap has to run again.
             return "it was stopped" if node.status == 0 else "its settings are invalid"
-        if self._roster.has_predecessor:
+        if self._succession.has_predecessor:
             return "the previous pod can resume"
         if len(self._crash_times) == MAX_CRASHES and now - self._crash_times[0] < _CRASH_WINDOW_S:
             return f"it has exited {MAX_CRASHES} times in {_CRASH_WINDOW_S / 60:g} minutes"
@@ -279,7 +285,7 @@ class Launcher:
                 elif not self._plan.needs_address or self._probe.has_host_address():
                     is_ready = self._enable_pod_network()
                     ready_check_at = time.monotonic() + self._plan.check_interval_s
-            elif is_ready and not self._roster.is_superseded:
+            elif is_ready and not self._succession.is_superseded:
                 self._repair_plugin()
             if time.monotonic() >= check_at:
                 is_responsive = self._probe.is_responsive(is_starting=node.notified_at is None)
@@ -298,7 +304,7 @@ class Launcher:
         same bad update. All are too many, because some may be restarting.
         """
         assert node.notified_at is not None, "the node behind the socket is this pod's"
-        if not self._roster.has_predecessor:
+        if not self._succession.has_predecessor:
             return True
         uptime_s = time.monotonic() - node.notified_at
         if uptime_s < self._plan.probation_s:
@@ -326,11 +332,13 @@ class Launcher:
             node.status is None and node.notified_at is not None and not self._init.is_interrupted
         ):
             assert self._init.terminated_at is not None, "only SIGTERM leaves the node running"
-            if self._roster.has_successor:
+            if self._succession.has_successor:
                 timeout_s = GRACE_PERIOD_S - _STOP_TIMEOUT_S
             else:
                 # After a rollback, the older pod resumes as soon as this one has exited.
-                timeout_s = 0 if self._roster.has_predecessor else self._plan.successor_timeout_s
+                timeout_s = (
+                    0 if self._succession.has_predecessor else self._plan.successor_timeout_s
+                )
             if time.monotonic() - self._init.terminated_at >= timeout_s:
                 return
             self._init.wait(_POLL_INTERVAL_S)

@@ -516,7 +516,7 @@ class Host:
             self.drain()
         self.engine.stop(self.cluster.now)
         self.drain()
-        absences = self.engine.attendance.leases.durations(self.cluster.now)
+        absences = self.engine.membership.leases.durations(self.cluster.now)
         self.disk.keep_absent_s({str(peer): absent_s for peer, absent_s in absences.items()})
         self.crash()
 

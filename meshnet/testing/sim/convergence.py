@@ -143,7 +143,9 @@ def _compute_expected_links(host: Host, hosts: Mapping[PeerName, Host]) -> set[P
     for name in hosts:
         rings.add(name)
     configured = {name for name in others if hosts[name].address in host.told}
-    return configured | rings.get_neighbours(host.name)
+    # Above the degree, a crowded host may refer those that have configured it (wire.md 3.10).
+    released = set(filter(host.engine.parts.targets.is_released, configured))
+    return (configured - released) | rings.get_neighbours(host.name)
 
 
 def _iter_state_problems(hosts: list[Host]) -> Iterator[str]:

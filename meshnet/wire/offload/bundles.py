@@ -1,10 +1,9 @@
 """Bundles: the frames for one peer that are ready together, sent by one system call.
 
-The frames fill as few datagrams as possible, which are padded to one size, because UDP segmentation
-offload requires that (wire.md section 5.17). TCP segments keep the partial checksum that the
-sender's kernel left, so neither node reads their payload. The receiver locates that checksum from
-the frame itself: with an offset chosen by the peer, the kernel would overwrite two arbitrary header
-bytes after the firewall has inspected them.
+The datagrams are padded because UDP segmentation offload requires them to have one size (wire.md
+section 5.17). Partial checksums spare both nodes from reading TCP payloads. If the peer could
+choose the checksum's offset, the kernel would overwrite two arbitrary header bytes after the
+firewall has inspected them.
 
 UDP checksums are always completed, because some DHCP clients read raw frames and verify them.
 """

@@ -1,12 +1,5 @@
 """The RELAYED datagram: an authenticated hop header before another peer's datagram (wire.md 5.6).
 
-    0              16        32            48     49        54       56
-    +--------------+---------+-------------+------+---------+--------+-----+----------------------+
-    | outer header | source  | destination | hops | zeros   | length | tag | DATA datagram for    |
-    |              |         |             | left |         |        |     | the destination      |
-    +--------------+---------+-------------+------+---------+--------+-----+----------------------+
-                   |<------- encrypted for the next hop ------------>|
-
 A relay decrypts, rewrites and encrypts only the hop header, in place. The inner datagram has its
 own end-to-end tag. ``length`` is authenticated so that nobody can append data for a relay to send.
 """

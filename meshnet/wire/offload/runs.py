@@ -1,14 +1,8 @@
 """The RUN part, which splits a super-frame into self-contained datagrams (wire.md section 5.10).
 
-    16       17       18                20                22       22 + pad
-    +--------+--------+-----------------+-----------------+--------+-----------+----------------+
-    | type   | pad    | segment bytes   | number          | zeros  | headers   | payload        |
-    +--------+--------+-----------------+-----------------+--------+-----------+----------------+
-
-Each datagram carries the super-frame's headers and a run of whole segments, so a loss affects only
-those segments. If all datagrams had to arrive, TCP would drop to a few Mbit/s at 1 % loss.
-``pad`` makes full datagrams a multiple of 8 bytes long, so that counters, indexes and segment
-numbers can be written and compared across a burst by one strided operation on 64-bit words.
+A lost datagram loses only its own segments. If all datagrams had to arrive, TCP would drop to a few
+Mbit/s at 1 % loss. ``pad`` aligns the datagrams, so that counters, indexes and segment numbers can
+be written and compared across a burst by one strided operation on 64-bit words.
 """
 
 from __future__ import annotations

@@ -1,12 +1,7 @@
 """The plaintext of a train: TCP packets as the TAP device passes them (wire.md section 5.18).
 
-    +-------+--------------+-----------------------------------------+
-    | count | sizes        | packets: a virtio header and a frame    |
-    | u16   | u16 each     |                                         |
-    +-------+--------------+-----------------------------------------+
-
-Neither node segments a super-frame, or reads its payload. The virtio header comes from the peer, so
-it must be the one that follows from the frame; `bundles` describes the attack.
+Neither node segments a super-frame, or reads its payload. `bundles` describes the attack that the
+validation of the peer's virtio header prevents.
 """
 
 from __future__ import annotations

@@ -3,18 +3,37 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from ipaddress import ip_address, ip_interface
 
 from meshnet.features.endpoints import Entry, Membership
-from meshnet.features.endpoints.entry import id_in, pack_entry, parse_entry
+from meshnet.features.endpoints.entry import (
+    id_in,
+    pack_entry,
+    parse_entry,
+    parse_header,
+    validate_entry,
+)
 from meshnet.linux.attachments import Attachment, pack_alias, parse_alias
 from meshnet.wire.cursor import MalformedError
 
-COVERS = ("meshnet.features.endpoints.entry:parse_entry", "meshnet.linux.attachments:parse_alias")
+COVERS = (
+    "meshnet.features.endpoints.entry:parse_entry",
+    "meshnet.features.endpoints.entry:parse_header",
+    "meshnet.linux.attachments:parse_alias",
+)
+
+
+def is_accepted(parse: Callable[[bytes], object], data: bytes) -> bool:
+    try:
+        parse(data)
+    except MalformedError:
+        return False
+    return True
 
 
 def check(data: bytes) -> None:
+    assert is_accepted(validate_entry, data) == is_accepted(parse_entry, data)
     with contextlib.suppress(MalformedError):
         entry = parse_entry(data)
         if entry.memberships or entry.taken_ports:
@@ -25,6 +44,7 @@ def check(data: bytes) -> None:
         else:
             assert data.startswith(pack_entry(entry))
         assert id_in(data) == entry.id
+        assert parse_header(data) == (entry.id, entry.kind, entry.mac, entry.addresses)
     if (attachment := parse_alias(data[:255].decode(errors="replace"))) is not None:
         with contextlib.suppress(ValueError):  # The canonical form may exceed the maximum length.
             assert parse_alias(pack_alias(attachment)) == attachment

@@ -11,6 +11,9 @@ import dns.message
 import dns.reversename
 import dns.rrset
 
+from meshnet.features.dns.changes import (
+    HostRecords,
+)
 from meshnet.features.dns.server.messages import (
     CLASSIC_UDP_BYTES,
     MAX_UDP_BYTES,
@@ -37,7 +40,9 @@ _ZONE, _INDEX = build_zone(
     *(build_entry("", f"10.32.0.{n}", memberships=[["//api", True, []]]) for n in range(1, 7)),
 )
 _SERVICE = {"key": "//api", "ports": [[False, 80, 8080]], "unadvertised": []}
-_INDEX.apply("listed", ["", {"//api": build_entry("api", "10.32.1.1", kind="service", **_SERVICE)}])
+_INDEX.apply(
+    HostRecords("", {"//api": build_entry("api", "10.32.1.1", kind="service", **_SERVICE)})
+)
 _UPSTREAM_QUERY = dns.message.make_query("example.com", "A", id=7)
 _QUERY = parse_query(_UPSTREAM_QUERY.to_wire())
 

@@ -23,7 +23,7 @@ from support.trains import build_packet, seal_train
 
 COVERS = (
     "meshnet.core.datapath.rx_trains",
-    "meshnet.core.datapath.rx_flows:RxFlowCache._receive_trains",
+    "meshnet.core.datapath.rx_flows:RxForwardingCache._receive_trains",
     "meshnet.core.datapath.rx:Receiver.receive_train",
     "meshnet.wire.offload.train_packets:read_shape",
     "meshnet.wire.offload.train_packets:parse_packets",

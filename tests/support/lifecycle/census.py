@@ -102,7 +102,7 @@ def measure_host(host: Host) -> Counter[str]:
         sizes[f"{channel.name} bytes"] += fragment.tree.size_bytes
     sizes["removals"] = len(engine.gossip.removals)
     sizes["superseded fragments"] = len(engine.gossip._context.superseded)
-    sizes["leases"] = len(engine.attendance.leases)
+    sizes["leases"] = len(engine.membership.leases)
     sizes["targets"] = len(host.mesh.targets())
     owner_map = host.addresses._channel.value
     sizes["owner map records"] = sum(len(list(owner_map[each])) for each in owner_map)

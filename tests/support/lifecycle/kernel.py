@@ -16,7 +16,8 @@ import time
 from ipaddress import ip_interface
 from types import SimpleNamespace
 
-from meshnet import features, ticks
+from meshnet import features
+from meshnet._util import ticks
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.aio.stream import Stream
 from meshnet.features.ipam import PORT_ID_PREFIX

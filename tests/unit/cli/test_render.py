@@ -385,3 +385,12 @@ def test_status_gives_the_most_common_reasons_why_peers_are_in_user_space() -> N
     text = render_text(render.render_status(status))
     assert re.search(r"h1\b.*\b2\b.*blocked *\n.*h3\b.*\b1\b.*relayed", text)
     assert "rare" not in text
+
+
+def test_status_counts_the_links_if_some_connections_have_none() -> None:
+    status = report(*[connection()] * 7)
+    link = {"name": "00" * 16, "established": True}
+    for count, numbers in (7, ["7"]), (4, ["7", "4"]):
+        status["peers"] = [{"name": status["name"], "gone": None, "connections": [link] * count}]
+        row = re.search(r"Connections.*", render_text(render.render_status(status)))[0]
+        assert re.findall(r"\d+", row) == numbers

@@ -13,9 +13,10 @@ import pytest
 
 from meshnet.crdt.base import Lattice
 from meshnet.crdt.counter import Counter
+from meshnet.crdt.dot_store import MAX_DOTS_PER_REMOVAL, MAX_DOTS_PER_WRITER
 from meshnet.crdt.dots import Origin
 from meshnet.crdt.lww import LwwMap
-from meshnet.crdt.orset import MAX_DOTS_PER_REMOVAL, MAX_DOTS_PER_WRITER, OrMap, OrSet
+from meshnet.crdt.orset import OrMap, OrSet
 from meshnet.ids import PeerName
 from support.line_counter import count_lines
 from support.samples import ALICE, BOB

@@ -6,6 +6,11 @@ from ipaddress import ip_address, ip_interface
 import dns.message
 import pytest
 
+from meshnet.features.dns.changes import (
+    FollowedRuntimes,
+    HostRecords,
+    PrivateEndpoints,
+)
 from meshnet.features.dns.server.zone import Zone
 from support.names import build_entry, build_zone
 
@@ -34,8 +39,8 @@ def index():
         "db": [endpoint("back", "db", DB)],
         "mail": [endpoint("other", "mail", "172.20.0.2")],
     }
-    index.apply("private", containers)
-    index.apply("followed", ["docker"])
+    index.apply(PrivateEndpoints(containers))
+    index.apply(FollowedRuntimes(["docker"]))
     return index
 
 
@@ -65,40 +70,40 @@ def test_name_on_both_networks_lists_all_replicas_for_a_client_on_the_mesh(index
 
 def test_link_resolves_only_for_its_client_and_while_its_target_runs(index):
     assert resolve(index, "sql", WORKER, APP) == [DB, ""]
-    index.apply("private", {"db": [endpoint("back", "db")]})
+    index.apply(PrivateEndpoints({"db": [endpoint("back", "db")]}))
     assert resolve(index, "sql", WORKER) == [""]
 
 
 def test_stopped_container_yields_its_name_only_to_its_own_project(index):
-    index.apply("private", {"db": [endpoint("back", "db")]})
+    index.apply(PrivateEndpoints({"db": [endpoint("back", "db")]}))
     assert resolve(index, "db", APP, WORKER) == ["", ""]
-    index.apply("listed", ["one", {"moved": build_entry("db", "10.32.0.8", project="blog")}])
+    index.apply(HostRecords("one", {"moved": build_entry("db", "10.32.0.8", project="blog")}))
     assert resolve(index, "db", APP) == ["10.32.0.8"]
 
 
 def test_undescribed_container_never_gets_a_projects_short_name(index):
-    index.apply("private", {"app": None, "worker": None})
+    index.apply(PrivateEndpoints({"app": None, "worker": None}))
     assert resolve(index, "db", APP_ON_GATEWAY, WORKER, is_final=True) == [None, None]
     assert resolve(index, "db", "172.19.0.1", "172.17.0.2") == [OTHER_DB] * 2
     assert resolve(index, "db.shop", WORKER) == [OTHER_DB]
-    index.apply("followed", [])
+    index.apply(FollowedRuntimes([]))
     assert resolve(index, "db", WORKER) == [OTHER_DB]
 
 
 def test_undescribed_container_resolves_its_own_project_immediately(index):
-    index.apply("private", {"app": None})
+    index.apply(PrivateEndpoints({"app": None}))
     assert resolve(index, "app", APP_ON_GATEWAY) == ["10.32.0.2 10.32.0.3"]
 
 
 def test_uninspected_neighbour_defers_only_the_queries_from_its_network(index):
-    index.apply("private", {"db": [["back", [], [], []]]})
+    index.apply(PrivateEndpoints({"db": [["back", [], [], []]]}))
     assert resolve(index, "db", APP, WORKER, "172.20.0.2") == [None, None, OTHER_DB]
 
 
 def test_stopped_container_is_unreachable_if_docker_would_resolve_a_namesake(index):
     containers = {"db": [endpoint("back", "db")], "other": [endpoint("mesh", "db", OTHER_DB)]}
-    index.apply("private", containers)
+    index.apply(PrivateEndpoints(containers))
     assert resolve(index, "db", APP, WORKER) == ["255.255.255.255", ""]
     assert resolve(index, "tasks.db", APP) == [""]
-    index.apply("listed", ["one", {"moved": build_entry("db", "10.32.0.8", project="blog")}])
+    index.apply(HostRecords("one", {"moved": build_entry("db", "10.32.0.8", project="blog")}))
     assert resolve(index, "db", APP) == ["10.32.0.8"]

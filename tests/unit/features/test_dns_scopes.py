@@ -9,6 +9,13 @@ import dns.rcode
 import dns.reversename
 import pytest
 
+from meshnet.features.dns.changes import (
+    HostRecords,
+    RestartingHosts,
+    ServedHosts,
+    SyncStatus,
+    parse_change,
+)
 from meshnet.features.dns.server.zone import Deferred
 from support.names import build_entry, build_zone
 
@@ -37,7 +44,7 @@ def resolve(zone, name, client=""):
 
 
 def apply(zone, index, *change):
-    index.apply(*change)
+    index.apply(parse_change(*change))
     zone.clear_cache()
 
 
@@ -162,9 +169,9 @@ def test_only_the_healthiest_replicas_of_the_scope_are_served(healths, expected)
 
 def test_replica_on_a_restarting_host_is_served_only_as_the_last_one():
     zone, index = build_zone(container("web db", 1))
-    index.apply("reachable", ["one", "two"])
-    index.apply("restarting", ["one"])
-    index.apply("listed", ["two", {"web": build_entry("web", "10.32.1.2")}])
+    index.apply(ServedHosts(["one", "two"]))
+    index.apply(RestartingHosts(["one"]))
+    index.apply(HostRecords("two", {"web": build_entry("web", "10.32.1.2")}))
     assert (resolve(zone, "web"), resolve(zone, "db")) == ([2], [1])
 
 
@@ -195,7 +202,7 @@ def test_undescribed_container_waits_only_for_names_that_depend_on_its_scope():
 
 def test_incomplete_index_neither_denies_a_name_nor_falls_through():
     zone, index = build_zone(container("db", 1, network="live"), container("", 2, network="test"))
-    index.apply("syncing", True)
+    index.apply(SyncStatus(True))
     unused = dns.reversename.from_address("10.32.0.9")
     for question in (("web.mesh.internal", ""), ("web", ""), (unused, "", "PTR"), ("db", 2)):
         assert isinstance(query(zone, *question), Deferred)

@@ -10,6 +10,9 @@ import dns.rcode
 import dns.reversename
 import pytest
 
+from meshnet.features.dns.changes import (
+    parse_change,
+)
 from meshnet.features.dns.server.zone import Deferred
 from support.names import build_entry, build_zone
 
@@ -35,7 +38,7 @@ class Server:
         self.apply("listed", ["", services])
 
     def apply(self, *change):
-        self.index.apply(*change)
+        self.index.apply(parse_change(*change))
         self.zone.clear_cache()
 
     def ask(self, name, type_="A", client=99, **options):

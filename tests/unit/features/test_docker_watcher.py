@@ -11,7 +11,7 @@ import pytest
 from meshnet.aio.tasks import Tasks
 from meshnet.containers import watcher
 from meshnet.containers.docker_client import DockerApi, parse_container
-from meshnet.features.attach import Admission
+from meshnet.features.attach import AttachHooks
 from meshnet.features.docker import leases, metadata
 from meshnet.features.docker.metadata import (
     MetadataUpdater,
@@ -27,16 +27,22 @@ async def spin_event_loop():
         await asyncio.sleep(0)
 
 
+def build_empty_ports():
+    return Mock(iter_ports=tuple, find_port=lambda _: None)
+
+
 def describe(name):
     return parse_container({"Id": name, "Name": f"/{name}", "Config": {"Image": "web"}})
 
 
 async def run_watcher(ports, docker_running):
-    ports.admission, tasks = Admission(), Tasks("test")
+    tasks = Tasks("test")
     tracker = AsyncMock(is_tracked=lambda _: False, list_watched=tuple)
     dockerd = watcher.ContainerWatcher(DockerApi("unused"), tasks, tracker)
     try:
-        await MetadataUpdater(ports, dockerd, docker_running, "mesh.internal").run()
+        await MetadataUpdater(
+            ports, Mock(), Mock(), AttachHooks(), dockerd, docker_running, "mesh.internal"
+        ).run()
     finally:
         await tasks.cancel_all()
 
@@ -64,9 +70,11 @@ def test_unused_lease_does_not_socket_activate_a_stopped_dockerd(monkeypatch):
         return read.await_count
 
     async def scenario():
-        ports = Mock(attached={})
+        ports = build_empty_ports()
         watching = asyncio.create_task(run_watcher(ports, docker_running))
-        collecting = asyncio.create_task(leases.LeaseCollector(ports, docker_running, 0.0).run())
+        collecting = asyncio.create_task(
+            leases.LeaseCollector(ports, Mock(), docker_running, 0.0).run()
+        )
         assert await count_requests() > 1
         stopped.set()
         await spin_event_loop()
@@ -95,7 +103,7 @@ def test_reset_event_stream_is_reopened(monkeypatch):
     monkeypatch.setattr(watcher, "_MIN_RECONNECT_DELAY_S", 0)
 
     async def scenario():
-        watching = asyncio.create_task(run_watcher(Mock(attached={}), docker_running))
+        watching = asyncio.create_task(run_watcher(build_empty_ports(), docker_running))
         await spin_event_loop()
         assert docker_running.is_set()
         inspect.assert_awaited_once_with("web")
@@ -113,7 +121,7 @@ def test_unexpected_exception_in_the_watcher_fails_the_feature(monkeypatch):
     monkeypatch.setattr(MetadataUpdater, "handle_event", AsyncMock(side_effect=ZeroDivisionError))
 
     with pytest.raises(ExceptionGroup) as raised:
-        asyncio.run(asyncio.wait_for(run_watcher(Mock(attached={}), asyncio.Event()), 10))
+        asyncio.run(asyncio.wait_for(run_watcher(build_empty_ports(), asyncio.Event()), 10))
     assert raised.group_contains(ZeroDivisionError)
 
 
@@ -143,7 +151,7 @@ def test_blocked_or_failing_inspect_delays_no_other_container_and_is_retried(mon
     monkeypatch.setattr(watcher, "_MIN_BACKOFF_S", 0)
 
     async def scenario():
-        running = run_watcher(Mock(attached={}), asyncio.Event())
+        running = run_watcher(build_empty_ports(), asyncio.Event())
         watching = asyncio.create_task(running)
         await spin_event_loop()
         assert sorted(updated) == ["failing", "quick"]
@@ -168,7 +176,7 @@ def test_disconnect_is_inspected_only_if_the_container_is_still_on_the_mesh(monk
     monkeypatch.setattr(MetadataUpdater, "_is_attached", lambda _, id_: id_ == "running")
 
     async def scenario():
-        running = run_watcher(Mock(attached={}), asyncio.Event())
+        running = run_watcher(build_empty_ports(), asyncio.Event())
         watching = asyncio.create_task(running)
         await spin_event_loop()
         inspect.assert_awaited_once_with("running")
@@ -189,7 +197,7 @@ def test_health_events_need_no_request_which_would_activate_a_stopping_dockerd(m
     monkeypatch.setattr(MetadataUpdater, "_set_health", set_health := AsyncMock())
 
     async def scenario():
-        watching = asyncio.create_task(run_watcher(Mock(attached={}), asyncio.Event()))
+        watching = asyncio.create_task(run_watcher(build_empty_ports(), asyncio.Event()))
         await spin_event_loop()
         assert watching.cancel()
 
@@ -228,13 +236,17 @@ def test_dockerd_that_starts_after_the_node_is_followed(monkeypatch, tmp_path):
     monkeypatch.setattr(metadata, "_POLL_INTERVAL_S", 0)
 
     async def scenario():
-        ports = Mock(attached={}, admission=Admission())
-        ports.service.addresses.ids.return_value = []
+        ports = build_empty_ports()
+        addresses, endpoints = Mock(ids=lambda _: []), Mock()
         dockerd = watcher.ContainerWatcher(DockerApi("unused"), Mock(), Mock(), tmp_path / "pid")
         dockerd.watch_host = AsyncMock()
-        running = asyncio.create_task(MetadataUpdater(ports, dockerd, asyncio.Event(), "").run())
+        running = asyncio.create_task(
+            MetadataUpdater(
+                ports, addresses, endpoints, AttachHooks(), dockerd, asyncio.Event(), ""
+            ).run()
+        )
         await spin_event_loop()
-        assert metadata.get_local_containers(ports.mesh).is_followed["docker"]
+        assert metadata.get_local_containers(endpoints.mesh).is_followed["docker"]
         dockerd.watch_host.assert_not_awaited()
         (tmp_path / "pid").touch()
         await spin_event_loop()

@@ -9,16 +9,16 @@ import pytest
 
 from meshnet.features.kubernetes.api.records import KubernetesNode
 from meshnet.features.kubernetes.membership.keyring import PROVISIONAL_S, Keyring
-from meshnet.features.kubernetes.membership.roster import (
+from meshnet.features.kubernetes.membership.secret import SecretPlan, plan_secret
+from meshnet.features.kubernetes.membership.tracker import (
     MINORITY_DELAY_S,
     ORPHAN_GRACE_S,
     ROTATION_GRACE_S,
     Member,
-    Roster,
+    MemberTracker,
     pack_member,
     parse_member,
 )
-from meshnet.features.kubernetes.membership.secret import SecretPlan, plan_secret
 from meshnet.ids import PEER_NAME_BYTES, PeerName
 
 KEY = bytes(range(32))
@@ -152,7 +152,7 @@ def test_how_long_a_rotation_waits_for_a_laggard(
 ) -> None:
     revisions = enumerate(("new", "new", "old"))
     records = {PEERS[i]: Member("cluster", str(i), "uid", rev) for i, rev in revisions}
-    roster = Roster(PEERS[0])
-    roster.update(records, reachable, {n: KubernetesNode(n, "uid") for n in node_names}, 0.0)
-    assert roster.find_revision_applied_by_all((waits_s or 1e6) - 1) == ""
-    assert waits_s is None or roster.find_revision_applied_by_all(waits_s) == "new"
+    tracker = MemberTracker(PEERS[0])
+    tracker.update(records, reachable, {n: KubernetesNode(n, "uid") for n in node_names}, 0.0)
+    assert tracker.find_revision_applied_by_all((waits_s or 1e6) - 1) == ""
+    assert waits_s is None or tracker.find_revision_applied_by_all(waits_s) == "new"

@@ -46,7 +46,7 @@ def build_request(**settings):
 def test_request_has_the_name_the_labels_and_the_subnet():
     config = MeshConfig(nickname="api", psk=PSK)
     request = calls.build_request(config, {"tier": "web"}, "10.32.5.0/24")
-    assert request == (config, (("tier", "web"),), "10.32.5.0/24")
+    assert request == (config, (("tier", "web"),), "10.32.5.0/24", ())
 
 
 def test_programs_without_a_nickname_get_distinct_names():
@@ -89,7 +89,7 @@ def test_join_sends_the_key_of_every_accepted_secret_and_no_password(channel, mo
 
     def serve_join():
         with peer:
-            (_, request), [fd] = calls.receive(peer)
+            (request, _), fd = calls.receive_call(peer)
         with socket.socket(fileno=fd) as replies:
             calls.send(replies, ConfigError("the mesh has no range"))
         return request.config
@@ -131,7 +131,10 @@ def test_peer_process_is_isolated_from_the_programs_settings(monkeypatch, is_det
 
 def test_concurrent_calls_get_their_own_replies(channel):
     program, peer = channel
-    with calls.call(program, "resolve", "db") as first, calls.call(program, "stop") as second:
+    with (
+        calls.call(program, calls.Resolve("db")) as first,
+        calls.call(program, calls.Stop()) as second,
+    ):
         for message, [fd] in reversed([calls.receive(peer), calls.receive(peer)]):
             with socket.socket(fileno=fd) as replies:
                 calls.send(replies, message)
@@ -145,12 +148,12 @@ def test_concurrent_calls_get_their_own_replies(channel):
 def test_call_fails_once_either_end_is_closed(channel, closed):
     channel[closed].close()
     with pytest.raises(JoinError):
-        calls.call(channel[0], "stop")
+        calls.call(channel[0], calls.Stop())
 
 
 def test_pending_call_fails_if_the_peer_process_exits(channel):
     program, peer = channel
-    with calls.call(program, "stop") as replies:
+    with calls.call(program, calls.Stop()) as replies:
         peer.close()
         with pytest.raises(JoinError):
             calls.receive(replies)
@@ -177,3 +180,29 @@ def test_descriptor_that_the_kernel_has_dropped_is_reported_as_emfile(channel, m
     monkeypatch.setattr(socket, "recv_fds", lambda *_: (b"", [], socket.MSG_CTRUNC, None))
     with pytest.raises(OSError, match=os.strerror(errno.EMFILE)):
         calls.receive(channel[0])
+
+
+@pytest.mark.parametrize(
+    ("encoded", "expected"),
+    [
+        (("join", "request"), calls.Join("request", has_egress=False)),
+        (("join", "request", True), calls.Join("request", has_egress=True)),
+        (("socket", 2, 1, 0), calls.OpenSocket(family=2, type=1, proto=0)),
+        (("identify", "address"), calls.Identify("address")),
+        (("namespaces",), calls.ShareNamespaces()),
+        (("later",), None),
+    ],
+)
+def test_calls_of_another_release_are_decoded(channel, encoded, expected):
+    program, peer = channel
+    calls.send(program, encoded, [program.fileno()])
+    call, fd = calls.receive_call(peer)
+    os.close(fd)
+    assert (type(call), call) == (type(expected), expected)
+
+
+def test_replies_to_join_have_their_released_encoding(channel):
+    program, peer = channel
+    calls.send_join_reply(peer, calls.Degraded("reason"))
+    calls.send_join_reply(peer, calls.Joined(("address",)))
+    assert [calls.receive(program)[0] for _ in range(2)] == ["reason", ("address",)]

@@ -16,7 +16,7 @@ from meshnet.aio.tasks import Tasks
 from meshnet.containers import watcher as watcher_module
 from meshnet.containers.run_states import RunStates
 from meshnet.errors import StateError
-from meshnet.features.attach import Admission, runtimes
+from meshnet.features.attach import AttachHooks, runtimes
 from meshnet.features.attach.ports import Ports
 from meshnet.features.attach.store import AttachmentStore, AttachRequest
 from meshnet.features.endpoints import Entry
@@ -75,7 +75,7 @@ class FakePorts:
     def __init__(self, id_, **fields):
         self.id, self.entry, self.polls = id_, Entry(f"port/{id_}", **fields), 0
         self.mesh, self.endpoints, self.store = self, self, AttachmentStore(None)
-        self.admission, self.run_states = Admission(), RunStates(lambda _: None)
+        self.hooks, self.run_states = AttachHooks(), RunStates(lambda _: None)
         twins = SimpleNamespace(original=lambda address: address)
         ipam = SimpleNamespace(twins=twins, range_with=lambda _: None)
         self.service = SimpleNamespace(addresses=ipam)
@@ -90,6 +90,7 @@ class FakePorts:
     async def put(self, entry):
         self.entry = entry
 
+    get_entry = get
     update_record = put
     find_container = Ports.find_container
 

@@ -12,6 +12,10 @@ import dns.reversename
 import pytest
 from dns.rcode import BADVERS, FORMERR, NOERROR, NOTIMP, NXDOMAIN, REFUSED
 
+from meshnet.features.dns.changes import (
+    HostRecords,
+    parse_change,
+)
 from meshnet.features.dns.server import zone as zones
 from meshnet.features.dns.server.messages import Query, parse_query, relay_response
 from support.line_counter import LineCounter
@@ -174,7 +178,7 @@ def test_removing_many_names_of_one_address_is_not_quadratic():
         _, index = build_zone(*(build_entry(f"web-{n}", "10.32.0.7") for n in range(10_000)))
     with LineCounter() as removing:
         for last in range(10_000, 0, -50):
-            index.apply("listed", ["one", dict.fromkeys(map(str, range(last - 50, last)))])
+            index.apply(HostRecords("one", dict.fromkeys(map(str, range(last - 50, last)))))
     assert len(index) == 0
     assert removing.count < 2 * adding.count
 
@@ -189,7 +193,7 @@ def test_names_are_served_only_if_host_is_reachable_and_owns_the_address():
     zone, index = build_zone(*ENTRIES)
 
     def after(*change):
-        index.apply(*change)
+        index.apply(parse_change(*change))
         zone.clear_cache()
         return [list_rdata(resolve(zone, f"{name}.mesh.internal")) for name in ("web", "thief")]
 

@@ -1,8 +1,8 @@
 """Garbage collection of the fragments of departed writers (wire.md section 6.7).
 
-Only a writer can compact its fragment. Once it has departed and all its values are superseded, the
-next writer copies its tombstones, and removes the fragment when the copy is on disk. The collector
-always signs a new head first, so two peers can never remove each other's copy of a tombstone.
+Only a writer can compact its fragment, so a departed writer's would never shrink. The channel's
+next writer removes it, once the copy of its tombstones is on disk. The collector always signs a new
+head first, so two peers can never remove each other's copy of a tombstone.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ from meshnet.core.gossip.state.removals import PERMANENT_CHANNELS
 from meshnet.core.gossip.state.replica import FragmentId
 from meshnet.core.gossip.sync.exchange import Gossip
 from meshnet.core.timers import earliest
+from meshnet.crdt.base import is_collectable
 from meshnet.crdt.dots import Origin
 from meshnet.errors import ConfigError, LocalProtocolError, StateError
 from meshnet.events import (
@@ -171,8 +172,7 @@ class ChannelManager:
                 is_receiving=partial(self._gossip.is_receiving, channel),
             )
             self._open[channel] = opened
-            # A subclass may have state that its base class takes for garbage.
-            if is_application_channel(channel) and kind.__module__.startswith("meshnet.crdt."):
+            if is_application_channel(channel) and is_collectable(kind):
                 from meshnet.core.gossip.channels.collector import Collector
 
                 self._collectors[channel] = Collector(opened, self._select_departed)

@@ -1,8 +1,6 @@
 """Fragments and heads, the signed units of replication (wire.md section 6.1).
 
-A *channel* maps each writer to a *fragment*: that writer's entries under one signed *head*. Any
-peer can relay a fragment without knowing the channel's type. Validity depends only on a fragment's
-bytes, never on the link, the time or other state, so all peers agree on it.
+Validation must never depend on the link, the time or other state, or peers would disagree on it.
 """
 
 from __future__ import annotations

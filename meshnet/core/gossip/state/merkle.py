@@ -165,6 +165,16 @@ class MerkleTree:
         root = _updated(self.root, 0, hashed)
         return self if root is self.root else MerkleTree(root)
 
+    def replaced(self, content: Iterable[Change]) -> MerkleTree:
+        """Return a tree with only ``content``, which reuses this one's unchanged nodes."""
+        changes = dict(content)
+        if len(self) > 2 * len(changes):  # The work must be linear in the size of the input.
+            return EMPTY.updated(changes.items())
+        for leaf in iter_leaves(self.root):
+            if changes.setdefault(leaf.key, None) == leaf.value:
+                del changes[leaf.key]
+        return self.updated(changes.items())
+
     def node_at(self, path: Path) -> Node | None:
         """Return the Merkle node that contains all entries whose key hashes start with ``path``."""
         node = self.root

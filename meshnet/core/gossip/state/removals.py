@@ -1,9 +1,7 @@
 """Removals: signed tombstones that delete a fragment up to a given head (wire.md section 6.7).
 
-A removal names a head that the writer signed, so it does not affect later writes: a returning peer
-is treated as new. Removals are retained for a while and sent to neighbours that still offer the
-removed fragment. They are excluded from the digest, so a peer may forget one at any time and equal
-fragments still imply equal digests.
+Removals are excluded from the digest, so a peer may forget one at any time and equal fragments
+still imply equal digests.
 
 Removals are not channel entries. Otherwise the entries of departed removers would need removing
 too, and two members could create removals that cancel each other.

@@ -20,12 +20,19 @@ from meshnet.ids import PeerName
 # Several times the propagation delay in a mesh of 1,000 peers.
 QUIET_PERIOD_S = 1.0
 MAX_DEFER_S = 30.0
+# Updates take much longer to propagate in a paced cold start.
+DEFERRED_PACES = 15.0
 
 
 class SyncDebouncer:
     """Defers anti-entropy with neighbours until updates have stopped arriving."""
 
-    def __init__(self, estimate_response_s: Callable[[float], float] = lambda _now: 0.0) -> None:
+    def __init__(
+        self,
+        estimate_response_s: Callable[[float], float] = lambda _now: 0.0,
+        get_pace_s: Callable[[float], float] = lambda _now: 0.0,
+    ) -> None:
+        self._get_pace_s = get_pace_s
         self._estimate_response_s = estimate_response_s
         self._quiet_at = self._paced_until = -math.inf
         self._deferred: dict[PeerName, float] = {}
@@ -43,7 +50,7 @@ class SyncDebouncer:
         """Defer anti-entropy with ``peer`` and return True, unless gossip has been quiet."""
         if self.is_quiet(now):
             return False
-        self._deferred.setdefault(peer, now)
+        self._deferred.setdefault(peer, now + DEFERRED_PACES * self._get_pace_s(now))
         return True
 
     def forget(self, peer: PeerName) -> None:

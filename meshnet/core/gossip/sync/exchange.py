@@ -1,9 +1,7 @@
 """The gossip protocol: push of deltas, repaired by anti-entropy (wire.md section 6).
 
-Each neighbour's last known version of every fragment is tracked. A changed fragment is marked as
-due, and its delta is computed only when the link is writable, so a slow neighbour gets fewer,
-larger deltas and no queue grows. A peer that lacks a delta's base fetches the missing Merkle nodes.
-A peer that receives a different digest walks the neighbour's index for newer heads.
+A changed fragment is marked as due, and its delta is computed only when the link is writable, so a
+slow neighbour gets fewer, larger deltas and no queue grows.
 
 Each module calls only those below it in this list:
 
@@ -60,6 +58,12 @@ SEND_BUDGET_BYTES = 16 * 1024
 # Budget charged per message in addition to its body, and for a step that produces no message.
 MESSAGE_OVERHEAD_BYTES = 256
 EMPTY_STEP_BYTES = SEND_BUDGET_BYTES
+# An update that is relayed at a pace is not missing until it could have taken this many hops.
+PACED_HOPS = 3
+# Short iterations gain no latency on a host that waits a second for the CPU, but they cost it.
+PACED_BUDGET_FACTOR = 4
+# A minute of keepalives. Newcomers that two hosts have referred may be waiting for each other.
+MAX_WITHHELD_DIGESTS = 6
 
 
 class Gossip:
@@ -72,6 +76,7 @@ class Gossip:
     directly. ``is_alive(peer)`` is true if the mesh sees the peer, whose fragments others then
     cannot remove. In ``ephemeral_channels`` the local fragment is rebuilt at every start.
     ``estimate_response_s(now)`` is the time that a round trip takes because of local load.
+    Updates are relayed at most once per ``get_pace_s(now)``.
     Heads and removals count only if ``may_write(channel, signer)`` is true. ``is_exempt`` is
     passed to the `Replica`.
     """
@@ -87,11 +92,13 @@ class Gossip:
         is_alive: Callable[[PeerName], bool],
         ephemeral_channels: Collection[ChannelId] = (),
         estimate_response_s: Callable[[float], float] = lambda _now: 0.0,
+        get_pace_s: Callable[[float], float] = lambda _now: 0.0,
         may_write: Callable[[ChannelId, PeerName], bool] = lambda _channel, _writer: True,
         is_exempt: Callable[[ChannelId, PeerName], bool] = lambda _channel, _writer: False,
     ) -> None:
         context = self._context = SyncContext(network_id, ephemeral_channels, may_write, is_exempt)
         self.may_write = may_write
+        self._get_pace_s = get_pace_s
         self.replica = context.replica
         self.removals = context.removals
         self._neighbours = context.neighbours
@@ -103,9 +110,18 @@ class Gossip:
             first_sequence=first_sequence,
             ephemeral_channels=ephemeral_channels,
         )
-        self._debouncer = SyncDebouncer(estimate_response_s)
+
+        def estimate_delay_s(now: float) -> float:
+            return max(estimate_response_s(now), PACED_HOPS * get_pace_s(now))
+
+        self._debouncer = SyncDebouncer(estimate_delay_s, get_pace_s)
         self._plumtree = Plumtree(
-            identity.name, self.replica, self._neighbours, announces_link, estimate_response_s
+            identity.name,
+            self.replica,
+            self._neighbours,
+            announces_link,
+            estimate_delay_s,
+            get_pace_s,
         )
         self._applier = Applier(context, signer, self._plumtree, self._debouncer)
         self._remover = Remover(context, signer, is_alive)
@@ -211,13 +227,19 @@ class Gossip:
 
     # Neighbours.
 
-    def neighbour_up(self, peer: PeerName, *, was_reachable: bool = False) -> None:
+    def neighbour_up(
+        self, peer: PeerName, *, was_reachable: bool = False, expects_state: bool = False
+    ) -> None:
         """Start gossip on a new link: send ``peer`` the replica digest and this peer's own state.
 
-        ``was_reachable`` means that its updates already arrive through other peers.
+        ``was_reachable`` means that its updates already arrive through other peers. A newcomer
+        that ``expects_state`` withholds its digest, or another would take it for the mesh's.
         """
         self._may_have_output = True
         neighbour = self._neighbours[peer] = Neighbour(peer, may_defer_sync=was_reachable)
+        if expects_state and not self.has_synced:
+            neighbour.withheld_digests = MAX_WITHHELD_DIGESTS
+            neighbour.digest_due = False
         for channel in self.replica.channels():
             if self.replica.get(channel, self._signer.writer) is not None:
                 neighbour.due[channel, self._signer.writer] = None
@@ -235,6 +257,12 @@ class Gossip:
         if self._initial_sync.handle_neighbour_down(peer):
             self._may_have_output = True
 
+    def release_digests(self) -> None:
+        """Stop withholding our digest, because no state is expected any longer."""
+        self._may_have_output = True
+        for neighbour in self._neighbours.values():
+            neighbour.release_digest()
+
     def set_writable(self, peer: PeerName, writable: bool) -> None:
         """Record whether the link to ``peer`` is writable; deltas coalesce while it is not."""
         neighbour = self._neighbours.get(peer)
@@ -246,7 +274,11 @@ class Gossip:
         """Send the replica's digest to ``peer``, which then fetches the state that it lacks."""
         neighbour = self._neighbours.get(peer)
         if neighbour is not None:
-            neighbour.digest_due = True
+            if neighbour.withheld_digests > 1:
+                neighbour.withheld_digests -= 1
+                neighbour.feed_due = True  # This keeps the link alive.
+            else:
+                neighbour.digest_due = True
             self._plumtree.handle_idle(neighbour, self._now)
             self._may_have_output = True
 
@@ -294,6 +326,10 @@ class Gossip:
         """Return how long to wait for more gossip updates before reprocessing a whole channel."""
         return self._plumtree.batcher.get_batch_delay_s(channel, now)
 
+    def get_budget_factor(self, now: float) -> int:
+        """Return the multiple of the usual gossip work that one event-loop iteration may do."""
+        return PACED_BUDGET_FACTOR if self._get_pace_s(now) else 1
+
     # Outputs.
 
     def next_event(self) -> GossipEvent | None:
@@ -318,7 +354,7 @@ class Gossip:
         if not waiting:
             self._may_have_output = False  # Most received messages are duplicates and end here.
             return messages
-        budget_bytes = SEND_BUDGET_BYTES
+        budget_bytes = SEND_BUDGET_BYTES * self.get_budget_factor(self._now)
         while waiting and budget_bytes > 0:
             neighbour = waiting.popleft()
             self._served += 1

@@ -1,8 +1,8 @@
 """Detection of the first complete anti-entropy exchange with any neighbour.
 
 Equal digests prove that the exchange is complete, but they never occur in a mesh that keeps
-changing. The tracker therefore records the heads that the first walk of a neighbour's index finds,
-and waits until those versions, or later ones, are stored. This needs no support from the neighbour.
+changing. The tracker therefore also awaits the heads that the first walk of a neighbour's index
+finds (wire.md section 6.3). This needs no support from the neighbour.
 """
 
 from __future__ import annotations
@@ -103,4 +103,6 @@ class InitialSync:
         self.is_complete = True
         self._missing.clear()
         self._walked.clear()
+        for neighbour in self._context.neighbours.values():
+            neighbour.release_digest()
         self._context.events.append(Synced())

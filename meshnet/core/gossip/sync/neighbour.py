@@ -146,6 +146,8 @@ class Neighbour:
     digest_due: bool = True
     digest: bytes = b""
     """The last index digest received from the neighbour."""
+    withheld_digests: int = 0
+    """The keepalives that will lack our digest, unless our initial sync completes earlier."""
     may_defer_sync: bool = False
     """True if anti-entropy may be debounced, because the neighbour's updates have other paths."""
     known: dict[FragmentId, Fragment] = attrs.field(factory=dict)
@@ -259,6 +261,11 @@ class Neighbour:
         self.due.pop(key, None)
         self.unannounced.pop(key, None)
         self.to_announce.pop(key, None)
+
+    def release_digest(self) -> None:
+        """Stop withholding our digest."""
+        self.digest_due |= self.withheld_digests > 0
+        self.withheld_digests = 0
 
     def start_walk(self) -> None:
         """Start a full anti-entropy walk of the neighbour's Merkle index, unless one is running."""

@@ -1,8 +1,6 @@
 """Choice between eager push and lazy announcement for each neighbour (wire.md section 6.3).
 
-This follows Plumtree (Leitão, Pereira, Rodrigues: Epidemic Broadcast Trees, SRDS 2007). An update
-is pushed in full over a few eager links and announced later over the others. A peer that is still
-missing it then requests it and makes that link eager. A link that delivers duplicates is pruned.
+This follows Plumtree (Leitão, Pereira, Rodrigues: Epidemic Broadcast Trees, SRDS 2007).
 
 Plumtree prunes down to a tree. This variant keeps extra eager links so that most failures add no
 delay, and because concurrent writers would keep pruning and repairing a single shared tree.
@@ -58,8 +56,9 @@ class Plumtree:
         neighbours: Mapping[PeerName, Neighbour],
         announces_link: Callable[[PeerName, PeerName], bool],
         estimate_response_s: Callable[[float], float],
+        get_pace_s: Callable[[float], float],
     ) -> None:
-        self.batcher = UpdateBatcher(estimate_response_s)
+        self.batcher = UpdateBatcher(estimate_response_s, get_pace_s)
         """Other peers' updates that are waiting to be relayed."""
         self._our_name = our_name
         self._replica = replica
@@ -194,7 +193,7 @@ class Plumtree:
                     neighbour.eager = neighbour.feed_due = True
                     neighbour.to_want.append(short_id)
             if neighbour.missing:
-                self._graft_at = now + GRAFT_TIMEOUT_S
+                self._graft_at = now + max(GRAFT_TIMEOUT_S, timeout_s / 4)
 
 
 class _ChannelBatch:
@@ -230,7 +229,13 @@ class UpdateBatcher:
     that have sent it in the meantime, and do so in one iteration.
     """
 
-    def __init__(self, estimate_response_s: Callable[[float], float] = lambda _now: 0.0) -> None:
+    def __init__(
+        self,
+        estimate_response_s: Callable[[float], float] = lambda _now: 0.0,
+        get_pace_s: Callable[[float], float] = lambda _now: 0.0,
+    ) -> None:
+        self._get_pace_s = get_pace_s
+        self._paced_until = -math.inf
         self._estimate_response_s = estimate_response_s
         self._channels: dict[ChannelId, _ChannelBatch] = {}
         self._due_at = math.inf
@@ -243,6 +248,7 @@ class UpdateBatcher:
                 self._channels = {k: batch for k, batch in self._channels.items() if batch.pending}
             channel = self._channels[key[0]] = _ChannelBatch(self._estimate_response_s)
         channel.add(key, now)
+        channel.due_at = max(channel.due_at, self._paced_until)
         self._due_at = min(self._due_at, channel.due_at)
 
     def get_batch_delay_s(self, channel: ChannelId, now: float) -> float:
@@ -252,7 +258,9 @@ class UpdateBatcher:
 
     def is_batching(self, now: float) -> bool:
         """Return True if any channel's gossip update rate is high enough for batching."""
-        return any(batch.get_batch_delay_s(now) for batch in self._channels.values())
+        return now < self._paced_until or any(
+            batch.get_batch_delay_s(now) for batch in self._channels.values()
+        )
 
     def is_due(self, now: float) -> bool:
         """Return True if a batch of gossip updates is ready to be relayed."""
@@ -263,6 +271,8 @@ class UpdateBatcher:
         if not self.is_due(now):
             return []
         due: list[FragmentId] = []
+        if pace_s := self._get_pace_s(now):
+            self._paced_until = now + pace_s
         for batch in self._channels.values():
             if now >= batch.due_at:
                 due += batch.pending

@@ -176,7 +176,9 @@ def _apply_delta(stored: Fragment | None, delta: Delta) -> Fragment | None:
     """Apply a delta to a stored state fragment; return None if its base or result differs."""
     if delta.base is None:
         return None
-    base = EMPTY if delta.base == EMPTY_DIGEST else stored.tree if stored is not None else None
-    if base is None or base.digest != delta.base:
-        return None
-    return build_fragment(delta.head, base.updated(delta.changes))
+    tree = EMPTY if stored is None else stored.tree
+    if delta.base == tree.digest:
+        return build_fragment(delta.head, tree.updated(delta.changes))
+    if delta.base == EMPTY_DIGEST:
+        return build_fragment(delta.head, tree.replaced(delta.changes))
+    return None

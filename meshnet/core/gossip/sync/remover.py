@@ -1,7 +1,7 @@
 """Mesh-wide removal of the replicated state that departed peers wrote.
 
 A fragment of an application is also removed when other fragments supersede it. Its removal must not
-overtake those, so a sender announces them first, and a receiver fetches them first.
+overtake those, so it is *ordered* (wire.md section 6.7).
 """
 
 from __future__ import annotations

@@ -24,6 +24,9 @@ import uvloop
 from meshnet.client import Client
 from meshnet.errors import ApiError
 from meshnet.features.dns import DEFAULT_DOMAIN, PORT, WELL_KNOWN_ADDRESS
+from meshnet.features.dns.changes import (
+    parse_change,
+)
 from meshnet.features.dns.index import NameIndex
 from meshnet.features.dns.server.forwarder import Forwarder
 from meshnet.features.dns.server.listener import Listener
@@ -174,8 +177,8 @@ class ServerProcess:
             self._index = self._next_index
             self._rebuild_zone()
             self._is_ready.set()
-        else:
-            self._next_index.apply(name, value)
+        elif (change := parse_change(name, value)) is not None:
+            self._next_index.apply(change)
             self._listener.zone.clear_cache()
 
     def _find_client(self, source: str) -> str:

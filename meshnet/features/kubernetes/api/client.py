@@ -7,11 +7,14 @@ import json
 import socket
 import ssl
 import threading
+import zlib
 from collections.abc import Iterator, Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import quote, urlencode
 
-import httpx2
+import httpcore2
 
 from meshnet.errors import ConfigError
 from meshnet.features.kubernetes import SERVICE_ACCOUNT_DIR
@@ -34,6 +37,15 @@ _SOCKET_OPTIONS = (
 MAX_EVENT_BYTES = 16 * 2**20
 MAX_RETRY_AFTER_S = 300.0
 _MAX_MESSAGE_CHARACTERS = 400
+_MAX_IDLE_S = 5.0
+# A caller's path may end in a query, and may contain escapes.
+_URL_DELIMITERS = "/?&=,:%+"
+_TRANSPORT_ERRORS = (
+    httpcore2.NetworkError,
+    httpcore2.ProtocolError,
+    httpcore2.TimeoutException,
+    zlib.error,
+)
 
 Query = Mapping[str, str | int]
 
@@ -59,15 +71,15 @@ class KubernetesApi:
         self._credentials = credentials
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
-        self._clients: dict[str, httpx2.Client] = {}
+        self._pools: dict[str, httpcore2.ConnectionPool] = {}
         """A connection pool per CA bundle. A superseded pool may still serve a watch."""
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for client in self._clients.values():
-            client.close()
+        for pool in self._pools.values():
+            pool.close()
 
     @property
     def namespace(self) -> str:
@@ -79,8 +91,8 @@ class KubernetesApi:
 
         PATCH sends a strategic merge patch.
         """
-        with self._open(method, path, None, body, self._timeout_s) as response:
-            content = response.read()
+        with self._open(method, path, {}, body, self._timeout_s) as response:
+            content = b"".join(_iter_body(response))
         try:
             return json.loads(content)
         except ValueError:
@@ -89,8 +101,7 @@ class KubernetesApi:
     def read_page(self, path: str, query: Query, timeout_s: float) -> bytes:
         """Return one page of a list, undecoded."""
         with self._open("GET", path, query, None, timeout_s) as response:
-            # Unlike `read`, this leaves no copy in the response, which is in a reference cycle.
-            return b"".join(response.iter_bytes())
+            return b"".join(_iter_body(response))
 
     @contextlib.contextmanager
     def watch(self, path: str, query: Query, idle_timeout_s: float) -> Iterator[Iterator[bytes]]:
@@ -102,11 +113,10 @@ class KubernetesApi:
         """Return the error for a request that got no valid response, for ``reason``."""
         return ApiUnreachableError(f"cannot reach the API server at {self.server}: {reason}")
 
-    def _iter_lines(self, response: httpx2.Response) -> Iterator[bytes]:
-        # `Response.iter_lines` also splits at U+0085, which may occur inside a JSON string.
+    def _iter_lines(self, response: httpcore2.Response) -> Iterator[bytes]:
         rest = b""
-        with contextlib.suppress(httpx2.ReadTimeout):
-            for chunk in response.iter_bytes():
+        with contextlib.suppress(httpcore2.ReadTimeout):
+            for chunk in _iter_body(response):
                 *lines, rest = (rest + chunk).split(b"\n")
                 yield from filter(None, lines)
                 if len(rest) > MAX_EVENT_BYTES:
@@ -114,40 +124,43 @@ class KubernetesApi:
 
     @contextlib.contextmanager
     def _open(
-        self, method: str, path: str, query: Query | None, body: object, timeout_s: float
-    ) -> Iterator[httpx2.Response]:
+        self, method: str, path: str, query: Query, body: object, timeout_s: float
+    ) -> Iterator[httpcore2.Response]:
+        url = self.server + quote(path, safe=_URL_DELIMITERS)
+        if query:
+            url += f"?{urlencode(query)}"
         subtype = "strategic-merge-patch+json" if method == "PATCH" else "json"
-        headers = {
-            "Accept": "application/json",
-            "Authorization": f"Bearer {read_credential(self._credentials, 'token')}",
-            "Content-Type": f"application/{subtype}",
-            "User-Agent": f"meshnet/{__version__}",
-        }
-        timeout = httpx2.Timeout(timeout_s, connect=min(timeout_s, _CONNECT_TIMEOUT_S))
+        headers = [
+            ("Accept", "application/json"),
+            ("Accept-Encoding", "gzip"),
+            ("Authorization", f"Bearer {read_credential(self._credentials, 'token')}"),
+            ("Content-Type", f"application/{subtype}"),
+            ("User-Agent", f"meshnet/{__version__}"),
+        ]
+        content = None if body is None else json.dumps(body).encode()
+        timeouts = dict.fromkeys(("read", "write", "pool"), timeout_s)
+        timeouts["connect"] = min(timeout_s, _CONNECT_TIMEOUT_S)
         try:
-            with self._select_client().stream(
-                method,
-                self.server + path,
-                params=query,
-                json=body,
-                headers=headers,
-                timeout=timeout,
+            with self._select_pool().stream(
+                method, url, headers=headers, content=content, extensions={"timeout": timeouts}
             ) as response:
-                if not response.is_success:
+                if not HTTPStatus.OK <= response.status < HTTPStatus.MULTIPLE_CHOICES:
                     raise _build_status_error(f"{method} {path}", response)
                 yield response
-        except httpx2.HTTPError as error:
+        except _TRANSPORT_ERRORS as error:
             raise self.build_unreachable_error(str(error) or type(error).__name__) from error
 
-    def _select_client(self) -> httpx2.Client:
+    def _select_pool(self) -> httpcore2.ConnectionPool:
         bundle = read_credential(self._credentials, "ca.crt")
         with self._lock:
-            if bundle not in self._clients:
-                transport = httpx2.HTTPTransport(
-                    verify=self._create_tls_context(bundle), socket_options=_SOCKET_OPTIONS
+            if bundle not in self._pools:
+                self._pools[bundle] = httpcore2.ConnectionPool(
+                    self._create_tls_context(bundle),
+                    max_connections=None,  # Each watch holds one.
+                    keepalive_expiry=_MAX_IDLE_S,
+                    socket_options=_SOCKET_OPTIONS,
                 )
-                self._clients[bundle] = httpx2.Client(transport=transport, trust_env=False)
-            return self._clients[bundle]
+            return self._pools[bundle]
 
     def _create_tls_context(self, bundle: str) -> ssl.SSLContext:
         # From Python 3.13 on, `create_default_context` rejects the CAs of older clusters, whose
@@ -162,16 +175,29 @@ class KubernetesApi:
         return context
 
 
-def _build_status_error(operation: str, response: httpx2.Response) -> ApiStatusError:
+def _get_header(response: httpcore2.Response, name: bytes) -> str:
+    values = (value for key, value in response.headers if key.lower() == name)
+    return next(values, b"").decode("latin-1")
+
+
+def _iter_body(response: httpcore2.Response) -> Iterator[bytes]:
+    """Yield the body's chunks, decompressed. The API server compresses large responses."""
+    if _get_header(response, b"content-encoding").lower() != "gzip":
+        return response.iter_stream()
+    gzip = zlib.decompressobj(zlib.MAX_WBITS | 16)
+    return map(gzip.decompress, response.iter_stream())
+
+
+def _build_status_error(operation: str, response: httpcore2.Response) -> ApiStatusError:
     """Build the error for a failed response, whose body is a Status unless a proxy sent it."""
     try:
-        message = str(json.loads(response.read())["message"])
+        message = str(json.loads(b"".join(_iter_body(response)))["message"])
     except (ValueError, LookupError, TypeError):
-        message = response.reason_phrase
+        message = response.extensions["reason_phrase"].decode("ascii", "ignore")
     message = " ".join(message[:_MAX_MESSAGE_CHARACTERS].split())
-    delay = response.headers.get("Retry-After", "")
+    delay = _get_header(response, b"retry-after")
     return ApiStatusError(
-        response.status_code,
-        f"{operation} failed with status {response.status_code}: {message}",
+        response.status,
+        f"{operation} failed with status {response.status}: {message}",
         min(float(delay), MAX_RETRY_AFTER_S) if delay.isdecimal() else 0.0,
     )

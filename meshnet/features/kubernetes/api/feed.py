@@ -18,7 +18,14 @@ from meshnet.features.kubernetes.api.records import (
     KubernetesNetworkPolicy,
     KubernetesPod,
 )
-from meshnet.features.policy import NAMESPACE, NETWORK_POLICY, POD, Fact, PodFact
+from meshnet.features.policy import (
+    Fact,
+    NamespaceUpdate,
+    NetworkPolicyUpdate,
+    PodFact,
+    PodUpdate,
+    pack_update,
+)
 
 # The node decodes and forwards a batch of this size in about a millisecond.
 BATCH_BYTES = 8 * 1024
@@ -94,11 +101,11 @@ def _build_fact(key: str, record: object) -> Fact | None:
     match record:
         case KubernetesPod(has_host_network=False, is_finished=False) as pod:
             value = PodFact(pod.namespace, pod.name, pod.labels, pod.ports, pod.addresses)
-            return Fact(POD, pod.uid, value)
+            return pack_update(PodUpdate(pod.uid, value))
         case KubernetesNamespace(name, labels):
-            return Fact(NAMESPACE, name, labels)
+            return pack_update(NamespaceUpdate(name, labels))
         case KubernetesNetworkPolicy(spec):
-            return Fact(NETWORK_POLICY, key, spec)
+            return pack_update(NetworkPolicyUpdate(key, spec))
     return None
 
 

@@ -13,7 +13,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.errors import MeshError
 from meshnet.features.kubernetes.api.client import MAX_RETRY_AFTER_S, KubernetesApi
 from meshnet.features.kubernetes.api.errors import ApiStatusError

@@ -19,13 +19,13 @@ from meshnet.errors import ConfigError
 from meshnet.feature import Node
 from meshnet.features.ipam import service_of
 from meshnet.features.kubernetes.cluster import Cluster
-from meshnet.features.kubernetes.membership.roster import Roster
 from meshnet.features.kubernetes.membership.targets import (
     SUCCESSORS,
     list_missing,
     map_addresses,
     select_targets,
 )
+from meshnet.features.kubernetes.membership.tracker import MemberTracker
 from meshnet.ids import join_host_port, split_host_port
 from meshnet.settings.core import ADVERTISE, PEERS
 from meshnet.troubles import Trouble
@@ -52,10 +52,10 @@ _MAX_ADVERTISED = 4
 class Dialler:
     """Dials other Nodes, and allows IPAM to initialise the range once no mesh can be overlooked."""
 
-    def __init__(self, node: Node, cluster: Cluster, roster: Roster) -> None:
+    def __init__(self, node: Node, cluster: Cluster, tracker: MemberTracker) -> None:
         self._node = node
         self._cluster = cluster
-        self._roster = roster
+        self._tracker = tracker
         self._host, self._port = split_host_port(node.mesh.address, None)
         self._addresses: dict[str, str] = {}
         self._listening: set[str] = set()
@@ -91,11 +91,11 @@ class Dialler:
         return tuple(usable)
 
     def _list_missing(self) -> list[str]:
-        return list_missing(self._addresses, self._roster.list_reachable().values())
+        return list_missing(self._addresses, self._tracker.list_reachable().values())
 
     def find_troubles(self) -> Iterator[Trouble]:
         """Yield a health warning for each next Node in the ring that has never joined the mesh."""
-        joined = {member.node for member in self._roster.members.values()}
+        joined = {member.node for member in self._tracker.members.values()}
         for name, address in islice(self._addresses.items(), SUCCESSORS):
             if name not in joined and address not in self._listening:
                 text = f"the Node {name} is not in the mesh: nothing responds at {address}"
@@ -116,7 +116,7 @@ class Dialler:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._allow_range_initialisation())
             while True:
-                interval_s = len(self._roster.list_reachable()) / _CLUSTER_PROBES_PER_S
+                interval_s = len(self._tracker.list_reachable()) / _CLUSTER_PROBES_PER_S
                 await asyncio.sleep(max(MIN_PROBE_INTERVAL_S, interval_s))
                 await self._probe(MAX_CONCURRENT_PROBES)
         raise AssertionError("the loop never ends")

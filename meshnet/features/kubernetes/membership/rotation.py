@@ -18,7 +18,6 @@ from meshnet.aio.mesh import Mesh
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.membership.keyring import Keyring, MeshSecret
-from meshnet.features.kubernetes.membership.roster import Member, Roster
 from meshnet.features.kubernetes.membership.secret import (
     FIELDS,
     PAUSE_AFTER,
@@ -27,6 +26,7 @@ from meshnet.features.kubernetes.membership.secret import (
     plan_secret,
 )
 from meshnet.features.kubernetes.membership.snapshot import SnapshotStore
+from meshnet.features.kubernetes.membership.tracker import Member, MemberTracker
 from meshnet.features.kubernetes.objects import Request
 from meshnet.settings.secret_files import check_passwords
 from meshnet.troubles import Trouble
@@ -95,10 +95,12 @@ def _plan_immutable(data: dict[str, str], local: Keyring | None) -> SecretPlan:
 class KeyRotator:
     """Keeps the mesh's secrets equal to the Secret's keyring, or to the last one that it held."""
 
-    def __init__(self, mesh: Mesh, cluster: Cluster, roster: Roster, store: SnapshotStore) -> None:
+    def __init__(
+        self, mesh: Mesh, cluster: Cluster, tracker: MemberTracker, store: SnapshotStore
+    ) -> None:
         self._mesh = mesh
         self._cluster = cluster
-        self._roster = roster
+        self._tracker = tracker
         self._store = store
         self._plan = SecretPlan({}, None)
         self._request_error = ""
@@ -107,8 +109,8 @@ class KeyRotator:
         """Read the Secret periodically, and soon after any sign that it has changed or may."""
         read_at, handled = 0.0, set[tuple[str, bool]]()
         while True:
-            members = self._roster.list_reachable().values()
-            applied_by_all = self._roster.find_revision_applied_by_all(clock.now())
+            members = self._tracker.list_reachable().values()
+            applied_by_all = self._tracker.find_revision_applied_by_all(clock.now())
             signs = {(member.revision, False) for member in members} | {(applied_by_all, True)}
             if signs - handled:
                 await asyncio.sleep(random.uniform(0, len(members) * _JITTER_S_PER_MEMBER))
@@ -124,8 +126,8 @@ class KeyRotator:
         snapshot = self._store.snapshot
         # A host that was moved from another cluster must not bring that cluster's key.
         local = snapshot.keyring if snapshot.cluster_uid == cluster_uid else None
-        applied_by_all = self._roster.find_revision_applied_by_all(clock.now())
-        proposed = None if self._roster.list_consenters(clock.now()) else snapshot.own_secret
+        applied_by_all = self._tracker.find_revision_applied_by_all(clock.now())
+        proposed = None if self._tracker.list_consenters(clock.now()) else snapshot.own_secret
         try:
             plan = await sync_secret(
                 self._cluster.request, self._cluster.namespace, local, applied_by_all, proposed
@@ -140,7 +142,7 @@ class KeyRotator:
             await self._store.update(cluster_uid=cluster_uid, keyring=plan.keyring)
             if local is None or plan.keyring.secrets != local.secrets:
                 _log.info("keyring changed", extra={"text": _describe_step(plan.keyring)})
-        return max(MIN_POLL_INTERVAL_S, len(self._roster.list_reachable()) * POLL_S_PER_MEMBER)
+        return max(MIN_POLL_INTERVAL_S, len(self._tracker.list_reachable()) * POLL_S_PER_MEMBER)
 
     async def apply_keys(self) -> None:
         """Make the mesh use the keyring, even if a `meshnet reload` has read older key files."""
@@ -160,7 +162,9 @@ class KeyRotator:
         keyring = self._store.snapshot.keyring
         if not keyring.step:
             return None
-        revisions = [member.revision for member in self._roster.members.values() if member.revision]
+        revisions = [
+            member.revision for member in self._tracker.members.values() if member.revision
+        ]
         revisions.append(self.find_applied_revision() or "")
         return {
             "step": keyring.step,
@@ -189,7 +193,7 @@ class KeyRotator:
         if plan.keyring is not None and (warnings := check_passwords([plan.keyring.target])):
             advice = "Correct the password, unless all hosts use it in exactly this form."
             yield Trouble("password-doubt", "; ".join(warnings), "", advice)
-        if plan.is_pending and (laggards := self._roster.list_laggards(clock.now())):
+        if plan.is_pending and (laggards := self._tracker.list_laggards(clock.now())):
             text = f"the key rotation waits for the Nodes {_format_nodes(laggards)}"
             advice = "Check that their meshnet pods run and can reach the API server."
             yield Trouble("kubernetes-key-rotation-stalled", text, "", advice, "", TROUBLE_DELAY_S)
@@ -207,7 +211,7 @@ class KeyRotator:
             text += f", as {secret_name} specifies another"
             advice = "Remove the variable, or the field key or password of that Secret."
             yield Trouble("kubernetes-password-unused", text, "", advice, "", TROUBLE_DELAY_S)
-        elif consenters := self._roster.list_consenters(clock.now()):
+        elif consenters := self._tracker.list_consenters(clock.now()):
             text += f" until the Nodes {_format_nodes(consenters)} have it too"
             advice = "Complete the rollout, or restart the meshnet pods on those Nodes."
             delay_s = ROLLOUT_TROUBLE_DELAY_S

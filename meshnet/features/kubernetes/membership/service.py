@@ -20,15 +20,15 @@ from meshnet.features.kubernetes import CREDENTIALS
 from meshnet.features.kubernetes.api.errors import ApiStatusError, ApiUnreachableError
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.membership.dialler import Dialler
-from meshnet.features.kubernetes.membership.roster import (
+from meshnet.features.kubernetes.membership.rotation import TROUBLE_DELAY_S, KeyRotator
+from meshnet.features.kubernetes.membership.snapshot import SnapshotStore
+from meshnet.features.kubernetes.membership.tracker import (
     Member,
-    Roster,
+    MemberTracker,
     pack_member,
     parse_member,
     parse_members,
 )
-from meshnet.features.kubernetes.membership.rotation import TROUBLE_DELAY_S, KeyRotator
-from meshnet.features.kubernetes.membership.snapshot import SnapshotStore
 from meshnet.features.kubernetes.objects import fetch_cluster_uid, fetch_node
 from meshnet.ids import KUBERNETES_MEMBERS, PeerName
 from meshnet.settings.core import NETWORK, STATE_DIR
@@ -72,17 +72,17 @@ async def run_membership(node: Node, cluster: Cluster) -> None:
 
 
 class MembershipService:
-    """Feeds the roster from the mesh and the cluster, for the dialler, reclaimer and rotator."""
+    """Feeds the tracker from the mesh and the cluster, for the dialler, reclaimer and rotator."""
 
     def __init__(self, node: Node, cluster: Cluster, store: SnapshotStore | None) -> None:
         self._mesh = mesh = node.mesh
         self._cluster = cluster
         self._store = store
         self._channel = mesh.channel(CHANNEL, LwwMap)
-        self._roster = Roster(mesh.name)
-        self._dialler = Dialler(node, cluster, self._roster)
-        self._reclaimer = Reclaimer(mesh, cluster, self._channel, self._roster)
-        self._rotator = KeyRotator(mesh, cluster, self._roster, store) if store else None
+        self._tracker = MemberTracker(mesh.name)
+        self._dialler = Dialler(node, cluster, self._tracker)
+        self._reclaimer = Reclaimer(mesh, cluster, self._channel, self._tracker)
+        self._rotator = KeyRotator(mesh, cluster, self._tracker, store) if store else None
         self._cluster_uid = ""
         self._request_error = self._publish_error = ""
 
@@ -140,7 +140,7 @@ class MembershipService:
             nodes = cluster.nodes if is_current else None
             reachable = set(self._mesh.connected_peers())
             records = parse_members(self._channel.value.items())
-            self._roster.update(records, reachable, nodes, clock.now())
+            self._tracker.update(records, reachable, nodes, clock.now())
 
     async def _publish(self) -> None:
         """Write our record if it has changed. Without a Node, the last known one stays in it."""
@@ -180,21 +180,21 @@ class Reclaimer:
     """Removes orphaned members that are unreachable, and the records of former members."""
 
     def __init__(
-        self, mesh: Mesh, cluster: Cluster, channel: Channel[LwwMap], roster: Roster
+        self, mesh: Mesh, cluster: Cluster, channel: Channel[LwwMap], tracker: MemberTracker
     ) -> None:
         self._mesh = mesh
         self._cluster = cluster
         self._channel = channel
-        self._roster = roster
+        self._tracker = tracker
         self._standalone_since: dict[PeerName, float] = {}
 
     async def run(self) -> NoReturn:
         """Check the orphans periodically. A failed step is retried at the next check."""
         async with self._mesh.answer(TOPIC, lambda _request: b""):
             while True:
-                interval_s = max(MIN_INTERVAL_S, len(self._roster.members) / _CLUSTER_CHECKS_PER_S)
+                interval_s = max(MIN_INTERVAL_S, len(self._tracker.members) / _CLUSTER_CHECKS_PER_S)
                 await asyncio.sleep(interval_s * random.uniform(0.5, 1.0))
-                orphans = self._roster.list_orphans(clock.now())
+                orphans = self._tracker.list_orphans(clock.now())
                 for peer in self._standalone_since.keys() - orphans:
                     del self._standalone_since[peer]
                 for peer in orphans:
@@ -203,12 +203,12 @@ class Reclaimer:
 
     async def _check(self, peer: PeerName) -> None:
         standalone_since = self._standalone_since.pop(peer, clock.now())
-        if peer in self._roster.list_reachable():
+        if peer in self._tracker.list_reachable():
             await self._withdraw_if_standalone(peer, standalone_since)
-        elif peer in self._roster.list_removable(clock.now()):
-            name = self._roster.members[peer].node
+        elif peer in self._tracker.list_removable(clock.now()):
+            name = self._tracker.members[peer].node
             node = await fetch_node(self._cluster.request, name)
-            if self._roster.confirm_removal(peer, node, clock.now()):
+            if self._tracker.confirm_removal(peer, node, clock.now()):
                 await self._remove(peer, name)
 
     async def _remove(self, peer: PeerName, node_name: str) -> None:

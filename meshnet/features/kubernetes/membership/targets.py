@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from meshnet.features.kubernetes.api.records import KubernetesNode
-from meshnet.features.kubernetes.membership.roster import Member
+from meshnet.features.kubernetes.membership.tracker import Member
 
 # Configured links are never pruned, so this ring holds the mesh together if two neighbours fail.
 SUCCESSORS = 3

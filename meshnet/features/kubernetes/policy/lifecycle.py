@@ -15,22 +15,21 @@ from meshnet.aio.tasks import Tasks
 from meshnet.containers.labels import POD_UID
 from meshnet.crdt.lww import LwwMap
 from meshnet.feature import Node
-from meshnet.features.attach import provide_admission
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.attach import provide_attach_hooks
 from meshnet.features.kubernetes import NO_NETWORK_POLICY, UNGUARDED_NAMESPACES, provide_cluster
 from meshnet.features.kubernetes.api import messages
 from meshnet.features.kubernetes.api.errors import KubernetesError
 from meshnet.features.kubernetes.api.messages import NETWORK_POLICIES, PODS, WatchStatus
 from meshnet.features.kubernetes.cluster import Cluster
-from meshnet.features.kubernetes.membership.roster import map_node_addresses, parse_members
 from meshnet.features.kubernetes.membership.service import CHANNEL
+from meshnet.features.kubernetes.membership.tracker import map_node_addresses, parse_members
 from meshnet.features.kubernetes.policy.marker import read_marker, write_marker
 from meshnet.features.kubernetes.policy.source import NodeAddresses, PolicySource
 from meshnet.features.policy import provide_sources
 from meshnet.settings.core import STATE_DIR
 
 if TYPE_CHECKING:
-    from meshnet.features.attach import Ports
+    from meshnet.features.attach import PortReader
 
 
 # Longer than the helper takes to give up on a connection.
@@ -51,7 +50,7 @@ async def provide_source(node: Node) -> AsyncIterator[PolicySource]:
     """
     cluster = await node.shared(provide_cluster).start()
     sources = await node.shared(provide_sources).start()
-    admission = await node.shared(provide_admission).start()
+    admission = await node.shared(provide_attach_hooks).start()
     is_enabled, state_dir = not node.settings[NO_NETWORK_POLICY], node.settings[STATE_DIR]
     members = node.mesh.channel(CHANNEL, LwwMap)
 
@@ -78,10 +77,10 @@ async def provide_source(node: Node) -> AsyncIterator[PolicySource]:
         await tasks.cancel_all()
 
 
-async def _admit_port(admission: PodAdmission, ports: Ports, name: str) -> None:
-    if (port := ports.attached.get(name)) is None:
+async def _admit_port(admission: PodAdmission, ports: PortReader, name: str) -> None:
+    if (port := ports.find_port(name)) is None:
         return
-    entry = ports.endpoints.get(PORT_ID_PREFIX + port.attachment.id)
+    entry = ports.get_entry(port.attachment.id)
     if entry is not None and entry.id.startswith(PolicySource.pod_prefix):
         await admission.admit(dict(entry.labels).get(POD_UID, ""))
 

@@ -18,7 +18,12 @@ from meshnet.features.kubernetes.api import messages
 from meshnet.features.kubernetes.api.messages import NETWORK_POLICIES, WatchStatus
 from meshnet.features.kubernetes.cluster import Cluster
 from meshnet.features.kubernetes.policy.backends import fetch_backends
-from meshnet.features.policy import NAMESPACE, NODE, Fact
+from meshnet.features.policy import (
+    NAMESPACE,
+    Fact,
+    NodeUpdate,
+    pack_update,
+)
 
 NodeAddresses = Mapping[str, tuple[str, ...]]
 
@@ -201,4 +206,4 @@ class PolicySource:
 def _compare_nodes(old: NodeAddresses, new: NodeAddresses) -> Iterator[Fact]:
     for peer in old.keys() | new.keys():
         if old.get(peer) != new.get(peer):
-            yield Fact(NODE, peer, new.get(peer))
+            yield pack_update(NodeUpdate(peer, new.get(peer)))

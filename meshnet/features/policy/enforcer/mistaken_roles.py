@@ -1,8 +1,7 @@
 """Cuts the forbidden TCP connections whose client the rules mistake for the server.
 
-The rules infer the roles of a picked-up connection from its ports, but a client can choose its
-port. If a local container listens on the supposed client's port, that container is the server.
-A closed port proves nothing, because a server's connections can outlast its listener.
+If a local container listens on the supposed client's port, that container is the server.
+docs/internals/policy.md has the steps, and docs/reference/connections.md the limits.
 """
 
 from __future__ import annotations

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from ipaddress import ip_address, ip_network
-from typing import Any
 
 from meshnet.containers.selectors import KIND, PortRange
 from meshnet.features.dns import PORT as DNS_PORT
 from meshnet.features.dns import WELL_KNOWN_ADDRESS
-from meshnet.features.policy import MASQUERADED_CLIENT, NETWORK_POLICY, messages, model
+from meshnet.features.policy import MASQUERADED_CLIENT, model
 from meshnet.features.policy.engine import guards, rules
 from meshnet.features.policy.engine.address_sets import AddressSets, pack_service
 from meshnet.features.policy.engine.compiler import Compiler, Subject
@@ -29,6 +28,12 @@ from meshnet.features.policy.model import (
     Workload,
 )
 from meshnet.features.policy.native.records import GUARDS_KEY, parse_guards, parse_policies
+from meshnet.features.policy.updates import (
+    NativeUpdate,
+    NetworkPolicyUpdate,
+    SettingsUpdate,
+    parse_update,
+)
 
 _THIS_HOST = Workload("", {KIND: ("host",)}, ())
 
@@ -59,21 +64,31 @@ class PolicyEngine:
             return f"nftables rejects its table of the inet family: {self.table_error}"
         return self._settings.br_netfilter_error
 
-    def handle_fact(self, kind: str, key: str, value: Any) -> None:
-        """Record a fact, which takes effect with `compile`; see `messages` for the kinds."""
-        if kind == messages.SETTINGS:
-            self._put_settings(SettingsFact(*value))
-        elif kind == messages.NATIVE and key == GUARDS_KEY:
-            self._guards = Guards() if value is None else parse_guards(value.encode("latin-1"))
-        elif kind in (messages.NATIVE, NETWORK_POLICY) and value is None:
-            self._policies.pop(key, None)
-            self.compiler.put_policies(key, ())
-        elif kind == messages.NATIVE:
-            self._put_policies(key, *parse_policies(key, value.encode("latin-1")))
-        elif kind == NETWORK_POLICY:
-            self._put_policies(key, *translate_policy(key, value))
+    def handle_fact(self, kind: str, key: str, value: object) -> None:
+        """Record the fields of a `Fact`, which takes effect with `compile`."""
+        update = parse_update(kind, key, value)
+        match update:
+            case None:
+                pass
+            case SettingsUpdate():
+                self._put_settings(update.value)
+            case NativeUpdate() if key == GUARDS_KEY:
+                self._put_guards(update.value)
+            case NativeUpdate() if update.value is not None:
+                self._put_policies(key, *parse_policies(key, update.value.encode("latin-1")))
+            case NetworkPolicyUpdate() if update.value is not None:
+                self._put_policies(key, *translate_policy(key, update.value))
+            case NativeUpdate() | NetworkPolicyUpdate():
+                self._policies.pop(key, None)
+                self.compiler.put_policies(key, ())
+            case _:
+                self.inventory.apply(update)
+
+    def _put_guards(self, record: str | None) -> None:
+        if record is None:
+            self._guards = Guards()
         else:
-            self.inventory.handle_fact(kind, key, value)
+            self._guards = parse_guards(record.encode("latin-1"))
 
     def compile(self) -> None:
         """Bring the compiler's tables up to date with the facts."""

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, assert_never
 
 from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID
-from meshnet.features import policy
 from meshnet.features.endpoints import PROGRAM_ID, Entry, decode_slot
 from meshnet.features.ipam import DOCKER_PREFIX, PORT_ID_PREFIX
-from meshnet.features.policy import PodFact, messages, model
+from meshnet.features.policy import PodFact, model
 from meshnet.features.policy.attributes import (
     build_attribute,
     build_attributes,
@@ -27,6 +26,15 @@ from meshnet.features.policy.model import (
     ProxiedPorts,
     SecondaryPort,
     Workload,
+)
+from meshnet.features.policy.updates import (
+    EndpointUpdate,
+    HostUpdate,
+    NamespaceUpdate,
+    NodeUpdate,
+    PodUpdate,
+    PortUpdate,
+    WorkloadUpdate,
 )
 from meshnet.linux.firewall.tables import GATEWAY_BRIDGE
 
@@ -75,27 +83,29 @@ class Inventory:
         self._changed_hosts: set[str] = set()
         self._changed_namespaces: set[str] = set()
 
-    def handle_fact(self, kind: str, key: str, value: Any) -> None:
-        """Record a fact about a workload; see `messages` for the kinds."""
-        match kind:
-            case messages.ENDPOINT:
-                self._put_endpoint(key, bytes.fromhex(value or ""))
-            case messages.PORT:
-                _store(self.ports, key, value and PortFact(*value))
+    def apply(self, update: WorkloadUpdate) -> None:
+        """Record an update, whose effects `take_changes` yields."""
+        match update:
+            case EndpointUpdate(key, slot):
+                self._put_endpoint(key, bytes.fromhex(slot or ""))
+            case PortUpdate(key, port):
+                _store(self.ports, key, port)
                 self._changed.add(key)
-            case messages.HOST:
-                _store(self._nicknames, key, value)
-                self._changed_hosts.add(key)
-            case policy.NODE:
-                _store(self._underlay, key, value and _pack_addresses(value))
-                self._changed_hosts.add(key)
-            case policy.POD:
-                self._put_pod(key, value and PodFact(*value))
-            case policy.NAMESPACE:
+            case HostUpdate(peer, nickname):
+                _store(self._nicknames, peer, nickname)
+                self._changed_hosts.add(peer)
+            case NodeUpdate(peer, addresses):
+                _store(self._underlay, peer, addresses and _pack_addresses(addresses))
+                self._changed_hosts.add(peer)
+            case PodUpdate(uid, pod):
+                self._put_pod(uid, pod)
+            case NamespaceUpdate(name, labels):
                 prefix = model.NAMESPACE_LABEL_PREFIX
-                labels = dict(build_attribute(prefix, *label) for label in value or ())
-                _store(self._namespaces, key, None if value is None else labels)
-                self._changed_namespaces.add(key)
+                attributes = dict(build_attribute(prefix, *label) for label in labels or ())
+                _store(self._namespaces, name, None if labels is None else attributes)
+                self._changed_namespaces.add(name)
+            case _:
+                assert_never(update)
 
     def list_container_ports(self) -> Iterator[tuple[str, int]]:
         """Yield the key and the interface index of each local port, except those of pods."""

@@ -1,8 +1,7 @@
 """The text of the policy table's rules.
 
 A new connection passes an egress and an ingress base chain, as ``accept`` ends only its own base
-chain and both ends must allow. A verdict map leads from an isolated address to the chain of its
-group, which jumps to the chain of each of its policies, and then refuses.
+chain and both ends must allow. docs/internals/policy.md shows the chains of groups and policies.
 
 The hooks follow DNAT and precede SNAT, so a policy judges a service's backend and the real client.
 br_netfilter sends bridged packets through the same hooks as routed ones.
@@ -117,6 +116,9 @@ _PORT_TESTS = (
 # Conversely, a secondary address opens no connection on the overlay: on the next host, the same
 # address belongs to another container.
 #
+# No ingress policy protects the destination of a subnet route, so the host's egress policy also
+# judges the unattached containers and virtual machines that use the host's routes.
+#
 # The base chains test the address or interface first, because they also see every packet of the
 # fast path's tunnels, which is untracked or new, and never established. A test that several
 # rules share leads to a chain of its own, so that other packets meet that test only once.
@@ -205,6 +207,7 @@ chain egress {{
   iifname @undescribed_egress jump from_undescribed
   {not_syn} jump pick_up_at_source
   {ip} saddr vmap @egress{v}
+  iifname != "{interface}" oifname "{interface}" meta iifkind "bridge" {to_gateway} {ip} saddr != @containers{v} goto host_egress
 }}
 chain ingress {{
   oifname @undescribed_ingress jump to_undescribed
@@ -387,6 +390,7 @@ def build_skeleton(
         variants.append(
             {"ip": ip, "v": version, "overlay": overlay, "on_interface": on_interface}
             | {"to_underlay": "" if is_dedicated else to_underlay, "echo": echo}
+            | {"to_gateway": to_underlay if is_dedicated and overlay else ""}
             | {"egress_interface": egress_interface}
             | {"from_client": test.format(client="sport", server="dport")}
             | {"from_server": test.format(client="dport", server="sport")}

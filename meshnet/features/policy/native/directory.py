@@ -16,7 +16,7 @@ from meshnet.containers.selectors import Terms, format_selector, parse_selector,
 from meshnet.errors import PolicyError
 from meshnet.features.dns import DEFAULT_DOMAIN
 from meshnet.features.endpoints import Entry, ServiceSummary, match_services
-from meshnet.features.ipam import PLUGIN_PREFIXES, PORT_ID_PREFIX
+from meshnet.features.ipam import PLUGIN_PREFIXES, PORT_ID_PREFIX, to_attachment_id
 from meshnet.features.policy.attributes import build_attributes
 from meshnet.features.policy.native.reports import MatchReport
 from meshnet.features.policy.native.specs import compile_selector
@@ -55,7 +55,7 @@ class Directory:
         """Index an endpoint record of the host ``peer``."""
         labels, self._nicknames[peer] = dict(entry.labels), nickname
         is_pod = POD_UID in labels and entry.id.startswith(PLUGIN_PREFIXES)
-        name = next(iter(entry.names), entry.id.removeprefix(PORT_ID_PREFIX))
+        name = next(iter(entry.names), to_attachment_id(entry.id))
         if is_pod:
             name = f"{labels.get(POD_NAMESPACE)}/{labels.get(POD_NAME)}"
         attributes = build_attributes(entry, nickname, is_pod=is_pod)

@@ -1,11 +1,7 @@
 """The records of the channel ``policies``: JSON for each policy, and for the port guards.
 
-    db       {"select": {"service": "db"}, "audit": true, "connect": [],
-              "accept": [{"from": {"label:tier": "api"}, "ports": ["5432", "53/udp"]}]}
-    /guards  {"guards": true, "unguarded": [{"name": "router"}]}
-
-A selector is an object of attributes, and a CIDR block is a string. Any member of the mesh can
-write a record, so the parsers never raise. What they cannot interpret allows nothing.
+wire.md section 6.13 specifies the format. Any member of the mesh can write a record, so the parsers
+never raise. What they cannot interpret allows nothing.
 """
 
 from __future__ import annotations

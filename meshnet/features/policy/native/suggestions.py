@@ -1,7 +1,6 @@
 """Turns refused and audited flows into the rules that would allow them.
 
-A rule goes into the policy that refused the flow if that policy is about one service. Added to a
-broader policy, the rule would open all its subjects, so it goes into a narrower policy instead.
+docs/reference/policy.md, under "Suggestions", defines which policy gets each rule.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The RPC by which `drain` waits until the other hosts have stopped using a container.
 
-A request is a JSON object that maps service keys to ids of the caller's records. An empty response
-confirms that the host sends no new connections to these backends. Any other is the reason why the
-host could not apply the drain.
+wire.md section 6.14 specifies the request and the response.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from meshnet.aio import clock
 from meshnet.aio.tasks import Tasks, iter_cooperatively
 from meshnet.errors import MeshError, reason_of
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.ipam import to_attachment_id
 from meshnet.features.services.backends.expiry import ExpiryGuard
 from meshnet.features.services.backends.labels import Declaration, parse_declaration
 from meshnet.features.services.backends.planner import Candidate, Plan, Planner
@@ -184,5 +184,5 @@ class Declarer:
     def _describe(self, candidate: Candidate) -> str:
         entry = self._endpoints.table.get(candidate.host, candidate.id)
         if entry is None:
-            return candidate.id.removeprefix(PORT_ID_PREFIX)
+            return to_attachment_id(candidate.id)
         return self._endpoints.describe(candidate.host, entry)

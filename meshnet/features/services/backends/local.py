@@ -31,7 +31,7 @@ from meshnet.features.endpoints import (
     Membership,
     get_selectable_nicknames,
 )
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.ipam import PORT_ID_PREFIX, to_attachment_id
 from meshnet.features.services.backends import barrier
 from meshnet.features.services.backends.declarer import Declarer
 from meshnet.features.services.backends.expiry import ExpiryGuard
@@ -83,7 +83,7 @@ def find_records(endpoints: Endpoints, text: str) -> list[Entry]:
 
     def rank(key: str, entry: Entry) -> tuple[bool, ...]:
         return (
-            name in (key, entry.id, entry.id.removeprefix(PORT_ID_PREFIX)),
+            name in (key, entry.id, to_attachment_id(entry.id)),
             name in entry.names[:1],
             name.lower() in (*map(str.lower, entry.names), *map(str, entry.addresses)),
             key in runtime_ids and key.startswith(name[:SHORT_ID_CHARACTERS]),
@@ -109,7 +109,7 @@ def find_records(endpoints: Endpoints, text: str) -> list[Entry]:
 
 def _get_id(endpoints: Endpoints, entry: Entry) -> str:
     status = endpoints.get_status(entry.id) or ContainerStatus()
-    return status.container or entry.id.removeprefix(PORT_ID_PREFIX)
+    return status.container or to_attachment_id(entry.id)
 
 
 def _explain_absence(endpoints: Endpoints, name: str) -> str:
@@ -193,7 +193,7 @@ class _Container:
 
     @property
     def name(self) -> str:
-        return next(iter(self.entry.names), self.entry.id.removeprefix(PORT_ID_PREFIX))
+        return next(iter(self.entry.names), to_attachment_id(self.entry.id))
 
     def get_verdict(self, id_: ServiceId) -> Verdict | None:
         found = self.memberships.get(id_.key)

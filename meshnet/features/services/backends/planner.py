@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple, Protocol
 
 import attrs
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.features.services.model import Definition, Service, ServiceId, ServicePort
 from meshnet.features.services.syntax import MAX_PORTS
 from meshnet.ids import Address, PeerName

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from meshnet.backoff import compute_backoff_s
+from meshnet._util.backoff import compute_backoff_s
 from meshnet.features.endpoints import ContainerStatus, Entry
 from meshnet.features.services.model import (
     DRAINING,

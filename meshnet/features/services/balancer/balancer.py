@@ -19,6 +19,7 @@ from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
 from meshnet.features.endpoints import CHANNEL as ENDPOINTS
 from meshnet.features.firewall import provide_firewall
+from meshnet.features.ipam import service_of
 from meshnet.features.policy import provide_policy
 from meshnet.features.services.balancer import has_tables, published, rules
 from meshnet.features.services.balancer.compiler import Compiler, Publication
@@ -93,8 +94,9 @@ class Balancer:
             return self
         firewall = await self._node.shared(provide_firewall).start()
         ports = await self._node.shared(provide_ports).start()
-        self._host = BalancerHost(firewall, ports)
-        self._conflicts = published.PortConflicts(ports)
+        ipam = await self._node.shared(service_of).start()
+        self._host = BalancerHost(firewall, ports, ipam)
+        self._conflicts = published.PortConflicts(ports, self._mesh.state)
         self._cleaner = FlowCleaner(
             self._compiler, self._services.endpoints, self._host.list_local_addresses
         )

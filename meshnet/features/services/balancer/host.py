@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from meshnet.features.attach import Port, Ports
 from meshnet.features.firewall import FirewallService
-from meshnet.features.ipam import PORT_ID_PREFIX
+from meshnet.features.ipam import IpamService, to_attachment_id
 from meshnet.ids import Interface
 from meshnet.linux import kernel, links
 from meshnet.linux.firewall import forwarding
@@ -29,9 +29,10 @@ class Obstacle(NamedTuple):
 class BalancerHost:
     """The host's firewall service and bridge ports, as far as the balancer depends on them."""
 
-    def __init__(self, firewall: FirewallService, ports: Ports) -> None:
+    def __init__(self, firewall: FirewallService, ports: Ports, ipam: IpamService) -> None:
         self.firewall = firewall
         self.ports = ports
+        self._ipam = ipam
         self._declared: BalancerNeeds | None = None
         self._built: BalancerNeeds | None = None
         """The declaration that the firewall has last built its rules from."""
@@ -77,9 +78,9 @@ class BalancerHost:
             await asyncio.to_thread(_set_hairpin, missing, is_enabled=True)
         self._checked = checked
         if not self.addresses and self._has_bridge():
-            before = self.ports.service.host.all
+            before = self._ipam.host.all
             await self.ports.ensure_host_address()
-            if self.ports.service.host.all != before:
+            if self._ipam.host.all != before:
                 await self.firewall.apply()
         return True
 
@@ -99,7 +100,7 @@ class BalancerHost:
 
     def find_obstacle(self, table_error: str) -> Obstacle | None:
         """Return what keeps the host from balancing, given the result of writing the table."""
-        outcome, interface = self.firewall.outcome, self.ports.mesh.interface
+        outcome, interface = self.firewall.outcome, self._ipam.addresses.mesh.interface
         if not self._has_bridge():
             advice = "Start the node with --address auto or with --bridge meshbr0."
             return Obstacle("it has no bridge", advice)
@@ -125,12 +126,12 @@ class BalancerHost:
 
     def _iter_ports(self, backends: Collection[str]) -> Iterator[Port]:
         for id_ in backends:
-            for name in self.ports.find_names(id_.removeprefix(PORT_ID_PREFIX)):
-                if is_quotable(name):
-                    yield self.ports.attached[name]
+            for port in self.ports.list_ports(to_attachment_id(id_)):
+                if is_quotable(port.link.name):
+                    yield port
 
     def _build_needs(self, hairpin: frozenset[str], *, has_published_ports: bool) -> BalancerNeeds:
-        addresses = self.ports.service.addresses
+        addresses = self._ipam.addresses
         ranges = (*addresses.ranges, addresses.twins.network)
         return BalancerNeeds(ranges, hairpin, has_published_ports)
 

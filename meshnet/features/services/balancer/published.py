@@ -30,6 +30,7 @@ from meshnet.troubles import Trouble
 if TYPE_CHECKING:
     from meshnet.features.attach import Ports
     from meshnet.features.policy import PolicyService
+    from meshnet.ports import StatePort
 
 _IPV6 = "::"
 
@@ -41,7 +42,7 @@ class PortConflicts:
     A later one gets no clients, as any local user could otherwise impersonate the service.
     """
 
-    def __init__(self, ports: Ports) -> None:
+    def __init__(self, ports: Ports, state: StatePort | None) -> None:
         self.taken: set[bytes] = set()
         """The keys of the ports that the host does not publish."""
         self.taken_on_loopback: set[bytes] = set()
@@ -49,6 +50,7 @@ class PortConflicts:
         self.reserved: dict[str, set[bytes]] = {name: set() for name in rules.RESERVED_SETS}
         """The elements of the sets that keep the clients of a published port from later users."""
         self._ports = ports
+        self._state = state
         self._earlier = EarlierUsers()
         self._inherited: Collection[bytes] = ()
         self._conflicts: list[tuple[Publication, str]] = []
@@ -63,7 +65,7 @@ class PortConflicts:
         """
         self._inherited = inherited or ()
         expires_at = clock.now() + (BOOT_GRACE_S if inherited is None else RESTART_GRACE_S)
-        await asyncio.to_thread(self._earlier.load, self._ports.mesh.state, expires_at)
+        await asyncio.to_thread(self._earlier.load, self._state, expires_at)
 
     async def update(self, publications: Sequence[Publication], local: Collection[bytes]) -> None:
         """Check the ports that a host with the packed ``local`` addresses publishes."""
@@ -120,8 +122,7 @@ class PortConflicts:
 
     def _find_containers(self, port: PublishedPort) -> dict[PortUser, str]:
         mapping = PortMapping(port.protocol, str(port.address or ""), port.host_port, port.port)
-        ids = (id_ for id_, _ in self._ports.store.find_conflicts([mapping]))
-        names = (self._ports.get_display_name(id_) for id_ in ids if id_ in self._ports.ids())
+        names = map(self._ports.get_display_name, self._ports.list_publishers(mapping))
         return {PortUser(each): each for each in (f"the container {name}" for name in names)}
 
     def _find_processes(

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import Generic, TypeVar
 
 from meshnet.features.endpoints import Slot
+from meshnet.features.services import ROUTE_KEY_PREFIX
 from meshnet.features.services.definitions.records import Record, parse_key, parse_record
 from meshnet.features.services.model import Definition, PublishedPort, ServiceId
 from meshnet.features.services.syntax import is_overlapping
@@ -53,6 +54,8 @@ class RecordIndex:
 
     def put_record(self, key: str, value: bytes | None) -> set[ServiceId]:
         """Index one record of the channel; None stands for a removed one."""
+        if key.startswith(ROUTE_KEY_PREFIX):
+            return set()
         try:
             id_, vip = parse_key(key)
         except ValueError:

@@ -31,7 +31,7 @@ from meshnet.features.services.definitions.vips import (
     get_allocation_id,
 )
 from meshnet.features.services.model import Definition, PublishedPort, Service, ServiceId
-from meshnet.ids import COMMANDED_SERVICES, SERVICES, SUPPORTS_SERVICES, Address, Network, PeerName
+from meshnet.ids import COMMANDED_SERVICES, SERVICES, Address, Network, PeerName
 from meshnet.troubles import Trouble
 
 MAX_SERVICES = 10_000
@@ -185,11 +185,11 @@ class Registry:
         An update by a peer that was restored from a backup would otherwise retract the updates
         that the backup lacks.
         """
-        if self._awaits_sync():
+        if self._store.awaits_sync:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_SYNC_TIMEOUT_S):
                     await self._mesh.wait_synced()
-        if self._awaits_sync() and not force:
+        if self._store.awaits_sync and not force:
             raise DeliveryError(
                 "nothing was changed, because this peer has not synced with the mesh since it "
                 "started, and its services may be outdated: try again, or use --force",
@@ -199,16 +199,8 @@ class Registry:
             await self._store.wait_merged()
         await self._index_backlog()
 
-    def _awaits_sync(self) -> bool:
-        mesh = self._mesh
-        if mesh.has_synced:
-            return False
-        # A node that has never reached its targets is a mesh of its own; a library peer is not.
-        is_joining = not mesh.capabilities & SUPPORTS_SERVICES and bool(mesh.targets())
-        return mesh.is_syncing or is_joining or len(mesh.nicknames()) > 1
-
     def _is_current(self) -> bool:
-        return not (self._has_left or self._awaits_sync() or self.has_backlog())
+        return not (self._has_left or self._store.awaits_sync or self.has_backlog())
 
     async def _leave(self) -> None:
         self._has_left = True

@@ -1,7 +1,7 @@
 """`ServiceRecords`: the services' records that count, from one channel or, if locked, from two.
 
-Every member writes `SERVICES`. A locked mesh therefore takes only declared services and VIPs from
-that channel, and the options of all other services from one that only admins write.
+Every member writes `SERVICES`. A locked mesh therefore has a second channel that only admins write
+(wire.md section 8.6).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshnet.aio.shared_records import is_shared_record
 from meshnet.aio.tasks import Tasks, watch_events
 from meshnet.errors import DeliveryError
 from meshnet.events import MembersChanged
-from meshnet.ids import COMMANDED_SERVICES, SERVICES
+from meshnet.ids import COMMANDED_SERVICES, SERVICES, SUPPORTS_SERVICES
 
 ADMIN_ACTION = "create, change, publish or remove a service"
 """The argument of `Mesh.require_admin` for a commanded service."""
@@ -58,6 +58,16 @@ class ServiceRecords:
     def is_behind(self) -> bool:
         """True while received updates have yet to be reported."""
         return self._shared.is_behind or self._commanded.is_behind or self._is_switching
+
+    @property
+    def awaits_sync(self) -> bool:
+        """True while the mesh may have records that this peer has not fetched yet."""
+        mesh = self._mesh
+        if mesh.has_synced:
+            return False
+        # A node that has never reached its targets is a mesh of its own; a library peer is not.
+        is_joining = not mesh.capabilities & SUPPORTS_SERVICES and bool(mesh.targets())
+        return mesh.is_syncing or is_joining or len(mesh.nicknames()) > 1
 
     @property
     def _is_switching(self) -> bool:

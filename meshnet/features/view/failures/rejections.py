@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import NoReturn
 
+from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.aio.tasks import iter_cooperatively
 from meshnet.feature import Node
@@ -13,7 +14,6 @@ from meshnet.features.services import provide_balancer
 from meshnet.features.view.failure_log import NO_BACKEND, Failure, FailureLog
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.series import STEP_S
-from meshnet.ticks import compute_tick_delay
 
 _WATCHED_INTERVAL_S = 1.0
 

@@ -182,6 +182,7 @@ class MeshState:
             item |= {"labels": host.labels, "version": host.version}
             if peer.peer in self.facts:
                 item["since"] = round(host.since + replica.clock_offset_s)
+                item |= {"routes": list(host.routes)} if host.routes else {}
                 item |= {"blind": host.blind} if host.blind else {}
                 item |= {"page": host.page} if _PAGE_URL.fullmatch(host.page) else {}
                 item |= {} if host.records_failures else {"usage_error": OLDER_RELEASE_HINT}

@@ -24,6 +24,7 @@ export function describeHost(context, host) {
       ["Role", formatRole(host.role)],
       ["Overlay", onePerLine(host.overlay)],
       ["Underlay", onePerLine(host.underlay)],
+      ["Routes", host.routes && onePerLine(host.routes)],
       ["Peer", html`<span title="${host.id}">${host.id.slice(0, 8)}…</span>`],
       ["Version", host.version],
       ["Kernel", host.kernel],

@@ -14,7 +14,8 @@ from meshnet.aio.tasks import iter_cooperatively
 from meshnet.containers.labels import POD_UID
 from meshnet.feature import Node
 from meshnet.features.attach import Ports, provide_runtime_watcher
-from meshnet.features.ipam import PLUGIN_PREFIXES, PORT_ID_PREFIX
+from meshnet.features.endpoints import Endpoints
+from meshnet.features.ipam import PLUGIN_PREFIXES, to_attachment_id, to_record_id
 from meshnet.features.kubernetes import provide_cluster
 from meshnet.features.view.failure_log import REFUSED
 from meshnet.features.view.record import Record
@@ -47,13 +48,14 @@ _SWEEP_INTERVAL_S = 60.0
 class ContainerMonitor:
     """Keeps the usage and the `ContainerFact` of each local container in a record up to date."""
 
-    def __init__(self, node: Node, ports: Ports, record: Record) -> None:
+    def __init__(self, node: Node, ports: Ports, endpoints: Endpoints, record: Record) -> None:
         self._node = node
         self._ports = ports
+        self._endpoints = endpoints
         self._record = record
         self._meters: dict[str, ContainerMeter] = {}
         self._addresses: dict[str, frozenset[str]] = {}
-        self._changed = {PORT_ID_PREFIX + id_ for id_ in ports.ids()}
+        self._changed: set[str] = {to_record_id(id_) for id_ in ports.ids()}
         self._allowances_s: dict[str, float] = {}
         self._table = ProcessTable()
         self._files = FileCache()
@@ -61,7 +63,7 @@ class ContainerMonitor:
         self._updated_at = self._scanned_at = self._swept_at = -math.inf
         self._budget = TokenBucket(_BURST_S, clock.now())
         self._stack = contextlib.ExitStack()
-        self._stack.enter_context(ports.endpoints.local_changes.subscribe(self._changed.add))
+        self._stack.enter_context(self._endpoints.local_changes.subscribe(self._changed.add))
         # Without the cpu controller no container has a CPU limit, so the view loses nothing.
         missing = {
             each for each, is_enabled in probe_cgroup_controllers().items() if not is_enabled
@@ -89,7 +91,7 @@ class ContainerMonitor:
         )
         if (watcher := self._node.shared(provide_runtime_watcher).running) is not None:
             for id_ in restarted:  # podman restarts a container within its network namespace.
-                watcher.track(id_.removeprefix(PORT_ID_PREFIX))
+                watcher.track(to_attachment_id(id_))
         await self._publish(list(self._meters) if is_sample_due else urgent, usage)
 
     @property
@@ -100,14 +102,14 @@ class ContainerMonitor:
         ports = self._ports
         async for id_ in iter_cooperatively(list(self._changed)):
             self._changed.discard(id_)
-            entry, status = ports.endpoints.get(id_), ports.endpoints.get_status(id_)
+            entry, status = self._endpoints.get(id_), self._endpoints.get_status(id_)
             if entry is None or status is None:
                 self._meters.pop(id_, None)
                 self._addresses.pop(id_, None)
                 self._allowances_s.pop(id_, None)
                 self._record.facts.put(f"container/{id_}", None, clock.now())
                 continue
-            port = ports.attached[min(ports.find_names(id_.removeprefix(PORT_ID_PREFIX)))].link
+            port = ports.list_ports(to_attachment_id(id_))[0].link
             uid = dict(entry.labels).get(POD_UID) if id_.startswith(PLUGIN_PREFIXES) else None
             if id_ not in self._meters or self._meters[id_].port != port.index:
                 self._meters[id_] = ContainerMeter(port.index, "", clock.now())
@@ -173,7 +175,7 @@ class ContainerMonitor:
         pod_restarts = {pod.uid: pod.restarts for pod in cluster.pods.values()} if cluster else {}
         async for id_ in iter_cooperatively(ids):
             meter, now = self._meters[id_], clock.now()
-            run = self._ports.run_states.get(id_.removeprefix(PORT_ID_PREFIX))
+            run = self._ports.run_states.get(to_attachment_id(id_))
             restarts = pod_restarts.get(meter.runtime_id, run.restarts if run else 0)
             self._record.facts.put(f"container/{id_}", meter.build_fact(id_, restarts), now)
             if id_ in usage:

@@ -8,15 +8,16 @@ import math
 import os
 from typing import NoReturn
 
+from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.errors import reason_of
 from meshnet.feature import Node
 from meshnet.features.attach import provide_ports
+from meshnet.features.endpoints import endpoints_of
 from meshnet.features.view.facts import MACHINE, MachineFact
 from meshnet.features.view.record import Record
 from meshnet.features.view.usage_log import HOST_KEY, Usage
 from meshnet.linux.containers.pseudo_files import find_number, read_file
-from meshnet.ticks import compute_tick_delay
 
 # The unwatched interval stays below `usage_log.MAX_SAMPLE_INTERVAL_S`, even if a timer is late.
 _UNWATCHED_INTERVAL_S, _WATCHED_INTERVAL_S = 28.0, 1.9
@@ -37,10 +38,11 @@ async def monitor_usage(node: Node, record: Record, watched: asyncio.Event) -> N
                 record.facts.put(MACHINE, machine, clock.now())
                 if usage is not None:
                     record.usage.add(HOST_KEY, usage, clock.now())
-            if containers is None and (ports := shared_ports.running) and ports.attached:
+            if containers is None and (ports := shared_ports.running) and any(ports.iter_ports()):
                 from meshnet.features.view.usage.containers import ContainerMonitor
 
-                containers = ContainerMonitor(node, ports, record)
+                endpoints = await node.shared(endpoints_of).start()
+                containers = ContainerMonitor(node, ports, endpoints, record)
                 stack.callback(containers.close)
             if containers is not None and (is_due or is_watched()):
                 await containers.update(is_watched=is_watched(), is_sample_due=is_due)

@@ -24,14 +24,14 @@ def create_mesh(count: int = 2, **settings: float) -> list[Host]:
         host.connect(hosts[0])
     cluster.run_until(cluster.meshed, within_s=20)
     for host in hosts:
-        host.engine.unicast.subscribed_topics.add(TOPIC)
+        host.engine.messaging.subscribed_topics.add(TOPIC)
     return hosts
 
 
 def send(
     source: Host, to: Host, payload: bytes, *, topic: str = TOPIC, timeout_s: float = 5
 ) -> int:
-    number = source.engine.unicast.send(
+    number = source.engine.messaging.send(
         to.name, topic, payload, timeout_s=timeout_s, now=source.cluster.now
     )
     source.drain()
@@ -85,7 +85,7 @@ def test_topic_without_a_subscriber_is_rejected_immediately() -> None:
 
 def test_busy_subscriber_makes_the_sender_retransmit() -> None:
     one, other = create_mesh()
-    other.engine.unicast.busy_topics.add(TOPIC)
+    other.engine.messaging.busy_topics.add(TOPIC)
     long_timeout, short_timeout = (
         send(one, other, b"patient", timeout_s=30),
         send(one, other, b"hasty"),
@@ -93,7 +93,7 @@ def test_busy_subscriber_makes_the_sender_retransmit() -> None:
     one.cluster.run_for(6)
     assert get_results(one).keys() == {short_timeout}
     assert "slow" in get_results(one)[short_timeout]
-    other.engine.unicast.busy_topics.clear()
+    other.engine.messaging.busy_topics.clear()
     one.cluster.run_for(6)
     assert received(other) == [(one.name, b"patient")]
     assert get_results(one)[long_timeout] == ""
@@ -101,12 +101,12 @@ def test_busy_subscriber_makes_the_sender_retransmit() -> None:
 
 def test_message_older_than_the_window_is_not_reported_as_delivered() -> None:
     one, other = create_mesh()
-    other.engine.unicast.busy_topics.add(TOPIC)
+    other.engine.messaging.busy_topics.add(TOPIC)
     long_timeout = send(one, other, b"patient", timeout_s=60)
     one.cluster.run_for(1)
-    other.engine.unicast.busy_topics.clear()
+    other.engine.messaging.busy_topics.clear()
     # Skip message numbers: only the newest one advances the window.
-    one.engine.unicast._next_number += 20_000
+    one.engine.messaging._next_number += 20_000
     last = send(one, other, b"last")
     one.cluster.run_for(5)
     assert received(other) == [(one.name, b"last")]
@@ -144,7 +144,7 @@ def test_message_is_retransmitted_in_the_next_session() -> None:
     number = send(one, other, b"hello", timeout_s=30)
     one.cluster.run_for(2)
     other.start()
-    other.engine.unicast.subscribed_topics.add(TOPIC)
+    other.engine.messaging.subscribed_topics.add(TOPIC)
     one.cluster.run_for(20)
     assert received(other) == [(one.name, b"hello")]
     assert get_results(one) == {number: ""}
@@ -167,7 +167,7 @@ def test_acks_from_another_peer_are_ignored() -> None:
 
 def test_ack_for_another_instance_id_is_ignored() -> None:
     one, other = create_mesh()
-    other.engine.unicast.subscribed_topics.clear()
+    other.engine.messaging.subscribed_topics.clear()
     cluster = one.cluster
     cluster.cut(one, other, one_way=True)  # The message never arrives.
     number = send(one, other, b"hello", timeout_s=3)
@@ -187,7 +187,7 @@ def test_only_the_most_recent_senders_windows_are_retained(monkeypatch: pytest.M
         send(other, one, b"hello")
         one.cluster.run_for(0.1)
     assert len(received(one)) == 3
-    assert list(one.engine.unicast._windows) == [other.name for other in others[1:]]
+    assert list(one.engine.messaging._windows) == [other.name for other in others[1:]]
 
 
 @pytest.mark.parametrize(

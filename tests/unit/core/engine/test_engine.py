@@ -527,12 +527,12 @@ def test_changed_addresses_are_announced_immediately() -> None:
     remote.pump()
     (first, _), (second, received) = own_records(remote)
     assert (received.endpoints, second.order > first.order) == ((endpoint(9),), True)
-    assert remote.engine.own_state.endpoints == (endpoint(9),)
+    assert remote.engine.local_state.endpoints == (endpoint(9),)
 
 
 def test_unchanged_addresses_do_not_trigger_an_early_record() -> None:
     remote = guest()
-    remote.engine.set_endpoints(remote.engine.own_state.endpoints)
+    remote.engine.set_endpoints(remote.engine.local_state.endpoints)
     remote.pump()
     assert len(own_records(remote)) == 1
 

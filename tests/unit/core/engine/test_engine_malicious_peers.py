@@ -84,6 +84,7 @@ MESSAGES: dict[MessageType, list[bytes]] = {
     MessageType.UNNEEDED: [b""],
     MessageType.DATAGRAMS: [b"", b"\0\x40" + bytes(64)],
     MessageType.ABSENCES: [bytes(29), 58 * b"\xff"],
+    MessageType.REFERRAL: [bytes(32) + 2 * (CAROL.name + bytes((4, 192, 0, 2, 9, 26, 127)))],
     MessageType.ROSTER: [b"\x01" + bytes(32)],
     MessageType.REMOVAL: [
         pack_removal(sign_removal(BOB, NETWORK_ID, UNKNOWN, CAROLS_HEAD)),

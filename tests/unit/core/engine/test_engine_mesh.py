@@ -355,7 +355,7 @@ def test_provisional_mtu_is_no_mismatch_until_it_is_final() -> None:
     cluster.run_until(cluster.meshed, within_s=10)
     cluster.run_for(5)
     assert one.events_of(MtuDiffered) == joining.events_of(MtuDiffered) == []
-    joining.engine.own_state.clear_capabilities(PROVISIONAL_MTU)
+    joining.engine.local_state.clear_capabilities(PROVISIONAL_MTU)
     cluster.run_for(30)
     assert one.events_of(MtuDiffered) == [MtuDiffered(joining.name, 1376, 1400)]
 

@@ -159,7 +159,7 @@ def test_clean_restart_triggers_no_rewrite() -> None:
     write(a, "y")
     converge(cluster)
     assert has_converged(cluster, "x", "y")
-    assert a.engine.own_state.superseded_counts.total() == 0
+    assert a.engine.local_state.superseded_counts.total() == 0
 
 
 @pytest.mark.slow

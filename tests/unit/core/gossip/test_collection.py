@@ -9,6 +9,7 @@ from meshnet.core.gossip.channels.open_channel import MAX_HOLD_S
 from meshnet.core.gossip.state import replica
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.crdt import Batch, KeyChange, LwwMap, Origin, OrMap
+from meshnet.crdt.dot_store import DotStore
 from meshnet.errors import LocalProtocolError
 from meshnet.ids import ADDRESS_OWNERS, ChannelId
 from meshnet.wire.identity import Identity
@@ -195,7 +196,7 @@ def test_fragment_stays_if_its_successor_does_not_fit(monkeypatch):
 
 def test_compaction_scans_a_map_only_once_it_has_tombstones(monkeypatch):
     scans = []
-    monkeypatch.setattr(OrMap, "_collect_ranges", lambda about: scans.extend(about) or {})
+    monkeypatch.setattr(DotStore, "collect_ranges", lambda dots: scans.extend(dots.by_key) or {})
     items = {f"{number}": b"" for number in range(100)}
     fragments = run_job(1, OrMap, {}, items)
     assert not scans

@@ -137,3 +137,11 @@ def test_inherited_group_survives_a_leave_if_another_member_responds(snooper, gr
     snooper.handle_local(build_leave(mac(2), group), 0)
     run_until(snooper, 8, build_old_message(mac(1), group))
     assert list(snooper.members[pack(group)]) == [mac(1)]
+
+
+@both_families
+def test_report_leaves_a_host_of_a_large_mesh_only_for_a_querier(snooper, group):
+    assert not snooper.handle_local(build_report(mac(1), group), 20, needs_querier=True)
+    assert pack(group) in snooper.members
+    snooper.handle_remote(build_query(mac(9), group), 21)
+    assert snooper.handle_local(build_report(mac(2), group), 22, needs_querier=True)

@@ -606,6 +606,22 @@ def test_inbound_handshake_stops_our_own_attempts() -> None:
     assert state.reason == ""
 
 
+def test_restarted_peer_is_tried_first_at_the_address_of_its_unencrypted_session() -> None:
+    a, b = make_peers()
+    for peer in (a, b):
+        peer.manager.use_trusted(TrustedSubnets([ipaddress.ip_network("10.0.0.0/8")]), 0.0)
+    a.link(b, lead=True)
+    b.link(a, lead=False)
+    [(initiation, _)] = a.tick(0.0)
+    b.receive(initiation, A_AT)
+    [(response, _)] = b.sent()
+    a.receive(response, B_AT)
+    a.sent()
+    candidates = [Endpoint("2001:db8::2", B_AT.port), endpoint(77), B_AT]
+    a.link(b, lead=True, now=1.0, life=2, candidates=candidates)
+    assert [remote for _, remote in a.tick(1.0)] == [B_AT]
+
+
 def test_response_from_another_address_does_not_allow_unencrypted_frames() -> None:
     a, b = make_peers()
     trusted = TrustedSubnets([ipaddress.ip_network("10.0.0.0/8")])

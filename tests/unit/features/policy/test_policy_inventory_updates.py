@@ -7,13 +7,16 @@ from meshnet.features.endpoints import Entry
 from meshnet.features.policy import POD, PodFact, messages, model
 from meshnet.features.policy.engine.inventory import Inventory
 from meshnet.features.policy.messages import PortFact
+from meshnet.features.policy.updates import (
+    parse_update,
+)
 from support.networkpolicy.overlay import PEERS, SETTINGS, pack_slot
 
 ADDRESS = "10.0.2.1"
 
 
 def apply(inventory, *fact):
-    inventory.handle_fact(*fact)
+    inventory.apply(parse_update(*fact))
     return dict(inventory.take_changes())
 
 

@@ -10,7 +10,7 @@ import pytest
 from meshnet.containers import run_states
 from meshnet.containers.labels import select_labels
 from meshnet.containers.run_states import RunStates, parse_signal
-from meshnet.features.attach import Admission
+from meshnet.features.attach import AttachHooks
 from meshnet.features.endpoints import ContainerStatus, Entry
 from meshnet.features.services.backends.labels import parse_declaration
 from meshnet.features.services.backends.matcher import collect_facts
@@ -99,7 +99,7 @@ def test_declaring_labels_displace_no_others():
 
 
 def test_each_feature_has_its_own_label_keys():
-    admission = Admission()
+    admission = AttachHooks()
     admission.set_label_keys(["tier"])
     admission.set_label_keys(["app"], "services")
     admission.set_label_keys(["zone"])

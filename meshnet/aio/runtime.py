@@ -1,0 +1,178 @@
+"""`Runtime`: the parts of a `Mesh` that exist only from one start to the next stop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Any
+
+from meshnet.aio.messaging import MessageRouter
+from meshnet.aio.pings import PendingPings
+from meshnet.aio.reaper import Reaper
+from meshnet.aio.removal_hooks import RemovalHooks
+from meshnet.aio.state_waits import StateWaits
+from meshnet.errors import LocalProtocolError
+from meshnet.events import (
+    ChannelEvent,
+    ChannelFound,
+    Event,
+    LinkLost,
+    MessageAnswered,
+    MessageReceived,
+    ProbeAnswered,
+    StateSynced,
+)
+
+if TYPE_CHECKING:
+    from meshnet.aio.channel import Channel
+    from meshnet.aio.driver.driver import Driver
+    from meshnet.aio.event_streams import EventStreams
+    from meshnet.aio.members.service import Members
+    from meshnet.aio.net.udp import UdpSocket
+    from meshnet.aio.persistence.state import PersistedState
+    from meshnet.aio.workers.pool import WorkerPool
+    from meshnet.core.engine.engine import Engine
+    from meshnet.ids import ChannelId
+
+NOT_STARTED = "the mesh is not running; use `async with Mesh(...)`"
+
+
+class Runtime:
+    """One run of a `Mesh`: its engine, the consumers of the engine's events, and their shutdown.
+
+    ``on_event`` receives every event except those of channels and messages.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        udp: UdpSocket,
+        listen_address: tuple[str, int],
+        sync_timeout_s: float,
+        on_event: Callable[[Event], None],
+    ) -> None:
+        self.engine = engine
+        self.udp = udp
+        self.listen_address = listen_address
+        self._on_event = on_event
+        self.is_running = True
+        self.channels: dict[ChannelId, Channel[Any]] = {}
+        self.router = MessageRouter(engine.messaging, self.drain)
+        self.pings = PendingPings()
+        self.waits = StateWaits(
+            self._get_engine, self.drain, self.channels.values(), sync_timeout_s
+        )
+        # The start adds these once the engine has loaded its state and its roster.
+        self.driver: Driver | None = None
+        self.persisted: PersistedState | None = None
+        self.reaper: Reaper | None = None
+        # These exist only once they are needed.
+        self.members: Members | None = None
+        self.workers: WorkerPool | None = None
+        self.removal_hooks: RemovalHooks | None = None
+        self.events: EventStreams | None = None
+        self.stopping: asyncio.Future[None] | None = None
+
+    def _get_engine(self) -> Engine:
+        if not self.is_running:
+            raise LocalProtocolError(NOT_STARTED)
+        return self.engine
+
+    def drain(self) -> None:
+        """Send the engine's pending output, and dispatch its events."""
+        if self.driver is not None:
+            self.driver.drain()
+
+    def ensure_removal_hooks(self) -> RemovalHooks:
+        """Return the removal hooks, created on first use. Raises LocalProtocolError if stopped."""
+        if self.removal_hooks is None:
+            self.removal_hooks = RemovalHooks(self._get_engine(), self.drain, self.waits)
+        return self.removal_hooks
+
+    def start_reaper(self, lease_s: float) -> Reaper:
+        """Start releasing the ephemeral peers that have been unreachable for ``lease_s``."""
+        self.reaper = Reaper(
+            self.engine, lease_s, self.ensure_removal_hooks, lambda: self.members, self.drain
+        )
+        return self.reaper
+
+    def dispatch(self, event: Event) -> None:
+        """Pass one of the engine's events to its consumers."""
+        if self.events is not None:
+            self.events.receive(event)
+        if isinstance(event, ChannelEvent):
+            channel = self.channels.get(event.channel)
+            if channel is not None:
+                channel.receive(event)
+            return
+        if isinstance(event, MessageReceived | MessageAnswered):
+            self.router.receive(event)
+            return
+        if isinstance(event, ChannelFound | StateSynced):
+            self.waits.wake()
+        elif isinstance(event, LinkLost) and self.is_running:
+            self.waits.handle_link_lost(self.engine)
+        if self.members is not None:
+            self.members.receive(event)
+        if self.reaper is not None:
+            self.reaper.receive(event)
+        self._on_event(event)
+        if isinstance(event, ProbeAnswered):
+            self.pings.receive(event)
+
+    async def abort(self) -> None:
+        """Undo a start that has failed. The caller closes the sockets."""
+        await self._stop_members()
+        self.is_running = False
+        self.driver = None
+
+    async def stop(self) -> None:
+        """Shut down gracefully. A stage that fails does not prevent the later ones."""
+        driver = self.driver
+        assert driver is not None, "only a run that has started is stopped"
+        async with AsyncExitStack() as stages:  # The stages run from the bottom to the top.
+            stages.callback(self._finish, driver)
+            if self.persisted is not None:
+                stages.push_async_callback(self.persisted.stop)
+            stages.push_async_callback(self._stop_members)
+            stages.push_async_callback(driver.stop)
+            await self._quiesce(driver)
+
+    async def _quiesce(self, driver: Driver) -> None:
+        """Complete the work that needs open links, and stop forwarding outside this process."""
+        if self.reaper is not None:
+            self.reaper.stop()
+            self.reaper = None
+        workers = self.workers
+        self.workers = None
+        if self.removal_hooks is not None:
+            await self.removal_hooks.stop()
+        await self.waits.hand_over()
+        if driver.fast_path_io is not None:
+            await driver.fast_path_io.stop()
+        if workers is not None:
+            await workers.stop()
+
+    async def _stop_members(self) -> None:
+        members = self.members
+        self.members = None
+        if members is not None:
+            await members.stop()
+
+    def _finish(self, driver: Driver) -> None:
+        """Mark the run as stopped, and wake every task that waits for it."""
+        self.is_running = False
+        self.driver = None
+        self.removal_hooks = None
+        if not driver.failure.done():
+            driver.failure.set_result(LocalProtocolError(NOT_STARTED))
+        self.waits.wake()
+        if self.events is not None:
+            self.events.close()
+            self.events = None
+        self.router.close()
+        for channel in self.channels.values():
+            channel.end()
+        self.channels.clear()
+        self.pings.close()

@@ -1,0 +1,110 @@
+"""The updates of the policy engine's inputs, and their encoding as a `Fact` between processes.
+
+A ``value`` of None deletes the key. The encoding must not change, because during a package upgrade,
+a node can start the helper processes of another release.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshnet.features import policy
+from meshnet.features.policy import Fact, PodFact, messages
+from meshnet.features.policy.messages import PortFact, SettingsFact
+from meshnet.values import Value
+
+
+class SettingsUpdate(Value):
+    """The node's settings. The key is empty."""
+
+    key: str
+    value: SettingsFact
+
+
+class NativeUpdate(Value):
+    """A key of the channel ``policies``, and its value decoded as Latin-1."""
+
+    key: str
+    value: str | None
+
+
+class NetworkPolicyUpdate(Value):
+    """A NetworkPolicy's ``NAMESPACE/NAME``, and its ``spec`` as JSON text."""
+
+    key: str
+    value: str | None
+
+
+class HostUpdate(Value):
+    """A peer's name, and its nickname."""
+
+    key: str
+    value: str | None
+
+
+class EndpointUpdate(Value):
+    """A ``PEER/SLOT`` of the channel ``endpoints``, and its content in hexadecimal."""
+
+    key: str
+    value: str | None
+
+
+class PortUpdate(Value):
+    """The id of a local container's endpoint record, and its bridge port."""
+
+    key: str
+    value: PortFact | None
+
+
+class NodeUpdate(Value):
+    """A peer's name, and the IP addresses of its Node."""
+
+    key: str
+    value: tuple[str, ...] | None
+
+
+class PodUpdate(Value):
+    """The UID that the kubelet passes to CNI, and its pod, unless finished or on hostNetwork."""
+
+    key: str
+    value: PodFact | None
+
+
+class NamespaceUpdate(Value):
+    """A namespace's name, and its labels."""
+
+    key: str
+    value: tuple[tuple[str, str], ...] | None
+
+
+WorkloadUpdate = HostUpdate | EndpointUpdate | PortUpdate | NodeUpdate | PodUpdate | NamespaceUpdate
+Update = SettingsUpdate | NativeUpdate | NetworkPolicyUpdate | WorkloadUpdate
+
+_TYPES: dict[str, type[Update]] = {
+    messages.SETTINGS: SettingsUpdate,
+    messages.NATIVE: NativeUpdate,
+    policy.NETWORK_POLICY: NetworkPolicyUpdate,
+    messages.HOST: HostUpdate,
+    messages.ENDPOINT: EndpointUpdate,
+    messages.PORT: PortUpdate,
+    policy.NODE: NodeUpdate,
+    policy.POD: PodUpdate,
+    policy.NAMESPACE: NamespaceUpdate,
+}
+_KINDS = {type_: kind for kind, type_ in _TYPES.items()}
+# JSON turns these values into plain sequences.
+_RECORD_TYPES = {messages.SETTINGS: SettingsFact, messages.PORT: PortFact, policy.POD: PodFact}
+
+
+def pack_update(update: Update) -> Fact:
+    """Encode an update for the enforcer."""
+    return Fact(_KINDS[type(update)], update.key, update.value)
+
+
+def parse_update(kind: str, key: str, value: Any) -> Update | None:
+    """Decode the fields of a `Fact`. Return None for a kind that only another release knows."""
+    if kind not in _TYPES:
+        return None
+    if kind in _RECORD_TYPES and value is not None:
+        value = _RECORD_TYPES[kind](*value)
+    return _TYPES[kind](key, value)

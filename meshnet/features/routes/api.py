@@ -1,0 +1,120 @@
+"""The handlers of ``/v1/routes``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+from meshnet.aio import clock
+from meshnet.aio.json_codec import list_fields
+from meshnet.feature import Node
+from meshnet.features.endpoints import get_selectable_nicknames
+from meshnet.features.routes import open_router, provide_router
+from meshnet.features.routes.model import SubnetRoute, build_route
+from meshnet.features.routes.router import Router
+from meshnet.features.services import stream_report
+from meshnet.http.messages import Request
+from meshnet.values import Value
+
+# A gateway writes its rules and publishes its offer within a second, unless it is busy.
+_OFFER_TIMEOUT_S = 4.0
+_OFFER_POLL_S = 0.1
+
+
+class _SavedRoute(Value):
+    prefix: str
+    via: tuple[str, ...]
+    no_masquerade: bool = False
+
+
+class _AddRequest(Value):
+    prefix: str
+    via: tuple[str, ...]
+    no_masquerade: bool = False
+    force: bool = False
+
+
+class _RemoveRequest(Value):
+    prefixes: tuple[str, ...]
+    force: bool = False
+
+
+class _ApplyRequest(Value):
+    routes: tuple[_SavedRoute, ...] = ()
+    dry_run: bool = False
+    force: bool = False
+
+
+async def list_routes(node: Node, _request: Request) -> object:
+    """Return each route with its gateways, as this host sees them."""
+    router = await open_router(node)
+    return {"routes": list(_describe(router, router.routes.list_routes())) if router else []}
+
+
+@stream_report
+async def add_route(node: Node, request: Request) -> dict[str, Any]:
+    """Add or replace a route, and return its state with the steps that are still missing."""
+    body, router = request.read(_AddRequest), await node.shared(provide_router).start()
+    route = build_route(body.prefix, body.via, masquerade=not body.no_masquerade)
+    if not body.force:  # This awaits the sync, which also brings the nicknames.
+        await router.routes.apply([route], dry_run=True)
+    nicknames = set(map(str.lower, get_selectable_nicknames(node.mesh).values()))
+    if not body.force and (unknown := [n for n in route.via if n.lower() not in nicknames]):
+        remedy = "see `meshnet peers`, or use --force for a host that joins later"
+        raise ValueError(f"no host has the nickname {unknown[0]!r}: {remedy}")
+    await router.routes.apply([route], force=body.force)
+    deadline = clock.now() + _OFFER_TIMEOUT_S
+    while True:
+        [candidates] = router.list_candidates([route])
+        if clock.now() >= deadline or not any(each.is_pending for each in candidates):
+            break
+        await asyncio.sleep(_OFFER_POLL_S)
+    await router.reconcile()
+    [row] = _describe(router, [route])
+    warnings = [f"{c.nickname} {c.error or c.note}" for c in candidates if c.error or c.note]
+    if row["state"] in ("not-accepted", "gateway"):
+        remedy = f"add --accept-routes {route.prefix} to its node's options"
+        warnings.append(f"each client host must consent: {remedy}")
+    if not route.masquerade:
+        warnings.append(f"{route.prefix} needs a return route to the overlay through the gateway")
+    return {"route": row, "warnings": warnings}
+
+
+@stream_report
+async def remove_routes(node: Node, request: Request) -> dict[str, Any]:
+    """Remove routes from the mesh."""
+    body, router = request.read(_RemoveRequest), await node.shared(provide_router).start()
+    await router.routes.remove(*body.prefixes, force=body.force)
+    await router.reconcile()
+    return {"removed": list(body.prefixes)}
+
+
+async def export_routes(node: Node, _request: Request) -> object:
+    """Return the entries of a backup's ``routes.toml``."""
+    routes = router.routes.list_routes() if (router := await open_router(node)) else []
+    saved = (_SavedRoute(str(each.prefix), each.via, not each.masquerade) for each in routes)
+    return {"routes": list(map(list_fields, saved)), "omissions": []}
+
+
+@stream_report
+async def apply_routes(node: Node, request: Request) -> dict[str, Any]:
+    """Validate all routes of a backup, and then add or replace them."""
+    body, router = request.read(_ApplyRequest), await node.shared(provide_router).start()
+    routes = [build_route(r.prefix, r.via, masquerade=not r.no_masquerade) for r in body.routes]
+    before, changes = {each.prefix: each for each in router.routes.list_routes()}, []
+    await router.routes.apply(routes, dry_run=body.dry_run, force=body.force)
+    for route in routes:
+        action = {None: "added", route: "unchanged"}.get(before.get(route.prefix), "changed")
+        changes.append({"name": str(route.prefix), "action": action})
+    return {"changes": changes, "warnings": []}
+
+
+def _describe(router: Router, routes: list[SubnetRoute]) -> Iterator[dict[str, object]]:
+    groups = router.list_candidates(routes)
+    for route, candidates in zip(routes, groups, strict=True):
+        status = router.get_status(route.prefix).replaced(masquerade=route.masquerade)
+        via = [
+            {"host": each.nickname, "error": each.error, "note": each.note} for each in candidates
+        ]
+        yield list_fields(status) | {"via": via}

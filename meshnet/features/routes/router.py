@@ -1,0 +1,249 @@
+"""`Router`: a node's part in the subnet routes, as a gateway and as a client."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_network
+from pathlib import Path
+from typing import NamedTuple
+
+from meshnet.aio.json_codec import list_fields
+from meshnet.aio.tasks import wait_first
+from meshnet.errors import MeshError, reason_of
+from meshnet.feature import Node
+from meshnet.features.endpoints import EndpointTable, get_selectable_nicknames, let_go_of_removed
+from meshnet.features.firewall import ACCEPT_ROUTES, FORWARD_ROUTES, provide_firewall
+from meshnet.features.ipam import service_of
+from meshnet.features.routes import FEATURE, STATE_FILE, RouteStatus
+from meshnet.features.routes.client import RouteClient
+from meshnet.features.routes.gateway import (
+    OFFERS,
+    OwnPath,
+    delete_withdrawn_flows,
+    publish_offers,
+    read_paths,
+)
+from meshnet.features.routes.library import Routes
+from meshnet.features.routes.model import SubnetRoute, find_overlap
+from meshnet.features.routes.rules import RouteRules
+from meshnet.features.routes.selection import Candidate
+from meshnet.ids import SERVICES, Address, Interface, Network, PeerName
+from meshnet.linux.firewall import forwarding
+from meshnet.linux.firewall.host_firewall import Outcome
+from meshnet.linux.firewall.interfaces import Uplinks, read_interfaces
+from meshnet.linux.firewall.isolation_rules import ISOLATION, NAT
+from meshnet.linux.firewall.tables import IP_FAMILIES, build_table_id
+from meshnet.linux.routing.routes import RTN_UNREACHABLE, covers
+from meshnet.linux.routing.subnet_table import list_subnet_routes, remove_subnet_routes
+from meshnet.settings.core import ADDRESS, STATE_DIR
+from meshnet.store.record_file import parse_record_file, write_record_file
+from meshnet.troubles import Trouble, join_names
+
+# Longer than a new route or a restarted node takes to find its gateway.
+_TROUBLE_GRACE_S = 3.0
+
+
+class StoredState(NamedTuple):
+    """Each route's last gateway and `OwnPath.best_length`, and `RouteClient.own_lans`."""
+
+    gateways: dict[Network, PeerName]
+    specific: dict[Network, int]
+    local: frozenset[Network] = frozenset()
+
+
+class Router:
+    """Applies the routes to which this host consents, and reports their state."""
+
+    def __init__(self, node: Node) -> None:
+        self._node, self._mesh = node, node.mesh
+        self._path = node.settings[STATE_DIR] / STATE_FILE
+        self._stored = read_state(self._path)
+        self._paths = {prefix: OwnPath(each) for prefix, each in self._stored.specific.items()}
+        self._translated = set(self._paths)
+        """The prefixes for which conntrack may have clients' connections."""
+        self._addresses: Sequence[Interface] = ()
+        self._rules: RouteRules | None = None
+        self._error = ""
+        self._lock = asyncio.Lock()
+        self.routes = Routes(node.mesh, self.list_overlay_networks)
+        self.client = RouteClient(
+            node.mesh,
+            self.routes,
+            self._stored.gateways,
+            own_lans=self._stored.local,
+            get_ranges=self.list_overlay_networks,
+        )
+
+    async def run(self) -> None:
+        """Follow the routes, the gateways and the host's network, until cancelled."""
+        self._mesh.troubles.follow(FEATURE.name, self._find_troubles)
+        if (port := self._mesh.port) is not None:  # An earlier run may have had another interface.
+            await asyncio.to_thread(remove_subnet_routes, {port.name} - {self._mesh.interface})
+        offers = self._mesh.channel(OFFERS, EndpointTable)
+        await wait_first(self.client.run(self.reconcile), let_go_of_removed(self._mesh, offers))
+
+    def list_overlay_networks(self) -> list[Network]:
+        """Return the networks of the host's overlay addresses, and IPAM's ranges."""
+        networks = [each.network for each in self._addresses]
+        if (ipam := self._node.shared(service_of).running) is not None:
+            networks += *ipam.addresses.ranges, ipam.addresses.twins.network
+        return networks
+
+    def list_candidates(self, routes: Sequence[SubnetRoute]) -> Iterator[list[Candidate]]:
+        """Yield the gateways of each route, as this host's client judges them."""
+        on_link = [each.network for each in self._addresses]
+        return self.client.list_candidates(routes, on_link or self.list_overlay_networks())
+
+    async def reconcile(self) -> None:
+        """Put the current routes in force, and publish this host's offers."""
+        async with self._lock:
+            if self._mesh.interface:
+                try:
+                    await self._reconcile()
+                except (OSError, MeshError) as error:  # The next poll retries.
+                    self._error = reason_of(error)
+                else:
+                    self._error = ""
+
+    async def _reconcile(self) -> None:
+        mesh, settings = self._mesh, self._node.settings
+        arguments = mesh.interface, "", Uplinks(), settings[ADDRESS]
+        host = await asyncio.to_thread(read_interfaces, *arguments)
+        self._addresses = host.addresses if host is not None else ()
+        overlay = [each.network for each in self._addresses]
+        served = list(filter(self._may_forward, self._list_assigned()))
+        ranges = [n for n in self.list_overlay_networks() if host and host.list_networks(n.version)]
+        known = {r.prefix: self._paths.get(r.prefix, OwnPath(0)).best_length for r in served}
+        paths = await asyncio.to_thread(read_paths, known, ranges) if served else {}
+        lost = {prefix for prefix, each in paths.items() if each.error}
+        # A host that has lost its state keeps rejecting packets until it knows the routes again.
+        if mesh.has_synced or mesh.has_channel(*SERVICES) or not settings[ACCEPT_ROUTES]:
+            forwards = {prefix: prefix not in lost for prefix in paths}
+            await self.client.update(settings[ACCEPT_ROUTES], overlay, forwards)
+            routed = self.client.routed
+        else:
+            earlier = await asyncio.to_thread(list_subnet_routes, mesh.interface)
+            routed = [each.network for each in earlier if each.kind == RTN_UNREACHABLE]
+        served = [each for each in served if not find_overlap(each.prefix, ranges)]
+        rules = RouteRules(routed, served, lost)
+        firewall = await self._node.shared(provide_firewall).start()
+        if rules != self._rules or (served and firewall.outcome is None):
+            self._rules = rules
+            firewall.declare(FEATURE.name, rules.build_ruleset)
+            await firewall.apply()
+        # Until the firewall has started, an earlier run's rules and offers remain in force.
+        if (outcome := firewall.outcome) is not None:
+            paths = {p: self._check_forwarding(p, each, outcome) for p, each in paths.items()}
+            await publish_offers(mesh, paths, self._addresses)
+        self._paths = paths
+        self._translated.update(paths)
+        if outcome is not None and (withdrawn := self._translated - paths.keys()):
+            await asyncio.to_thread(
+                delete_withdrawn_flows, mesh.interface, withdrawn, paths, ranges
+            )
+            self._translated -= withdrawn
+        gateways = {
+            prefix: each.peer for prefix, each in self.client.selectors.items() if each.peer
+        }
+        lengths = {prefix: each.best_length for prefix, each in paths.items()}
+        state = StoredState(gateways, lengths, frozenset(self.client.own_lans))
+        if state != self._stored:
+            await asyncio.to_thread(_write_state, self._path, state)
+            self._stored = state
+
+    def _list_assigned(self) -> list[SubnetRoute]:
+        """Return the routes that name this host as a gateway."""
+        nickname = get_selectable_nicknames(self._mesh)[self._mesh.name].lower()
+        return [each for each in self.routes.list_routes() if nickname in map(str.lower, each.via)]
+
+    def _may_forward(self, route: SubnetRoute) -> bool:
+        return any(covers(each, route.prefix) for each in self._node.settings[FORWARD_ROUTES])
+
+    def _check_forwarding(self, prefix: Network, path: OwnPath, outcome: Outcome) -> OwnPath:
+        """Return ``path``, with an error if the firewall or a sysctl prevents forwarding."""
+        family, interface, error = IP_FAMILIES[prefix.version], self._mesh.interface, ""
+        if any(
+            build_table_id(family, k, interface) in outcome.table_errors for k in (ISOLATION, NAT)
+        ):
+            error = "cannot write its nftables rules: see its `meshnet status`"
+        elif family == "ip" and (names := forwarding.find_disabled((interface, *path.devices))):
+            error = f"does not forward IPv4: set its sysctl net.ipv4.conf.{names[0]}.forwarding=1"
+        return path._replace(error=path.error or error)
+
+    def get_status(self, prefix: Network) -> RouteStatus:
+        """Return how this host treats the route to ``prefix``."""
+        status, path = self.client.statuses.get(prefix), self._paths.get(prefix)
+        if path is not None and not path.error:
+            return RouteStatus(str(prefix), "gateway", "forwarded by this host")
+        if path is not None and (status is None or status.state == "local"):
+            return RouteStatus(str(prefix), "unavailable", f"unavailable: this host {path.error}")
+        accepted = join_names(list(map(str, self._node.settings[ACCEPT_ROUTES])) or ["empty"])
+        detail = f"not within --accept-routes, which is {accepted}"
+        return status or RouteStatus(str(prefix), "not-accepted", detail)
+
+    def list_statuses(self) -> list[RouteStatus]:
+        """Return the state of each route to which this host consents."""
+        statuses = (self.get_status(each.prefix) for each in self.routes.list_routes())
+        return [each for each in statuses if each.state != "not-accepted"]
+
+    def look_up(self, address: Address) -> RouteStatus | None:
+        """Return the state of the route that decides about ``address``, or None if none has it."""
+        # The order of the routes puts the longest matching prefix last.
+        found = [
+            self.get_status(r.prefix) for r in self.routes.list_routes() if address in r.prefix
+        ]
+        found = [each for each in found if each.state != "not-accepted"] or found
+        if (
+            found
+            and found[-1].state != "gateway"
+            and any(address in n for n in self.client.excluded)
+        ):
+            return RouteStatus(found[-1].prefix, "local", "reached without the mesh")
+        return found[-1] if found else None
+
+    def report(self) -> list[dict[str, object]]:
+        """Return `list_statuses` for the node's report."""
+        return list(map(list_fields, self.list_statuses()))
+
+    def _find_troubles(self) -> Iterator[Trouble]:
+        if self._error:
+            text = f"cannot apply or store the subnet routes: {self._error}"
+            yield Trouble("route-unavailable", text, lasts_s=_TROUBLE_GRACE_S)
+        for status in self.client.statuses.values():
+            if status.state == "unavailable":
+                text = f"the route to {status.prefix} is {status.detail}"
+                remedy = "Repair one of its gateways, or remove the route.", "meshnet route ls"
+                yield Trouble("route-unavailable", text, status.prefix, *remedy, _TROUBLE_GRACE_S)
+        for prefix in (r.prefix for r in self._list_assigned() if not self._may_forward(r)):
+            text = f"the route to {prefix} names this host as a gateway, but it has not consented"
+            advice = f"Add --forward-routes {prefix} to this node's options, "
+            advice += "or add the route again without this gateway."
+            yield Trouble("gateway-unusable", text, str(prefix), advice, "", _TROUBLE_GRACE_S)
+        for prefix, path in self._paths.items():
+            if path.error:
+                text = f"this gateway of {prefix} {path.error}"
+                advice = "Repair that, or add the route again without this gateway."
+                yield Trouble("gateway-unusable", text, str(prefix), advice, "", _TROUBLE_GRACE_S)
+
+
+def read_state(path: Path) -> StoredState:
+    """Return the stored state, which is empty if the file is missing or damaged."""
+    try:
+        fields = json.loads(parse_record_file(path.read_bytes()))
+        gateways = {ip_network(key): PeerName.parse(v) for key, v in fields["gateways"].items()}
+        specific = {ip_network(key): int(each) for key, each in fields["specific"].items()}
+        return StoredState(gateways, specific, frozenset(map(ip_network, fields.get("local", ()))))
+    except (OSError, ValueError):
+        return StoredState({}, {})
+
+
+def _write_state(path: Path, state: StoredState) -> None:
+    gateways = {str(prefix): str(peer) for prefix, peer in state.gateways.items()}
+    specific = {str(prefix): each for prefix, each in state.specific.items()}
+    fields = {"gateways": gateways, "specific": specific, "local": sorted(map(str, state.local))}
+    if any(fields.values()):
+        write_record_file(path, json.dumps(fields).encode())
+    else:
+        path.unlink(missing_ok=True)

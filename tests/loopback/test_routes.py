@@ -1,0 +1,137 @@
+"""The replication, validation and backup of subnet routes, without devices."""
+
+import asyncio
+import shutil
+from contextlib import AsyncExitStack
+from ipaddress import ip_network
+from pathlib import Path
+
+import pytest
+from loopback.test_adoption_orders import read, write
+from loopback.test_backup import apply, assert_refused, export, run_with_node
+from loopback.test_locked_mesh import PSK, until, with_site
+from loopback.test_member_commands import Site as MemberSite
+
+from meshnet import FileState, Routes
+from meshnet.errors import MembershipError, MeshError
+from meshnet.features.routes import STATE_FILE
+from meshnet.features.routes.router import read_state
+from meshnet.ids import SERVICES
+from meshnet.types import SubnetRoute
+from support.local_node import local_mesh
+
+OFFICE = "192.168.1.0/24"
+SAVED = f'[[routes]]\nprefix = "{OFFICE}"\nvia = ["b", "a"]\nno_masquerade = true\n'
+
+
+def list_routes(routes):
+    return {str(each.prefix): each.via for each in routes.list_routes()}
+
+
+@with_site
+async def test_invalid_routes_are_refused(site):
+    async with Routes(await site.start("a")) as routes:
+        defaults = "0.0.0.0/0", "128.0.0.0/1", "::/0", "2000::/3"
+        reserved = "169.254.1.0/24", "169.0.0.0/8", "fe80::/64", "127.0.0.1", "224.0.0.0/24"
+        for prefix in (*defaults, *reserved, "192.168.1.1/24", "office"):
+            with pytest.raises(ValueError, match=prefix):
+                await routes.add(prefix, ["a"])
+        for via in ([], "a", [""], ["a\n"], list("abcdefghi")):
+            with pytest.raises(ValueError, match="gateway"):
+                await routes.add(OFFICE, via)
+        with pytest.raises(ValueError, match=OFFICE):
+            await routes.remove(OFFICE)
+        assert not routes.list_routes()
+
+
+@with_site
+async def test_route_survives_the_removal_of_its_author(site):
+    reader = await site.start("reader")
+    author = await site.start("author", reader)
+    async with Routes(author) as routes:
+        await routes.add(OFFICE, ["a"])
+    await author.wait_replicated()
+    name = author.name
+    await author.stop()
+    await until(lambda: not reader.is_alive(name))
+    reader.remove_peer(name, data=True)
+    await reader.steps_done()
+    async with Routes(reader) as routes:
+        assert list_routes(routes) == {OFFICE: ("a",)}
+
+
+@with_site
+async def test_lock_keeps_the_routes_and_readers_then_ignore_members(site):
+    admin = await site.start("admin", psk=PSK)
+    async with Routes(admin) as routes:
+        await routes.add(OFFICE, ["a"])
+        await admin.lock()
+        member = await site.join("member", admin)
+        async with Routes(member) as theirs:
+            await until(lambda: list_routes(theirs) == {OFFICE: ("a",)})
+            for change in (theirs.add(OFFICE, ["member"]), theirs.remove(OFFICE)):
+                with pytest.raises(MembershipError):
+                    await change
+            record, declared = b'{"via":["member"],"masquerade":true%b}', b',"declared":true'
+            for prefix, more in (OFFICE, b""), ("10.1.0.0/16", b""), ("10.2.0.0/16", declared):
+                await write(member, record % more, SERVICES, f"route:{prefix}")
+            await member.wait_replicated()
+            assert "route:10.2.0.0/16" in await read(admin, SERVICES)
+            assert list_routes(routes) == {OFFICE: ("a",)}
+            await routes.remove(OFFICE)
+            await until(lambda: not theirs.list_routes())
+
+
+def test_commands_and_backup(tmp_path):
+    async def test(site):
+        add = "route", "add", OFFICE, "--via", "b", "--via", "a", "--no-masquerade"
+        assert isinstance((await site.run(*add)).exception, MeshError)
+        await site.read(*add, "--force")
+        assert (await export(site))["routes"] == SAVED
+        await site.read("route", "rm", OFFICE)
+        await apply(site, "--dry-run", routes=SAVED)
+        assert not (await site.read("route", "ls"))["routes"]
+        await apply(site, routes=SAVED)
+        assert OFFICE in (await site.run("route", "ls")).output
+        assert (await export(site))["routes"] == SAVED
+        for text in (SAVED * 2, SAVED.replace(OFFICE, "0.0.0.0/0"), SAVED + "metric = 1"):
+            await assert_refused(site, routes=text)
+
+    run_with_node(tmp_path, test)
+
+
+def test_invitation_passes_on_the_accepted_routes_only(tmp_path):
+    async def test():
+        async with AsyncExitStack() as stack:
+            site = MemberSite(tmp_path, stack)
+            settings = dict.fromkeys(("accept-routes", "forward-routes"), (ip_network(OFFICE),))
+            await (await site.add("a", settings)).lock()
+            words = (await site.run("a", "invite")).stdout.split()
+            assert [each for each in words if OFFICE in each] == [f"--accept-routes={OFFICE}"]
+
+    asyncio.run(test())
+
+
+def test_state_of_commit_0d5a7f2b_stays_readable(tmp_path):
+    directory = shutil.copytree(Path(__file__).parent / "state_with_routes", tmp_path / "state")
+    (directory / "identity").chmod(0o600)  # git does not preserve the original mode.
+    lan, own, lan6 = map(ip_network, ("198.51.100.0/24", "203.0.113.0/24", "2001:db8:5::/64"))
+
+    async def test(state):
+        async with local_mesh(state=state, discovery=False) as mesh, Routes(mesh) as routes:
+            assert not mesh.targets()
+            assert routes.list_routes() == [
+                SubnetRoute(lan, ("host-1",)),
+                SubnetRoute(own, ("host-2", "host-1"), masquerade=False),
+                SubnetRoute(lan6, ("host-1",)),
+            ]
+            [peer] = mesh.find_peers("host-1")
+            assert read_state(directory / STATE_FILE) == ({lan: peer, lan6: peer}, {own: 1}, set())
+
+    with FileState(directory) as state:
+        asyncio.run(test(state))
+
+
+def test_state_of_commit_ee2af03f_stays_readable():
+    state = read_state(Path(__file__).parent / "state_with_own_lan/snapshot")
+    assert state == ({}, {ip_network("10.1.2.0/24"): 16}, {ip_network(OFFICE)})

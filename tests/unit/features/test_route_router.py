@@ -1,0 +1,128 @@
+"""A node's router after restarts and failures, with a mocked mesh and kernel."""
+
+import asyncio
+import errno
+from ipaddress import ip_address, ip_interface, ip_network
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from meshnet.aio import clock
+from meshnet.errors import MeshError
+from meshnet.features.endpoints import Entry
+from meshnet.features.firewall import ACCEPT_ROUTES, FORWARD_ROUTES
+from meshnet.features.routes import STATE_FILE, client, router
+from meshnet.features.routes.model import build_route
+from meshnet.ids import PeerName
+from meshnet.linux.routing.routes import RTN_THROW, RTN_UNREACHABLE, Route
+from meshnet.settings.core import ADDRESS, STATE_DIR
+
+OWN, ONE, TWO = (PeerName(bytes([n]) * 16) for n in (9, 1, 2))
+NEXT_HOPS = {ONE: ip_address("10.32.0.1"), TWO: ip_address("10.32.0.2")}
+OFFICE, BRANCH, RESOLVER = map(ip_network, ("10.1.0.0/24", "10.2.0.0/24", "10.1.0.53"))
+EMFILE = OSError(errno.EMFILE, "Too many open files")
+
+
+class MockHost:
+    """A client host whose routes have the gateways `ONE` and `TWO`."""
+
+    def __init__(self, monkeypatch, directory):
+        self.now, self.prefixes = 0, [OFFICE]
+        self.mesh = Mock(interface="meshbr0", is_locked=False, underlay_hosts=set(), targets=list)
+        self.mesh.name = OWN
+        self.mesh.ping = AsyncMock(return_value=0.001)
+        self.mesh.nicknames.return_value = {OWN: "own", ONE: "one", TWO: "two"}
+        self.mesh.connected_peers.return_value = [ONE, TWO]
+        offers = self.mesh.channel.return_value = Mock(wait_consistent=AsyncMock())
+        offers.value.get = lambda peer, key: Entry(key, addresses=(NEXT_HOPS[peer],))
+        self.firewall = Mock(apply=AsyncMock())
+        shared = Mock(start=AsyncMock(return_value=self.firewall))
+        shared.running.addresses.ranges = [ip_network("10.32.0.0/12")]
+        shared.running.addresses.twins.network = ip_network("fd00::/64")
+        settings = {STATE_DIR: directory, ADDRESS: (), FORWARD_ROUTES: ()}
+        settings[ACCEPT_ROUTES] = [ip_network("10.0.0.0/8")]
+        (directory / STATE_FILE).parent.mkdir()
+        self.node = SimpleNamespace(mesh=self.mesh, settings=settings, shared=lambda _: shared)
+        self.interfaces = Mock(addresses=[ip_interface("10.32.0.9/24")])
+        self.write = Mock(return_value=[])
+        monkeypatch.setattr(clock, "now", lambda: self.now)
+        monkeypatch.setattr(router, "Routes", lambda *_: Mock(list_routes=self.list_routes))
+        monkeypatch.setattr(router, "read_interfaces", lambda *_: self.interfaces)
+        monkeypatch.setattr(router, "publish_offers", AsyncMock())
+        monkeypatch.setattr(client, "list_subnet_routes", lambda _: [])
+        monkeypatch.setattr(client, "write_subnet_routes", self.write)
+        monkeypatch.setattr(client, "_read_own_networks", lambda *_: (set(), {RESOLVER}))
+        self.restart()
+
+    def list_routes(self):
+        return [build_route(each, ["one", "two"], masquerade=True) for each in self.prefixes]
+
+    def restart(self):
+        self.router = router.Router(self.node)
+
+    def reconcile(self):
+        """Run one pass, and return the next hops that the router has written in it, if any."""
+        self.write.reset_mock()
+        asyncio.run(self.router.reconcile())
+        return self.write.call_args.args[1] if self.write.called else None
+
+    def list_troubles(self):
+        return [each.id for each in self.router._find_troubles()]
+
+
+@pytest.fixture
+def host(monkeypatch, tmp_path):
+    return MockHost(monkeypatch, tmp_path)
+
+
+def test_restarted_client_waits_15_s_for_its_gateway(host):
+    host.reconcile()
+    host.mesh.connected_peers.return_value = [TWO]
+    host.restart()
+    for host.now, gateway in (0, ONE), (14, ONE), (16, TWO):
+        assert host.reconcile() == {OFFICE: NEXT_HOPS[gateway]}
+
+
+def test_client_writes_the_last_exclusions_if_it_cannot_read_them(host, monkeypatch):
+    host.reconcile()
+    monkeypatch.setattr(client, "_read_own_networks", Mock(side_effect=EMFILE))
+    host.prefixes.append(BRANCH)
+    assert host.reconcile() == dict.fromkeys((OFFICE, BRANCH), NEXT_HOPS[ONE])
+    assert host.write.call_args.args[2] == {RESOLVER}
+
+
+def test_client_without_state_keeps_the_rules_for_the_routes_in_the_kernel(host, monkeypatch):
+    table = [Route(OFFICE, RTN_UNREACHABLE), Route(RESOLVER, RTN_THROW)]
+    monkeypatch.setattr(router, "list_subnet_routes", lambda _: table)
+    host.prefixes = []
+    host.mesh.has_synced = host.mesh.has_channel.return_value = False
+    assert host.reconcile() is None
+    _, build_ruleset = host.firewall.declare.call_args.args
+    assert build_ruleset(Mock(list_networks=lambda _: []), None).via_gateways == (OFFICE,)
+
+
+def test_client_refuses_a_route_within_the_ipam_range(host):
+    host.prefixes = [ip_network("10.40.0.0/24")]
+    assert host.reconcile() == {}
+    assert host.list_troubles() == ["route-unavailable"]
+
+
+def test_listing_and_client_agree_that_an_off_link_gateway_is_unusable(host):
+    host.interfaces.addresses = [ip_interface("10.32.5.9/24")]
+    assert host.reconcile() == {OFFICE: None}
+    [candidates] = host.router.list_candidates(host.list_routes())
+    assert [bool(each.error) for each in candidates] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("step", "error"),
+    [("read_interfaces", EMFILE), ("_write_state", EMFILE), ("publish_offers", MeshError("full"))],
+)
+def test_router_reports_a_failed_pass_until_one_succeeds(host, monkeypatch, step, error):
+    with monkeypatch.context() as patch:
+        patch.setattr(router, step, Mock(side_effect=error))
+        host.reconcile()
+    assert host.list_troubles() == ["route-unavailable"]
+    host.reconcile()
+    assert not host.list_troubles()
