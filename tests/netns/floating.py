@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.cli.lab.mesh import LabMesh
 from meshnet.ids import join_host_port
-from netns.fast_path import get_paths, get_peer_addresses
+from netns.fast_path import FALLBACKS, MeshLog, get_paths, get_peer_addresses
 from netns.takeover import TIMEOUT_S, NumberedStream, TcpStream, take_over, wait_renegotiated
 from netns.tools import wait_until
 
@@ -40,17 +40,29 @@ class FloatingMesh(LabMesh):
         super().start_node(host, *options)
 
     def withdraw(self):
+        """Remove the floating address, and wait until both nodes have given up its tunnel.
+
+        The session moves first, so the reports briefly show the new address with the old tunnel.
+        """
+        log = MeshLog(self)
         self.hosts[1].namespace.ip(f"route del blackhole {self.primary}")
         self.hosts[0].namespace.ip(f"addr flush dev eth0 to {self.floating}")
+
+        def have_fallen_back():
+            names = {line.partition(":")[0] for line in log.find(("fast path not in use",))}
+            return len(names) == len(self.hosts)
+
+        wait_until(have_fallen_back, TIMEOUT_S, "the fallback on both hosts")
 
     def check_fast_path(self, address):
         one, two = self.hosts
         two.wait_up(TIMEOUT_S)
         expected = {address}, {f"[{address}]"}
         wait_until(lambda: get_peer_addresses(two) in expected, TIMEOUT_S, address, 0.5)
+        log = MeshLog(self)
         wait_renegotiated(self)
         with TcpStream(one, two), TcpStream(two, one):
-            assert get_paths(one) == get_paths(two) == {"fastpath"}
+            assert get_paths(one) == get_paths(two) == {"fastpath"}, log.find(FALLBACKS)
 
 
 def check_floating_address(driver, version, *, sealed):
