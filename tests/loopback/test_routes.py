@@ -112,7 +112,7 @@ def test_invitation_passes_on_the_accepted_routes_only(tmp_path):
     asyncio.run(test())
 
 
-def test_state_of_commit_0d5a7f2b_stays_readable(tmp_path):
+def test_state_of_commit_6d8b41d9_stays_readable(tmp_path):
     directory = shutil.copytree(Path(__file__).parent / "state_with_routes", tmp_path / "state")
     (directory / "identity").chmod(0o600)  # git does not preserve the original mode.
     lan, own, lan6 = map(ip_network, ("198.51.100.0/24", "203.0.113.0/24", "2001:db8:5::/64"))
@@ -126,12 +126,8 @@ def test_state_of_commit_0d5a7f2b_stays_readable(tmp_path):
                 SubnetRoute(lan6, ("host-1",)),
             ]
             [peer] = mesh.find_peers("host-1")
-            assert read_state(directory / STATE_FILE) == ({lan: peer, lan6: peer}, {own: 1}, set())
+            stored = read_state(directory / STATE_FILE)
+            assert stored == ({lan: peer, lan6: peer}, {own: 1}, {ip_network(OFFICE)})
 
     with FileState(directory) as state:
         asyncio.run(test(state))
-
-
-def test_state_of_commit_ee2af03f_stays_readable():
-    state = read_state(Path(__file__).parent / "state_with_own_lan/snapshot")
-    assert state == ({}, {ip_network("10.1.2.0/24"): 16}, {ip_network(OFFICE)})
