@@ -7,6 +7,7 @@ import pytest
 from meshnet.aio.messaging import MAX_SENDERS
 from meshnet.core.datapath import messaging
 from meshnet.core.datapath.messaging import MAX_PAYLOAD_BYTES, MAX_UNACKED
+from meshnet.core.discovery.cold_start import ColdStart
 from meshnet.errors import DropReason, LocalProtocolError
 from meshnet.events import MessageAnswered, MessageReceived
 from meshnet.ids import PeerName
@@ -97,6 +98,24 @@ def test_busy_subscriber_makes_the_sender_retransmit() -> None:
     one.cluster.run_for(6)
     assert received(other) == [(one.name, b"patient")]
     assert get_results(one)[long_timeout] == ""
+
+
+@pytest.mark.parametrize(("timeout_s", "is_early"), [(30, False), (2, True)])
+def test_cold_start_paces_retransmissions_unless_the_deadline_is_near(
+    timeout_s, is_early, monkeypatch
+):
+    pace_s = 0.0
+    monkeypatch.setattr(ColdStart, "get_pace_s", lambda _self, _now: pace_s)
+    one, other = create_mesh()
+    pace_s = 3.0
+    other.engine.messaging.busy_topics.add(TOPIC)
+    number = send(one, other, b"hello", timeout_s=timeout_s)
+    one.cluster.run_for(0.1)
+    other.engine.messaging.busy_topics.clear()
+    one.cluster.run_for(2.5)
+    assert bool(received(other)) == is_early
+    one.cluster.run_for(1.0)
+    assert get_results(one) == {number: ""}
 
 
 def test_message_older_than_the_window_is_not_reported_as_delivered() -> None:
