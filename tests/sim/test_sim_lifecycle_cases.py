@@ -64,3 +64,22 @@ async def remove_two_dead_hosts(fleet: Fleet) -> list[bool]:
 
 def test_stranded_addresses_are_reported_until_their_dead_successor_is_removed():
     assert simulate(remove_two_dead_hosts).result == [True, False]
+
+
+async def remove_donor_of_dead_recipient(fleet: Fleet) -> bool:
+    survivor, donor, recipient = await build_fleet(fleet, is_locked=False, permanent=3, ephemeral=0)
+    await asyncio.sleep(10)
+    fleet.power_off(recipient)
+    # The recipient's request was in flight.
+    transfer = donor.addresses._allocator.ownership.transfer_free(recipient.names[-1], RANGE, 1)
+    [record] = transfer[RANGE]
+    await donor.start_container()
+    await fleet.uninstall(donor)
+    await asyncio.sleep(30)
+    survivor.mesh.remove_peer(donor.names[-1], data=True)
+    await asyncio.sleep(1)
+    return survivor.addresses.owner_of(RANGE[record.first]) == recipient.names[-1]
+
+
+def test_a_transfer_to_a_dead_host_outlives_the_fragment_of_its_donor():
+    assert simulate(remove_donor_of_dead_recipient).result is True

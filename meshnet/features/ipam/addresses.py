@@ -595,6 +595,7 @@ class Addresses:
                 await self._release_unknown()
             else:
                 self._tasks.spawn(self._release_unknown())
+        await self._reclaimer.preserve_transfers(peers)
         await self._reclaimer.release(peers)
 
     async def _release_unknown(self) -> None:

@@ -236,6 +236,11 @@ class Ownership:
             # A removed peer's fragment may be deleted, with the only record of an earlier removal.
             self._publish(range_, self._list_unwritten(range_, NO_OWNER)[:_MAX_COPIED])
 
+    def republish(self, records: OwnerMap) -> None:
+        """Copy another peer's ownership records into this peer's fragment."""
+        for range_ in records:
+            self._publish(range_, list(records[range_]))
+
     def transfer_free(
         self, peer: PeerName, subnet: Network, count: int, *, stays_successor: bool = False
     ) -> OwnerMap | None:

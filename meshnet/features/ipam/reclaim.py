@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import NoReturn, TypedDict
 
@@ -104,6 +105,29 @@ class Reclaimer:
             self._allocator.remove(*owners[start : start + MAX_BATCH])
             await asyncio.sleep(0)
             await self._flush()
+
+    async def preserve_transfers(self, donors: Sequence[PeerName]) -> None:
+        """Copy those transfers of departed ``donors`` that their recipients have not republished.
+
+        A recipient may have died first. Without the donor's fragment, its addresses would have no
+        known owner, and no peer would reclaim the unowned addresses that follow them.
+        """
+        recipients = self._mesh.nicknames().keys() - {self._mesh.name, *donors}
+        transfers = defaultdict[PeerName, list[OwnerMap]](list)
+        for donor in donors:
+            async for delta in iter_cooperatively(self._channel.iter_part(donor)):
+                owners = {record.owner for range_ in delta for record in delta[range_]}
+                for recipient in owners & recipients:
+                    transfers[recipient].append(delta)
+        missing = OwnerMap()
+        for recipient, deltas in transfers.items():
+            republished = OwnerMap()
+            async for delta in iter_cooperatively(self._channel.iter_part(recipient)):
+                republished.apply(delta)
+            for delta in deltas:
+                if not has_forged(delta) and republished.absorb(delta):
+                    missing.apply(delta)
+        self._allocator.ownership.republish(missing)
 
     async def _delete_redundant_fragments(self) -> None:
         """Delete the fragments of removed peers that add nothing to the remaining ones."""
