@@ -21,6 +21,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Namespace, Underlay
 from meshnet.cli.lab.mesh import LabMesh
+from meshnet.core.multicast.packets import QUERIER_MAC
 from meshnet.ids import PeerName, mac_of
 from meshnet.linux import addresses as linux_addresses
 from meshnet.linux.bridge import Bridge
@@ -567,6 +568,7 @@ def test_bridged_tap_originates_no_frames(bridged: LabMesh) -> None:
         assert pings(created.namespace, bridged.hosts[0].overlay_ipv4)
         macs = {mac_address(host, BRIDGE), mac_address(created.namespace, "eth0")}
         macs |= {mac_address(other.namespace, BRIDGE) for other in bridged.hosts}
+        macs.add(QUERIER_MAC)  # The node sends IGMP and MLD queries periodically.
         assert {frame[6:12] for frame in capture.frames()} <= macs
     assert (
         json.loads(host.run("ip", "-json", "addr", "show", "dev", "mesh0").stdout)[0]["addr_info"]
