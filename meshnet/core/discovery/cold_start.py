@@ -68,6 +68,11 @@ class ColdStart:
         if len(self._unsettled) >= needed and len(self._relinked) >= MIN_RELINKED:
             self._ends_at = now + COLD_START_S
 
+    def forget(self, peer: PeerName) -> None:
+        """Stop counting a peer that has been removed."""
+        self._unsettled.discard(peer)
+        self._relinked.discard(peer)
+
     def is_unsettled(self, now: float) -> bool:
         """Return True during a cold start, while links change or the hosts lack CPU time."""
         if now >= self._ends_at:

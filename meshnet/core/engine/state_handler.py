@@ -174,6 +174,7 @@ class StateHandler:
         components = self._components
         components.records.starting.discard(writer)
         components.clones.pop(writer, None)
+        components.neighbours.cold_start.forget(writer)
         if components.records.pop(writer, None) is not None:
             components.membership.record_changed(writer)
             components.targets.set_discovered(writer, (), now)
