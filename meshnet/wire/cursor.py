@@ -75,11 +75,18 @@ class Cursor:
         return data[start:end]
 
     def read_text(self, max_bytes: int) -> str:
-        """Read a UTF-8 string with a u8 length prefix, rejecting control characters."""
+        """Read a UTF-8 string with a u8 length prefix, rejecting control characters.
+
+        `read_bytes` is inlined, as joining a mesh reads about ten strings per endpoint.
+        """
         size = self.read_u8()
         if size > max_bytes:
             raise MalformedError(f"string of {size} bytes, at most {max_bytes} allowed")
-        return decode_text(self.read_bytes(size))
+        raw = self._data[self._offset : self._offset + size]
+        if len(raw) < size:
+            raise MalformedError(f"truncated: need {size} bytes, {len(raw)} left")
+        self._offset += size
+        return decode_text(raw)
 
     def read_rest(self) -> bytes:
         rest, self._offset = self._data[self._offset :], len(self._data)

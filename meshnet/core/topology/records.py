@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from meshnet.core.topology.cost import pack_cost, parse_cost
-from meshnet.ids import PEER_NAME_BYTES, PROVISIONAL_MTU, ChannelId, Endpoint, PeerName
+from meshnet.ids import PEER_NAME_BYTES, PROVISIONAL_MTU, Address, ChannelId, Endpoint, PeerName
 from meshnet.values import Value
 from meshnet.wire.cursor import MAX_NICKNAME_BYTES, Cursor, MalformedError, pack_text
 
@@ -156,7 +156,10 @@ def _is_link(key: bytes) -> bool:
 
 def is_dialable(endpoint: Endpoint) -> bool:
     """Return True unless the address is multicast, broadcast or unspecified."""
-    address = ipaddress.ip_address(endpoint.host)
+    return _is_unicast(ipaddress.ip_address(endpoint.host))
+
+
+def _is_unicast(address: Address) -> bool:
     return not (address.is_multicast or address.is_unspecified or address == _LIMITED_BROADCAST)
 
 
@@ -189,12 +192,11 @@ def read_endpoint(cursor: Cursor) -> Endpoint:
     version = cursor.read_u8()
     if version not in (4, 6):
         raise MalformedError(f"unknown address family {version}")
-    packed = cursor.read_bytes(4 if version == 4 else 16)
-    try:
-        # `Endpoint.of` converts an IPv4-mapped IPv6 address, so that it is validated as IPv4.
-        endpoint = Endpoint.of(str(ipaddress.ip_address(packed)), cursor.read_u16())
-    except ValueError as error:
-        raise MalformedError(str(error)) from error
-    if not is_dialable(endpoint):
-        raise MalformedError(f"{endpoint.host} is not a valid peer address")
-    return endpoint
+    address = ipaddress.ip_address(cursor.read_bytes(4 if version == 4 else 16))
+    if isinstance(address, ipaddress.IPv6Address):
+        address = address.ipv4_mapped or address
+    if not _is_unicast(address):
+        raise MalformedError(f"{address} is not a valid peer address")
+    if (port := cursor.read_u16()) == 0:
+        raise MalformedError("port 0 is not in 1..65535")
+    return Endpoint(str(address), port)

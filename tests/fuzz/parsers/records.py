@@ -21,7 +21,7 @@ COVERS = (
     "meshnet.core.topology.records:read_record",
     "meshnet.core.topology.records:_parse_description",
     "meshnet.core.topology.records:read_endpoint",
-    "meshnet.core.topology.records:is_dialable",
+    "meshnet.core.topology.records:_is_unicast",
 )
 
 
