@@ -30,13 +30,17 @@ MAX_BATCH = 64
 _MAX_COPIED = 128
 
 
-class Segment(NamedTuple):
-    """A contiguous interval of an IP range and the peer that owns it (None if unknown)."""
+class UnknownSegment(NamedTuple):
+    """An interval of an IP range whose ownership record has not arrived."""
 
     first: int
     last: int
     version: int
-    owner: PeerName | None
+    owner: None = None
+
+
+Segment = OwnerRecord | UnknownSegment
+"""An interval of an IP range with one owner. Most are the records themselves, and need no copy."""
 
 
 def _find_overlapping(segments: list[Segment], first: int, last: int) -> slice:
@@ -569,12 +573,12 @@ def compute_segments(records: RangeMap, size: int) -> list[Segment]:
         if offset < record.first:
             segments += _build_unknown_segments(offset, record.first - 1, next_version)
             next_version = 0
-        first = record.first
-        if next_version > record.version:
-            segments.append(Segment(first, first, next_version, None))
-            first += 1
-        if first <= record.last:
-            segments.append(Segment(first, record.last, record.version, record.owner))
+        if next_version <= record.version:
+            segments.append(record)
+        else:
+            segments.append(UnknownSegment(record.first, record.first, next_version))
+            if record.first < record.last:
+                segments.append(record.slice(record.first + 1, record.last))
         offset, next_version = record.last + 1, record.next_version
     if offset < size:
         segments += _build_unknown_segments(offset, size - 1, next_version)
@@ -583,7 +587,7 @@ def compute_segments(records: RangeMap, size: int) -> list[Segment]:
 
 def _build_unknown_segments(first: int, last: int, next_version: int) -> Iterator[Segment]:
     if next_version:
-        yield Segment(first, first, next_version, None)
+        yield UnknownSegment(first, first, next_version)
         first += 1
     if first <= last:
-        yield Segment(first, last, 0, None)
+        yield UnknownSegment(first, last, 0)
