@@ -568,8 +568,9 @@ class Addresses:
                 for stream in self._streams:
                     stream.add([lost])
             deadline = allocator.next_deadline()
-            if allocator.formation.is_forming:  # No event marks the end of the formation.
-                deadline = earliest(deadline, now + RPC_TIMEOUT_S + allocator.formation.response_s)
+            formation = allocator.formation
+            if formation.is_forming or formation.is_congested:  # No event marks the end of either.
+                deadline = earliest(deadline, now + RPC_TIMEOUT_S + formation.response_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if deadline is None else deadline - clock.now()):
                     await self._wakeup.wait()
