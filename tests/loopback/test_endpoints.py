@@ -118,14 +118,14 @@ def test_transfer_rechecks_only_the_hosts_that_may_list_the_address():
     asyncio.run(test())
 
 
-@pytest.mark.parametrize("bystanders", [25, 100])
-def test_cost_of_a_transfer_is_independent_of_other_hosts_endpoints(bystanders):
+@pytest.mark.parametrize(("bystanders", "mac"), [(25, MAC), (100, MAC), (25, b"")])
+def test_cost_of_a_transfer_is_independent_of_other_hosts_endpoints(bystanders, mac):
     async def test():
         async with host("one") as one, host("two", one) as two:
             web = await put_web(one)
             address = await two.addresses.allocate("shared")
             await until(lambda: one.addresses.owner_of(address) == two.mesh.name)
-            entries = [Entry(str(n), "process", MAC, (address,)) for n in range(bystanders)]
+            entries = [Entry(str(n), "process", mac, (address,)) for n in range(bystanders)]
             await asyncio.gather(*map(two.endpoints.put, entries))
             await until(lambda: one.endpoints.report() == {"here": 1, "elsewhere": bystanders})
             one.endpoints._find_unowned = check = Mock(wraps=one.endpoints._find_unowned)

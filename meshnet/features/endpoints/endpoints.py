@@ -81,10 +81,12 @@ _PADDING = " " * (len("unhealthy") - len(READY))
 
 _ADDRESS_BYTES = 1 + 16
 _SLOT_BYTES = PEER_NAME_BYTES + KEY_BYTES
+# Stands in an index row for a missing MAC address. No record can have this one.
+_NO_MAC = bytes(MAC_BYTES)
 
 
 class EndpointIndex:
-    """Finds the records that have a MAC address by one of their addresses."""
+    """Finds the records by one of their IP addresses, or by their MAC address."""
 
     def __init__(self) -> None:
         self._by_address = SortedRows(_ADDRESS_BYTES + _SLOT_BYTES + MAC_BYTES)
@@ -96,12 +98,12 @@ class EndpointIndex:
         """Replace the indexed record of a slot; None stands for an empty slot."""
         packed = slot.host + slot.key
         for entry, change in ((before, SortedRows.remove), (after, SortedRows.add)):
-            if entry is None or not entry.mac:
+            if entry is None:
                 continue
-            for address in set(entry.addresses):
-                change(self._by_address, _pack_address(address) + packed + entry.mac)
+            for address in set(map(_pack_address, entry.addresses)):
+                change(self._by_address, address + packed + (entry.mac or _NO_MAC))
             # Other records, such as an application's, may share the MAC address of their host.
-            if entry.kind == "host" or entry.id.startswith(PORT_ID_PREFIX):
+            if entry.mac and (entry.kind == "host" or entry.id.startswith(PORT_ID_PREFIX)):
                 change(self._by_mac, entry.mac + packed)
                 if len(list(islice(self._by_mac.find(entry.mac), 2))) > 1:
                     self.duplicate_macs.add(entry.mac)
@@ -110,12 +112,13 @@ class EndpointIndex:
 
     def find_mac(self, address: Address, host: PeerName) -> bytes | None:
         """Return the MAC address that ``host`` publishes for an IP address, or None."""
-        row = next(self._by_address.find(_pack_address(address) + host), None)
-        return row[KEY_BYTES:] if row is not None else None
+        rows = self._by_address.find(_pack_address(address) + host)
+        return next((row[KEY_BYTES:] for row in rows if not row.endswith(_NO_MAC)), None)
 
     def find_by_address(self, address: Address) -> list[Slot]:
-        """Return the slots of the records that list an IP address."""
-        return list(map(_parse_slot, self._by_address.find(_pack_address(address))))
+        """Return the slots of the records that have a MAC address, and list an IP address."""
+        rows = self._by_address.find(_pack_address(address))
+        return [_parse_slot(row) for row in rows if not row.endswith(_NO_MAC)]
 
     def find_hosts_between(self, first: Address, last: Address) -> set[PeerName]:
         """Return the hosts that list an IP address from ``first`` to ``last``."""
@@ -172,7 +175,7 @@ class Endpoints:
         self._moved: set[PeerName] = set()
         """The hosts that may list an address whose owner has changed."""
         self._unindexed: set[PeerName] = set()
-        """The hosts that have listed an address for which the index cannot find them."""
+        """The hosts that have listed a paired IPv6 address without its IPv4 address."""
         self._reachable: set[PeerName] = set()
         self._wakeup, self._recovered = asyncio.Event(), asyncio.Event()
         self._health: dict[str, str] = {}
@@ -457,8 +460,8 @@ class Endpoints:
 
     def _is_indexed(self, entry: EntryHeader) -> bool:
         """Return True if the index has all the addresses that determine a record's owners."""
-        indexed = entry.addresses if entry.mac else ()
-        return all(self.addresses.twins.original(each) in indexed for each in entry.addresses)
+        originals = map(self.addresses.twins.original, entry.addresses)
+        return all(each in entry.addresses for each in originals)
 
     def _find_unowned(
         self, host: PeerName, entry: EntryHeader

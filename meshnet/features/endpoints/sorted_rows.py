@@ -17,6 +17,9 @@ class SortedRows:
         self._chunks: list[bytearray] = []
         self._last_rows: list[bytes] = []
         """The greatest row of each chunk. No chunk is empty."""
+        offsets = range(0, MAX_CHUNK_ROWS * row_bytes, row_bytes)
+        self._row_slices = [slice(offset, offset + row_bytes) for offset in offsets]
+        """The position of each row in a chunk, with which a search runs no Python code."""
 
     def add(self, row: bytes) -> None:
         if not self._chunks:
@@ -62,6 +65,6 @@ class SortedRows:
         self._last_rows[number : number + 1] = [bytes(each[-self._row_bytes :]) for each in chunks]
 
     def _find_offset(self, chunk: bytearray, prefix: bytes) -> int:
-        size = self._row_bytes
-        offsets = range(0, len(chunk), size)
-        return size * bisect_left(offsets, bytearray(prefix), key=lambda at: chunk[at : at + size])
+        count = len(chunk) // self._row_bytes
+        number = bisect_left(self._row_slices, bytearray(prefix), hi=count, key=chunk.__getitem__)
+        return number * self._row_bytes
