@@ -12,6 +12,7 @@ import pytest
 from meshnet.core.engine.config import EngineConfig
 from meshnet.core.engine.link_handler import LinkHandler
 from meshnet.core.links.referrals import REDIAL_INTERVAL_PER_PEER_S, Referrals
+from meshnet.core.membership.absence_exchange import AbsenceExchange
 from meshnet.core.switch.announce import build_gratuitous_arp
 from meshnet.crdt import LwwMap
 from meshnet.errors import CloseCode
@@ -308,3 +309,51 @@ def test_starved_hosts_keep_their_links_until_they_have_recovered():
     assert health.estimate_lag_s(cluster.now) < 0.01
     assert health.get_min_timeout_s(cluster.now) > 2.0
     cluster.run_until(lambda: count_pruned() > 0, within_s=200.0, every_s=5.0)
+
+
+@pytest.mark.parametrize(("degree", "settle_s"), [(32, 20.0), (DEGREE, 150.0)])
+def test_stall_after_a_cold_start_does_not_delay_failure_detection(degree, settle_s):
+    cluster, first, others = create_hosts(20, degree=degree)
+    form(cluster, first, others, settle_s)
+    for host in cluster.hosts:
+        host.engine.parts.sessions.local_health.record_lag(1.0, cluster.now)
+    cluster.run_for(10.0)
+    host = others[0]
+    victim = next(each for each in others if is_linked(host, each))
+    for each in cluster.hosts:
+        if each is not victim:
+            cluster.cut(each, victim)
+    host.engine.messaging.send(victim.name, "topic", b"request", timeout_s=5.0, now=cluster.now)
+    host.drain()
+    cluster.run_until(lambda: not is_linked(host, victim), within_s=1.5, every_s=0.05)
+
+
+def test_late_newcomers_are_referred_to_neighbours_and_not_to_each_other():
+    cluster, first, others = create_hosts(3 * DEGREE)
+    form(cluster, first, others, settle_s=200.0)
+    neighbours = set(first.engine.links.by_peer)
+    newcomers = cluster.add_many(DEGREE)
+    for host in newcomers:
+        host.connect(first)
+    cluster.run_for(0.1)
+    referrals = [host.engine.parts.referrals for host in newcomers]
+    assert any(each.is_following for each in referrals)
+    for each in referrals:
+        assert {host.name for host in cluster.hosts if each.is_referred_to(host.name)} <= neighbours
+
+
+def test_starved_hosts_defer_their_absence_reports(monkeypatch):
+    messages, receive = [], AbsenceExchange.receive
+
+    def record_message(exchange, link, body, now):
+        messages.append(body)
+        receive(exchange, link, body, now)
+
+    monkeypatch.setattr(AbsenceExchange, "receive", record_message)
+    cluster, first, others = create_hosts(3 * DEGREE)
+    for host in cluster.hosts:
+        host.scheduling_delay_s = 0.5
+    for host in others:
+        host.connect(first)
+    wait_for_routes(cluster, within_s=120.0)
+    assert len(messages) <= 5 * len(cluster.hosts)

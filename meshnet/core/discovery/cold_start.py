@@ -21,7 +21,7 @@ from meshnet.ids import PeerName
 MIN_UNSETTLED_SHARE = 0.5
 # Peers behind NATs also have few links, but those do not change.
 MIN_RELINKED = 3
-# A malicious peer can fake the evidence, so a process has at most one cold start, of this length.
+# A malicious peer can fake the evidence, so a process has at most one cold start, up to this long.
 # It is long enough for the lag to decay first, because all hosts would speed up at once at its end.
 COLD_START_S = 1800.0
 # The links count as settled this long after the last observed change.
@@ -35,8 +35,14 @@ MAX_LINKING_S = 120.0
 class ColdStart:
     """Counts the peers that have few or changing links soon after this node has joined."""
 
-    def __init__(self, ring_links: int, estimate_max_response_s: Callable[[float], float]) -> None:
+    def __init__(
+        self,
+        ring_links: int,
+        estimate_max_response_s: Callable[[float], float],
+        is_partial_mesh: Callable[[], bool],
+    ) -> None:
         self._ring_links = ring_links
+        self._is_partial_mesh = is_partial_mesh
         self._estimate_max_response_s = estimate_max_response_s
         self._unsettled: set[PeerName] = set()
         self._relinked: set[PeerName] = set()
@@ -80,9 +86,14 @@ class ColdStart:
         observed_at = self._ends_at - COLD_START_S
         return now < observed_at + SETTLED_AFTER_S or self.get_pace_s(now) > 0
 
+    def end_if_settled(self, now: float) -> None:
+        """End the cold start once it is over, so that a later stall does not resume the pacing."""
+        if not self.is_unsettled(now):
+            self._ends_at = -math.inf
+
     def get_pace_s(self, now: float) -> float:
         """Return the interval between batches of gossip; 0 unless the hosts lack CPU time."""
-        if now >= max(self._ends_at, self._suspected_until):
+        if now >= max(self._ends_at, self._suspected_until) or not self._is_partial_mesh():
             return 0.0
         pace_s = self._estimate_max_response_s(now)
         return pace_s if pace_s >= MIN_PACE_S else 0.0

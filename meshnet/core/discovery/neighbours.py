@@ -68,7 +68,9 @@ class Neighbours:
         self._exceeds_degree = False
         self._small_since: float | None = None
         self._links_before = 0
-        self.cold_start = ColdStart(self.ring_links, estimate_max_response_s)
+        self.cold_start = ColdStart(
+            self.ring_links, estimate_max_response_s, lambda: self.is_partial_mesh
+        )
         self._burst = JoinBurst(estimate_response_s, self.cold_start.get_pace_s)
         self._linking_until = self._publish_at = 0.0
 
@@ -219,6 +221,7 @@ class Neighbours:
 
     def handle_timer(self, now: float) -> float | None:
         """Run due timers. After joining a large mesh, return when to announce our addresses."""
+        self.cold_start.end_if_settled(now)
         was_joining, announce_at = self.is_joining, None
         if deferred := self._burst.pop_if_ended(now):
             linking_s = self.cold_start.estimate_linking_s(len(deferred), now)

@@ -95,6 +95,9 @@ class Referrals:
         newcomer = link.peer
         assert newcomer is not None, "only authenticated peers are referred"
         self._recent = {peer: each for peer, each in self._recent.items() if now < each[1]}
+        if not self._recent:
+            # Otherwise unverified newcomers would eventually precede all neighbours.
+            self._referral_counts.clear()
         if not self._is_crowded(now) or self._neighbours.always_wants(newcomer):
             return None
         candidates = list(islice(self._iter_candidates(newcomer), EAGER_DIAL_LINKS))
@@ -102,9 +105,10 @@ class Referrals:
             return None
         chosen = dict(sorted(candidates, key=lambda _: self._rng(4))[:REFERRED_PEERS])
         self._neighbours.expect_partial_mesh(now)
-        self._referral_counts.update(chosen.keys())
-        if len(self._recent) < MAX_COUNTED_PEERS:
-            self._recent[newcomer] = link.remote.host, now + RECENT_S
+        if not self._neighbours.reaches(newcomer):  # A periodic redial ignores the peers.
+            self._referral_counts.update(chosen.keys())
+            if len(self._recent) < MAX_COUNTED_PEERS:
+                self._recent[newcomer] = link.remote.host, now + RECENT_S
         packed = (peer + pack_endpoint(endpoint) for peer, endpoint in chosen.items())
         return self._get_digest() + b"".join(packed)
 

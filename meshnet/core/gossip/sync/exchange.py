@@ -62,8 +62,9 @@ EMPTY_STEP_BYTES = SEND_BUDGET_BYTES
 PACED_HOPS = 3
 # Short iterations gain no latency on a host that waits a second for the CPU, but they cost it.
 PACED_BUDGET_FACTOR = 4
-# A minute of keepalives. Newcomers that two hosts have referred may be waiting for each other.
-MAX_WITHHELD_DIGESTS = 6
+# Newcomers that two hosts have referred may be waiting for each other. This many keepalives outlast
+# the 90 s after which a newcomer insists on a link to its referrer, which has the mesh's state.
+MAX_WITHHELD_DIGESTS = 11
 
 
 class Gossip:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from meshnet.features.kubernetes.api.records import KubernetesNode
 from meshnet.features.kubernetes.membership.tracker import Member
 
-# Configured links are never pruned, so this ring holds the mesh together if two neighbours fail.
+# A node keeps the links to its configured peers, so this ring survives the failure of two Nodes.
 SUCCESSORS = 3
 
 
