@@ -19,17 +19,17 @@ pytestmark = pytest.mark.slow
 class Host(contextlib.ExitStack):
     """A node without a TAP device, whose state outlasts its release."""
 
-    def __init__(self, directory, range_="auto"):
+    def __init__(self, directory, range_="auto", degree=32):
         super().__init__()
         directory.mkdir()
-        self.directory, self.range = directory, range_
+        self.directory, self.range, self.degree = directory, range_, degree
 
     def start(self, *peers, is_former):
         self.close()
         (self.directory / "meshnet.toml").write_text(
             f'state-dir = "{self.directory}/state"\napi = "{self.directory}/api.sock"\n'
             f'listen = "127.0.0.1:0"\nno-tap = true\nipalloc-range = "{self.range}"\n'
-            f"peers = {[peer.address for peer in peers]}\n"
+            f"peers = {[peer.address for peer in peers]}\ndegree = {self.degree}\n"
         )
         former = environment_of_release(FOURTH_RELEASE)
         environment = former if is_former else node_process.environment()
@@ -75,3 +75,25 @@ def test_mixed_mesh_allocates_each_address_once(tmp_path, is_founder_former):
         assert sorted(allocated) == sorted(map(str, range_.hosts()))
         with pytest.raises(ApiError):
             other.allocate("excess", timeout_s=0.1)
+
+
+@deep_only(cases=["True"])
+@pytest.mark.parametrize("is_founder_former", [True, False])
+def test_mixed_mesh_above_the_degree_forms_and_survives_its_founder(tmp_path, is_founder_former):
+    """Every third newcomer runs release 0.3, which follows no referral."""
+
+    def count_routes(hosts):
+        return {len(host.client.report()["routes"]) for host in hosts}
+
+    with contextlib.ExitStack() as stack:
+        hosts = [stack.enter_context(Host(tmp_path / str(n), degree=8)) for n in range(14)]
+        founder, *others = hosts
+        founder.start(is_former=is_founder_former)
+        allocated = [founder.allocate("web")]
+        for number, host in enumerate(others):
+            host.start(founder, is_former=number % 3 == 0)
+        block_until(lambda: count_routes(hosts) == {len(others)}, timeout_s=60)
+        founder.close()
+        block_until(lambda: count_routes(others) == {len(others) - 1}, timeout_s=60)
+        allocated += [host.allocate("web") for host in others]
+        assert len(set(allocated)) == len(hosts)
