@@ -46,6 +46,7 @@ from meshnet.linux.containers.interfaces import ContainerInterface, read_contain
 from meshnet.linux.containers.processes import ProcessTable
 from meshnet.linux.firewall.forwarding import is_ipv6_enabled
 from meshnet.linux.links import Link, find_link_by_index
+from meshnet.report import ExplainCause
 
 # Limits the size of the response, which a container could inflate by opening sockets.
 _MAX_LISTENERS = 64
@@ -57,6 +58,9 @@ _PROBES = 50
 _PROBE_INTERVAL_S = 0.01
 _PROBE_TIMEOUT_S = 1.0
 _HANDSHAKE_TIMEOUT_S = 0.5
+# An on-demand session starts on a relay, and tries the direct path a second later.
+_DIRECT_PATH_TIMEOUT_S = 1.5
+_PATH_POLL_INTERVAL_S = 0.1
 
 
 async def handle_rpc(node: Node, question: Question) -> bytes:
@@ -317,7 +321,10 @@ class PathMeter:
 
     async def _probe(self, peer: PeerName) -> PathState:
         mesh, probes = self._mesh, []
+        deadline = clock.now() + _DIRECT_PATH_TIMEOUT_S
         had_session = await mesh.ping(peer, timeout_s=_HANDSHAKE_TIMEOUT_S) is not None
+        while clock.now() < deadline and self._may_become_direct(peer):  # noqa: ASYNC110
+            await asyncio.sleep(_PATH_POLL_INTERVAL_S)
         async with asyncio.TaskGroup() as tasks:
             for _ in range(_PROBES):
                 probes.append(tasks.create_task(mesh.ping(peer, timeout_s=_PROBE_TIMEOUT_S)))
@@ -332,6 +339,11 @@ class PathMeter:
             causes[rpc.FORCE_TCP] = ""
         has_route, rtt_ms = route is not None, median(rtts_s or [0.0]) * 1e3
         return PathState(len(results), len(results) - len(rtts_s), causes, has_route, rtt_ms)
+
+    def _may_become_direct(self, peer: PeerName) -> bool:
+        """Return True if the session is relayed, although no direct handshake has failed."""
+        causes = {each["cause"] for each in self._mesh.explain(peer, troubles=False)["causes"]}
+        return ExplainCause.RELAYED in causes and ExplainCause.NO_UDP_ANSWER not in causes
 
 
 @asynccontextmanager
