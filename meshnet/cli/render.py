@@ -375,7 +375,9 @@ def render_explanation(explained: Explanation, nicknames: Mapping[str, str]) -> 
     nickname = f" ({explained['nickname']})" if explained["nickname"] else ""
     add_row(table, "Peer", name + nickname)
     row, route = explained["connection"], explained["route"]
-    add_row(table, "Link", explained["link"])
+    causes = {each["cause"] for each in explained["causes"]}
+    is_unneeded = explained["link"] == "down" and "not_needed" in causes
+    add_row(table, "Link", "not needed" if is_unneeded else explained["link"])
     if row is not None:
         words = [row["state"], row["path"], row["address"]]
         words.append("UNENCRYPTED" if _is_unencrypted(row) else row["cipher"])

@@ -394,3 +394,10 @@ def test_status_counts_the_links_if_some_connections_have_none() -> None:
         status["peers"] = [{"name": status["name"], "gone": None, "connections": [link] * count}]
         row = re.search(r"Connections.*", render_text(render.render_status(status)))[0]
         assert re.findall(r"\d+", row) == numbers
+
+
+@pytest.mark.parametrize(("cause", "is_down"), [("not_needed", False), ("dial_failed", True)])
+def test_unneeded_link_is_not_shown_as_down(cause, is_down) -> None:
+    explained = build_explanation(connection())
+    explained |= {"link": "down", "causes": [{"cause": cause, "text": ""}]}
+    assert ("down" in render_text(render.render_explanation(explained, {}))) == is_down
