@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.errors import ConfigError
-from meshnet.settings.options import parse_options
+from support.settings import parse_options
 
 
 @pytest.mark.parametrize(
