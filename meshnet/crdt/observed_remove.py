@@ -47,7 +47,8 @@ class ObservedRemove(KeyedLattice[ChangeT]):
 
     def __init__(self) -> None:
         self._dots = DotStore()
-        # The dot of the last put, so that two deltas of one state can be merged. It is no state.
+        # The dot of the last put, so that two deltas of one state get different dots.
+        # It is not part of the replicated state.
         self._issued: Dot | None = None
 
     @abstractmethod

@@ -365,7 +365,7 @@ class RosterGate:
             self._flush(exchange)
             self._refuse(link, obstacle, now)
         if link.id not in self._exchanges:
-            return
+            return  # The step above has closed the link, which ends its exchange.
         self._flush(exchange)
         if exchange.refusal is not None and not exchange.outbox:
             self._links.close(link, *exchange.refusal, now)
@@ -442,6 +442,7 @@ class RosterGate:
         """Return True if the peer is a member, or has proved a password that still suffices."""
         if exchange.peer in self.roster.members:
             return True
+        # The roster's own PSK proves no password, and former members know it too.
         return not self.is_enforcing and exchange.link.protocol.matched_psk != self.psk
 
     def _open(self, link: Link, peer: PeerName) -> _Exchange:

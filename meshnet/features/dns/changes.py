@@ -1,7 +1,8 @@
 """The messages of the DNS change feed, and their encoding as events of ``/v1/dns/changes``.
 
 Hosts are peer names, and addresses are in hexadecimal. The encoding must not change, because during
-a package upgrade, a node can start the DNS server of another release.
+a package upgrade, a node can start the DNS server of another release. The order of a message's
+fields is part of that encoding.
 """
 
 from __future__ import annotations
