@@ -7,7 +7,7 @@ import pytest
 from meshnet.core.links.manager import HANDSHAKE_TIMEOUT_S
 from meshnet.core.topology.cost import HOP_COST, NO_UDP_COST, step_to_cost
 from meshnet.errors import CloseCode
-from meshnet.events import LinkLost, LinkRefused, SessionLost, SessionRenewed
+from meshnet.events import LinkEstablished, LinkLost, LinkRefused, SessionLost, SessionRenewed
 from meshnet.ids import Endpoint
 from meshnet.testing import Cluster, Host, Transport
 from meshnet.wire.datagram import DatagramType
@@ -199,6 +199,20 @@ def test_dialler_waits_longer_for_a_peer_that_was_too_slow_to_accept() -> None:
     slow.pause_for(4 * HANDSHAKE_TIMEOUT_S)
     dialler.connect(slow)
     cluster.run_until(cluster.meshed, within_s=30.0)
+    assert len(dialler.events_of(LinkRefused)) == 1
+
+
+@pytest.mark.parametrize("turn_s", [15.0, 20.0, 30.0])
+def test_dialler_links_to_a_peer_that_serves_each_handshake_step_late(turn_s) -> None:
+    cluster = Cluster(seed=1)
+    slow, dialler = cluster.add_many(2)
+    dialler.connect(slow)
+    # Each pause delays one of the three steps. The first dial times out in the accept queue.
+    for pause_s in (turn_s * 0.8, turn_s, turn_s):
+        slow.pause_for(pause_s)
+        cluster.run_for(pause_s + 1e-6)
+    cluster.run_for(0.1)
+    assert dialler.events_of(LinkEstablished)
     assert len(dialler.events_of(LinkRefused)) == 1
 
 

@@ -58,6 +58,12 @@ MAX_HALF_OPEN = 256
 MAX_PENDING_FRAME_BYTES = 5 * 1024
 # A handshake is three packets. A remote end that takes longer is not a usable peer.
 HANDSHAKE_TIMEOUT_S = 5.0
+# A host that many others dial serves their handshakes in turn, so all are equally slow. With a
+# short timeout, all would fail just before their last step, and start again.
+MAX_HANDSHAKE_S = 120.0
+# A dial gains this multiple of the time until the latest response. It thus waits long for a slow
+# host, but not for one that responded promptly and then died.
+HANDSHAKE_PROGRESS_FACTOR = 4.0
 # The failure of an idle neighbour must be detected within 25 s.
 LINK_KEEPALIVE_S = 10.0
 LINK_TIMEOUT_S = 25.0
@@ -492,18 +498,8 @@ class LinkManager:
         silent_since = link.last_received_at + self._local_health.get_overload_backoff_s(now)
         self._dirty[link.id] = link
         if task is _Task.HANDSHAKE_TIMEOUT:
-            # Either end may be overloaded, and a redial would add to the load. Progress excuses
-            # only a peer that we dialled, so that strangers cannot hold connections open.
-            is_progressing = link.outbound and link.last_received_at > link.opened_at
-            is_overloaded = stalled or self._local_health.get_min_timeout_s(now) > LINK_SUSPECT_S
-            # Each redial would move us to the end of an overloaded peer's accept queue.
-            target = self._targets.get(link.target_id) if link.target_id is not None else None
-            is_slow = target is not None and target.close_code is code
-            # Hosts that start together lag together, and the dialled one has more work.
-            has_lagged = self._local_health.estimate_max_response_s(now) > LINK_SUSPECT_S
-            is_slow |= link.outbound and has_lagged
-            can_wait = now + HANDSHAKE_TIMEOUT_S <= link.opened_at + LINK_TIMEOUT_S
-            if can_wait and (is_progressing or is_overloaded or is_slow or link.is_vouched_for):
+            limit_s = self._compute_handshake_limit_s(link, now, stalled=stalled)
+            if now + HANDSHAKE_TIMEOUT_S <= link.opened_at + limit_s:
                 self._timers.set((task, link.id), now + HANDSHAKE_TIMEOUT_S)
             else:
                 self.close(link, code, "handshake timed out", now)
@@ -537,6 +533,25 @@ class LinkManager:
                 self.owner.link_keepalive_due(link.peer, now)
             keepalive_at = floor_to_second(now + LINK_KEEPALIVE_S)
             self._schedule_check(link, min(keepalive_at, silent_since + LINK_TIMEOUT_S))
+
+    def _compute_handshake_limit_s(self, link: Link, now: float, *, stalled: bool) -> float:
+        """Return how long a handshake may take. If an end is overloaded, a redial adds load."""
+        is_overloaded = stalled or self._local_health.get_min_timeout_s(now) > LINK_SUSPECT_S
+        if not link.outbound:
+            # Progress alone excuses no inbound link, so that strangers cannot hold one open.
+            if is_overloaded and link.protocol.state is not LinkState.HELLO:
+                return MAX_HANDSHAKE_S
+            return LINK_TIMEOUT_S if is_overloaded or link.is_vouched_for else HANDSHAKE_TIMEOUT_S
+        target = self._targets.get(link.target_id) if link.target_id is not None else None
+        if progress_s := link.last_received_at - link.opened_at:
+            if target is None or not target.configured:
+                return LINK_TIMEOUT_S  # Announced addresses must not occupy our dials for long.
+            return min(LINK_TIMEOUT_S + HANDSHAKE_PROGRESS_FACTOR * progress_s, MAX_HANDSHAKE_S)
+        # Each redial would move us to the end of an overloaded peer's accept queue.
+        was_slow = target is not None and target.close_code is CloseCode.TIMEOUT
+        # Hosts that start together lag together, and the dialled one has more work.
+        has_lagged = self._local_health.estimate_max_response_s(now) > LINK_SUSPECT_S
+        return LINK_TIMEOUT_S if is_overloaded or was_slow or has_lagged else HANDSHAKE_TIMEOUT_S
 
     def ping(self, peer: PeerName, now: float) -> None:
         """Ping ``peer`` over its TCP link; a callback reports the RTT to the link's owner."""

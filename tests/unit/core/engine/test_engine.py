@@ -20,7 +20,12 @@ from meshnet.core.gossip.state.codec import (
 )
 from meshnet.core.gossip.state.fragments import MAX_SEQUENCE, Head
 from meshnet.core.gossip.state.merkle import MerkleTree
-from meshnet.core.links.manager import HANDSHAKE_TIMEOUT_S, LINK_KEEPALIVE_S, LINK_TIMEOUT_S
+from meshnet.core.links.manager import (
+    HANDSHAKE_TIMEOUT_S,
+    LINK_KEEPALIVE_S,
+    LINK_TIMEOUT_S,
+    MAX_HANDSHAKE_S,
+)
 from meshnet.core.membership import local_state
 from meshnet.core.topology.records import PeerRecord
 from meshnet.errors import CloseCode
@@ -232,6 +237,32 @@ def test_overloaded_node_extends_the_handshake_timeout_within_a_limit() -> None:
         remote.engine.handle_timer(remote.now)
         remote.drain()
     assert remote.now - opened_at > 3 * HANDSHAKE_TIMEOUT_S
+
+
+def test_overloaded_node_waits_longer_after_the_hello_but_not_for_ever() -> None:
+    remote = ScriptedPeer(create_engine())
+    opened_at = remote.now
+    remote.engine.link_opened(1, remote.at, None, remote.now)
+    remote.send_raw_bytes(hello() + (1000).to_bytes(2, "big"))
+    while not remote.closed():
+        assert remote.now - opened_at <= MAX_HANDSHAKE_S
+        remote.send_raw_bytes(b"\1")
+        remote.now = remote.engine.next_deadline() + 0.5
+        remote.engine.handle_timer(remote.now)
+        remote.drain()
+    assert remote.now - opened_at > LINK_TIMEOUT_S
+    assert get_rejection(remote).code is CloseCode.TIMEOUT
+
+
+def test_dial_to_a_host_that_dies_after_a_prompt_hello_times_out_as_a_link_does() -> None:
+    remote = dialled(ScriptedPeer(create_engine()))
+    remote.engine.link_opened(1, remote.at, remote.dials[0].target_id, remote.now)
+    remote.wait(0.01)
+    remote.send_raw_bytes(hello())
+    remote.wait(2 * HANDSHAKE_TIMEOUT_S)
+    assert not remote.closed()
+    remote.wait(LINK_TIMEOUT_S - 2 * HANDSHAKE_TIMEOUT_S + 0.1)
+    assert remote.closed()
 
 
 def test_trickling_unauthenticated_connection_times_out() -> None:
