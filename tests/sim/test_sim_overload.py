@@ -211,9 +211,15 @@ def test_dialler_links_to_a_peer_that_serves_each_handshake_step_late(turn_s) ->
     for pause_s in (turn_s * 0.8, turn_s, turn_s):
         slow.pause_for(pause_s)
         cluster.run_for(pause_s + 1e-6)
+    # The load that delayed the handshake also delays the response to the first liveness check.
+    slow.pause_for(4.0)
     cluster.run_for(0.1)
+    dialler.engine.links.suspect(slow.name, cluster.now)
+    dialler.drain()
+    cluster.run_for(10.0)
     assert dialler.events_of(LinkEstablished)
     assert len(dialler.events_of(LinkRefused)) == 1
+    assert not dialler.events_of(LinkLost)
 
 
 def test_stall_during_a_link_handshake_delays_failure_detection_only_briefly() -> None:

@@ -123,7 +123,7 @@ class LivenessCoordinator:
             return False
         self._links.ping(peer, now)
         backoff_s = self._sessions.local_health.get_overload_backoff_s(now)
-        is_overdue = now >= self._links.by_peer[peer].opened_at + backoff_s
+        is_overdue = now >= self._links.by_peer[peer].established_at + backoff_s
         return is_overdue and self._mark_without_udp(peer)
 
     def link_ponged(self, peer: PeerName, rtt_s: float, now: float) -> bool:

@@ -47,6 +47,7 @@ class Link:
     had_incumbent_link: bool = False
     """True if the challenge has found another link to the same identity."""
     opened_at: float = 0.0
+    established_at: float = 0.0
     last_received_at: float = 0.0
     ping: tuple[bytes, float] | None = None
     """The token and send time of the outstanding ping, if any."""

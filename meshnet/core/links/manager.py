@@ -431,6 +431,7 @@ class LinkManager:
         identity = link.pending
         assert identity is not None, "the link has completed its Noise handshake"
         link.authenticated, link.pending = identity, None
+        link.established_at = now
         self._timers.cancel((_Task.HANDSHAKE_TIMEOUT, link.id))
         if link.is_tunnel:
             self._schedule_check(link, floor_to_second(now + LINK_KEEPALIVE_S))
@@ -580,7 +581,7 @@ class LinkManager:
     def check_liveness(self, link: Link, now: float, wait_s: float = LINK_SUSPECT_S) -> None:
         """Ping ``link``, and close it unless data arrives within ``wait_s``."""
         key = _Task.SUSPICION, link.id
-        if wait_s >= LINK_SUSPECT_S and now < link.opened_at + LINK_HARD_TIMEOUT_S:
+        if wait_s >= LINK_SUSPECT_S and now < link.established_at + LINK_HARD_TIMEOUT_S:
             # The load that slowed its handshake, at either end, has probably not ended yet.
             wait_s = max(wait_s, SUSPECT_RTTS * link.handshake_rtt_s)
         deadline = now + max(wait_s, self._local_health.get_min_timeout_s(now))

@@ -250,7 +250,7 @@ def test_overloaded_node_waits_longer_after_the_hello_but_not_for_ever() -> None
         remote.now = remote.engine.next_deadline() + 0.5
         remote.engine.handle_timer(remote.now)
         remote.drain()
-    assert remote.now - opened_at > LINK_TIMEOUT_S
+    assert remote.now - opened_at > MAX_HANDSHAKE_S - 2 * HANDSHAKE_TIMEOUT_S
     assert get_rejection(remote).code is CloseCode.TIMEOUT
 
 
@@ -263,6 +263,18 @@ def test_dial_to_a_host_that_dies_after_a_prompt_hello_times_out_as_a_link_does(
     assert not remote.closed()
     remote.wait(LINK_TIMEOUT_S - 2 * HANDSHAKE_TIMEOUT_S + 0.1)
     assert remote.closed()
+
+
+def test_dial_to_a_trickling_host_times_out() -> None:
+    remote = dialled(ScriptedPeer(create_engine()))
+    opened_at = remote.now
+    remote.engine.link_opened(1, remote.at, remote.dials[0].target_id, remote.now)
+    remote.send_raw_bytes(hello() + (1000).to_bytes(2, "big"))
+    while not remote.closed():
+        assert remote.now - opened_at <= MAX_HANDSHAKE_S
+        remote.wait(1.0)
+        remote.send_raw_bytes(b"\1")
+    assert get_rejection(remote).code is CloseCode.TIMEOUT
 
 
 def test_trickling_unauthenticated_connection_times_out() -> None:
