@@ -6,7 +6,7 @@ The node sends facts, and the enforcer applies them in batches. After `Started`,
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from meshnet.aio.process.messages import MessageCodec
 from meshnet.features.policy import Denial, Fact
@@ -17,6 +17,8 @@ ENDPOINT = "endpoint"
 PORT = "port"
 NATIVE = "native"
 SETTINGS = "settings"
+
+Method = Literal["commit", "judge", "list_refusals", "list_subjects"]
 
 
 class PortFact(NamedTuple):
@@ -77,7 +79,7 @@ class Request(NamedTuple):
     """Puts all earlier facts in force, and then calls a method of the enforcer."""
 
     id: int
-    method: str
+    method: Method
     arguments: tuple[Any, ...] = ()
 
 

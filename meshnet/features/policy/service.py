@@ -40,6 +40,7 @@ from meshnet.features.policy import (
 from meshnet.features.policy.facts import FactReader
 from meshnet.features.policy.messages import (
     CODEC,
+    Method,
     Refusal,
     Request,
     Reset,
@@ -182,7 +183,7 @@ class PolicyService:
                 _finish(call := self._calls.popleft(), call.default)
             await self._changed.wait()
 
-    async def _call(self, method: str, *arguments: object, default: object) -> Any:
+    async def _call(self, method: Method, *arguments: object, default: object) -> Any:
         call = _Call(method, arguments, default, asyncio.get_running_loop().create_future())
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
@@ -374,7 +375,7 @@ class EnforcerConnection:
             self._writer.write(CODEC.pack(message))
             await self._writer.drain()
 
-    async def request(self, method: str, *arguments: object) -> Any:
+    async def request(self, method: Method, *arguments: object) -> Any:
         """End the current batch of facts, and return the result of a method of the enforcer.
 
         No response arrives if the process exits, so the caller must watch `started`.

@@ -18,6 +18,7 @@ from meshnet.features.policy.enforcer.secondary_ports import POLL_INTERVAL_S, Se
 from meshnet.features.policy.engine.engine import PolicyEngine
 from meshnet.features.policy.messages import (
     CODEC,
+    Method,
     Request,
     Reset,
     Response,
@@ -135,7 +136,7 @@ class Server:
 
     def _respond(self, enforcer: Enforcer) -> None:
         """Commit once for all the requests that have arrived, and respond to them."""
-        methods: dict[str, Callable[..., object]] = {
+        methods: dict[Method, Callable[..., object]] = {
             "commit": lambda: enforcer.status,
             "judge": enforcer.judge,
             "list_refusals": enforcer.list_refusals,
