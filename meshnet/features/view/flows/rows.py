@@ -14,6 +14,7 @@ from meshnet.containers.selectors import (
     parse_selector,
     parse_workload,
 )
+from meshnet.features.ipam import to_attachment_id
 from meshnet.features.view.facts import EndpointFact
 from meshnet.features.view.model.entities import Item, compute_id, filter_facts
 from meshnet.features.view.model.history import FlowHistory
@@ -107,7 +108,7 @@ class FlowTable:
     def __init__(self, graph: Graph, history: FlowHistory) -> None:
         domain = graph.state.network.dns_domain
         aliases = {
-            compute_id(each.peer, each.id): (*each.names, each.id.removeprefix("port/"))
+            compute_id(each.peer, each.id): (*each.names, to_attachment_id(each.id))
             for each in filter_facts(EndpointFact, graph.state.inventory.values())
         }
         self._ends = {

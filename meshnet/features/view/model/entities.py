@@ -11,6 +11,7 @@ from functools import cached_property, lru_cache
 from typing import Any, NamedTuple, TypeVar
 
 from meshnet.containers.labels import POD_NAME, POD_NAMESPACE, POD_UID, POD_WORKLOAD, SERVICE_LABELS
+from meshnet.features.ipam import to_attachment_id
 from meshnet.features.view.codec import RecordReplica
 from meshnet.features.view.facts import (
     HOST,
@@ -62,7 +63,7 @@ def build_link_id(one: str, other: str) -> str:
 
 
 def get_endpoint_name(endpoint: EndpointFact) -> str:
-    return endpoint.names[0] if endpoint.names else endpoint.id.removeprefix("port/")
+    return endpoint.names[0] if endpoint.names else to_attachment_id(endpoint.id)
 
 
 def get_service_name(endpoint: EndpointFact) -> str:
