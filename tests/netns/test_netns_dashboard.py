@@ -60,3 +60,17 @@ def test_every_query_returns_data(site, tmp_path):
         for series in wait_until(lambda query=query: run_query(query), 60, query, poll_s=1):
             assert set(labels) <= set(series["metric"]), query
             assert series["value"][1] != "NaN", query
+
+    # For a range query, Grafana would show the last value from before an outage.
+    stats = {p["title"]: p["targets"][0] for p in DASHBOARD["panels"] if p["type"] == "stat"}
+    assert all(target["instant"] for target in stats.values())
+
+    def read_stat(title):
+        query = Template(stats[title]["expr"]).substitute(VARIABLES)
+        return [series["value"][1] for series in run_query(query)]
+
+    wait_until(lambda: read_stat("Nodes ready") == ["2"], 60, "two ready nodes", poll_s=1)
+    for node in (one, two):
+        assert node.stop() == 0
+    wait_until(lambda: read_stat("Nodes not responding") == ["2"], 60, "the outage", poll_s=1)
+    assert read_stat("Nodes ready") == ["0"]
