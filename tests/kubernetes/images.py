@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import fcntl
 import hashlib
@@ -15,14 +16,14 @@ import sys
 import tarfile
 import tempfile
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from kubernetes.hosts import Host, run
 from meshnet.version import __version__
 from netns.docker import UPDATE_LINKER_CACHE
-from support.former_release import unpack
+from support.former_release import unpack_project
 from support.tree import ROOT
 
 ENGINES = Path(sys.prefix, "engines", "kubernetes").resolve()
@@ -34,6 +35,7 @@ KUBEADM = ENGINES / "kubeadm/usr/bin/kubeadm"
 
 _BASE = ENGINES / "image-base"
 _BUILDS = ENGINES / "builds"
+_FORMER_BUILDS = ENGINES / "former-builds"
 _MAX_BUILDS = 3
 _OCI = "application/vnd.oci.image"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -80,7 +82,7 @@ podman import --quiet "$@" base.tar localhost/base
 set -- BUILDER=podman BASE=localhost/base BUILD_OPTIONS="$options"
 """
 _BUILD = """
-make -C "$repository" image "$@"
+make -C "$repository" image IMAGE="$image" "$@"
 podman save --quiet --format docker-dir --output image "$image"
 """
 
@@ -215,23 +217,24 @@ def build_meshnet_image(scratch: Path, *, quick: bool = False) -> Image:
     _BUILDS.mkdir(exist_ok=True)
     pattern = f"{recipe}-*" if quick else build.name
     if not _list_builds(pattern):
-        with (ENGINES / "builds.lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with _lock_builds():
             if not _list_builds(pattern):  # Another process may have built it meanwhile.
-                _run_builder(build, scratch)
+                _run_builder(ROOT, build, scratch)
                 for old in _list_builds("*")[:-_MAX_BUILDS]:
                     shutil.rmtree(old)
     image = _read_build(_list_builds(pattern)[-1])
     return _add_package(image, ROOT / "meshnet", scratch) if quick else image
 
 
-def build_former_image(image: Image, commit: str, scratch: Path) -> Image:
-    """Return ``image`` with the package of a former release instead of its own."""
-    with tempfile.TemporaryDirectory(dir=scratch) as directory:
-        package = unpack(commit, Path(directory)) / "meshnet"
-        # An opaque whiteout hides the directory's files in the lower layers.
-        (package / ".wh..wh..opq").touch()
-        return _add_package(image, package, scratch)
+def build_former_image(commit: str, scratch: Path) -> Image:
+    """Build a former release with its own `make image`, because its libraries differ."""
+    build = _FORMER_BUILDS / commit
+    _FORMER_BUILDS.mkdir(exist_ok=True)
+    with _lock_builds(), tempfile.TemporaryDirectory(dir=scratch) as directory:
+        if not build.exists():
+            unpack_project(commit, Path(directory), "Makefile", "deploy")
+            _run_builder(Path(directory), build, scratch)
+    return _read_build(build)
 
 
 def read_archive(archive: Path, scratch: Path) -> Image:
@@ -256,13 +259,21 @@ def run_with_podman(script: str, repository: Path, directory: Path | str) -> Non
     _run_confined("env", "-C", directory, "sh", "-ec", _PREPARE_PODMAN + script, "sh", *arguments)
 
 
-def _run_builder(build: Path, scratch: Path) -> None:
+@contextlib.contextmanager
+def _lock_builds() -> Iterator[None]:
+    with (ENGINES / "builds.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _run_builder(repository: Path, build: Path, scratch: Path) -> None:
+    partial = build.with_name("partial")
     with tempfile.TemporaryDirectory(dir=scratch) as directory:
-        run_with_podman(_BUILD, ROOT, directory)
+        run_with_podman(_BUILD, repository, directory)
         # The scratch directory may be on another file system, where a move is not atomic.
-        shutil.rmtree(_BUILDS / "partial", ignore_errors=True)
-        shutil.move(Path(directory, "image"), _BUILDS / "partial")
-    (_BUILDS / "partial").rename(build)
+        shutil.rmtree(partial, ignore_errors=True)
+        shutil.move(Path(directory, "image"), partial)
+    partial.rename(build)
 
 
 def _add_package(image: Image, package: Path, scratch: Path) -> Image:

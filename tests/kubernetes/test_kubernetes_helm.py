@@ -16,7 +16,7 @@ from kubernetes.hosts import CommandError, run, wait_until
 from kubernetes.images import ENGINES, build_former_image
 from kubernetes.traffic import Stream
 from meshnet.features.kubernetes.commands import kubernetes
-from support.former_release import FOURTH_RELEASE, THIRD_RELEASE, read_file
+from support.former_release import FOURTH_RELEASE, THIRD_RELEASE, read_file, unpack_project
 from support.matrix import deep_only
 from support.tree import ROOT
 
@@ -213,13 +213,15 @@ def cluster_ip(cluster, pods):
 @deep_only
 @pytest.mark.parametrize("release", [THIRD_RELEASE, FOURTH_RELEASE], ids=["0.2", "0.3"])
 def test_upgrade_and_rollback_keep_the_key_and_connections(
-    add_on, image, pods, cluster_ip, helm, release
+    add_on, pods, cluster_ip, helm, release, tmp_path
 ):
     cluster = add_on.cluster
-    former = build_former_image(image, release, cluster.scratch)
-    cluster.load_image("localhost/meshnet:former", former)
+    cluster.load_image("localhost/meshnet:former", build_former_image(release, cluster.scratch))
+    unpack_project(release, tmp_path, "deploy")
+    # Release 0.2 has no chart.
+    chart = CHART if release == THIRD_RELEASE else tmp_path / CHART.relative_to(ROOT)
     cluster.kubectl("delete", f"--filename={MANIFEST}", f"--filename={ADMISSION_POLICY}")
-    helm("install", "meshnet", CHART, "--create-namespace", "--set=image.tag=former", "--wait")
+    helm("install", "meshnet", chart, "--create-namespace", "--set=image.tag=former", "--wait")
     add_on.wait_until_connected()
     check_network_condition(cluster)
     secret = read_secret(cluster)

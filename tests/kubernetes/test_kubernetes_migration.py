@@ -43,11 +43,10 @@ def cluster():
 
 
 def start_cluster(cluster, families):
-    """Start the cluster without a pod network, and return the image that its nodes have."""
+    """Start the cluster without a pod network."""
     image = build_meshnet_image(cluster.scratch)
     cluster.up(len(NODES), families=families)
     cluster.load_image(MESHNET_IMAGE, image)
-    return image
 
 
 def start_pods(cluster, prefix):
@@ -112,8 +111,8 @@ def test_an_ipv4_cluster_becomes_dual_stack_without_losing_a_connection(cluster)
 
 
 def test_a_rolling_update_from_0_2_on_a_dual_stack_cluster_resets_no_connection(cluster):
-    image = start_cluster(cluster, (4, 6))
-    cluster.load_image(FORMER_IMAGE, build_former_image(image, THIRD_RELEASE, cluster.scratch))
+    start_cluster(cluster, (4, 6))
+    cluster.load_image(FORMER_IMAGE, build_former_image(THIRD_RELEASE, cluster.scratch))
     command = [sys.executable, "-m", "meshnet", "kubernetes", "manifest", f"--image={FORMER_IMAGE}"]
     environment = environment_of_release(THIRD_RELEASE)
     cluster.apply(subprocess.check_output(command, env=environment, text=True))

@@ -42,9 +42,9 @@ def unpack(commit: str, directory: Path) -> Path:
     return directory
 
 
-def unpack_project(commit: str, directory: Path) -> None:
-    """Extract what pip needs to install the release at ``commit`` into ``directory``."""
-    files = ("meshnet", "pyproject.toml", "README.md", "LICENSE")
+def unpack_project(commit: str, directory: Path, *more: str) -> None:
+    """Extract what pip needs to install the release at ``commit``, and ``more`` of its paths."""
+    files = ("meshnet", "pyproject.toml", "README.md", "LICENSE", *more)
     _read_archive(commit, *files).extractall(directory)
 
 
