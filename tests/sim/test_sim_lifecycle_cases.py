@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from support.lifecycle.census import wait_forgotten
+from support.lifecycle.census import check_memory, wait_forgotten
 from support.lifecycle.fleet import RANGE, Fleet
 from support.lifecycle.history import build_fleet
 from support.lifecycle.runner import simulate
@@ -42,6 +42,23 @@ async def leave_during_partition(fleet: Fleet) -> None:
 
 def test_a_leavers_endpoints_are_deleted_although_a_dead_host_announces_a_link_to_it():
     assert not simulate(leave_during_partition).violations
+
+
+async def lose_power_after_handshake(fleet: Fleet) -> bool:
+    founder = await fleet.found(is_locked=False)
+    components = founder.mesh._engine.parts
+    host = await fleet.launch("spot", is_ephemeral=True)
+    while not components.linked:
+        await asyncio.sleep(0.001)
+    fleet.power_off(host)
+    await check_memory(fleet)
+    return host.names[-1] in components.records
+
+
+def test_a_peer_that_dies_before_its_record_arrives_is_forgotten():
+    outcome = simulate(lose_power_after_handshake)
+    assert outcome.result is False
+    assert not outcome.violations
 
 
 async def remove_two_dead_hosts(fleet: Fleet) -> list[bool]:

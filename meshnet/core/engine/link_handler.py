@@ -87,7 +87,8 @@ class LinkHandler:
             components.gossip.release_digests()
         components.link_costs.forget(peer)
         components.tunnels.link_changed(peer, now)
-        if goodbye:
+        # No lease would ever remove a peer that has died before its record arrived.
+        if goodbye or peer not in components.records:
             components.records.starting.discard(peer)
         if goodbye or components.is_stopping:
             components.sessions.peer_unreachable(peer, gone=True, reason=reason, now=now)
