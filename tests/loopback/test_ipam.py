@@ -111,10 +111,11 @@ def test_address_is_claimed_from_its_owner_unless_it_is_in_use() -> None:
                 match=rf"^{web} is in use by web at {one.mesh.nicknames()[one.mesh.name]}$",
             ):
                 await other.claim("mine", web)
-            await other.claim("mine", "10.32.0.77")
-            assert [str(address) for address in other.lookup("mine")] == ["10.32.0.77"]
+            free = "10.32.0.78" if str(web) == "10.32.0.77" else "10.32.0.77"
+            await other.claim("mine", free)
+            assert [str(address) for address in other.lookup("mine")] == [free]
             with pytest.raises(AddressInUse, match="in use by mine"):
-                await one.claim("yours", "10.32.0.77")
+                await one.claim("yours", free)
             # This address is outside the mesh's range.
             await other.claim("far", "192.0.2.1")
 
