@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshnet.cli.lab.mesh import LabHost, LabMesh
+from meshnet.wire.key_lifetime import KeyLifetime
 from netns.tools import (
     assert_succeeds,
     get_report,
@@ -31,6 +32,7 @@ BLOCKS_WITH_STOPPED_PEER = 200
 # Sent before measuring, so that buffers and caches reach their steady-state size.
 WARM_UP_BLOCKS = 200
 REKEY_S = 5.0
+MAX_REKEY_INTERVAL_S = REKEY_S + KeyLifetime(REKEY_S).jitter_s
 MAX_STALL_S = 1.0
 MAX_GROWTH_BYTES = 4 * 1024 * 1024
 
@@ -94,7 +96,7 @@ def test_gigabytes_arrive_intact_across_rekeys() -> None:
         before = [memory_bytes(host) for host in mesh.hosts]
         started_at = time.monotonic()
         report_measurement("stall in seconds", exchange(one, other, BLOCKS_EACH_WAY), MAX_STALL_S)
-        expected_rekeys = (time.monotonic() - started_at) / REKEY_S
+        expected_rekeys = (time.monotonic() - started_at) / MAX_REKEY_INTERVAL_S
         for host, bytes_before in zip(mesh.hosts, before, strict=True):
             assert memory_bytes(host) - bytes_before < MAX_GROWTH_BYTES
             report = get_report(host)
