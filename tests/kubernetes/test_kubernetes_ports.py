@@ -7,6 +7,7 @@ import os
 import time
 from functools import partial
 from ipaddress import ip_network
+from itertools import combinations
 
 import pytest
 
@@ -80,6 +81,9 @@ def test_no_forged_frame_passes_beside_the_cached_flows_that_it_imitates(add_on,
             cache_flows(victim, target)  # These frames follow them to the target's node.
             assert not capture.has(forged), (victim, target)
 
+    # The cache ignores flooded frames, and the FDB entries of an idle pod expire after 300 s.
+    for client, server in combinations(pods.values(), 2):
+        wait_for_response(client, server.address)
     cache_flows("b", "c")
     cluster.apply(STANDARD_POLICIES[0])
     try:
