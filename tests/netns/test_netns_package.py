@@ -249,6 +249,9 @@ def test_upgrade_from_and_rollback_to_0_3_reset_no_connection(site, builds, rele
     one.check_output("meshnet cni install")
     identity = get_identity(one)
     with connect_containers(site, one, other) as standing:
+        # A node imports its container monitor when it is watched, or within 30 s of its first
+        # container. During the upgrade, that import would load a module of the other release.
+        one.check_output("meshnet flows")
         for package, version in ((builds[1].build(), LATER_VERSION), (former, "0.3.0")):
             for host in hosts:
                 host.apt_install(package)
