@@ -217,7 +217,13 @@ class Scene:
             # A former release does not know the flow cache's option.
             host.options = tuple(each for each in host.options if each != CACHE_OFF)
             host.options += () if release else self._cache_options
-            host.switch_release(release)
+            assert host.stop() == 0
+            if release:
+                # A host that has always run 0.2 lacks the counters that this release adds here.
+                for family in ("ip", "ip6"):
+                    host.namespace.nft(f"delete table {family} meshnet_in_meshbr0")
+            host.release = release
+            host.start()
         self.lab.wait_for_path()
         wait_in_force(self.hosts)
 
