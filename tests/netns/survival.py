@@ -219,7 +219,7 @@ class Scene:
             host.options += () if release else self._cache_options
             assert host.stop() == 0
             if release:
-                # A host that has always run 0.2 lacks the counters that this release adds here.
+                # Release 0.2 fails to report the counters that 0.4 leaves in the isolation tables.
                 for family in ("ip", "ip6"):
                     host.namespace.nft(f"delete table {family} meshnet_in_meshbr0")
             host.release = release
