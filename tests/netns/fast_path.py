@@ -469,7 +469,11 @@ class FastPathContract:
 
     def test_tunnel_packet_from_a_non_peer_is_dropped(self, fast: LabMesh) -> None:
         one, two, _ = fast.hosts
-        with container(one.namespace, 123) as guest, udp_socket(two.namespace) as out:
+        with (
+            without_underlay_ipv6(fast, two),
+            container(one.namespace, 123) as guest,
+            udp_socket(two.namespace) as out,
+        ):
             guest_mac = mac_address(guest.namespace, "eth0")
             control, frame = (ethernet(guest_mac, mac(9), os.urandom(32)) for _ in range(2))
             packet = vxlan_packet(frame)
