@@ -47,7 +47,7 @@ EXPECTATIONS = {
     "presence.py": ("b resumed: after", "b.send_signal(signal.SIGCONT)", "pass"),
     "task_claim.py": (
         "after the partition healed",
-        "if free and await self.claim(task := random.choice(free)):",
+        "if await self.claim(task):",
         "if task := left[0]:",
     ),
     "own_type.py": (
@@ -70,6 +70,12 @@ def test_every_example_is_run_by_a_test() -> None:
     assert {
         path.name for path in EXAMPLES.glob("*.py")
     } == EXPECTATIONS.keys() | IN_NETNS | IN_A_NODE
+
+
+def test_every_mutation_applies_to_its_example(tmp_path: Path) -> None:
+    """Only `make deep` runs some of the mutated examples."""
+    for name, (_, right, wrong) in EXPECTATIONS.items():
+        assert wrong in broken_copy(name, tmp_path, right, wrong).read_text()
 
 
 @pytest.mark.slow
