@@ -12,6 +12,7 @@ from typing import Any
 
 import attrs
 
+from meshnet.aio.process.pidfd import open_pidfd
 from meshnet.containers.labels import SHORT_ID_CHARACTERS
 from meshnet.linux.attachments import AttachmentId
 
@@ -108,7 +109,7 @@ class RunStates:
             self._on_change(id_)
 
         with contextlib.suppress(OSError):  # The process has exited, or Linux is older than 5.3.
-            self._pidfds[id_] = os.pidfd_open(state.pid)
+            self._pidfds[id_] = open_pidfd(state.pid)
             asyncio.get_running_loop().add_reader(self._pidfds[id_], handle_exit)
 
     def discard(self, id_: AttachmentId) -> None:

@@ -3,15 +3,19 @@
 This module must not import ``annotations`` from ``__future__``, as a user's module need not.
 """
 
+import asyncio
 import os
 import select
 import signal
+import socket
 import subprocess
 import sys
 import types
 
 import pytest
 
+from meshnet import Mesh, MeshConfig
+from meshnet.containers.run_states import RunStates
 from meshnet.values import Mutable, Value
 
 
@@ -59,3 +63,35 @@ def test_pidfds_work_without_the_functions_of_the_standard_library(
     with pytest.raises(ProcessLookupError):
         send_signal(pidfd, signal.SIGTERM)
     os.close(pidfd)
+
+
+def test_container_exit_is_noticed_without_pidfd_open(monkeypatch):
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+
+    async def watch(process):
+        changed = asyncio.Event()
+        states = RunStates(lambda _id: changed.set())
+        states.describe("web", {"Id": "0" * 64, "State": {"Pid": process.pid}})
+        states.watch_process("web")
+        changed.clear()
+        process.stdin.close()
+        await asyncio.wait_for(changed.wait(), 30)
+        assert states.get("web").stopping
+        states.close()
+
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        asyncio.run(watch(process))
+
+
+def test_tcp_fallback_works_without_the_constant_for_unsent_bytes(monkeypatch):
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
+
+    async def ping():
+        async with asyncio.timeout(30), Mesh(MeshConfig(listen="127.0.0.1:0")) as one:
+            config = MeshConfig(listen="127.0.0.1:0", peers=[one.address], force_tcp=True)
+            async with Mesh(config) as other:
+                while await other.ping(one.name) is None:
+                    await asyncio.sleep(0.05)
+                assert one.report()["connections"][0]["path"] == "tcp"
+
+    asyncio.run(ping())

@@ -62,6 +62,8 @@ _MIN_SLICE_BYTES = 256
 _TUNNEL_SLICE_BYTES = 128 * 1024
 # The unsent bytes of a tunnel that the event loop and the kernel may each hold ahead of a probe.
 _TUNNEL_BUFFER_BYTES = 8 * 1024
+# From linux/tcp.h. A Python that was built for an old C library, as conda's is, lacks the constant.
+_TCP_NOTSENT_LOWAT = 25
 # CPU time for all links per loop iteration. A node with many links must still answer probes, run
 # its timers and send its own gossip when all neighbours send at once.
 _LINKS_BUDGET_S = 0.003
@@ -526,9 +528,7 @@ class _LinkTransport(asyncio.Protocol):
             self._transport.set_write_buffer_limits(_TUNNEL_BUFFER_BYTES)
             connection = self._transport.get_extra_info("socket")
             with contextlib.suppress(OSError):
-                connection.setsockopt(
-                    socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _TUNNEL_BUFFER_BYTES
-                )
+                connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _TUNNEL_BUFFER_BYTES)
 
     def data_received(self, data: bytes) -> None:
         assert self._transport is not None, "nothing is received before the connection is made"

@@ -1,4 +1,4 @@
-"""The flow cache's table, with a memfd for its slots and dictionaries for its BPF hash maps."""
+"""The flow cache's table, with a file for its slots and dictionaries for its BPF hash maps."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import struct
+import tempfile
 from ipaddress import ip_address
 from unittest import mock
 
@@ -61,8 +62,7 @@ class FakeKernel(contextlib.ExitStack):
         self.table = Table(Maps(None, self.indexes, self.slots.map, None, None, None), self.slots)
 
     def create_map(self, kind, key_bytes, value_bytes, size, flags) -> MapReference:
-        fd = os.memfd_create("slots")
-        self.callback(os.close, fd)
+        fd = self.enter_context(tempfile.TemporaryFile()).fileno()  # noqa: SIM115
         os.ftruncate(fd, value_bytes * size)
         return MapReference(fd)
 
