@@ -12,7 +12,7 @@ from meshnet.cli.lab.mesh import LabMesh
 from netns.test_netns_secrecy import SENDERS, Sender, send_udp
 from netns.tools import MARKER_BYTES, Capture, get_report, meshnet, running_mesh, wait_until
 
-# Trust both address families, because a session uses whichever responds first.
+# With both address families trusted, the first session is already unencrypted.
 TRUST = ("--trusted-subnets", f"{UNDERLAY_IPV4},{UNDERLAY_IPV6}")
 
 
@@ -38,6 +38,18 @@ def test_traffic_between_mutually_trusting_hosts_is_unencrypted() -> None:
             status = meshnet("status", "--api", host.api).stdout
             assert re.search(r"\b2\b.*UNENCRYPTED", status), status
             assert "not encrypted" in host.log.read_text()
+
+
+def test_dual_stack_hosts_use_the_only_trusted_address_family() -> None:
+    """The links, and thus the first sessions, use IPv4."""
+    with running_mesh(options=("--trusted-subnets", str(UNDERLAY_IPV6))) as mesh:
+
+        def are_all_unencrypted() -> bool:
+            rows = [row for host in mesh.hosts for row in get_report(host)["connections"]]
+            return [row["encrypted"] for row in rows] == [False] * 6
+
+        wait_until(are_all_unencrypted, 20, "unencrypted sessions")
+        assert is_marker_visible(mesh, send_udp)
 
 
 @pytest.mark.parametrize("index", [1, 2])

@@ -119,6 +119,7 @@ class SessionManager:
             current = state.current
             if current is not None and current.is_clear != (current.remote in trusted):
                 self._tasks.set((Task.REKEY, state.peer), now)
+            self._rekeyer.seek_trusted_address(state, now)
             for session in state.sessions:
                 if session.clear_with is not None and session.clear_with not in trusted:
                     session.clear_with = None

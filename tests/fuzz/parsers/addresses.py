@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from fuzz.plan import Plan
 from meshnet.aio.config import parse_advertise, parse_peer
-from meshnet.core.sessions.trusted_subnets import MAX_USED_ENDPOINTS, TrustedSubnets, parse_subnet
+from meshnet.core.sessions.trusted_subnets import TrustedSubnets, parse_subnet
 from meshnet.core.topology.records import is_dialable
 from meshnet.errors import ConfigError
 from meshnet.ids import Endpoint, PeerName, join_host_port, split_host_port
@@ -72,12 +72,6 @@ def _check_subnet(text: str) -> None:
     assert (inside in TrustedSubnets([subnet])) == (inside.is_ipv6 == (subnet.version == 6))
     assert PeerName(bytes(16)) not in TrustedSubnets([subnet])
     assert inside not in TrustedSubnets()
-    trusted, unused = TrustedSubnets([subnet]), Endpoint(inside.host, 0)
-    trusted.record_use(inside)
-    assert trusted.prefer_used([unused, inside]) == [inside, unused]
-    for port in range(2, 2 + MAX_USED_ENDPOINTS):
-        trusted.record_use(Endpoint(inside.host, port))
-    assert trusted.prefer_used([unused, inside]) == [unused, inside]
 
 
 _CHECKS = (_check_host_port, _check_host, _check_peer, _check_advertise, _check_name, _check_subnet)

@@ -606,20 +606,94 @@ def test_inbound_handshake_stops_our_own_attempts() -> None:
     assert state.reason == ""
 
 
-def test_restarted_peer_is_tried_first_at_the_address_of_its_unencrypted_session() -> None:
-    a, b = make_peers()
-    for peer in (a, b):
-        peer.manager.use_trusted(TrustedSubnets([ipaddress.ip_network("10.0.0.0/8")]), 0.0)
-    a.link(b, lead=True)
-    b.link(a, lead=False)
-    [(initiation, _)] = a.tick(0.0)
-    b.receive(initiation, A_AT)
-    [(response, _)] = b.sent()
-    a.receive(response, B_AT)
-    a.sent()
-    candidates = [Endpoint("2001:db8::2", B_AT.port), endpoint(77), B_AT]
-    a.link(b, lead=True, now=1.0, life=2, candidates=candidates)
-    assert [remote for _, remote in a.tick(1.0)] == [B_AT]
+class DualStackPair:
+    """Two peers whose session starts over IPv6. Only their own addresses receive datagrams."""
+
+    def __init__(self, subnets=("10.0.0.0/8", "10.0.0.0/8"), *, unreachable=()) -> None:
+        self.peers = a, b = make_peers()
+        self.ipv6 = {a: Endpoint("2001:db8::1", A_AT.port), b: Endpoint("2001:db8::2", B_AT.port)}
+        self.now, self.unreachable = 0.0, set(unreachable)
+        self.initiations: list[Endpoint] = []
+        self.trust(subnets)
+        a.link(b, lead=True, candidates=[self.ipv6[b], endpoint(77), b.at])
+        b.link(a, lead=False, candidates=[self.ipv6[a], endpoint(77), a.at])
+
+    def trust(self, subnets) -> None:
+        for peer, subnet in zip(self.peers, subnets, strict=False):
+            peer.manager.use_trusted(TrustedSubnets([ipaddress.ip_network(subnet)]), self.now)
+
+    def run_for(self, duration_s: float) -> None:
+        for _ in range(round(duration_s / 0.01)):
+            self.now += 0.01
+            for sender, receiver in (self.peers, self.peers[::-1]):
+                sources = {receiver.at: sender.at, self.ipv6[receiver]: self.ipv6[sender]}
+                for datagram, to in sender.tick(self.now):
+                    if datagram[0] == DatagramType.INITIATION:
+                        self.initiations.append(to)
+                    if to in sources and to not in self.unreachable:
+                        receiver.receive(datagram, sources[to], self.now)
+
+    def list_clear(self) -> list[bool]:
+        pairs = (self.peers, self.peers[::-1])
+        return [one.manager.get_state(other.who.name).current.is_clear for one, other in pairs]
+
+    def has_lost_session(self) -> bool:
+        return any(isinstance(each, SessionLost) for peer in self.peers for each in peer.events)
+
+
+def test_session_moves_to_a_trusted_address() -> None:
+    pair = DualStackPair()
+    pair.run_for(0.5)
+    assert pair.list_clear() == [False, False]
+    pair.run_for(10.0)
+    assert pair.list_clear() == [True, True]
+    assert not pair.has_lost_session()
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_session_moves_when_the_peers_start_to_trust_a_subnet(first: int) -> None:
+    subnets = ["192.0.2.0/24"] * 2
+    pair = DualStackPair(subnets)
+    for index in (first, 1 - first):
+        pair.run_for(10.0)
+        assert pair.list_clear() == [False, False]
+        subnets[index] = "10.0.0.0/8"
+        pair.trust(subnets)
+    pair.run_for(10.0)
+    assert pair.list_clear() == [True, True]
+
+
+def test_session_moves_to_a_trusted_address_that_is_announced_later() -> None:
+    pair = DualStackPair()
+    for one, other in (pair.peers, pair.peers[::-1]):
+        one.manager.set_direct(other.who.name, [pair.ipv6[other]], pair.now)
+    pair.run_for(10.0)
+    assert pair.list_clear() == [False, False]
+    for one, other in (pair.peers, pair.peers[::-1]):
+        one.manager.set_direct(other.who.name, [pair.ipv6[other], other.at], pair.now)
+    pair.run_for(10.0)
+    assert pair.list_clear() == [True, True]
+
+
+def test_unreachable_trusted_address_gets_one_handshake() -> None:
+    """Such an address may belong to another host at our own site."""
+    pair = DualStackPair(unreachable=[A_AT, B_AT])
+    pair.run_for(300.0)
+    assert pair.list_clear() == [False, False]
+    assert not pair.has_lost_session()
+    assert len([each for each in pair.initiations if not each.is_ipv6]) == 2
+    assert pair.initiations.count(endpoint(77)) == 1
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_session_settles_if_the_peers_trust_different_subnets(step: int) -> None:
+    pair = DualStackPair(("10.0.0.0/8", "2001:db8::/32")[::step])
+    pair.run_for(10.0)
+    pair.initiations.clear()
+    pair.run_for(300.0)
+    assert pair.list_clear() == [False, False]
+    assert len(set(pair.initiations)) == 1
+    assert len(pair.initiations) == 2
 
 
 def test_response_from_another_address_does_not_allow_unencrypted_frames() -> None:
