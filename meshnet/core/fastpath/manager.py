@@ -145,6 +145,15 @@ class _Hold:
     old_session: Session | None = None
     """The session with the node that is stopping, over which no new tunnel is negotiated."""
 
+    def awaits_other_session(self, session: Session | None) -> bool:
+        """Return True if the tunnel must not be renegotiated over ``session``."""
+        if session is None or session is self.old_session:
+            return True
+        if self.is_sealed or session.is_clear or not isinstance(session.remote, Endpoint):
+            return False
+        # The successor's session has started at an untrusted address, and will soon move.
+        return session.remote.host != self.at.host
+
 
 class FastPaths:
     """Manages the kernel fast paths to all peers.
@@ -523,7 +532,7 @@ class FastPaths:
         session = self._sessions.by_peer.get(peer)
         if self._failure:
             return self._failure
-        if peer in self._holds and session in (None, self._holds[peer].old_session):
+        if peer in self._holds and self._holds[peer].awaits_other_session(session):
             return _HELD
         if session is None:
             return "there is no session"

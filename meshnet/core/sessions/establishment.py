@@ -41,9 +41,6 @@ MAX_TUNNEL_UPGRADE_BACKOFF_S = 10.0
 REINITIATE_INTERVAL_S = 1.0
 # Handshake attempts for an on-demand session, which take 14 s. New traffic starts another series.
 MAX_ON_DEMAND_ATTEMPTS = 6
-# Delay before a session moves to a trusted address. It limits the handshakes that a malicious peer
-# can cause by announcing endless addresses.
-TRUSTED_ADDRESS_DELAY_S = 1.0
 
 
 class Rekeyer:
@@ -84,29 +81,8 @@ class Rekeyer:
         if session.half_spent or has_roamed:
             self._tasks.set((Task.REKEY, state.peer), now)
 
-    def seek_trusted_address(self, state: PeerState, now: float) -> None:
-        """Rekey soon if that could move the session to an address in the trusted subnets.
-
-        A session starts at the address of the link, which is whichever was dialled first.
-        """
-        if state.pending is not None or self._find_trusted_address(state) is None:
-            return
-        key, soon = (Task.REKEY, state.peer), now + TRUSTED_ADDRESS_DELAY_S
-        self._tasks.set(key, min(soon, self._tasks.get_deadline(key) or soon))
-
-    def _find_trusted_address(self, state: PeerState) -> Endpoint | None:
-        """Return an untried trusted address, if the session is direct but at an untrusted one."""
-        trusted, session = self._handshakes.trusted, state.current
-        if session is None or state.path != "direct" or session.remote in trusted:
-            return None
-        # If both peers moved the session, each could pull it to a different subnet.
-        if state.peer < self._our_name or state.never_clear:
-            return None
-        untried = (each for each in state.direct if each not in state.tried_trusted)
-        return next((each for each in untried if each in trusted), None)
-
     def rekey(self, state: PeerState, now: float) -> None:
-        """Initiate a rekey: to a trusted address, else over the current path, else over another."""
+        """Initiate a rekey over the current path, and over the others if that keeps failing."""
         session = state.current
         if session is None:
             return
@@ -117,11 +93,6 @@ class Rekeyer:
         self._handshakes.abandon(state)
         retry_at = now + self._handshakes.compute_timeout_s(state, now)
         self._tasks.set((Task.REKEY, state.peer), retry_at)
-        if (trusted := self._find_trusted_address(state)) is not None:
-            # Each address gets one attempt, because it may be private to another site.
-            state.tried_trusted.add(trusted)
-            self._handshakes.start(state, trusted, now)
-            return
         paths = tuple(dict.fromkeys((session.remote, *state.candidates)))
         remote = paths[max(0, state.attempts + 1 - CURRENT_PATH_ATTEMPTS) % len(paths)]
         state.attempts += 1
@@ -193,8 +164,6 @@ class SessionEstablisher:
     def set_direct(self, state: PeerState, direct: Iterable[Endpoint], now: float) -> None:
         """Replace a peer's candidate UDP addresses for handshakes, given in order of preference."""
         former, state.direct = state.direct, tuple(dict.fromkeys(direct))
-        state.tried_trusted.intersection_update(state.direct)
-        self._rekeyer.seek_trusted_address(state, now)
         if state.path == "relay" and set(former) != set(state.direct):
             # A new address may allow a direct path. The delay keeps a malicious peer that announces
             # endless addresses from making us try them all.
@@ -352,8 +321,6 @@ class SessionEstablisher:
             event: Event = SessionRenewed(state.peer, session.cipher_name)
         else:
             event = SessionEstablished(state.peer, session.remote, session.cipher_name)
-            state.tried_trusted.clear()
-        self._rekeyer.seek_trusted_address(state, now)
         self._signals.events.append(event)
         self._prober.start(state, session, now)
         self._data_path.forwarder.send_pending(session, now)

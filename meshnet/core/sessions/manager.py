@@ -4,6 +4,7 @@
 each of which calls only those listed after it:
 
 - `PathSelector`: leaves a lossy direct path for a relay.
+- `TrustedPathFinder`: moves a session to an address in the trusted subnets.
 - `SessionEstablisher`: when to initiate a handshake, and over which path.
 - `Rekeyer`: replaces keys before they expire.
 - `SessionTeardown`: closes sessions.
@@ -26,6 +27,7 @@ from meshnet.core.sessions.peer_state import PeerState
 from meshnet.core.sessions.peer_table import PeerTable, SessionSignals, Task
 from meshnet.core.sessions.prober import Prober
 from meshnet.core.sessions.teardown import SessionTeardown
+from meshnet.core.sessions.trusted_path import TrustedPathFinder
 from meshnet.core.sessions.trusted_subnets import TrustedSubnets
 from meshnet.core.timers import earliest
 from meshnet.core.topology.cost import LinkCosts
@@ -45,7 +47,7 @@ MAX_INITIATIONS_PER_TICK = 8
 # Datagrams always switch to the new address immediately.
 ROAM_INTERVAL_S = 0.5
 
-_HANDSHAKE_TASKS = (Task.HANDSHAKE, Task.TRY_DIRECT, Task.REKEY)
+_HANDSHAKE_TASKS = (Task.HANDSHAKE, Task.TRY_DIRECT, Task.TRY_TRUSTED, Task.REKEY)
 
 
 class SessionManager:
@@ -100,6 +102,7 @@ class SessionManager:
             path, handshakes, peer_table, prober, self._teardown, self._rekeyer, signals
         )
         self._path_selector = PathSelector(path, known_peers, peer_table, self._teardown)
+        self._trusted_path = TrustedPathFinder(path, handshakes, peer_table)
 
     def use_psks(self, psks: tuple[bytes, ...]) -> None:
         """Offer the first PSK and accept all of them, starting with the next session handshake."""
@@ -119,7 +122,7 @@ class SessionManager:
             current = state.current
             if current is not None and current.is_clear != (current.remote in trusted):
                 self._tasks.set((Task.REKEY, state.peer), now)
-            self._rekeyer.seek_trusted_address(state, now)
+            self._trusted_path.reset_backoff(state, now)
             for session in state.sessions:
                 if session.clear_with is not None and session.clear_with not in trusted:
                     session.clear_with = None
@@ -172,6 +175,7 @@ class SessionManager:
             state = self._peer_table.add(KnownPeer(peer, static, life, ()))
         state.link_rtt_s = link_rtt_s or state.link_rtt_s
         self._establisher.update_path(state, direct, relay=relay, lead=lead, is_new=is_new, now=now)
+        self._trusted_path.schedule(state, now)
 
     def peer_unreachable(self, peer: PeerName, *, gone: bool, reason: str, now: float) -> None:
         """Close the session of a peer without a route, after a grace period unless ``gone``."""
@@ -187,6 +191,7 @@ class SessionManager:
         """Replace the candidate UDP addresses for handshakes with ``peer``, given best first."""
         if (state := self._states.get(peer)) is not None:
             self._establisher.set_direct(state, direct, now)
+            self._trusted_path.schedule(state, now)
 
     def next_hop_ready(self, peer: PeerName, now: float) -> None:
         """Cut short the handshake backoff of a peer for which a relay or tunnel now works."""
@@ -250,7 +255,7 @@ class SessionManager:
             state = states.get(session.peer)
             if state is not None and state.unconfirmed is session:
                 state.unconfirmed = None
-                self._establisher.activate(state, session, now)
+                self._activate(state, session, now)
                 self._prober.mark_bidirectional(state)
         receiver.confirmed.clear()
         for session, probe_id, waited_s in receiver.probe_acks:
@@ -277,6 +282,11 @@ class SessionManager:
             if (state := states.get(session.peer)) is not None:
                 self._establisher.reinitiate(state, session.remote, now)
         receiver.revived.clear()
+
+    def _activate(self, state: PeerState, session: Session, now: float) -> None:
+        replaced = state.current
+        self._establisher.activate(state, session, now)
+        self._trusted_path.handle_activation(state, replaced, now)
 
     def _handle_roam(self, state: PeerState, session: Session, now: float) -> None:
         """Move all of a peer's direct sessions to the new address observed on ``session``.
@@ -314,7 +324,8 @@ class SessionManager:
             self._establisher.reinitiate(state, remote, now)
 
     def handshake_completed(self, state: PeerState, session: Session, now: float) -> None:
-        self._establisher.activate(state, session, now)
+        if not self._trusted_path.discard_if_refused(state, session, now):
+            self._activate(state, session, now)
 
     def handshake_failed(self, state: PeerState, now: float) -> None:
         self._tasks.set((Task.HANDSHAKE, state.peer), now)
@@ -348,6 +359,8 @@ class SessionManager:
             self._establisher.initiate(state, now)
         elif task is Task.TRY_DIRECT:
             self._establisher.try_direct(state, now)
+        elif task is Task.TRY_TRUSTED:
+            self._trusted_path.attempt(state, now)
         elif task is Task.REKEY:
             self._rekeyer.rekey(state, now)
         elif task is Task.PROBE:

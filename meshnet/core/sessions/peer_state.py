@@ -60,8 +60,8 @@ class PeerState:
     """The peer's cookie for proving our address: (cookie, path, time received)."""
     never_clear: bool = False
     """Forces encryption; set if the peer responded from an address that we did not send to."""
-    tried_trusted: set[Endpoint] = attrs.field(factory=set)
-    """The addresses in the trusted subnets to which we have tried to move the session."""
+    trusted_attempts: int = 0
+    """The handshakes that have tried to move the session to a trusted address."""
     attempts: int = 0
     is_idle: bool = False
     """True if the session was closed as idle; new traffic establishes another."""

@@ -57,6 +57,8 @@ class Task(TimerKey):
     """Remove expired keys."""
     CLEANUP = 7
     """Remove the peer if it has no session."""
+    TRY_TRUSTED = 8
+    """Try to move an encrypted session to an address in the trusted subnets."""
 
 
 class PeerTable:

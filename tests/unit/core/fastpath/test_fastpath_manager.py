@@ -523,6 +523,24 @@ def test_unencrypted_hold_ends_when_the_trusted_subnets_change(two: PeerPair) ->
     assert not two.a.kernel.send(ethernet(BOB_MAC, mac(1)))
 
 
+@pytest.mark.parametrize("is_at_other_address", [True, False])
+def test_unencrypted_hold_outlasts_an_encrypted_session_only_at_another_address(
+    is_at_other_address: bool,
+) -> None:
+    with contextlib.closing(PeerPair(can_seal=True)) as two:
+        two.run_for(2.0)
+        two.b.paths.hand_over(two.now)
+        two.run_for(1.0)
+        session, _ = session_pair()
+        session.expires_at = 1e9
+        if is_at_other_address:
+            session.remote = Endpoint("2001:db8::2", 6783)
+        two.a.data_path.add_session(session)
+        two.a.data_path.use_session(session)
+        two.run_for(2.0)
+        assert two.is_offloaded() == is_at_other_address
+
+
 def test_hold_requests_an_on_demand_session(two: PeerPair) -> None:
     two.run_for(2.0)
     two.b.paths.hand_over(two.now)

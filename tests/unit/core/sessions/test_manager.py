@@ -613,6 +613,7 @@ class DualStackPair:
         self.peers = a, b = make_peers()
         self.ipv6 = {a: Endpoint("2001:db8::1", A_AT.port), b: Endpoint("2001:db8::2", B_AT.port)}
         self.now, self.unreachable = 0.0, set(unreachable)
+        self.handshakes_only: set[Endpoint] = set()
         self.initiations: list[Endpoint] = []
         self.trust(subnets)
         a.link(b, lead=True, candidates=[self.ipv6[b], endpoint(77), b.at])
@@ -630,15 +631,20 @@ class DualStackPair:
                 for datagram, to in sender.tick(self.now):
                     if datagram[0] == DatagramType.INITIATION:
                         self.initiations.append(to)
+                    elif to in self.handshakes_only and datagram[0] != DatagramType.RESPONSE:
+                        continue
                     if to in sources and to not in self.unreachable:
                         receiver.receive(datagram, sources[to], self.now)
 
-    def list_clear(self) -> list[bool]:
+    def list_sessions(self):
         pairs = (self.peers, self.peers[::-1])
-        return [one.manager.get_state(other.who.name).current.is_clear for one, other in pairs]
+        return [one.manager.get_state(other.who.name).current for one, other in pairs]
 
-    def has_lost_session(self) -> bool:
-        return any(isinstance(each, SessionLost) for peer in self.peers for each in peer.events)
+    def list_clear(self) -> list[bool]:
+        return [session.is_clear for session in self.list_sessions()]
+
+    def count_lost_sessions(self) -> int:
+        return sum(isinstance(each, SessionLost) for peer in self.peers for each in peer.events)
 
 
 def test_session_moves_to_a_trusted_address() -> None:
@@ -647,7 +653,7 @@ def test_session_moves_to_a_trusted_address() -> None:
     assert pair.list_clear() == [False, False]
     pair.run_for(10.0)
     assert pair.list_clear() == [True, True]
-    assert not pair.has_lost_session()
+    assert pair.count_lost_sessions() == 0
 
 
 @pytest.mark.parametrize("first", [0, 1])
@@ -675,25 +681,36 @@ def test_session_moves_to_a_trusted_address_that_is_announced_later() -> None:
     assert pair.list_clear() == [True, True]
 
 
-def test_unreachable_trusted_address_gets_one_handshake() -> None:
-    """Such an address may belong to another host at our own site."""
+@pytest.mark.parametrize("outage_s", [4.0, 300.0])
+def test_session_moves_when_the_trusted_network_recovers(outage_s: float) -> None:
     pair = DualStackPair(unreachable=[A_AT, B_AT])
-    pair.run_for(300.0)
+    pair.run_for(outage_s)
     assert pair.list_clear() == [False, False]
-    assert not pair.has_lost_session()
-    assert len([each for each in pair.initiations if not each.is_ipv6]) == 2
-    assert pair.initiations.count(endpoint(77)) == 1
+    # Each peer backs off, because such an address may belong to another host at its own site.
+    assert len([each for each in pair.initiations if not each.is_ipv6]) <= 2 * 10
+    pair.unreachable.clear()
+    pair.run_for(min(10 * outage_s, 130.0))
+    assert pair.list_clear() == [True, True]
+    assert pair.count_lost_sessions() == 0
 
 
+def test_trusted_path_that_passes_only_handshakes_is_tried_less_and_less_often() -> None:
+    pair = DualStackPair()
+    pair.handshakes_only = {A_AT, B_AT}
+    pair.run_for(200.0)
+    attempts = pair.initiations.count(B_AT)
+    pair.run_for(240.0)
+    assert 0 < pair.initiations.count(B_AT) - attempts <= 6
+
+
+@pytest.mark.parametrize("theirs", ["2001:db8::/32", "192.0.2.0/24"])
 @pytest.mark.parametrize("step", [1, -1])
-def test_session_settles_if_the_peers_trust_different_subnets(step: int) -> None:
-    pair = DualStackPair(("10.0.0.0/8", "2001:db8::/32")[::step])
-    pair.run_for(10.0)
-    pair.initiations.clear()
-    pair.run_for(300.0)
-    assert pair.list_clear() == [False, False]
-    assert len(set(pair.initiations)) == 1
-    assert len(pair.initiations) == 2
+def test_session_stays_if_only_one_peer_trusts_the_other_address(theirs: str, step: int) -> None:
+    pair = DualStackPair(("10.0.0.0/8", theirs)[::step])
+    for _ in range(60):
+        pair.run_for(5.0)
+        assert all(session.remote.is_ipv6 for session in pair.list_sessions())
+    assert pair.count_lost_sessions() == 0
 
 
 def test_response_from_another_address_does_not_allow_unencrypted_frames() -> None:
