@@ -54,7 +54,7 @@ def test_no_block_moves_while_containers_are_replaced(show: Show, busy: View) ->
         assert get_positions(page) == before
     assert slots() == expected
     # Playback of a time with other containers does not change the layout either.
-    rewind(page, 870)  # api-1 was replaced 9 minutes before the module's first test.
+    rewind(page, 870)  # api-1 exists until 9 minutes before the module's first test.
     wait_for_js(page, "liveView.graph.getContents().cells.some((cell) => cell.name === 'api-1')")
     page.locator("#live").click()
     assert (get_positions(page), slots()) == (before, expected)

@@ -42,7 +42,7 @@ class TrustedPathFinder:
 
     def handle_activation(self, state: PeerState, replaced: Session | None, now: float) -> None:
         """Account for a new current session, which has replaced the session ``replaced``."""
-        # Only a rekey proves the path: one that passes nothing but handshakes keeps its backoff.
+        # A path may pass handshakes but drop data, so only a rekey on it resets the backoff.
         was_clear = replaced is not None and replaced.is_clear
         if was_clear and state.current is not None and state.current.is_clear:
             state.trusted_attempts = 0
