@@ -203,7 +203,11 @@ class FastPath(Protocol):
 
     @property
     def refused(self) -> str:
-        """The last sender that the fast path rejected (unknown tunnel or spoofed source), or ""."""
+        """The last sender that the fast path rejected (unknown tunnel or spoofed source), or "".
+
+        The first word is the IP address of the sender's host. Add the source MAC address, as the
+        node reports only a change of this text, and a peer's first heartbeat may be rejected.
+        """
         ...
 
     def renew(self) -> None:

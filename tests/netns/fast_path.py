@@ -381,6 +381,10 @@ class FastPathContract:
             mesh.wait_fast_paths(15)
             yield mesh
 
+    def test_opening_tunnels_reports_no_rejected_sender(self, fast: LabMesh) -> None:
+        """A peer's first heartbeats can arrive before the local end of the tunnel is open."""
+        assert [get_report(host)["fastpath"]["refused"] for host in fast.hosts] == [""] * 3
+
     def test_kernel_forwards_unicast_and_node_forwards_broadcast(self, fast: LabMesh) -> None:
         one, two, three = fast.hosts
         with (

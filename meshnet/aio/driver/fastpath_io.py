@@ -77,6 +77,9 @@ class FastPathIO:
         self._counters: dict[str, int] = {}
         self._failure = ""
         self._refused = ""
+        """The last rejected sender that was logged."""
+        self._excused = ""
+        """The last rejected sender that was a peer with a tunnel in negotiation."""
         self._next_reject_log_at = 0.0
         self._is_busy = False
         """True while a thread is using the port."""
@@ -122,7 +125,7 @@ class FastPathIO:
             "driver": self._port.driver,
             "in_kernel": self._port.in_kernel,
             "reason": self._failure,
-            "refused": self._port.refused,
+            "refused": self._get_rejected_sender(),
             "skipped": getattr(self._port, "skipped", ""),  # The public protocol lacks it.
             "port": self._port.port,
             "flows": len(self._paths.flows),
@@ -289,16 +292,28 @@ class FastPathIO:
             switch.host_mac = self._port.host_mac
             arrivals.append(switch.host_mac)
         self._learn_local_macs(arrivals)
+        self._excuse_negotiating_peer()
         self._log_rejected_sender()
         self._check_lost()
         self._drain()
 
+    def _excuse_negotiating_peer(self) -> None:
+        """Ignore a peer's frames that are rejected because one end of its tunnel opens first."""
+        sender = self._port.refused
+        host = sender.partition(" ")[0]
+        if sender != self._refused and self._paths.is_negotiating(host):
+            self._excused = sender
+
+    def _get_rejected_sender(self) -> str:
+        sender = self._port.refused
+        return self._refused if sender == self._excused else sender
+
     def _log_rejected_sender(self) -> None:
         """Log the sender of rejected tunnel frames, rate-limited in case of a flood."""
-        now = clock.now()
-        if self._port.refused != self._refused and now >= self._next_reject_log_at:
+        now, sender = clock.now(), self._get_rejected_sender()
+        if sender != self._refused and now >= self._next_reject_log_at:
             self._next_reject_log_at = now + _REJECT_LOG_INTERVAL_S
-            self._refused = self._port.refused
+            self._refused = sender
             _log.warning("refused frames that came by a tunnel", extra={"sent_by": self._refused})
 
     def _check_lost(self) -> None:

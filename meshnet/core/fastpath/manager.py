@@ -210,6 +210,11 @@ class FastPaths:
         path = self._paths.get(peer)
         return path is not None and path.health.is_healthy
 
+    def is_negotiating(self, host: str) -> bool:
+        """Return True if a peer at the IP address ``host`` has a tunnel that is not up."""
+        peer = self._by_host.get(host)
+        return peer is not None and not self.is_up(peer)
+
     def get_down_reason(self, peer: PeerName) -> str:
         """Return why frames to ``peer`` are not offloaded, or "" if they are."""
         path = self._paths.get(peer)

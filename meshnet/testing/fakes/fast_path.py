@@ -175,11 +175,9 @@ class MemoryFastPath:
         flow = self._flows.get(frame[MAC_BYTES : 2 * MAC_BYTES])
         # Only the host identifies a tunnel, because encapsulation chooses its own source port.
         if flow is not None and (flow.comes_by is None or flow.comes_by.host != source.host):
-            self._stats["source_guard"] += 1
-            self.refused = source.host
+            self._reject(source, "source_guard")
         elif source.host not in self._open:
-            self._stats["untrusted"] += 1
-            self.refused = source.host
+            self._reject(source, "untrusted")
         else:
             self._stats["frames_received"] += 1
             self._stats["bytes_received"] += len(frame)
@@ -188,6 +186,11 @@ class MemoryFastPath:
                 self._misses_event.set()
             else:
                 self.received.append(frame)
+
+    def _reject(self, source: Endpoint, reason: str) -> None:
+        self._stats[reason] += 1
+        self.refused = source.host
+        self._arrivals_event.set()
 
 
 class _PollableEvent:
