@@ -36,6 +36,38 @@ def test_heartbeat_that_precedes_the_tunnel_is_only_counted(caplog) -> None:
     assert list_logged_senders(caplog) == []
 
 
+def test_rejection_that_reading_the_counters_reveals_is_only_counted() -> None:
+    """The datapath driver processes its pending upcalls whenever it reads its counters."""
+    kernels = []
+
+    class LateFastPath(MemoryFastPath):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.pending_sender = ""
+            kernels.append(self)
+
+        def stats(self):
+            self.refused = self.pending_sender or self.refused
+            return super().stats()
+
+    async def scenario() -> None:
+        async with run_offloaded_pair(LateFastPath) as mesh:
+            kernel = kernels[0]
+            kernel.is_cut = True
+            await wait_until(lambda: mesh.report()["connections"][0]["path"] != "fastpath")
+            kernel.pending_sender = f"{PEER} as {mac(1).hex(':')}"
+            reports = []
+
+            def has_read_counters() -> bool:
+                reports.append(mesh.report()["fastpath"]["refused"])
+                return kernel.refused == kernel.pending_sender
+
+            await wait_until(has_read_counters)
+            assert set(reports) == {""}
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.parametrize("sender", [PEER, STRANGER])
 def test_forged_source_address_is_reported(caplog, sender) -> None:
     kernels = []

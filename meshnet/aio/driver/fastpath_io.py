@@ -79,7 +79,7 @@ class FastPathIO:
         self._refused = ""
         """The last rejected sender that was logged."""
         self._excused = ""
-        """The last rejected sender that was a peer with a tunnel in negotiation."""
+        """The last rejected sender that was a peer whose tunnel was not up."""
         self._next_reject_log_at = 0.0
         self._is_busy = False
         """True while a thread is using the port."""
@@ -121,6 +121,7 @@ class FastPathIO:
         """Return the fast path's status, with cached counters if the port is busy or has failed."""
         if self._is_available:
             self._counters = self._totals.update(self._port.stats())
+            self._excuse_peer_without_tunnel()  # Reading the counters may reveal a rejection.
         return {
             "driver": self._port.driver,
             "in_kernel": self._port.in_kernel,
@@ -292,16 +293,16 @@ class FastPathIO:
             switch.host_mac = self._port.host_mac
             arrivals.append(switch.host_mac)
         self._learn_local_macs(arrivals)
-        self._excuse_negotiating_peer()
+        self._excuse_peer_without_tunnel()
         self._log_rejected_sender()
         self._check_lost()
         self._drain()
 
-    def _excuse_negotiating_peer(self) -> None:
-        """Ignore a peer's frames that are rejected because one end of its tunnel opens first."""
+    def _excuse_peer_without_tunnel(self) -> None:
+        """Ignore a peer's rejected frames until its tunnel is up, as one end opens first."""
         sender = self._port.refused
         host = sender.partition(" ")[0]
-        if sender != self._refused and self._paths.is_negotiating(host):
+        if sender != self._refused and self._paths.is_tunnel_down(host):
             self._excused = sender
 
     def _get_rejected_sender(self) -> str:

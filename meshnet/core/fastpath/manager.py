@@ -210,7 +210,7 @@ class FastPaths:
         path = self._paths.get(peer)
         return path is not None and path.health.is_healthy
 
-    def is_negotiating(self, host: str) -> bool:
+    def is_tunnel_down(self, host: str) -> bool:
         """Return True if a peer at the IP address ``host`` has a tunnel that is not up."""
         peer = self._by_host.get(host)
         return peer is not None and not self.is_up(peer)
@@ -296,6 +296,10 @@ class FastPaths:
         return None
 
     def _receive_offer(self, peer: PeerName, theirs: FastPathEnd, now: float) -> None:
+        hold = self._holds.get(peer)
+        if hold is not None and not hold.is_sealed and theirs.esp is not None:
+            # The peer has closed its end: 0.3 does not wait for the session to move.
+            self._release(peer)
         path = self._refresh_path(peer, now)
         if path is None:
             return

@@ -29,9 +29,10 @@ class TrustedPathFinder:
 
     def schedule(self, state: PeerState, now: float) -> None:
         """Schedule an attempt if the peer has an address to try, without postponing another."""
-        if self._list_addresses(state):
-            attempts = state.trusted_attempts
-            wait_s = compute_backoff_s(attempts, min_s=MIN_BACKOFF_S, max_s=MAX_BACKOFF_S)
+        if addresses := self._list_addresses(state):
+            # The backoff grows only after every address has had one attempt.
+            retries = max(0, state.trusted_attempts + 1 - len(addresses))
+            wait_s = compute_backoff_s(retries, min_s=MIN_BACKOFF_S, max_s=MAX_BACKOFF_S)
             self._tasks.set_if_unset((Task.TRY_TRUSTED, state.peer), now + wait_s)
 
     def reset_backoff(self, state: PeerState, now: float) -> None:
@@ -46,6 +47,8 @@ class TrustedPathFinder:
         was_clear = replaced is not None and replaced.is_clear
         if was_clear and state.current is not None and state.current.is_clear:
             state.trusted_attempts = 0
+        # The responder keeps one unconfirmed session, so an early attempt could evict the new one.
+        self._tasks.cancel((Task.TRY_TRUSTED, state.peer))
         self.schedule(state, now)
 
     def attempt(self, state: PeerState, now: float) -> None:

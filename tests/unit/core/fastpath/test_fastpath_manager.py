@@ -24,6 +24,8 @@ from meshnet.ports import EspKey
 from meshnet.testing import MemoryFastPath
 from meshnet.wire.cursor import MalformedError
 from meshnet.wire.fast_path import (
+    ESP_SECRET_BYTES,
+    MIN_SPI,
     NO_COOKIE,
     FastPathEnd,
     Heartbeat,
@@ -539,6 +541,25 @@ def test_unencrypted_hold_outlasts_an_encrypted_session_only_at_another_address(
         two.a.data_path.use_session(session)
         two.run_for(2.0)
         assert two.is_offloaded() == is_at_other_address
+
+
+@pytest.mark.parametrize("can_seal", [True, False])
+@pytest.mark.parametrize("is_encrypted", [True, False])
+def test_unencrypted_hold_ends_when_the_peer_advertises_esp(can_seal, is_encrypted) -> None:
+    """A 0.3 peer closes its end of the tunnel as soon as it has an encrypted session."""
+    with contextlib.closing(PeerPair(can_seal=can_seal)) as two:
+        two.run_for(2.0)
+        two.b.paths.hand_over(two.now)
+        two.run_for(1.0)
+        session, _ = session_pair()
+        session.expires_at, session.remote = 1e9, Endpoint("2001:db8::2", 6783)
+        two.a.data_path.add_session(session)
+        two.a.data_path.use_session(session)
+        key = EspKey(MIN_SPI, bytes(ESP_SECRET_BYTES)) if is_encrypted else None
+        offer = FastPathEnd(5, two.get_address(two.b).port, b"c" * 8, NO_COOKIE, key)
+        assert two.a.paths.receive(BOB.name, offer.pack(), two.now) is None
+        two.run_for(0.0)
+        assert two.a.kernel.send(ethernet(BOB_MAC, mac(1))) != is_encrypted
 
 
 def test_hold_requests_an_on_demand_session(two: PeerPair) -> None:

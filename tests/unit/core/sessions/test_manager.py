@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import ipaddress
 import itertools
+from collections import deque
 from collections.abc import Callable
 
 import pytest
 
 from meshnet.core.counters import Counters
 from meshnet.core.datapath.datapath import Datagram, DataPath
+from meshnet.core.fastpath.manager import HOLD_S
 from meshnet.core.sessions import handshakes
 from meshnet.core.sessions.establishment import HANDSHAKE_FALLBACK_S
 from meshnet.core.sessions.failure_detector import LOST_UNMEASURED_S
@@ -17,6 +19,7 @@ from meshnet.core.sessions.handshakes import MAX_HANDSHAKE_BACKOFF_S, MIN_HANDSH
 from meshnet.core.sessions.known_peers import KnownPeers
 from meshnet.core.sessions.manager import SessionManager
 from meshnet.core.sessions.peer_state import LOSS_WINDOW_PROBES
+from meshnet.core.sessions.peer_table import Task
 from meshnet.core.sessions.prober import (
     KEEPALIVE_LATE_FALLBACK_S,
     KEEPALIVE_S,
@@ -615,6 +618,8 @@ class DualStackPair:
         self.now, self.unreachable = 0.0, set(unreachable)
         self.handshakes_only: set[Endpoint] = set()
         self.initiations: list[Endpoint] = []
+        self.delay_s = 0.0
+        self._in_flight = deque()
         self.trust(subnets)
         a.link(b, lead=True, candidates=[self.ipv6[b], endpoint(77), b.at])
         b.link(a, lead=False, candidates=[self.ipv6[a], endpoint(77), a.at])
@@ -634,7 +639,14 @@ class DualStackPair:
                     elif to in self.handshakes_only and datagram[0] != DatagramType.RESPONSE:
                         continue
                     if to in sources and to not in self.unreachable:
-                        receiver.receive(datagram, sources[to], self.now)
+                        due_at = self.now + self.delay_s
+                        self._in_flight.append((due_at, receiver, datagram, sources[to]))
+                self._deliver()
+
+    def _deliver(self) -> None:
+        while self._in_flight and self._in_flight[0][0] <= self.now:
+            _, receiver, datagram, source = self._in_flight.popleft()
+            receiver.receive(datagram, source, self.now)
 
     def list_sessions(self):
         pairs = (self.peers, self.peers[::-1])
@@ -654,6 +666,38 @@ def test_session_moves_to_a_trusted_address() -> None:
     pair.run_for(10.0)
     assert pair.list_clear() == [True, True]
     assert pair.count_lost_sessions() == 0
+
+
+@pytest.mark.parametrize("delay_s", [0.05, 0.4])
+def test_session_moves_over_a_path_with_latency(delay_s: float) -> None:
+    pair = DualStackPair()
+    pair.delay_s = delay_s
+    pair.run_for(20.0)
+    assert pair.list_clear() == [True, True]
+    assert pair.count_lost_sessions() == 0
+
+
+def test_unreachable_trusted_addresses_delay_the_move_by_less_than_a_hold() -> None:
+    pair = DualStackPair()
+    unreachable = [endpoint(number) for number in range(77, 82)]
+    for one, other in (pair.peers, pair.peers[::-1]):
+        one.manager.set_direct(other.who.name, [pair.ipv6[other], *unreachable, other.at], pair.now)
+    pair.run_for(HOLD_S / 2)
+    assert pair.list_clear() == [True, True]
+
+
+def test_attempt_does_not_closely_follow_a_rekey() -> None:
+    """The responder would discard the rekey's session if its confirmation were lost."""
+    pair = DualStackPair(("10.0.0.0/8", "192.0.2.0/24"))
+    pair.run_for(40.0)
+    alice, bob = pair.peers
+    tasks, before = alice.manager._tasks, pair.list_sessions()[0]
+    tasks.set((Task.REKEY, bob.who.name), pair.now)
+    tasks.set((Task.TRY_TRUSTED, bob.who.name), pair.now + 0.1)
+    pair.initiations.clear()
+    pair.run_for(1.0)
+    assert pair.list_sessions()[0] is not before
+    assert pair.initiations == [pair.ipv6[bob]]
 
 
 @pytest.mark.parametrize("first", [0, 1])
