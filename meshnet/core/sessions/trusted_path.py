@@ -47,19 +47,22 @@ class TrustedPathFinder:
         was_clear = replaced is not None and replaced.is_clear
         if was_clear and state.current is not None and state.current.is_clear:
             state.trusted_attempts = 0
-        # The responder keeps one unconfirmed session, so an early attempt could evict the new one.
-        self._tasks.cancel((Task.TRY_TRUSTED, state.peer))
         self.schedule(state, now)
 
     def attempt(self, state: PeerState, now: float) -> None:
         """Initiate a handshake to the next trusted address, or abandon one that has timed out."""
         addresses = self._list_addresses(state)
-        if not addresses or state.attempts:
+        if not addresses or state.current is None or state.attempts:
             return  # A rekey has priority, and its new session schedules the next attempt.
         if state.pending is not None:
             self._handshakes.abandon(state)
             state.reason = ""  # The current session still works.
             self.schedule(state, now)
+            return
+        # The responder keeps one unconfirmed session, so an attempt could evict a new current one.
+        not_before = state.current.created_at + MIN_BACKOFF_S
+        if now < not_before:
+            self._tasks.set((Task.TRY_TRUSTED, state.peer), not_before)
             return
         remote = addresses[state.trusted_attempts % len(addresses)]
         state.trusted_attempts += 1

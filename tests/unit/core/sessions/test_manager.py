@@ -686,6 +686,18 @@ def test_unreachable_trusted_addresses_delay_the_move_by_less_than_a_hold() -> N
     assert pair.list_clear() == [True, True]
 
 
+def test_rekeys_that_are_more_frequent_than_the_attempts_do_not_prevent_the_move() -> None:
+    pair = DualStackPair(unreachable=[A_AT, B_AT])
+    alice, bob = pair.peers
+    pair.run_for(100.0)
+    for number in range(10):
+        alice.manager._tasks.set((Task.REKEY, bob.who.name), pair.now)
+        pair.run_for(20.0)
+        if number == 0:
+            pair.unreachable.clear()
+    assert pair.list_clear() == [True, True]
+
+
 def test_attempt_does_not_closely_follow_a_rekey() -> None:
     """The responder would discard the rekey's session if its confirmation were lost."""
     pair = DualStackPair(("10.0.0.0/8", "192.0.2.0/24"))
