@@ -581,7 +581,7 @@ class LinkManager:
     def check_liveness(self, link: Link, now: float, wait_s: float = LINK_SUSPECT_S) -> None:
         """Ping ``link``, and close it unless data arrives within ``wait_s``."""
         key = _Task.SUSPICION, link.id
-        if wait_s >= LINK_SUSPECT_S and now < link.established_at + LINK_HARD_TIMEOUT_S:
+        if now < link.established_at + LINK_HARD_TIMEOUT_S:
             # The load that slowed its handshake, at either end, has probably not ended yet.
             wait_s = max(wait_s, SUSPECT_RTTS * link.handshake_rtt_s)
         deadline = now + max(wait_s, self._local_health.get_min_timeout_s(now))
