@@ -83,4 +83,11 @@ def collect_if_small() -> bool:
     gc.unfreeze()
     gc.collect()
     gc.freeze()
+    _trim_heap()
     return True
+
+
+def _trim_heap() -> None:
+    """Return the free pages inside glibc's heap, of which free(3) returns only the topmost."""
+    with contextlib.suppress(AttributeError):  # musl returns them itself.
+        ctypes.CDLL(None).malloc_trim(0)
