@@ -36,6 +36,7 @@ def test_mesh_converges_after_random_faults(seed: int) -> None:
 
 
 @deep_only
+@pytest.mark.timeout(1800)  # A degree of 32 takes minutes of CPU time, at a low priority.
 @pytest.mark.parametrize("seed", seeds(1, found=[3]))
 def test_large_mesh_converges_after_random_faults(seed: int) -> None:
     check_scenario(seed, 50)
