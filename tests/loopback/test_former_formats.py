@@ -16,7 +16,7 @@ from meshnet.core.roster.rules import Roster
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.routes import STATE_FILE
-from meshnet.features.routes.router import read_state
+from meshnet.features.routes.state import read_state
 from meshnet.ids import ADDRESS_OWNERS
 from meshnet.node.install import identity, paths
 from support import format_writers
@@ -115,7 +115,7 @@ async def test_former_endpoints_and_aliases(site, commit, tmp_path):
 def test_route_gateways(tmp_path):
     state = read_state(write_state(FIFTH_RELEASE, "route_gateways", tmp_path) / STATE_FILE)
     assert state.gateways == {ROUTED_PREFIX: PeerName(GATEWAY)}
-    assert (state.specific, state.local) == ({ROUTED_PREFIX: 24}, {ROUTED_PREFIX})
+    assert state.served == {ROUTED_PREFIX}
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,16 @@ from netns.office import (
 from netns.tools import assert_succeeds, set_sysctls
 
 
+def run_docker_container(site, docker, node, options=""):
+    """Start the idle container `job` on the network `mesh`."""
+    site.callback(docker.run, "docker rm -f job")  # It needs the node's plugin.
+    network = f'eval "$({COMMAND} docker network --ipv6 --env --api {node.api})"'
+    options += " $MESH --name job --entrypoint /bin/busybox"
+    docker.check_output(f"{network} && docker run -d {options} {IMAGE} sleep 86400")
+    pid = docker.check_output("docker inspect -f '{{.State.Pid}}' job")
+    return DockerContainer(docker, "job", int(pid))
+
+
 class LockedDeployment(Deployment):
     """The first host is the admin, and the second has joined with an invitation."""
 
@@ -62,13 +72,8 @@ class FullDeployment(LockedDeployment):
         admin, member = self.hosts
         self.docker.start("dockerd")
         self.docker.import_docker_image()
-        self.site.callback(self.docker.run, "docker rm -f job")  # It needs the node's plugin.
         super().start_workloads()
-        network = f'eval "$({COMMAND} docker network --ipv6 --env --api {member.api})"'
-        options = "$MESH --name job --entrypoint /bin/busybox"
-        self.docker.check_output(f"{network} && docker run -d {options} {IMAGE} sleep 86400")
-        pid = self.docker.check_output("docker inspect -f '{{.State.Pid}}' job")
-        self.job = DockerContainer(self.docker, "job", int(pid))
+        self.job = run_docker_container(self.site, self.docker, member)
         add_routes(admin, 1)
         assert_succeeds(admin.run_cli("dns", "add", "printer", SERVER[4]))
         wait_for_gateway(self.job, 1)

@@ -19,6 +19,7 @@ FORWARD = ("--forward-routes", ",".join(PREFIXES.values()))
 IPV6_FORWARDING = "net.ipv6.conf.all.forwarding=1"
 PORT = 631
 TIMEOUT_S = 40
+FILTER = "table inet operator {{ chain c {{ type filter hook {} priority 0; {}; }}; }}"
 
 
 def get_lan_address(number, version=4):
@@ -84,6 +85,22 @@ def run_server(namespace):
                 with contextlib.suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
                 thread.join()
+
+
+def add_default_route(site, namespace):
+    """Give a host a default route to a router that answers for every IPv4 address."""
+    router = site.box()
+    router.ip(
+        f"link add wan0 type veth peer name wan0 netns {namespace.pid}",
+        "addr add 100.64.0.1/24 dev wan0",
+        "link set wan0 up",
+        "route add local default dev lo table main",
+    )
+    namespace.ip(
+        "addr add 100.64.0.100/24 dev wan0", "link set wan0 up", "route add default via 100.64.0.1"
+    )
+    site.enter_context(run_server(router))
+    wait_for_answer(namespace, "100.64.0.100", "203.0.113.1")
 
 
 def start_gateway(site, lan, number, *options, address=AUTO):

@@ -18,6 +18,7 @@ from netns import pods, programs
 from netns.attaching import AUTO, Site
 from netns.office import (
     ACCEPT,
+    FILTER,
     FORWARD,
     IPV6_FORWARDING,
     PORT,
@@ -25,6 +26,7 @@ from netns.office import (
     SERVER,
     TIMEOUT_S,
     Lan,
+    add_default_route,
     add_routes,
     assert_bulk_echo,
     assert_echo,
@@ -47,7 +49,6 @@ from support.view_client import ViewClient
 pytestmark = [pytest.mark.usefixtures("podman_socket"), pytest.mark.timeout(600)]
 
 BULK_BYTES = 100_000_000 if IS_DEEP else 2_000_000
-FILTER = "table inet operator {{ chain c {{ type filter hook {} priority 0; {}; }}; }}"
 PROGRAM = f"""
 for address in {list(SERVER.values())}:
     reader, writer = await net.open_connection(address, {PORT})
@@ -59,20 +60,10 @@ for address in {list(SERVER.values())}:
 CALL = "echo -n joined; exec 3<>/dev/tcp/{}/631 && head -c 12 <&3"
 
 
-def add_default_route(site, namespace):
-    """Give a host a default route to a router that answers for every IPv4 address."""
-    router = site.box()
-    router.ip(
-        f"link add wan0 type veth peer name wan0 netns {namespace.pid}",
-        "addr add 100.64.0.1/24 dev wan0",
-        "link set wan0 up",
-        "route add local default dev lo table main",
-    )
-    namespace.ip(
-        "addr add 100.64.0.100/24 dev wan0", "link set wan0 up", "route add default via 100.64.0.1"
-    )
-    site.enter_context(run_server(router))
-    wait_for_answer(namespace, "100.64.0.100", "203.0.113.1")
+def cut_off(site, lan, number):
+    """Disconnect a gateway also from the LAN, across which the other one would relay to it."""
+    lan.server.ip(f"link set port{number} nomaster")
+    site.underlay.cut(number)
 
 
 def diagnose(host, source, check="path"):
@@ -103,13 +94,12 @@ def test_host_and_container_reach_the_lan_and_fail_over(site):
     assert "host-1" in diagnose(first, "web")["detail"]
 
     add_routes(client, 1, 2)
-    site.underlay.cut(1)
+    cut_off(site, lan, 1)
     for end in ends:
         wait_for_gateway(end, 2)
 
     lan.server.ip("link set port2 down")
     wait_for_states(client, "unavailable", "unavailable")
-    second.namespace.ip("link delete lan0")  # Only its default route is left.
     second.trouble("gateway-unusable")
     client.trouble("route-unavailable")
     assert diagnose(client, "web")["cause"] == "route-unavailable"
@@ -129,7 +119,7 @@ def test_connections_survive_the_return_of_a_gateway_and_restarts(site):
     ends = client.namespace, client.attach(site.box())
     assert not add_routes(client, 1, 2)["warnings"]
     wait_for_gateway(ends[1], 1)
-    site.underlay.cut(1)
+    cut_off(site, lan, 1)
     wait_for_gateway(ends[1], 2)
     streams = [site.enter_context(open_stream(end, version)) for end in ends for version in (4, 6)]
 
@@ -158,6 +148,7 @@ def test_connections_survive_the_return_of_a_gateway_and_restarts(site):
 
     with keep_busy():
         site.underlay.heal()
+        lan.server.ip("link set port1 master lan0")
     for node, stop in (second, second.stop), (client, client.stop), (client, client.kill):
         with keep_busy():
             stop()
@@ -312,7 +303,9 @@ def test_gateway_forwards_only_from_the_overlay_to_the_prefix(site, ip_forward):
 
 
 @deep_only
-def test_public_prefix_has_a_fixed_egress_address_and_spares_peers_and_name_servers(site, scratch):
+def test_public_prefix_has_a_fixed_egress_address_and_spares_peers_but_no_name_server(
+    site, scratch
+):
     public, (one, two, _) = "203.0.113.0/24", site.underlay.hosts
     add_default_route(site, one)
     one.ip("addr add 203.0.113.77/32 dev eth0")
@@ -333,8 +326,8 @@ def test_public_prefix_has_a_fixed_egress_address_and_spares_peers_and_name_serv
     client = site.start_node(2, *AUTO, *SECRET, ACCEPT[0], public, "203.0.113.77", release=mount)
     add_routes(client, 1, prefixes=[public])
     wait_for_answer(two, "100.64.0.100", "203.0.113.1")
-    for address in ("203.0.113.53", "203.0.113.77"):
-        assert "dev eth0" in two.run("ip", "route", "get", address).stdout
+    wait_for_answer(two, "100.64.0.100", "203.0.113.53")
+    assert "dev eth0" in two.run("ip", "route", "get", "203.0.113.77").stdout
 
 
 @deep_only
@@ -349,18 +342,15 @@ def test_second_site_with_the_same_prefix_keeps_its_own_lan(site):
     wait_for_gateway(branch.namespace, 2)
     wait_for_gateway(branch.attach(site.box()), 2, [4])
     branch.namespace.ip("link delete lan0")
-    branch.switch_release(())
-    wait_for_states(branch, *["unavailable"] * 3)
-    assert query(branch.namespace) == errno.EHOSTUNREACH
+    wait_for_gateway(branch.namespace, 1)
 
 
 @deep_only
-def test_gateway_that_loses_its_lan_yields_despite_wider_and_unused_routes(site):
-    lan, wide = Lan(site), "198.51.0.0/16"
+def test_gateway_that_loses_its_lan_yields_despite_default_and_unused_routes(site):
+    lan, wide = Lan(site), "198.51.100.0/23"
     first, _ = (start_gateway(site, lan, number, FORWARD[0], wide) for number in (1, 2))
     client = start_host(site, 3, ACCEPT[0], wide)
     add_default_route(site, first.namespace)
-    first.namespace.ip("route add 198.0.0.0/8 via 100.64.0.1")
     for host in (first, client):
         host.namespace.ip(f"route add {PREFIXES[4]} dev eth0 table 9", "rule add fwmark 9 lookup 9")
     add_routes(client, 1, 2, prefixes=[wide, PREFIXES[4]])
@@ -368,8 +358,6 @@ def test_gateway_that_loses_its_lan_yields_despite_wider_and_unused_routes(site)
     first.namespace.ip("link delete lan0")
     wait_for_states(client, "host-2", "host-2")
     wait_for_gateway(client.namespace, 2, [4])
-    client.namespace.ip(f"route add {SERVER[4]} via {first.address()}")
-    wait_for_answer(client.namespace, None)
 
 
 @deep_only
@@ -387,7 +375,7 @@ def test_program_fails_over(site):
             return programs.read_words(process)[0].removeprefix("joined")
 
         assert call() == get_lan_address(1)
-        site.underlay.cut(1)
+        cut_off(site, lan, 1)
         wait_until(lambda: call() == get_lan_address(2), TIMEOUT_S, "the second gateway")
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from meshnet.feature import Node
 from meshnet.features.fastpath import FASTPATH, FASTPATH_PORT
@@ -16,6 +16,7 @@ from meshnet.features.firewall.remedies import (
     build_manager_remedy,
     build_plain_remedy,
 )
+from meshnet.features.firewall.service import FirewallService
 from meshnet.features.firewall.verdicts import Count, Path, Verdicts
 from meshnet.features.ipam import IPV6_RANGE, service_of
 from meshnet.features.workers import WORKERS
@@ -59,9 +60,9 @@ class DropDetector:
     Its methods block. Only one thread at a time may call `find_troubles`.
     """
 
-    def __init__(self, node: Node, read_revision: Callable[[], int]) -> None:
+    def __init__(self, node: Node, service: FirewallService) -> None:
         self._node = node
-        self._read_revision = read_revision
+        self._service = service
         self._has_policy = False
         self._routes_ipv6 = node.settings[IPV6_RANGE] is not None
         self._dns = node.shared(provide_dns_usage).running or DnsUsage()
@@ -107,7 +108,7 @@ class DropDetector:
 
     def _update_verdicts(self, host: Interfaces) -> None:
         targets, verdicts = list(self._list_targets(host)), self._verdicts
-        state = self._read_revision(), inspection.read_change_token(host.overlay)
+        state = self._service.read_revision(), inspection.read_change_token(host.overlay)
         token = state, targets, host.uplinks
         before, self._counts = self._counts, _read_counts(targets)
         increases = _subtract(self._counts, before)
@@ -139,6 +140,8 @@ class DropDetector:
             # Docker's policy drops these packets until the node routes for a container.
             family = IP_FAMILIES[path.version if self._routes_ipv6 else 4]
             is_routing = build_table_id(family, NAT, host.overlay.name) in survey.tables
+            if path.traffic is Traffic.EGRESS:  # Subnet routes and exposure have that table too.
+                is_routing = bool(self._service.outcome and self._service.outcome.has_egress)
             return is_routing or (bool(survey.manager) and not survey.has_docker_policy(4))
         return bool(survey.manager) or (path.traffic in DNS and self._dns.is_enabled)
 

@@ -75,7 +75,7 @@ class FirewallMonitor:
             return Ruleset()
         from meshnet.features.firewall.drop_detector import DropDetector
 
-        self._detector = self._detector or DropDetector(self._node, self._service.read_revision)
+        self._detector = self._detector or DropDetector(self._node, self._service)
         # Writing the counters is a change too, so the service calls this again afterwards.
         before, self._revision = self._revision, self._service.read_revision()
         if self._revision != before:

@@ -32,7 +32,7 @@ else:
     __getattr__ = import_lazily(__name__, {".client": ["RouteClient"], ".library": ["Routes"]})
 
 STATE_FILE = "routes/snapshot"
-"""The file in the state directory that has this host's gateways and its own specific routes."""
+"""The file in the state directory that has this host's gateways, and the routes that it serves."""
 # In a locked mesh, the routes are in the second channel, and the first may not exist.
 _CHANNELS = SERVICES, COMMANDED_SERVICES
 _API = {

@@ -59,8 +59,7 @@ async def add_route(node: Node, request: Request) -> dict[str, Any]:
     route = build_route(body.prefix, body.via, masquerade=not body.no_masquerade)
     if not body.force:  # This awaits the sync, which also brings the nicknames.
         await router.routes.apply([route], dry_run=True)
-    nicknames = set(map(str.lower, get_selectable_nicknames(node.mesh).values()))
-    if not body.force and (unknown := [n for n in route.via if n.lower() not in nicknames]):
+    if not body.force and (unknown := _list_unknown_gateways(node, route)):
         remedy = "see `meshnet peers`, or use --force for a host that joins later"
         raise ValueError(f"no host has the nickname {unknown[0]!r}: {remedy}")
     await router.routes.apply([route], force=body.force)
@@ -111,7 +110,18 @@ async def apply_routes(node: Node, request: Request) -> dict[str, Any]:
     for route in routes:
         action = {None: "added", route: "unchanged"}.get(before.get(route.prefix), "changed")
         changes.append({"name": str(route.prefix), "action": action})
-    return {"changes": changes, "warnings": []}
+    # A backup may be restored before its gateways have joined.
+    warnings = [
+        f"the route to {route.prefix} has the gateway {name!r}, but no host has that nickname"
+        for route in routes
+        for name in _list_unknown_gateways(node, route)
+    ]
+    return {"changes": changes, "warnings": warnings}
+
+
+def _list_unknown_gateways(node: Node, route: SubnetRoute) -> list[str]:
+    nicknames = set(map(str.lower, get_selectable_nicknames(node.mesh).values()))
+    return [each for each in route.via if each.lower() not in nicknames]
 
 
 def _describe(router: Router, routes: list[SubnetRoute]) -> Iterator[dict[str, object]]:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
-from functools import partial
-from ipaddress import ip_network
+from ipaddress import ip_address
 from types import MappingProxyType
+from typing import NamedTuple
 
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
@@ -21,25 +19,23 @@ from meshnet.features.routes.gateway import OFFERS
 from meshnet.features.routes.library import Routes
 from meshnet.features.routes.liveness import GatewayMonitor
 from meshnet.features.routes.model import SubnetRoute, find_overlap
-from meshnet.features.routes.selection import SETTLE_S, Candidate, GatewaySelector, find_exclusions
+from meshnet.features.routes.own_networks import OwnNetworks, read_own_networks
+from meshnet.features.routes.selection import HOLD_S, Candidate, GatewaySelector
 from meshnet.ids import Address, Network, PeerName, split_host_port
-from meshnet.linux.addresses import host_addresses
 from meshnet.linux.monitor import Changes
-from meshnet.linux.routing.dependencies import list_resolvers
-from meshnet.linux.routing.routes import MAIN, RTN_THROW, covers
-from meshnet.linux.routing.subnet_table import (
-    list_own_routes,
-    list_subnet_routes,
-    write_subnet_routes,
-)
+from meshnet.linux.routing.routes import covers
+from meshnet.linux.routing.subnet_table import write_subnet_routes
 from meshnet.linux.watcher import ChangeWatcher
 from meshnet.wire.cursor import sanitise
 
-# No event reports the end of a grace period, or of the wait for the preferred gateway.
-_PENDING_POLL_S = 0.5
-_LOST_LAN = (
-    "this host has lost its own LAN with that prefix; if it has moved, remove and add the route"
-)
+# No event reports the end of a hold time.
+_PENDING_POLL_S = 0.25
+
+
+class _Choice(NamedTuple):
+    route: SubnetRoute
+    chosen: Candidate | None
+    candidates: list[Candidate]
 
 
 class RouteClient:
@@ -58,26 +54,27 @@ class RouteClient:
         executor: Executor | None = None,
         *,
         has_underlay: bool = True,
-        own_lans: Collection[Network] = (),
+        underlay_addresses: Mapping[PeerName, Address] = MappingProxyType({}),
         get_ranges: Callable[[], Collection[Network]] = tuple,
     ) -> None:
         self._mesh, self._routes = mesh, routes
         self._executor, self._has_underlay = executor, has_underlay
         self._offers = mesh.channel(OFFERS, EndpointTable)
         self._monitor = GatewayMonitor(mesh)
-        self._own_networks: tuple[set[Network], set[Network]] | None = None
-        self._peer_hosts: set[str] | None = None
+        self._own_networks: OwnNetworks | None = None
         self._is_pending = False
         self.selectors = {prefix: GatewaySelector(peer) for prefix, peer in gateways.items()}
         self._get_ranges = get_ranges
-        self.own_lans = set(own_lans)
-        """The accepted prefixes that have been on one of this host's links."""
+        self.underlay_addresses = underlay_addresses
+        """Where this host last reached each gateway of a prefix that contains one of its LANs."""
         self.statuses: dict[Network, RouteStatus] = {}
         """The state of each route that this client accepts."""
         self.routed: list[Network] = []
         """The prefixes whose packets go to a gateway, or are rejected."""
         self.excluded: set[Network] = set()
         """The parts of those routes that stay off the overlay."""
+        self.shadows: dict[Network, str] = {}
+        """Describes the container bridge that overlaps a route, for each route that has one."""
 
     async def run(self, reconcile: Callable[[], Awaitable[object]]) -> None:
         """Call ``reconcile`` whenever an input of `update` may have changed, until cancelled."""
@@ -101,7 +98,7 @@ class RouteClient:
         accepted: Collection[Network],
         overlay: Collection[Network],
         served: Mapping[Network, bool] = MappingProxyType({}),
-        settle_s: float = SETTLE_S,
+        settle_s: float = HOLD_S,
     ) -> None:
         """Install the routes within ``accepted``. A failure makes them unavailable in `statuses`.
 
@@ -114,7 +111,6 @@ class RouteClient:
             for route in self._routes.list_routes()
             if not served.get(route.prefix) and any(covers(a, route.prefix) for a in accepted)
         ]
-        self.own_lans &= {each.prefix for each in routes} - served.keys()
         try:
             statuses = await self._install(routes, overlay, served, settle_s)
         except OSError as error:
@@ -130,67 +126,69 @@ class RouteClient:
         served: Mapping[Network, bool],
         settle_s: float,
     ) -> dict[Network, RouteStatus]:
-        on_link, routed = await self._find_own_networks([each.prefix for each in routes])
+        own = await self._find_own_networks([each.prefix for each in routes])
         reserved = [*overlay, *self._get_ranges()]
         statuses: dict[Network, RouteStatus] = {}
-        next_hops: dict[Network, Address | None] = {}
-        excluded: set[Network] = set()
+        self.excluded, self.shadows = set(), {}
         for prefix in (each.prefix for each in routes):
             if found := find_overlap(prefix, reserved):
                 statuses[prefix] = _build_failure(prefix, f"it overlaps the overlay ({found})")
                 continue
-            excluded |= find_exclusions(prefix, on_link, routed)
-            if prefix in excluded:
+            self.excluded |= own.find_exclusions(prefix)
+            if found := find_overlap(prefix, own.bridges):
+                self.shadows[prefix] = f"this host's bridge {own.bridges[found]} has {found}"
+            if found and covers(found, prefix):
+                statuses[prefix] = _build_failure(prefix, self.shadows[prefix])
+            elif prefix in self.excluded:
                 statuses[prefix] = RouteStatus(str(prefix), "local", "reached without the mesh")
-                self.own_lans.update(prefix for each in on_link if covers(each, prefix))
-                continue
-            next_hops[prefix] = None
-            if prefix in self.own_lans:  # The gateways may lead to another site's machines.
-                statuses[prefix] = _build_failure(prefix, _LOST_LAN)
         remote = [each for each in routes if each.prefix not in statuses]
-        for route, chosen, candidates in await self._select(remote, overlay, settle_s):
-            if chosen is None:
-                errors = (f"{each.nickname} {each.error or 'is on standby'}" for each in candidates)
-                status = _build_failure(route.prefix, "; ".join(errors))
-            else:
-                next_hops[route.prefix] = chosen.next_hop
-                status = RouteStatus(str(route.prefix), "active", f"via {chosen.nickname}")
-                status = status.replaced(gateway=chosen.nickname, peer=str(chosen.peer))
+        choices = self._select(remote, overlay, settle_s)
+        own_sites = self._find_own_sites(choices, own)
+        next_hops: dict[Network, Address | None] = {}
+        for route, chosen, candidates in choices:
+            next_hops[route.prefix] = chosen.next_hop if chosen else None
+            status = _build_status(route.prefix, chosen, candidates, own_sites)
             statuses[route.prefix] = status.replaced(masquerade=route.masquerade)
-        self.routed, self.excluded = list(next_hops), excluded
-        arguments = self._mesh.interface, next_hops, excluded.union(filter(served.get, served))
+        self.routed = list(next_hops)
+        excluded = self.excluded.union(filter(served.get, served))
+        arguments = self._mesh.interface, next_hops, excluded, own_sites, overlay
         for prefix in statuses.keys() & await asyncio.to_thread(write_subnet_routes, *arguments):
             statuses[prefix] = _build_failure(prefix, "the kernel rejects the route")
         return statuses
 
-    async def _select(
+    def _select(
         self, routes: Sequence[SubnetRoute], overlay: Collection[Network], settle_s: float
-    ) -> list[tuple[SubnetRoute, Candidate | None, list[Candidate]]]:
-        """Return each route with the gateway to use, if any, and with all its gateways."""
-        probed: set[PeerName] = set()
-        while True:
-            choices, successors = [], set()
-            for route, found in zip(routes, self.list_candidates(routes, overlay), strict=True):
-                selector = self.selectors.setdefault(route.prefix, GatewaySelector())
-                chosen = selector.propose(found, clock.now(), settle_s)
-                choices.append((route, chosen, found))
-                if chosen and chosen.peer and selector.peer not in (None, chosen.peer):
-                    successors.add(chosen.peer)
-            if successors <= probed:
-                break
-            # If this host has lost its own uplink, an idle gateway still appears to be reachable.
-            await asyncio.gather(*map(self._monitor.probe, successors - probed))
-            probed |= successors
-        has_standby: defaultdict[PeerName, bool] = defaultdict(bool)
-        self._is_pending = False
-        for route, chosen, found in choices:
-            usable = sum(each.next_hop is not None for each in found)
-            self._is_pending |= chosen.is_restarting if chosen else usable > 0
-            if chosen and chosen.peer:
-                self.selectors[route.prefix].peer = chosen.peer
-                has_standby[chosen.peer] |= usable > 1
-        self._monitor.watch(has_standby)
+    ) -> list[_Choice]:
+        choices, self._is_pending = [], False
+        for route, found in zip(routes, self.list_candidates(routes, overlay), strict=True):
+            selector = self.selectors.setdefault(route.prefix, GatewaySelector())
+            chosen = selector.propose(found, clock.now(), settle_s, masquerade=route.masquerade)
+            choices.append(_Choice(route, chosen, found))
+            if chosen is None:
+                self._is_pending |= any(each.next_hop for each in found)
+            else:
+                self._is_pending |= chosen.is_held
+                selector.peer = chosen.peer
         return choices
+
+    def _find_own_sites(self, choices: Sequence[_Choice], own: OwnNetworks) -> set[Network]:
+        """Return the prefixes at whose site this host is, as in a VPC.
+
+        A LAN within the prefix is no proof, because a home may use the office's private addresses.
+        The host must also reach a gateway at an address within a route, in either IP version.
+        """
+        nearby = [each for each in choices if own.has_lan_within(each.route.prefix)]
+        gateways = {str(c.peer): c.peer for each in nearby for c in each.candidates if c.peer}
+        known = self.underlay_addresses
+        addresses = {peer: known[peer] for peer in gateways.values() if peer in known}
+        for row in self._mesh.connections(max_lost=0) if gateways else ():
+            if row["peer"] in gateways and row["path"] in ("direct", "fastpath"):
+                host, _ = split_host_port(row["address"], None)
+                addresses[gateways[row["peer"]]] = ip_address(host)
+        self.underlay_addresses = addresses
+        prefixes = [each.route.prefix for each in nearby]
+        inside = {p for p, address in addresses.items() if any(address in n for n in prefixes)}
+        return {e.route.prefix for e in nearby if any(c.peer in inside for c in e.candidates)}
 
     def list_candidates(
         self, routes: Sequence[SubnetRoute], overlay: Collection[Network]
@@ -211,7 +209,7 @@ class RouteClient:
     ) -> Candidate:
         is_gone = not self._monitor.is_up(peer)
         offer = self._offers.value.get(peer, str(route.prefix))
-        if is_gone and not (offer and self._monitor.may_be_restarting(peer)):
+        if is_gone and not (offer and self._monitor.is_held(peer)):
             return Candidate(name, peer, error="is unreachable", is_pending=True)
         if offer is None:
             remedy = f"add --forward-routes {route.prefix} to its node's options"
@@ -224,34 +222,19 @@ class RouteClient:
         for address in offer.addresses:
             if address.version == version and any(address in each for each in overlay):
                 if is_gone:
-                    return Candidate(
-                        name, peer, address, "is unreachable", is_pending=True, is_restarting=True
-                    )
+                    error = "is unreachable"
+                    return Candidate(name, peer, address, error, is_pending=True, is_held=True)
                 # A gateway is never its own client.
                 next_hop = address if peer != self._mesh.name else None
                 return Candidate(name, peer, next_hop, note=labels.get("note", ""))
         return Candidate(name, peer, error=f"shares no IPv{version} overlay network with this host")
 
-    async def _find_own_networks(
-        self, prefixes: Sequence[Network]
-    ) -> tuple[set[Network], set[Network]]:
+    async def _find_own_networks(self, prefixes: Sequence[Network]) -> OwnNetworks:
         if not (prefixes and self._has_underlay):
-            return set(), set()
-        if self._peer_hosts is None:
-            earlier = await asyncio.to_thread(list_subnet_routes, self._mesh.interface)
-            self._peer_hosts = {str(each.network[0]) for each in earlier if each.kind == RTN_THROW}
-        # An address that a peer merely advertises may be a server's at another site.
-        hosts = self._mesh.underlay_hosts
-        for target in self._mesh.targets():
-            with contextlib.suppress(ValueError):
-                known = {split_host_port(each, None)[0] for each in target["addresses"]}
-                is_configured = target["given"] or target.get("seed_of")
-                hosts |= known if is_configured else known & self._peer_hosts
-        self._peer_hosts = hosts
-        read = partial(_read_own_networks, prefixes, hosts)
+            return OwnNetworks()
         try:
             self._own_networks = await asyncio.get_running_loop().run_in_executor(
-                self._executor, read
+                self._executor, read_own_networks, prefixes, self._mesh.underlay_hosts
             )
         except OSError:  # Outdated exclusions are better than a dead gateway, or no route.
             if self._own_networks is None:
@@ -268,19 +251,16 @@ def _build_failure(prefix: Network, reason: str) -> RouteStatus:
     return RouteStatus(str(prefix), "unavailable", f"unavailable: {reason}")
 
 
-def _read_own_networks(
-    prefixes: Sequence[Network], peer_hosts: Collection[str]
-) -> tuple[set[Network], set[Network]]:
-    """Return the on-link and the routed networks that the host needs. Raises OSError."""
-    on_link = {each.network for each in host_addresses()}
-    routed = set(map(ip_network, list_resolvers()))
-    for host in peer_hosts:
-        with contextlib.suppress(ValueError):  # A target may be a DNS name.
-            routed.add(ip_network(host))
-    for route in list_own_routes(prefixes):
-        routed.add(route.network)
-        routed.update(ip_network(address) for address, _ in route.list_gateways())
-        # DHCPv6 assigns a /128, so only a route shows the LAN.
-        if route.table == MAIN and route.devices and not (route.has_gateway or route.is_catch_all):
-            on_link.add(route.network)
-    return on_link, routed
+def _build_status(
+    prefix: Network,
+    chosen: Candidate | None,
+    candidates: Sequence[Candidate],
+    own_sites: Collection[Network],
+) -> RouteStatus:
+    if chosen is not None:
+        name = chosen.nickname
+        return RouteStatus(str(prefix), "active", f"via {name}", name, str(chosen.peer))
+    if prefix in own_sites:
+        return RouteStatus(str(prefix), "local", "reached without the mesh: no gateway is usable")
+    errors = (f"{each.nickname} {each.error or 'is on standby'}" for each in candidates)
+    return _build_failure(prefix, "; ".join(errors))

@@ -3,54 +3,43 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_network
-from pathlib import Path
-from typing import NamedTuple
 
 from meshnet.aio.json_codec import list_fields
 from meshnet.aio.tasks import wait_first
 from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.features.endpoints import EndpointTable, get_selectable_nicknames, let_go_of_removed
-from meshnet.features.firewall import ACCEPT_ROUTES, FORWARD_ROUTES, provide_firewall
+from meshnet.features.firewall import (
+    ACCEPT_ROUTES,
+    FORWARD_ROUTES,
+    FirewallService,
+    provide_firewall,
+)
 from meshnet.features.ipam import service_of
 from meshnet.features.routes import FEATURE, STATE_FILE, RouteStatus
 from meshnet.features.routes.client import RouteClient
-from meshnet.features.routes.gateway import (
-    OFFERS,
-    OwnPath,
-    delete_withdrawn_flows,
-    publish_offers,
-    read_paths,
-)
+from meshnet.features.routes.filter_detector import FilterDetector
+from meshnet.features.routes.flows import delete_unanswered_flows, delete_withdrawn_flows
+from meshnet.features.routes.gateway import OFFERS, OwnPath, publish_offers, read_paths
 from meshnet.features.routes.library import Routes
 from meshnet.features.routes.model import SubnetRoute, find_overlap
 from meshnet.features.routes.rules import RouteRules
 from meshnet.features.routes.selection import Candidate
-from meshnet.ids import COMMANDED_SERVICES, SERVICES, Address, Interface, Network, PeerName
+from meshnet.features.routes.state import StoredState, read_state, write_state
+from meshnet.ids import COMMANDED_SERVICES, SERVICES, Address, Interface, Network
 from meshnet.linux.firewall import forwarding
 from meshnet.linux.firewall.host_firewall import Outcome
-from meshnet.linux.firewall.interfaces import Uplinks, read_interfaces
+from meshnet.linux.firewall.interfaces import Interfaces, Uplinks, read_interfaces
 from meshnet.linux.firewall.isolation_rules import ISOLATION, NAT
 from meshnet.linux.firewall.tables import IP_FAMILIES, build_table_id
-from meshnet.linux.routing.routes import RTN_UNREACHABLE, covers
+from meshnet.linux.routing.routes import RTN_THROW, covers
 from meshnet.linux.routing.subnet_table import list_subnet_routes, remove_subnet_routes
 from meshnet.settings.core import ADDRESS, STATE_DIR
-from meshnet.store.record_file import parse_record_file, write_record_file
 from meshnet.troubles import Trouble, join_names
 
 # Longer than a new route or a restarted node takes to find its gateway.
 _TROUBLE_GRACE_S = 3.0
-
-
-class StoredState(NamedTuple):
-    """Each route's last gateway and `OwnPath.best_length`, and `RouteClient.own_lans`."""
-
-    gateways: dict[Network, PeerName]
-    specific: dict[Network, int]
-    local: frozenset[Network] = frozenset()
 
 
 class Router:
@@ -60,9 +49,12 @@ class Router:
         self._node, self._mesh = node, node.mesh
         self._path = node.settings[STATE_DIR] / STATE_FILE
         self._stored = read_state(self._path)
-        self._paths = {prefix: OwnPath(each) for prefix, each in self._stored.specific.items()}
+        self._paths = dict.fromkeys(self._stored.served, OwnPath())
         self._translated = set(self._paths)
         """The prefixes for which conntrack may have clients' connections."""
+        self._active: set[Network] = set()
+        """The prefixes whose unanswered flows this client has deleted."""
+        self._filters: FilterDetector | None = None
         self._addresses: Sequence[Interface] = ()
         self._rules: RouteRules | None = None
         self._error = ""
@@ -72,7 +64,7 @@ class Router:
             node.mesh,
             self.routes,
             self._stored.gateways,
-            own_lans=self._stored.local,
+            underlay_addresses=self._stored.underlay_addresses,
             get_ranges=self.list_overlay_networks,
         )
 
@@ -115,8 +107,8 @@ class Router:
         overlay = [each.network for each in self._addresses]
         served = list(filter(self._may_forward, self._list_assigned()))
         ranges = [n for n in self.list_overlay_networks() if host and host.list_networks(n.version)]
-        known = {r.prefix: self._paths.get(r.prefix, OwnPath(0)).best_length for r in served}
-        paths = await asyncio.to_thread(read_paths, known, ranges) if served else {}
+        prefixes = [each.prefix for each in served]
+        paths = await asyncio.to_thread(read_paths, prefixes, ranges) if served else {}
         lost = {prefix for prefix, each in paths.items() if each.error}
         # A host that has lost its state keeps rejecting packets until it knows the routes again.
         channel = COMMANDED_SERVICES if mesh.is_locked else SERVICES
@@ -126,32 +118,62 @@ class Router:
             routed = self.client.routed
         else:
             earlier = await asyncio.to_thread(list_subnet_routes, mesh.interface)
-            routed = [each.network for each in earlier if each.kind == RTN_UNREACHABLE]
-        served = [each for each in served if not find_overlap(each.prefix, ranges)]
-        rules = RouteRules(routed, served, lost)
+            routed = list({each.network: None for each in earlier if each.kind != RTN_THROW})
+        rules = RouteRules(routed, [r for r in served if not find_overlap(r.prefix, ranges)], lost)
         firewall = await self._node.shared(provide_firewall).start()
-        if rules != self._rules or (served and firewall.outcome is None):
+        if rules != self._rules or (rules.served and firewall.outcome is None):
             self._rules = rules
             firewall.declare(FEATURE.name, rules.build_ruleset)
             await firewall.apply()
-        # Until the firewall has started, an earlier run's rules and offers remain in force.
-        if (outcome := firewall.outcome) is not None:
-            paths = {p: self._check_forwarding(p, each, outcome) for p, each in paths.items()}
-            await publish_offers(mesh, paths, self._addresses)
-        self._paths = paths
+        self._paths = paths = await self._check_paths(served, paths, host, firewall)
         self._translated.update(paths)
-        if outcome is not None and (withdrawn := self._translated - paths.keys()):
-            await asyncio.to_thread(
-                delete_withdrawn_flows, mesh.interface, withdrawn, paths, ranges
-            )
+        # Until the firewall has started, an earlier run's rules and offers remain in force.
+        if firewall.outcome is not None:
+            await publish_offers(mesh, paths, self._addresses)
+            await self._delete_stale_flows(ranges)
+        await self._store_state()
+
+    async def _check_paths(
+        self,
+        served: Sequence[SubnetRoute],
+        paths: dict[Network, OwnPath],
+        host: Interfaces | None,
+        firewall: FirewallService,
+    ) -> dict[Network, OwnPath]:
+        """Return ``paths`` with the faults of this host's firewall and sysctls."""
+        outcome, port = firewall.outcome, self._mesh.port
+        if not paths or host is None or outcome is None or port is None:
+            return paths
+        self._filters = self._filters or FilterDetector(firewall.read_revision, port.write_frames)
+        usable = [prefix for prefix, each in paths.items() if not each.error]
+        await asyncio.to_thread(self._filters.update, host, usable)
+        checked = {}
+        for route, candidates in zip(served, self.list_candidates(served), strict=True):
+            path = self._check_forwarding(route.prefix, paths[route.prefix], outcome)
+            if rule := self._filters.dropping_rules.get(route.prefix):
+                path = path._replace(note=f"drops new connections to {route.prefix} by {rule}")
+            # A doubt may be unfounded, so it never costs a route its last gateway.
+            if any(each.next_hop and not (each.error or each.note) for each in candidates):
+                path = path._replace(error=path.error or path.note, note="")
+            checked[route.prefix] = path
+        return checked
+
+    async def _delete_stale_flows(self, ranges: Sequence[Network]) -> None:
+        if withdrawn := self._translated - self._paths.keys():
+            arguments = self._mesh.interface, withdrawn, self._paths, ranges
+            await asyncio.to_thread(delete_withdrawn_flows, *arguments)
             self._translated -= withdrawn
-        gateways = {
-            prefix: each.peer for prefix, each in self.client.selectors.items() if each.peer
-        }
-        lengths = {prefix: each.best_length for prefix, each in paths.items()}
-        state = StoredState(gateways, lengths, frozenset(self.client.own_lans))
+        active = {prefix for prefix, each in self.client.statuses.items() if each.state == "active"}
+        if new := active - self._active:
+            await asyncio.to_thread(delete_unanswered_flows, new, ranges)
+        self._active = active
+
+    async def _store_state(self) -> None:
+        selectors = self.client.selectors
+        gateways = {prefix: each.peer for prefix, each in selectors.items() if each.peer}
+        state = StoredState(gateways, frozenset(self._paths), self.client.underlay_addresses)
         if state != self._stored:
-            await asyncio.to_thread(_write_state, self._path, state)
+            await asyncio.to_thread(write_state, self._path, state)
             self._stored = state
 
     def _list_assigned(self) -> list[SubnetRoute]:
@@ -212,8 +234,13 @@ class Router:
         if self._error:
             text = f"cannot apply or store the subnet routes: {self._error}"
             yield Trouble("route-unavailable", text, lasts_s=_TROUBLE_GRACE_S)
-        for status in self.client.statuses.values():
-            if status.state == "unavailable":
+        for prefix, shadow in self.client.shadows.items():
+            text = f"the route to {prefix} is shadowed: {shadow}"
+            advice = "Give that network another subnet; for Docker, set default-address-pools."
+            yield Trouble("route-shadowed", text, str(prefix), advice)
+        for prefix, status in self.client.statuses.items():
+            # A bridge that covers the whole prefix has the trouble above.
+            if status.state == "unavailable" and prefix not in self.client.excluded:
                 text = f"the route to {status.prefix} is {status.detail}"
                 remedy = "Repair one of its gateways, or remove the route.", "meshnet route ls"
                 yield Trouble("route-unavailable", text, status.prefix, *remedy, _TROUBLE_GRACE_S)
@@ -223,28 +250,11 @@ class Router:
             advice += "or add the route again without this gateway."
             yield Trouble("gateway-unusable", text, str(prefix), advice, "", _TROUBLE_GRACE_S)
         for prefix, path in self._paths.items():
-            if path.error:
-                text = f"this gateway of {prefix} {path.error}"
+            if self._filters and self._filters.dropping_rules.get(prefix):
+                advice = f"Let the firewall forward from {self._mesh.interface} to {prefix}."
+            elif path.error:
                 advice = "Repair that, or add the route again without this gateway."
-                yield Trouble("gateway-unusable", text, str(prefix), advice, "", _TROUBLE_GRACE_S)
-
-
-def read_state(path: Path) -> StoredState:
-    """Return the stored state, which is empty if the file is missing or damaged."""
-    try:
-        fields = json.loads(parse_record_file(path.read_bytes()))
-        gateways = {ip_network(key): PeerName.parse(v) for key, v in fields["gateways"].items()}
-        specific = {ip_network(key): int(each) for key, each in fields["specific"].items()}
-        return StoredState(gateways, specific, frozenset(map(ip_network, fields.get("local", ()))))
-    except (OSError, ValueError):
-        return StoredState({}, {})
-
-
-def _write_state(path: Path, state: StoredState) -> None:
-    gateways = {str(prefix): str(peer) for prefix, peer in state.gateways.items()}
-    specific = {str(prefix): each for prefix, each in state.specific.items()}
-    fields = {"gateways": gateways, "specific": specific, "local": sorted(map(str, state.local))}
-    if any(fields.values()):
-        write_record_file(path, json.dumps(fields).encode())
-    else:
-        path.unlink(missing_ok=True)
+            else:
+                continue
+            text = f"this gateway of {prefix} {path.error or path.note}"
+            yield Trouble("gateway-unusable", text, str(prefix), advice, "", _TROUBLE_GRACE_S)

@@ -11,8 +11,15 @@ from typing import NamedTuple
 from meshnet.features.routes.model import SubnetRoute
 from meshnet.ids import Network
 from meshnet.linux.firewall.interfaces import Interfaces
-from meshnet.linux.firewall.isolation_rules import ISOLATION, NAT, Policy, build_matches
+from meshnet.linux.firewall.isolation_rules import (
+    ISOLATION,
+    NAT,
+    Policy,
+    build_matches,
+    fill_rules,
+)
 from meshnet.linux.firewall.tables import Ruleset, Table, build_table_id, format_networks
+from meshnet.linux.routing.rules import MARK, UNANSWERED_MARK
 
 # An ICMP redirect would pin a container to one gateway for minutes. The MSS is clamped because a
 # server's firewall may drop the ICMP errors that the overlay's smaller MTU causes.
@@ -27,18 +34,60 @@ chain route_forward {{
   {rules}
 }}
 """
-# The host's other bridges hold its containers. Its LAN must not use it as a router into the mesh.
-_FROM_OTHER_INTERFACES = """
+# The host's other bridges hold its containers. Only an exposed network may use it as a router into
+# the mesh. The gateways know only overlay addresses, so every other source is masqueraded.
+_CLIENT = """
 chain route_clients {{
   ct direction reply accept
   ct status dnat accept
   meta iifkind "bridge" {not_from_uplink} accept
+  {from_exposed} accept
   drop
+}}
+chain route_client_nat {{
+  type nat hook postrouting priority srcnat - 2;
+  oifname != "{interface}" accept
+  {from_overlay} accept
+  meta mark {unanswered} masquerade
+  meta iif != 0 iifname != "{interface}" {to_accepted} masquerade
+}}
+"""
+# Routing rules spare the packets from the host's underlay addresses (`subnet_table`). A forwarded
+# packet gets such an address only after routing, so its connection gets the node's own mark.
+#
+# Conversely, a socket with an underlay address takes the route unless its own path has answered.
+# A TCP segment without SYN belongs to a connection that is older than its conntrack entry.
+_OWN_PATHS = """
+chain route_older {{
+  ct status ! seen-reply accept
+  ct direction reply ct status snat,dnat meta mark set {bypass} accept
+  ct direction reply iifname != "{interface}" meta iifkind "bridge" meta mark set {bypass} accept
+  ct status snat ct reply {ip} daddr != {overlay} meta mark set {bypass}
+}}
+chain route_prerouting {{
+  type filter hook prerouting priority dstnat + 10;
+  {to_accepted} meta mark 0 goto route_older
+}}
+chain route_unanswered {{
+  ct reply {to_overlay} meta mark set {unanswered} accept
+  tcp flags & syn == 0 accept
+  ct state new meta mark set {unanswered}
+}}
+chain route_output {{
+  type route hook output priority mangle;
+  {to_accepted} oifname != {{ "{interface}", "lo" }} meta mark 0 goto route_unanswered
+}}
+"""
+# This rule precedes those that confine the forwarding which only the node has enabled.
+_SITE_TO_SITE = """
+chain forward {{
+  type filter hook forward priority filter;
+  oifname "{interface}" {from_exposed} {to_accepted} accept
 }}
 """
 _LOCAL_CONTAINERS = """
 chain from_outside {{
-  meta iifkind "bridge" {not_from_uplink} {ip} daddr {accepted} accept
+  meta iifkind "bridge" {not_from_uplink} {to_accepted} accept
 }}
 """
 _GATEWAY = """
@@ -69,39 +118,32 @@ class RouteRules(NamedTuple):
     served: Sequence[SubnetRoute] = ()
     lost: Collection[Network] = ()
 
-    def build_ruleset(self, host: Interfaces, _policy: Policy) -> Ruleset:
+    def build_ruleset(self, host: Interfaces, policy: Policy) -> Ruleset:
         """Build the firewall state for the IP versions in which the host has an address."""
         versions = filter(host.list_networks, _REDIRECTS)
         return Ruleset(
-            tuple(table for each in versions for table in self._build_tables(host, each)),
+            tuple(table for each in versions for table in self._build_tables(host, policy, each)),
             forwarded=tuple(each.prefix for each in self.served),
             via_gateways=tuple(self.accepted),
         )
 
-    def _build_tables(self, host: Interfaces, version: int) -> Iterator[Table]:
+    def _build_tables(self, host: Interfaces, policy: Policy, version: int) -> Iterator[Table]:
         accepted = [each for each in self.accepted if each.version == version]
         served = [each for each in self.served if each.prefix.version == version]
         served.sort(key=lambda each: -each.prefix.prefixlen)
-        fields, chains, rules = build_matches(host, version, ()), "", []
+        exposed = policy.list_exposed(host, version)
+        fields, chains, rules = build_matches(host, version, exposed), "", []
         ip, name = fields["ip"], host.overlay.name
         if accepted:
-            networks = format_networks(accepted)
-            exemption = _LOCAL_CONTAINERS.format(**fields, accepted=networks)
-            yield Table(build_table_id(ip, ISOLATION, name), exemption)
-            chains += _FROM_OTHER_INTERFACES.format(**fields)
+            fields["to_accepted"] = f"{ip} daddr {format_networks(accepted)}"
+            fields["overlay"] = format_networks(host.list_networks(version))
+            fields |= {"bypass": hex(MARK), "unanswered": hex(UNANSWERED_MARK)}
+            yield Table(build_table_id(ip, ISOLATION, name), _LOCAL_CONTAINERS.format(**fields))
+            chains += fill_rules(_CLIENT + _OWN_PATHS + _SITE_TO_SITE * bool(exposed), **fields)
             entering = f'iifname != "{name}" oifname "{name}"'
-            rules.append(f"{entering} {ip} daddr {networks} goto route_clients")
+            rules.append(f"{entering} {fields['to_accepted']} goto route_clients")
         if served:
-            verdicts, translations = [], []
-            for route in served:
-                match = f"{ip} daddr {route.prefix}"
-                # NAT skips an invalid packet, which would leave with its overlay address.
-                verdicts += [f"{match} ct state invalid drop"] if route.masquerade else []
-                verdicts.append(f"{match} {'drop' if route.prefix in self.lost else 'accept'}")
-                translations.append(f"{match} {'masquerade' if route.masquerade else 'accept'}")
-            chains += _GATEWAY.format(
-                **fields, verdicts="\n".join(verdicts), translations="\n".join(translations)
-            )
+            chains += self._build_gateway_chains(served, fields)
             rules.append(f'iifname "{name}" oifname != "{name}" goto route_egress')
             # A TAP device vanishes with its node, and replies would then follow the default route.
             replies = f"{ip} saddr {format_networks(each.prefix for each in served)}"
@@ -110,3 +152,25 @@ class RouteRules(NamedTuple):
             fields |= {"redirect": _REDIRECTS[version], "prefixes": format_networks(prefixes)}
             chains += _COMMON.format(**fields, rules="\n".join(rules))
             yield Table(build_table_id(ip, NAT, name), chains)
+
+    def _build_gateway_chains(self, served: Sequence[SubnetRoute], fields: dict[str, str]) -> str:
+        counters, verdicts, translations = "", [], []
+        for route in served:
+            match = f"{fields['ip']} daddr {route.prefix}"
+            entered, passed = build_counter_names(route.prefix)
+            counters += f"counter {entered} {{ }}\ncounter {passed} {{ }}\n"
+            # NAT skips an invalid packet, which would leave with its overlay address.
+            verdicts += [f"{match} ct state invalid drop"] if route.masquerade else []
+            verdicts += [f"{match} drop"] if route.prefix in self.lost else []
+            verdicts += f"{match} ct state new counter name {entered}", f"{match} accept"
+            translation = "masquerade" if route.masquerade else "accept"
+            translations.append(f"{match} counter name {passed} {translation}")
+        return counters + _GATEWAY.format(
+            **fields, verdicts="\n".join(verdicts), translations="\n".join(translations)
+        )
+
+
+def build_counter_names(prefix: Network) -> tuple[str, str]:
+    """Name a gateway's counters of the new connections before and after the host's firewall."""
+    suffix = f"{prefix[0].packed.hex()}_{prefix.prefixlen}"
+    return f"entered_{suffix}", f"passed_{suffix}"

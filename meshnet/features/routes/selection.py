@@ -1,22 +1,25 @@
-"""Selects a route's gateway, and the parts of its prefix that stay off the overlay. Sans-IO."""
+"""Selects a route's gateway. Sans-IO."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from meshnet.ids import Address, Network, PeerName
-from meshnet.linux.routing.routes import covers
+from meshnet.ids import Address, PeerName
 
-SETTLE_S = 2.0
-"""How long a client without a gateway waits for its preferred one, once another is usable."""
+HOLD_S = 5.0
+"""How long a client waits for a gateway: after losing it, and once another one is usable.
+
+That outlasts the restart of a gateway's node, as in a package upgrade.
+"""
 
 
 class Candidate(NamedTuple):
     """A gateway as one client sees it. It has a ``next_hop``, or else an ``error``.
 
-    It ``is_pending`` if its session or its offer may be about to arrive. One that ``is_restarting``
-    keeps its clients, but gets no new ones. ``note`` is a doubt about a usable gateway.
+    It ``is_pending`` if its session or its offer may be about to arrive. One that ``is_held`` has
+    just become unreachable: it keeps its clients, but gets no new ones. ``note`` is a doubt about a
+    usable gateway.
     """
 
     nickname: str
@@ -24,12 +27,12 @@ class Candidate(NamedTuple):
     next_hop: Address | None = None
     error: str = ""
     is_pending: bool = False
-    is_restarting: bool = False
+    is_held: bool = False
     note: str = ""
 
 
 class GatewaySelector:
-    """A sticky choice among one route's gateways, because only a gateway has its NAT state.
+    """Chooses among one route's gateways.
 
     Sessions and offers arrive in any order after a start, an outage or a new route. The selector
     debounces them, so that the preferred gateway wins, and not the fastest.
@@ -41,30 +44,27 @@ class GatewaySelector:
         self._usable_since: float | None = None
 
     def propose(
-        self, candidates: Sequence[Candidate], now: float, settle_s: float = SETTLE_S
+        self,
+        candidates: Sequence[Candidate],
+        now: float,
+        settle_s: float = HOLD_S,
+        *,
+        masquerade: bool = True,
     ) -> Candidate | None:
-        """Return the gateway to use, or None if packets must be rejected."""
-        if not any(each.next_hop and not each.is_restarting for each in candidates):
+        """Return the gateway to use, or None if packets must be rejected.
+
+        With ``masquerade``, the last gateway is preferred, because only it has the NAT state.
+        Without it, all clients must follow the list, because the network has one return route.
+        """
+        if not any(each.next_hop and not each.is_held for each in candidates):
             self._usable_since = None
         elif self._usable_since is None:
             self._usable_since = now
         is_settled = self._usable_since is not None and now >= self._usable_since + settle_s
-        for each in sorted(candidates, key=lambda each: each.peer != self.peer):
-            if each.next_hop and (each.peer == self.peer or not each.is_restarting):
+        for each in sorted(candidates, key=lambda each: masquerade and each.peer != self.peer):
+            if each.next_hop and (each.peer == self.peer or not each.is_held):
                 self._usable_since = now - settle_s  # A failover does not wait.
                 return each
             if each.is_pending and not is_settled:
                 break
         return None
-
-
-def find_exclusions(
-    prefix: Network, on_link: Collection[Network], routed: Collection[Network]
-) -> set[Network]:
-    """Return the parts of ``prefix`` that the host keeps reaching without the mesh.
-
-    These are its ``on_link`` networks, and the ``routed`` ones that are no wider than ``prefix``.
-    """
-    if prefix in routed or any(covers(each, prefix) for each in on_link):
-        return {prefix}
-    return {each for each in (*on_link, *routed) if covers(prefix, each)}

@@ -65,6 +65,7 @@ class Outcome(Value):
     ``not_forwarding`` names the interfaces that need IPv4 forwarding and have it disabled
     individually. ``br_netfilter_error`` says why br_netfilter is needed but not in force.
     ``has_br_netfilter`` says whether that module was loaded, and is None if no feature needs it.
+    ``has_egress`` says whether the host is the default gateway of containers or pods.
     """
 
     table_errors: dict[TableId, str]
@@ -73,6 +74,7 @@ class Outcome(Value):
     br_netfilter_error: str
     has_br_netfilter: bool | None = None
     lacks_ipv6_forwarding: bool = False
+    has_egress: bool = False
 
 
 class HostFirewall:
@@ -193,11 +195,14 @@ class HostFirewall:
         try:
             for backend, chain in survey.forward_chains.items():
                 version = backend.version
+                exposed = policy.list_exposed(host, version)
+                has_routes = any(each.version == version for each in policy.via_gateways)
                 matches = iptables.build_accept_matches(
                     interface,
                     host.list_networks(version) if is_routing[version] else (),
+                    exposed if has_routes else (),
                     is_bridging=any(each.is_bridging for each in rulesets),
-                    is_exposed=bool(policy.list_exposed(host, version)),
+                    is_exposed=bool(exposed),
                 )
                 desired = matches if backend in exempting else ()
                 is_diverted = filters_bridge and self._br_netfilter.is_diverting(version)
@@ -221,6 +226,7 @@ class HostFirewall:
             *(self._writer.errors, error, disabled),
             *(br_netfilter_error, self._br_netfilter.has_module),
             policy.routes_ipv6 and is_routing[6] and not forwarding.is_ipv6_enabled(),
+            has_egress=any(masqueraded.values()) or routes_services,
         )
 
     def _close_unneeded(

@@ -93,15 +93,28 @@ def build_bridged_match(bridge: str) -> str:
 
 
 def build_accept_matches(
-    bridge: str, routed: Collection[Network], *, is_bridging: bool, is_exposed: bool
+    bridge: str,
+    routed: Collection[Network],
+    sites: Collection[Network] = (),
+    *,
+    is_bridging: bool,
+    is_exposed: bool,
 ) -> list[str]:
-    """Return the matches, in `iptables -S` syntax, for a bridge and its ``routed`` networks."""
+    """Return the matches, in `iptables -S` syntax, for a bridge and its ``routed`` networks.
+
+    The networks ``sites`` use the host's subnet routes.
+    """
     matches = [build_bridged_match(bridge)] if is_bridging else []
     if routed:
         matches.append(f"-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT")
     for network in routed:
         matches.append(f"-s {network} -i {bridge} ! -o {bridge}")
         matches += [f"-d {network} ! -i {bridge} -o {bridge}"] if is_exposed else []
+    for network in sites if routed else ():
+        source, destination = (f"-{each} {network} " * bool(network.prefixlen) for each in "sd")
+        matches.append(f"{source}! -i {bridge} -o {bridge}")
+        established = "-m conntrack --ctstate RELATED,ESTABLISHED"
+        matches.append(f"{destination}-i {bridge} ! -o {bridge} {established}")
     return matches
 
 

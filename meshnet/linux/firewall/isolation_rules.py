@@ -304,7 +304,7 @@ def build_isolation_tables(
         if boundary.covers_transit:
             scopes = dict.fromkeys(scopes, "")
         if template:
-            chains = _fill(_COUNTERS + template, **fields, **scopes, mtu=str(host.overlay.mtu))
+            chains = fill_rules(_COUNTERS + template, **fields, **scopes, mtu=str(host.overlay.mtu))
             sources = Set("masqueraded", address, dict.fromkeys(masqueraded, b""))
             underlay = host.local.difference(each.packed for each in host.addresses)
             targets = Set("underlay", address, {each: b"" for each in underlay if len(each) == 4})
@@ -312,7 +312,7 @@ def build_isolation_tables(
             yield Table(build_table_id(ip, ISOLATION, interface), chains, used)
     if boundary.exposed:
         sets = (Set("masqueraded", address, {}),)
-        yield Table(build_table_id(ip, NAT, interface), _fill(_EXPOSED, **fields), sets)
+        yield Table(build_table_id(ip, NAT, interface), fill_rules(_EXPOSED, **fields), sets)
 
 
 def build_forwarding_table(
@@ -328,7 +328,7 @@ def build_forwarding_table(
     of other nodes' interfaces, which those nodes' own rules guard. With ``routes_services``, it
     also forwards what a service proxy has translated, whose backend may be on the underlay.
     """
-    chains = _fill(
+    chains = fill_rules(
         _ONLY_OVERLAY,
         **build_matches(host, 4, ()),
         forwarding_devices=_format_names([*forwarding_devices, *other_overlays]) or _OMITTED,
@@ -381,7 +381,7 @@ def _format_names(interfaces: Sequence[str]) -> str:
     return format_list(names) if names else ""
 
 
-def _fill(template: str, **fields: str) -> str:
+def fill_rules(template: str, **fields: str) -> str:
     """Format a template of nftables rules, leaving out each rule with an omitted field."""
     lines = template.format(**fields).splitlines(keepends=True)
     return "".join(line for line in lines if _OMITTED not in line)

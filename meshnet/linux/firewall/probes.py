@@ -71,9 +71,8 @@ class Target(Value):
 
     @property
     def source(self) -> Address:
-        """A source address for probes, which passes rp_filter and which IPAM never allocates."""
-        # With forwarding enabled, the host owns the first IPv6 address (RFC 4291 section 2.6.1).
-        return self._network[0 if self.version == 4 else -1]
+        """The source address of the probes."""
+        return choose_source(self._network)
 
     @property
     def neighbour(self) -> Address:
@@ -142,6 +141,12 @@ chain rejections {{
   {ip} daddr {source} tcp dport {port} drop
 }}
 """
+
+
+def choose_source(overlay: Network) -> Address:
+    """Return a source address for probes, which passes rp_filter and which IPAM never allocates."""
+    # With forwarding enabled, the host owns the first IPv6 address (RFC 4291 section 2.6.1).
+    return overlay[0 if overlay.version == 4 else -1]
 
 
 def build_counter_table(target: Target) -> Table:

@@ -9,8 +9,9 @@ import socket
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
+from typing import NamedTuple
 
-from meshnet.ids import Network
+from meshnet.ids import Address, Network
 from meshnet.linux.netlink import (
     Flags,
     exchange,
@@ -28,7 +29,9 @@ _RTM_NEWRULE = 32
 _RTM_DELRULE = 33
 _RTM_GETRULE = 34
 _FRA_DST = 1
+_FRA_SRC = 2
 _FRA_IIFNAME = 3
+_FRA_GOTO = 4
 _FRA_PRIORITY = 6
 _FRA_FWMARK = 10
 _FRA_TABLE = 15
@@ -37,6 +40,7 @@ _FRA_OIFNAME = 17
 _FRA_L3MDEV = 19
 _FRA_PROTOCOL = 21
 _FR_ACT_TO_TBL = 1
+_FR_ACT_GOTO = 2
 _REJECT_ACTIONS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}
 _FIB_RULE_INVERT = 0x2
 
@@ -45,6 +49,8 @@ _RULE = struct.Struct("=BBBBBBBBI")
 
 MARK = 0x6D
 """The node's fwmark, chosen to avoid the bits of Kubernetes, CNI plugins, Docker and Tailscale."""
+UNANSWERED_MARK = 0x10
+"""The fwmark of the packets that no `Skip` applies to."""
 # asm-generic/socket.h; the socket module lacks it before Python 3.14.
 _SO_MARK = 36
 TABLE = 6783
@@ -67,6 +73,14 @@ def set_fwmark(sock: socket.socket) -> None:
         sock.setsockopt(socket.SOL_SOCKET, _SO_MARK, MARK)
 
 
+class Skip(NamedTuple):
+    """The node's rule by which the packets from ``source`` continue at the priority ``target``."""
+
+    priority: int
+    source: Address
+    target: int
+
+
 class Rule(Value):
     """A policy routing rule, which looks up ``table`` or else has the action ``reject``.
 
@@ -82,6 +96,7 @@ class Rule(Value):
     reject: str = ""
     destination: Network | None = None
     skips_host: bool = False
+    skip: Skip | None = None
 
     @property
     def is_foreign(self) -> bool:
@@ -116,14 +131,18 @@ def _parse_rule(body: bytes) -> Rule:
         or parse_str(values.get(_FRA_IIFNAME, b"lo")) != "lo"
         or _FRA_OIFNAME in values
     )
+    priority, skip = parse_u32(values.get(_FRA_PRIORITY, b"")), None
+    if action == _FR_ACT_GOTO and values.get(_FRA_PROTOCOL) == bytes((PROTO_MESHNET,)):
+        skip = Skip(priority, ipaddress.ip_address(values[_FRA_SRC]), parse_u32(values[_FRA_GOTO]))
     return Rule(
-        parse_u32(values.get(_FRA_PRIORITY, b"")),
+        priority,
         is_ours,
         is_first,
         table if action == _FR_ACT_TO_TBL else 0,
         _REJECT_ACTIONS.get(action, ""),
         ipaddress.ip_network((packed, prefix), strict=False) if packed else None,
         is_selective and not is_inverted,
+        skip,
     )
 
 
@@ -159,6 +178,30 @@ def place_rule(family: int, table: int, priority: int | None, found: Sequence[Ru
     for stale in ours:
         with contextlib.suppress(FileNotFoundError):
             exchange(_RTM_DELRULE, Flags.ACK, _pack_rule(family, table, stale))
+
+
+def add_skip(skip: Skip) -> None:
+    """Add a rule, also beside one that differs only in its target. Raises OSError."""
+    exchange(_RTM_NEWRULE, Flags.CREATE, _pack_skip(skip))
+
+
+def delete_skip(skip: Skip) -> None:
+    """Delete the oldest rule with the priority and the source of ``skip``. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        exchange(_RTM_DELRULE, Flags.ACK, _pack_skip(skip))
+
+
+def _pack_skip(skip: Skip) -> bytes:
+    family, length = FAMILIES[skip.source.version], skip.source.max_prefixlen
+    return (
+        _RULE.pack(family, 0, length, 0, 0, 0, 0, _FR_ACT_GOTO, 0)
+        + pack_attr(_FRA_PRIORITY, pack_u32(skip.priority))
+        + pack_attr(_FRA_SRC, skip.source.packed)
+        + pack_attr(_FRA_FWMARK, pack_u32(0))
+        + pack_attr(_FRA_FWMASK, pack_u32(UNANSWERED_MARK))
+        + pack_attr(_FRA_GOTO, pack_u32(skip.target))
+        + pack_attr(_FRA_PROTOCOL, bytes((PROTO_MESHNET,)))
+    )
 
 
 def _pack_rule(family: int, table: int, priority: int) -> bytes:

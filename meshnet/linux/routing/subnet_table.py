@@ -3,15 +3,21 @@
 Each prefix has an unreachable route, so that its packets never follow the default route, even once
 the kernel has deleted the gateway's route with its device. A throw route leaves a network to the
 host's other tables. The nodes of a host share the table, and tell their routes apart by the metric.
+
+A packet from one of the host's underlay addresses skips the table: it answers a connection that has
+arrived outside the mesh, or belongs to one that is older than the route.
 """
 
 from __future__ import annotations
 
 import socket
 import zlib
+from collections import Counter
 from collections.abc import Collection, Mapping
+from ipaddress import ip_address
 
 from meshnet.ids import Address, Network
+from meshnet.linux.addresses import host_addresses, most_useful
 from meshnet.linux.netlink import pack_u32
 from meshnet.linux.routing.route_filter import list_relevant_routes
 from meshnet.linux.routing.route_sync import send_batch, sync_routes
@@ -30,12 +36,18 @@ from meshnet.linux.routing.rules import (
     FAMILIES,
     MAIN_PRIORITY,
     SUBNET_TABLE,
+    Rule,
+    Skip,
+    add_skip,
+    delete_skip,
     list_rules,
     place_rule,
 )
 
 MAX_HOST_ROUTES = 32768
 """The limit of a dump's relevant routes, which take a second to parse."""
+MAX_SKIPPED_ADDRESSES = 64
+"""Each route lookup visits a rule for each of them, and IPVS gives a host thousands."""
 
 
 def list_subnet_routes(interface: str) -> list[Route]:
@@ -56,11 +68,16 @@ def list_own_routes(prefixes: Collection[Network]) -> list[Route]:
 
 
 def write_subnet_routes(
-    interface: str, next_hops: Mapping[Network, Address | None], excluded: Collection[Network]
+    interface: str,
+    next_hops: Mapping[Network, Address | None],
+    excluded: Collection[Network],
+    own_sites: Collection[Network],
+    overlay: Collection[Network],
 ) -> list[Network]:
     """Replace an interface's routes; return the prefixes that the kernel rejects. Raises OSError.
 
-    A prefix without a next hop is unreachable. The ``excluded`` networks get throw routes.
+    A prefix without a next hop is unreachable, unless it is among ``own_sites``. The ``excluded``
+    networks get throw routes. ``overlay`` has the networks of the interface's overlay addresses.
     """
     device = RTA_OIF, pack_u32(socket.if_nametoindex(interface))
     preferred = [Route(each, RTN_THROW) for each in excluded]
@@ -69,14 +86,16 @@ def write_subnet_routes(
         for prefix, address in next_hops.items()
         if address is not None
     ]
-    fallbacks = [Route(each, RTN_UNREACHABLE) for each in next_hops]
+    fallbacks = [Route(each, RTN_UNREACHABLE) for each in next_hops if each not in own_sites]
     table, metrics = _read_table(), _compute_metrics(interface)
     rejected: list[Route] = []
     for metric, routes in zip(metrics, (preferred, fallbacks), strict=True):
         fields = {"table": SUBNET_TABLE, "priority": metric, "protocol": PROTO_MESHNET}
         installed = (each for each in table if each.priority == metric)
         rejected += sync_routes([each.replaced(**fields) for each in routes], installed)
-    _place_rules([*preferred, *fallbacks, *(r for r in table if r.priority not in metrics)])
+    others = [each for each in table if each.priority not in metrics]
+    versions = {each.network.version for each in (*preferred, *fallbacks, *others)}
+    _place_rules(versions, _list_underlay_addresses(others, overlay) if versions else ())
     return [each.network for each in rejected]
 
 
@@ -86,7 +105,8 @@ def remove_subnet_routes(interfaces: Collection[str]) -> None:
         others = (name for _, name in socket.if_nameindex() if name not in interfaces)
         kept = {metric for name in others for metric in _compute_metrics(name)}
         send_batch([build_delete_request(each) for each in table if each.priority not in kept])
-        _place_rules([each for each in table if each.priority in kept])
+        rest = [each for each in table if each.priority in kept]
+        _place_rules({each.network.version for each in rest}, _list_underlay_addresses(rest, ()))
 
 
 def _compute_metrics(interface: str) -> tuple[int, int]:
@@ -103,13 +123,43 @@ def _read_table() -> list[Route]:
     return [each for each in routes if each.table == SUBNET_TABLE]
 
 
-def _place_rules(table: Collection[Route]) -> None:
-    """Put the table ahead of the main table, and of a VPN's table with a default route."""
+def _list_underlay_addresses(
+    others: Collection[Route], overlay: Collection[Network]
+) -> list[Address]:
+    """Return the addresses outside ``overlay`` and off the interfaces of the routes ``others``."""
+    metrics = {each.priority for each in others}
+    entries = [
+        each
+        for each in host_addresses()
+        if each.is_usable and not each.ours and each.network not in overlay
+        if metrics.isdisjoint(_compute_metrics(each.interface))
+    ]
+    return list(map(ip_address, most_useful(entries, MAX_SKIPPED_ADDRESSES)))
+
+
+def _place_rules(versions: Collection[int], underlay: Collection[Address]) -> None:
+    """Keep the table's rule for these IP versions, behind a skip for each underlay address."""
     for version, family in FAMILIES.items():
         rules = list_rules(family)
-        vpns = (
-            r for r in rules if r.is_foreign and r.table and not (r.destination or r.skips_host)
-        )
-        priority = max(1, min((each.priority for each in vpns), default=MAIN_PRIORITY) - 1)
-        is_needed = any(each.network.version == version for each in table)
-        place_rule(family, SUBNET_TABLE, priority if is_needed else None, rules)
+        others = [r for r in rules if not (r.is_ours or r.skip or r.table == SUBNET_TABLE)]
+        priority = _choose_priority(others)
+        target = min((r.priority for r in others if r.priority > priority), default=MAIN_PRIORITY)
+        sources = (each for each in underlay if each.version == version and version in versions)
+        wanted = Counter(Skip(priority - 1, each, target) for each in sources)
+        installed = Counter(each.skip for each in rules if each.skip)
+        for skip in wanted - installed:
+            add_skip(skip)
+        place_rule(family, SUBNET_TABLE, priority if version in versions else None, rules)
+        for skip in (installed - wanted).elements():
+            delete_skip(skip)
+
+
+def _choose_priority(others: Collection[Rule]) -> int:
+    """Return a priority ahead of the main table, and of a VPN's table with a default route.
+
+    That priority and the one before it are free, so that a skip passes no other rule.
+    """
+    vpns = (r for r in others if r.is_foreign and r.table and not (r.destination or r.skips_host))
+    limit = min((each.priority for each in vpns), default=MAIN_PRIORITY)
+    taken = {each.priority for each in others}
+    return next((p for p in range(limit - 1, 1, -1) if taken.isdisjoint((p - 1, p))), 1)

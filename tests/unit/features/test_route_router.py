@@ -15,13 +15,15 @@ from meshnet.features.firewall import ACCEPT_ROUTES, FORWARD_ROUTES
 from meshnet.features.routes import STATE_FILE, client, router
 from meshnet.features.routes.gateway import OwnPath
 from meshnet.features.routes.model import build_route
+from meshnet.features.routes.own_networks import OwnNetworks
 from meshnet.ids import COMMANDED_SERVICES, SERVICES, PeerName
 from meshnet.linux.routing.routes import RTN_THROW, RTN_UNREACHABLE, Route
 from meshnet.settings.core import ADDRESS, STATE_DIR
 
 OWN, ONE, TWO = (PeerName(bytes([n]) * 16) for n in (9, 1, 2))
 NEXT_HOPS = {ONE: ip_address("10.32.0.1"), TWO: ip_address("10.32.0.2")}
-OFFICE, BRANCH, RESOLVER = map(ip_network, ("10.1.0.0/24", "10.2.0.0/24", "10.1.0.53"))
+OWN_HOP = ip_address("10.32.0.9")
+OFFICE, BRANCH, ROUTER = map(ip_network, ("10.1.0.0/24", "10.2.0.0/24", "10.1.0.53"))
 EMFILE = OSError(errno.EMFILE, "Too many open files")
 
 
@@ -29,14 +31,14 @@ class MockHost:
     """A client host whose routes have the gateways `ONE` and `TWO`."""
 
     def __init__(self, monkeypatch, directory):
-        self.now, self.prefixes = 0, [OFFICE]
-        self.mesh = Mock(interface="meshbr0", is_locked=False, underlay_hosts=set(), targets=list)
+        self.now, self.prefixes, self.own = 0, [OFFICE], OwnNetworks(routed={ROUTER})
+        self.mesh = Mock(interface="meshbr0", is_locked=False, underlay_hosts=set())
         self.mesh.name = OWN
-        self.mesh.ping = AsyncMock(return_value=0.001)
+        self.mesh.connections.return_value = []
         self.mesh.nicknames.return_value = {OWN: "own", ONE: "one", TWO: "two"}
         self.mesh.connected_peers.return_value = [ONE, TWO]
         offers = self.mesh.channel.return_value = Mock(wait_consistent=AsyncMock())
-        offers.value.get = lambda peer, key: Entry(key, addresses=(NEXT_HOPS[peer],))
+        offers.value.get = lambda peer, key: Entry(key, addresses=(NEXT_HOPS.get(peer, OWN_HOP),))
         self.firewall = Mock(apply=AsyncMock())
         shared = Mock(start=AsyncMock(return_value=self.firewall))
         shared.running.addresses.ranges = [ip_network("10.32.0.0/12")]
@@ -51,9 +53,9 @@ class MockHost:
         monkeypatch.setattr(router, "Routes", lambda *_: Mock(list_routes=self.list_routes))
         monkeypatch.setattr(router, "read_interfaces", lambda *_: self.interfaces)
         monkeypatch.setattr(router, "publish_offers", AsyncMock())
-        monkeypatch.setattr(client, "list_subnet_routes", lambda _: [])
+        monkeypatch.setattr(router, "delete_unanswered_flows", Mock())
         monkeypatch.setattr(client, "write_subnet_routes", self.write)
-        monkeypatch.setattr(client, "_read_own_networks", lambda *_: (set(), {RESOLVER}))
+        monkeypatch.setattr(client, "read_own_networks", lambda *_: self.own)
         self.restart()
 
     def list_routes(self):
@@ -77,24 +79,24 @@ def host(monkeypatch, tmp_path):
     return MockHost(monkeypatch, tmp_path)
 
 
-def test_restarted_client_waits_15_s_for_its_gateway(host):
+def test_restarted_client_waits_5_s_for_its_gateway(host):
     host.reconcile()
     host.mesh.connected_peers.return_value = [TWO]
     host.restart()
-    for host.now, gateway in (0, ONE), (14, ONE), (16, TWO):
+    for host.now, gateway in (0, ONE), (4.9, ONE), (5.1, TWO):
         assert host.reconcile() == {OFFICE: NEXT_HOPS[gateway]}
 
 
 def test_client_writes_the_last_exclusions_if_it_cannot_read_them(host, monkeypatch):
     host.reconcile()
-    monkeypatch.setattr(client, "_read_own_networks", Mock(side_effect=EMFILE))
+    monkeypatch.setattr(client, "read_own_networks", Mock(side_effect=EMFILE))
     host.prefixes.append(BRANCH)
     assert host.reconcile() == dict.fromkeys((OFFICE, BRANCH), NEXT_HOPS[ONE])
-    assert host.write.call_args.args[2] == {RESOLVER}
+    assert host.write.call_args.args[2] == {ROUTER}
 
 
 def test_client_without_state_keeps_the_rules_for_the_routes_in_the_kernel(host, monkeypatch):
-    table = [Route(OFFICE, RTN_UNREACHABLE), Route(RESOLVER, RTN_THROW)]
+    table = [Route(OFFICE, RTN_UNREACHABLE), Route(ROUTER, RTN_THROW)]
     monkeypatch.setattr(router, "list_subnet_routes", lambda _: table)
     host.prefixes = []
     host.mesh.has_synced = host.mesh.has_channel.return_value = False
@@ -127,7 +129,7 @@ def test_listing_and_client_agree_that_an_off_link_gateway_is_unusable(host):
 
 @pytest.mark.parametrize(
     ("step", "error"),
-    [("read_interfaces", EMFILE), ("_write_state", EMFILE), ("publish_offers", MeshError("full"))],
+    [("read_interfaces", EMFILE), ("write_state", EMFILE), ("publish_offers", MeshError("full"))],
 )
 def test_router_reports_a_failed_pass_until_one_succeeds(host, monkeypatch, step, error):
     with monkeypatch.context() as patch:
@@ -144,8 +146,10 @@ def gateway(host, monkeypatch):
     host.mesh.nicknames.return_value = {OWN: "One", TWO: "two"}
     host.node.settings.update({ACCEPT_ROUTES: (), FORWARD_ROUTES: [OFFICE]})
     host.firewall.outcome.table_errors = {}
-    monkeypatch.setattr(router, "read_paths", lambda known, _: dict.fromkeys(known, OwnPath(24)))
+    monkeypatch.setattr(router, "read_paths", lambda known, _: dict.fromkeys(known, OwnPath()))
     monkeypatch.setattr(router, "delete_withdrawn_flows", Mock())
+    host.filters = Mock(dropping_rules={})
+    monkeypatch.setattr(router, "FilterDetector", lambda *_: host.filters)
     monkeypatch.setattr(router.forwarding, "find_disabled", lambda _: [])
     return host
 
@@ -207,37 +211,80 @@ def test_client_uses_no_gateway_without_a_usable_offer(host, labels):
     assert host.reconcile() == {OFFICE: None}
 
 
-def test_restarted_client_rejects_packets_to_its_lost_lan_until_the_route_is_removed(
-    host, monkeypatch
-):
-    with monkeypatch.context() as patch:
-        patch.setattr(client, "_read_own_networks", lambda *_: ({OFFICE}, set()))
-        assert host.reconcile() == {}
-    host.restart()
-    assert host.reconcile() == {OFFICE: None}
-    host.prefixes = []
-    host.reconcile()
-    host.restart()
-    host.prefixes = [OFFICE]
+def test_route_returns_once_the_host_has_left_a_lan_with_its_prefix(host):
+    host.own = OwnNetworks(on_link={OFFICE})
+    assert host.reconcile() == {}
+    host.own = OwnNetworks()
     assert host.reconcile() == {OFFICE: NEXT_HOPS[ONE]}
+
+
+@pytest.mark.parametrize(("subnet", "state"), [("0/20", "unavailable"), ("128/25", "active")])
+def test_trouble_names_a_container_bridge_for_as_long_as_it_shadows_a_route(host, subnet, state):
+    network = ip_network(f"10.1.0.{subnet}")
+    host.own = OwnNetworks(on_link={network}, bridges={network: "br-compose"})
+    host.reconcile()
+    [trouble] = host.router._find_troubles()
+    assert (trouble.id, "br-compose" in trouble.text) == ("route-shadowed", True)
+    assert host.router.get_status(OFFICE).state == state
+    host.own = OwnNetworks()
+    assert host.reconcile() == {OFFICE: NEXT_HOPS[ONE]}
+    assert not host.list_troubles()
+
+
+@pytest.mark.parametrize(
+    ("address", "path", "keeps_lan", "is_at_site"),
+    [
+        ("10.1.0.200", "direct", True, True),
+        ("10.1.0.200", "fastpath", True, True),
+        ("10.1.0.200", "direct", False, False),
+        ("10.1.0.200", "relay", True, False),
+        ("203.0.113.7", "direct", True, False),
+    ],
+)
+def test_only_a_host_at_the_gateways_site_falls_back_to_its_own_routes(
+    host, address, path, keeps_lan, is_at_site
+):
+    host.own = OwnNetworks(on_link={ip_network("10.1.0.0/28")})
+    row = {"peer": str(ONE), "address": f"{address}:6783", "path": path}
+    host.mesh.connections.return_value = [row]
+    host.reconcile()
+    host.mesh.connections.return_value = host.mesh.connected_peers.return_value = []
+    host.own = host.own if keeps_lan else OwnNetworks()
+    host.restart()
+    host.now = 60
+    assert host.reconcile() == {OFFICE: None}
+    assert (OFFICE in host.write.call_args.args[3]) == is_at_site
+    assert host.list_troubles() == ([] if is_at_site else ["route-unavailable"])
+
+
+def test_client_deletes_unanswered_flows_only_when_a_route_becomes_active(host):
+    host.reconcile()
+    host.reconcile()
+    host.prefixes.append(BRANCH)
+    host.reconcile()
+    calls = router.delete_unanswered_flows.call_args_list
+    assert [each.args[0] for each in calls] == [{OFFICE}, {BRANCH}]
 
 
 def test_gateway_that_loses_its_lan_becomes_a_client_of_another_gateway(gateway, monkeypatch):
     gateway.node.settings[ACCEPT_ROUTES] = [OFFICE]
-    gateway.mesh.channel.return_value.value.get = lambda _, key: Entry(
-        key, addresses=(NEXT_HOPS[TWO],)
-    )
-    monkeypatch.setattr(router, "read_paths", lambda *_: {OFFICE: OwnPath(24, "has no route")})
-    with monkeypatch.context() as patch:
-        patch.setattr(client, "_read_own_networks", lambda *_: ({OFFICE}, set()))
-        gateway.reconcile()
+    monkeypatch.setattr(router, "read_paths", lambda *_: {OFFICE: OwnPath("has no route")})
     assert gateway.reconcile() == {OFFICE: NEXT_HOPS[TWO]}
 
 
-def test_address_that_a_peer_merely_advertises_is_not_excluded(host, monkeypatch):
-    given, advertised = "10.1.0.1", "10.1.0.2"
-    targets = [{"addresses": [f"{a}:6783"], "given": a == given} for a in (given, advertised)]
-    host.mesh.targets = lambda: targets
-    monkeypatch.setattr(client, "_read_own_networks", lambda _, a: ((), set(map(ip_network, a))))
-    host.reconcile()
-    assert host.write.call_args.args[2] == {ip_network(given)}
+@pytest.mark.parametrize("doubt", ["default route", "firewall"])
+@pytest.mark.parametrize("standby", ["usable", "down", "error", "note"])
+def test_doubtful_gateway_yields_only_to_one_without_a_fault(gateway, monkeypatch, doubt, standby):
+    if doubt == "firewall":
+        gateway.filters.dropping_rules[OFFICE] = doubt
+    else:
+        monkeypatch.setattr(router, "read_paths", lambda *_: {OFFICE: OwnPath(note=doubt)})
+    offer = Entry(str(OFFICE), addresses=(NEXT_HOPS[TWO],), labels=((standby, "text"),))
+    gateway.mesh.channel.return_value.value.get = lambda *_: offer
+    gateway.mesh.connected_peers.return_value = [] if standby == "down" else [TWO]
+    gateway.restart()
+    assert list_forwarded(gateway) == [OFFICE]
+    path = router.publish_offers.call_args.args[1][OFFICE]
+    assert (doubt in path.error, doubt in path.note) == (standby == "usable", standby != "usable")
+    is_reported = standby == "usable" or doubt == "firewall"
+    assert gateway.list_troubles() == ["gateway-unusable"] * is_reported

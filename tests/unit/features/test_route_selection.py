@@ -4,7 +4,8 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from meshnet.features.routes.selection import SETTLE_S, Candidate, GatewaySelector, find_exclusions
+from meshnet.features.routes.own_networks import OwnNetworks
+from meshnet.features.routes.selection import HOLD_S, Candidate, GatewaySelector
 from meshnet.ids import PeerName
 
 ONE, TWO, THREE = (Candidate(str(n), PeerName(bytes([n]) * 16), ip_address(n)) for n in (1, 2, 3))
@@ -23,7 +24,7 @@ def test_gateway_in_use_stays_until_it_fails_and_the_first_usable_follows_at_onc
 def test_preferred_gateway_gets_time_to_appear():
     selector, candidates = GatewaySelector(), [make_unreachable(ONE), TWO]
     assert selector.propose(candidates, 0) is None
-    assert selector.propose(candidates, SETTLE_S) == TWO
+    assert selector.propose(candidates, HOLD_S) == TWO
     assert GatewaySelector().propose([ONE._replace(next_hop=None), TWO], 0) == TWO
 
 
@@ -35,9 +36,17 @@ def test_former_gateway_gets_time_to_appear_after_an_outage():
 
 
 def test_restarting_gateway_keeps_its_clients_but_gets_no_new_ones():
-    restarting = ONE._replace(is_restarting=True)
+    restarting = ONE._replace(is_held=True)
     assert GatewaySelector(ONE.peer).propose([restarting, TWO], 0) == restarting
     assert GatewaySelector().propose([restarting, TWO], 0) == TWO
+
+
+def test_route_without_masquerade_follows_the_list_but_holds_its_gateway():
+    selector, held = GatewaySelector(TWO.peer), ONE._replace(is_held=True)
+    assert selector.propose([held, TWO], 0, masquerade=False) == TWO
+    assert selector.propose([ONE, TWO], 1, masquerade=False) == ONE
+    selector.peer = ONE.peer
+    assert selector.propose([held, TWO], 2, masquerade=False) == held
 
 
 @pytest.mark.parametrize(
@@ -51,4 +60,4 @@ def test_restarting_gateway_keeps_its_clients_but_gets_no_new_ones():
 )
 def test_route_spares_own_networks_but_overrides_wider_routes(on_link, routed, expected):
     *given, spared = ({*map(ip_network, each.split())} for each in (on_link, routed, expected))
-    assert find_exclusions(ip_network("10.1.0.0/16"), *given) == spared
+    assert OwnNetworks(*given).find_exclusions(ip_network("10.1.0.0/16")) == spared

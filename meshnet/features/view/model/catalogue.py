@@ -133,6 +133,7 @@ CATALOGUE = {
     "roster-full": TroubleKind("warn"),
     "roster-half-full": TroubleKind("warn"),
     "route-unavailable": TroubleKind("bad"),
+    "route-shadowed": TroubleKind("warn"),
     "rules-rejected": TroubleKind("warn"),
     "service-flows-stale": TroubleKind("warn"),
     "service-host-too-old": TroubleKind("warn", Scope.MESH),
