@@ -799,6 +799,10 @@ class Mesh:
         is_marked = self.config.ephemeral or roster.our_name in roster.ephemeral_members
         return is_marked and roster.our_name not in roster.admins
 
+    def list_ephemeral_hosts(self) -> list[PeerName]:
+        """Return the known peers for which `is_ephemeral` is true. This method is provisional."""
+        return self._running_engine.views.list_ephemeral_hosts()
+
     async def wait_released(self) -> None:
         """Wait until this peer, which has a token, learns that it was evicted automatically.
 

@@ -150,6 +150,21 @@ def test_program_gets_no_share():
     assert fleet.list_free()[1] < 16
 
 
+def test_ephemeral_hosts_take_few_addresses_and_more_on_demand():
+    fleet, ephemeral = Fleet("10.32.0.0/24"), set()
+    options = {"list_ephemeral": lambda: ephemeral}
+    state = fleet.range, fleet.hosts[fleet.founder].uses, fleet.owner_map
+    fleet.hosts[fleet.founder] = Allocator(fleet.founder, *state, **options)
+    for number in range(24):
+        ephemeral.add(name := PeerName(bytes([number + 1]) * 16))
+        host = Allocator(name, fleet.range, Allocations(), fleet.owner_map, **options)
+        fleet.hosts = {fleet.founder: fleet.hosts[fleet.founder], name: host}
+        for container in map(str, range(50 if number == 23 else 1)):
+            host.allocate(container, fleet.range, fleet.now)
+            fleet.settle()
+            assert host.allocate(container, fleet.range, fleet.now)
+
+
 def test_requests_stop_if_the_richest_host_uses_its_addresses():
     fleet = Fleet("10.32.0.0/24")
     for number in range(160):

@@ -10,7 +10,7 @@ from meshnet.core.discovery.dial_delays import LINKED_ROUTE_WAIT_S
 from meshnet.core.discovery.join_burst import MAX_BURST_S
 from meshnet.core.discovery.target import TargetHistory, TargetState
 from meshnet.core.engine.components import Components
-from meshnet.core.engine.departures import find_superseded
+from meshnet.core.engine.departures import find_superseded, is_ephemeral
 from meshnet.core.engine.diagnostics import find_troubles
 from meshnet.core.gossip.sync.exchange import PACED_HOPS
 from meshnet.core.membership.peer_records import MIN_NAME_DIGITS
@@ -223,6 +223,10 @@ class Queries:
             peer: record.description.capabilities & ~ENGINE_CAPABILITIES
             for peer, record in records.items()
         }
+
+    def list_ephemeral_hosts(self) -> list[PeerName]:
+        """Return the known peers that their invitations or peer records mark as ephemeral."""
+        return [peer for peer in self._components.records if is_ephemeral(self._components, peer)]
 
     def has_channel(self, channel: ChannelId) -> bool:
         """Return True if this node holds any peer's state for the replicated ``channel``."""

@@ -169,6 +169,7 @@ class Addresses:
             is_transient=self._is_transient,
             is_range_configured=self._is_range_configured,
             list_programs=self._list_programs,
+            list_ephemeral=self.mesh.list_ephemeral_hosts,
             peer_lease_s=mesh.config.peer_lease_s or math.inf,
         )
         self._persister = Persister(self._allocator, self._channel, journal, backup)

@@ -52,6 +52,8 @@ LOST_OWNERS_TIMEOUT_S = 15.0
 """The time that other peers get to redial one that has lost the owner map and knows no peer."""
 MIN_TRANSFER = 16
 """Minimum number of addresses per transfer, if the donor can spare that many."""
+MIN_EPHEMERAL_TRANSFER = 4
+"""The same for an ephemeral host, whose addresses stay unusable for a lease after it vanishes."""
 MIN_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 2.0
 """Bounds of the exponential backoff for retrying an unsuccessful request."""
@@ -109,6 +111,7 @@ class Allocator:
         is_transient: bool = False,
         is_range_configured: bool = False,
         list_programs: Callable[[], Collection[PeerName]] = tuple,
+        list_ephemeral: Callable[[], Collection[PeerName]] = tuple,
         peer_lease_s: float = inf,
     ) -> None:
         self._me = me
@@ -117,7 +120,13 @@ class Allocator:
         self.uses = uses
         self.ownership = Ownership(me, owner_map, uses, seems_used, may_have_lost_uses)
         joined_at = min((use.since for use in uses), default=inf)
-        self.rebalancer = Rebalancer(me, self.ownership, list_programs, joined_at + peer_lease_s)
+        self._list_ephemeral = list_ephemeral
+        self.rebalancer = Rebalancer(
+            me,
+            self.ownership,
+            lambda: [*list_programs(), *list_ephemeral()],
+            joined_at + peer_lease_s,
+        )
         self.records = uses.records
         """Pending journal records, in order. The driver removes them once they are on disk."""
         self.requests: deque[tuple[PeerName, IpamRequest]] = deque()
@@ -437,7 +446,8 @@ class Allocator:
 
     def _compute_transfer_size(self, peer: PeerName, request: SpaceRequest) -> int:
         owned = self.ownership.count_by_owner(request.subnet)
-        count = max(MIN_TRANSFER, owned[peer])
+        minimum = MIN_EPHEMERAL_TRANSFER if peer in self._list_ephemeral() else MIN_TRANSFER
+        count = max(minimum, owned[peer])
         if request.is_spare:
             count = self.rebalancer.compute_deficit(peer, self._me, owned) or count
             # Otherwise the last free addresses would pass from peer to peer.

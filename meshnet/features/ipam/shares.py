@@ -41,12 +41,13 @@ class Rebalancer:
         self,
         me: PeerName,
         ownership: Ownership,
-        list_programs: Callable[[], Collection[PeerName]],
+        list_short_lived: Callable[[], Collection[PeerName]],
         outlives_lease_at: float,
     ) -> None:
         self._me = me
         self._ownership = ownership
-        self._list_programs = list_programs
+        self._list_short_lived = list_short_lived
+        """Lists the programs and the ephemeral hosts, which get no share."""
         self._outlives_lease_at = outlives_lease_at
         self._subnets: dict[Network, None] = {}
         """The subnets that this host allocates from, least recently used first."""
@@ -133,7 +134,7 @@ class Rebalancer:
 
     def _maintain_succession(self, owned: Counter[PeerName]) -> None:
         """Arrange for live hosts to reclaim the addresses of dead ones (docs/internals/ipam.md)."""
-        others = (owned.keys() & self._live) - {self._me, *self._list_programs()}
+        others = (owned.keys() & self._live) - {self._me, *self._list_short_lived()}
         if not others:
             return
         known = owned.keys() | self._live  # A newcomer's owner map may be incomplete.
@@ -168,7 +169,7 @@ class Rebalancer:
 
     def compute_deficit(self, host: PeerName, donor: PeerName, owned: Counter[PeerName]) -> int:
         """Return how many addresses ``donor`` owes ``host``, given each peer's ``owned`` count."""
-        hosts = {host, *owned}.difference(self._list_programs())
+        hosts = {host, *owned}.difference(self._list_short_lived())
         if host not in hosts:
             return 0
         live = self._live | {host}
