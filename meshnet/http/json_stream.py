@@ -4,9 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from typing import TypeVar
 
-from meshnet.http.messages import JSON, Stream
+from meshnet.errors import DeliveryError, MembershipError, StateError
+from meshnet.http.messages import (
+    BAD_REQUEST,
+    BUSY,
+    CONFLICT,
+    FORBIDDEN,
+    JSON,
+    Refused,
+    Request,
+    Stream,
+)
+
+T = TypeVar("T")
 
 # About 1 ms of work, during which frames are delayed.
 _ROWS_PER_BATCH = 50
@@ -15,6 +28,30 @@ _ROWS_PER_BATCH = 50
 def stream_json(report: Mapping[str, object]) -> Stream:
     """Return the response for a non-empty JSON object, whose lists can have thousands of rows."""
     return Stream(_encode(report), JSON)
+
+
+def stream_report(
+    handler: Callable[[T, Request], Awaitable[Mapping[str, object]]],
+) -> Callable[[T, Request], Awaitable[object]]:
+    """Stream the report of a route's handler, and raise Refused for its errors."""
+
+    async def handle(node: T, request: Request) -> object:
+        try:
+            return stream_json(await handler(node, request))
+        except MembershipError as error:
+            raise Refused(FORBIDDEN, str(error), error.code) from None
+        except ValueError as error:
+            raise Refused(BAD_REQUEST, str(error)) from None
+        except TimeoutError as error:
+            raise Refused(BUSY, str(error) or "the request timed out; try again") from None
+        except StateError as error:
+            raise Refused(CONFLICT, f"cannot store the change: {error}", "not_kept") from None
+        except DeliveryError as error:
+            if error.code != DeliveryError.NOT_SYNCED:
+                raise
+            raise Refused(CONFLICT, str(error), error.code) from None
+
+    return handle
 
 
 async def _encode(report: Mapping[str, object]) -> AsyncGenerator[bytes, None]:

@@ -13,10 +13,10 @@ from loopback.test_locked_mesh import until, with_site
 from meshnet import generate_recovery_key
 from meshnet.aio import clock
 from meshnet.aio.record_store import RecordStore
+from meshnet.aio.service_records import ServiceRecords
 from meshnet.core.gossip.state.codec import pack_delta
 from meshnet.core.gossip.state.merkle import EMPTY
 from meshnet.crdt.record_map import RecordMap
-from meshnet.features.services.definitions.store import ServiceRecords
 from meshnet.ids import COMMANDED_SERVICES, POLICIES, SERVICES, PeerName
 from meshnet.testing import MemoryState
 from meshnet.wire.messages import MessageType

@@ -6,7 +6,7 @@ which a host's or a program's `client` selects one (`selection`). A node's `rout
 - Offers: `provide_router` and `open_router`, for the state of each route on this host
   (`RouteStatus`); and `Routes` with `RouteClient`, for a mesh without a node.
 - Needs: `endpoints` for the type of the offers' channel, and for nicknames; `firewall` for the
-  settings and the rules; `ipam` for the overlay's ranges; `services` for the replicated records.
+  settings and the rules; `ipam` for the overlay's ranges.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from meshnet._util.exports import import_lazily
 from meshnet.errors import MeshError
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts, bind_routes
 from meshnet.features.firewall import ACCEPT_ROUTES, FORWARD_ROUTES
-from meshnet.ids import COMMANDED_SERVICES, SERVICES
+from meshnet.ids import COMMANDED_SERVICES, ROUTE_KEY_PREFIX, SERVICES
 from meshnet.values import Value
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ async def _wait_for_route(node: Node) -> None:
     from meshnet.aio.tasks import wait_first
 
     await wait_first(*(node.mesh.wait_for_channel(*each) for each in _CHANNELS))
-    from meshnet.features.services import ROUTE_KEY_PREFIX, ServiceRecords
+    from meshnet.aio.service_records import ServiceRecords
 
     found = asyncio.Event()
 

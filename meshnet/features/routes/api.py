@@ -13,7 +13,7 @@ from meshnet.features.endpoints import get_selectable_nicknames
 from meshnet.features.routes import open_router, provide_router
 from meshnet.features.routes.model import SubnetRoute, build_route
 from meshnet.features.routes.router import Router
-from meshnet.features.services import stream_report
+from meshnet.http.json_stream import stream_report
 from meshnet.http.messages import Request
 from meshnet.values import Value
 

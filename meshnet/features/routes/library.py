@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_network
 from typing import Self
 
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import Changes
+from meshnet.aio.service_records import ServiceRecords
 from meshnet.aio.shared_records import is_shared_record
-from meshnet.errors import DeliveryError
 from meshnet.features.firewall import parse_network
 from meshnet.features.routes import model
 from meshnet.features.routes.model import MAX_ROUTES, SubnetRoute
-from meshnet.features.services import ROUTE_KEY_PREFIX, ServiceRecords
-from meshnet.ids import Network
+from meshnet.ids import ROUTE_KEY_PREFIX, Network
 
-# As long as a change of the services waits.
-_SYNC_TIMEOUT_S = 5.0
+_ADMIN_ACTION = "add or remove a route"
 
 
 class Routes:
@@ -87,7 +84,7 @@ class Routes:
         self, routes: Sequence[SubnetRoute], *, dry_run: bool = False, force: bool = False
     ) -> None:
         """Add or replace all ``routes`` or none; with ``dry_run``, only raise as `add` does."""
-        await self._prepare_write(force=force)
+        await self._store.prepare_write(_ADMIN_ACTION, force=force)
         hosts = (ip_network(a) for each in self._mesh.addresses_of_hosts().values() for a in each)
         overlay, records = [*self._get_overlay(), *hosts], {}
         for each in routes:
@@ -107,22 +104,10 @@ class Routes:
     async def remove(self, *prefixes: str | Network, force: bool = False) -> None:
         """Remove routes. Raises as `add` does, and ValueError if a prefix has no route."""
         keys = {model.format_key(parse_network(str(each))): each for each in prefixes}
-        await self._prepare_write(force=force)
+        await self._store.prepare_write(_ADMIN_ACTION, force=force)
         if missing := keys.keys() - self._routes.keys() - self._unreadable:
             raise ValueError(f"there is no route to {keys[min(missing)]}: see `meshnet route ls`")
         await self._store.write({}, keys)
-
-    async def _prepare_write(self, *, force: bool) -> None:
-        if self._store.awaits_sync:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._mesh.wait_synced(), _SYNC_TIMEOUT_S)
-        if self._store.awaits_sync and not force:
-            text = "nothing was changed, because this peer has not synced with the mesh since it "
-            text += "started, and its routes may be outdated: try again, or use --force"
-            raise DeliveryError(text, code=DeliveryError.NOT_SYNCED)
-        self._mesh.require_admin("add or remove a route")
-        await self._store.require_admin()
-        await self._store.wait_merged()
 
     def _index(self, changes: Changes) -> None:
         for key, record in changes.items():

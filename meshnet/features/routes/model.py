@@ -7,8 +7,7 @@ from collections.abc import Iterable, Sequence
 from ipaddress import ip_network
 
 from meshnet.features.firewall import parse_network
-from meshnet.features.services import ROUTE_KEY_PREFIX
-from meshnet.ids import Network
+from meshnet.ids import ROUTE_KEY_PREFIX, Network
 from meshnet.linux.routing.routes import MIN_NETWORK_PREFIX
 from meshnet.values import Value
 from meshnet.wire.cursor import MAX_NICKNAME_BYTES

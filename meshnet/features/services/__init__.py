@@ -6,7 +6,6 @@ kernel.
 
 - Offers: `provide_services`, for the definitions and backends (`Services`); `provide_balancer`,
   whose balancer counts rejected connections; and `ProgramBalancer`, for a mesh without a node.
-  For subnet routes, which share the services' channels: `ServiceRecords` and `stream_report`.
 - Needs: `attach` for the backends' ports; `dns` for the services' names; `endpoints` for the
   backends' records; `fastpath` for the UDP port that it reserves; `firewall` for its rules on the
   host; `ipam` for VIPs; `policy` for selectors and verdicts; `workers` for the setting that selects
@@ -27,9 +26,7 @@ from meshnet.features.endpoints import endpoints_of
 from meshnet.features.ipam import RANGE
 
 if TYPE_CHECKING:
-    from meshnet.features.services.api import stream_report as stream_report
     from meshnet.features.services.balancer.balancer import Balancer
-    from meshnet.features.services.definitions.store import ServiceRecords as ServiceRecords
     from meshnet.features.services.library import Services as Services
     from meshnet.features.services.program import ProgramBalancer as ProgramBalancer
     from meshnet.settings.setting import Settings
@@ -37,8 +34,6 @@ else:
     __getattr__ = import_lazily(
         __name__,
         {
-            ".api": ["stream_report"],
-            ".definitions.store": ["ServiceRecords"],
             ".library": ["Services"],
             ".program": ["ProgramBalancer"],
         },
@@ -46,8 +41,6 @@ else:
 
 TOPIC = "meshnet.services"
 """The RPC topic on which a node reports whether it balances a service."""
-ROUTE_KEY_PREFIX = "route:"
-"""Starts the name of a subnet route's record, which no service's name can do."""
 
 # The section of a node without services is empty.
 _METRICS = (

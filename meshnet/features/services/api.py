@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, ip_interface
 from itertools import product
 from typing import TYPE_CHECKING
 
 from meshnet.aio.record_store import RecordStore
+from meshnet.aio.service_records import ADMIN_ACTION
 from meshnet.aio.tasks import iter_cooperatively
-from meshnet.errors import DeliveryError, MembershipError, StateError
 from meshnet.feature import Node
 from meshnet.features import dns
 from meshnet.features.dns import DOMAIN
@@ -26,7 +26,6 @@ from meshnet.features.endpoints import (
 from meshnet.features.fastpath import FASTPATH_PORT
 from meshnet.features.ipam import DOCKER_PREFIX, service_of
 from meshnet.features.services import (
-    ROUTE_KEY_PREFIX,
     backup,
     hosts,
     listing,
@@ -37,20 +36,16 @@ from meshnet.features.services import (
     syntax,
 )
 from meshnet.features.services.backends.labels import find_intended_id, parse_declaration
-from meshnet.features.services.definitions.store import ADMIN_ACTION
 from meshnet.features.services.model import PublishedPort, Service, ServiceId
 from meshnet.features.workers import WORKERS
-from meshnet.http.json_stream import stream_json
+from meshnet.http.json_stream import stream_report
 from meshnet.http.messages import (
-    BAD_REQUEST,
-    BUSY,
     CONFLICT,
-    FORBIDDEN,
     NOT_FOUND,
     Refused,
     Request,
 )
-from meshnet.ids import SERVICES, SUPPORTS_SERVICES
+from meshnet.ids import ROUTE_KEY_PREFIX, SERVICES, SUPPORTS_SERVICES
 from meshnet.linux import sock_diag
 from meshnet.troubles import join_names
 from meshnet.values import Value
@@ -113,30 +108,6 @@ class _ApplyRequest(Value):
     services: tuple[backup.SavedService, ...] = ()
     dry_run: bool = False
     force: bool = False
-
-
-def stream_report(
-    handler: Callable[[Node, Request], Awaitable[_Report]],
-) -> Callable[[Node, Request], Awaitable[object]]:
-    """Stream the report of a route's handler, and raise Refused for its errors."""
-
-    async def handle(node: Node, request: Request) -> object:
-        try:
-            return stream_json(await handler(node, request))
-        except MembershipError as error:
-            raise Refused(FORBIDDEN, str(error), error.code) from None
-        except ValueError as error:
-            raise Refused(BAD_REQUEST, str(error)) from None
-        except TimeoutError as error:
-            raise Refused(BUSY, str(error) or "the request timed out; try again") from None
-        except StateError as error:
-            raise Refused(CONFLICT, f"cannot store the change: {error}", "not_kept") from None
-        except DeliveryError as error:
-            if error.code != DeliveryError.NOT_SYNCED:
-                raise
-            raise Refused(CONFLICT, str(error), error.code) from None
-
-    return handle
 
 
 async def _open(node: Node) -> Services:

@@ -13,13 +13,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Self
 
 from meshnet.aio.loop_check import require_own_loop
+from meshnet.aio.service_records import ADMIN_ACTION
 from meshnet.containers.labels import DECLARATION_PREFIX
 from meshnet.features.endpoints import Endpoints, get_catalog, match_services
 from meshnet.features.services import syntax
 from meshnet.features.services.backends.local import LocalBackends
 from meshnet.features.services.definitions.records import has_extended_check
 from meshnet.features.services.definitions.registry import Registry
-from meshnet.features.services.definitions.store import ADMIN_ACTION
 from meshnet.features.services.follower import Follower
 from meshnet.features.services.model import Backend, Definition, Service, ServiceId
 from meshnet.features.services.syntax import Texts

@@ -9,6 +9,7 @@ from typing import NoReturn, Self
 from meshnet.aio.loop_check import require_own_loop
 from meshnet.aio.mesh import Mesh
 from meshnet.aio.record_store import Changes
+from meshnet.aio.service_records import ServiceRecords
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.events import ChannelChanged
 from meshnet.features import dns
@@ -22,7 +23,6 @@ from meshnet.features.ipam import (
     read_owners,
 )
 from meshnet.features.services.definitions.index import RecordIndex
-from meshnet.features.services.definitions.store import ServiceRecords
 from meshnet.features.services.follower import summarise_service
 from meshnet.features.services.model import Service, ServiceId
 from meshnet.ids import Network

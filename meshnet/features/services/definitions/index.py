@@ -6,11 +6,10 @@ from collections.abc import Collection, Iterator
 from typing import Generic, TypeVar
 
 from meshnet.features.endpoints import Slot
-from meshnet.features.services import ROUTE_KEY_PREFIX
 from meshnet.features.services.definitions.records import Record, parse_key, parse_record
 from meshnet.features.services.model import Definition, PublishedPort, ServiceId
 from meshnet.features.services.syntax import is_overlapping
-from meshnet.ids import Address, PeerName
+from meshnet.ids import ROUTE_KEY_PREFIX, Address, PeerName
 
 K = TypeVar("K")
 V = TypeVar("V")

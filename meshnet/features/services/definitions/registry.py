@@ -10,6 +10,7 @@ from typing import NoReturn, Self
 from weakref import WeakValueDictionary
 
 from meshnet.aio.record_store import Changes
+from meshnet.aio.service_records import ServiceRecords
 from meshnet.aio.shield import wait_shielded
 from meshnet.aio.tasks import Tasks, iter_cooperatively, watch_events
 from meshnet.crdt.record_map import RecordMap
@@ -24,7 +25,6 @@ from meshnet.features.services.definitions.records import (
     format_key,
     pack_record,
 )
-from meshnet.features.services.definitions.store import ServiceRecords
 from meshnet.features.services.definitions.vips import (
     ORPHAN_GRACE_S,
     VipManager,

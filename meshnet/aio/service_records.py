@@ -23,6 +23,8 @@ ADMIN_ACTION = "create, change, publish or remove a service"
 """The argument of `Mesh.require_admin` for a commanded service."""
 # The adoption follows a lock at once.
 _ADOPTION_TIMEOUT_S = 5.0
+# As long as a change of the services waits.
+_SYNC_TIMEOUT_S = 5.0
 
 
 class ServiceRecords:
@@ -92,6 +94,22 @@ class ServiceRecords:
             text = "nothing was changed, because no admin has adopted the services since the mesh "
             text += "was locked: see `meshnet status`"
             raise DeliveryError(text, code=DeliveryError.NOT_SYNCED) from None
+
+    async def prepare_write(self, action: str, *, force: bool) -> None:
+        """Wait until the records are current, and check that this host may perform ``action``.
+
+        Raises as `require_admin` does, and without ``force`` DeliveryError if it has not synced.
+        """
+        if self.awaits_sync:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._mesh.wait_synced(), _SYNC_TIMEOUT_S)
+        if self.awaits_sync and not force:
+            text = "nothing was changed, because this peer has not synced with the mesh since it "
+            text += "started, and its state may be outdated: try again, or use --force"
+            raise DeliveryError(text, code=DeliveryError.NOT_SYNCED)
+        self._mesh.require_admin(action)
+        await self.require_admin()
+        await self.wait_merged()
 
     async def write(self, put: Mapping[str, bytes], remove: Collection[str]) -> None:
         """Write as `RecordStore.write` does. A service's VIPs precede and outlast its options."""
