@@ -79,6 +79,11 @@ def _format_names(names: list[str]) -> str:
     return f"the {noun} {shown}" + (f" and {hidden} more" if hidden > 0 else "")
 
 
+def is_in_domain(name: str, domain: str) -> bool:
+    """Return True if a lower-case name is ``domain``, or lies below it."""
+    return f".{name}".endswith(f".{domain}")
+
+
 def split_labels(name: str) -> Labels:
     return tuple(name.encode().lower().split(b"."))
 

@@ -97,6 +97,10 @@ COMMANDED_SERVICES = ChannelId("commanded-services", RECORD_MAP)
 """The channel of the services that the admins of a locked mesh create (wire.md section 8.6)."""
 ROUTE_KEY_PREFIX = "route:"
 """Starts the name of a subnet route's record in those channels, which no service's name can do."""
+DOMAIN_KEY_PREFIX = "domain:"
+"""The same for a forwarded DNS domain."""
+NON_SERVICE_KEY_PREFIXES = ROUTE_KEY_PREFIX, DOMAIN_KEY_PREFIX
+"""All such prefixes."""
 
 _BUILT_IN_TYPES = {"peer-record", "mac-table", "endpoint-table", ADDRESS_OWNERS.type, RECORD_MAP}
 KUBERNETES_MEMBERS = ChannelId("kubernetes-members", "lww-map")

@@ -67,8 +67,11 @@ _FILES = (
     _PolicyFile("policies", "/v1/policy"),
     _BackupFile("services", "/v1/services"),
     _BackupFile("routes", "/v1/routes"),
+    _BackupFile("domains", "/v1/dns/domains"),
     _BackupFile("names", "/v1/dns"),
 )
+# A backup of release 0.4 is complete without this file.
+_LATER_FILE = "domains.toml"
 _directory_argument = click.argument("directory", type=click.Path(readable=False))
 
 
@@ -89,7 +92,7 @@ def _prefix_errors(prefix: str) -> Iterator[None]:
 @click.option("--force", is_flag=True, help="Write even an incomplete or empty backup.")
 @node_options
 def export(directory: str, force: bool, client: Client, as_json: bool) -> None:
-    """Back up the mesh's policies, services, routes and added DNS names to files in DIRECTORY."""
+    """Back up the mesh's policies, services, routes and DNS settings to files in DIRECTORY."""
     texts: dict[Path, str] = {}
     omissions: list[str] = []
     # The names come first, because their route reports a node that has not synced yet.
@@ -173,7 +176,7 @@ def _list_files(directory: str) -> list[_BackupFile]:
             raise ValueError(f"it has none of {', '.join(known)}; see `meshnet export --help`")
         unknown = sorted(name for name in names.difference(known) if name.lower().endswith(".toml"))
         # Skipping a misnamed policy file would publish the services without their protection.
-        if unknown and (missing := [name for name in known if name not in names]):
+        if unknown and (missing := [name for name in known if name not in {*names, _LATER_FILE}]):
             raise ValueError(f"it has {unknown[0]!r}, but no {missing[0]}: rename or move the file")
     print_warnings(f"{name} is skipped, because this release does not know it" for name in unknown)
     return [file for file in _FILES if file.name in names]

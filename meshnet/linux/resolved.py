@@ -37,9 +37,12 @@ def is_resolved_in_netns() -> bool:
     return False
 
 
-def route_domain(device: str, servers: Sequence[str], domain: str) -> None:
+def route_domain(
+    device: str, servers: Sequence[str], domain: str, others: Sequence[str] = ()
+) -> None:
     """Make systemd-resolved send queries for ``domain`` to ``servers``; roll back on failure.
 
+    The domains ``others`` go there too, but are no search domains.
     Raises OSError or TapError, the latter also if ``device`` already has other DNS servers.
     """
     current = _read_setting("dns", device)
@@ -47,7 +50,7 @@ def route_domain(device: str, servers: Sequence[str], domain: str) -> None:
         raise TapError(f"{device} already has its own DNS servers: {' '.join(current)}")
     try:
         # Set the servers last: without a domain they would receive all queries.
-        _resolvectl("domain", device, domain)
+        _resolvectl("domain", device, domain, *(f"~{each}" for each in others))
         for option in _DISABLED_OPTIONS:
             _resolvectl(option, device, "no")
         _resolvectl("dns", device, *servers)

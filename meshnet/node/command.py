@@ -17,7 +17,7 @@ _SECTIONS = {
     "Connection": "no-discovery conn-limit degree relay-rate no-nat-traversal *tcp*",
     "Device and address": "address ipalloc-* *tap bridge mtu no-multicast-snooping",
     "Performance": "fastpath* flow-cache tunnel-shortcut offload workers",
-    "DNS": "dns-* no-dns",
+    "DNS": "dns-* no-dns accept-domains",
     "Container and firewall": "docker expose-to no-isolation no-masq* port-guards filter-ping",
     "Subnet route": "*-routes",
     "Kubernetes": "kubernetes-* api-server pod-dir cni-* no-network-policy unguarded-namespace",

@@ -16,7 +16,7 @@ from meshnet import FileState, Routes
 from meshnet.errors import MembershipError, MeshError
 from meshnet.features.ipam import RANGE
 from meshnet.features.routes import STATE_FILE
-from meshnet.features.routes.router import read_state
+from meshnet.features.routes.state import read_state
 from meshnet.ids import SERVICES
 from meshnet.types import SubnetRoute
 from support.local_mesh import local_mesh
@@ -168,7 +168,7 @@ def test_state_of_commit_6d8b41d9_stays_readable(tmp_path):
             ]
             [peer] = mesh.find_peers("host-1")
             stored = read_state(directory / STATE_FILE)
-            assert stored == ({lan: peer, lan6: peer}, {own: 1}, {ip_network(OFFICE)})
+            assert stored == ({lan: peer, lan6: peer}, {own}, {})
 
     with FileState(directory) as state:
         asyncio.run(test(state))

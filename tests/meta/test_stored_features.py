@@ -16,7 +16,7 @@ def test_each_feature_that_stores_state_has_a_row():
     features = PACKAGE / "features"
     paths = (path for path in features.glob("*/**/*.py") if _STORAGE.search(path.read_text()))
     storing = {path.relative_to(features).parts[0] for path in paths}
-    assert storing - _TESTED_ON_A_CLUSTER == STORED_FEATURES.keys()
+    assert storing - _TESTED_ON_A_CLUSTER == {each.split("/")[0] for each in STORED_FEATURES}
 
 
 def test_each_backup_file_has_a_row():

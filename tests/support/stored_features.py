@@ -23,6 +23,9 @@ class StoredFeature(NamedTuple):
 
 STORED_FEATURES = {
     "dns": StoredFeature("dns add probe 198.51.100.1", "dns ls", "dns rm probe", "names.toml"),
+    "dns/domains": StoredFeature(
+        "dns forward probe 198.51.100.53", "dns forwards", "dns unforward probe", "domains.toml"
+    ),
     "endpoints": StoredFeature("attach {box} --name probe", "ps", "detach {box}"),
     "ipam": StoredFeature("ipam allocate probe", "ipam show", "ipam release probe", is_local=True),
     "policy": StoredFeature(
@@ -41,4 +44,4 @@ STORED_FEATURES = {
         "services.toml",
     ),
 }
-"""The keys are the packages of `meshnet.features`."""
+"""Each key starts with a package of `meshnet.features`."""

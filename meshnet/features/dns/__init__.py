@@ -2,14 +2,16 @@
 
 `sources` reads the names from the mesh, and `index` resolves them for library users (`names`) and
 the `server` process. The node binds the server's sockets and starts it (`service`), and directs
-local clients to it (`rules`); see docs/guides/dns-server.md.
+local clients to it (`rules`); see docs/guides/dns-server.md. Some `domains` have their own servers.
 
-- Offers: the server's domain and address; `provide_dns_service`, whose service starts the server
-  for containers and emits failed look-ups; `look_up_name`, which resolves a name in a client's
-  `Scope` (`build_scope`), and marks a service's records as `SERVICE`; and `Names` and `Resolver`,
-  for a mesh without a node; `get_local_containers`, for the names on private networks.
+- Offers: the server's domain and address; `ACCEPT_DOMAINS`, for a join command;
+  `provide_dns_service`, whose service starts the server for containers and emits failed look-ups;
+  `look_up_name`, which resolves a name in a client's `Scope` (`build_scope`), and marks a service's
+  records as `SERVICE`; and `Names` and `Resolver`, for a mesh without a node;
+  `get_local_containers`, for the names on private networks.
 - Needs: `endpoints` for the names of containers and services; `firewall` for the rules that direct
-  queries to the server; `ipam` for the ranges, and the addresses to listen on.
+  queries to the server, and the routed networks; `ipam` for the ranges, and the addresses to
+  listen on.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from weakref import WeakKeyDictionary
 from meshnet._util.exports import import_lazily
 from meshnet.errors import ConfigError
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node
-from meshnet.hostnames import is_valid_name
+from meshnet.hostnames import is_in_domain, is_ip_address, is_valid_name
 from meshnet.ids import Address, ChannelId, join_host_port, split_host_port
 from meshnet.settings.parsing import split_values
 from meshnet.settings.setting import Setting, Settings
@@ -58,6 +60,8 @@ WELL_KNOWN_ADDRESS = IPv4Address("169.254.32.53")
 """The link-local address at which each host's containers reach that host's own DNS server."""
 # Leaves the rest of a name's 253 characters for the host part.
 _MAX_DOMAIN_CHARACTERS = 100
+# Leaves room for the name of a loop probe.
+_MAX_FORWARDED_CHARACTERS = 200
 # One day. Resolvers rarely cache a record for longer.
 _MAX_TTL_S = 86400
 
@@ -66,7 +70,7 @@ SocketSpec = tuple[Address | None, int]
 
 
 class BindAddress(NamedTuple):
-    """An IP address and port on which the DNS server listens."""
+    """An IP address and port on which a DNS server listens."""
 
     address: Address
     port: int
@@ -130,6 +134,20 @@ def _parse_domain(text: str) -> str:
     return domain
 
 
+def parse_forwarded_domain(text: str) -> str:
+    """Return the canonical form of a domain that may have its own servers. Raises ValueError."""
+    domain = text.removesuffix(".").lower()
+    if is_ip_address(text.partition("/")[0]):
+        example = "1.168.192.in-addr.arpa for 192.168.1.0/24"
+        raise ValueError(f"{text} is no domain: name a reverse zone, such as {example}")
+    if not (text.isascii() and is_valid_name(domain)) or len(domain) > _MAX_FORWARDED_CHARACTERS:
+        limit = f"up to {_MAX_FORWARDED_CHARACTERS} characters"
+        raise ValueError(f"invalid domain {text!r}: expected {limit}, such as office.example")
+    if any(is_in_domain(domain, each) for each in ("localhost", "invalid")):
+        raise ValueError(f"the domain {domain} is reserved (RFC 6761): use another")
+    return domain
+
+
 def _parse_socket_specs(text: str) -> tuple[SocketSpec, ...]:
     with suppress(ValueError):
         found = [split_host_port(each, PORT) for each in split_values(text)]
@@ -172,8 +190,13 @@ UPSTREAM: Setting[tuple[SocketSpec, ...]] = Setting(
     metavar="ADDRESS[:PORT]",
     default_text="the system's DNS servers",
 )
-
-
+ACCEPT_DOMAINS: Setting[tuple[str, ...]] = Setting(
+    "accept-domains",
+    (),
+    "domain within which this host's systemd-resolved uses the forwarded domains; repeatable",
+    parse=lambda text: tuple(map(parse_forwarded_domain, split_values(text))),
+    metavar="DOMAIN",
+)
 UNSCOPED = Setting(
     "dns-unscoped",
     False,
@@ -189,6 +212,8 @@ MERGE_HOSTS = Setting(
 def _validate_settings(settings: Settings) -> None:
     if not 0 <= settings[TTL] <= _MAX_TTL_S:
         raise ConfigError(f"invalid --dns-ttl {settings[TTL]}: expected 0 to {_MAX_TTL_S}")
+    if settings[NO_DNS] and len(settings[ACCEPT_DOMAINS]):
+        raise ConfigError(f"{ACCEPT_DOMAINS.option} needs the DNS server; omit --no-dns")
 
 
 def provide_dns_service(node: Node) -> AbstractAsyncContextManager[DnsService]:
@@ -201,7 +226,7 @@ def provide_dns_service(node: Node) -> AbstractAsyncContextManager[DnsService]:
 FEATURE = Feature(
     "dns",
     Lazy("meshnet.features.dns.lifecycle:run_feature"),
-    settings=(NO_DNS, LISTEN, DOMAIN, TTL, UPSTREAM, UNSCOPED, MERGE_HOSTS),
+    settings=(NO_DNS, LISTEN, DOMAIN, TTL, UPSTREAM, ACCEPT_DOMAINS, UNSCOPED, MERGE_HOSTS),
     metrics=[
         Metric(
             "meshnet_dns_questions",

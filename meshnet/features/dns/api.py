@@ -6,7 +6,7 @@ import asyncio
 import heapq
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from ipaddress import ip_address
 from itertools import islice
 from typing import Literal, TypedDict
@@ -397,7 +397,11 @@ async def _generate_events(node: Node, service: DnsService) -> AsyncGenerator[by
     """Stream the DNS change feed: a reset, settings, current names, ``ready``, then updates."""
     yield pack_event(ANEW, None)
     sent_settings, sent_policy, heartbeat_at = None, None, clock.now()
-    async with ChangeFeed(service.channels, (), node.settings[IPV6_RANGE]) as feed:
+    await service.domains.is_loaded.wait()
+    async with AsyncExitStack() as stack:
+        feed = ChangeFeed(service.channels, (), node.settings[IPV6_RANGE])
+        await stack.enter_async_context(feed)
+        stack.enter_context(service.domains.on_change.subscribe(feed.wake))
         while True:
             is_first = sent_settings is None
             if (settings := service.build_server_settings()) != sent_settings:

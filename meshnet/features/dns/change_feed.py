@@ -169,6 +169,10 @@ class ChangeFeed:
         self._stack.close()
         await self._tasks.cancel_all()
 
+    def wake(self) -> None:
+        """End the current or the next `wait`."""
+        self._wakeup.set()
+
     async def wait(self) -> None:
         """Wait until the mesh's DNS records may have changed, or for at most one poll interval."""
         has_deadline = self._provisional or self._restarting or self._services.is_expecting

@@ -1,9 +1,9 @@
-"""``meshnet dns``: list, look up, add and remove mesh DNS names."""
+"""``meshnet dns``: list, look up, add and remove mesh DNS names, and forward domains."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -24,11 +24,14 @@ _UNSERVED_REASONS = {
     "stopped": "its container on {host} has stopped; to release the name, run there: "
     "meshnet dns rm {name}",
 }
+_force_option = click.option(
+    "--force", is_flag=True, help="Proceed even if this host has not synced."
+)
 
 
 @click.group(cls=CommandGroup)
 def dns() -> None:
-    """List, look up, add and remove DNS names in the mesh."""
+    """List, look up, add and remove DNS names in the mesh, and forward domains."""
 
 
 @dns.command()
@@ -96,4 +99,48 @@ def _build_listing(rows: Sequence[NameReport]) -> Listing:
         state = (row["state"] == "ok" and row.get("health")) or row["state"]
         cells = row["name"], row["address"], row["kind"], row["host"] or "-", state
         add_row(listing, *cells, *([scope or "-"] if extra else []))
+    return listing
+
+
+@dns.command()
+@click.argument("domain")
+@click.argument("servers", nargs=-1, required=True, metavar="SERVER...")
+@_force_option
+@node_options
+def forward(client: Client, as_json: bool, **body: object) -> None:
+    """Send the queries for DOMAIN to these servers, each ADDRESS[:PORT], on all hosts.
+
+    Containers follow at once. A host's own resolver needs the node option --accept-domains.
+    """
+    report = client.call("POST", "/v1/dns/domains/add", body)
+    show(lambda: report if as_json else _build_domain_listing([report["domain"]]), as_json)
+
+
+@dns.command("forwards")
+@watch_option
+@reading_options
+def list_domains(client: Client, as_json: bool, watch_s: float | None) -> None:
+    """List the forwarded domains and their servers."""
+
+    def fetch() -> object:
+        report = client.call("GET", "/v1/dns/domains")
+        return report if as_json else _build_domain_listing(report["domains"])
+
+    show(fetch, as_json, watch_s)
+
+
+@dns.command()
+@click.argument("domains", nargs=-1, required=True, metavar="DOMAIN...")
+@_force_option
+@node_options
+def unforward(client: Client, as_json: bool, **body: object) -> None:
+    """Stop forwarding domains, on all hosts."""
+    report = client.call("POST", "/v1/dns/domains/remove", body)
+    show(lambda: report if as_json else "\n".join(report["removed"]), as_json)
+
+
+def _build_domain_listing(rows: Sequence[Mapping[str, Any]]) -> Listing:
+    listing = Listing("DOMAIN", "SERVERS", "USED BY")
+    for row in rows:
+        add_row(listing, row["domain"], ", ".join(row["servers"]) or "-", row["detail"])
     return listing

@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING
 
 from meshnet.errors import MeshError
 from meshnet.feature import Lazy, Node, Parts, bind_routes
-from meshnet.features.dns import ADDED_NAMES, DOMAIN, LISTEN, NO_DNS, PORT, provide_dns_service
+from meshnet.features.dns import (
+    ACCEPT_DOMAINS,
+    ADDED_NAMES,
+    DOMAIN,
+    LISTEN,
+    NO_DNS,
+    PORT,
+    provide_dns_service,
+)
 from meshnet.features.dns.socket_store import release_inherited_sockets
 from meshnet.features.firewall import provide_dns_usage
 from meshnet.features.ipam import OBSERVED_PREFIX, STATIC, service_of
@@ -24,6 +32,11 @@ _ROUTES = {
     ("POST", "/v1/dns/remove"): Lazy("meshnet.features.dns.api:remove_name"),
     ("GET", "/v1/dns/export"): Lazy("meshnet.features.dns.api:export_names"),
     ("POST", "/v1/dns/apply"): Lazy("meshnet.features.dns.api:apply_names"),
+    ("GET", "/v1/dns/domains"): Lazy("meshnet.features.dns.domain_api:list_domains"),
+    ("POST", "/v1/dns/domains/add"): Lazy("meshnet.features.dns.domain_api:add_domain"),
+    ("POST", "/v1/dns/domains/remove"): Lazy("meshnet.features.dns.domain_api:remove_domains"),
+    ("GET", "/v1/dns/domains/export"): Lazy("meshnet.features.dns.domain_api:export_domains"),
+    ("POST", "/v1/dns/domains/apply"): Lazy("meshnet.features.dns.domain_api:apply_domains"),
     ("GET", "/v1/dns/changes"): Lazy("meshnet.features.dns.api:stream_changes"),
     ("POST", "/v1/dns/server"): Lazy("meshnet.features.dns.api:receive_server_state"),
 }
@@ -65,8 +78,13 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
             await shared.running.open_sockets()
         return ""
 
+    async def reload() -> None:
+        if _is_used(node):
+            (await shared.start()).domains.on_change.emit()
+
     work = None if node.settings[NO_DNS] else _work(node)
-    yield Parts(report=report, routes=bind_routes(_ROUTES, node), work=work, ready=wait_until_ready)
+    routes = bind_routes(_ROUTES, node)
+    yield Parts(report=report, routes=routes, work=work, ready=wait_until_ready, reloaded=reload)
 
 
 def _is_used(node: Node) -> bool:
@@ -74,7 +92,7 @@ def _is_used(node: Node) -> bool:
     if node.settings[NO_DNS]:
         return False
     ipam = node.shared(service_of).running
-    return bool(node.settings[LISTEN]) or (
+    return bool(node.settings[LISTEN] or node.settings[ACCEPT_DOMAINS]) or (
         ipam is not None and (ipam.host.needs_address or _has_allocations(ipam.addresses))
     )
 

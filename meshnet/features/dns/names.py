@@ -29,6 +29,7 @@ from meshnet.hostnames import is_loopback_name, split_labels, strip_domain
 from meshnet.ids import Address
 
 if TYPE_CHECKING:
+    from meshnet.features.dns.server.forwarder import SocketFactory
     from meshnet.features.dns.server.zone import Zone
 
 
@@ -125,18 +126,36 @@ class Resolver(Names):
             return self.lookup(name)
         return []
 
-    def serve(self, sockets: Sequence[socket.socket]) -> None:
-        """Start to answer DNS queries on loopback sockets. The host's servers get other names."""
+    def serve(
+        self, sockets: Sequence[socket.socket], create_socket: SocketFactory = socket.socket
+    ) -> None:
+        """Start to answer DNS queries on loopback sockets. The host's servers get other names.
+
+        ``create_socket`` provides the sockets for the servers of the forwarded domains.
+        """
+        from meshnet.features.dns.domains import DomainTable
         from meshnet.features.dns.server.forwarder import Forwarder
         from meshnet.features.dns.server.listener import Listener
         from meshnet.features.dns.server.lookups import LookupTracker
         from meshnet.features.dns.server.zone import Zone
 
         self._zone = Zone(self._index, self._domain, TTL.default, Counter())
-        listener, tasks = Listener(self._zone, Forwarder(), LookupTracker()), Tasks("dns")
+        forwarder, domains, tasks = Forwarder(), DomainTable(), Tasks("dns")
+        listener = Listener(self._zone, forwarder, LookupTracker())
         listener.allow(["0.0.0.0/0"])
+
+        def configure() -> None:
+            servers = {d: [(str(a), p) for a, p in each] for d, each in domains.servers.items()}
+            forwarder.set_domains(servers, create_socket)
+
+        async def answer() -> None:
+            await domains.is_loaded.wait()
+            await listener.serve(sockets)
+
+        self._stack.enter_context(domains.on_change.subscribe(configure))
         self._stack.push_async_callback(tasks.cancel_all)
-        tasks.spawn(listener.serve(sockets))
+        tasks.spawn(domains.follow(self.mesh))
+        tasks.spawn(answer())
 
     async def _catch_up(self) -> None:
         await super()._catch_up()

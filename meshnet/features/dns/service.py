@@ -22,6 +22,7 @@ from meshnet.aio.tasks import Tasks, wait_readable
 from meshnet.errors import ConfigError, MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.features.dns import (
+    ACCEPT_DOMAINS,
     DOMAIN,
     LISTEN,
     NO_DNS,
@@ -32,6 +33,7 @@ from meshnet.features.dns import (
     BindAddress,
     socket_store,
 )
+from meshnet.features.dns.domains import MAX_DOMAINS, DomainTable, format_servers
 from meshnet.features.dns.rules import (
     UNTRANSLATED,
     build_counter_table_id,
@@ -41,9 +43,14 @@ from meshnet.features.dns.rules import (
 )
 from meshnet.features.dns.socket_store import release_inherited_sockets
 from meshnet.features.dns.sources import NameChannels
-from meshnet.features.firewall import FirewallService, provide_firewall
+from meshnet.features.firewall import (
+    ACCEPT_ROUTES,
+    FORWARD_ROUTES,
+    FirewallService,
+    provide_firewall,
+)
 from meshnet.features.ipam import PORT_ID_PREFIX, Twins, service_of
-from meshnet.hostnames import explain_unserved_names
+from meshnet.hostnames import explain_unserved_names, is_in_domain
 from meshnet.ids import Address, Interface, Network
 from meshnet.linux import resolved
 from meshnet.linux.addresses import HostAddress, host_addresses
@@ -176,12 +183,14 @@ class HostResolver:
         self.device = ""
         """The interface registered with systemd-resolved, or empty if there is none."""
 
-    def reconcile(self, device: str, addresses: Sequence[BindAddress]) -> None:
+    def reconcile(
+        self, device: str, addresses: Sequence[BindAddress], forwarded: Sequence[str] = ()
+    ) -> None:
         """Update systemd-resolved. A failure raises a health warning; the next call retries."""
-        servers = [str(each.address if each.port == PORT else each) for each in addresses]
+        servers = format_servers(addresses)
         incarnation = resolved.get_resolved_incarnation()
         link = find_link(device) if incarnation and servers else None
-        desired = incarnation, link and link.index, servers
+        desired = incarnation, link and link.index, servers, forwarded
         if desired == self._applied and not self._error:
             return
         self._applied, self._error = desired, ""
@@ -189,7 +198,7 @@ class HostResolver:
             self.revert()
             return
         try:
-            resolved.route_domain(device, servers, self._domain)
+            resolved.route_domain(device, servers, self._domain, forwarded)
         except (MeshError, OSError) as error:
             self.device, self._error = "", reason_of(error)
         else:
@@ -236,11 +245,12 @@ async def open_service(node: Node) -> AsyncIterator[DnsService]:
         raise ConfigError(DISABLED_MESSAGE)
     firewall = await node.shared(provide_firewall).start() if node.mesh.interface else None
     async with NameChannels(node.mesh) as channels:
-        service = DnsService(node, channels, firewall)
+        service, tasks = DnsService(node, channels, firewall), Tasks("dns")
+        tasks.spawn(service.domains.follow(node.mesh))
         try:
             yield service
         finally:
-            await wait_shielded(asyncio.ensure_future(service.close()))
+            await wait_shielded(asyncio.gather(tasks.cancel_all(), service.close()))
 
 
 class DnsService:
@@ -251,6 +261,7 @@ class DnsService:
     ) -> None:
         self._node = node
         self.channels = channels
+        self.domains = DomainTable()
         self.on_failed_lookup: Signal[[str, str, str, int], None] = Signal()
         """Emits the client's overlay address or "", the name, the code and a count."""
         self._firewall = firewall
@@ -299,19 +310,36 @@ class DnsService:
     def is_listening(self, bind_address: BindAddress) -> bool:
         return bind_address in self._sockets.open
 
+    def accepts_domain(self, domain: str) -> bool:
+        """Return True if this host consents that its own resolver follows a forwarded domain."""
+        return any(is_in_domain(domain, each) for each in self._node.settings[ACCEPT_DOMAINS])
+
+    def may_query(self, server: BindAddress) -> bool:
+        """Return True if the DNS server may send a forwarded domain's queries to ``server``.
+
+        A member could otherwise have this host send its bytes to any port of the host's own LAN.
+        """
+        settings = self._node.settings
+        routed = *settings[ACCEPT_ROUTES], *settings[FORWARD_ROUTES]
+        networks = *routed, *self._list_overlay_networks()
+        return server.port == PORT or any(server.address in each for each in networks)
+
     async def run(self) -> NoReturn:
         """Keep DNS in step with the host's IPs, retrying failed binds and resolver updates."""
         ipam = self._node.shared(service_of).running
         if ipam is not None and ipam.addresses.ids(PORT_ID_PREFIX):
             self._is_server_needed.set()
-        with ChangeWatcher(lambda changes: changes.addresses) as watcher:
+        watcher = ChangeWatcher(lambda changes: changes.addresses)
+        await self.domains.is_loaded.wait()
+        with watcher, self.domains.on_change.subscribe(watcher.wake):
             async for self._host_addresses in poll(host_addresses, watcher):
                 await self.reconcile()
                 release_inherited_sockets()
                 # Until the firewall's first pass, later features have not declared their rules.
                 if self._firewall is not None and self._firewall.interfaces is not None:
                     await self._apply_rules()
-                update = asyncio.to_thread(self._configure_host, self._overlay_sockets)
+                accepted = sorted(filter(self.accepts_domain, self.domains.servers))[:MAX_DOMAINS]
+                update = asyncio.to_thread(self._configure_host, self._overlay_sockets, accepted)
                 await wait_shielded(asyncio.ensure_future(update))
         raise AssertionError("poll never returns")
 
@@ -351,7 +379,7 @@ class DnsService:
                 await self._firewall.apply()
                 self._are_rules_applied = True
 
-    def _configure_host(self, sockets: Sequence[BindAddress]) -> None:
+    def _configure_host(self, sockets: Sequence[BindAddress], domains: Sequence[str]) -> None:
         """Direct local queries to the server's overlay ``sockets``. This blocks."""
         device, target = self._node.mesh.interface, choose_translation_target(sockets)
         if target is not None:
@@ -360,10 +388,10 @@ class DnsService:
         elif self._has_route:
             delete_route()
         self._has_route = target is not None
-        self._host_resolver.reconcile(device, sockets)
+        self._host_resolver.reconcile(device, sockets, domains)
 
     async def close(self) -> None:
-        await asyncio.to_thread(self._configure_host, ())
+        await asyncio.to_thread(self._configure_host, (), ())
         async with self._lock:
             await self._tasks.cancel_all()
             self._sockets.close()
@@ -407,6 +435,10 @@ class DnsService:
             "domain": settings[DOMAIN],
             "ttl_s": settings[TTL],
             "upstreams": [[str(address), port] for address, port in settings[UPSTREAM]],
+            "domains": {
+                domain: [[str(each.address), each.port] for each in servers if self.may_query(each)]
+                for domain, servers in self.domains.servers.items()
+            },
             "allowed": sorted(map(str, allowed)),
         }
 

@@ -1,8 +1,8 @@
 """The routes and commands that lock a mesh, and that invite, list, evict and promote its members.
 
 - Offers: nothing to other features.
-- Needs: `firewall` and `ipam` for the accepted routes and the address range in a join command;
-  `kubernetes` for the setting that marks a Kubernetes node.
+- Needs: `dns`, `firewall` and `ipam` for the accepted domains and routes and the address range in a
+  join command; `kubernetes` for the setting that marks a Kubernetes node.
 """
 
 from __future__ import annotations

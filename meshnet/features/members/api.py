@@ -10,6 +10,7 @@ from meshnet.aio.config import DEFAULT_PORT, MeshConfig
 from meshnet.aio.members.reports import format_invitation_id
 from meshnet.errors import MembershipError
 from meshnet.feature import Node
+from meshnet.features.dns import ACCEPT_DOMAINS
 from meshnet.features.firewall import ACCEPT_ROUTES
 from meshnet.features.ipam import DEFAULT_RANGES, RANGE, service_of
 from meshnet.features.kubernetes import NODE_NAME, NOT_LOCKABLE
@@ -118,6 +119,7 @@ async def invite(node: Node, request: Request) -> object:
     peers = [each.removesuffix(f":{DEFAULT_PORT}") for each in configured or addresses[:1]]
     words = ["meshnet", "install", *(peers or ["ADDRESS"]), *_list_shared_options(node)]
     words += [f"{ACCEPT_ROUTES.option}={each}" for each in node.settings[ACCEPT_ROUTES]]
+    words += [f"{ACCEPT_DOMAINS.option}={each}" for each in node.settings[ACCEPT_DOMAINS]]
     return {
         "id": format_invitation_id(Identity.of_seed(parse_token(token).seed).public_key),
         "token": token,

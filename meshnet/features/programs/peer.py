@@ -299,7 +299,8 @@ class PeerProcess:
                 calls.send(replies, _identify(self._endpoints, address))
             case calls.ShareNamespaces():
                 self._is_command = True
-                self._resolver.serve(self._threads.submit(_open_dns_sockets).result())
+                sockets = self._threads.submit(_open_dns_sockets).result()
+                self._resolver.serve(sockets, self._open_socket)
                 calls.send(replies, None, self._namespaces)
             case calls.Join() | None:
                 reason = "the peer process does not support this call: restart the program"

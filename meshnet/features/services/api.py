@@ -45,7 +45,7 @@ from meshnet.http.messages import (
     Refused,
     Request,
 )
-from meshnet.ids import ROUTE_KEY_PREFIX, SERVICES, SUPPORTS_SERVICES
+from meshnet.ids import NON_SERVICE_KEY_PREFIXES, SERVICES, SUPPORTS_SERVICES
 from meshnet.linux import sock_diag
 from meshnet.troubles import join_names
 from meshnet.values import Value
@@ -354,7 +354,7 @@ async def export_services(node: Node, _request: Request) -> _Report:
     """Return the commanded services, and the reasons why some may be missing."""
     if node.mesh.has_channel(*SERVICES) and not supports_services(node.settings):
         async with RecordStore(node.mesh, SERVICES) as store:
-            has_service = any(not key.startswith(ROUTE_KEY_PREFIX) for key in store.records)
+            has_service = any(not key.startswith(NON_SERVICE_KEY_PREFIXES) for key in store.records)
         omissions = ["this host cannot read services without IPAM"] if has_service else []
         return {"services": [], "omissions": omissions}
     if (services := await _open_if_used(node)) is None:

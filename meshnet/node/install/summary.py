@@ -12,6 +12,7 @@ from pathlib import Path
 from meshnet.aio.config import MeshConfig
 from meshnet.client import Client
 from meshnet.errors import ApiError, CloseCode
+from meshnet.features.dns import ACCEPT_DOMAINS
 from meshnet.features.firewall import ACCEPT_ROUTES
 from meshnet.features.ipam import DEFAULT_RANGES, HOST, RANGE
 from meshnet.ids import Interface
@@ -223,6 +224,7 @@ def build_join_command(
         f"{RANGE.option}={a.network}" for a in allocated[:1] if a.network != DEFAULT_RANGES[0]
     ]
     words += [f"{ACCEPT_ROUTES.option}={each}" for each in config.settings[ACCEPT_ROUTES]]
+    words += [f"{ACCEPT_DOMAINS.option}={each}" for each in config.settings[ACCEPT_DOMAINS]]
     # These settings must match on all hosts.
     mesh, defaults = config.mesh, MeshConfig()
     words += [f"--network={mesh.network}"] if mesh.network != defaults.network else []

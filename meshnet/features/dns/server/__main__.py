@@ -169,6 +169,7 @@ class ServerProcess:
             own.append((str(WELL_KNOWN_ADDRESS), PORT))
             upstreams = [(address, port) for address, port in value["upstreams"]]
             self._forwarder.configure(upstreams, own, value["allowed"])
+            self._forwarder.set_domains(value.get("domains", {}))
             # Containers inherit the host's search domains.
             self._lookups.domains = [*map(split_labels, (value["domain"], *read_resolver().search))]
             self._update_acl()
@@ -213,7 +214,7 @@ class ServerProcess:
             "upstreams": [join_host_port(*server) for server in upstreams],
             "troubles": [
                 {"id": each.id, "text": each.text, "about": each.about, "advice": each.advice}
-                for each in upstreams.troubles(time.monotonic())
+                for each in self._forwarder.troubles()
             ],
         }
 

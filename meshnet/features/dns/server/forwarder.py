@@ -7,7 +7,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from ipaddress import ip_address, ip_network
 
@@ -30,7 +30,7 @@ from meshnet.features.dns.server.messages import (
 )
 from meshnet.features.dns.server.tcp import frame_message, read_message
 from meshnet.features.dns.server.upstreams import Server, Upstreams
-from meshnet.hostnames import Labels
+from meshnet.hostnames import Labels, split_labels
 from meshnet.ids import Network
 from meshnet.linux.resolv_conf import (
     RESOLVED_STUBS,
@@ -38,6 +38,7 @@ from meshnet.linux.resolv_conf import (
     read_resolved_upstreams,
     read_resolver,
 )
+from meshnet.troubles import Trouble
 
 # The wait for a responsive server. A later server may lack its names, so the wait is as long as
 # the timeout allows.
@@ -54,22 +55,30 @@ _RELOAD_INTERVAL_S = 1.0
 # A server answers a query for the root's NS records from its cache, or refuses it.
 _HEALTH_CHECK = parse_query(pack_query((), NS))
 
+SocketFactory = Callable[[int, int], socket.socket]
+"""Creates a socket of a family and a type."""
+
 
 class Forwarder:
     """Forwards DNS queries upstream.
 
     ``read_servers`` returns the addresses in resolv.conf, and ``read_stub_upstreams`` those behind
-    the stub resolver of systemd-resolved.
+    the stub resolver of systemd-resolved. `select` returns another forwarder for the names of a
+    forwarded ``domain``, which has no other servers to fall back to.
     """
 
     def __init__(
         self,
         read_servers: Callable[[], Sequence[str]] = lambda: read_resolver().servers,
         read_stub_upstreams: Callable[[], Sequence[str]] = read_resolved_upstreams,
+        domain: Labels = (),
+        create_socket: SocketFactory = socket.socket,
     ) -> None:
         self._read_servers = read_servers
         self._read_stub_upstreams = read_stub_upstreams
-        self._upstreams = Upstreams(os.urandom)
+        self._upstreams = Upstreams(os.urandom, domain)
+        self._create_socket = create_socket
+        self._by_domain: dict[Labels, Forwarder] = {}
         self._configured: Sequence[Server] = ()
         self._own: Collection[Server] = ()
         self._networks: list[Network] = []
@@ -88,6 +97,27 @@ class Forwarder:
         """
         self._configured, self._own, self._reload_at = configured, own, 0.0
         self._networks = list(map(ip_network, networks))
+
+    def set_domains(
+        self, domains: Mapping[str, Iterable[Server]], create_socket: SocketFactory = socket.socket
+    ) -> None:
+        """Replace the forwarded domains and their servers. Call this after `configure`."""
+        before, self._by_domain = self._by_domain, {}
+        for text, servers in domains.items():
+            domain = split_labels(text)
+            forwarder = before.get(domain) or Forwarder(tuple, tuple, domain, create_socket)
+            forwarder.configure([(address, port) for address, port in servers], self._own)
+            self._by_domain[domain] = forwarder
+
+    def select(self, name: Labels) -> Forwarder:
+        """Return the forwarder of the longest forwarded domain of ``name``, or else this one."""
+        suffixes = (name[start:] for start in range(len(name)))
+        return next(filter(None, map(self._by_domain.get, suffixes)), self)
+
+    def troubles(self) -> Iterator[Trouble]:
+        """Yield the troubles of all upstream servers, including those of the forwarded domains."""
+        for each in (self, *self._by_domain.values()):
+            yield from each.upstreams.troubles(time.monotonic())
 
     @property
     def upstreams(self) -> Upstreams:
@@ -190,21 +220,38 @@ class Forwarder:
         id_ = os.urandom(ID_BYTES)
         with contextlib.suppress(OSError, EOFError):
             if probe := self._upstreams.take_due_probe(server, time.monotonic()):
-                with _connect_udp(server) as udp:
+                with await self._connect(server, socket.SOCK_DGRAM) as udp:
                     udp.send(pack_query(probe, TXT))
-            response = await (_query_tcp if over_tcp else _query_udp)(server, id_, query)
+            kind = socket.SOCK_STREAM if over_tcp else socket.SOCK_DGRAM
+            connected = await self._connect(server, kind)
+            response = await (_query_tcp if over_tcp else _query_udp)(connected, id_, query)
             self._upstreams.set_responsive(server, True)
             return response
         return None
+
+    async def _connect(self, server: Server, kind: int) -> socket.socket:
+        """Return a connected socket. One for UDP then filters sources and sees ICMP errors."""
+        family = socket.AF_INET if ip_address(server[0]).version == 4 else socket.AF_INET6
+        # getaddrinfo preserves the scope id of an address such as fe80::1%eth0.
+        address = socket.getaddrinfo(*server, family, flags=socket.AI_NUMERICHOST)[0][4]
+        with contextlib.ExitStack() as stack:
+            created = stack.enter_context(self._create_socket(family, kind))
+            created.setblocking(False)
+            if kind == socket.SOCK_STREAM:
+                await asyncio.get_running_loop().sock_connect(created, address)
+            else:
+                created.connect(address)
+            stack.pop_all()
+        return created
 
 
 def _add_port(address: str) -> Server:
     return address, PORT
 
 
-async def _query_udp(server: Server, id_: bytes, query: Query) -> bytes:
+async def _query_udp(udp: socket.socket, id_: bytes, query: Query) -> bytes:
     loop = asyncio.get_running_loop()
-    with _connect_udp(server) as udp:
+    with udp:
         while True:
             udp.send(id_ + query.message[ID_BYTES:])
             with contextlib.suppress(TimeoutError):
@@ -215,21 +262,8 @@ async def _query_udp(server: Server, id_: bytes, query: Query) -> bytes:
                             return response
 
 
-async def _query_tcp(server: Server, id_: bytes, query: Query) -> bytes | None:
-    reader, writer = await asyncio.open_connection(*server)
+async def _query_tcp(tcp: socket.socket, id_: bytes, query: Query) -> bytes | None:
+    reader, writer = await asyncio.open_connection(sock=tcp)
     with contextlib.closing(writer):
         writer.write(frame_message(id_ + query.message[ID_BYTES:]))
         return relay_response(await read_message(reader), id_, query)
-
-
-def _connect_udp(server: Server) -> socket.socket:
-    """Return a UDP socket connected to ``server``, which filters sources and sees ICMP errors."""
-    family = socket.AF_INET if ip_address(server[0]).version == 4 else socket.AF_INET6
-    udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-    try:
-        # getaddrinfo preserves the scope id of an address such as fe80::1%eth0.
-        udp.connect(socket.getaddrinfo(*server, family, flags=socket.AI_NUMERICHOST)[0][4])
-    except OSError:
-        udp.close()
-        raise
-    return udp

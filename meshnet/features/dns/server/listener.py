@@ -149,7 +149,7 @@ class Listener:
     ) -> asyncio.Task[None] | None:
         """Forward or defer a query in a task. Failures get SERVFAIL: musl gives up on REFUSED."""
         query = pending.query if isinstance(pending, Deferred) else pending
-        if self._forwarder.upstreams.detect_loop(query.name, time.monotonic()):
+        if self._forwarder.select(query.name).upstreams.detect_loop(query.name, time.monotonic()):
             send(self.zone.build_error(query, SERVFAIL, "loop"))
         elif (
             len(self._tasks) >= MAX_FORWARDED or self._forwarded[client] >= MAX_FORWARDED_PER_CLIENT
@@ -188,7 +188,7 @@ class Listener:
             result = self.zone.answer(result.query.message, over_tcp, client, is_final)
         if isinstance(result, bytes):
             return result
-        if response := await self._forwarder.forward(result, over_tcp):
+        if response := await self._forwarder.select(result.name).forward(result, over_tcp):
             self.zone.count(result, "forwarded")
         return response or self.zone.build_error(result, SERVFAIL, "failed")
 

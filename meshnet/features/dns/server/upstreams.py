@@ -38,10 +38,14 @@ class _UpstreamState(Mutable):
 
 
 class Upstreams:
-    """Tracks the health of upstream DNS servers. ``rng(n)`` returns n random bytes."""
+    """Tracks the health of upstream DNS servers. ``rng(n)`` returns n random bytes.
 
-    def __init__(self, rng: Callable[[int], bytes]) -> None:
+    With a ``domain``, they serve only that one.
+    """
+
+    def __init__(self, rng: Callable[[int], bytes], domain: Labels = ()) -> None:
         self._rng = rng
+        self._domain = domain
         self._states: dict[Server, _UpstreamState] = {}
         self._unanswered = 0
         self._unanswered_at = _NEVER
@@ -53,7 +57,7 @@ class Upstreams:
         """Set the upstream DNS servers, in order of preference."""
         states = {
             server: self._states.get(server)
-            or _UpstreamState((self._rng(8).hex().encode(), _PROBE_ZONE))
+            or _UpstreamState((self._rng(8).hex().encode(), _PROBE_ZONE, *self._domain))
             for server in servers
         }
         if list(states) != list(self._states):
@@ -114,15 +118,22 @@ class Upstreams:
         for server in map(_format_server, looping):
             text = f"the upstream DNS server {server} forwards queries back here, and is excluded"
             advice = "Make it forward only mesh names here, or choose another with --dns-upstream."
+            advice = "Choose another with `meshnet dns forward`." if self._domain else advice
             yield Trouble("dns-loop", text, server, advice)
         is_recent = now - self._unanswered_at < TROUBLE_EXPIRY_S
         if self._unanswered >= FAILURE_THRESHOLD and is_recent and not looping:
-            servers = ", ".join(map(_format_server, self._states))
-            reason = (
-                f"no response from {servers}" if servers else "this host has no other DNS server"
-            )
-            advice = "Fix connectivity, or set other servers in --dns-upstream or /etc/resolv.conf."
-            yield Trouble("dns-no-upstream", f"external names do not resolve: {reason}", "", advice)
+            yield self._describe_outage()
+
+    def _describe_outage(self) -> Trouble:
+        servers = ", ".join(map(_format_server, self._states))
+        domain = b".".join(self._domain).decode()
+        reason = f"no response from {servers}" if servers else "this host has no other DNS server"
+        names = "external names"
+        advice = "Fix connectivity, or set other servers in --dns-upstream or /etc/resolv.conf."
+        if domain:
+            names = f"the names in {domain}"
+            advice = "Check `meshnet dns forwards`, and the route to the servers."
+        return Trouble("dns-no-upstream", f"{names} do not resolve: {reason}", domain, advice)
 
 
 def _format_server(server: Server) -> str:

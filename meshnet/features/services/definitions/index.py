@@ -9,7 +9,7 @@ from meshnet.features.endpoints import Slot
 from meshnet.features.services.definitions.records import Record, parse_key, parse_record
 from meshnet.features.services.model import Definition, PublishedPort, ServiceId
 from meshnet.features.services.syntax import is_overlapping
-from meshnet.ids import ROUTE_KEY_PREFIX, Address, PeerName
+from meshnet.ids import NON_SERVICE_KEY_PREFIXES, Address, PeerName
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -53,7 +53,7 @@ class RecordIndex:
 
     def put_record(self, key: str, value: bytes | None) -> set[ServiceId]:
         """Index one record of the channel; None stands for a removed one."""
-        if key.startswith(ROUTE_KEY_PREFIX):
+        if key.startswith(NON_SERVICE_KEY_PREFIXES):
             return set()
         try:
             id_, vip = parse_key(key)
