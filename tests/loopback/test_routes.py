@@ -101,6 +101,16 @@ def test_commands_and_backup(tmp_path):
     run_with_node(tmp_path, test)
 
 
+def test_apply_and_its_dry_run_warn_of_a_gateway_that_no_host_is_called(tmp_path):
+    async def test(site):
+        for options in ["--dry-run"], []:
+            report = await apply(site, *options, routes=SAVED.replace('"b", "a"', '"H1", "a, b"'))
+            [warning] = report["routes"]["warnings"]
+            assert "a, b" in warning
+
+    run_with_node(tmp_path, test)
+
+
 def test_locked_mesh_without_a_service_lists_and_exports_its_routes(tmp_path):
     async def test(site):
         mesh = site.nodes["h1"].mesh

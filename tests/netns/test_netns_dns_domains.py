@@ -41,7 +41,8 @@ def test_containers_follow_a_domain_and_the_host_only_with_its_consent(site, ver
     host = site.bare_host(2)
     set_sysctls(host.network, "net.ipv6.conf.all.forwarding=1")
     start_resolved(site, host)
-    options = " ".join((*SECRET, *ACCEPT, Underlay.ipv4(1)))
+    host.check_output(f"umask 077; echo {SECRET[1]} >/root/password")
+    options = " ".join(("--password-file /root/password", *ACCEPT, Underlay.ipv4(1)))
     host.check_output(f"{COMMAND} install {options} && ip netns add web && meshnet attach web")
 
     def dig(words):

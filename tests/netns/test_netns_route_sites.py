@@ -10,6 +10,7 @@ import errno
 import socket
 import threading
 import time
+from functools import partial
 from ipaddress import ip_address
 
 import pytest
@@ -45,6 +46,7 @@ from netns.programs import SECRET
 from netns.tools import set_sysctls, tcp_connection, udp_socket, wait_until
 from support.former_release import FIFTH_RELEASE
 from support.matrix import deep_only
+from support.view_client import ViewClient
 
 pytestmark = [pytest.mark.usefixtures("podman_socket"), pytest.mark.timeout(600)]
 
@@ -282,6 +284,35 @@ def test_gateway_whose_firewall_denies_some_ports_stays_in_use(site, rules):
                 tcp_connection(client.namespace, SERVER[4], 22, 1)
         assert list_rows(client)[0] == {"host": "host-1", "error": "", "note": ""}
         assert_echo(stream)
+
+
+@deep_only
+@needs_docker
+def test_view_names_a_docker_client_and_its_server_and_reports_a_failover(site):
+    lan = Lan(site)
+    first = start_gateway(site, lan, 1, *KERNEL_PATH)
+    second = start_gateway(site, lan, 2, *KERNEL_PATH, "--view", "127.0.0.1:4040")
+    client, box = start_client(site, 3, *ACCEPT, is_docker=True)
+    add_routes(client, 1, 2)
+    wait_for_gateway(box, 1)
+    url = wait_until(lambda: second.call_api("GET", "view")["address"], TIMEOUT_S, "the view")
+    view = ViewClient(url, partial(tcp_connection, second.namespace))
+
+    def has_flows(page):
+        for version in SERVER:
+            with open_stream(box, version) as stream:
+                assert_echo(stream)
+        found = {key[:2] for key in page.flows() if key[3] == PORT}
+        return found == {("job", each) for each in SERVER.values()}
+
+    def has_failed_over(page):
+        is_reported = "route-failover" in (t.get("kind") for t in page.items["troubles"].values())
+        return is_reported and PREFIXES[4] in page.named("hosts")["host-2"].get("gateway_of", ())
+
+    view.wait_for(has_flows, "the routed flows", 2 * TIMEOUT_S)
+    assert "host-firewall" not in client.troubles()
+    first.kill()
+    view.wait_for(has_failed_over, "the failover", TIMEOUT_S)
 
 
 @deep_only

@@ -29,6 +29,7 @@ from meshnet.features.view.facts import (
     LinkFact,
     NetworkFact,
     PeerFact,
+    RouteFact,
     ServiceFact,
     ServicePort,
     TranslationFact,
@@ -263,6 +264,15 @@ class EmulatedMesh:
             ):
                 translation = TranslationFact(flow.key, vip, port)
                 self._put(self.records[host].facts, f"translation/{flow.key}", translation, 0.0)
+
+    def set_route(self, host: str, prefix: str, gateway: str) -> None:
+        fact = RouteFact(prefix, get_peer_name(gateway))
+        self._put(self.records[host].facts, f"route/{prefix}", fact, 0.0)
+
+    def add_routed_flow(self, client: str, address: str, gateway: str, port: int) -> None:
+        """Connect a container to a server behind a gateway."""
+        server = _Container(address, "", gateway, address)
+        self._add_flow(_Flow(self.containers[client], server, port, 1e5, 1e6, _WAVES[0]))
 
     def fail(self, outcome: str, client: str, server: str, port: int = 0, detail: str = "") -> None:
         """Let a container's attempts fail. ``server`` is a container, an address or a DNS name."""

@@ -75,6 +75,8 @@ class RouteClient:
         """The parts of those routes that stay off the overlay."""
         self.shadows: dict[Network, str] = {}
         """Describes the container bridge that overlaps a route, for each route that has one."""
+        self.failovers: dict[Network, str] = {}
+        """The standby in use and the reason, for each route whose first gateway has failed."""
 
     async def run(self, reconcile: Callable[[], Awaitable[object]]) -> None:
         """Call ``reconcile`` whenever an input of `update` may have changed, until cancelled."""
@@ -129,7 +131,7 @@ class RouteClient:
         own = await self._find_own_networks([each.prefix for each in routes])
         reserved = [*overlay, *self._get_ranges()]
         statuses: dict[Network, RouteStatus] = {}
-        self.excluded, self.shadows = set(), {}
+        self.excluded, self.shadows, self.failovers = set(), {}, {}
         for prefix in (each.prefix for each in routes):
             if found := find_overlap(prefix, reserved):
                 statuses[prefix] = _build_failure(prefix, f"it overlaps the overlay ({found})")
@@ -147,6 +149,10 @@ class RouteClient:
         next_hops: dict[Network, Address | None] = {}
         for route, chosen, candidates in choices:
             next_hops[route.prefix] = chosen.next_hop if chosen else None
+            first = candidates[0]
+            if chosen and chosen.nickname != first.nickname and first.error:
+                reason = f"{chosen.nickname}, as {first.nickname} {first.error}"
+                self.failovers[route.prefix] = reason
             status = _build_status(route.prefix, chosen, candidates, own_sites)
             statuses[route.prefix] = status.replaced(masquerade=route.masquerade)
         self.routed = list(next_hops)

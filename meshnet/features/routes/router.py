@@ -53,7 +53,7 @@ class Router:
         self._translated = set(self._paths)
         """The prefixes for which conntrack may have clients' connections."""
         self._active: set[Network] = set()
-        """The prefixes whose unanswered flows this client has deleted."""
+        """The prefixes that go to a gateway, and whose unanswered flows this host has deleted."""
         self._filters: FilterDetector | None = None
         self._addresses: Sequence[Interface] = ()
         self._rules: RouteRules | None = None
@@ -211,6 +211,10 @@ class Router:
         statuses = (self.get_status(each.prefix) for each in self.routes.list_routes())
         return [each for each in statuses if each.state != "not-accepted"]
 
+    def list_usable(self) -> list[Network]:
+        """Return the prefixes that this host forwards, or reaches through a gateway."""
+        return [*self._active, *(prefix for prefix, each in self._paths.items() if not each.error)]
+
     def look_up(self, address: Address) -> RouteStatus | None:
         """Return the state of the route that decides about ``address``, or None if none has it."""
         # The order of the routes puts the longest matching prefix last.
@@ -234,6 +238,10 @@ class Router:
         if self._error:
             text = f"cannot apply or store the subnet routes: {self._error}"
             yield Trouble("route-unavailable", text, lasts_s=_TROUBLE_GRACE_S)
+        for prefix, reason in self.client.failovers.items():
+            text = f"the route to {prefix} has failed over to {reason}"
+            remedy = "Repair the preferred gateway.", "meshnet route ls"
+            yield Trouble("route-failover", text, str(prefix), *remedy, _TROUBLE_GRACE_S)
         for prefix, shadow in self.client.shadows.items():
             text = f"the route to {prefix} is shadowed: {shadow}"
             advice = "Give that network another subnet; for Docker, set default-address-pools."

@@ -69,6 +69,13 @@ class TranslationFact(Value):
     port: int
 
 
+class RouteFact(Value):
+    """The node sends a subnet route's packets to the peer ``gateway``, or is that gateway."""
+
+    prefix: str
+    gateway: str
+
+
 class LinkFact(Value):
     """The node's connection to ``peer``, as in `meshnet report` and `meshnet explain`."""
 
@@ -180,13 +187,15 @@ class ServiceFact(Value):
 NETWORK = "network"
 
 _HostFacts = HostFact | MachineFact | LinkFact | TroubleFact | AddressFact | TranslationFact
-Fact = _HostFacts | ContainerFact | NetworkFact | PeerFact | EndpointFact | ServiceFact
+_MeshFacts = NetworkFact | PeerFact | EndpointFact | ServiceFact
+Fact = _HostFacts | ContainerFact | RouteFact | _MeshFacts
 
 KINDS: dict[str, type[Fact]] = {
     HOST: HostFact,
     MACHINE: MachineFact,
     "container": ContainerFact,
     "translation": TranslationFact,
+    "route": RouteFact,
     "link": LinkFact,
     "trouble": TroubleFact,
     "address": AddressFact,

@@ -33,7 +33,7 @@ from meshnet.features.view.packets.segment import LINK_LOCAL, Segment
 from meshnet.features.view.record import MAX_FLOWS, Rates
 
 OUTSIDE = "outside"
-"""Placeholder for all external addresses that this host routes to or from the mesh."""
+"""Placeholder for all external addresses that this host routes, except a subnet route's."""
 
 # LRU capacity, chosen to exceed the number of listening sockets on a host.
 MAX_CACHE_ENTRIES = 4096
@@ -104,10 +104,15 @@ class FlowCounter:
 class FlowMeter:
     """Classifies packet samples into flows and adds their bytes to all registered ``counters``."""
 
-    def __init__(self, is_vip: Callable[[bytes], bool] = lambda _address: False) -> None:
+    def __init__(
+        self,
+        is_vip: Callable[[bytes], bool] = lambda _address: False,
+        find_client: Callable[[int, tuple[bytes, int, bytes, int]], bytes] = lambda *_: b"",
+    ) -> None:
         self.counters: list[FlowCounter] = []
         self.segment = Segment()
         self._is_vip = is_vip
+        self._find_client = find_client
         self._listeners: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         self._has_listened = bytearray(2**16)
         """For each port, whether any address has accepted a connection on it."""
@@ -190,10 +195,12 @@ class FlowMeter:
             ports = self._fragment_ports.get((protocol, source, destination), ports)
         elif has_more:
             put_lru(self._fragment_ports, (protocol, source, destination), ports, MAX_CACHE_ENTRIES)
-        found = self._classify(_Direction(header[:12], protocol, source, destination, *ports))
+        direction = _Direction(header[:12], protocol, source, destination, *ports)
+        found = self._classify(direction)
         flow, is_reverse = found or ("", False)
         verdict = key, flow, is_reverse, header_bytes
-        if signature and offset == _PLAIN_OFFSET_BY_ETHERTYPE.get(header[12]) and not has_more:
+        is_plain = offset == _PLAIN_OFFSET_BY_ETHERTYPE.get(header[12]) and not has_more
+        if signature and is_plain and not self._may_be_masqueraded(direction):
             if len(self._verdicts) >= _MAX_SIGNATURES:
                 self.flush_cache()
             self._verdicts[signature] = verdict
@@ -210,6 +217,8 @@ class FlowMeter:
         is_forwarded = self.segment.is_routed(direction.source, direction.macs[6:])
         if is_forwarded and self.segment.is_on_link(direction.source):
             return None  # The packet is also sampled with its sender's MAC address.
+        if self._may_be_masqueraded(direction):
+            direction = self._restore_client(direction)
         source = self._format_address(direction.source, direction.macs[6:])
         destination = self._format_address(direction.destination, direction.macs[:6])
         protocol = _PROTOCOLS.get(direction.protocol) or str(direction.protocol)
@@ -218,16 +227,42 @@ class FlowMeter:
             return f"{protocol} {destination} {source} {direction.source_port}", True
         return f"{protocol} {source} {destination} {direction.port}", False
 
+    def _may_be_masqueraded(self, direction: _Direction) -> bool:
+        """Return True for a packet between this host's address and a subnet route.
+
+        With br_netfilter, a reply is sampled after conntrack has restored its client's address.
+        """
+        segment, source, destination = self.segment, direction.source, direction.destination
+        if source in segment.own_addresses:
+            return segment.is_in_route(destination)
+        if direction.macs[:6] != segment.own_mac or not segment.is_in_route(source):
+            return False
+        return destination in segment.own_addresses or not segment.is_reachable(destination)
+
+    def _restore_client(self, direction: _Direction) -> _Direction:
+        """Name the container or the routed machine behind the host's address, or else the host."""
+        segment, client = self.segment, b""
+        source = direction.source, direction.source_port
+        destination = direction.destination, direction.port
+        is_request = direction.source in segment.own_addresses
+        reply = (*destination, *source) if is_request else (*source, *destination)
+        if direction.protocol in (TCP, UDP):
+            client = self._find_client(direction.protocol, reply)
+        if not (client and segment.is_reachable(client)):
+            client = segment.get_own_address(len(direction.source)) or reply[2]
+        if is_request:
+            return direction._replace(source=client)
+        return direction._replace(destination=client)
+
     def _rank(self, address: bytes, port: int) -> tuple[bool, bool, int, bytes]:
         """Rank one end of a connection. The end with the lower rank is taken to be the server."""
         return (address, port) not in self._listeners, port in EPHEMERAL_PORTS, port, address
 
     def _format_address(self, address: bytes, mac: bytes) -> str:
         segment = self.segment
-        if segment.is_routed(address, mac) and not segment.is_on_link(address):
+        if segment.is_routed(address, mac) and not segment.is_reachable(address):
             # DNAT translates the DNS server's well-known address to the host's first one.
-            own = (each for each in segment.own_addresses if len(each) == len(address))
-            if address != _DNS_ADDRESS or not (address := next(own, b"")):
+            if address != _DNS_ADDRESS or not (address := segment.get_own_address(len(address))):
                 return OUTSIDE
         return format_address(address)
 

@@ -14,9 +14,9 @@ from meshnet._util.ticks import compute_tick_delay
 from meshnet.aio import clock
 from meshnet.aio.mesh import Mesh
 from meshnet.feature import Node
-from meshnet.features.routes import provide_router
+from meshnet.features.routes import RouteStatus, provide_router
 from meshnet.features.view import LABEL
-from meshnet.features.view.facts import HOST, AddressFact, HostFact, TroubleFact
+from meshnet.features.view.facts import HOST, AddressFact, HostFact, RouteFact, TroubleFact
 from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.flow_meter import FlowCounter, format_address
 from meshnet.features.view.inventory import Inventory
@@ -124,13 +124,18 @@ class Recorder:
         has_changed = facts.change_log.count != changes or reachable != self._reachable
         if has_changed or now - self._links_refreshed_at >= _LINK_POLL_INTERVAL_S:
             self._reachable, self._links_refreshed_at = reachable, now
-            facts.put(HOST, self._build_host_fact(), now)
+            router = self._node.shared(provide_router).running
+            routes = router.list_statuses() if router is not None else []
+            facts.put(HOST, self._build_host_fact(routes), now)
+            facts.put_all("route", self._build_route_facts(routes), now)
             rows = self._node.mesh.connections(max_lost=_MAX_LOST_LINKS)
             facts.put_all("link", self._links.update(rows, now), now)
 
-    def _build_host_fact(self) -> HostFact:
-        router = self._node.shared(provide_router).running
-        routes = router.list_statuses() if router is not None else []
+    def _build_route_facts(self, routes: list[RouteStatus]) -> dict[str, RouteFact]:
+        usable = (each for each in routes if each.state in ("active", "gateway"))
+        return {r.prefix: RouteFact(r.prefix, r.peer or str(self._node.mesh.name)) for r in usable}
+
+    def _build_host_fact(self, routes: list[RouteStatus]) -> HostFact:
         return HostFact(
             self._since,
             __version__,

@@ -17,9 +17,11 @@ from meshnet.errors import MeshError, reason_of
 from meshnet.feature import Node
 from meshnet.features.endpoints import get_catalog
 from meshnet.features.flow_cache import iter_cached_traffic
+from meshnet.features.routes import provide_router
 from meshnet.features.view import NO_SAMPLING
 from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.flow_meter import FlowMeter
+from meshnet.features.view.masquerade import MasqueradeResolver
 from meshnet.features.view.packets.segment import Segment
 from meshnet.ids import Address, Network
 from meshnet.linux import kernel
@@ -46,7 +48,7 @@ class Sampler:
     def __init__(self, node: Node, failures: FailureLog) -> None:
         mesh, is_enabled = node.mesh, not node.settings[NO_SAMPLING]
         self._catalog = get_catalog(mesh)
-        self.meter = FlowMeter(self._catalog.is_vip)
+        self.meter = FlowMeter(self._catalog.is_vip, MasqueradeResolver(node).find_client)
         self.overlay: tuple[Address, ...] = ()
         self.since: float | None = None
         """When sampling started. While it is None, `inactive_reason` explains why."""
@@ -97,7 +99,9 @@ class Sampler:
                 async for device, overlay, networks in poll(get_state, watcher):
                     self.overlay = overlay
                     packed = tuple(each.packed for each in overlay)
-                    segment = Segment(device.mac if device else b"", packed, networks)
+                    router = self._node.shared(provide_router).running
+                    routes = router.list_usable() if router is not None else []
+                    segment = Segment(device.mac if device else b"", packed, networks, routes)
                     ranges = self._catalog.cluster_ip_ranges
                     if (segment, ranges) != (self.meter.segment, self._cluster_ip_ranges):
                         self.meter.segment, self._cluster_ip_ranges = segment, ranges

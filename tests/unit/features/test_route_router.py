@@ -257,6 +257,18 @@ def test_only_a_host_at_the_gateways_site_falls_back_to_its_own_routes(
     assert host.list_troubles() == ([] if is_at_site else ["route-unavailable"])
 
 
+def test_trouble_reports_a_failover_until_the_first_gateway_returns(host):
+    host.mesh.connected_peers.return_value = [TWO]
+    host.restart()
+    for host.now in 60, 120:
+        host.reconcile()
+    assert host.list_troubles() == ["route-failover"]
+    host.mesh.connected_peers.return_value = [ONE, TWO]
+    host.restart()
+    assert host.reconcile() == {OFFICE: NEXT_HOPS[TWO]}
+    assert not host.list_troubles()
+
+
 def test_client_deletes_unanswered_flows_only_when_a_route_becomes_active(host):
     host.reconcile()
     host.reconcile()

@@ -26,9 +26,11 @@ from meshnet.features.view.facts import (
     MachineFact,
     NetworkFact,
     PeerFact,
+    RouteFact,
 )
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.model.cluster_state import INVENTORY, ClusterState
+from meshnet.features.view.model.routes import RouteTable
 from meshnet.features.view.series import STEP_S
 
 FactT = TypeVar("FactT", bound=Fact)
@@ -43,6 +45,8 @@ STARTUP_GRACE_S = 10.0
 SYSTEM_LABEL = "meshnet.system"
 """With the value ``true``, this label marks a container that users can hide."""
 DNS_SERVICE = "meshnet DNS"
+ROUTED = "routed"
+"""The kind of an address within a subnet route, whose service is the prefix."""
 OLDER_RELEASE_HINT = "It runs an older release: upgrade it to see its failures and usage."
 
 # Kubernetes suffixes have no vowels: see `alphanums` in k8s.io/apimachinery/pkg/util/rand.
@@ -139,8 +143,12 @@ class MeshState:
         self.facts: dict[str, dict[str, Fact]] = {}
         """Facts by peer, for each host that is up and streaming its record."""
         self.hosts: Items = {}
+        self._routes = RouteTable()
         for peer in filter_facts(PeerFact, self.inventory.values()):
             self.hosts[peer.peer] = self._build_host_item(peer, inventory.clock_offset_s)
+        for gateway, prefixes in self._routes.group_by_gateway().items():
+            if gateway in self.hosts:
+                self.hosts[gateway]["gateway_of"] = prefixes
         self.endpoints: Items = {}
         self.unlisted: Items = {}
         """Host endpoints and unregistered addresses, which are shown only if they have traffic."""
@@ -175,6 +183,8 @@ class MeshState:
         is_streaming = replica is not None and replica.ended_at > self.time
         if peer.is_up and is_streaming:
             self.facts[peer.peer] = facts
+        routes = filter_facts(RouteFact, facts.values())
+        self._routes.add(peer.peer, routes, is_up=peer.peer in self.facts)
         if peer.is_up and self.cluster.errors.get(peer.peer):
             item["blind"] = self.cluster.errors[peer.peer]
         for host in filter_facts(HostFact, [facts.get(HOST)]):
@@ -254,13 +264,23 @@ class MeshState:
         return self._by_address[address] if self._is_listed(address) else None
 
     def resolve_address(self, address: str, seen_by: str) -> Item:
-        """Return the container or host with an IP address, or else ``seen_by``'s "outside" item."""
-        known = self._by_address.get(address)
+        """Return the endpoint with an IP address, or else ``seen_by``'s "outside" item."""
+        known = self._by_address.get(address) or self._find_routed(address, seen_by)
         return known or self._ensure_unlisted(seen_by, "address", OUTSIDE, [])
 
+    def _find_routed(self, address: str, seen_by: str) -> Item | None:
+        if (prefix := self._routes.find_prefix(address)) is None:
+            return None
+        if (gateway := self._routes.find_gateway(prefix, seen_by)) not in self.hosts:
+            return None
+        item = self._ensure_unlisted(gateway, ROUTED, address)
+        item["service"] = str(prefix)
+        return item
+
     def is_known(self, address: str) -> bool:
-        """Return True if a container or host holds the IP ``address`` or held it earlier."""
-        return address in self._by_address or address == OUTSIDE or address in self._past_holders
+        """Return True if a route has the IP ``address``, or an endpoint has or had it."""
+        is_held = address in self._by_address or address in self._past_holders
+        return is_held or address == OUTSIDE or self._routes.find_prefix(address) is not None
 
     def get_holders(self, address: str, seen_by: str) -> list[AddressHolder]:
         """Return the containers or hosts that have held the IP ``address``, oldest first."""

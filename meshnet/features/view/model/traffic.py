@@ -18,7 +18,7 @@ from meshnet.features import dns
 from meshnet.features.view.codec import is_flow_key
 from meshnet.features.view.facts import HOST, HostFact, TranslationFact
 from meshnet.features.view.flow_meter import OUTSIDE
-from meshnet.features.view.model.entities import Item, Items, MeshState, filter_facts
+from meshnet.features.view.model.entities import ROUTED, Item, Items, MeshState, filter_facts
 from meshnet.features.view.record import RateSeries, sum_series
 from meshnet.features.view.series import STEP_S, STEPS, compute_step
 
@@ -244,6 +244,8 @@ class TrafficModel:
         """Return the period in which another host's report of a flow overrides that of ``peer``."""
         if peer not in (client["host"], server["host"]):
             return _ALWAYS  # The peer saw the flow only because it was flooded.
+        if server["kind"] == ROUTED:  # Only the client's host knows whom it masquerades.
+            return _NEVER if peer == client["host"] else self._periods.get(client["host"], _NEVER)
         other = client["host"] if server["host"] == peer else server["host"]
         if OUTSIDE in (flow.client, flow.server) or flow.pair not in self._pairs.get(other, ()):
             return _NEVER

@@ -54,11 +54,11 @@ function renderProperties(context, endpoint) {
     ["Uptime", isRunning && since > 0 && formatDuration(mesh.at - since)],
     ["Restarts", restarts !== undefined && formatNumber(restarts)],
     ["Address", onePerLine(endpoint.addresses)],
-    ["Host", mesh.hosts.has(endpoint.host) && linkTo(context, endpoint.host)],
+    [endpoint.kind === "routed" ? "Gateway" : "Host", mesh.hosts.has(endpoint.host) && linkTo(context, endpoint.host)],
     ["Project", group("project")],
     ["Namespace", group("namespace")],
     ["Workload", group("workload")],
-    ["Service", group("service")],
+    [endpoint.kind === "routed" ? "Route" : "Service", group("service")],
     ["Image", group("image")],
   ]);
 }

@@ -65,8 +65,9 @@ export class Filter {
   }
 
   #hasGroup({ by, name }) {
-    const { endpoints, services } = this.mesh;
+    const { endpoints, hosts, services } = this.mesh;
     if ([...endpoints.values()].some((each) => getValue(each, by) === name && this.hasEndpoint(each))) return true;
+    if ([...hosts.values()].some((each) => each.gateway_of?.includes(name) && this.hasHost(each))) return true;
     return by === "service" && [...services.values()].some((each) => each.group === name && this.hasService(each));
   }
 

@@ -19,13 +19,15 @@ export function describeGroup(context, model, group, service = group.service) {
   const body = [
     isKnown && renderTrafficChart(context, group, group.endpoints.length > 0),
     propertyList([...(service ? listServiceProperties(service) : []), ...listTotals(group.endpoints)]),
+    group.gateways && propertyList([["Gateway", onePerLine(group.gateways.map((id) => linkTo(context, id)))]]),
     service && renderBackends(context, service),
     renderFailures(context, (failure) => ids.has(failure.from) || ids.has(failure.to)),
     isKnown && renderEdges(context, model, group, service ? "Clients" : "Inbound", "b", "a"),
     isKnown && renderEdges(context, model, group, "Outbound", "a", "b"),
     renderMembers(context, group.endpoints, host),
   ];
-  return { kind: getKind(model.by, service), name: context.mesh.name(group.id), body, related: ids };
+  const kind = group.gateways ? "Subnet route" : getKind(model.by, service);
+  return { kind, name: context.mesh.name(group.id), body, related: ids };
 }
 
 function getKind(by, service) {

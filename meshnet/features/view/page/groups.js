@@ -20,7 +20,7 @@ const cache = new WeakMap();
  * Return {by, filterKey, groups, edges, flows, failures} in drawing order, cached per mesh version.
  *
  * - `groups` maps ids to {id, name, note, state, level, endpoints, rate, isCollapsed, isGhost, service?, heat?}. Its
- *   endpoints are copies with `label`, `shortLabel` and `heat?`, sorted by label.
+ *   endpoints are copies with `label`, `shortLabel` and `heat?`, sorted by label. A subnet route also has `gateways`.
  * - An edge is {id, a, b, rate, isIdle, ports, flows}, plus `link` and its `level` and `via` if by host.
  * - A flow through a VIP has `toGroup` if by service.
  * - A failure is {id, a, b, from, to?, level, isActive, text, items}, for all failures from one client to one target.
@@ -52,6 +52,7 @@ class ModelBuilder {
   build() {
     const { mesh, by } = this;
     if (by === "host") this.#addHosts();
+    if (by === "host" || by === "service") this.#addRoutes();
     this.#addEndpoints();
     if (by === "service") {
       for (const service of mesh.services.values()) if (this.filter.hasService(service)) this.#addService(service);
@@ -81,12 +82,24 @@ class ModelBuilder {
     }
   }
 
+  #addRoutes() {
+    for (const host of this.mesh.hosts.values()) {
+      if (host.drawn === false || !this.filter.hasHost(host)) continue;
+      for (const prefix of host.gateway_of ?? []) {
+        const group = this.#getGroup(groupId("service", prefix), prefix);
+        group.gateways = [...(group.gateways ?? []), host.id];
+        group.note = `via ${group.gateways.map((id) => this.mesh.name(id)).join(", ")}`;
+      }
+    }
+  }
+
   #addEndpoints() {
     const { by } = this;
     for (const endpoint of this.mesh.endpoints.values()) {
       if (!this.filter.hasEndpoint(endpoint)) continue;
       const hostId = this.#groups.has(endpoint.host) ? endpoint.host : NO_HOST;
-      const group = this.#getGroup(by === "host" ? hostId : groupId(by, getValue(endpoint, by)));
+      const route = endpoint.kind === "routed" && this.#groups.get(groupId("service", endpoint.service));
+      const group = route || this.#getGroup(by === "host" ? hostId : groupId(by, getValue(endpoint, by)));
       group.endpoints.push({ ...endpoint, label: formatLabel(endpoint, by), heat: this.heat.endpoint(endpoint) });
       if (by !== "host" && !endpoint.isAffected) group.level = getWorseLevel(group.level, endpoint.level);
       this.#groupByEndpoint.set(endpoint.id, group);

@@ -31,8 +31,9 @@ const SWEEPS = 6;
 
 export const clamp = (min, value, max) => Math.min(max, Math.max(min, value));
 
-/** Return true if a group stands for a failure's target alone, and thus comes and goes with the failure. */
-export const isSatellite = (group, by) => Boolean(group.isGhost || (by !== "service" && group.service));
+/** Return true if a group stands apart from the grouping's own: a failure's target, or a subnet route. */
+export const isSatellite = ({ isGhost, service, gateways }, by) =>
+  Boolean(isGhost || (by !== "service" && (service || gateways)));
 
 /** Return the number of cells up to which a block lists them in one column, in a graph of `count` blocks. */
 export function getMaxRows(count) {

@@ -115,9 +115,10 @@ export class Placement {
     for (const group of added) {
       const spot = this.spots.get(group.id);
       const isInRing = model.by === "host" && !isSatellite(group, model.by);
+      const reserved = this.#free.map((free) => ({ ...free, height: free.room }));
       const point = isInRing
         ? this.#takeFreePoint(model)
-        : placeNear(this.#findPreferredPoint(group.id, placed, model), spot.height, placed);
+        : placeNear(this.#findPreferredPoint(group.id, placed, model), spot.height, [...placed, ...reserved]);
       if (!point) return false;
       Object.assign(spot, { x: point.x, y: point.y, room: point.room ?? spot.height, isInRing });
       for (const [other, absent] of this.spots) {
@@ -138,10 +139,14 @@ export class Placement {
     const servers = findPlaced(lines.filter(({ a }) => a === id).map(({ b }) => b));
     const getXs = (spots) => spots.map((spot) => spot.x);
     if (model.by === "host") {
-      // A satellite stands outside the ring, on the side of its client.
+      const [gateway] = findPlaced(model.groups.get(id).gateways ?? []);
+      // A route stands in its gateway's column, towards the outside. A large ring has no columns.
+      if (gateway && !this.shape.isRing) return { x: gateway.x, y: gateway.y + (gateway.y > 0 ? 1 : -1) };
+      // Any other satellite stands outside the ring, on the side of its gateway or its client.
+      const near = gateway ?? clients[0];
       const ring = getXs([...this.spots.values()].filter((spot) => spot.isInRing).concat(this.#free, { x: 0 }));
-      const x = clients[0]?.x < 0 ? Math.min(...ring) - SATELLITE_STEP : Math.max(...ring) + SATELLITE_STEP;
-      return { x, y: clients[0]?.y ?? 0 };
+      const x = near?.x < 0 ? Math.min(...ring) - SATELLITE_STEP : Math.max(...ring) + SATELLITE_STEP;
+      return { x, y: near?.y ?? 0 };
     }
     if (clients.length > 0) return { x: Math.max(...getXs(clients)) + step, y: clients[0].y };
     if (servers.length > 0) return { x: Math.min(...getXs(servers)) - step, y: servers[0].y };

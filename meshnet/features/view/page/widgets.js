@@ -15,6 +15,7 @@ const KINDS = new Map([
   ["process", "Process"],
   ["host", "Host address"],
   ["address", "Unregistered address"],
+  ["routed", "Routed address"],
 ]);
 
 export const formatKind = (endpoint) => KINDS.get(endpoint.kind) ?? endpoint.kind;
