@@ -11,11 +11,13 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.version import __version__
+from netns import office
 from netns.attaching import Site
 from netns.bare_host import parse_host_address, parse_join_commands
 from netns.debian import APT, SUITES, DebianHost, require_root
+from netns.programs import SECRET
 from netns.standing import CONTINUES, Route, Standing
-from netns.tools import wait_for_stable_addresses, wait_until
+from netns.tools import PingStream, wait_for_stable_addresses, wait_until
 from support.checkout import LATER_VERSION, Checkout
 from support.former_release import FOURTH_RELEASE, THIRD_RELEASE, unpack_project
 from support.matrix import deep_only
@@ -261,6 +263,27 @@ def test_upgrade_from_and_rollback_to_0_3_reset_no_connection(site, builds, rele
             assert one.check_output("dpkg --verify meshnet") == ""
             one.check_output(CNI_VERSION)
     one.read_log()
+
+
+def test_upgrade_of_a_gateway_with_a_standby_resets_no_connection(site, builds, packaged_host):
+    lan, package = office.Lan(site), builds[1].build()
+    lan.connect(site.underlay.hosts[0], 1)
+    options = f"--nickname host-1 --password-file /root/password {' '.join(office.FORWARD)}"
+    packaged_host.check_output(f"umask 077; echo {SECRET[1]} >/root/password")
+    packaged_host.check_output(f"meshnet install {options}")
+    office.start_gateway(site, lan, 2)
+    client = office.start_host(site, 3, *office.ACCEPT)
+    office.add_routes(client, 1, 2, prefixes=[office.PREFIXES[4]])
+    office.wait_for_gateway(client.namespace, 1, [4])
+    with (
+        office.open_stream(client.namespace) as stream,
+        PingStream(client.namespace, office.SERVER[4]) as ping,
+    ):
+        packaged_host.apt_install(package)
+        assert packaged_host.report()["version"] == LATER_VERSION
+        office.assert_echo(stream)
+        print(f"the upgrade paused the route for {ping.longest_gap_s():.1f} s")
+    office.wait_for_gateway(client.namespace, 1, [4])
 
 
 def test_replacing_python_compiles_the_bytecode_and_restarts_the_node(packaged_host):

@@ -152,7 +152,6 @@ def test_connections_survive_the_return_of_a_gateway_and_restarts(site):
     for node, stop in (second, second.stop), (client, client.stop), (client, client.kill):
         with keep_busy():
             stop()
-            time.sleep(2)
             node.start()
     with keep_busy():
         predecessor = second.process

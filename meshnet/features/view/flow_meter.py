@@ -260,11 +260,11 @@ class FlowMeter:
 
     def _format_address(self, address: bytes, mac: bytes) -> str:
         segment = self.segment
-        if segment.is_routed(address, mac) and not segment.is_reachable(address):
-            # DNAT translates the DNS server's well-known address to the host's first one.
-            if address != _DNS_ADDRESS or not (address := segment.get_own_address(len(address))):
-                return OUTSIDE
-        return format_address(address)
+        if not segment.is_routed(address, mac) or segment.is_reachable(address):
+            return format_address(address)
+        # DNAT translates the DNS server's well-known address to the host's first one.
+        own = segment.get_own_address(len(address))
+        return format_address(own) if address == _DNS_ADDRESS and own else OUTSIDE
 
 
 @functools.lru_cache(MAX_FLOWS)
