@@ -10,7 +10,7 @@ from netns.bare_host import COMMAND
 from netns.naming import find_skip_reason, has_resolved, parse_dig, start_resolved, start_upstream
 from netns.office import ACCEPT, PREFIXES, SERVER, TIMEOUT_S, Lan, add_routes, start_gateway
 from netns.programs import SECRET
-from netns.tools import assert_succeeds, set_sysctls, wait_until_equal
+from netns.tools import assert_succeeds, set_sysctls, wait_until, wait_until_equal
 from support.matrix import deep_only
 
 pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason())
@@ -59,6 +59,11 @@ def test_containers_follow_a_domain_and_the_host_only_with_its_consent(site, ver
     host.check_output(f"meshnet install --accept-domains {ZONES[0]}")
     wait_until_equal(resolve_on_host, SERVER[4], TIMEOUT_S, "the name on the host")
     assert f"--accept-domains={ZONES[0]}" in host.check_output("meshnet install")
+
+    host.check_output("kill $(cut -d ' ' -f 1 /run/meshnet.pid)")
+    wait_until(lambda: host.run("meshnet report").returncode, TIMEOUT_S, "the node's exit")
+    assert f"~{ZONES[0]}" in host.check_output("sleep 1; resolvectl domain")
+    host.check_output("meshnet install")
 
     terminate([office_dns])
     assert (dig(NAME).status, resolve_on_host()) == ("SERVFAIL", "")

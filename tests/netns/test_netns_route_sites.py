@@ -61,6 +61,11 @@ BRIDGE_NAT = f"""table ip operator {{
   chain b {{ type nat hook postrouting priority 100; ip saddr 172.30.0.2 masquerade; }}
 }}"""  # noqa: E501
 DROP_BY_DEFAULT = "policy drop; ct state established,related accept"
+SELECTIVE_FIREWALLS = {
+    "allow": f"{DROP_BY_DEFAULT}; ip daddr {SERVER[4]} tcp dport {PORT} accept",
+    "named-set": f"{DROP_BY_DEFAULT}; tcp dport @s accept",
+    "deny": "tcp dport 22 drop",
+}
 # A gateway judges its firewall within two polls.
 VERDICT_S = 13
 
@@ -146,11 +151,26 @@ def test_host_inside_the_prefix_keeps_its_connections_and_its_site(site, is_dock
             expected = Underlay.ipv6(number) if ":" in address else Underlay.ipv4(number)
             wait_for_answer(end, expected, address)
 
+    def assert_udp_replies():
+        for address in Underlay.ipv4(2), Underlay.ipv6(2):
+            everywhere = "::" if ":" in address else "0.0.0.0"
+            with (
+                udp_socket(client.namespace, everywhere) as unbound,
+                udp_socket(server, everywhere) as caller,
+            ):
+                unbound.settimeout(TIMEOUT_S)
+                caller.settimeout(TIMEOUT_S)
+                caller.connect((address, unbound.getsockname()[1]))
+                caller.send(b"query")
+                unbound.sendto(*unbound.recvfrom(9))
+                assert caller.recv(9) == b"query"
+
     streams = connect(outbound + inbound)
     add_routes(client, 1, prefixes=VPC.values())
     wait_for_source(1)
     for stream in streams + connect(inbound):
         assert_echo(stream)
+    assert_udp_replies()
 
     gateway.kill()
     client.switch_release(client.release)
@@ -222,6 +242,7 @@ def test_socket_that_precedes_the_route_gets_answers(site, is_docker):
     start_gateway(site, lan, 1, *KERNEL_PATH * is_docker)
     client, box = start_client(site, 2, *ACCEPT, is_docker=is_docker)
     client.namespace.ip(*(f"route add default via {a(3)}" for a in (Underlay.ipv4, Underlay.ipv6)))
+    set_sysctls(client.namespace, "net.ipv4.conf.all.rp_filter=1")
     pairs = []
     for port, (end, version) in enumerate([(client.namespace, 4), (client.namespace, 6), (box, 4)]):
         server = site.enter_context(udp_socket(lan.server, SERVER[version], 514 + port))
@@ -266,23 +287,38 @@ def test_gateway_yields_only_while_its_firewall_drops_all_new_connections(site, 
 
 
 @deep_only
-@pytest.mark.parametrize(
-    "rules",
-    [f"{DROP_BY_DEFAULT}; tcp dport {PORT} accept", "tcp dport 22 drop"],
-    ids=["allow", "deny"],
-)
-def test_gateway_whose_firewall_denies_some_ports_stays_in_use(site, rules):
+@pytest.mark.parametrize("name", SELECTIVE_FIREWALLS)
+def test_gateway_whose_firewall_denies_some_ports_stays_in_use(site, name):
     lan = Lan(site)
     first, _ = (start_gateway(site, lan, number) for number in (1, 2))
     client = start_host(site, 3, *ACCEPT)
     add_routes(client, 1, 2)
-    wait_for_gateway(client.namespace, 1)
-    with open_stream(client.namespace) as stream:
-        first.namespace.nft(FILTER.format("forward", rules))
-        for _ in range(VERDICT_S):
-            with pytest.raises(TimeoutError):
-                tcp_connection(client.namespace, SERVER[4], 22, 1)
-        assert list_rows(client)[0] == {"host": "host-1", "error": "", "note": ""}
+    wait_for_states(client, "host-1", "host-1")
+    if name == "named-set":  # Only a connection reveals what the set allows.
+        wait_for_gateway(client.namespace, 1)
+    first.namespace.nft(
+        f"table inet operator {{ set s {{ type inet_service; elements = {{ {PORT} }}; }}; }}"
+    )
+    first.namespace.nft(FILTER.format("forward", SELECTIVE_FIREWALLS[name]))
+    for _ in range(VERDICT_S):
+        with pytest.raises(TimeoutError):
+            tcp_connection(client.namespace, SERVER[4], 22, 1)
+    assert list_rows(client)[0] == {"host": "host-1", "error": "", "note": ""}
+    wait_for_gateway(client.namespace, 1, [4])
+
+
+@deep_only
+def test_connection_that_arrives_through_the_gateway_is_answered_through_it(site):
+    lan, options = Lan(site), ("--expose-to", PREFIXES[4], "--no-masquerade-to", PREFIXES[4])
+    start_gateway(site, lan, 1, *options)
+    client, box = start_client(site, 2, *ACCEPT, *options, is_docker=False)
+    add_default_route(site, client.namespace)
+    site.enter_context(run_server(box))
+    lan.server.ip(f"route add default via {get_lan_address(1)}")
+    add_routes(client, 1)
+    wait_for_states(client, "host-1", "host-1")
+    with tcp_connection(lan.server, client.address(), PUBLISHED_PORT) as stream:
+        assert stream.recv(100).decode() == SERVER[4]
         assert_echo(stream)
 
 

@@ -165,6 +165,15 @@ def test_ephemeral_hosts_take_few_addresses_and_more_on_demand():
             assert host.allocate(container, fleet.range, fleet.now)
 
 
+def test_ephemeral_hosts_share_the_range_if_no_permanent_one_owns_a_part():
+    fleet = Fleet()
+    options = {"list_ephemeral": lambda: fleet.hosts}
+    state = fleet.range, fleet.hosts[fleet.founder].uses, fleet.owner_map
+    fleet.hosts[fleet.founder] = Allocator(fleet.founder, *state, **options)
+    fleet.join(2, **options)
+    assert min(fleet.list_free()) >= BRIDGE_PORTS
+
+
 def test_requests_stop_if_the_richest_host_uses_its_addresses():
     fleet = Fleet("10.32.0.0/24")
     for number in range(160):

@@ -58,6 +58,8 @@ DEFAULT_DOMAIN = "mesh.internal"
 PORT = 53
 WELL_KNOWN_ADDRESS = IPv4Address("169.254.32.53")
 """The link-local address at which each host's containers reach that host's own DNS server."""
+MAX_SERVERS = 6
+"""The limit on upstream servers, and on those of a domain; libc uses at most three."""
 # Leaves the rest of a name's 253 characters for the host part.
 _MAX_DOMAIN_CHARACTERS = 100
 # Leaves room for the name of a loop probe.

@@ -12,14 +12,12 @@ from meshnet.aio.mesh import Mesh
 from meshnet.aio.shared_records import is_shared_record
 from meshnet.aio.tasks import wait_first
 from meshnet.errors import MeshError
-from meshnet.features.dns import PORT, BindAddress, parse_forwarded_domain
+from meshnet.features.dns import MAX_SERVERS, PORT, BindAddress, parse_forwarded_domain
 from meshnet.ids import COMMANDED_SERVICES, DOMAIN_KEY_PREFIX, SERVICES, split_host_port
 from meshnet.signals import Signal
 
 # systemd-resolved accepts 256 domains for a link, of which the mesh's own is one.
 MAX_DOMAINS = 255
-# As many as the forwarder tries.
-MAX_SERVERS = 6
 _CHANNELS = SERVICES, COMMANDED_SERVICES
 
 

@@ -54,6 +54,7 @@ from meshnet.hostnames import explain_unserved_names, is_in_domain
 from meshnet.ids import Address, Interface, Network
 from meshnet.linux import resolved
 from meshnet.linux.addresses import HostAddress, host_addresses
+from meshnet.linux.bridge import is_node_device
 from meshnet.linux.firewall import conntrack, nftables
 from meshnet.linux.links import find_link
 from meshnet.linux.netlink import apply_batch, pack_u32
@@ -180,6 +181,8 @@ class HostResolver:
         self._domain = domain
         self._applied: object = None
         self._error = ""
+        self._is_kept = False
+        """True if the setting outlives the server, as forwarded names would otherwise leak."""
         self.device = ""
         """The interface registered with systemd-resolved, or empty if there is none."""
 
@@ -190,10 +193,13 @@ class HostResolver:
         servers = format_servers(addresses)
         incarnation = resolved.get_resolved_incarnation()
         link = find_link(device) if incarnation and servers else None
+        if not servers and self._is_kept:
+            return
         desired = incarnation, link and link.index, servers, forwarded
         if desired == self._applied and not self._error:
             return
         self._applied, self._error = desired, ""
+        self._is_kept = bool(forwarded) and link is not None and is_node_device(link)
         if link is None or not resolved.is_resolved_in_netns():
             self.revert()
             return

@@ -122,10 +122,7 @@ class Allocator:
         joined_at = min((use.since for use in uses), default=inf)
         self._list_ephemeral = list_ephemeral
         self.rebalancer = Rebalancer(
-            me,
-            self.ownership,
-            lambda: [*list_programs(), *list_ephemeral()],
-            joined_at + peer_lease_s,
+            me, self.ownership, list_programs, list_ephemeral, joined_at + peer_lease_s
         )
         self.records = uses.records
         """Pending journal records, in order. The driver removes them once they are on disk."""

@@ -41,13 +41,14 @@ class Rebalancer:
         self,
         me: PeerName,
         ownership: Ownership,
-        list_short_lived: Callable[[], Collection[PeerName]],
+        list_programs: Callable[[], Collection[PeerName]],
+        list_ephemeral: Callable[[], Collection[PeerName]],
         outlives_lease_at: float,
     ) -> None:
         self._me = me
         self._ownership = ownership
-        self._list_short_lived = list_short_lived
-        """Lists the programs and the ephemeral hosts, which get no share."""
+        self._list_programs = list_programs
+        self._list_ephemeral = list_ephemeral
         self._outlives_lease_at = outlives_lease_at
         self._subnets: dict[Network, None] = {}
         """The subnets that this host allocates from, least recently used first."""
@@ -132,9 +133,15 @@ class Rebalancer:
         interval_s = max(JITTER_PER_PEER_S, formation.response_s / MAX_CONCURRENT_REQUESTS)
         return REBALANCE_DELAY_S + interval_s * len(self._live) * self._me[-1] / 256
 
+    def _list_short_lived(self, owners: Collection[PeerName]) -> set[PeerName]:
+        """Return the programs, and the ephemeral hosts if a permanent one owns addresses."""
+        programs = set(self._list_programs())
+        short_lived = programs.union(self._list_ephemeral())
+        return programs if short_lived.issuperset(owners) else short_lived
+
     def _maintain_succession(self, owned: Counter[PeerName]) -> None:
         """Arrange for live hosts to reclaim the addresses of dead ones (docs/internals/ipam.md)."""
-        others = (owned.keys() & self._live) - {self._me, *self._list_short_lived()}
+        others = (owned.keys() & self._live) - {self._me, *self._list_short_lived(owned)}
         if not others:
             return
         known = owned.keys() | self._live  # A newcomer's owner map may be incomplete.
@@ -169,7 +176,7 @@ class Rebalancer:
 
     def compute_deficit(self, host: PeerName, donor: PeerName, owned: Counter[PeerName]) -> int:
         """Return how many addresses ``donor`` owes ``host``, given each peer's ``owned`` count."""
-        hosts = {host, *owned}.difference(self._list_short_lived())
+        hosts = {host, *owned}.difference(self._list_short_lived(owned))
         if host not in hosts:
             return 0
         live = self._live | {host}

@@ -54,7 +54,7 @@ class RouteClient:
         executor: Executor | None = None,
         *,
         has_underlay: bool = True,
-        underlay_addresses: Mapping[PeerName, Address] = MappingProxyType({}),
+        sites: Mapping[Network, Network] = MappingProxyType({}),
         get_ranges: Callable[[], Collection[Network]] = tuple,
     ) -> None:
         self._mesh, self._routes = mesh, routes
@@ -65,8 +65,8 @@ class RouteClient:
         self._is_pending = False
         self.selectors = {prefix: GatewaySelector(peer) for prefix, peer in gateways.items()}
         self._get_ranges = get_ranges
-        self.underlay_addresses = underlay_addresses
-        """Where this host last reached each gateway of a prefix that contains one of its LANs."""
+        self.sites = dict(sites)
+        """For each prefix, the LAN on which this host was at that site, as in a VPC."""
         self.statuses: dict[Network, RouteStatus] = {}
         """The state of each route that this client accepts."""
         self.routed: list[Network] = []
@@ -145,7 +145,8 @@ class RouteClient:
                 statuses[prefix] = RouteStatus(str(prefix), "local", "reached without the mesh")
         remote = [each for each in routes if each.prefix not in statuses]
         choices = self._select(remote, overlay, settle_s)
-        own_sites = self._find_own_sites(choices, own)
+        self._record_sites(choices, own)
+        own_sites = {prefix for prefix, lan in self.sites.items() if lan in own.on_link}
         next_hops: dict[Network, Address | None] = {}
         for route, chosen, candidates in choices:
             next_hops[route.prefix] = chosen.next_hop if chosen else None
@@ -177,24 +178,23 @@ class RouteClient:
                 selector.peer = chosen.peer
         return choices
 
-    def _find_own_sites(self, choices: Sequence[_Choice], own: OwnNetworks) -> set[Network]:
-        """Return the prefixes at whose site this host is, as in a VPC.
+    def _record_sites(self, choices: Sequence[_Choice], own: OwnNetworks) -> None:
+        """Update ``sites``. A LAN within a prefix is no proof, as a home may use its addresses.
 
-        A LAN within the prefix is no proof, because a home may use the office's private addresses.
-        The host must also reach a gateway at an address within a route, in either IP version.
+        The host must also reach a gateway at an address within a route, of either IP version.
         """
-        nearby = [each for each in choices if own.has_lan_within(each.route.prefix)]
-        gateways = {str(c.peer): c.peer for each in nearby for c in each.candidates if c.peer}
-        known = self.underlay_addresses
-        addresses = {peer: known[peer] for peer in gateways.values() if peer in known}
-        for row in self._mesh.connections(max_lost=0) if gateways else ():
-            if row["peer"] in gateways and row["path"] in ("direct", "fastpath"):
-                host, _ = split_host_port(row["address"], None)
-                addresses[gateways[row["peer"]]] = ip_address(host)
-        self.underlay_addresses = addresses
-        prefixes = [each.route.prefix for each in nearby]
-        inside = {p for p, address in addresses.items() if any(address in n for n in prefixes)}
-        return {e.route.prefix for e in nearby if any(c.peer in inside for c in e.candidates)}
+        prefixes = [each.route.prefix for each in choices]
+        self.sites = {prefix: lan for prefix, lan in self.sites.items() if prefix in prefixes}
+        lans = {prefix: lan for prefix in prefixes if (lan := own.find_lan_within(prefix))}
+        rows = self._mesh.connections(max_lost=0) if lans else ()
+        direct = (row for row in rows if row["path"] in ("direct", "fastpath"))
+        hosts = {row["peer"]: split_host_port(row["address"], None)[0] for row in direct}
+        for route, _, candidates in (each for each in choices if each.route.prefix in lans):
+            reached = [ip_address(hosts[str(c.peer)]) for c in candidates if str(c.peer) in hosts]
+            if any(address in prefix for address in reached for prefix in lans):
+                self.sites[route.prefix] = lans[route.prefix]
+            elif len(reached) == len(candidates):
+                self.sites.pop(route.prefix, None)
 
     def list_candidates(
         self, routes: Sequence[SubnetRoute], overlay: Collection[Network]

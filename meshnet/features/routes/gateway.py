@@ -63,7 +63,7 @@ def _judge_path(prefix: Network, routes: Sequence[Route], overlay: Collection[Ne
     elif prefix.version == 6 and not forwarding.is_ipv6_enabled():
         error = "does not forward IPv6: set its sysctl net.ipv6.conf.all.forwarding=1"
     elif prefix.is_private and used[0].is_catch_all:
-        note = f"has only its default route to the private network {prefix}"
+        note = f"has only its default route to the private network {prefix}, and no explicit one"
     return OwnPath(error, note, devices)
 
 

@@ -32,9 +32,10 @@ class OwnNetworks(NamedTuple):
             return {prefix}
         return {each for each in (*self.on_link, *self.routed) if covers(prefix, each)}
 
-    def has_lan_within(self, prefix: Network) -> bool:
-        """Return True if one of the host's links to other machines lies within ``prefix``."""
-        return any(covers(prefix, each) and each not in self.bridges for each in self.on_link)
+    def find_lan_within(self, prefix: Network) -> Network | None:
+        """Return the widest of the host's links to other machines within ``prefix``, or None."""
+        lans = (each for each in self.on_link if covers(prefix, each) and each not in self.bridges)
+        return min(lans, key=lambda each: (each.prefixlen, int(each[0])), default=None)
 
 
 def read_own_networks(prefixes: Sequence[Network], peer_hosts: Collection[str]) -> OwnNetworks:

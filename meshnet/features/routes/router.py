@@ -25,7 +25,7 @@ from meshnet.features.routes.gateway import OFFERS, OwnPath, publish_offers, rea
 from meshnet.features.routes.library import Routes
 from meshnet.features.routes.model import SubnetRoute, find_overlap
 from meshnet.features.routes.rules import RouteRules
-from meshnet.features.routes.selection import Candidate
+from meshnet.features.routes.selection import HOLD_S, Candidate
 from meshnet.features.routes.state import StoredState, read_state, write_state
 from meshnet.ids import COMMANDED_SERVICES, SERVICES, Address, Interface, Network
 from meshnet.linux.firewall import forwarding
@@ -39,7 +39,7 @@ from meshnet.settings.core import ADDRESS, STATE_DIR
 from meshnet.troubles import Trouble, join_names
 
 # Longer than a new route or a restarted node takes to find its gateway.
-_TROUBLE_GRACE_S = 3.0
+_TROUBLE_GRACE_S = HOLD_S + 1
 
 
 class Router:
@@ -64,7 +64,7 @@ class Router:
             node.mesh,
             self.routes,
             self._stored.gateways,
-            underlay_addresses=self._stored.underlay_addresses,
+            sites=self._stored.sites,
             get_ranges=self.list_overlay_networks,
         )
 
@@ -109,6 +109,9 @@ class Router:
         ranges = [n for n in self.list_overlay_networks() if host and host.list_networks(n.version)]
         prefixes = [each.prefix for each in served]
         paths = await asyncio.to_thread(read_paths, prefixes, ranges) if served else {}
+        # Without masquerade, the network's return route decides, and the operator has set that.
+        for route in (each for each in served if each.masquerade and paths[each.prefix].note):
+            paths[route.prefix] = self._yield_to_standby(route, paths[route.prefix])
         lost = {prefix for prefix, each in paths.items() if each.error}
         # A host that has lost its state keeps rejecting packets until it knows the routes again.
         channel = COMMANDED_SERVICES if mesh.is_locked else SERVICES
@@ -147,16 +150,20 @@ class Router:
         self._filters = self._filters or FilterDetector(firewall.read_revision, port.write_frames)
         usable = [prefix for prefix, each in paths.items() if not each.error]
         await asyncio.to_thread(self._filters.update, host, usable)
-        checked = {}
-        for route, candidates in zip(served, self.list_candidates(served), strict=True):
-            path = self._check_forwarding(route.prefix, paths[route.prefix], outcome)
+        checked = {p: self._check_forwarding(p, each, outcome) for p, each in paths.items()}
+        for route in served:
             if rule := self._filters.dropping_rules.get(route.prefix):
-                path = path._replace(note=f"drops new connections to {route.prefix} by {rule}")
-            # A doubt may be unfounded, so it never costs a route its last gateway.
-            if any(each.next_hop and not (each.error or each.note) for each in candidates):
-                path = path._replace(error=path.error or path.note, note="")
-            checked[route.prefix] = path
+                note = f"drops new connections to {route.prefix} by {rule}"
+                path = checked[route.prefix]._replace(note=note)
+                checked[route.prefix] = self._yield_to_standby(route, path)
         return checked
+
+    def _yield_to_standby(self, route: SubnetRoute, path: OwnPath) -> OwnPath:
+        """Turn a doubt into an error, unless the route would be left without a sound gateway."""
+        [candidates] = self.list_candidates([route])
+        if any(each.next_hop and not (each.error or each.note) for each in candidates):
+            return path._replace(error=path.error or path.note, note="")
+        return path
 
     async def _delete_stale_flows(self, ranges: Sequence[Network]) -> None:
         if withdrawn := self._translated - self._paths.keys():
@@ -171,7 +178,7 @@ class Router:
     async def _store_state(self) -> None:
         selectors = self.client.selectors
         gateways = {prefix: each.peer for prefix, each in selectors.items() if each.peer}
-        state = StoredState(gateways, frozenset(self._paths), self.client.underlay_addresses)
+        state = StoredState(gateways, frozenset(self._paths), dict(self.client.sites))
         if state != self._stored:
             await asyncio.to_thread(write_state, self._path, state)
             self._stored = state
@@ -241,7 +248,7 @@ class Router:
         for prefix, reason in self.client.failovers.items():
             text = f"the route to {prefix} has failed over to {reason}"
             remedy = "Repair the preferred gateway.", "meshnet route ls"
-            yield Trouble("route-failover", text, str(prefix), *remedy, _TROUBLE_GRACE_S)
+            yield Trouble("route-failover", text, str(prefix), *remedy)
         for prefix, shadow in self.client.shadows.items():
             text = f"the route to {prefix} is shadowed: {shadow}"
             advice = "Give that network another subnet; for Docker, set default-address-pools."

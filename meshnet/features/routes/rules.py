@@ -53,21 +53,26 @@ chain route_client_nat {{
 }}
 """
 # Routing rules spare the packets from the host's underlay addresses (`subnet_table`). A forwarded
-# packet gets such an address only after routing, so its connection gets the node's own mark.
-#
-# Conversely, a socket with an underlay address takes the route unless its own path has answered.
-# A TCP segment without SYN belongs to a connection that is older than its conntrack entry.
-_OWN_PATHS = """
-chain route_older {{
+# packet lacks such a source while it is routed, so it gets the node's own mark if its connection
+# has had a reply, and the other end does not know it by an overlay address.
+_FORWARDED_OUTSIDE = """
+chain route_answered {{
   ct status ! seen-reply accept
-  ct direction reply ct status snat,dnat meta mark set {bypass} accept
-  ct direction reply iifname != "{interface}" meta iifkind "bridge" meta mark set {bypass} accept
-  ct status snat ct reply {ip} daddr != {overlay} meta mark set {bypass}
+  ct direction reply ct original {to_overlay} accept
+  ct direction original ct reply {to_overlay} accept
+  iifname != "{interface}" meta mark set {bypass} accept
+  ct status snat,dnat meta mark set {bypass}
 }}
 chain route_prerouting {{
   type filter hook prerouting priority dstnat + 10;
-  {to_accepted} meta mark 0 goto route_older
+  {to_accepted} meta mark 0 goto route_answered
+  iifname "{interface}" ct direction reply ct status snat {from_accepted} meta mark set {unanswered}
 }}
+"""
+# Conversely, a socket with an underlay address takes the route unless its own path has answered.
+# The mark of its replies, above, lets them pass a strict rp_filter. A TCP segment without SYN
+# belongs to a connection that is older than its conntrack entry.
+_UNANSWERED = """
 chain route_unanswered {{
   ct reply {to_overlay} meta mark set {unanswered} accept
   tcp flags & syn == 0 accept
@@ -78,6 +83,24 @@ chain route_output {{
   {to_accepted} oifname != {{ "{interface}", "lo" }} meta mark 0 goto route_unanswered
 }}
 """
+# The kernel gives the datagrams of an unbound UDP socket the source address of their route. These
+# rules restore the address that the other end has used, before conntrack sees the reply.
+_UNBOUND_UDP = """
+map route_udp {{ typeof udp sport . udp dport . {source_key} : {ip} daddr; flags dynamic, timeout; timeout 3m; size 65536; }}
+chain route_udp_input {{
+  type filter hook input priority filter;
+  {from_accepted} iifname != {{ "{interface}", "lo" }} meta pkttype host update @route_udp {{ udp sport . udp dport . {source_key} : {ip} daddr }}
+}}
+chain route_udp_output {{
+  type route hook output priority raw;
+  oifname "{interface}" {to_accepted} {ip} saddr set udp dport . udp sport . {destination_key} map @route_udp
+}}
+"""  # noqa: E501  # An nftables rule is one line.
+# nft 1.0.6 overwrites a dynamic map's key beyond 16 bytes, so IPv6 uses the interface identifier.
+_UDP_KEYS = {
+    4: {"source_key": "ip saddr", "destination_key": "ip daddr"},
+    6: {"source_key": "@nh,128,64", "destination_key": "@nh,256,64"},
+}
 # This rule precedes those that confine the forwarding which only the node has enabled.
 _SITE_TO_SITE = """
 chain forward {{
@@ -136,10 +159,11 @@ class RouteRules(NamedTuple):
         ip, name = fields["ip"], host.overlay.name
         if accepted:
             fields["to_accepted"] = f"{ip} daddr {format_networks(accepted)}"
-            fields["overlay"] = format_networks(host.list_networks(version))
-            fields |= {"bypass": hex(MARK), "unanswered": hex(UNANSWERED_MARK)}
+            fields["from_accepted"] = f"{ip} saddr {format_networks(accepted)}"
+            fields |= {"bypass": hex(MARK), "unanswered": hex(UNANSWERED_MARK)} | _UDP_KEYS[version]
             yield Table(build_table_id(ip, ISOLATION, name), _LOCAL_CONTAINERS.format(**fields))
-            chains += fill_rules(_CLIENT + _OWN_PATHS + _SITE_TO_SITE * bool(exposed), **fields)
+            template = _CLIENT + _FORWARDED_OUTSIDE + _UNANSWERED + _UNBOUND_UDP
+            chains += fill_rules(template + _SITE_TO_SITE * bool(exposed), **fields)
             entering = f'iifname != "{name}" oifname "{name}"'
             rules.append(f"{entering} {fields['to_accepted']} goto route_clients")
         if served:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_network
 from pathlib import Path
 from typing import NamedTuple
 
-from meshnet.ids import Address, Network, PeerName
+from meshnet.ids import Network, PeerName
 from meshnet.store.record_file import parse_record_file, write_record_file
 
 
 class StoredState(NamedTuple):
-    """Each route's last gateway, the routes that this host serves, and its gateways' addresses."""
+    """Each route's last gateway, the routes that this host serves, and `RouteClient.sites`."""
 
     gateways: Mapping[Network, PeerName]
     served: frozenset[Network]
-    underlay_addresses: Mapping[PeerName, Address]
+    sites: Mapping[Network, Network]
 
 
 def read_state(path: Path) -> StoredState:
@@ -27,7 +27,7 @@ def read_state(path: Path) -> StoredState:
         return StoredState(
             {ip_network(key): PeerName.parse(each) for key, each in fields["gateways"].items()},
             frozenset(map(ip_network, fields["specific"])),
-            {PeerName.parse(key): ip_address(a) for key, a in fields.get("underlay", {}).items()},
+            {ip_network(key): ip_network(lan) for key, lan in fields.get("sites", {}).items()},
         )
     except (OSError, ValueError):
         return StoredState({}, frozenset(), {})
@@ -39,7 +39,7 @@ def write_state(path: Path, state: StoredState) -> None:
         "gateways": {str(prefix): str(peer) for prefix, peer in state.gateways.items()},
         # Release 0.4 reads each value as the least prefix length of the gateway's own route.
         "specific": dict.fromkeys(sorted(map(str, state.served)), 0),
-        "underlay": {str(peer): str(each) for peer, each in state.underlay_addresses.items()},
+        "sites": {str(prefix): str(lan) for prefix, lan in state.sites.items()},
     }
     if any(fields.values()):
         write_record_file(path, json.dumps(fields).encode())

@@ -213,6 +213,8 @@ class HostFirewall:
                 forwarding.enable()
             if is_routing[4] and (nat.published or routes_loopback):
                 set_device_sysctl(interface, "ipv4", "route_localnet", 1)
+            if policy.via_gateways:  # rp_filter must see the mark of a subnet route's replies.
+                set_device_sysctl(interface, "ipv4", "src_valid_mark", 1)
             nat_tables = (build_table_id(each, NAT, interface) for each in IP_FAMILIES.values())
             is_rewritten = any(each in replaced for each in nat_tables)
             self._delete_stale_flows(host, nat, policy, is_rewritten=is_rewritten)

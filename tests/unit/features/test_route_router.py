@@ -13,10 +13,12 @@ from meshnet.errors import MeshError
 from meshnet.features.endpoints import Entry
 from meshnet.features.firewall import ACCEPT_ROUTES, FORWARD_ROUTES
 from meshnet.features.routes import STATE_FILE, client, router
+from meshnet.features.routes.filter_detector import derive_probes
 from meshnet.features.routes.gateway import OwnPath
 from meshnet.features.routes.model import build_route
 from meshnet.features.routes.own_networks import OwnNetworks
 from meshnet.ids import COMMANDED_SERVICES, SERVICES, PeerName
+from meshnet.linux.firewall.trace import Probe
 from meshnet.linux.routing.routes import RTN_THROW, RTN_UNREACHABLE, Route
 from meshnet.settings.core import ADDRESS, STATE_DIR
 
@@ -232,27 +234,27 @@ def test_trouble_names_a_container_bridge_for_as_long_as_it_shadows_a_route(host
 
 
 @pytest.mark.parametrize(
-    ("address", "path", "keeps_lan", "is_at_site"),
+    ("address", "path", "later_lan", "is_at_site"),
     [
-        ("10.1.0.200", "direct", True, True),
-        ("10.1.0.200", "fastpath", True, True),
-        ("10.1.0.200", "direct", False, False),
-        ("10.1.0.200", "relay", True, False),
-        ("203.0.113.7", "direct", True, False),
+        ("10.1.0.200", "direct", "10.1.0.0/28", True),
+        ("10.1.0.200", "fastpath", "10.1.0.0/28", True),
+        ("10.1.0.200", "direct", "10.1.0.16/28", False),
+        ("10.1.0.200", "relay", "10.1.0.0/28", False),
+        ("203.0.113.7", "direct", "10.1.0.0/28", False),
     ],
 )
 def test_only_a_host_at_the_gateways_site_falls_back_to_its_own_routes(
-    host, address, path, keeps_lan, is_at_site
+    host, address, path, later_lan, is_at_site
 ):
     host.own = OwnNetworks(on_link={ip_network("10.1.0.0/28")})
     row = {"peer": str(ONE), "address": f"{address}:6783", "path": path}
     host.mesh.connections.return_value = [row]
     host.reconcile()
     host.mesh.connections.return_value = host.mesh.connected_peers.return_value = []
-    host.own = host.own if keeps_lan else OwnNetworks()
     host.restart()
     host.now = 60
-    assert host.reconcile() == {OFFICE: None}
+    for host.own in OwnNetworks(), OwnNetworks(on_link={ip_network(later_lan)}):  # Before DHCP.
+        assert host.reconcile() == {OFFICE: None}
     assert (OFFICE in host.write.call_args.args[3]) == is_at_site
     assert host.list_troubles() == ([] if is_at_site else ["route-unavailable"])
 
@@ -278,9 +280,10 @@ def test_client_deletes_unanswered_flows_only_when_a_route_becomes_active(host):
     assert [each.args[0] for each in calls] == [{OFFICE}, {BRANCH}]
 
 
-def test_gateway_that_loses_its_lan_becomes_a_client_of_another_gateway(gateway, monkeypatch):
+@pytest.mark.parametrize("path", [OwnPath("has no route"), OwnPath(note="has only its default")])
+def test_gateway_that_loses_its_lan_becomes_a_client_of_another_gateway(gateway, monkeypatch, path):
     gateway.node.settings[ACCEPT_ROUTES] = [OFFICE]
-    monkeypatch.setattr(router, "read_paths", lambda *_: {OFFICE: OwnPath("has no route")})
+    monkeypatch.setattr(router, "read_paths", lambda *_: {OFFICE: path})
     assert gateway.reconcile() == {OFFICE: NEXT_HOPS[TWO]}
 
 
@@ -300,3 +303,22 @@ def test_doubtful_gateway_yields_only_to_one_without_a_fault(gateway, monkeypatc
     assert (doubt in path.error, doubt in path.note) == (standby == "usable", standby != "usable")
     is_reported = standby == "usable" or doubt == "firewall"
     assert gateway.list_troubles() == ["gateway-unusable"] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        ("udp dport { 53, 123 } accept", "10.32.0.0 10.1.0.128 udp 53"),
+        ("ip saddr 10.32.0.0/12 ip daddr 10.1.0.5 accept", "10.32.0.0 10.1.0.5 tcp 443"),
+        (
+            "-A FORWARD -s 10.32.0.7/32 -p tcp --dports 22,80 -j ACCEPT",
+            "10.32.0.7 10.1.0.128 tcp 22",
+        ),
+        ("ip6 daddr fd00::1 tcp dport 8000-9000 accept", "10.32.0.0 10.1.0.128 tcp 8000"),
+    ],
+)
+def test_gateway_probes_what_each_accepting_rule_names(rule, expected):
+    overlay = ip_network("10.32.0.0/12")
+    base = Probe(overlay[0], OFFICE[128], "tcp", 443)
+    [probe] = derive_probes(f"tcp dport 25 drop\n{rule}", base, OFFICE, [overlay])
+    assert " ".join(map(str, probe[:4])) == expected

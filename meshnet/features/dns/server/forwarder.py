@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import partial
 from ipaddress import ip_address, ip_network
 
-from meshnet.features.dns import PORT
+from meshnet.features.dns import MAX_SERVERS, PORT
 from meshnet.features.dns.server.messages import (
     ID_BYTES,
     MAX_TCP_BYTES,
@@ -49,8 +49,6 @@ STAGGER_DELAY_S = 0.4
 RETRANSMIT_S = 1.5
 # Clients time out after 5 s (resolv.conf(5)), so respond before that.
 TIMEOUT_S = 4.0
-# The limit on upstream servers; libc uses at most three.
-MAX_SERVERS = 6
 _RELOAD_INTERVAL_S = 1.0
 # A server answers a query for the root's NS records from its cache, or refuses it.
 _HEALTH_CHECK = parse_query(pack_query((), NS))
