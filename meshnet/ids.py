@@ -95,6 +95,8 @@ SERVICES = ChannelId("services", RECORD_MAP)
 """The channel of the services' definitions and VIPs (wire.md section 6.14)."""
 COMMANDED_SERVICES = ChannelId("commanded-services", RECORD_MAP)
 """The channel of the services that the admins of a locked mesh create (wire.md section 8.6)."""
+SERVICE_CHANNELS = SERVICES, COMMANDED_SERVICES
+"""Both channels. In a locked mesh, the first may not exist."""
 ROUTE_KEY_PREFIX = "route:"
 """Starts the name of a subnet route's record in those channels, which no service's name can do."""
 DOMAIN_KEY_PREFIX = "domain:"

@@ -13,12 +13,11 @@ from meshnet.aio.shared_records import is_shared_record
 from meshnet.aio.tasks import wait_first
 from meshnet.errors import MeshError
 from meshnet.features.dns import MAX_SERVERS, PORT, BindAddress, parse_forwarded_domain
-from meshnet.ids import COMMANDED_SERVICES, DOMAIN_KEY_PREFIX, SERVICES, split_host_port
+from meshnet.ids import DOMAIN_KEY_PREFIX, SERVICE_CHANNELS, split_host_port
 from meshnet.signals import Signal
 
 # systemd-resolved accepts 256 domains for a link, of which the mesh's own is one.
 MAX_DOMAINS = 255
-_CHANNELS = SERVICES, COMMANDED_SERVICES
 
 
 class DomainTable:
@@ -44,10 +43,10 @@ class DomainTable:
 
     async def follow(self, mesh: Mesh) -> None:
         """Keep the table current until cancelled, but open no channel that does not exist."""
-        if not any(mesh.has_channel(*each) for each in _CHANNELS):
+        if not any(mesh.has_channel(*each) for each in SERVICE_CHANNELS):
             self.is_loaded.set()
         with contextlib.suppress(MeshError):  # The services report an unreadable channel.
-            await wait_first(*(mesh.wait_for_channel(*each) for each in _CHANNELS))
+            await wait_first(*(mesh.wait_for_channel(*each) for each in SERVICE_CHANNELS))
             from meshnet.aio.service_records import ServiceRecords
 
             async with ServiceRecords(mesh, self.update):

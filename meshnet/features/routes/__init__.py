@@ -21,7 +21,7 @@ from meshnet._util.exports import import_lazily
 from meshnet.errors import MeshError
 from meshnet.feature import Feature, Lazy, LazyList, Metric, Node, Parts, bind_routes
 from meshnet.features.firewall import ACCEPT_ROUTES, FORWARD_ROUTES
-from meshnet.ids import COMMANDED_SERVICES, ROUTE_KEY_PREFIX, SERVICES
+from meshnet.ids import ROUTE_KEY_PREFIX, SERVICE_CHANNELS
 from meshnet.values import Value
 
 if TYPE_CHECKING:
@@ -33,8 +33,6 @@ else:
 
 STATE_FILE = "routes/snapshot"
 """The file in the state directory that has this host's gateways, and the routes that it serves."""
-# In a locked mesh, the routes are in the second channel, and the first may not exist.
-_CHANNELS = SERVICES, COMMANDED_SERVICES
 _API = {
     ("GET", "/v1/routes"): Lazy("meshnet.features.routes.api:list_routes"),
     ("POST", "/v1/routes/add"): Lazy("meshnet.features.routes.api:add_route"),
@@ -74,7 +72,7 @@ async def provide_router(node: Node) -> AsyncIterator[Router]:
 
 async def open_router(node: Node) -> Router | None:
     """Return the node's router with a current state, or None if no channel can have a route."""
-    if not any(node.mesh.has_channel(*each) for each in _CHANNELS):
+    if not any(node.mesh.has_channel(*each) for each in SERVICE_CHANNELS):
         return None
     router = await node.shared(provide_router).start()
     await router.reconcile()
@@ -100,7 +98,7 @@ async def _wait_for_route(node: Node) -> None:
     """Wait until the mesh has a route, without loading the router."""
     from meshnet.aio.tasks import wait_first
 
-    await wait_first(*(node.mesh.wait_for_channel(*each) for each in _CHANNELS))
+    await wait_first(*(node.mesh.wait_for_channel(*each) for each in SERVICE_CHANNELS))
     from meshnet.aio.service_records import ServiceRecords
 
     found = asyncio.Event()
