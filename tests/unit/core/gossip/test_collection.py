@@ -53,7 +53,8 @@ def run_job(number, kind, fragments, items):
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("kind", "size"), [(OrMap, 1), (OrMap, 1000), (LwwMap, 1000)])
 def test_storage_follows_the_live_data(kind, size):
-    fragments, writers = {}, 5000 if IS_DEEP else 70
+    # Each writer loads the dots of all earlier ones, so the time of an OrMap is quadratic.
+    fragments, writers = {}, {OrMap: 1500, LwwMap: 5000}[kind] if IS_DEEP else 70
     for number in range(writers):
         items = dict.fromkeys("abcdefghij", bytes([number % 256]) * size)
         fragments = run_job(number, kind, fragments, items)
