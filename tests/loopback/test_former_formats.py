@@ -12,7 +12,9 @@ from loopback.test_locked_mesh import until, with_site
 
 from meshnet import Addresses, FileState, PeerName, generate_recovery_key
 from meshnet.aio.members.persistence import RosterJournal
+from meshnet.aio.service_records import ServiceRecords
 from meshnet.core.roster.rules import Roster
+from meshnet.features.dns.domains import DomainTable, format_servers
 from meshnet.features.endpoints.endpoints import Endpoints
 from meshnet.features.ipam.owner_map import OwnerMap
 from meshnet.features.routes import STATE_FILE
@@ -25,14 +27,18 @@ from support.format_writers import (
     EPHEMERAL_HOST,
     GATEWAY,
     LEFT_HOST,
+    OWN_LAN,
     RELEASED_HOST,
     ROUTED_PREFIX,
 )
 from support.former_release import FIFTH_RELEASE, environment_of_release, run_node
+from support.local_mesh import local_mesh
 from support.matrix import deep_only
 
 pytestmark = pytest.mark.slow
 
+DOMAINS_COMMIT = "3286e71c"
+DOMAINS = [{"domain": "office.example", "servers": ["192.168.1.53", "[fd00::53]:5353"]}]
 SERVICES = [
     {"name": "cache", "ports": ["2"], "address": "net:10.33.5.0/24", "select": ["tier=a"]},
     {"name": "db", "ports": ["1"], "address": "10.40.0.9", "project": "shop", "network": "back"},
@@ -118,17 +124,32 @@ def test_route_gateways(tmp_path):
     assert state.served == {ROUTED_PREFIX}
 
 
+@deep_only
+def test_forwarded_domains_and_own_sites(tmp_path):
+    directory = write_state(DOMAINS_COMMIT, "domains_and_sites", tmp_path)
+    assert read_state(directory / STATE_FILE).sites == {ROUTED_PREFIX: OWN_LAN}
+
+    async def read(state):
+        table = DomainTable()
+        async with local_mesh(state=state) as mesh, ServiceRecords(mesh, table.update):
+            return {domain: format_servers(each) for domain, each in table.servers.items()}
+
+    with FileState(directory) as state:
+        assert asyncio.run(read(state)) == {"office.example": ["192.168.1.53"]}
+
+
 @pytest.mark.parametrize(
     ("commit", "access"),
     [
         pytest.param("440b4aca", "password", marks=deep_only),
         (FIFTH_RELEASE, "password"),
         (FIFTH_RELEASE, "locked"),
+        pytest.param(DOMAINS_COMMIT, "locked", marks=deep_only),
     ],
 )
 def test_backup_files(commit, access, tmp_path_factory):
     """The mesh has services, without which a locked host of release 0.4 exports no routes."""
-    routes = {"routes": ROUTES} if commit == FIFTH_RELEASE else {}
+    routes = {"routes": ROUTES} if commit in (FIFTH_RELEASE, DOMAINS_COMMIT) else {}
     directory = tmp_path_factory.mktemp("b")
     api = directory / "api.sock"
     (directory / "meshnet.toml").write_text(
@@ -142,6 +163,8 @@ def test_backup_files(commit, access, tmp_path_factory):
             client.call("POST", "/v1/members/lock", body, timeout_s=60)
         if routes:
             client.call("POST", "/v1/routes/apply", routes | {"force": True}, timeout_s=60)
+        if commit == DOMAINS_COMMIT:
+            client.call("POST", "/v1/dns/domains/apply", {"domains": DOMAINS}, timeout_s=60)
         for route, body in (
             ("policy", {"content": POLICY}),
             ("services", {"services": SERVICES}),
@@ -157,6 +180,7 @@ def test_backup_files(commit, access, tmp_path_factory):
         if access == "locked":
             await site.nodes["h1"].mesh.lock()
         await apply(site, **saved)
-        assert parse_backup(await export(site)) == parse_backup(saved) | {"routes": routes}
+        expected = {"routes": {}, "domains": {}} | parse_backup(saved)
+        assert parse_backup(await export(site)) == expected
 
     run_with_node(directory / "new", restore)

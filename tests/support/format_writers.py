@@ -1,7 +1,7 @@
 """Writes one sample of a stored format: ``python format_writers.py FORMAT DIRECTORY``.
 
-Each function runs with the package of its format's defining commit and with that of release 0.4,
-and imports only what both have. It must therefore not follow later refactoring.
+Each function runs with the package of its format's defining commit and, if that is older, with that
+of release 0.4, and imports only what both have. It must therefore not follow later refactoring.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ ALIASES = tuple(f"{number}-{'a' * 50}" for number in range(200))
 INVITATION = bytes(range(32))
 EPHEMERAL_HOST, RELEASED_HOST, LEFT_HOST = (bytes([number]) * 16 for number in (1, 2, 3))
 ROUTED_PREFIX, GATEWAY = ip_network("192.168.1.0/24"), bytes([4]) * 16
+OWN_LAN = ip_network("192.168.1.0/28")
 
 
 async def write_machine_id(directory):
@@ -81,6 +82,20 @@ async def write_route_gateways(directory):
     gateways = {ROUTED_PREFIX: PeerName(GATEWAY)}
     state = StoredState(gateways, {ROUTED_PREFIX: 24}, frozenset([ROUTED_PREFIX]))
     _write_state(directory / STATE_FILE, state)
+
+
+async def write_domains_and_sites(directory):
+    from meshnet.aio.service_records import ServiceRecords
+    from meshnet.features.dns.domains import pack_record, parse_servers
+    from meshnet.features.routes import STATE_FILE
+    from meshnet.features.routes.state import StoredState, write_state
+
+    record = pack_record(parse_servers(["192.168.1.53"]))
+    with FileState(directory) as state:
+        mesh = Mesh(MeshConfig(listen="127.0.0.1:0"), state=state)
+        async with mesh, ServiceRecords(mesh, len) as store:
+            await store.write({"domain:office.example": record}, ())
+    write_state(directory / STATE_FILE, StoredState({}, frozenset(), {ROUTED_PREFIX: OWN_LAN}))
 
 
 if __name__ == "__main__":
