@@ -346,9 +346,12 @@ def test_second_site_with_the_same_prefix_keeps_its_own_lan(site):
 
 @deep_only
 def test_gateway_that_loses_its_lan_yields_despite_default_and_unused_routes(site):
-    lan, wide = Lan(site), "198.51.100.0/23"
-    first, _ = (start_gateway(site, lan, number, FORWARD[0], wide) for number in (1, 2))
-    client = start_host(site, 3, ACCEPT[0], wide)
+    lan, wide = Lan(site), "192.168.0.0/16"  # A default route is a sound path to a public prefix.
+    both = f"{wide},{PREFIXES[4]}"
+    first, second = (start_gateway(site, lan, number, FORWARD[0], both) for number in (1, 2))
+    for host in (first, second):
+        host.namespace.ip("route add 192.168.7.0/24 dev lan0")
+    client = start_host(site, 3, ACCEPT[0], both)
     add_default_route(site, first.namespace)
     for host in (first, client):
         host.namespace.ip(f"route add {PREFIXES[4]} dev eth0 table 9", "rule add fwmark 9 lookup 9")
