@@ -165,9 +165,10 @@ def test_ephemeral_hosts_take_few_addresses_and_more_on_demand():
             assert host.allocate(container, fleet.range, fleet.now)
 
 
-def test_ephemeral_hosts_share_the_range_if_no_permanent_one_owns_a_part():
-    fleet = Fleet()
-    options = {"list_ephemeral": lambda: fleet.hosts}
+@pytest.mark.parametrize(("range_", "permanent"), [("10.32.0.0/19", 0), ("10.32.0.0/16", 1)])
+def test_ephemeral_hosts_get_shares_of_a_large_range_or_among_themselves(range_, permanent):
+    fleet = Fleet(range_)
+    options = {"list_ephemeral": lambda: list(fleet.hosts)[permanent:]}
     state = fleet.range, fleet.hosts[fleet.founder].uses, fleet.owner_map
     fleet.hosts[fleet.founder] = Allocator(fleet.founder, *state, **options)
     fleet.join(2, **options)

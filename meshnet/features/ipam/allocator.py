@@ -52,8 +52,8 @@ LOST_OWNERS_TIMEOUT_S = 15.0
 """The time that other peers get to redial one that has lost the owner map and knows no peer."""
 MIN_TRANSFER = 16
 """Minimum number of addresses per transfer, if the donor can spare that many."""
-MIN_EPHEMERAL_TRANSFER = 4
-"""The same for an ephemeral host, whose addresses stay unusable for a lease after it vanishes."""
+MIN_RATIONED_TRANSFER = 4
+"""The same for an ephemeral host in a small range, as its addresses outlast it by a lease."""
 MIN_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 2.0
 """Bounds of the exponential backoff for retrying an unsuccessful request."""
@@ -120,7 +120,6 @@ class Allocator:
         self.uses = uses
         self.ownership = Ownership(me, owner_map, uses, seems_used, may_have_lost_uses)
         joined_at = min((use.since for use in uses), default=inf)
-        self._list_ephemeral = list_ephemeral
         self.rebalancer = Rebalancer(
             me, self.ownership, list_programs, list_ephemeral, joined_at + peer_lease_s
         )
@@ -443,8 +442,8 @@ class Allocator:
 
     def _compute_transfer_size(self, peer: PeerName, request: SpaceRequest) -> int:
         owned = self.ownership.count_by_owner(request.subnet)
-        minimum = MIN_EPHEMERAL_TRANSFER if peer in self._list_ephemeral() else MIN_TRANSFER
-        count = max(minimum, owned[peer])
+        is_rationed = peer in self.rebalancer.list_rationed(owned)
+        count = max(MIN_RATIONED_TRANSFER if is_rationed else MIN_TRANSFER, owned[peer])
         if request.is_spare:
             count = self.rebalancer.compute_deficit(peer, self._me, owned) or count
             # Otherwise the last free addresses would pass from peer to peer.

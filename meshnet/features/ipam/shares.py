@@ -30,6 +30,9 @@ MAX_FAILURES_PER_DONOR = 3
 RETRY_DELAY_S = 20.0
 # More subnets than a host has container networks.
 MAX_SUBNETS = 256
+# The shares of a few dozen vanished ephemeral hosts would exhaust a range of up to this size. In a
+# larger one, such hosts get shares too, and so can allocate after all permanent hosts have failed.
+MAX_SMALL_RANGE = 8192
 # Fewer addresses are not worth an ownership record.
 _MIN_DEFICIT = 4
 
@@ -133,11 +136,16 @@ class Rebalancer:
         interval_s = max(JITTER_PER_PEER_S, formation.response_s / MAX_CONCURRENT_REQUESTS)
         return REBALANCE_DELAY_S + interval_s * len(self._live) * self._me[-1] / 256
 
-    def _list_short_lived(self, owners: Collection[PeerName]) -> set[PeerName]:
-        """Return the programs, and the ephemeral hosts if a permanent one owns addresses."""
-        programs = set(self._list_programs())
-        short_lived = programs.union(self._list_ephemeral())
-        return programs if short_lived.issuperset(owners) else short_lived
+    def list_rationed(self, owned: Counter[PeerName]) -> set[PeerName]:
+        """Return the ephemeral hosts if the range is small and a permanent host owns a part."""
+        if owned.total() > MAX_SMALL_RANGE:
+            return set()
+        ephemeral = set(self._list_ephemeral())
+        return ephemeral if owned.keys() - ephemeral - set(self._list_programs()) else set()
+
+    def _list_short_lived(self, owned: Counter[PeerName]) -> set[PeerName]:
+        """Return the peers that get no share, and are no successors."""
+        return self.list_rationed(owned).union(self._list_programs())
 
     def _maintain_succession(self, owned: Counter[PeerName]) -> None:
         """Arrange for live hosts to reclaim the addresses of dead ones (docs/internals/ipam.md)."""
