@@ -88,6 +88,9 @@ def test_node_queries_another_port_only_within_its_routes(site):
 
     wait_until_equal(lambda: dig("198.51.100.1").answers, ["198.51.100.1"], TIMEOUT_S, "an answer")
     assert dig(Underlay.ipv4(3)).status == "SERVFAIL"
+    rows = gateway.run_json("dns", "forwards")["domains"]
+    hinted = [row["domain"] for row in rows if "--accept-routes" in row["detail"]]
+    assert hinted == [f"{Underlay.ipv4(3)}.test"]
 
 
 @deep_only

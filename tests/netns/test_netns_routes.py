@@ -216,6 +216,8 @@ def test_nothing_is_routed_without_consent_and_a_reload_changes_it(site, scratch
     warnings = " ".join(add_routes(client, 1, prefixes=[PREFIXES[4]])["warnings"])
     assert all(f"{option} {PREFIXES[4]}" in warnings for option in (ACCEPT[0], FORWARD[0]))
     gateway.trouble("gateway-unusable")  # No request has started the gateway's router yet.
+    add_routes(client, 1, 9, prefixes=[PREFIXES[4]])
+    assert "host-9" in " ".join(add_routes(client, 1, prefixes=[PREFIXES[4]])["warnings"])
     assert diagnose(gateway, "host-2")["cause"] == "route-not-accepted"
     assert_no_subnet_routes(client.namespace)
     with pytest.raises(ApiError, match="overlay"):

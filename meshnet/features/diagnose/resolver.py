@@ -354,8 +354,9 @@ class Resolver:
         suggestion = f"Did you mean {similar}?" if similar else ""
         is_internal = "." not in name or text.endswith(suffix) or "svc" in name.split(".")
         if not is_internal and name.rpartition(".")[2] not in qualifiers:
-            detail = f"{name} is not a name of the mesh, so upstream DNS servers resolve it"
-            return Finding("unknown", detail, "external", suggestion)
+            detail = f"{name} is not a name of the mesh, so another DNS server resolves it"
+            remedy = suggestion or "To check the path to that host, pass its IP address."
+            return Finding("unknown", detail, "external", remedy)
         where = f" for the project {scope.project}" if scope.project else ""
         remedy = suggestion or "Check the name in `meshnet dns ls`, and that its container runs."
         return Finding("failed", f"the name {name} does not exist{where}", "unknown-name", remedy)

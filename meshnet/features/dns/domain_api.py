@@ -22,6 +22,7 @@ from meshnet.features.dns.domains import (
     pack_record,
     parse_servers,
 )
+from meshnet.features.firewall import ACCEPT_ROUTES
 from meshnet.hostnames import is_in_domain
 from meshnet.http.json_stream import stream_report
 from meshnet.http.messages import Request
@@ -146,5 +147,9 @@ def _describe(node: Node, domain: str, servers: Sequence[BindAddress]) -> dict[s
         detail = "containers only; this host's programs need systemd-resolved"
     else:
         detail = "containers and this host"
+    if service is not None and not any(
+        s.address.is_global or service.is_routed(s) for s in servers
+    ):
+        detail += f"; if a subnet route leads to the server, add it to {ACCEPT_ROUTES.option}"
     row = {"domain": domain, "servers": format_servers(servers)}
     return row | {"is_on_host": is_on_host, "detail": detail}

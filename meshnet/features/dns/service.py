@@ -325,10 +325,13 @@ class DnsService:
 
         A member could otherwise have this host send its bytes to any port of the host's own LAN.
         """
+        return server.port == PORT or self.is_routed(server)
+
+    def is_routed(self, server: BindAddress) -> bool:
+        """Return True if ``server`` is on the overlay, or in a network that this host routes."""
         settings = self._node.settings
         routed = *settings[ACCEPT_ROUTES], *settings[FORWARD_ROUTES]
-        networks = *routed, *self._list_overlay_networks()
-        return server.port == PORT or any(server.address in each for each in networks)
+        return any(server.address in each for each in (*routed, *self._list_overlay_networks()))
 
     async def run(self) -> NoReturn:
         """Keep DNS in step with the host's IPs, retrying failed binds and resolver updates."""

@@ -62,6 +62,7 @@ async def add_route(node: Node, request: Request) -> dict[str, Any]:
     if not body.force and (unknown := _list_unknown_gateways(node, route)):
         remedy = "see `meshnet peers`, or use --force for a host that joins later"
         raise ValueError(f"no host has the nickname {unknown[0]!r}: {remedy}")
+    replaced = [each for each in router.routes.list_routes() if each.prefix == route.prefix]
     await router.routes.apply([route], force=body.force)
     deadline = clock.now() + _OFFER_TIMEOUT_S
     while True:
@@ -73,8 +74,9 @@ async def add_route(node: Node, request: Request) -> dict[str, Any]:
     [row] = _describe(router, [route])
     warnings = [f"{c.nickname} {c.error or c.note}" for c in candidates if c.error or c.note]
     if row["state"] in ("not-accepted", "gateway"):
-        remedy = f"add --accept-routes {route.prefix} to its node's options"
-        warnings.append(f"each client host must consent: {remedy}")
+        warnings.append(f"only hosts with --accept-routes {route.prefix} use the route")
+    if removed := [name for each in replaced for name in each.via if name not in route.via]:
+        warnings.append(f"the route no longer has these gateways: {', '.join(removed)}")
     if not route.masquerade:
         warnings.append(f"{route.prefix} needs a return route to the overlay through the gateway")
     return {"route": row, "warnings": warnings}
