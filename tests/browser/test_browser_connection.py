@@ -47,9 +47,7 @@ def test_outage_links_to_other_views_and_page_reconnects(show: Show, start_view:
     page.clock.run_for(1000)
     expect(banner).to_contain_text("Retrying in 1 s")
     expect(banner.get_by_role("link")).to_have_text(["birch", "cedar"])
-    expect(banner.get_by_role("link").first).to_have_attribute(
-        "href", re.compile(r"^http://10\.32\.0\.2:4040/\?token=")
-    )
+    expect(banner.get_by_role("link").first).to_have_attribute("href", "http://10.32.0.2:4040/")
     expect(page.locator("#live")).to_have_text("Disconnected")
     for wait_s in 4, 8, 8:
         browser.retry(page)

@@ -37,6 +37,17 @@ def test_status_pages_are_served_without_authentication(tmp_path: Path) -> None:
         assert "(here)" in body
         assert get(at, "/metrics")[0] == 404
         assert get(at, "/v1/targets")[0] == 404
+        for path in ("/", "/v1/report"):
+            assert get(at, path, Host="shop.example:6784")[0] == 403
+            assert get(at, path, Host="localhost:6784")[0] == 200
+            assert get(at, path, Host=socket.gethostname())[0] == 200
+
+
+@pytest.mark.slow
+def test_status_pages_on_another_address_than_loopback_answer_any_name(tmp_path: Path) -> None:
+    with node(tmp_path, "--status-addr", "0.0.0.0:0") as served:
+        at = served["status"].replace("0.0.0.0", "127.0.0.1")
+        assert get(at, "/v1/report", Host="node-7.corp.example")[0] == 200
 
 
 @pytest.mark.slow

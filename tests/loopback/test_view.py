@@ -173,7 +173,12 @@ def test_persistent_view_has_own_token_and_is_linked_from_other_hosts(two):
     assert ViewClient(address).now().rest["self"] == two.birch.report()["name"]
     with ViewClient(address).open_response("/", {"Host": "birch.corp.test"}) as response:
         assert response.status == 200
-    two.view.wait_for(lambda s: s.named("hosts")["birch"].get("page") == address, "the link")
+    link, _, token = address.partition("?token=")
+    two.view.wait_for(lambda s: s.named("hosts")["birch"].get("page") == link, "the link")
+    assert two.ash.call("GET", "/v1/view?host=birch")["address"] == link
+    with contextlib.closing(two.ash.follow("/v1/view/records")) as events:
+        texts = map(json.dumps, events)
+        assert token not in next(text for text in texts if link in text)
     refused = run_cli("view", "--lasting", "--api", two.ash.path)
     assert (refused.returncode, "--view :4040" in refused.stderr) == (1, True)
 

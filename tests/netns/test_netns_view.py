@@ -273,7 +273,8 @@ def test_persistent_view_listens_on_overlay_and_keeps_url_across_restart(lab):
     assert address.startswith(f"http://{lab.two.address()}:4040/?token=")
     assert lab.two.run_cli("view", "--lasting").stdout.strip() == address
     assert address.partition("=")[2] not in json.dumps(lab.two.report())
-    lab.view.wait_for(lambda s: s.named("hosts")["host-2"].get("page") == address, "the link")
+    link = address.partition("?")[0]
+    lab.view.wait_for(lambda s: s.named("hosts")["host-2"].get("page") == link, "the link")
     client = ViewClient(address, partial(tcp_connection, lab.one.namespace))
     assert client.now().named("things").keys() >= {"web", "db"}
     lab.two.kill()

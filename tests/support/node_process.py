@@ -56,11 +56,11 @@ def node(directory: Path, *options: str) -> Iterator[dict[str, str]]:
         assert "Traceback" not in rest
 
 
-def get(address: str, path: str) -> tuple[int, str, str]:
+def get(address: str, path: str, **headers: str) -> tuple[int, str, str]:
     """Send a GET request and return the status, content type and body."""
     connection = http.client.HTTPConnection(address, timeout=10)
     try:
-        connection.request("GET", path)
+        connection.request("GET", path, headers=headers)
         response = connection.getresponse()
         return response.status, response.headers["Content-Type"], response.read().decode()
     finally:

@@ -10,9 +10,11 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from http import HTTPStatus
+from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 from meshnet.feature import Feature, Node, Parts
+from meshnet.hostnames import is_loopback_name
 from meshnet.http.messages import Answer, Request, Routes
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting
@@ -44,6 +46,13 @@ def build_health_routes(mesh: Mesh, is_ready: Callable[[], bool]) -> Routes:
     return {("GET", "/healthz"): healthz}
 
 
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return is_loopback_name(host)
+
+
 @asynccontextmanager
 async def _run(node: Node) -> AsyncIterator[Parts]:
     address = node.settings[ADDRESS]
@@ -52,7 +61,10 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
         return
     from meshnet.features.status.pages import build_status_routes
 
-    routes = build_status_routes(node.mesh, node.report, lambda: node.is_ready)
+    # On other addresses, scrapers may use any name.
+    routes = build_status_routes(
+        node.mesh, node.report, lambda: node.is_ready, checks_host=_is_loopback(address[0])
+    )
     async with node.serve(ADDRESS, address, routes) as served_at:
         _log.info("status served", extra={"addr": served_at})
         yield Parts()

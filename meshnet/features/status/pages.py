@@ -4,23 +4,39 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from socket import gethostname
 
 from meshnet.aio.mesh import Mesh
 from meshnet.features.status import build_health_routes
+from meshnet.http.host_header import check_host_header
 from meshnet.http.messages import Answer, Request, Routes, as_json
 from meshnet.report import Report, describe_membership
 
 
 def build_status_routes(
-    mesh: Mesh, get_report: Callable[[], Report], is_ready: Callable[[], bool] = lambda: True
+    mesh: Mesh,
+    get_report: Callable[[], Report],
+    is_ready: Callable[[], bool] = lambda: True,
+    *,
+    checks_host: bool = False,
 ) -> Routes:
-    """Build the routes for the JSON report, the plain-text status and the readiness check."""
+    """Build the routes for the JSON report, the plain-text status and the readiness check.
 
-    async def report(_request: Request) -> Answer:
-        return as_json(get_report())
+    With ``checks_host``, the first two refuse requests for other sites' names.
+    """
 
-    async def status(_request: Request) -> Answer:
-        return Answer(format_status(get_report()).encode())
+    def read_report(request: Request) -> Report:
+        # A browser always sends a Host header, unlike an HTTP/1.0 client.
+        is_checked = checks_host and request.host
+        if is_checked and (refused := check_host_header(request.host, [gethostname().lower()])):
+            raise refused
+        return get_report()
+
+    async def report(request: Request) -> Answer:
+        return as_json(read_report(request))
+
+    async def status(request: Request) -> Answer:
+        return Answer(format_status(read_report(request)).encode())
 
     health = build_health_routes(mesh, is_ready)
     return {("GET", "/v1/report"): report, ("GET", "/"): status, **health}

@@ -1,12 +1,9 @@
-"""Access control for the live view: a bearer token and Host header validation."""
+"""Access control for the live view: a bearer token, and the names for the Host header."""
 
 from __future__ import annotations
 
 import secrets
 import socket
-from collections.abc import Collection
-from ipaddress import ip_address
-from urllib.parse import urlsplit
 
 from meshnet.features.dns import DEFAULT_DOMAIN
 from meshnet.ids import join_host_port
@@ -23,6 +20,11 @@ def build_url(host: str, port: int, token: str) -> str:
     return f"http://{join_host_port(host, port)}/?token={token}"
 
 
+def strip_token(url: str) -> str:
+    """Return the part of a view's URL that other hosts may know."""
+    return url.partition("?")[0]
+
+
 def is_valid_token(candidate: str, token: str) -> bool:
     """Compare a client's token with the expected token in constant time."""
     return secrets.compare_digest(candidate.encode(errors="replace"), token.encode())
@@ -33,18 +35,3 @@ def list_host_names(*names: str, domain: str) -> set[str]:
     suffixes = "", f".{domain}", f".host.{domain}", f".{DEFAULT_DOMAIN}"
     own = filter(None, (*names, socket.gethostname()))
     return {(name + each).lower() for name in own for each in suffixes}
-
-
-def is_allowed_host(header: str, names: Collection[str]) -> bool:
-    """Return True if a Host header is an IP address, localhost or one of the lower-case ``names``.
-
-    This defeats DNS rebinding, where another site points its own name at this host and the header
-    carries that name. Any port is accepted, because a tunnel may use a different one.
-    """
-    try:
-        host = urlsplit(f"//{header}").hostname or ""
-        if host.removesuffix(".") not in {"localhost", *names} - {""}:
-            ip_address(host)
-    except ValueError:
-        return False
-    return True

@@ -20,6 +20,7 @@ from meshnet.features.kubernetes import NODE_NAME
 from meshnet.features.policy import provide_policy
 from meshnet.features.services import provide_balancer
 from meshnet.features.view import VIEW, provide_failure_log
+from meshnet.features.view.auth import strip_token
 from meshnet.features.view.failure_log import DENIED, LOOKUP, MAX_FAILURES, Failure, FailureLog
 from meshnet.features.view.flow_meter import OUTSIDE
 from meshnet.features.view.recorder import Recorder, probe_links
@@ -90,9 +91,11 @@ async def run_feature(node: Node) -> AsyncIterator[Parts]:
 
         return Stream(Collector(node.mesh, recorder, TOPIC).events(), EVENT_STREAM)
 
-    async def get_view_info(_request: Request) -> object:
+    async def get_view_info(request: Request) -> object:
+        is_local = request.uid is not None  # Any member can send a request through the mesh.
+        address = recorder.page_url if is_local else strip_token(recorder.page_url)
         nickname, domain = node.mesh.config.nickname, node.settings[DOMAIN]
-        return {"address": recorder.page_url, "nickname": nickname, "dns_domain": domain}
+        return {"address": address, "nickname": nickname, "dns_domain": domain}
 
     def report() -> object:
         """Return the view's status. It omits the token, as `--status-addr` is unauthenticated."""

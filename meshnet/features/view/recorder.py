@@ -16,6 +16,7 @@ from meshnet.aio.mesh import Mesh
 from meshnet.feature import Node
 from meshnet.features.routes import RouteStatus, provide_router
 from meshnet.features.view import LABEL
+from meshnet.features.view.auth import strip_token
 from meshnet.features.view.facts import HOST, AddressFact, HostFact, RouteFact, TroubleFact
 from meshnet.features.view.failure_log import FailureLog
 from meshnet.features.view.flow_meter import FlowCounter, format_address
@@ -142,7 +143,7 @@ class Recorder:
             dict(self._node.settings[LABEL]),
             tuple(map(str, self._node.mesh.advertised)),
             tuple(map(str, self.sampler.overlay)),
-            self.page_url,
+            strip_token(self.page_url),
             self.sampler.since,
             self.sampler.inactive_reason,
             records_failures=True,

@@ -52,7 +52,8 @@ OLDER_RELEASE_HINT = "It runs an older release: upgrade it to see its failures a
 # Kubernetes suffixes have no vowels: see `alphanums` in k8s.io/apimachinery/pkg/util/rand.
 _POD_SUFFIX = re.compile(r"(-[b-df-hj-np-tv-xz24-9]{8,10})?-[b-df-hj-np-tv-xz24-9]{5}$")
 _NUMERIC_SUFFIX = re.compile(r"[-_.]?\d+$")
-_PAGE_URL = re.compile(r"http://[\w.:\[\]-]+/\?token=\w+", re.ASCII)
+# Up to release 0.4, a host appends its token.
+_PAGE_URL = re.compile(r"(http://[\w.:\[\]-]+/)(?:\?token=\w+)?", re.ASCII)
 
 
 @lru_cache(maxsize=65536)
@@ -195,7 +196,7 @@ class MeshState:
                 item["since"] = round(host.since + replica.clock_offset_s)
                 item |= {"routes": list(host.routes)} if host.routes else {}
                 item |= {"blind": host.blind} if host.blind else {}
-                item |= {"page": host.page} if _PAGE_URL.fullmatch(host.page) else {}
+                item |= {"page": url[1]} if (url := _PAGE_URL.fullmatch(host.page)) else {}
                 item |= {} if host.records_failures else {"usage_error": OLDER_RELEASE_HINT}
         for machine in filter_facts(MachineFact, [facts.get(MACHINE)]):
             item |= {"cpus": machine.cpus, "memory": machine.memory_bytes, "kernel": machine.kernel}

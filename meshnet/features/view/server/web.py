@@ -19,7 +19,7 @@ import uvloop
 
 from meshnet.client import Client
 from meshnet.errors import ApiError
-from meshnet.features.view.auth import is_allowed_host, is_valid_token
+from meshnet.features.view.auth import is_valid_token
 from meshnet.features.view.model.deltas import DEFAULT_WINDOW_S, build_snapshot_at
 from meshnet.features.view.model.entities import MeshState
 from meshnet.features.view.model.history import WINDOWS_S
@@ -29,6 +29,7 @@ from meshnet.features.view.model.traffic import TrafficModel, round_rate
 from meshnet.features.view.model.usage import build_details
 from meshnet.features.view.series import RETENTION_S, STEP_S
 from meshnet.features.view.server.watch import NodeWatcher
+from meshnet.http.host_header import check_host_header
 from meshnet.http.messages import (
     BAD_GATEWAY,
     BAD_REQUEST,
@@ -123,9 +124,8 @@ class WebApp:
             await self._watcher.stop()
 
     def _check_access(self, request: Request) -> Refused | None:
-        if not is_allowed_host(request.host, self._names):
-            remedy = "use an IP address or localhost, also in a proxy's Host header"
-            return Refused(FORBIDDEN, f"unrecognised Host header: {remedy}", "wrong_host")
+        if refused := check_host_header(request.host, self._names):
+            return refused
         token = request.query.get("token", "")
         if request.path in self._public or is_valid_token(token, self._token):
             return None
