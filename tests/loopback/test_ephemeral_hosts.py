@@ -14,6 +14,7 @@ from meshnet import Addresses, FileState, Policies
 from meshnet.core.engine import departures
 from meshnet.core.roster import troubles
 from meshnet.crdt import LwwMap
+from meshnet.errors import MembershipError
 from meshnet.features.endpoints import get_selectable_nicknames
 from meshnet.ids import ADDRESS_OWNERS
 from meshnet.testing import MemoryState
@@ -106,6 +107,20 @@ async def test_a_nickname_passes_only_from_an_unreachable_host_of_the_same_invit
     assert await site.expect_refusal("web", admin, other) == "NICKNAME_TAKEN"
     second = await site.join("web", admin, token=token)
     assert (admin.get_role(name), admin.find_peers("web")) == ("evicted", [second.name])
+
+
+@with_site
+async def test_eviction_of_a_released_host_names_the_invitation_that_is_still_open(site):
+    admin = await site.start_admin()
+    token = await admin.invite(uses=None, ephemeral=True)
+    [invitation] = admin.members()["invitations"]
+    name = await stop(await site.join("web", admin, token=token), admin, leaves=True)
+    await until(lambda: admin.get_role(name) == "evicted")
+    for host in ("web", name):
+        with pytest.raises(MembershipError, match=invitation["id"]):
+            await admin.evict(host)
+    await admin.evict(invitations=[invitation["id"]])
+    assert admin.members()["invitations"] == []
 
 
 @with_site

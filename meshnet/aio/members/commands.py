@@ -168,7 +168,18 @@ def _is_within(value: float, limit: int, kind: type | UnionType) -> bool:
 def select_hosts(members: Members, hosts: Iterable[PeerName | str], *, gone: bool) -> set[PeerName]:
     """Return the members that ``hosts`` denote, and with ``gone`` those without a peer record."""
     roster = members.gate.roster
-    selected = {_find_member(roster, host) for host in hosts}
+    try:
+        selected = {_find_member(roster, host) for host in hosts}
+    except MembershipError as error:
+        # The roster forgets a released host's invitation, but the host keeps the token on its disk.
+        ids = sorted(row["id"] for row in iter_usable_invitations(roster) if row["ephemeral"])
+        if error.code != "unknown_member" or not ids:
+            raise
+        raise MembershipError(
+            f"{error}; a released ephemeral host can rejoin while its invitation is open "
+            f"({join_names(ids)}): close it with `meshnet evict --invitation ID`",
+            error.code,
+        ) from None
     if gone:
         selected |= roster.members.keys() - members.engine.views.get_known_peers() - roster.admins
     if roster.our_name in selected:
