@@ -7,10 +7,11 @@ until the next call on the same object; copy it to keep it.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple, NoReturn, Protocol, runtime_checkable
 
-from meshnet.ids import Endpoint
+from meshnet.ids import Endpoint, Network, PeerName
+from meshnet.troubles import Trouble
 from meshnet.values import Value
 
 Rng = Callable[[int], bytes]
@@ -103,6 +104,48 @@ class OffloadPort(FramePort, Protocol):
 
     def write_pieces(self, pieces: Sequence[bytes | memoryview]) -> bool:
         """Gather-write one frame to the TAP device. Return False if the host did not accept it."""
+        ...
+
+
+class PlaintextGuard(Protocol):
+    """Confines the plaintext for each trusted address to the underlay devices that it pins."""
+
+    def set_subnets(self, subnets: Iterable[Network]) -> None:
+        """Replace the trusted subnets, and release the pins of all addresses outside them."""
+        ...
+
+    def permits(self, host: str) -> bool:
+        """Return False if the route to ``host`` is known to have left its pinned devices."""
+        ...
+
+    def pin(self, host: str, source: str) -> bool:
+        """Pin the route's devices if ``host`` has no pins; return False if it has other ones.
+
+        ``source`` is the local address, or "" for the route's. The pin is in force on return.
+        """
+        ...
+
+    async def run(
+        self, list_hosts: Callable[[], Collection[str]], on_change: Callable[[], object]
+    ) -> NoReturn:
+        """Follow the routes to the hosts in use, and call ``on_change`` when `permits` changes."""
+        ...
+
+    def find_troubles(self) -> list[Trouble]:
+        """Return a trouble if the kernel does not enforce the pins."""
+        ...
+
+    def close(self) -> None:
+        """Remove the pins from the kernel, where they otherwise outlive this process."""
+        ...
+
+
+@runtime_checkable
+class GuardedPort(FramePort, Protocol):
+    """A frame port of this host's kernel, which can also guard its frames on the underlay."""
+
+    def open_plaintext_guard(self, peer: PeerName, *, vni: int, mark: int) -> PlaintextGuard:
+        """Return the guard for ``peer``'s datagrams and VXLAN packets, which have this fwmark."""
         ...
 
 

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from meshnet.aio.members.service import Members
     from meshnet.aio.net.udp import UdpSocket
     from meshnet.aio.persistence.state import PersistedState
+    from meshnet.aio.plaintext import PlaintextMonitor
     from meshnet.aio.rpc import Answer
     from meshnet.aio.workers.pool import WorkerPool
     from meshnet.core.engine.engine import Engine
@@ -79,6 +80,7 @@ class Runtime:
         # These exist only once they are needed.
         self.members: Members | None = None
         self.workers: WorkerPool | None = None
+        self.plaintext: PlaintextMonitor | None = None
         self.removal_hooks: RemovalHooks | None = None
         self.events: EventStreams | None = None
         self.stopping: asyncio.Future[None] | None = None
@@ -140,6 +142,7 @@ class Runtime:
     async def abort(self) -> None:
         """Undo a start that has failed. The caller closes the sockets."""
         await self._stop_members()
+        self._close_plaintext()
         self.is_running = False
         self.driver = None
 
@@ -149,6 +152,7 @@ class Runtime:
         assert driver is not None, "only a run that has started is stopped"
         async with AsyncExitStack() as stages:  # The stages run from the bottom to the top.
             stages.callback(self._finish, driver)
+            stages.callback(self._close_plaintext)
             if self.persisted is not None:
                 stages.push_async_callback(self.persisted.stop)
             stages.push_async_callback(self._stop_members)
@@ -177,6 +181,11 @@ class Runtime:
         self.members = None
         if members is not None:
             await members.stop()
+
+    def _close_plaintext(self) -> None:
+        if self.plaintext is not None:
+            self.plaintext.close()
+            self.plaintext = None
 
     def _finish(self, driver: Driver) -> None:
         """Mark the run as stopped, and wake every task that waits for it."""

@@ -25,7 +25,7 @@ from meshnet.linux.privileges import (
     find_tun_problem,
     list_missing_capabilities,
 )
-from meshnet.ports import Offload
+from meshnet.ports import Offload, PlaintextGuard
 from meshnet.tap.offload_probe import probe_offload
 from meshnet.wire.offload.runs import MAX_SUPER_FRAME_BYTES
 from meshnet.wire.offload.tx_buffer import TxBuffer
@@ -243,6 +243,11 @@ class Tap(TapQueue):
             reason = os.strerror(error.errno or 0)
             raise TapError(f"cannot open another queue of TAP {self._name}: {reason}") from error
         return fd
+
+    def open_plaintext_guard(self, peer: PeerName, *, vni: int, mark: int) -> PlaintextGuard:
+        from meshnet.linux.plaintext_guard import NftablesGuard
+
+        return NftablesGuard(peer, vni=vni, mark=mark)
 
     def _enable_offloads(self, offloads: Iterable[Offload]) -> None:
         flags = _Flag(0)

@@ -19,6 +19,7 @@ from meshnet.aio.net.udp import UdpSocket
 from meshnet.errors import DropReason
 from meshnet.ids import Endpoint
 from meshnet.ports import Offload
+from meshnet.wire.datagram import DatagramType
 from meshnet.wire.offload.rx_buffer import Burst
 from support.local_mesh import local_mesh
 from support.prerequisites import require_ipv6_loopback
@@ -64,6 +65,16 @@ def test_bursts_of_mixed_sizes_are_received_unchanged(sockets: list[UdpSocket]) 
             assert sender.send(burst) == 0
             sent += [(datagram, get_endpoint(sender)) for datagram, _ in burst]
         assert receive_datagrams(receiver, len(sent)) == sent
+
+
+def test_plaintext_never_follows_ciphertext_in_one_batch(sockets, monkeypatch):
+    """nftables sees only the first datagram of a GSO batch."""
+    sender, _, receiver = sockets
+    batches, to = [], get_endpoint(receiver)
+    monkeypatch.setattr(sender, "_send_segments", lambda batch, *_: batches.append(batch) or 0)
+    sealed, clear = (bytes([kind]) * 100 for kind in (DatagramType.DATA, DatagramType.CLEAR_DATA))
+    sender.send([(each, to) for each in (sealed, sealed, clear, clear)])
+    assert batches == [[sealed, sealed], [clear, clear]]
 
 
 def test_arrival_time_excludes_the_wait_in_the_socket(sockets: list[UdpSocket]) -> None:

@@ -35,6 +35,7 @@ TABLES = {
         for kind in ("in", "dns", "probe", "services", "PEER-icmp")
     ),
     "ip meshnet_out",
+    "ip meshnet_PEER-plaintext",
     "ip meshnet_timeouts",
     *(f"inet meshnet_{kind}" for kind in ("PEER", "policy", "services")),
     *(f"bridge meshnet_{kind}" for kind in ("out", "dns", "policy", "samples")),

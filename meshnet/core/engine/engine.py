@@ -32,7 +32,7 @@ from meshnet.core.engine.state_handler import StateHandler
 from meshnet.core.gossip.channels.manager import BadEntry, LatticeT, OpenChannel
 from meshnet.core.links.link import LinkId, LinkOutput, is_tunnel_dial
 from meshnet.core.membership.manager import BUILTIN_CHANNELS
-from meshnet.core.sessions.trusted_subnets import TrustedSubnets
+from meshnet.core.sessions.trusted_subnets import DevicePins, TrustedSubnets
 from meshnet.core.switch.switch import SWEEP_INTERVAL_S
 from meshnet.core.timers import TimerKey, Timers, earliest
 from meshnet.core.topology.routes import Route
@@ -169,9 +169,14 @@ class Engine:
         self._roster_handler = RosterHandler(self.parts, roster, join)
         self._roster_handler.set_psks(self._psks, now)
 
-    def set_trusted_subnets(self, subnets: Iterable[Network], now: float) -> None:
-        """Allow unencrypted frames with consenting peers in ``subnets``; encrypt all others."""
-        self._sessions.use_trusted(TrustedSubnets(subnets), now)
+    def set_trusted_subnets(
+        self, subnets: Iterable[Network], now: float, pins: DevicePins | None = None
+    ) -> None:
+        """Allow unencrypted frames with consenting peers in ``subnets``; encrypt all others.
+
+        Call this again whenever ``pins`` permits other addresses.
+        """
+        self._sessions.use_trusted(TrustedSubnets(subnets, pins), now)
 
     def set_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
         """Replace the underlay addresses that this peer announces to the mesh."""

@@ -86,6 +86,11 @@ def explain_peer(components: Components, peer: PeerName, now: float) -> list[Cau
 
 def _describe_direct(components: Components, state: PeerState | None) -> str:
     session = state.current if state is not None else None
+    if session is not None and components.sessions.trusted.is_diverted(session.remote):
+        return (
+            "linked, but encrypted: the route to the peer has left the device on which it was "
+            "trusted; to trust the new device, stop this node and start it again"
+        )
     if session is None or session.is_clear or session.remote not in components.sessions.trusted:
         text = "linked, and frames take the direct path"
         if session is not None and session.refuses_trains:

@@ -285,7 +285,13 @@ class SessionManager:
 
     def _activate(self, state: PeerState, session: Session, now: float) -> None:
         replaced = state.current
+        # Only a completed handshake shows that the route leads to the peer, so pin no earlier.
+        is_diverted = session.clear_with is not None and not self.trusted.pin(session.clear_with)
+        if is_diverted:
+            session.clear_with = None
         self._establisher.activate(state, session, now)
+        if is_diverted:  # The peer sends unencrypted frames until the next handshake.
+            self._tasks.set((Task.REKEY, state.peer), now)
         self._trusted_path.handle_activation(state, replaced, now)
 
     def _handle_roam(self, state: PeerState, session: Session, now: float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable
+from typing import Protocol
 
 from meshnet.ids import Endpoint, Network, Remote
 
@@ -15,14 +16,40 @@ def parse_subnet(text: str) -> Network:
     return ipaddress.ip_network(text)
 
 
+class DevicePins(Protocol):
+    """The host's record of the underlay devices by which it has reached each trusted address."""
+
+    def permits(self, remote: Endpoint) -> bool:
+        """Return False if the route to ``remote`` is known to have left its pinned devices."""
+        ...
+
+    def pin(self, remote: Endpoint) -> bool:
+        """Pin the route's devices if ``remote`` has no pins; return False if it has other ones."""
+        ...
+
+
 class TrustedSubnets:
     """The subnets that this node trusts for unencrypted frames (wire.md section 5.7)."""
 
-    def __init__(self, subnets: Iterable[Network] = ()) -> None:
+    def __init__(self, subnets: Iterable[Network] = (), pins: DevicePins | None = None) -> None:
         self._subnets = tuple(subnets)
+        self._pins = pins
 
     def __contains__(self, remote: Remote) -> bool:
-        """Return True if ``remote`` is a direct address in a trusted subnet; never for a relay."""
+        """Return True if frames for ``remote`` may be unencrypted; never for a relay."""
+        return self._covers(remote) and not self.is_diverted(remote)
+
+    def is_diverted(self, remote: Remote) -> bool:
+        """Return True if the route to ``remote`` has left the devices on which it was trusted."""
+        if self._pins is None or not isinstance(remote, Endpoint):
+            return False
+        return not self._pins.permits(remote)
+
+    def pin(self, remote: Endpoint) -> bool:
+        """Confine plaintext for ``remote`` to its devices; return False if it is diverted."""
+        return self._pins is None or self._pins.pin(remote)
+
+    def _covers(self, remote: Remote) -> bool:
         if not isinstance(remote, Endpoint) or not self._subnets:
             return False
         address = ipaddress.ip_address(remote.host)

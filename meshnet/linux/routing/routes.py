@@ -26,6 +26,7 @@ _RTM_NEWROUTE = 24
 _RTM_DELROUTE = 25
 _RTM_GETROUTE = 26
 RTA_DST = 1
+_RTA_SRC = 2
 RTA_OIF = 4
 RTA_GATEWAY = 5
 RTA_PRIORITY = 6
@@ -39,6 +40,7 @@ _RTA_ENCAP_TYPE = 21
 _RTA_ENCAP = 22
 _RTA_NH_ID = 30
 _RTM_F_CLONED = 0x200
+_RTM_F_FIB_MATCH = 0x2000
 _RTNH_F_DEAD = 0x1
 _RTNH_F_ONLINK = 0x4
 RTN_UNICAST = 1
@@ -134,16 +136,43 @@ def list_host_routes(
 
 def lookup_route(host: str, mark: int) -> tuple[bytes | None, ...]:
     """Return the kernel route's device, gateway and source for ``host`` and a fwmark, or ()."""
-    address = ipaddress.ip_address(host)
-    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
-    request = _ROUTE.pack(family, address.max_prefixlen, *[0] * 7)
-    request += pack_attr(RTA_DST, address.packed) + pack_attr(_RTA_MARK, pack_u32(mark))
     try:
-        [body] = exchange(_RTM_GETROUTE, Flags.ACK, request)
+        values = _query_route(ipaddress.ip_address(host), mark)
     except OSError:
         return ()
-    values = dict(parse_attrs(body[_ROUTE.size :]))
     return tuple(map(values.get, (RTA_OIF, RTA_GATEWAY, _RTA_VIA, _RTA_PREFSRC)))
+
+
+def lookup_devices(address: Address, source: Address | None, mark: int) -> set[int]:
+    """Return the output interface indexes of all next hops to ``address``. Raises OSError.
+
+    Like the node's socket, this uses ``source`` only if it has a route, and if the kernel would
+    choose another address.
+    """
+    if source is not None and lookup_route(str(address), mark)[-1:] == (source.packed,):
+        source = None
+    try:
+        values = _query_route(address, mark, source)
+    except OSError:
+        source = None
+        values = _query_route(address, mark)
+    # A plain lookup returns one next hop of an ECMP route, which other ports would not take.
+    entry = _query_route(address, mark, source, _RTM_F_FIB_MATCH)
+    return {*parse_route_devices(values), *parse_route_devices(entry)}
+
+
+def _query_route(
+    address: Address, mark: int, source: Address | None = None, flags: int = 0
+) -> dict[int, bytes]:
+    """Return the attributes of the route that a packet would take. Raises OSError."""
+    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+    source_bits = source.max_prefixlen if source else 0
+    request = _ROUTE.pack(family, address.max_prefixlen, source_bits, *[0] * 5, flags)
+    request += pack_attr(RTA_DST, address.packed) + pack_attr(_RTA_MARK, pack_u32(mark))
+    if source:
+        request += pack_attr(_RTA_SRC, source.packed)
+    [body] = exchange(_RTM_GETROUTE, Flags.ACK, request)
+    return dict(parse_attrs(body[_ROUTE.size :]))
 
 
 @lru_cache(maxsize=128)  # Each poll dumps the same routes.

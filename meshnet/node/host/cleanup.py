@@ -33,7 +33,7 @@ def clean_up_at_start(peer: PeerName, tap: str | None, config: NodeConfig) -> No
     bridge_name = select_bridge(config)
     others = find_device_owners(links, aux_names, bridge_name) - {peer}
     for other in others:
-        remove_tunnels(other)
+        _remove_data_path(other)
     start = StartingNode(bridge_name, tuple(config.addresses))
     for orphan in clean_up_bridges(peer, {peer, *others}, start):
         if orphan.stale_addresses:  # Its rules would drop these addresses' traffic on our device.
@@ -46,6 +46,15 @@ def clean_up_at_start(peer: PeerName, tap: str | None, config: NodeConfig) -> No
                 "another bridge stays without the mesh, as others are attached to it",
                 extra={"device": orphan.bridge.name, "text": abbreviate_names(orphan.users)},
             )
+
+
+def _remove_data_path(peer: PeerName) -> list[str]:
+    """Remove a stopped peer's tunnels, and then their guard; return the device names."""
+    from meshnet.linux.plaintext_guard import remove_plaintext_rules
+
+    removed = remove_tunnels(peer)
+    remove_plaintext_rules(peer)
+    return removed
 
 
 def abbreviate_names(names: Sequence[str]) -> str:
@@ -62,7 +71,7 @@ def remove_host_state(peer: PeerName) -> list[str]:
     from meshnet.linux.attachments import find_attachments
     from meshnet.linux.firewall.host_firewall import remove_rules
 
-    removed, links = remove_tunnels(peer), list_links()
+    removed, links = _remove_data_path(peer), list_links()
     ports = find_attachments(links)
     bridges = {each.bridge.index: each.bridge.name for each in clean_up_bridges(peer, {peer}, None)}
     bridges |= {bridge.index: bridge.name for bridge in _find_bridges_with_rules(links)}

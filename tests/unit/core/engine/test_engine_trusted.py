@@ -277,3 +277,36 @@ def test_explain_says_that_the_peer_does_not_trust_us() -> None:
     )
     assert "--trusted-subnets" in mine["text"]
     assert "trust" not in theirs["text"]
+
+
+class MovedRoute:
+    """Device pins whose route has moved unnoticed, so that only `pin` detects it."""
+
+    is_noticed = False
+
+    def permits(self, remote):
+        return not self.is_noticed
+
+    def pin(self, remote):
+        self.is_noticed = True
+        return False
+
+
+@pytest.mark.parametrize("who", ["a", "b"])
+def test_session_on_an_unpinned_device_is_encrypted(who):
+    cluster = Cluster()
+    a, b = cluster.add("a", trusted_subnets=ALL), cluster.add("b", trusted_subnets=ALL)
+    moved, other = (a, b) if who == "a" else (b, a)
+    moved.engine.set_trusted_subnets(ALL, cluster.now, MovedRoute())
+    b.connect(a)
+    for _ in range(1000):
+        moved.send(ethernet(b"\xff" * 6, mac(9), MARKER))
+        cluster.run_for(0.002)
+    assert not saw_plaintext(cluster)
+    other.send(FRAME)
+    cluster.run_for(0.1)
+    assert FRAME in moved.frames
+    assert other.frames
+    assert not saw_plaintext(cluster)
+    causes = moved.engine.reports.explain(other.name, cluster.now)["causes"]
+    assert any("device" in each["text"] for each in causes)

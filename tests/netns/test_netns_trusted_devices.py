@@ -1,0 +1,92 @@
+"""Plaintext leaves only by the device by which a trusted address was first reached."""
+
+import pytest
+
+from netns.cabled_pair import PREFIXES, TIMEOUT_S, CabledPair, check_killed_nodes
+from netns.deployment import take_over
+from netns.tools import Capture, wait_until
+from support.matrix import deep_only
+
+
+@deep_only(cases=["off-6", "vxlan-4"])
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize("driver", ["off", "vxlan"])
+def test_traffic_is_encrypted_while_the_trusted_link_is_down(site, driver, version):
+    with CabledPair(site, version) as pair:
+        pair.start(driver)
+        with pair.capture_provider() as provider:
+            pair.namespaces[0].ip("link delete eth1")
+            pair.wait_for_encryption()
+            pair.add_cable("eth1")
+            pair.add_addresses("eth1")
+            pair.wait_for_plaintext()
+            assert not provider.has(pair.marker)
+        assert pair.one.stop() == 0
+        assert "plaintext" not in pair.namespaces[0].run("nft", "list tables").stdout
+
+
+@deep_only(cases=["off-4", "off-6", "vxlan-6"])
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize("driver", ["off", "vxlan"])
+def test_diverted_address_is_encrypted_also_after_a_takeover(site, driver, version):
+    with CabledPair(site, version) as pair, pair.capture_provider() as provider:
+        pair.start(driver)
+        pair.divert()
+        pair.wait_for_encryption()
+        take_over(pair.one)
+        take_over(pair.other)
+        pair.wait_for_encryption()
+        pair.divert("del")
+        pair.wait_for_plaintext()
+        assert not provider.has(pair.marker)
+
+
+def test_tunnels_of_a_killed_node_send_no_plaintext_by_another_device(site):
+    check_killed_nodes(site, "vxlan")
+
+
+@deep_only
+def test_rules_return_after_a_flush(site):
+    with CabledPair(site) as pair:
+        pair.start("off")
+
+        def list_rules():
+            return pair.namespaces[0].run("nft", "list ruleset").stdout
+
+        pair.namespaces[0].nft("flush ruleset")
+        wait_until(lambda: '203.0.113.2 . "eth1"' in list_rules(), TIMEOUT_S, "the pin")
+
+
+@deep_only
+@pytest.mark.parametrize("driver", ["off", "vxlan"])
+def test_plaintext_takes_every_next_hop_of_a_multipath_route(site, driver):
+    """The hosts have their addresses on the loopback device, as in a BGP fabric."""
+    with CabledPair(site) as pair:
+        pair.add_cable("eth2")
+        for namespace, own, peer in zip(pair.namespaces, (1, 2), (2, 1), strict=True):
+            hops = f"nexthop via 203.0.113.{peer} nexthop via 198.51.100.{peer}"
+            namespace.ip(
+                f"addr add 198.51.100.{own}/24 dev eth2",
+                f"addr add 100.64.0.{own} dev lo",
+                f"route add 100.64.0.{peer} src 100.64.0.{own} {hops}",
+            )
+        pair.start(driver, target="100.64.0.1", trusted="100.64.0.0/24")
+        for device in ("eth1", "eth2"):
+            pair.namespaces[0].ip(f"route replace 100.64.0.2 src 100.64.0.1 dev {device}")
+            with Capture(pair.namespaces[0], device) as cable:
+                wait_until(lambda: cable.has(pair.marker), TIMEOUT_S, f"plaintext on {device}")
+
+
+@deep_only
+@pytest.mark.parametrize("driver", ["off", "vxlan"])
+def test_plaintext_follows_a_rule_for_its_source_address(site, driver):
+    """Only a policy rule leads to the cable, as for a secondary interface in a cloud."""
+    with CabledPair(site) as pair:
+        pair.namespaces[0].ip(
+            f"route del {PREFIXES[4]}",
+            f"route add {PREFIXES[4]} dev eth1 table 7",
+            "rule add from 203.0.113.1 lookup 7",
+        )
+        with pair.capture_provider() as provider:
+            pair.start(driver)
+            assert not provider.has(pair.marker)
