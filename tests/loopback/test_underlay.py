@@ -99,14 +99,16 @@ def test_mesh_recovers_after_the_host_is_suspended(
         async with local_mesh(psk=PSK) as one, local_mesh(one, psk=PSK) as other:
             await other.wait_connected()
             await one.wait_connected()
-            lost = record_losses(other, monkeypatch)
+            # Both peers share the clock, and the first to notice renews the other's keys too.
+            losses = [record_losses(each, monkeypatch) for each in (one, other)]
             # The event loop's own clock does not advance during suspension.
             monkeypatch.setattr(clock, "now", lambda: real() + slept_s)
             took_s = 0.0
             if slept_s > 180.0:
                 started_at = time.monotonic()
                 await until(
-                    lambda: any("expired" in e.reason for e in lost), timeout_s=RECOVERY_TIMEOUT_S
+                    lambda: any("expired" in e.reason for lost in losses for e in lost),
+                    timeout_s=RECOVERY_TIMEOUT_S,
                 )
                 took_s = time.monotonic() - started_at
             left_s = RECOVERY_TIMEOUT_S - took_s
