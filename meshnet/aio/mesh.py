@@ -53,9 +53,8 @@ from meshnet.events import (
 )
 from meshnet.formation import Formation
 from meshnet.ids import Address, Endpoint, PeerName, join_host_port
-from meshnet.ports import FastPath, FramePort, GuardedPort, Offload, OwnedState, StatePort
+from meshnet.ports import FastPath, FramePort, Offload, OwnedState, StatePort
 from meshnet.troubles import Trouble
-from meshnet.wire.fast_path import compute_vni
 
 if TYPE_CHECKING:
     import socket
@@ -243,7 +242,7 @@ class Mesh:
         self._runtime = runtime
         try:
             if config.trusted_subnets:
-                self._trust(runtime, config)
+                runtime.trust(config, self._port, self.socket_mark, self.troubles)
             await self._restore_owner(config, state)
             for peer in config.peers:
                 engine.connect(*parse_peer(peer), clock.now())
@@ -257,22 +256,6 @@ class Mesh:
             await runtime.abort()
             raise
         return unusable
-
-    def _trust(self, runtime: Runtime, config: MeshConfig) -> None:
-        """Apply the trusted subnets, under the frame port's plaintext guard if it has one."""
-        engine = runtime.engine
-        if not isinstance(self._port, GuardedPort):
-            engine.set_trusted_subnets(config.subnets(), clock.now())
-            return
-        if runtime.plaintext is None:
-            from meshnet.aio.plaintext import PlaintextMonitor
-
-            vni = compute_vni(config.network)
-            guard = self._port.open_plaintext_guard(engine.name, vni=vni, mark=self.socket_mark)
-            self.troubles.follow("mesh.plaintext", guard.find_troubles)
-            listen_host = runtime.listen_address[0]
-            runtime.plaintext = PlaintextMonitor(guard, engine, listen_host, runtime.drain)
-        runtime.plaintext.set_subnets(config.subnets())
 
     async def _build_settings(
         self, config: MeshConfig, listen_address: tuple[str, int]
@@ -326,7 +309,7 @@ class Mesh:
         await self._reload_owner(config)
         engine.set_psks(psks, clock.now())
         if config.trusted_subnets != old.trusted_subnets:
-            self._trust(runtime, config)
+            runtime.trust(config, self._port, self.socket_mark, self.troubles)
         old_peers = parse_peers(old.peers)
         new_peers = parse_peers(config.peers)
         for address in new_peers:
@@ -424,11 +407,7 @@ class Mesh:
 
     async def hand_over_fast_path(self) -> FastPathHandover | None:
         """Leave the fast path's tunnels, if any, forwarding for a successor. Stop the mesh next."""
-        if self._runtime is not None and self._runtime.plaintext is not None:
-            self._runtime.plaintext.keeps_rules = True
-        if self._driver is None or self._driver.fast_path_io is None:
-            return None
-        return await self._driver.fast_path_io.hand_over()
+        return await self._running.hand_over() if self._driver is not None else None
 
     async def wait_idle(self) -> None:
         """Let waiting frames pass. Await this between short slices of background work."""

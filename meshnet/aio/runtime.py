@@ -26,9 +26,12 @@ from meshnet.events import (
     ProbeAnswered,
     StateSynced,
 )
+from meshnet.ports import FramePort, GuardedPort
+from meshnet.wire.fast_path import compute_vni
 
 if TYPE_CHECKING:
     from meshnet.aio.channel import Channel
+    from meshnet.aio.config import MeshConfig
     from meshnet.aio.driver.driver import Driver
     from meshnet.aio.event_streams import EventStreams
     from meshnet.aio.members.service import Members
@@ -36,8 +39,10 @@ if TYPE_CHECKING:
     from meshnet.aio.persistence.state import PersistedState
     from meshnet.aio.plaintext import PlaintextMonitor
     from meshnet.aio.rpc import Answer
+    from meshnet.aio.troubles import Troubles
     from meshnet.aio.workers.pool import WorkerPool
     from meshnet.core.engine.engine import Engine
+    from meshnet.core.fastpath.handover import FastPathHandover
     from meshnet.ids import ChannelId, PeerName
 
 NOT_STARTED = "the mesh is not running; use `async with Mesh(...)`"
@@ -80,7 +85,7 @@ class Runtime:
         # These exist only once they are needed.
         self.members: Members | None = None
         self.workers: WorkerPool | None = None
-        self.plaintext: PlaintextMonitor | None = None
+        self._plaintext: PlaintextMonitor | None = None
         self.removal_hooks: RemovalHooks | None = None
         self.events: EventStreams | None = None
         self.stopping: asyncio.Future[None] | None = None
@@ -114,6 +119,31 @@ class Runtime:
             self.engine, lease_s, self.ensure_removal_hooks, lambda: self.members, self.drain
         )
         return self.reaper
+
+    def trust(
+        self, config: MeshConfig, port: FramePort | None, mark: int, troubles: Troubles
+    ) -> None:
+        """Apply the trusted subnets, under the frame port's plaintext guard if it has one."""
+        engine = self.engine
+        if not isinstance(port, GuardedPort):
+            engine.set_trusted_subnets(config.subnets(), clock.now())
+            return
+        if self._plaintext is None:
+            from meshnet.aio.plaintext import PlaintextMonitor
+
+            vni = compute_vni(config.network)
+            guard = port.open_plaintext_guard(engine.name, vni=vni, mark=mark)
+            troubles.follow("mesh.plaintext", guard.find_troubles)
+            self._plaintext = PlaintextMonitor(guard, engine, self.listen_address[0], self.drain)
+        self._plaintext.set_subnets(config.subnets())
+
+    async def hand_over(self) -> FastPathHandover | None:
+        """Leave the plaintext guard and the fast path's tunnels in the kernel for a successor."""
+        if self._plaintext is not None:
+            self._plaintext.keeps_rules = True
+        if self.driver is None or self.driver.fast_path_io is None:
+            return None
+        return await self.driver.fast_path_io.hand_over()
 
     def dispatch(self, event: Event) -> None:
         """Pass one of the engine's events to its consumers."""
@@ -183,9 +213,9 @@ class Runtime:
             await members.stop()
 
     def _close_plaintext(self) -> None:
-        if self.plaintext is not None:
-            self.plaintext.close()
-            self.plaintext = None
+        if self._plaintext is not None:
+            self._plaintext.close()
+            self._plaintext = None
 
     def _finish(self, driver: Driver) -> None:
         """Mark the run as stopped, and wake every task that waits for it."""
