@@ -442,21 +442,23 @@ class Allocator:
 
     def _compute_transfer_size(self, peer: PeerName, request: SpaceRequest) -> int:
         owned = self.ownership.count_by_owner(request.subnet)
-        is_rationed = peer in self.rebalancer.list_rationed(owned)
+        is_rationed = peer in self.rebalancer.list_rationed(request.subnet, owned)
         count = max(MIN_RATIONED_TRANSFER if is_rationed else MIN_TRANSFER, owned[peer])
         if request.is_spare:
-            count = self.rebalancer.compute_deficit(peer, self._me, owned) or count
+            count = self.rebalancer.compute_deficit(peer, self._me, request.subnet, owned) or count
             # Otherwise the last free addresses would pass from peer to peer.
             count = min(count, self.ownership.count_spare(request.subnet))
         elif self.formation.is_forming and not owned[peer]:
-            count = max(count, self._compute_first_share(peer, owned))
+            count = max(count, self._compute_first_share(peer, request.subnet, owned))
         elif self.formation.is_congested and owned[peer] >= FULL_SHARE // 2:
             return 0  # The request is a retry, and gossip is delivering the earlier transfer.
         return min(count, (self.ownership.count_free(request.subnet) + 1) // 2)
 
-    def _compute_first_share(self, peer: PeerName, owned: Counter[PeerName]) -> int:
+    def _compute_first_share(
+        self, peer: PeerName, subnet: Network, owned: Counter[PeerName]
+    ) -> int:
         """Return enough addresses for a new host and those that will ask it; 0 for a program."""
-        deficit = self.rebalancer.compute_deficit(peer, self._me, owned)
+        deficit = self.rebalancer.compute_deficit(peer, self._me, subnet, owned)
         if not deficit:
             return 0
         own_share = min(deficit, FULL_SHARE)

@@ -136,20 +136,18 @@ class Rebalancer:
         interval_s = max(JITTER_PER_PEER_S, formation.response_s / MAX_CONCURRENT_REQUESTS)
         return REBALANCE_DELAY_S + interval_s * len(self._live) * self._me[-1] / 256
 
-    def list_rationed(self, owned: Counter[PeerName]) -> set[PeerName]:
-        """Return the ephemeral hosts if the range is small and a permanent host owns a part."""
-        if owned.total() > MAX_SMALL_RANGE:
+    def list_rationed(self, subnet: Network, owned: Counter[PeerName]) -> set[PeerName]:
+        """Return the ephemeral hosts if ``subnet`` is small and a permanent host owns a part."""
+        if subnet.num_addresses > MAX_SMALL_RANGE:
             return set()
         ephemeral = set(self._list_ephemeral())
         return ephemeral if owned.keys() - ephemeral - set(self._list_programs()) else set()
 
-    def _list_short_lived(self, owned: Counter[PeerName]) -> set[PeerName]:
-        """Return the peers that get no share, and are no successors."""
-        return self.list_rationed(owned).union(self._list_programs())
-
     def _maintain_succession(self, owned: Counter[PeerName]) -> None:
         """Arrange for live hosts to reclaim the addresses of dead ones (docs/internals/ipam.md)."""
-        others = (owned.keys() & self._live) - {self._me, *self._list_short_lived(owned)}
+        others = (owned.keys() & self._live) - {self._me, *self._list_programs()}
+        for range_ in self._ownership.ranges[:1]:
+            others -= self.list_rationed(range_, owned)
         if not others:
             return
         known = owned.keys() | self._live  # A newcomer's owner map may be incomplete.
@@ -179,12 +177,14 @@ class Rebalancer:
         owned = self._ownership.count_by_owner(subnet)
         for peer, _ in owned.most_common():
             if peer in self._live and self._failures[peer, subnet] < MAX_FAILURES_PER_DONOR:
-                return peer if self.compute_deficit(self._me, peer, owned) else None
+                return peer if self.compute_deficit(self._me, peer, subnet, owned) else None
         return None
 
-    def compute_deficit(self, host: PeerName, donor: PeerName, owned: Counter[PeerName]) -> int:
+    def compute_deficit(
+        self, host: PeerName, donor: PeerName, subnet: Network, owned: Counter[PeerName]
+    ) -> int:
         """Return how many addresses ``donor`` owes ``host``, given each peer's ``owned`` count."""
-        hosts = {host, *owned}.difference(self._list_short_lived(owned))
+        hosts = {host, *owned}.difference(self._list_programs(), self.list_rationed(subnet, owned))
         if host not in hosts:
             return 0
         live = self._live | {host}
