@@ -122,6 +122,8 @@ class SessionManager:
             current = state.current
             if current is not None and current.is_clear != (current.remote in trusted):
                 self._tasks.set((Task.REKEY, state.peer), now)
+            handshakes = filter(None, (state.pending, state.unconfirmed))
+            state.outdated_indexes = tuple(each.our_index for each in handshakes)
             self._trusted_path.reset_backoff(state, now)
             for session in state.sessions:
                 if session.clear_with is not None and session.clear_with not in trusted:
@@ -290,7 +292,9 @@ class SessionManager:
         if is_diverted:
             session.clear_with = None
         self._establisher.activate(state, session, now)
-        if is_diverted:  # The peer sends unencrypted frames until the next handshake.
+        may_be_clear = not session.is_clear and session.remote in self.trusted
+        is_outdated = session.our_index in state.outdated_indexes and may_be_clear
+        if is_diverted or is_outdated:  # Only another handshake changes the agreement.
             self._tasks.set((Task.REKEY, state.peer), now)
         self._trusted_path.handle_activation(state, replaced, now)
 

@@ -60,6 +60,8 @@ class PeerState:
     """The peer's cookie for proving our address: (cookie, path, time received)."""
     never_clear: bool = False
     """Forces encryption; set if the peer responded from an address that we did not send to."""
+    outdated_indexes: tuple[int, ...] = ()
+    """Our indexes of the handshakes that were in progress when the trusted subnets last changed."""
     trusted_attempts: int = 0
     """The handshakes that have tried to move the session to a trusted address."""
     attempts: int = 0

@@ -310,3 +310,18 @@ def test_session_on_an_unpinned_device_is_encrypted(who):
     assert not saw_plaintext(cluster)
     causes = moved.engine.reports.explain(other.name, cluster.now)["causes"]
     assert any("device" in each["text"] for each in causes)
+
+
+@pytest.mark.parametrize("who", ["a", "b"])
+@pytest.mark.parametrize("moment_ms", range(0, 20, 2))
+def test_trust_granted_during_a_handshake_takes_effect(who, moment_ms):
+    cluster = Cluster(delay_s=0.002)
+    a, b = (cluster.add(name, trusted_subnets=NONE if name == who else ALL) for name in "ab")
+    b.connect(a)
+    cluster.run_for(moment_ms / 1000)
+    changed = a if who == "a" else b
+    changed.engine.set_trusted_subnets(ALL, cluster.now)
+    changed.drain()
+    cluster.run_for(2.0)
+    assert not a.connection(b)["encrypted"]
+    assert not b.connection(a)["encrypted"]
