@@ -11,11 +11,12 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from http import HTTPStatus
 from ipaddress import ip_address
+from socket import gethostname
 from typing import TYPE_CHECKING
 
 from meshnet.feature import Feature, Node, Parts
-from meshnet.hostnames import is_loopback_name
 from meshnet.http.messages import Answer, Request, Routes
+from meshnet.ids import split_host_port
 from meshnet.settings.parsing import parse_listen_address
 from meshnet.settings.setting import Setting
 
@@ -46,13 +47,6 @@ def build_health_routes(mesh: Mesh, is_ready: Callable[[], bool]) -> Routes:
     return {("GET", "/healthz"): healthz}
 
 
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return is_loopback_name(host)
-
-
 @asynccontextmanager
 async def _run(node: Node) -> AsyncIterator[Parts]:
     address = node.settings[ADDRESS]
@@ -60,12 +54,19 @@ async def _run(node: Node) -> AsyncIterator[Parts]:
         yield Parts()
         return
     from meshnet.features.status.pages import build_status_routes
+    from meshnet.http.host_header import check_host_header
 
-    # On other addresses, scrapers may use any name.
-    routes = build_status_routes(
-        node.mesh, node.report, lambda: node.is_ready, checks_host=_is_loopback(address[0])
-    )
+    names, is_loopback = {address[0].lower(), gethostname().lower()}, True
+
+    def check_host(request: Request) -> None:
+        # On other addresses, scrapers may use any name. Only HTTP/1.0 clients omit the header.
+        if is_loopback and request.host and (refused := check_host_header(request.host, names)):
+            raise refused
+
+    routes = build_status_routes(node.mesh, node.report, lambda: node.is_ready, check_host)
     async with node.serve(ADDRESS, address, routes) as served_at:
+        bound_host = split_host_port(served_at, None)[0].removeprefix("::ffff:")
+        is_loopback = ip_address(bound_host).is_loopback
         _log.info("status served", extra={"addr": served_at})
         yield Parts()
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from socket import gethostname
 
 from meshnet.aio.mesh import Mesh
 from meshnet.features.status import build_health_routes
-from meshnet.http.host_header import check_host_header
 from meshnet.http.messages import Answer, Request, Routes, as_json
 from meshnet.report import Report, describe_membership
 
@@ -17,26 +15,20 @@ def build_status_routes(
     mesh: Mesh,
     get_report: Callable[[], Report],
     is_ready: Callable[[], bool] = lambda: True,
-    *,
-    checks_host: bool = False,
+    check: Callable[[Request], None] = lambda _: None,
 ) -> Routes:
     """Build the routes for the JSON report, the plain-text status and the readiness check.
 
-    With ``checks_host``, the first two refuse requests for other sites' names.
+    The first two call ``check``, which may raise Refused.
     """
 
-    def read_report(request: Request) -> Report:
-        # A browser always sends a Host header, unlike an HTTP/1.0 client.
-        is_checked = checks_host and request.host
-        if is_checked and (refused := check_host_header(request.host, [gethostname().lower()])):
-            raise refused
-        return get_report()
-
     async def report(request: Request) -> Answer:
-        return as_json(read_report(request))
+        check(request)
+        return as_json(get_report())
 
     async def status(request: Request) -> Answer:
-        return Answer(format_status(read_report(request)).encode())
+        check(request)
+        return Answer(format_status(get_report()).encode())
 
     health = build_health_routes(mesh, is_ready)
     return {("GET", "/v1/report"): report, ("GET", "/"): status, **health}
