@@ -121,7 +121,8 @@ class PlaintextGuard(Protocol):
     def pin(self, host: str, source: str) -> bool:
         """Pin the route's devices if ``host`` has no pins; return False if it has other ones.
 
-        ``source`` is the local address, or "" for the route's. The pin is in force on return.
+        ``source`` is the local address, or "" for the route's. The pin is in force on return,
+        unless `find_troubles` reports otherwise.
         """
         ...
 
@@ -136,7 +137,7 @@ class PlaintextGuard(Protocol):
         ...
 
     def close(self) -> None:
-        """Remove the pins from the kernel, where they otherwise outlive this process."""
+        """Remove the pins from the kernel, unless a route has left its pinned devices."""
         ...
 
 

@@ -18,7 +18,7 @@ from meshnet.ids import Address, Network, PeerName
 from meshnet.linux import kernel
 from meshnet.linux.firewall import nftables
 from meshnet.linux.firewall.incremental.writer import GenerationDetector, ModelWriter
-from meshnet.linux.firewall.nftables import TableId
+from meshnet.linux.firewall.nftables import ElementChange, TableId
 from meshnet.linux.firewall.tables import (
     IP_FAMILIES,
     Set,
@@ -37,16 +37,24 @@ from meshnet.wire.datagram import DatagramType
 # The UDP payload starts at bit 64: with the type of a session's datagram and three zero bytes, or
 # with the flags of VXLAN, whose VNI is at bit 96 (RFC 7348 section 5). The packet of an encrypted
 # tunnel passes this hook before ESP. Destination NAT repeats the route lookup, hence `postrouting`.
+# An ICMP error quotes a received datagram. `leak_filter` drops those about VXLAN.
 _RULES = """
+set dropped {{ typeof {ip} daddr; flags dynamic; size 65535; }}
+chain refuse {{
+  add @dropped {{ {ip} daddr }}
+  counter drop
+}}
 chain plaintext {{
-  @th,64,32 {clear_data:#x} counter drop
-  @th,64,8 8 @th,96,24 {vni} rt ipsec missing counter drop
+  meta l4proto udp @th,64,32 {clear_data:#x} goto refuse
+  meta l4proto udp @th,64,8 8 @th,96,24 {vni} rt ipsec missing goto refuse
+  {quoted_payload} {clear_data:#x} drop
 }}
 chain postrouting {{
   type filter hook postrouting priority srcnat + 100;
-  meta l4proto udp {ip} daddr . oifname != @pins {ip} daddr @hosts jump plaintext
+  meta l4proto != tcp {ip} daddr . oifname != @pins {ip} daddr @hosts jump plaintext
 }}
 """
+_QUOTED_PAYLOADS = {4: "meta l4proto icmp @th,288,32", 6: "meta l4proto ipv6-icmp @th,448,32"}
 _IFNAME_BYTES = len(pack_ifname(""))
 
 
@@ -69,6 +77,8 @@ class NftablesGuard:
         """The remote addresses whose route uses another device than the pinned ones."""
         self._checked: set[Address] = set()
         """The diverted addresses after the last check, to which `pin` may have added since."""
+        self._misrouted: set[Address] = set()
+        """The remote addresses whose packets take another device than a route lookup returns."""
         self._indexes: set[int] = set()
         """The devices that any lookup has returned."""
         self._is_outdated = False
@@ -81,6 +91,7 @@ class NftablesGuard:
         self._pins = {host: names for host, names in self._pins.items() if self._is_trusted(host)}
         self._sources = {k: v for k, v in self._sources.items() if self._is_trusted(k)}
         self._diverted &= self._sources.keys()
+        self._misrouted &= self._sources.keys()
         self._write()
 
     def permits(self, host: str) -> bool:
@@ -105,10 +116,15 @@ class NftablesGuard:
         with ChangeWatcher(self._record_changes) as watcher:
             while True:
                 await watcher.wait()
-                if self._is_outdated or not watcher.is_subscribed:
-                    self._is_outdated = False
-                    if self._check_routes(list_hosts()):
-                        on_change()
+                is_outdated = self._is_outdated or not watcher.is_subscribed
+                self._is_outdated = False
+                dropped = self._take_dropped()
+                if not is_outdated:
+                    # A VRF, a port's rule or a firewall's fwmark can select another route.
+                    self._misrouted.update(filter(self._find_permitted_devices, dropped))
+                in_use = map(ip_address, list_hosts() if is_outdated else ())
+                if self._check_routes({*in_use, *dropped}):
+                    on_change()
                 await self._restore_rules()
 
     def find_troubles(self) -> list[Trouble]:
@@ -120,7 +136,9 @@ class NftablesGuard:
         return [Trouble("rules-rejected", text, "trusted-subnets", advice, command)]
 
     def close(self) -> None:
-        remove_plaintext_rules(self._peer)
+        # Otherwise a restart during an outage would pin the device of the default route.
+        if all(map(self._find_permitted_devices, self._pins.keys() - self._misrouted)):
+            remove_plaintext_rules(self._peer)
 
     def _is_trusted(self, address: Address) -> bool:
         return any(address in subnet for subnet in self._subnets)
@@ -132,9 +150,20 @@ class NftablesGuard:
         self._is_outdated |= has_device or has_route or changes.rules or changes.missed
         return self._is_outdated
 
-    def _check_routes(self, hosts: Iterable[str]) -> bool:
+    def _take_dropped(self) -> set[Address]:
+        """Return the addresses for which the kernel has dropped plaintext since the last call."""
+        dropped: set[Address] = set()
+        for version in {each.version for each in self._pins}:
+            table = _get_table_id(self._peer, version)
+            with contextlib.suppress(OSError):  # `_restore_rules` handles a missing table.
+                if keys := list(nftables.read_elements(table, "dropped")):
+                    nftables.change_elements([ElementChange(table, "dropped", {}, keys)])
+                dropped.update(map(ip_address, keys))
+        return dropped
+
+    def _check_routes(self, hosts: set[Address]) -> bool:
         """Look up the routes to ``hosts`` and the diverted ones; return True if those differ."""
-        addresses = self._diverted | (self._sources.keys() & map(ip_address, hosts))
+        addresses = self._diverted | (self._sources.keys() & hosts)
         diverted = {each for each in addresses if not self._find_permitted_devices(each)}
         has_changed = diverted != self._diverted or diverted != self._checked
         self._diverted, self._checked = diverted, set(diverted)
@@ -142,8 +171,10 @@ class NftablesGuard:
 
     def _find_permitted_devices(self, address: Address) -> frozenset[str]:
         """Return the devices of the route to ``address``, or none if plaintext must not take it."""
+        if address in self._misrouted:
+            return frozenset()
         try:
-            indexes = lookup_devices(address, self._sources[address], self._mark)
+            indexes = lookup_devices(address, self._sources.get(address), self._mark)
             links = [find_link_by_index(index) for index in indexes]
         except OSError:
             return frozenset()
@@ -180,7 +211,10 @@ class NftablesGuard:
         if not pins:
             return Table(id_, "")
         rules = _RULES.format(
-            ip=id_.family, vni=self._vni, clear_data=DatagramType.CLEAR_DATA << 24
+            ip=id_.family,
+            vni=self._vni,
+            clear_data=DatagramType.CLEAR_DATA << 24,
+            quoted_payload=_QUOTED_PAYLOADS[version],
         )
         devices = (host + pack_ifname(name) for host, names in pins.items() for name in names)
         host_type = f"ipv{version}_addr"

@@ -10,6 +10,7 @@ from netns.attaching import AUTO
 from netns.tools import MARKER_BYTES, Capture, marker_stream, wait_until
 
 TIMEOUT_S = 60
+_VXLAN_PORT = (6784).to_bytes(2, "big")
 PREFIXES = {4: "203.0.113.0/24", 6: "2001:db8:77::/64"}
 UNDERLAY_ADDRESS = {4: Underlay.ipv4, 6: Underlay.ipv6}
 
@@ -45,10 +46,10 @@ class CabledPair(contextlib.ExitStack):
             address = get_private_address(number, self._version)
             namespace.ip(f"addr replace {address}/{bits} dev {device} nodad")
 
-    def start(self, driver, *, target=None, trusted=None):
+    def start(self, driver, *, target=None, trust=()):
         self._driver = driver
-        trusted = trusted or PREFIXES[self._version]
-        options = *AUTO, "--bridge", "meshbr0", "--fastpath", driver, "--trusted-subnets", trusted
+        trust = trust or ("--trusted-subnets", PREFIXES[self._version])
+        options = *AUTO, "--bridge", "meshbr0", "--fastpath", driver, *trust
         self.one = self._site.host(1, *options)
         self.other = self._site.host(2, *options, target or get_private_address(1, self._version))
         self.one.address()
@@ -95,6 +96,13 @@ def check_killed_nodes(site, driver):
     """Check that the tunnels of killed nodes send no plaintext by another device."""
     with CabledPair(site) as pair, pair.capture_provider() as provider:
         pair.start(driver)
+        with Capture(pair.namespaces[0], "eth1") as cable:
+
+            def is_tunnelled():
+                frames = (each for each in cable.frames() if pair.marker in each)
+                return any(each[36:38] == _VXLAN_PORT for each in frames)
+
+            wait_until(is_tunnelled, TIMEOUT_S, "the marker in VXLAN")
         pair.one.kill()
         pair.other.kill()
         pair.wait_for_delivery()
@@ -102,7 +110,7 @@ def check_killed_nodes(site, driver):
 
         def has_dropped():
             rules = pair.namespaces[0].run("nft", "list ruleset ip").stdout
-            return re.search(r"ipsec missing counter packets [1-9]", rules)
+            return re.search(r"@dropped .*\s+counter packets [1-9]", rules)
 
         wait_until(lambda: has_dropped() or provider.has(pair.marker), TIMEOUT_S, "a packet")
         assert not provider.has(pair.marker)

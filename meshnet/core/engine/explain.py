@@ -89,7 +89,7 @@ def _describe_direct(components: Components, state: PeerState | None) -> str:
     if session is not None and components.sessions.trusted.is_diverted(session.remote):
         return (
             "linked, but encrypted: the route to the peer has left the device on which it was "
-            "trusted; to trust the new device, stop this node and start it again"
+            "trusted; to trust the new device, reload without --trusted-subnets, and then with it"
         )
     if session is None or session.is_clear or session.remote not in components.sessions.trusted:
         text = "linked, and frames take the direct path"
