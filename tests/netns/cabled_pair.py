@@ -80,6 +80,16 @@ class CabledPair(contextlib.ExitStack):
         with Capture(self.namespaces[1], "meshbr0") as overlay:
             wait_until(lambda: overlay.has(self.marker), TIMEOUT_S, "the marker at the other host")
 
+    def wait_for_tunnel(self):
+        """Wait until the first host's kernel sends the marker in VXLAN over IPv4."""
+        with Capture(self.namespaces[0], "eth1") as cable:
+
+            def is_tunnelled():
+                frames = (each for each in cable.frames() if self.marker in each)
+                return any(each[36:38] == _VXLAN_PORT for each in frames)
+
+            wait_until(is_tunnelled, TIMEOUT_S, "the marker in VXLAN")
+
     def divert(self, verb="add"):
         """Route the private addresses by eth0, which delivers them too."""
         for namespace, peer in zip(self.namespaces, (2, 1), strict=True):
@@ -96,16 +106,10 @@ def check_killed_nodes(site, driver):
     """Check that the tunnels of killed nodes send no plaintext by another device."""
     with CabledPair(site) as pair, pair.capture_provider() as provider:
         pair.start(driver)
-        with Capture(pair.namespaces[0], "eth1") as cable:
-
-            def is_tunnelled():
-                frames = (each for each in cable.frames() if pair.marker in each)
-                return any(each[36:38] == _VXLAN_PORT for each in frames)
-
-            wait_until(is_tunnelled, TIMEOUT_S, "the marker in VXLAN")
+        pair.wait_for_tunnel()
         pair.one.kill()
         pair.other.kill()
-        pair.wait_for_delivery()
+        pair.wait_for_tunnel()
         pair.divert()
 
         def has_dropped():

@@ -122,8 +122,8 @@ class SessionManager:
             current = state.current
             if current is not None and current.is_clear != (current.remote in trusted):
                 self._tasks.set((Task.REKEY, state.peer), now)
-            handshakes = filter(None, (state.pending, state.unconfirmed))
-            state.outdated_indexes = tuple(each.our_index for each in handshakes)
+            handshakes = state.pending, state.unconfirmed
+            state.outdated_indexes = tuple(each.our_index for each in handshakes if each)
             self._trusted_path.reset_backoff(state, now)
             for session in state.sessions:
                 if session.clear_with is not None and session.clear_with not in trusted:
