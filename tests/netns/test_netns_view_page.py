@@ -165,7 +165,7 @@ def test_page_survives_node_restart_and_links_to_another_view(lab, page):
     lab.hosts[0].kill()
     expect(banner).to_contain_text(re.compile("host-1, which .* has not responded since"))
     expect(banner).to_contain_text(re.compile(r"Retrying in \d+ s"))
-    other_url = lab.hosts[1].call_api("GET", "view")["address"]
+    other_url = lab.hosts[1].call_api("GET", "view")["address"].partition("?token=")[0]
     expect(banner.get_by_role("link", name="host-2")).to_have_attribute("href", other_url)
     lab.hosts[0].start()
     expect(page.locator("#live")).to_have_text("Live")
