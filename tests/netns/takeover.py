@@ -205,6 +205,8 @@ class TakeoverContract:
 def assert_no_fast_path_state(host: LabHost) -> None:
     peer = Identity.of_seed(load_seed(host.directory / "state", repair=False)).name
     assert not [name for name in list_indexes(host) if "mesh0-" in name]
-    assert get_table_name(peer) not in host.namespace.run("nft", "list", "tables").stdout
+    names = host.namespace.run("nft", "list", "tables").stdout.split()
+    own = {name for name in names if name.startswith(get_table_name(peer))}
+    assert own <= {f"{get_table_name(peer)}-plaintext"}  # That table guards user space too.
     for kind in ("policy", "state"):
         assert host.namespace.run("ip", "xfrm", kind).stdout == ""
