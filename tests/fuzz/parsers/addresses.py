@@ -20,7 +20,10 @@ COVERS = (
     "meshnet.ids:PeerName.parse",
     "meshnet.aio.config:parse_peer",
     "meshnet.aio.config:parse_advertise",
-    "meshnet.core.sessions.trusted_subnets",
+    "meshnet.core.sessions.trusted_subnets:parse_subnet",
+    "meshnet.core.sessions.trusted_subnets:TrustedSubnets.__init__",
+    "meshnet.core.sessions.trusted_subnets:TrustedSubnets.__contains__",
+    "meshnet.core.sessions.trusted_subnets:TrustedSubnets._covers",
 )
 
 _PORTS = (None, 6783)
