@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import socket
 import threading
@@ -92,7 +93,9 @@ class LockedMesh:
         """Return the lines of a host's SAs, policies, FDB and rules that name the thief."""
         addresses = {Underlay.ipv4(self.thief_number), Underlay.ipv6(self.thief_number)}
         script = "ip xfrm state; ip xfrm policy; bridge fdb; nft list ruleset"
-        lines = host.namespace.run("sh", "-c", script).stdout.splitlines()
+        listing = host.namespace.run("sh", "-c", script).stdout
+        # The plaintext guard only drops packets, and its pins belong to addresses, not to peers.
+        lines = re.sub(r"(?ms)^table \w+ \w+-plaintext \{$.*?^\}$", "", listing).splitlines()
         return [line for line in lines if addresses & {w.split("/")[0] for w in line.split()}]
 
     def print_logs(self):
