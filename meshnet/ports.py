@@ -107,6 +107,18 @@ class OffloadPort(FramePort, Protocol):
         ...
 
 
+class DevicePins(Protocol):
+    """The host's record of the underlay devices by which it has reached each trusted address."""
+
+    def permits(self, remote: Endpoint) -> bool:
+        """Return False if the route to ``remote`` is known to have left its pinned devices."""
+        ...
+
+    def pin(self, remote: Endpoint) -> bool:
+        """Pin the route's devices if ``remote`` has no pins; return False if it has other ones."""
+        ...
+
+
 class PlaintextGuard(Protocol):
     """Confines the plaintext for each trusted address to the underlay devices that it pins."""
 

@@ -32,14 +32,14 @@ from meshnet.core.engine.state_handler import StateHandler
 from meshnet.core.gossip.channels.manager import BadEntry, LatticeT, OpenChannel
 from meshnet.core.links.link import LinkId, LinkOutput, is_tunnel_dial
 from meshnet.core.membership.manager import BUILTIN_CHANNELS
-from meshnet.core.sessions.trusted_subnets import DevicePins, TrustedSubnets
+from meshnet.core.sessions.trusted_subnets import TrustedSubnets
 from meshnet.core.switch.switch import SWEEP_INTERVAL_S
 from meshnet.core.timers import TimerKey, Timers, earliest
 from meshnet.core.topology.routes import Route
 from meshnet.errors import CloseCode, ConfigError, DropReason
 from meshnet.events import ContentIgnored, DialFailed, Event
 from meshnet.ids import Address, ChannelId, Endpoint, Network, PeerName
-from meshnet.ports import Rng
+from meshnet.ports import DevicePins, Rng
 from meshnet.wire.datagram import DatagramType
 
 if TYPE_CHECKING:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable
-from typing import Protocol
 
 from meshnet.ids import Endpoint, Network, Remote
+from meshnet.ports import DevicePins
 
 
 def parse_subnet(text: str) -> Network:
@@ -14,18 +14,6 @@ def parse_subnet(text: str) -> Network:
     if "/" not in text:
         raise ValueError("the prefix length is missing")
     return ipaddress.ip_network(text)
-
-
-class DevicePins(Protocol):
-    """The host's record of the underlay devices by which it has reached each trusted address."""
-
-    def permits(self, remote: Endpoint) -> bool:
-        """Return False if the route to ``remote`` is known to have left its pinned devices."""
-        ...
-
-    def pin(self, remote: Endpoint) -> bool:
-        """Pin the route's devices if ``remote`` has no pins; return False if it has other ones."""
-        ...
 
 
 class TrustedSubnets:

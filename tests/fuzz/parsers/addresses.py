@@ -6,6 +6,7 @@ The first byte selects the parser, including whether the port is optional.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 from fuzz.plan import Plan
 from meshnet.aio.config import parse_advertise, parse_peer
@@ -20,10 +21,7 @@ COVERS = (
     "meshnet.ids:PeerName.parse",
     "meshnet.aio.config:parse_peer",
     "meshnet.aio.config:parse_advertise",
-    "meshnet.core.sessions.trusted_subnets:parse_subnet",
-    "meshnet.core.sessions.trusted_subnets:TrustedSubnets.__init__",
-    "meshnet.core.sessions.trusted_subnets:TrustedSubnets.__contains__",
-    "meshnet.core.sessions.trusted_subnets:TrustedSubnets._covers",
+    "meshnet.core.sessions.trusted_subnets",
 )
 
 _PORTS = (None, 6783)
@@ -73,6 +71,10 @@ def _check_subnet(text: str) -> None:
     inside = Endpoint.of(str(subnet.network_address), 1)
     # An IPv4-mapped IPv6 address is matched as IPv4.
     assert (inside in TrustedSubnets([subnet])) == (inside.is_ipv6 == (subnet.version == 6))
+    pins = SimpleNamespace(permits=lambda _: False, pin=lambda _: False)
+    diverted = TrustedSubnets([subnet], pins)
+    assert inside not in diverted
+    assert not diverted.pin(inside)
     assert PeerName(bytes(16)) not in TrustedSubnets([subnet])
     assert inside not in TrustedSubnets()
 
