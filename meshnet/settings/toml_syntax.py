@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from meshnet.settings.text_files import BYTE_ORDER_MARK, QUOTES
 
 # tomllib needs quadratic time and memory for a dotted key: gigabytes for one of 100 kB.
-# The limit is lower at the start of a line, where the text cannot be a dotted name in a string.
+# The limit is lower at the start of a line, where only a multi-line string holds a dotted name.
 _KEY_PART = r"""[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+"""
 _DEEP_KEY = re.compile(rf"(?m)(?:\.{_KEY_PART}){{256}}|^[ \t\[]*+(?:{_KEY_PART}\.){{8}}")
 _MESSAGE = re.compile(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)", re.DOTALL)
