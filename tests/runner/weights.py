@@ -14,7 +14,7 @@ _DEFAULT_LOAD = 0.7
 # Even a part that mostly waits has bursts, for example when its nodes start.
 _MIN_LOAD = 0.2
 # No process waits for these tiers' guests and pods, so the CPU time of a part omits theirs.
-_FIXED_LOADS = {"kubernetes": 0.6, "uml": 1.0}
+_FIXED_LOADS = {"kubernetes": 1.0, "uml": 1.0}
 
 
 class Weight(NamedTuple):
