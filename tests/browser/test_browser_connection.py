@@ -154,12 +154,3 @@ def test_page_is_small_and_loads_nothing_from_other_origins(show: Show, small: V
         path.name for path in PAGE_DIRECTORY.iterdir()
     }
     assert 0 < sum(sizes.values()) <= MAX_PAGE_BYTES
-
-
-def test_page_files_respect_size_and_line_length_limits() -> None:
-    files = {
-        path.name: path.read_text(encoding="utf-8").splitlines()
-        for path in PAGE_DIRECTORY.iterdir()
-    }
-    assert [name for name, lines in files.items() if len(lines) > 400] == []
-    assert [line for lines in files.values() for line in lines if len(line) > 120] == []

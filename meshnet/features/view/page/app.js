@@ -26,7 +26,7 @@ import { TroubleBanner, findTroubles, getSubject } from "./troubles.js";
 const ZOOM_STEP = 1.4;
 // A starting node changes its host's addresses, which makes a browser on that host abort its requests.
 const RELOAD_DELAY_MS = 5000;
-// Must match the breakpoint in style.css.
+// Must match the breakpoint in media.css.
 const narrowScreen = matchMedia("(max-width: 760px)");
 
 /** The current mesh, or null until the first snapshot. */
