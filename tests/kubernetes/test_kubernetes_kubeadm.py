@@ -123,7 +123,7 @@ class Operator:
 
     def _locate_servers(self, nodes):
         found = self.cluster.get("pods", f"--selector=app={WEB['app']}")
-        assert sorted(pod["spec"]["nodeName"] for pod in found) == sorted(nodes)
+        assert sorted(pod["spec"].get("nodeName", "") for pod in found) == sorted(nodes)
         assert all(map(is_ready, found))
         return [locate_pod(self.cluster, pod) for pod in found]
 
