@@ -35,7 +35,8 @@ function renderOtherViews(live) {
   const hosts = [...live.hosts.values()].filter(hasPage).slice(0, MAX_OTHER_PAGES);
   const links = hosts.map((host) => html`<a href="${host.page}" rel="noreferrer">${host.name}</a>`);
   if (links.length === 0) return html`Run <code>meshnet view</code> on any other host for the same view.`;
-  return html`The same view is available on ${joinList(links)}; <code>meshnet view --lasting</code> there prints its token.`;
+  return html`The same view is available on ${joinList(links)};
+    <code>meshnet view --lasting</code> there prints its token.`;
 }
 
 /** Render the instructions for adding a second host, if the mesh has only one. */
