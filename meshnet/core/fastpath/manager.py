@@ -548,7 +548,7 @@ class FastPaths:
         if not isinstance(session.remote, Endpoint):
             return "the session is relayed"
         if not session.is_clear and not self._can_seal:
-            return "this host lacks ESP or hardware AES, and --trusted-subnets is not mutual"
+            return "this host lacks ESP or hardware AES; plaintext needs mutual --trusted-subnets"
         host = session.remote.host
         if host in self._shared or self._by_host.get(host, peer) != peer:
             return f"another peer uses the same address ({host})"
