@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import functools
 import gc
 import threading
 from collections.abc import Awaitable, Callable
@@ -26,6 +27,17 @@ ALLOWED_GROWTH_BYTES = 2 * 1024 * 1024
 ALLOWED_OBJECTS = 200
 
 
+def clear_bounded_caches() -> None:
+    """Empty each `lru_cache` that has a limit. An unbounded one still counts as a leak.
+
+    Some cache peer names, and how far those have filled depends on how long each cycle took.
+    """
+    cache_type = type(functools.lru_cache(print))
+    for each in gc.get_objects():
+        if type(each) is cache_type and each.cache_info().maxsize is not None:
+            each.cache_clear()
+
+
 @define(frozen=True)
 class ResourceUsage:
     """A snapshot of the process's resource usage."""
@@ -38,6 +50,7 @@ class ResourceUsage:
 
     @classmethod
     def now(cls) -> ResourceUsage:
+        clear_bounded_caches()
         gc.collect()
         # Depending on heap layout, glibc may retain megabytes of freed packet buffers.
         getattr(ctypes.CDLL(None), "malloc_trim", int)(0)
