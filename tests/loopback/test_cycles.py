@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import functools
 import gc
 import threading
 from collections.abc import Awaitable, Callable
@@ -16,6 +15,8 @@ import uvloop
 from attrs import define
 
 from meshnet import Mesh, MeshConfig
+from meshnet.core.gossip.state import merkle
+from meshnet.core.gossip.sync import applier
 from meshnet.crdt import OrSet
 from meshnet.testing import MemoryPort, MemoryState
 from meshnet.wire.ciphers import CipherId
@@ -25,17 +26,8 @@ PSK = bytes(32)
 # Tolerance for variation without a leak: allocator pages, and objects in caches and counters.
 ALLOWED_GROWTH_BYTES = 2 * 1024 * 1024
 ALLOWED_OBJECTS = 200
-
-
-def clear_bounded_caches() -> None:
-    """Empty each `lru_cache` that has a limit. An unbounded one still counts as a leak.
-
-    Some cache peer names, and how far those have filled depends on how long each cycle took.
-    """
-    cache_type = type(functools.lru_cache(print))
-    for each in gc.get_objects():
-        if type(each) is cache_type and each.cache_info().maxsize is not None:
-            each.cache_clear()
+# These bounded caches keep peer names, and slow cycles fill them faster than quick ones.
+PEER_NAME_CACHES = merkle._shared_leaf, merkle.hash_key, applier._intern_id
 
 
 @define(frozen=True)
@@ -50,7 +42,8 @@ class ResourceUsage:
 
     @classmethod
     def now(cls) -> ResourceUsage:
-        clear_bounded_caches()
+        for cache in PEER_NAME_CACHES:
+            cache.cache_clear()
         gc.collect()
         # Depending on heap layout, glibc may retain megabytes of freed packet buffers.
         getattr(ctypes.CDLL(None), "malloc_trim", int)(0)
