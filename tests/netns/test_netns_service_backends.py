@@ -131,6 +131,9 @@ def test_states_survive_a_restart_of_the_node_and_a_drain_ends_with_its_containe
     assert published == [{"ready"}, {"stopping"}, {"draining"}]
     lab.sh("podman restart pod")
     wait_state(lab, "pod", "ready")
+    # A service that stays without a ready backend becomes a trouble in the next test.
+    lab.sh("docker unpause paused")
+    wait_state(lab, "paused", "ready")
 
 
 def test_client_that_starts_first_resolves_the_vip_and_the_network_stays_removable(lab):
