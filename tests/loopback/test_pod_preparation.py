@@ -31,6 +31,14 @@ print(settings.plan.variables["MESHNET_NICKNAME"], *sys.modules)
     assert {"asyncio", "attrs", "nacl", "ssl", "meshnet.core"}.isdisjoint(modules)
 
 
+def test_a_child_returns_its_result_on_a_python_without_memfd_create():
+    code = """
+vars(os).pop("memfd_create", None)
+print(call_in_child(lambda: 6 * 7))
+"""
+    assert run_python("-c", PRELUDE + code).stdout == "42\n"
+
+
 @pytest.mark.slow
 def test_help_and_an_invalid_option_end_the_launcher():
     result = run_python("-m", "meshnet.node.pod", "--help")

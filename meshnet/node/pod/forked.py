@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import BinaryIO, NoReturn, TypeVar, cast
 
 from meshnet.errors import MeshError
+from meshnet.node.pod.anonymous_file import open_anonymous_file
 
 T = TypeVar("T")
 
@@ -20,7 +21,7 @@ def call_in_child(function: Callable[[], T]) -> T:
 
     Raises the function's MeshError, OSError or SystemExit, or ChildProcessError after a crash.
     """
-    with os.fdopen(os.memfd_create("outcome"), "w+b") as file:
+    with open_anonymous_file("outcome") as file:
         pid = os.fork()
         if pid == 0:
             _run_child(function, file)

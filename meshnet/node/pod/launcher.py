@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-import os
 import signal
 import time
 from collections import deque
@@ -25,6 +24,7 @@ from meshnet.client import Client
 from meshnet.errors import ApiError, MeshError, StateError
 from meshnet.features.ipam import HOST
 from meshnet.features.kubernetes.pod_layout import FORMER_CLUSTER_FILE, GRACE_PERIOD_S
+from meshnet.node.pod.anonymous_file import open_anonymous_file
 from meshnet.node.pod.forked import call_in_child
 from meshnet.node.pod.init import Child, Init
 from meshnet.node.pod.paths import get_marker_path
@@ -202,7 +202,7 @@ class Launcher:
 
     def _run_bootstrap(self) -> tuple[int, Mapping[str, str]]:
         """Run the bootstrap, and return the container's exit status and the node's variables."""
-        with os.fdopen(os.memfd_create("bootstrap"), "rb") as output:
+        with open_anonymous_file("bootstrap") as output:
             child = self._init.spawn(
                 self._plan.bootstrap, self._plan.variables, stdout=output.fileno()
             )
