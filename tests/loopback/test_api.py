@@ -289,6 +289,8 @@ def test_malformed_requests_do_not_affect_other_clients(tmp_path: Path, data: by
     run(test)
 
 
+# The child takes no lock that another thread could hold.
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_user_outside_the_group_cannot_connect(tmp_path: Path) -> None:
     require("the privilege to become another user", *AS_NOBODY, "true")
     path = tmp_path / "api.sock"

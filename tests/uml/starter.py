@@ -11,6 +11,7 @@ import signal
 import sys
 
 _CLONE_NEWNET = 0x40000000  # sched.h
+_MFD_CLOEXEC = 1  # memfd.h
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -34,7 +35,8 @@ def _spawn(holder: int, command: list[str], files: list[int]) -> int:
 
 
 def _run(holder: int, command: list[str], stdin: bytes, timeout_s: float) -> tuple[object, ...]:
-    files = [os.memfd_create(name) for name in ("input", "output", "errors")]
+    # conda's Python lacks `os.memfd_create`.
+    files = [_libc.memfd_create(name, _MFD_CLOEXEC) for name in (b"input", b"output", b"errors")]
     try:
         os.pwrite(files[0], stdin, 0)
         child = _spawn(holder, command, files)
