@@ -21,14 +21,15 @@ is_root() { [ "$(id -u)" = 0 ]; }
 
 in_ci() { [ "${CI:-}" = true ]; }
 
-# Prefer the system's Python: distributions build it with profile-guided optimisation, which saves a node a fifth of its
-# CPU time per byte. PYTHON=... selects another.
-if [ -z "${PYTHON:-}" ]; then
-  PYTHON=python3
-  if /usr/bin/python3 -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-    PYTHON=/usr/bin/python3
-  fi
-fi
+# find_python: prints the Python of .python-version, or else the distribution's, or else the name python3.
+find_python() {
+  # A version manager links to its Pythons from a home directory, which a systemd service cannot read.
+  "python$(tr -d '\r' <.python-version)" -c 'import os, sys; print(os.path.realpath(sys._base_executable))' ||
+    /usr/bin/python3 -c 'import ensurepip, sys, venv; assert sys.version_info >= (3, 11); print(sys.executable)' ||
+    echo python3
+}
+
+PYTHON=${PYTHON:-$(find_python 2>/dev/null)}
 export PYTHON
 
 # quietly LOG COMMAND...: keeps the output in LOG and shows the end of it only when the command fails.

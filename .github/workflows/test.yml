@@ -16,13 +16,22 @@ concurrency:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.15", "3.11"] # That of .python-version, and the oldest.
     runs-on: ubuntu-24.04
     timeout-minutes: 30
+    env:
+      PYTHON: python${{ matrix.python }}
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           fetch-depth: 0 # The compatibility tests unpack former releases.
           persist-credentials: false
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+        with:
+          python-version: ${{ matrix.python }}
       - run: sudo tools/deps.sh test
       - run: make test
       - run: make demo
@@ -40,7 +49,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install --upgrade pip # For --group.
       - run: "python -m pip install --only-binary :all: -e . --group portable-tests"
       - run: python tests/portable/library_tests.py

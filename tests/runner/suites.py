@@ -33,7 +33,8 @@ SETUPS = {
     "debian": "tools/debian-root.sh bookworm && tools/debian-root.sh trixie",
     "arm64": "tools/vm.sh kernel-bookworm-arm64 && tools/vm-root.sh arm64",
     "application": "tools/application.sh",
-    "newest-python": "tools/newest-python.sh",
+    "oldest-python": "tools/other-python.sh oldest",
+    "newest-python": "tools/other-python.sh newest",
     "wine": "tools/wine.sh",
 }
 _DEEP_SETUPS = {
@@ -161,10 +162,11 @@ def _list_deep_parts() -> Iterator[Part]:
         paths = [files.get(f"kubernetes/{each}", "tests/kubernetes") for each in subjects]
         setups = _DEEP_SETUPS["kubernetes"]
         yield build_part(f"kubernetes/{name}", paths, "", setups, DEEP_VARIABLES | variables)
-    yield from _list_newest_python_parts()
+    yield from _list_other_python_parts("oldest-python")
+    yield from _list_other_python_parts("newest-python")
 
 
-def _list_newest_python_parts() -> Iterator[Part]:
+def _list_other_python_parts(python: str) -> Iterator[Part]:
     # pytest turns warnings into errors only in its own process, but the examples run in others.
     variables = {"PYTHONWARNINGS": "error::DeprecationWarning"}
     programs = [f"tests/netns/test_netns_{each}.py" for each in ("examples", "layers", "programs")]
@@ -173,8 +175,8 @@ def _list_newest_python_parts() -> Iterator[Part]:
         ("examples", ["tests/loopback/test_examples.py"], ""),
         ("netns", programs, "-k 'example or layers'"),
     ):
-        setups, venv = ["deep", "newest-python"], ".venv/newest-python"
-        yield build_part(f"newest-python/{name}", paths, options, setups, variables, venv)
+        setups, venv = ["deep", python], f".venv/{python}"
+        yield build_part(f"{python}/{name}", paths, options, setups, variables, venv)
 
 
 SUITES = {
