@@ -16,6 +16,7 @@ import pytest
 
 from meshnet import Mesh, MeshConfig
 from meshnet.containers.run_states import RunStates
+from meshnet.features.docker import standby, standby_launcher
 from meshnet.values import Mutable, Value
 
 
@@ -95,3 +96,24 @@ def test_tcp_fallback_works_without_the_constant_for_unsent_bytes(monkeypatch):
                 assert one.report()["connections"][0]["path"] == "tcp"
 
     asyncio.run(ping())
+
+
+def test_docker_standby_is_detached_if_posix_spawn_lacks_setsid(monkeypatch, tmp_path):
+    posix_spawn, pids = os.posix_spawn, []
+
+    def spawn(*arguments, setsid=False, **options):
+        if setsid:
+            raise NotImplementedError
+        pids.append(posix_spawn(*arguments, **options))
+        return pids[-1]
+
+    script = tmp_path / "standby.py"
+    script.write_text("import signal; signal.pause()")
+    monkeypatch.setattr(standby, "__file__", str(script))
+    monkeypatch.setattr(os, "posix_spawn", spawn)
+    launcher = standby_launcher.TransientStandby()
+    launcher.start()
+    try:
+        assert os.getpgid(pids[0]) == pids[0]
+    finally:
+        launcher.stop()

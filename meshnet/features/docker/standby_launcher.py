@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 import sys
+from functools import partial
 
 from meshnet.features.docker import standby
 
@@ -27,9 +28,15 @@ class TransientStandby:
             command = [sys.executable, "-I", "-S", standby.__file__, standby.TRANSIENT_OPTION]
             # A reader of this process's output must get EOF when this process exits.
             streams = [(os.POSIX_SPAWN_OPEN, fd, os.devnull, os.O_RDWR, 0) for fd in range(3)]
-            self._pid = os.posix_spawn(
-                sys.executable, command, {}, file_actions=streams, setsid=True, setsigmask=()
+            spawn = partial(
+                os.posix_spawn, sys.executable, command, {}, file_actions=streams, setsigmask=()
             )
+            try:
+                self._pid = spawn(setsid=True)
+            except NotImplementedError:
+                # This Python was built for an old C library, as conda's is. A terminal signals
+                # only its foreground process group and its session leader.
+                self._pid = spawn(setpgroup=0)
 
     def stop(self) -> None:
         """Stop the standby, if it has been started, and wait for it to exit."""
