@@ -148,6 +148,10 @@ def _list_system_parts() -> Iterator[Part]:
     yield build_part("portable", ["tests/portable"], setups=["wine"])
     for name, path in list_files("netns"):
         yield build_part(name, [path], "--timeout 600", ["system"])
+    # The node's memory budget is for the Python on which the package runs in Debian 12.
+    if Path("/usr/bin/python3.11").exists():
+        paths, python = ["tests/loopback/test_footprint.py"], "oldest-python"
+        yield build_part(f"{python}/footprint", paths, setups=[python], venv=f".venv/{python}")
 
 
 def _list_deep_parts() -> Iterator[Part]:
