@@ -46,7 +46,7 @@ echo '127.0.0.1 localhost' >"$root/etc/hosts"
 ln -s mawk "$root/usr/bin/awk"
 mkdir -p "$root"/usr/local/bin "$root"/opt
 # Bytecode is the same on all architectures. The guest ignores that of another Python version.
-"$PYTHON" -m compileall -qq -s "$root" -p / "$root"/usr/lib/python3* || true
+/usr/bin/python3 -m compileall -qq -s "$root" -p / "$root"/usr/lib/python3* || true
 # The guest has no network.
 : >"$root/etc/apt/sources.list"
 rm -rf "$root"/usr/share/{doc,info,locale,man}/*

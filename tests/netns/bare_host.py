@@ -20,14 +20,18 @@ COMMAND = f"{sys.executable} -m meshnet"
 
 # The directories that `install` writes to. Each host also has its own /run.
 PRIVATE_DIRS = ("/etc", "/opt", "/usr/local/bin", "/var/lib", "/var/log")
+# A host's private /opt would hide a Python that is installed there.
+_PYTHON_DIR = Path(sys.base_prefix).resolve()
+_KEEP_PYTHON = f'mkdir -p "$1{_PYTHON_DIR}" && mount --bind -o ro {_PYTHON_DIR} "$1{_PYTHON_DIR}"'
 SETUP_SCRIPT = f"""set -e
 mount --make-rprivate /
+{_KEEP_PYTHON if _PYTHON_DIR.is_relative_to("/opt") else ""}
 mkdir -p "$1/programs" && mount --bind /usr/local/bin "$1/programs"
 for place in {" ".join(PRIVATE_DIRS)}; do
   mkdir -p "$1$place"
   [ "$place" != /etc ] || cp -a /etc "$1"
   [ "$place" != /usr/local/bin ] || ln -s "$1"/programs/* "$1$place/"
-  mount --bind "$1$place" "$place"
+  mount --rbind "$1$place" "$place"
 done
 mount -t tmpfs -o mode=755 tmpfs /run
 echo ready
@@ -89,8 +93,9 @@ class BareHost:
         wait_until(
             lambda: "tentative" not in self.check_output("ip addr"), 10, "IPv6 DAD to complete"
         )
+        find = f"find {' '.join(PRIVATE_DIRS)} /run -path {_PYTHON_DIR} -prune -o"
         commands = (
-            f"find {' '.join(PRIVATE_DIRS)} /run -printf '%M %U %s %p %l\n' | sort -k 4",
+            f"{find} -printf '%M %U %s %p %l\n' | sort -k 4",
             "cd /etc && find . -type f -exec sha256sum {} + | sort",
             *("ip link", "ip addr", "ip rule", "ip -4 route show table all"),
             "ip -6 route show table all",

@@ -41,6 +41,11 @@ def unpack_first_release(directory: Path) -> Path:
 def unpack(commit: str, directory: Path) -> Path:
     """Extract the package at ``commit`` into ``directory``, and return that directory."""
     _read_archive(commit, "meshnet").extractall(directory)
+    if sys.platform == "linux" and not hasattr(os, "pidfd_open"):
+        package = directory / "meshnet"
+        shutil.copy(ROOT / "tests/support/missing_functions.py", package / "_missing_functions.py")
+        with (package / "__init__.py").open("a") as file:
+            file.write("from . import _missing_functions\n_missing_functions.supply()\n")
     return directory
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import compileall
 import re
 import shutil
 import subprocess
@@ -46,7 +45,8 @@ def copy_work_tree(clone: Path) -> None:
             (clone / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, clone / name)
     # This saves minutes of emulation if the host has the guest's version of Python.
-    compileall.compile_dir(clone / "meshnet", ddir=CLONE / "meshnet", quiet=1)
+    compile_all = ["/usr/bin/python3", "-m", "compileall", "-q", "-d", CLONE / "meshnet"]
+    subprocess.run([*compile_all, clone / "meshnet"], check=True)
 
 
 def read_commands(heading: str) -> list[str]:

@@ -53,6 +53,7 @@ def _control_file(descriptor, command, *arguments, real=fcntl.fcntl):
 for module, names in _LINUX_NAMES.items():
     for name in names.split():
         vars(module).pop(name, None)
+os.process_cpu_count = os.cpu_count  # As `os` defines it without `sched_getaffinity`.
 sys.modules.update(uvloop=None, pytun=None)
 socket.socket.getsockopt = _refuse_linux_options(socket.socket.getsockopt)
 socket.socket.setsockopt = _refuse_linux_options(socket.socket.setsockopt)
