@@ -31,6 +31,12 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 gc.set_threshold(20_000)
 
 
+def pytest_runtest_setup() -> None:
+    # Importing the command line freezes the heap. Hypothesis then cannot see the owner of its
+    # random generator, and warns.
+    gc.unfreeze()
+
+
 @pytest.fixture
 def frozen_heap() -> Iterator[None]:
     """Hide the existing objects from `gc.collect`, which would scan every collected test."""

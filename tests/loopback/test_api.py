@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import socket
 import stat
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -289,8 +289,6 @@ def test_malformed_requests_do_not_affect_other_clients(tmp_path: Path, data: by
     run(test)
 
 
-# The child takes no lock that another thread could hold.
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_user_outside_the_group_cannot_connect(tmp_path: Path) -> None:
     require("the privilege to become another user", *AS_NOBODY, "true")
     path = tmp_path / "api.sock"
@@ -300,24 +298,19 @@ def test_user_outside_the_group_cannot_connect(tmp_path: Path) -> None:
 
     def as_nobody() -> str:
         """Connect as uid 65534 in a child process and return the outcome."""
-        read_end, write_end = os.pipe()
-        child = os.fork()
-        if child == 0:
-            os.setgroups([])
-            os.setgid(65534)
-            os.setuid(65534)
-            try:
-                with socket.socket(socket.AF_UNIX) as connection:
-                    connection.connect(str(path))
-                outcome = "connected"
-            except OSError as error:
-                outcome = type(error).__name__
-            os.write(write_end, outcome.encode())
-            os._exit(0)
-        os.close(write_end)
-        os.waitpid(child, 0)
-        with os.fdopen(read_end) as pipe:
-            return pipe.read()
+        # The child drops its privileges itself, because that user may not be able to run Python.
+        code = """
+import os, socket, sys
+os.setgroups([])
+os.setgid(65534)
+os.setuid(65534)
+try:
+    socket.socket(socket.AF_UNIX).connect(sys.argv[1])
+    print("connected")
+except OSError as error:
+    print(type(error).__name__)
+"""
+        return subprocess.check_output([sys.executable, "-c", code, path], text=True).strip()
 
     async def test() -> None:
         async with served(path):

@@ -12,8 +12,8 @@ from support.measured_node import run_node_with_peers
 
 PEERS = 20
 # The budget is 40 MiB, which `make test-system` checks on Debian 12's Python. Python 3.15 misses it
-# by 8 MiB, with its larger code objects and libraries, so the second limit only detects growth.
-MAX_MEMORY_BYTES = (40 if sys.version_info < (3, 12) else 50) * 1024 * 1024
+# by 8 MiB, with its larger code objects and libraries, so its limit only detects growth.
+MAX_MEMORY_BYTES = (50 if sys.version_info[:2] == (3, 15) else 40) * 1024 * 1024
 
 
 @pytest.mark.slow

@@ -103,8 +103,8 @@ def select(parts, name):
 
 
 def test_the_two_suites_select_each_file_once_and_deep_selects_all(suites):
-    # `oldest-python` repeats tests with another interpreter.
-    parts = [each for each in suites["test"] + suites["system"] if each.tier != "oldest-python"]
+    repetition = "oldest-python/footprint"  # It uses another interpreter.
+    parts = [each for each in suites["test"] + suites["system"] if each.name != repetition]
     for name in TEST_FILES:
         commands = [part.command for part in select(parts, name)]
         markers = [re.findall(r"-m ('not slow'|slow)", each) for each in commands]

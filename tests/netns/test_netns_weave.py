@@ -118,9 +118,9 @@ def test_the_guide_moves_three_hosts_and_rolls_one_back(site):
 
 def test_install_and_check_host_point_to_the_guide(site):
     host = WeaveHost(site, 1)
-    before = host.follow("ls -R -I __pycache__ /etc /opt /var/lib")
+    before = host.follow("ls -R /etc /opt /var/lib")
     assert "weave-migration.md" in get_error_line(host.run("meshnet install"), 1)
-    assert host.follow("ls -R -I __pycache__ /etc /opt /var/lib") == before
+    assert host.follow("ls -R /etc /opt /var/lib") == before
 
     def mentions_guide():
         return "weave-migration.md" in str(json.loads(host.follow("meshnet check-host --json")))
