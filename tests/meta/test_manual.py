@@ -12,6 +12,11 @@ import pytest
 from support.tree import ROOT, relative
 
 PAGES = [ROOT / "README.md", ROOT / "deploy/README.md", *sorted(ROOT.glob("docs/**/*.md"))]
+CONTRIBUTOR_PAGES = [
+    ROOT / "CONTRIBUTING.md",
+    ROOT / "tests/README.md",
+    ROOT / "benchmarks/README.md",
+]
 
 
 @pytest.mark.slow
@@ -30,7 +35,7 @@ def test_site_has_every_page_without_dead_links_or_raw_markdown(tmp_path):
         assert not re.findall(r".*(?:```|\|---|\]\().*|^- .*", prose, re.M), page
 
 
-@pytest.mark.parametrize("page", PAGES, ids=relative)
+@pytest.mark.parametrize("page", PAGES + CONTRIBUTOR_PAGES, ids=relative)
 def test_shell_blocks_have_no_comments(page):
     """Interactive zsh passes a comment to the command as arguments."""
     blocks = re.findall(r"```sh\n(.*?)```", page.read_text(encoding="utf-8"), re.S)
