@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import stat
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -137,13 +138,23 @@ def _is_journal_file(path: Path) -> bool:
     return False
 
 
+def _is_missing(directory: Path) -> bool:
+    """Return True if no such directory exists. Python 3.14's `is_dir` would also hide EACCES."""
+    try:
+        return not stat.S_ISDIR(directory.stat().st_mode)
+    except (FileNotFoundError, NotADirectoryError):
+        return True
+    except OSError:  # Locking the directory reports the cause.
+        return False
+
+
 @contextmanager
 def lock_for_wipe(directory: Path) -> Iterator[LockedState | None]:
     """Lock a state directory for deletion and yield it, or None if it does not exist.
 
-    Raises StateError if a node is using it.
+    Raises StateError if a node is using it, or if it is inaccessible.
     """
-    if not directory.is_dir():
+    if _is_missing(directory):
         yield None
         return
     lock = lock_directory(directory)

@@ -45,7 +45,7 @@ def check_config(
     if file is not None and names_file:
         raise ConfigError(f"both {file} and {CONFIG.option} specified; use only one")
     if file is None and not names_file and not environment.get(CONFIG.variable):
-        file = paths.SETTINGS if paths.SETTINGS.exists() else None
+        file = _find_installed_file()
     config_options = [] if file is None else [CONFIG.option, str(file)]
     merged = read_sources([*config_options, *options], environment, load)
     config = build_config(merged, environment)
@@ -62,3 +62,16 @@ def check_config(
     is_locked = os.path.exists(config.state_dir / OWNER_FILE)  # noqa: PTH110  # It never raises.
     security = get_security_warnings(config.mesh, is_locked=is_locked)
     return {"settings": settings, "warnings": [*config.warnings, *security, *ignored]}
+
+
+def _find_installed_file() -> Path | None:
+    """Return the installed configuration file, or None if there is none. Raises ConfigError."""
+    try:
+        # Only root may search the directory, and Python 3.14's `exists` hides that error.
+        paths.SETTINGS.stat()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        reason = f"cannot read {paths.SETTINGS}: {error.strerror}"
+        raise ConfigError(f"{reason}; run the command as root, or name another file") from error
+    return paths.SETTINGS

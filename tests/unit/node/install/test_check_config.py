@@ -12,6 +12,7 @@ from meshnet.errors import ConfigError
 from meshnet.node.install import paths
 from meshnet.node.install.check_config import check_config
 from meshnet.node.install.commands import check_config as command
+from support.permissions import deny_access
 
 
 def write(path: Path, text: str) -> Path:
@@ -62,6 +63,13 @@ def test_installed_file_is_the_default(tmp_path: Path, installed: Path) -> None:
     ):
         [mtu] = check_config(file, options, environment)["settings"]
         assert mtu["source"] == source
+
+
+def test_inaccessible_installed_file_is_not_taken_for_a_missing_one(installed: Path) -> None:
+    write(installed, "mtu = 1300\n")
+    with deny_access(installed.parent), pytest.raises(ConfigError) as raised:
+        check_config(None, [], {})
+    assert str(installed) in str(raised.value)
 
 
 def test_invalid_configuration_raises_config_error(tmp_path: Path) -> None:
