@@ -115,7 +115,8 @@ def _confirm() -> None:
 def _wait_for_stop(client: Client, state_dir: Path) -> None:
     """Wait until the node has stopped and removed its state. Raises ApiError on timeout."""
     deadline = time.monotonic() + _STOP_TIMEOUT_S
-    while client.answers or _exists(state_dir / "identity"):
+    # The node deletes its lock file last.
+    while client.answers or _exists(state_dir / "lock"):
         if time.monotonic() > deadline:
             raise ApiError("the node left the mesh but did not stop; check its log")
         time.sleep(_POLL_S)

@@ -75,6 +75,38 @@ def test_running_node_leaves_permanently_and_removes_its_state(tmp_path: Path) -
         assert staying.poll() is None
 
 
+SLOW_DISK_FEATURE = """
+import sys
+import time
+from contextlib import asynccontextmanager
+
+from meshnet.feature import Feature, Parts
+
+
+def delay_deletion(event, arguments):
+    if event == "os.remove" and str(arguments[0]).endswith("life.json"):
+        time.sleep(2)
+
+
+@asynccontextmanager
+async def run(node):
+    sys.addaudithook(delay_deletion)
+    yield Parts()
+
+
+FEATURE = Feature("slow", run)
+"""
+
+
+@pytest.mark.slow
+def test_reset_returns_only_after_a_slow_node_has_removed_all_its_files(tmp_path: Path) -> None:
+    feature, one = tmp_path / "slow.py", tmp_path / "one"
+    feature.write_text(SLOW_DISK_FEATURE)
+    with running(one, "--feature", str(feature)):
+        assert reset(one, "--force").returncode == 0
+        assert list(one.glob("state/*")) == []
+
+
 @pytest.mark.slow
 def test_nothing_is_removed_without_confirmation(tmp_path: Path) -> None:
     with running(tmp_path / "one") as process:
