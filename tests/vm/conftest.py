@@ -60,7 +60,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if machine := _find_machine(item):
-            item.add_marker(pytest.mark.timeout(0))
+            # The first marker wins, and only the guest must enforce a test's own timeout.
+            item.add_marker(pytest.mark.timeout(0), append=False)
             if reason := machine.find_skip_reason():
                 item.add_marker(pytest.mark.skip(reason=reason))
     # Each guest's tests become consecutive, in the order of their module.

@@ -1,13 +1,23 @@
 """The guest is the kind of host that the other tests of this tier assume."""
 
 import platform
+import signal
 import subprocess
 from pathlib import Path
+
+import pytest
 
 from meshnet.linux.flow_cache.cache import FlowCache
 from support.flow_cache import find_unavailability
 
 RELEASES = {"bullseye": "5.10.", "bookworm": "6.1.", "trixie": "6.12."}
+
+
+@pytest.mark.timeout(3)
+def test_only_the_guest_enforces_a_tests_own_timeout(kernel):
+    """As the module's first test, this one waits on the host for a boot, which takes longer."""
+    remaining_s, _ = signal.getitimer(signal.ITIMER_REAL)
+    assert 0 < remaining_s <= 3
 
 
 def test_guest_has_debians_kernel_with_modules_and_cgroup_v2(kernel):
