@@ -65,8 +65,9 @@ def list_table_kinds(listings):
 @pytest.mark.parametrize(
     "suite", [each if each == OF_IMAGE else pytest.param(each, marks=deep_only) for each in SUITES]
 )
-def test_each_nft_reads_the_tables_that_another_has_written(site, monkeypatch, suite):
-    directory, readers = site.directory, [find_nft(each) for each in SUITES if each != suite]
+def test_each_nft_reads_the_tables_that_another_has_written(site, tmp_path, monkeypatch, suite):
+    # A wrapper can outlive its node, and would write while the site's directory is being removed.
+    directory, readers = tmp_path, [find_nft(each) for each in SUITES if each != suite]
     script = WRAPPER.format(writer=find_nft(suite), readers=" ".join(readers), directory=directory)
     (directory / "nft").write_text(script)
     (directory / "nft").chmod(0o755)
