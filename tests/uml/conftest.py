@@ -44,7 +44,7 @@ def _scale_timeout(wait: Callable[..., Any]) -> Callable[..., Any]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     reason = find_skip_reason()
     for item in _select_uml_items(items) if not IS_GUEST else ():
-        # The first marker wins, and only the guest must enforce a test's own timeout.
+        # The first marker wins. This one must, so that only the guest enforces a timeout.
         item.add_marker(pytest.mark.timeout(0), append=False)
         if reason:
             item.add_marker(pytest.mark.skip(reason=reason))

@@ -60,7 +60,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if machine := _find_machine(item):
-            # The first marker wins, and only the guest must enforce a test's own timeout.
+            # The first marker wins. This one must, so that only the guest enforces a timeout.
             item.add_marker(pytest.mark.timeout(0), append=False)
             if reason := machine.find_skip_reason():
                 item.add_marker(pytest.mark.skip(reason=reason))
