@@ -25,10 +25,11 @@ pytestmark = [
     pytest.mark.timeout(400),
 ]
 
-# Runs a node that collects leases early and often, and tolerates a slow dockerd.
+# Runs a node that collects leases early and often, and tolerates a slow dockerd. The grace period
+# must outlast the creation of an endpoint on a busy machine, or the node deletes its veth pair.
 NODE = """from meshnet.features.docker import former_addresses, leases
 former_addresses._TIMEOUT_S = 6.0
-leases._ENDPOINT_GRACE_S, leases._POLL_INTERVAL_S = 1.0, 0.2
+leases._ENDPOINT_GRACE_S, leases._POLL_INTERVAL_S = 10.0, 0.2
 from meshnet.node.__main__ import main
 main()
 """
