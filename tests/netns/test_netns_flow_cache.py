@@ -624,7 +624,8 @@ def test_only_busy_flows_are_admitted_after_a_surge_of_short_ones(site):
     wait_until(lambda: send_short_flows(range(10_000, 10_300)), TIMEOUT_S, "the first entries")
     wait_until(lambda: not send_short_flows(range(10_000, 10_300)), 10, "a higher threshold")
     with Connection(client, server) as connection:
-        connection.warm_up(host)
+        # One burst must reach the threshold, because a slow node's reports separate the bursts.
+        connection.warm_up(host, count=200)
 
 
 def test_cache_resumes_once_other_programs_have_left_the_ports(site):
