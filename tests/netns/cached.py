@@ -52,18 +52,18 @@ class Connection(contextlib.ExitStack):
                     received += receiver.recv(size - len(received))
                 assert received == data
 
-    def warm_up(self, *hosts, name="hits", count=_ROUND_TRIPS, size=1000):
-        """Exchange bursts of ``count`` round trips until both directions hit each host's cache."""
+    def warm_up(self, *hosts, name="hits", size=1000):
+        """Exchange data until both directions hit the cache of each host."""
         # The tunnel shortcut takes UDP only outbound, so its inbound direction has plain hits.
         directions = 2
         if name == "shortcut_hits" and self.near.type == socket.SOCK_DGRAM:
-            self.warm_up(*hosts, count=count, size=size)
+            self.warm_up(*hosts, size=size)
             directions = 1
-        min_hits = 0.75 * directions * count
+        min_hits = 0.75 * directions * _ROUND_TRIPS
 
         def is_cached():
             before = [read_counter(host, name) for host in hosts]
-            self.exchange(count, size)
+            self.exchange(size=size)
             after = [read_counter(host, name) for host in hosts]
             return all(b - a > min_hits for a, b in zip(before, after, strict=True))
 

@@ -621,11 +621,17 @@ def test_only_busy_flows_are_admitted_after_a_surge_of_short_ones(site):
         time.sleep(0.3)
         return read_counter(host, "entries") - before
 
+    def is_burst_cached(connection, round_trips=200):
+        """Return True if most packets of a burst, in both directions, hit the cache."""
+        before = read_counter(host)
+        connection.exchange(round_trips)
+        return read_counter(host) - before > 0.75 * 2 * round_trips
+
     wait_until(lambda: send_short_flows(range(10_000, 10_300)), TIMEOUT_S, "the first entries")
     wait_until(lambda: not send_short_flows(range(10_000, 10_300)), 10, "a higher threshold")
     with Connection(client, server) as connection:
-        # One burst must reach the threshold, because a slow node's reports separate the bursts.
-        connection.warm_up(host, count=200)
+        # The cache counts a flow's packets afresh every 1.07 s, so each burst counts alone.
+        wait_until(lambda: is_burst_cached(connection), TIMEOUT_S, "the busy flow", poll_s=1.1)
 
 
 def test_cache_resumes_once_other_programs_have_left_the_ports(site):
