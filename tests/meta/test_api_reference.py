@@ -1,4 +1,4 @@
-"""The API reference (`make docs`) has exactly the public names, and describes each of them."""
+"""The API reference (`make docs`) has what the pages show, and describes each name."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ import re
 import subprocess
 import sys
 from functools import cached_property
-from typing import TypeVar
 
 import pytest
 
-from support.public_api import PUBLIC_MODULES, describe_api
+from support.public_api import PublicApi
 from support.tree import ROOT
 
 # How pdoc starts a module's member, a class's own member and an inherited one.
@@ -38,11 +37,11 @@ def entries(tmp_path_factory) -> dict[tuple[str, str], str]:
 
 
 def needs_docstring(module: str, qualified_name: str) -> bool:
-    """Return False for a field, which its class describes, and for a type variable."""
+    """Return False for a field, which its class describes."""
     name, _, member = qualified_name.partition(".")
-    value = getattr(importlib.import_module(module), name)
     if not member:
-        return not isinstance(value, TypeVar)
+        return True
+    value = getattr(importlib.import_module(module), name)
     value = inspect.getattr_static(value, member, None)
     kinds = property | cached_property | classmethod | staticmethod
     return member != "__init__" and (inspect.isfunction(value) or isinstance(value, kinds))
@@ -50,9 +49,19 @@ def needs_docstring(module: str, qualified_name: str) -> bool:
 
 # One test checks everything, because each xdist worker would build the reference again.
 @pytest.mark.slow
-def test_reference_describes_exactly_the_public_names(entries):
-    shown = {f"{module}.{name}" for module, name in entries if not name.endswith(".__init__")}
-    assert shown == describe_api({}, is_promised=False).keys() - set(PUBLIC_MODULES)
+def test_reference_describes_the_public_names(entries):
+    listed = {f"{module}.{name}" for module, name in entries}
+    api = PublicApi(ROOT, includes_types=True)
+    # `Mesh` creates these objects, so a program never imports their classes.
+    handles = {"meshnet.Mesh.troubles", "meshnet.Mesh.psk_cache"}
+    assert api.handles <= handles, "export the types of these members from meshnet.types"
+    assert {name for name in listed if not name.endswith(".__init__")} == {
+        name
+        for name in api.names.keys() - api.modules
+        if not name.endswith("__") and name.rpartition(".")[0] not in handles
+    }
+    assert {"meshnet.Mesh.ask", "meshnet.types.Backend.reason"} < listed
+    assert "meshnet.types.Engine.connect" not in listed
 
     undocumented = [
         f"{module}.{name}"

@@ -1,6 +1,6 @@
 """Generate the API reference with pdoc (`make docs`): build.py DIRECTORY.
 
-tests/support/public_api.py defines the public names, so tests/ must be on the PYTHONPATH.
+tests/support/public_api.py derives the names from the pages, so tests/ must be on the PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from pdoc import doc, doc_ast, render, render_helpers
 import meshnet
 from meshnet import ports
 from meshnet.settings.setting import Setting
-from support.public_api import PUBLIC_MODULES, describe, list_exports
+from support.public_api import PublicApi, list_members, load_exports
 
+ROOT = Path(__file__).resolve().parents[2]
 # The names with which the page of the package `meshnet` starts.
 FIRST_NAMES = ["join", "Overlay", "Mesh", "MeshConfig", "Map", "Channel"]
 # The sections of `Mesh`: heading, introduction and members. The last takes all other members.
@@ -30,12 +31,12 @@ MESH_SECTIONS = [
     (
         "Lifecycle",
         "Prefer `async with Mesh(...)` to `start` and `stop`.",
-        "__init__ start stop wait_connected wait_failed is_ready name address config reload leave",
+        "__init__ start stop wait_connected wait_failed name address config reload leave",
     ),
     (
         "Replicated state",
         "Gossip replicates maps, and the other CRDTs of channels, among all peers.",
-        "map channel wait_synced wait_replicated sync_timeout_s has_synced is_syncing has_channel "
+        "map channel wait_synced wait_replicated sync_timeout_s has_synced has_channel "
         "wait_for_channel",
     ),
     (
@@ -46,19 +47,17 @@ MESH_SECTIONS = [
     (
         "Peers",
         "Peers discover each other, so each needs the address of only one other peer.",
-        "set_tags peers events connect forget connected_peers find_peers nicknames is_alive "
-        "has_said_goodbye remove_peer steps_done",
+        "set_tags peers events connect forget connected_peers find_peers nicknames steps_done",
     ),
     (
         "Membership",
         "A locked mesh admits and evicts peers individually.",
-        "lock invite members evict promote is_locked get_role check_peers require_admin "
-        "is_ephemeral wait_released",
+        "lock invite members evict promote is_locked wait_released",
     ),
     (
         "Diagnostics",
         "`meshnet.report` describes the results.",
-        "ping report connections targets explain explain_address troubles",
+        "ping report connections targets explain troubles",
     ),
     (
         "Node plumbing",
@@ -73,10 +72,9 @@ DOT = r'(?:\.|</span><span class="o">\.</span><span class="n">)'
 Location = tuple[str, str]
 
 
-def load_module(path: str) -> doc.Module:
-    """Return pdoc's model of a public module, with exactly its public names."""
+def load_module(path: str, names: list[str]) -> doc.Module:
+    """Return pdoc's model of a public module, with exactly these names."""
     module = importlib.import_module(path)
-    names = list_exports(module)
     if module is meshnet:
         names = list(dict.fromkeys([*FIRST_NAMES, *names]))
     # pdoc reads the module's namespace, which lacks the names that are imported lazily.
@@ -123,8 +121,8 @@ def has_informative_constructor(cls: doc.Class) -> bool:
     return any(each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters)
 
 
-def select_members(cls: doc.Class, public: dict[Location, Location]) -> None:
-    """Keep the public members of a class. Those of a private base class appear as its own."""
+def select_members(cls: doc.Class, api: PublicApi, public: dict[Location, Location]) -> None:
+    """Keep the shown members of a class. Those of a private base class appear as its own."""
     cls.docstring = inspect.cleandoc(vars(cls.obj).get("__doc__") or "")
     cls.bases = [
         (*public[base[:2]], base[2].replace(base[0], public[base[:2]][0], 1))
@@ -133,19 +131,21 @@ def select_members(cls: doc.Class, public: dict[Location, Location]) -> None:
         for base in cls.bases
         if base[:2] in public or not base[0].startswith("meshnet.")
     ]
-    names = {path.removeprefix(".") for path, _ in describe("", cls.obj)}
-    if has_informative_constructor(cls):
+    shown = {name for name in list_members(cls.obj) if f"{cls.fullname}.{name}" in api.names}
+    names = {name for name in shown if not name.startswith("_")}
+    if "__init__" in shown and has_informative_constructor(cls):
         names.add("__init__")
     cls.members = {name: member for name, member in cls.members.items() if name in names}
     # pdoc misses the attributes that are assigned in a tuple, or outside the constructor.
-    for name in sorted(names - cls.members.keys() - {""}):
+    for name in sorted(names - cls.members.keys()):
         qualname = f"{cls.qualname}.{name}"
         location = cls.modulename, qualname
         cls.members[name] = doc.Variable(*location, taken_from=location, docstring="")
     cls.own_members, cls.inherited_members = [], {}
     for name, member in cls.members.items():
         base = member.taken_from[0], member.taken_from[1].rpartition(".")[0]
-        if base in public and public[base] != public[cls.taken_from] and name != "__init__":
+        is_inherited = base in public and public[base] != public[cls.taken_from]
+        if is_inherited and name != "__init__" and ".".join([*public[base], name]) in api.names:
             member.taken_from = public[base][0], f"{public[base][1]}.{name}"
             cls.inherited_members.setdefault(public[base], []).append(member)
             continue
@@ -163,7 +163,8 @@ def divide_mesh(mesh: doc.Class) -> None:
     remaining = dict(mesh.members)
     mesh.own_members = []
     for heading, introduction, names in MESH_SECTIONS:
-        members = [remaining.pop(name) for name in names.split() or sorted(remaining)]
+        selected = names.split() or sorted(remaining)
+        members = [remaining.pop(name) for name in selected if name in remaining]
         members[0].introduction = introduction
         for member in members:
             member.heading = heading
@@ -176,14 +177,18 @@ def group_by_heading(members: Iterable[doc.Doc]) -> Iterator[tuple[str, Iterator
 
 def load_modules() -> tuple[dict[str, doc.Module], dict[Location, Location]]:
     """Return the public modules, and each public class's import path by where it is defined."""
-    modules = {path: load_module(path) for path in PUBLIC_MODULES}
+    api = PublicApi(ROOT, includes_types=True)
+    modules = {}
+    for path in sorted(api.modules):
+        if names := [name for name in load_exports(path) if f"{path}.{name}" in api.names]:
+            modules[path] = load_module(path, names)
     public: dict[Location, Location] = {}
     for path in sorted(modules, key=len):
         for cls in modules[path].classes:
             public.setdefault(cls.taken_from, (path, cls.qualname))
     for module in modules.values():
         for cls in module.classes:
-            select_members(cls, public)
+            select_members(cls, api, public)
         for each in module.variables:
             each.docstring = each.docstring or find_variable_docstring(module, each.name)
     divide_mesh(modules["meshnet"].members["Mesh"])
