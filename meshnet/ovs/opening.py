@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, Literal
 
 from meshnet.errors import ConfigError
 from meshnet.fastpath import open_kernel_path
-from meshnet.linux import kernel
-from meshnet.linux.kernel import has_openvswitch
 from meshnet.ovs.stale_tunnels import remove_tunnels
 
 if TYPE_CHECKING:
@@ -34,8 +31,9 @@ async def open_fast_path(
     The driver ``ovs`` uses the host's ovs-vswitchd, and ``odp`` programs the kernel datapath
     without a daemon. By default, the first of them that forwards in the kernel is used. Only an
     explicit ``ovs`` also accepts the slow user-space datapath. With ``vxlan_fallback``, the driver
-    of `meshnet.vxlan` is tried last. The fast path repeats this selection after every failure.
-    Unless it ``allows_esp``, it serves only the peers in the trusted subnets.
+    of `meshnet.vxlan` is the second choice, so the default order is ``ovs``, ``vxlan``, ``odp``.
+    The fast path repeats this selection after every failure. Unless it ``allows_esp``, it serves
+    only the peers in the trusted subnets.
 
     Raises FastPathError if the TAP device is not on a bridge or no driver works; the mesh then
     keeps forwarding in user space. Raises ConfigError for an invalid argument or a mesh without a
@@ -59,11 +57,7 @@ async def open_fast_path(
         if vxlan_fallback:
             from meshnet.linux.fastpath.vxlan import VxlanTunnels
 
-            drivers.append(VxlanTunnels(tap, peer, vni=vni, port=port))
+            drivers.insert(1, VxlanTunnels(tap, peer, vni=vni, port=port))
         return drivers
 
-    path = await open_kernel_path(mesh, port, create_drivers, remove_tunnels, allows_esp=allows_esp)
-    # An adopted path has tried no other driver.
-    if path.driver == "vxlan" and driver != "ovs" and not await asyncio.to_thread(has_openvswitch):
-        path.driver_errors.setdefault("odp", kernel.OPENVSWITCH.absence)
-    return path
+    return await open_kernel_path(mesh, port, create_drivers, remove_tunnels, allows_esp=allows_esp)

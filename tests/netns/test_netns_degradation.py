@@ -149,7 +149,7 @@ def test_node_gets_the_predicted_data_path_and_names_what_a_better_one_needs(sit
     assert ("CONFIG_INET_ESP" in str(default.report()["troubles"])) == ("esp" in report["missing"])
     assert list_missing(trusting) == set()
     if "openvswitch" in report["missing"]:
-        assert "CONFIG_OPENVSWITCH" in trusting.run_cli("status", "-v").stdout
+        assert trusting.report()["fastpath"]["skipped"] == ""
         [row] = (each for each in report["features"] if each["id"] == "openvswitch")
         assert ("vxlan" in row["advice"], row["command"]) == (True, "")
 

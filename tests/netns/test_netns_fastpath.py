@@ -200,7 +200,6 @@ def test_auto_selects_a_driver_once_a_subnet_is_trusted(scratch: Path) -> None:
         with settings.open("a", encoding="ascii") as more:
             more.write('trusted-subnets = ["192.0.2.0/24"]\n')
         assert meshnet("reload", "--api", host.api).returncode == 0
-        # This kernel has no Open vSwitch datapath, and no daemon is running.
         assert get_report(host)["fastpath"]["driver"] == "vxlan"
 
 

@@ -12,13 +12,17 @@ from meshnet.aio.net.sockets import listen
 from meshnet.aio.net.udp import UdpSocket
 from meshnet.cli.lab.hosts import Namespace
 from meshnet.ids import Endpoint
+from netns.attaching import AUTO, Site
 from netns.floating import FloatingMesh, check_floating_address
-from netns.tools import Node, in_namespace, pings, wait_until
+from netns.takeover import NumberedStream
+from netns.tools import Node, in_namespace, pings, wait_until, wait_until_equal
 from support.matrix import deep_only
 
 FIRST = {4: "192.0.2.1", 6: "2001:db8::1"}
 SECOND = {4: "192.0.2.100", 6: "2001:db8::100"}
 CLIENT = {4: "192.0.2.50", 6: "2001:db8::50"}
+# A fallback follows 0.5 s without heartbeats. The rest is for a busy machine.
+MAX_PAUSE_S = 5.0
 
 
 @pytest.mark.parametrize(("host", "version"), [("0.0.0.0", 4), ("::", 4), ("::", 6)])
@@ -123,3 +127,34 @@ def test_fast_path_follows_a_floating_address(version: int) -> None:
 def test_fast_path_sends_from_the_listening_address() -> None:
     with FloatingMesh("vxlan", 4, sealed=False, is_bound=True) as mesh:
         mesh.check_fast_path(mesh.floating)
+
+
+@deep_only
+def test_peer_at_a_second_address_falls_back_while_another_uses_the_first(tmp_path: Path) -> None:
+    """A VXLAN device has one source address."""
+    options = *AUTO, "--fastpath", "vxlan", "--trusted-subnets", "192.0.2.0/24"
+    options += "--listen", "0.0.0.0:6783"
+
+    def wait_for_path(host, path):
+        def get_path():
+            rows = host.report()["connections"]
+            return [row["path"] for row in rows if row["nickname"] == "host-1"]
+
+        wait_until_equal(get_path, [path], 30, "the path to host-1")
+
+    with Site(tmp_path) as site:
+        site.underlay.hosts[0].ip(f"addr add {SECOND[4]} dev eth0")
+        site.underlay.hosts[1].ip(f"route add blackhole {FIRST[4]}")
+        one, two = site.host(1, *options), site.host(2, *options, SECOND[4])
+        wait_for_path(two, "fastpath")
+        with (
+            NumberedStream(one.namespace, two.namespace, two.address(), 0.02) as outbound,
+            NumberedStream(two.namespace, one.namespace, one.address(), 0.02) as inbound,
+        ):
+            site.underlay.hosts[2].ip(f"route add blackhole {SECOND[4]}")
+            three = site.host(3, *options, target=1)
+            wait_for_path(three, "fastpath")
+            wait_for_path(two, "direct")
+            assert max(outbound.measure_pause_s(), inbound.measure_pause_s()) < MAX_PAUSE_S
+            assert three.stop() == 0
+            wait_for_path(two, "fastpath")

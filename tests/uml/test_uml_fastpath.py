@@ -72,7 +72,7 @@ from netns.tools import (
     wait_until,
 )
 from support.inner_frames import reference_sum
-from support.matrix import deep_only, essential
+from support.matrix import deep_only
 from support.samples import ethernet, mac
 
 
@@ -244,7 +244,6 @@ class TestEsp(OdpContract):
     def is_tunnelled(frame: bytes) -> bool:
         return split_ip_frame(frame)[0] == socket.IPPROTO_ESP
 
-    @essential
     def test_tunnel_packet_from_a_non_peer_is_dropped(self, fast: LabMesh) -> None:
         """With ESP, an unencrypted tunnel packet is dropped even if it comes from a peer's host."""
         one, two, _ = fast.hosts
@@ -257,7 +256,6 @@ class TestEsp(OdpContract):
                 time.sleep(0.5)
                 assert not capture.has(packet[-MARKER_BYTES:])
 
-    @essential
     def test_packets_of_other_local_processes_are_not_encrypted_as_tunnel_traffic(
         self, fast: LabMesh
     ) -> None:
@@ -272,7 +270,6 @@ class TestEsp(OdpContract):
             time.sleep(0.5)
             assert not capture.has(packet[-MARKER_BYTES:])
 
-    @essential
     def test_forwarded_packet_to_the_tunnel_port_of_a_peer_is_dropped(self, fast: LabMesh) -> None:
         """The host's NAT could otherwise give the packet a source port that the tunnels use."""
         one, two, _ = fast.hosts
@@ -291,7 +288,6 @@ class TestEsp(OdpContract):
             guest.namespace.ip(f"route add {one.underlay_ipv4} via {two.overlay_ipv4}")
             retry_if_disrupted(fast, check, OUTAGES)
 
-    @essential
     def test_packet_for_a_closed_port_does_not_leak_through_icmp(self) -> None:
         """An ICMP error quotes the packet, so decryption must stop before the port closes."""
         marker = os.urandom(MARKER_BYTES)
@@ -427,7 +423,6 @@ class TestEsp(OdpContract):
             assert keys() == 0
             in_namespace(host, ipsec.close)
 
-    @essential
     def test_marker_never_appears_on_the_underlay_in_plaintext(self) -> None:
         """This covers startup, rekeying, fallback and recovery, and killed and stopped nodes."""
         marker = os.urandom(MARKER_BYTES)
@@ -456,6 +451,8 @@ class TestEsp(OdpContract):
 
 
 class TestAuto:
+    """The driver vxlan cannot run on this kernel, which lacks the nftables family `inet`."""
+
     def test_auto_selects_a_working_driver_as_open_vswitch_starts_and_stops(self) -> None:
         def driver() -> str:
             report = get_report(one)["fastpath"]
@@ -469,6 +466,7 @@ class TestAuto:
             mesh.start_node(one)
             mesh.wait_full_mesh(20)
             wait_until(lambda: driver() == "odp", 10, "the odp driver")
+            assert get_report(one)["fastpath"]["skipped"].startswith("vxlan: ")
             switch = OvsInstance(one.namespace, directory / "run")
             stack.callback(switch.close)
             switch.vsctl("add-br", "theirs")

@@ -8,13 +8,11 @@ from pathlib import Path
 from netns.attaching import AUTO, Site
 from netns.policies import attach_labelled
 from netns.probes import Prober, list_probes
-from support.matrix import essential
 
 POLICY = '[db]\nselect = "service=db"\naccept = [{ from = "service=api" }]\n'
 BLOCKED = "policy-containers-blocked"
 
 
-@essential
 def test_selected_containers_are_blocked_on_a_kernel_that_cannot_filter_them(tmp_path):
     assert not Path("/sys/module/br_netfilter").exists()
     # The guest's root file system is an overlay that vanishes with it.

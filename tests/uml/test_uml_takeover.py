@@ -27,9 +27,9 @@ class OneCoreContract(TakeoverContract):
 
 
 class TestEsp(OneCoreContract):
-    """The default of an encrypted mesh if the kernel has the datapath of Open vSwitch."""
+    """`auto` selects odp here, and a successor must keep it, because vxlan lacks its nftables."""
 
-    settings = {"fastpath": "odp", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
+    settings = {"fastpath": "auto", "sealed": True}  # noqa: RUF012  (a ClassVar of the base)
 
     def test_hosts_in_quick_succession_lose_no_datagram(self, fast: LabMesh) -> None:
         """They also send no plaintext, and replace their keys."""
@@ -46,7 +46,7 @@ class TestEsp(OneCoreContract):
 # The netns tier runs the other drivers without ESP.
 @deep_only
 class TestVxlanInEsp(TestEsp):
-    """The default of an encrypted mesh if the kernel lacks Open vSwitch."""
+    """The default of an encrypted mesh."""
 
     settings = {  # noqa: RUF012  (a ClassVar of the base)
         "fastpath": "vxlan",

@@ -1,9 +1,9 @@
 """Runs this tier's tests on Debian's kernels (machine.py), in one guest per module and kernel.
 
-A test that requests the fixture `kernel` runs in a guest: in the suite on Debian 12's kernel, and
-under `make deep` on those of Debian 11, 12 and 13, or only on the last if it is `deep_only`. The
-variable KERNELS names other releases. Any other test runs on the host, and boots its own guest.
-A module's `NIC_MODELS` gives its guests NICs.
+A test that requests the fixture `kernel` runs in a guest, on the newest kernel, Debian 13's. Under
+`make deep`, it also runs on the oldest, Debian 11's, unless it is `deep_only`. The variable KERNELS
+names other releases. Any other test runs on the host, and boots its own guest. A module's
+`NIC_MODELS` gives its guests NICs, and its `RELEASES` gives them former releases of meshnet.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import compileall
 import contextlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -21,14 +21,14 @@ from support.guests import IS_GUEST, Guest, build_pytest_command, send_report
 from support.matrix import IS_DEEP, is_deep_only
 from support.shared_tests import register_shared_tests
 from support.tree import PACKAGE
+from vm.former_release import find_package
 from vm.machine import Machine, run_in_guest
 
 # A guest does not load tests/conftest.py.
 register_shared_tests()
 
 _HERE = Path(__file__).parent
-_SAMPLE_KERNEL, _FULL_KERNEL = "bookworm", "trixie"
-_KERNELS = ("bullseye", _SAMPLE_KERNEL, _FULL_KERNEL)
+_OLDEST_KERNEL, _NEWEST_KERNEL = "bullseye", "trixie"
 # This timeout follows the guest's clock.
 _TEST_TIMEOUT_S = 600
 # This timeout detects a hung guest kernel. A busy guest's clock is up to 100 times too slow.
@@ -49,10 +49,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "kernel" in metafunc.fixturenames:
         if IS_GUEST or "KERNELS" in os.environ:
             suites = os.environ["KERNELS"].split()
-        elif is_deep_only(metafunc.definition):
-            suites = [_FULL_KERNEL]
+        elif IS_DEEP and not is_deep_only(metafunc.definition):
+            suites = [_OLDEST_KERNEL, _NEWEST_KERNEL]
         else:
-            suites = _KERNELS if IS_DEEP else [_SAMPLE_KERNEL]
+            suites = [_NEWEST_KERNEL]
         metafunc.parametrize("kernel", suites, indirect=True, scope="module")
 
 
@@ -86,7 +86,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
         # The guest needs nothing of tests/conftest.py, which takes long to import.
         command = build_pytest_command(items, _TEST_TIMEOUT_S, f"--confcutdir={_HERE}")
         command = ["env", f"KERNELS={machine.suite}", *command]
-        guest = run_in_guest(command, machine, item.config.rootpath, _list_modules())
+        modules = _list_modules(getattr(item.module, "RELEASES", ()))
+        guest = run_in_guest(command, machine, item.config.rootpath, modules)
         _guests.update(dict.fromkeys(items, _stack.enter_context(guest)))
     _guests[item].replay(item, _HANG_TIMEOUT_S)
     return True
@@ -110,11 +111,13 @@ def _find_machine(item: pytest.Item) -> Machine | None:
     )
 
 
-def _list_modules() -> Iterator[Path]:
+def _list_modules(releases: Iterable[str]) -> Iterator[Path]:
     """Yield the source and the bytecode of meshnet, and of the modules that pytest has loaded."""
-    compileall.compile_dir(PACKAGE, quiet=1)
-    yield from PACKAGE.rglob("*.py*")
+    for package in (PACKAGE, *map(find_package, releases)):
+        compileall.compile_dir(package, quiet=1)
+        yield from package.rglob("*.py*")
     for name, module in list(sys.modules.items()):
         if not name.startswith(("hypothesis", "pytest_benchmark", "xdist", "execnet")):
-            files = (vars(module).get(key) for key in ("__file__", "__cached__"))
+            spec = vars(module).get("__spec__")
+            files = (spec.origin, spec.cached) if spec and spec.has_location else ()
             yield from (Path(file) for file in files if file and Path(file).is_file())

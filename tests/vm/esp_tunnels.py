@@ -7,7 +7,6 @@ import os
 import subprocess
 
 from meshnet.cli.lab.hosts import Underlay
-from meshnet.linux.fastpath import vxlan
 from netns.tools import MARKER_BYTES, Capture, assert_succeeds
 from support.samples import ethernet
 from vm.ipsec_flush import TunnelEnd
@@ -38,28 +37,16 @@ def assert_encrypted_exchange(underlay, one, two):
             assert not wires.has(frame)
 
 
-def create_former_vxlan(name, *, vni, port, ipv6):
-    """Create a device that sends UDP checksums, as those of release 0.3 do."""
-    options = f"id {vni} dstport {port} srcport 1 1024 nolearning udpcsum"
-    command = f"ip -{6 if ipv6 else 4} link add {name} type vxlan {options}"
-    subprocess.run(command.split(), check=True)
-
-
-def check_nat(driver, monkeypatch, *, is_mixed=False):
-    """Assert that ESP passes NAT. If ``is_mixed``, one host treats checksums as 0.3 does."""
+def check_nat(driver):
+    """Assert that ESP passes one-to-one NAT."""
     subprocess.run(["modprobe", "br_netfilter"], check=True)
     with Underlay(2) as underlay, contextlib.ExitStack() as stack:
         underlay.hub.nft(_NAT)
         one = TunnelEnd(underlay.hosts[0], 1, driver, stack, ipv6=False)
-        if is_mixed:
-            monkeypatch.setattr(vxlan, "create_vxlan", create_former_vxlan)
         two = TunnelEnd(underlay.hosts[1], 2, driver, stack, ipv6=False)
         two.namespace.ip(f"route add {_PUBLIC} via {_PRIVATE}")
         one.at = one.at._replace(host=_PUBLIC)
         one.connect(two)
-        if is_mixed:
-            rule = "meshnet.linux.fastpath.leak_filter._CLEAR_CHECKSUM"
-            monkeypatch.setattr(rule, "")
         two.connect(one)
         assert_encrypted_exchange(underlay, one, two)
         enable_gro(underlay)

@@ -30,7 +30,7 @@ class TunnelEnd(KernelHost):
     """A host with one container, whose MAC address is ``mac``."""
 
     def __init__(self, namespace, number, driver, stack, *, ipv6):
-        self.namespace, self.mac = namespace, mac(number)
+        self.namespace, self.mac, self._held = namespace, mac(number), {}
         self.peer, self.key = PeerName(bytes([number]) * 16), EspKey(256 + number, os.urandom(36))
         drivers = {"vxlan": VxlanTunnels, "odp": OdpTunnels, "ovs": SwitchTunnels}
         # Only the driver ovs needs the same port on both hosts.
@@ -45,18 +45,22 @@ class TunnelEnd(KernelHost):
 
     def connect(self, other, **fields):
         seal = Seal(self.key, other.key, other.at.port)
-        self._held = HeldTunnel(other.peer, other.at, (other.mac,), seal)
+        source = fields.get("sources", {}).get(other.at.host, "")
+        self._held[other.peer] = HeldTunnel(other.peer, other.at, (other.mac,), seal, source)
         flows = {other.mac: Flow(other.at, other.at)}
         self.path.apply(FlowDiff((other.at.host,), flows, (), {other.at.host: seal}, **fields))
 
     def trust(self, other):
         self.path.apply(FlowDiff((), {}, (), {other.at.host: None}))
 
-    def take_over(self):
-        inherited = Inheritance(FastPathHandover(self.path.driver, (self._held,)), lambda: None)
+    def take_over(self, *, prefers_vxlan=False):
+        handover = FastPathHandover(self.path.driver, tuple(self._held.values()))
+        inherited, drivers = Inheritance(handover, lambda: None), [self._create()]
+        if prefers_vxlan:
+            drivers.insert(0, VxlanTunnels("mesh0", self.peer, vni=VNI, port=self.at.port))
         self.path.abandon()
         options = {"bridge": BRIDGE, "tap": "mesh0", "peer": self.peer, "inherited": inherited}
-        successor = in_namespace(self.namespace, partial(KernelPath, self._create(), **options))
+        successor = in_namespace(self.namespace, partial(KernelPath, *drivers, **options))
         self.path = NamespaceProxy(self.namespace, successor)
         assert successor.held
 

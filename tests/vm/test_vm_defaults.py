@@ -12,6 +12,7 @@ import pytest
 
 from meshnet.cli.lab.hosts import Underlay
 from meshnet.wire.key_lifetime import REJECT_AFTER_S
+from netns import diagnosis
 from netns.attaching import Site
 from netns.cached import Connection
 from netns.defaults import DefaultsContract
@@ -19,15 +20,12 @@ from netns.diagnosis import DiagnosisContract
 from netns.eviction import LockedMesh, check_esp_eviction
 from netns.survival import Scene
 from netns.tools import wait_until
-from support.flow_cache import CACHE_OFF, has_cache
-from support.matrix import deep_only, essential
+from support.flow_cache import has_cache
+from support.matrix import deep_only
 from vm.checks import assert_no_kernel_warning
 from vm.ipsec_flush import check_ipsec_flush
 
 pytestmark = pytest.mark.usefixtures("kernel")
-
-# Emulating the default key lifetime takes minutes, so only `TestDatapath` waits for it.
-EARLY_REKEY = "--rekey-after", "20s"
 
 
 def list_spis(lab):
@@ -39,8 +37,14 @@ class EspContract(DefaultsContract):
     path, protocol = "fastpath", socket.IPPROTO_ESP
     driver: str
 
-    def test_auto_selects_the_driver(self, lab):
+    @classmethod
+    def prepare(cls, site):
+        """Rekey early, because emulating the default key lifetime takes minutes."""
+        return "--rekey-after", "20s"
+
+    def test_node_uses_the_driver(self, lab):
         assert [host.report()["fastpath"]["driver"] for host in lab.hosts] == [self.driver] * 2
+        assert Path("/sys/module/openvswitch").exists() == (self.driver != "vxlan")
 
     def test_flow_cache_is_hit_or_status_says_why(self, lab):
         with Connection(lab.api, lab.stranger, "tcp") as connection:
@@ -50,7 +54,7 @@ class EspContract(DefaultsContract):
             connection.exchange()
         status = lab.hosts[0].report()["flow_cache"]
         assert (status["active"], status["hits"]) == (False, 0)
-        assert ("--flow-cache" if CACHE_OFF in lab.hosts[0].options else "6.6") in status["reason"]
+        assert "6.6" in status["reason"]
         assert status["reason"] in " ".join(lab.hosts[0].run_cli("status", "-v").stdout.split())
 
     @deep_only
@@ -73,31 +77,25 @@ class EspContract(DefaultsContract):
     "test_diagnose_names_a_firewall_that_drops_dns_queries",
     "test_diagnose_agrees_with_real_connections",
 )
-@essential(
-    "test_nodes_start_without_a_warning",
-    "test_auto_selects_the_driver",
-    "test_bulk_traffic_between_containers_is_intact_and_encrypted",
-    "test_isolation_keeps_the_lan_out",
-    "test_policy_admits_only_the_allowed_client",
-    "test_port_guards_drop_forged_frames",
-    "test_kernel_logs_no_warning",
-)
-class TestDatapath(DiagnosisContract, EspContract):
+class TestVxlan(DiagnosisContract, EspContract):
     """An ordinary host. The diagnoses replace the deployment's policy, and so run last."""
 
-    driver = "odp"
+    driver = "vxlan"
+
+    @pytest.fixture(autouse=True)
+    def _sample_seeds(self, monkeypatch):
+        """The `netns` tier runs the remaining seeds."""
+        monkeypatch.setattr(diagnosis, "SEEDS", diagnosis.SEEDS[:3])
 
 
-@essential
 def test_eviction_ends_the_encrypted_fast_path():
     with tempfile.TemporaryDirectory() as directory, Site(Path(directory), 2) as site:
-        check_esp_eviction(LockedMesh(site, 2), "odp")
+        check_esp_eviction(LockedMesh(site, 2), "vxlan")
     assert_no_kernel_warning()
 
 
-@essential
 def test_flushed_ipsec_policies_let_no_plaintext_pass():
-    check_ipsec_flush("odp", ipv6=False)
+    check_ipsec_flush("vxlan", ipv6=False)
 
 
 def test_lab_partitions_hosts_although_br_netfilter_is_loaded():

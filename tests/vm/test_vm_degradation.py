@@ -63,7 +63,7 @@ def test_check_host_finds_every_feature_and_does_not_load_br_netfilter(kernel, s
     unload("br_netfilter")
     report = check_host(site.underlay.hosts[0])
     assert report["missing"] == ALWAYS_MISSING.get(kernel, set())
-    assert (report["data_path"], report["warnings"]) == ("odp", [])
+    assert (report["data_path"], report["warnings"]) == ("vxlan", [])
     assert "openvswitch" in report["loaded_modules"]
     assert not Path("/sys/module/br_netfilter").exists()
 
@@ -99,8 +99,8 @@ CASES = {
         "br-netfilter esp6",
         "user",
     ),
-    "nat": ("nft_chain_nat udp_diag", {"egress", "services"}, "nft-nat", "sock-diag", "odp"),
-    "ct": ("nft_ct esp6", USES - {"guards"}, "nft-ct", "esp6 nft-ct-timeout", "odp"),
+    "nat": ("nft_chain_nat udp_diag", {"egress", "services"}, "nft-nat", "sock-diag", "vxlan"),
+    "ct": ("nft_ct esp6", USES - {"guards"}, "nft-ct", "esp6 nft-ct-timeout", "vxlan"),
     "nftables": ("nf_tables", USES, "nftables", "", "odp"),
     "nfnetlink": ("nfnetlink", USES, "nftables", "ctnetlink", "odp"),
 }
@@ -119,8 +119,10 @@ def test_missing_modules_disable_only_their_uses(kernel, block, site, case):
     scenario = Scenario(site)
     scenario.expect(lost, *(OPTIONS[each] for each in named.split()))
     assert (scenario.host.report()["fastpath"]["driver"] or "user") == data_path
-    names_openvswitch = OPTIONS["openvswitch"] in scenario.host.run_cli("status", "-v").stdout
-    assert names_openvswitch == ("openvswitch" in missing)
+    if data_path == "odp":
+        assert "skipped vxlan" in scenario.host.run_cli("status", "-v").stdout
+    elif data_path == "vxlan":
+        assert scenario.host.report()["fastpath"]["skipped"] == ""
 
 
 @pytest.mark.parametrize(

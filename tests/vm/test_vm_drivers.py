@@ -1,36 +1,42 @@
-"""The default configuration with ESP, on hosts where `--fastpath auto` selects another driver."""
+"""The drivers odp and ovs with ESP, beside the features that see or follow their devices."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 import pytest
 
 from netns.fast_path import start_private_switch
 from support.matrix import deep_only
-from vm.esp_tunnels import check_nat
 from vm.ipsec_flush import check_ipsec_flush
-from vm.test_vm_defaults import EARLY_REKEY, EspContract
+from vm.test_vm_defaults import EspContract
 
 pytestmark = [deep_only, pytest.mark.usefixtures("kernel")]
 
 
-class TestVxlan(EspContract):
-    """A kernel without Open vSwitch. The class comes first, as the others load that module."""
+class DriverContract(EspContract):
+    # These do not depend on the driver, and test_vm_defaults.py runs them.
+    test_egress_is_masqueraded = None
+    test_multicast_reaches_subscribers_once = None
+    test_names_resolve_on_the_local_and_the_remote_host = None
+    test_standing_connections_survive_a_conntrack_flush_and_the_first_policy = None
+    # With these drivers and ESP, test_vm_flow_cache.py hits the cache, rekeys and restarts, and the
+    # `uml` tier takes over under traffic.
+    test_flow_cache_is_hit_or_status_says_why = None
+    test_rekey_loses_no_connection = None
+    test_restart_loses_no_connection = None
+    test_takeover_loses_no_connection = None
+    test_policy_is_still_enforced = None
 
-    driver = "vxlan"
+
+class TestDatapath(DriverContract):
+    driver = "odp"
 
     @classmethod
     def prepare(cls, site):
-        assert not Path("/sys/module/openvswitch").exists()
-        (config := Path("/etc/modprobe.d/no-openvswitch.conf")).parent.mkdir(exist_ok=True)
-        config.write_text("install openvswitch /bin/false\n")
-        site.callback(config.unlink)
-        return EARLY_REKEY
+        return "--fastpath", "odp"
 
 
-class TestOpenVSwitch(EspContract):
-    """A host that runs ovs-vswitchd."""
+class TestOpenVSwitch(DriverContract):
+    """A host that runs ovs-vswitchd, which `--fastpath auto` prefers."""
 
     driver = "ovs"
 
@@ -38,15 +44,11 @@ class TestOpenVSwitch(EspContract):
     def prepare(cls, site):
         for number, host in enumerate(site.underlay.hosts[:2], 1):
             site.variables[number] = (f"OVS_RUNDIR={start_private_switch(host, site).directory}",)
-        return EARLY_REKEY
+        return ()
 
 
 @pytest.mark.parametrize(
-    ("driver", "version"), [("odp", 6), ("vxlan", 4), ("vxlan", 6), ("ovs", 4), ("ovs", 6)]
+    ("driver", "version"), [("odp", 4), ("odp", 6), ("vxlan", 6), ("ovs", 4), ("ovs", 6)]
 )
 def test_flushed_ipsec_policies_let_no_plaintext_pass(driver, version):
     check_ipsec_flush(driver, ipv6=version == 6)
-
-
-def test_esp_passes_one_to_one_nat(monkeypatch):
-    check_nat("vxlan", monkeypatch, is_mixed=True)

@@ -1,4 +1,4 @@
-"""ESP with the kernel's offload modules, through NAT, and from a floating address."""
+"""ESP with offload modules, through NAT, from a floating address, and when the driver changes."""
 
 from __future__ import annotations
 
@@ -13,9 +13,17 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.lab.hosts import Underlay
+from meshnet.ovs.odp import OdpTunnels
 from meshnet.ports import EspKey, FlowDiff
 from netns.fast_path import split_ip_frame
-from netns.tools import MARKER_BYTES, Capture, assert_succeeds, tcp_connection, tcp_listener
+from netns.tools import (
+    MARKER_BYTES,
+    Capture,
+    assert_succeeds,
+    devices,
+    tcp_connection,
+    tcp_listener,
+)
 from support.matrix import deep_only
 from support.samples import ethernet
 from vm.checks import assert_no_kernel_warning
@@ -114,10 +122,56 @@ def test_super_frames_are_intact_and_encrypted_with_unique_nonces(driver, versio
 
 
 @each_driver
-def test_esp_passes_one_to_one_nat(driver, monkeypatch):
-    check_nat(driver, monkeypatch)
-    if driver == "vxlan":
-        check_nat(driver, monkeypatch, is_mixed=True)
+def test_esp_passes_one_to_one_nat(driver):
+    check_nat(driver)
+
+
+@each_version
+def test_vxlan_continues_the_tunnels_of_odp_with_their_keys(version):
+    """The peer has no node, and so cannot renegotiate."""
+    with open_tunnel("odp", version) as (underlay, one, two):
+        assert_encrypted_exchange(underlay, one, two)
+        one.take_over(prefers_vxlan=True)
+        assert (one.path.driver, one.path.skipped) == ("vxlan", "")
+        assert devices(one.namespace).isdisjoint({"mesh0-odp", "mesh0-vx"})
+        assert_encrypted_exchange(underlay, one, two)
+    assert_no_kernel_warning()
+
+
+def test_closed_port_between_odp_and_vxlan_leaks_nothing(monkeypatch):
+    with open_tunnel("odp", 4) as (underlay, one, two), Capture(underlay.hub) as wires:
+        marker, close = os.urandom(MARKER_BYTES), OdpTunnels.close
+
+        def close_and_send(tunnels):
+            close(tunnels)
+            two.send(ethernet(one.mac, two.mac, marker))
+
+        # Without the leak filter's rule against ICMP errors, only the ingress filter protects.
+        for family in ("ip", "ip6"):
+            one.namespace.nft(f"delete table {family} meshnet_{one.peer.short}-icmp\n")
+        with monkeypatch.context() as patch:
+            patch.setattr(OdpTunnels, "close", close_and_send)
+            one.take_over(prefers_vxlan=True)
+        assert any(split_ip_frame(each)[0] == socket.IPPROTO_ESP for each in wires.frames())
+        assert not wires.has(marker)
+
+
+def test_odp_keeps_inherited_tunnels_that_have_different_sources():
+    with Underlay(3) as underlay, contextlib.ExitStack() as stack:
+        underlay.hosts[0].ip(f"addr add {(floating := Underlay.ipv4(100))} dev eth0")
+        one, two, three = (
+            TunnelEnd(host, number, "odp", stack, ipv6=False)
+            for number, host in enumerate(underlay.hosts, 1)
+        )
+        one.connect(three)
+        three.connect(one)
+        one.at, one.key = one.at._replace(host=floating), EspKey(1000, os.urandom(36))
+        one.connect(two, sources={two.at.host: floating})
+        two.connect(one)
+        one.take_over(prefers_vxlan=True)
+        assert (one.path.driver, one.path.skipped.partition(":")[0]) == ("odp", "vxlan")
+        for other in (two, three):
+            assert_encrypted_exchange(underlay, one, other)
 
 
 def test_nothing_is_sent_through_esp6_offload():

@@ -1,6 +1,6 @@
 """With ESP, an evicted host that keeps its SAs exchanges no frame with a member.
 
-test_vm_defaults.py has the case with default options, because the suite boots its guest anyway.
+test_vm_defaults.py has the case with default options, which runs on each kernel.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def site():
 
 
 def test_eviction_deletes_the_sas_of_earlier_keys(site):
-    mesh = LockedMesh(site, 2, "--fastpath", "vxlan", "--rekey-after", "10s")
-    check_esp_eviction(mesh, "vxlan", inbound_sas=2)
+    mesh = LockedMesh(site, 2, "--fastpath", "odp", "--rekey-after", "10s")
+    check_esp_eviction(mesh, "odp", inbound_sas=2)
 
 
 def test_eviction_ends_a_takeover_hold(site):

@@ -207,9 +207,11 @@ class CachedEspContract:
 
 
 class TestDatapath(CachedEspContract):
-    """An ordinary host, on which `--fastpath auto` selects this driver."""
-
     driver = "odp"
+
+    @classmethod
+    def prepare(cls, site):
+        return "--fastpath", "odp"
 
 
 class TestShortcutForOtherSubnets(CachedEspContract):
@@ -264,8 +266,6 @@ class TestOpenVSwitch(CachedEspContract):
 
 
 class TestVxlan(CachedEspContract):
-    driver = "vxlan"
+    """An ordinary host, on which `--fastpath auto` selects this driver."""
 
-    @classmethod
-    def prepare(cls, site):
-        return "--fastpath", "vxlan"
+    driver = "vxlan"

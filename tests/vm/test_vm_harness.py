@@ -10,7 +10,7 @@ import pytest
 from meshnet.linux.flow_cache.cache import FlowCache
 from support.flow_cache import find_unavailability
 
-RELEASES = {"bullseye": "5.10.", "bookworm": "6.1.", "trixie": "6.12."}
+VERSIONS = {"bullseye": "5.10.", "bookworm": "6.1.", "trixie": "6.12."}
 
 
 @pytest.mark.timeout(3)
@@ -21,7 +21,7 @@ def test_only_the_guest_enforces_a_tests_own_timeout(kernel):
 
 
 def test_guest_has_debians_kernel_with_modules_and_cgroup_v2(kernel):
-    assert platform.release().startswith(RELEASES[kernel])
+    assert platform.release().startswith(VERSIONS[kernel])
     assert "memory" in Path("/sys/fs/cgroup/cgroup.controllers").read_text().split()
     assert not Path("/sys/module/openvswitch").exists()
     subprocess.run(["modprobe", "openvswitch"], check=True)

@@ -15,7 +15,7 @@ pytestmark = [deep_only, pytest.mark.usefixtures("kernel")]
 
 class TestEspOffload(TakeoverContract):
     settings = {  # noqa: RUF012  (a ClassVar of the base)
-        "fastpath": "odp",
+        "fastpath": "vxlan",
         "sealed": True,
         "options": ("--listen", "0.0.0.0:6783"),
     }

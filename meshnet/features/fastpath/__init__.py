@@ -18,7 +18,7 @@ from meshnet.settings.setting import Setting, Settings
 FASTPATH = Setting(
     "fastpath",
     "auto",
-    "offload forwarding to the kernel, with Open vSwitch or VXLAN; auto requires --bridge",
+    "offload forwarding to the kernel; auto requires --bridge, and tries ovs, vxlan, then odp",
     choices=("auto", "off", "odp", "ovs", "vxlan"),
     is_live=False,
 )

@@ -23,10 +23,12 @@ from meshnet.ids import Endpoint, PeerName
 from meshnet.linux import kernel
 from meshnet.linux.fastpath.bridge_ports import BridgePorts, find_blocker, restore_tap
 from meshnet.linux.fastpath.fwmark import TunnelMarker, needs_mark, remove_mark_rules
+from meshnet.linux.fastpath.ingress_filter import IngressFilter
 from meshnet.linux.fastpath.ipsec import Ipsec
 from meshnet.linux.fastpath.leak_filter import LeakFilter
 from meshnet.linux.fastpath.oversize_filter import add_oversize_filter, remove_oversize_filter
 from meshnet.linux.fastpath.tunnels import FlowChange, Tunnels, select_device
+from meshnet.linux.fastpath.vxlan import require_one_source
 from meshnet.linux.firewall.nftables import NotificationSocket
 from meshnet.linux.links import Link, Traffic, find_link, find_link_by_index, read_traffic
 from meshnet.linux.privileges import explain_denial
@@ -91,19 +93,44 @@ class KernelPath:
 
     def _adopt(self, inherited: Inheritance) -> tuple[Ipsec | None, BridgePorts] | None:
         """Take control of a predecessor's kernel state, or else remove it and return None."""
-        for tunnels in self._candidates:
-            if tunnels.driver == inherited.handover.driver:
-                self._tunnels = tunnels
-                with contextlib.suppress(FastPathError):
-                    opened = self._open(FlowTable().adopt(inherited.handover.tunnels))
-                    self.held = inherited.handover.tunnels
-                    return opened
+        drivers = {each.driver: each for each in self._candidates}
+        if (previous := drivers.get(inherited.handover.driver)) is not None:
+            installed = FlowTable().adopt(inherited.handover.tunnels)
+            with contextlib.suppress(FastPathError, OSError):
+                self._tunnels = self._choose_successor(previous, installed)
+                opened = self._open(installed, has_devices=self._tunnels is previous)
+                self.held = inherited.handover.tunnels
+                return opened
         # Before `close`, which would remove the IPsec policies from under a tunnel that is in use.
         with contextlib.suppress(OSError):
             inherited.remove()
         restore_tap(*self._indexes)
         self.close()
         return None
+
+    def _choose_successor(self, previous: Tunnels, installed: FlowDiff) -> Tunnels:
+        """Return the driver for the ``installed`` tunnels, and delete any other driver's devices.
+
+        Only a preferred vxlan replaces odp. Both use the same IPsec state, so the peers can keep
+        their keys. They cannot share the UDP port, so frames are lost until the new devices
+        forward. Raises OSError or FastPathError.
+        """
+        preferred = self._candidates[: self._candidates.index(previous)]
+        successor = next((each for each in preferred if each.driver == "vxlan"), None)
+        if successor is None or previous.driver != "odp":
+            return previous
+        try:
+            require_one_source(installed)
+            # The filter proves that nftables works. It also keeps decrypted packets from the closed
+            # port, where ICMP errors would quote them.
+            ingress_filter = IngressFilter(self._peer, vni=successor.vni, port=successor.port)
+        except (FastPathError, OSError) as error:
+            self.driver_errors[successor.driver] = str(error)
+            return previous
+        self._stack.callback(ingress_filter.close)
+        with contextlib.closing(previous):
+            previous.adopt(installed, ())
+        return successor
 
     def _open_first(self) -> tuple[Ipsec | None, BridgePorts]:
         """Open the first tunnel driver that works. Raises FastPathError if none does."""
@@ -117,14 +144,17 @@ class KernelPath:
                 self.driver_errors[tunnels.driver] = str(error)
         raise FastPathError("; ".join(self.driver_errors.values()))
 
-    def _open(self, installed: FlowDiff | None = None) -> tuple[Ipsec | None, BridgePorts]:
+    def _open(
+        self, installed: FlowDiff | None = None, *, has_devices: bool = False
+    ) -> tuple[Ipsec | None, BridgePorts]:
         """Set up IPsec, the tunnels and the bridge ports, in an order that never leaks plaintext.
 
         Teardown runs in reverse. SAs are deleted and decrypted packets drained before the tunnel
         port closes, or ICMP errors for late packets would quote the plaintext.
 
-        ``installed`` is the state that the kernel has already. Raises FastPathError, after which
-        the caller must call `close`.
+        ``installed`` describes a predecessor's tunnels. The kernel has their IPsec state, and with
+        ``has_devices`` also their devices and flows. Raises FastPathError, after which the caller
+        must call `close`.
         """
         try:
             bridge, tap = self._find_bridge_and_tap()
@@ -139,21 +169,25 @@ class KernelPath:
             if ipsec is not None:
                 self._stack.callback(ipsec.close)
             self._stack.callback(self._tunnels.close)
-            if installed is None:
+            changes = self._adopt_keys_and_flows(installed, ipsec) if installed is not None else []
+            if installed is not None and has_devices:
+                self._devices = self._tunnels.adopt(installed, changes)
+            else:
                 self._devices = self._tunnels.open()
                 self._add_oversize_filter()
-            else:
-                self._adopt_flows(installed, ipsec)
             if ipsec is not None:
                 self._stack.callback(ipsec.flush_keys)
             self._set_up_marking(installed.opened if installed is not None else ())
             ports = BridgePorts(bridge, tap, self._peer, self._devices)
             self._stack.callback(ports.close)
             needs_filter = not self.in_kernel or ports.may_exceed_mtu(self._overlay_mtu)
-            if installed is not None:
+            if has_devices:
                 self._adopt_oversize_filter(is_needed=needs_filter)
             elif not needs_filter:
                 self._remove_oversize_filter()
+            if installed is not None and not has_devices:
+                self._tunnels.prepare(installed, changes)
+                ports.update_fdb(changes)
             upcall_fd = self._tunnels.fileno()
             if upcall_fd is not None:
                 ports.watch(upcall_fd)
@@ -165,14 +199,14 @@ class KernelPath:
             raise FastPathError(f"no fast path on {self._names[0]}: {detail}") from error
         return ipsec, ports
 
-    def _adopt_flows(self, installed: FlowDiff, ipsec: Ipsec | None) -> None:
+    def _adopt_keys_and_flows(self, installed: FlowDiff, ipsec: Ipsec | None) -> list[FlowChange]:
+        """Record a predecessor's SAs and flows, and return the changes that create those flows."""
         if seals := {host: seal for host, seal in installed.seals.items() if seal is not None}:
             if ipsec is None:
                 raise FastPathError("ESP is not available")
             ipsec.adopt(seals)
         self._flows = {mac: flow for mac, flow in installed.flows.items() if flow is not None}
-        changes = [FlowChange(mac, None, flow) for mac, flow in self._flows.items()]
-        self._devices = self._tunnels.adopt(installed, changes)
+        return [FlowChange(mac, None, flow) for mac, flow in self._flows.items()]
 
     def _watch_rules(self) -> None:
         self._rule_changes = None
@@ -275,11 +309,9 @@ class KernelPath:
 
     @property
     def skipped(self) -> str:
-        """Which driver VXLAN replaces, and why. A host rarely runs the switch of the driver ovs."""
-        if not (reason := self.driver_errors.get("odp")):
-            return ""
-        absence = kernel.OPENVSWITCH.absence
-        return f"odp: {absence if absence in reason else reason}"
+        """Why odp stands in for vxlan. A host rarely runs the switch of the driver ovs."""
+        reason = self.driver_errors.get("vxlan")
+        return f"vxlan: {reason}" if reason else ""
 
     @property
     def port(self) -> int:

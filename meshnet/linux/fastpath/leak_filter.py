@@ -51,7 +51,7 @@ chain input {{
 }}
 """
 # NAT invalidates the UDP checksum inside ESP, which the ICV makes redundant (RFC 3948 section
-# 3.1.2). The driver ovs sends one, and so does a VXLAN device that release 0.3 has created.
+# 3.1.2). The driver ovs sends one.
 _CLEAR_CHECKSUM = "udp dport {port} udp checksum != 0 meta ipsec exists udp checksum set 0"
 # A failure may be transient, or permanent on a kernel that lacks a module.
 _MIN_BACKOFF_S = 1.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from meshnet.errors import FastPathError
 from meshnet.ids import Endpoint, PeerName
@@ -123,7 +123,7 @@ class VxlanTunnels:
                 self._entries[change.mac] = change.new_tunnel
         self._hosts = self._hosts.union(diff.opened).difference(diff.closed)
         for ipv6, default in _ANY_SOURCE.items():
-            wanted = {diff.sources.get(h, default) for h in self._hosts if (":" in h) == ipv6}
+            wanted = _list_sources(self._hosts, diff, ipv6=ipv6)
             self._sources[ipv6] = wanted.pop() if len(wanted) == 1 else default
 
     def finish(self, changes: Sequence[FlowChange]) -> None:
@@ -168,6 +168,18 @@ class VxlanTunnels:
             errno.EADDRINUSE: f"UDP port {self.port} is in use: choose another --fastpath-port",
         }.get(error.errno or 0, str(error.strerror))
         return f"no VXLAN: {reason}"
+
+
+def require_one_source(diff: FlowDiff) -> None:
+    """Raise FastPathError if the tunnels that ``diff`` opens cannot share the VXLAN devices."""
+    for ipv6 in _ANY_SOURCE:
+        if len(_list_sources(diff.opened, diff, ipv6=ipv6)) > 1:
+            raise FastPathError("the peers use different addresses of this host")
+
+
+def _list_sources(hosts: Iterable[str], diff: FlowDiff, *, ipv6: bool) -> set[str]:
+    """Return the source addresses of the tunnels to those ``hosts`` that have one IP version."""
+    return {diff.sources.get(host, _ANY_SOURCE[ipv6]) for host in hosts if (":" in host) == ipv6}
 
 
 def remove_stale_devices(peer: PeerName) -> list[str]:

@@ -204,7 +204,7 @@ def _describe_feature(
     feature: KernelFeature, is_available: bool | None, driver: str | None
 ) -> FeatureReport:
     advice, command = feature.remedy if is_available is False else ("", "")
-    if feature is kernel.OPENVSWITCH and (driver == "vxlan" or (advice and driver is None)):
+    if feature is kernel.OPENVSWITCH and advice and driver in ("vxlan", None):
         advice, command = _VXLAN_REPLACES, ""
     return {
         "id": feature.id,
@@ -224,9 +224,11 @@ def _choose_driver(states: _States, *, runs_switch: bool) -> str | None:
         return None
     if not (states[kernel.VXLAN] and states[kernel.PACKET]):
         return "user"
-    if states[kernel.OPENVSWITCH]:
-        return "ovs" if runs_switch else "odp"
-    return "vxlan" if _run_probe(lambda: IngressFilter(_PEER, vni=1, port=MIN_PORT)) else "user"
+    if states[kernel.OPENVSWITCH] and runs_switch:
+        return "ovs"
+    if _run_probe(lambda: IngressFilter(_PEER, vni=1, port=MIN_PORT)):
+        return "vxlan"
+    return "odp" if states[kernel.OPENVSWITCH] else "user"
 
 
 def _enter_new_namespace() -> bool:
