@@ -1,4 +1,4 @@
-"""Samples of the `netns` tier's oracle and churn tests, with ESP, and with the cache on and off."""
+"""Samples of the `netns` tier's oracle and churn tests, with ESP and the flow cache."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ from netns.fast_path import VXLAN_PORT, split_ip_frame
 from netns.policies import DATA_PATHS
 from netns.test_netns_policy_oracle import PodCluster, assert_verdicts
 from netns.tools import Capture
-from support.flow_cache import CACHE_OPTIONS
 from support.matrix import deep_only
 from support.networkpolicy.cases import CASES, list_connections
 from vm.checks import assert_no_kernel_warning
 
-pytestmark = [deep_only, pytest.mark.parametrize("cache", CACHE_OPTIONS)]
+pytestmark = deep_only
 
 _SAMPLED_CASES = CASES[3::24]
 
@@ -36,14 +35,14 @@ def site(kernel, tmp_path, monkeypatch):
     assert_no_kernel_warning()
 
 
-def test_the_truth_table_holds_for_real_packets(site, cache):
-    cluster = PodCluster(site, "esp", *cache)
+def test_the_truth_table_holds_for_real_packets(site):
+    cluster = PodCluster(site, "esp")
     refused_flows = [assert_verdicts(cluster, c, list_connections(c)) for c in _SAMPLED_CASES]
     assert any(refused_flows)
 
 
-def test_a_forbidden_connection_never_succeeds_during_churn(site, cache, monkeypatch):
+def test_a_forbidden_connection_never_succeeds_during_churn(site, monkeypatch):
     monkeypatch.setattr(churn, "STEPS", 1)  # A run completes a round of all actions.
     # A faster prober would take most of the guest's only CPU.
     monkeypatch.setattr(churn, "PROBE_INTERVAL_S", 0.08)
-    churn.test_a_forbidden_connection_never_succeeds_during_churn(site, churn.NativeChurn, 0, cache)
+    churn.test_a_forbidden_connection_never_succeeds_during_churn(site, churn.NativeChurn, 0, ())

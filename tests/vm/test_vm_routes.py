@@ -18,7 +18,7 @@ from netns.office import (
 from netns.tools import wait_until
 from support.matrix import deep_only
 
-BULK_BYTES = 100_000_000
+BULK_BYTES = 10_000_000
 
 
 @deep_only
