@@ -36,8 +36,8 @@ test: ## Run the quick suite: the linters, and a part of every tier that needs n
 	@tools/bootstrap.sh test
 	@tools/run-tests.sh test '$(PARTS)'
 
-test-system: ## Run the slow tests, and those that use real kernels, container runtimes, Kubernetes and a browser (root): make test-system [PARTS=vm]
-	@tools/bootstrap.sh system
+test-system: ## Run the slow tests, and one scenario per feature with real hosts, container runtimes and a browser (root): make test-system [PARTS=netns]
+	@tools/bootstrap.sh test
 	@tools/run-tests.sh system '$(PARTS)'
 
 coverage: ## Measure the quick suite's branch coverage, and write build/coverage/index.html: make coverage [TESTS=tests/unit/wire] [PACKAGE=meshnet.wire]
@@ -45,7 +45,7 @@ coverage: ## Measure the quick suite's branch coverage, and write build/coverage
 	@tools/engines.sh test
 	@.venv/bin/pytest --cov=$(or $(PACKAGE),meshnet) --cov-branch --cov-report=term:skip-covered --cov-report=html:build/coverage --timeout 600 $(TESTS)
 
-deep: ## Run the parts of the full test matrices that have not passed on these files (root): make deep [PARTS='sim netns/policy*']
+deep: ## Run all tiers with their full matrices, except the parts that have passed on these files (root): make deep [PARTS='sim netns/policy*']
 	@[ -z '$(SEEDS)' ] || { echo 'make deep has fixed seeds: use make search, or SEED=N DEEP=1 .venv/bin/pytest FILE' >&2; exit 1; }
 	@tools/bootstrap.sh test
 	@tools/run-tests.sh deep '$(PARTS)'
@@ -54,9 +54,9 @@ deep-summary: ## Summarise the stored results of make deep, and fail unless all 
 	@tools/bootstrap.sh test
 	@tools/run-tests.sh deep '$(PARTS)' --summary
 
-search: ## Run the randomised tests with fresh seeds, and print how to reproduce each failure: make search [MINUTES=10] [PARTS='sim/lifecycle']
-	@tools/bootstrap.sh system
-	@tools/run-tests.sh search '$(PARTS)' --minutes '$(or $(MINUTES),10)'
+search: ## Run the soak test, and the randomised tests with fresh seeds; print how to reproduce each failure: make search [MINUTES=30] [PARTS='sim/lifecycle']
+	@tools/bootstrap.sh test
+	@tools/run-tests.sh search '$(PARTS)' --minutes '$(or $(MINUTES),30)'
 
 weights: ## Record the times of the last test runs in tests/runner/weights, by which the runner schedules the parts
 	@tools/bootstrap.sh test
@@ -70,7 +70,8 @@ check-fresh: ## Run the README's commands on the committed tree in a bare Debian
 	@tools/check-fresh.sh
 
 bench: ## Run all benchmarks, including the long ones, and fail if one misses a target (root; takes hours)
-	@tools/bootstrap.sh system
+	@tools/bootstrap.sh test
+	@tools/deps.sh deep
 	@tools/engines.sh bench
 	@.venv/bin/pytest benchmarks/ -m 'long or not long' --runxfail
 

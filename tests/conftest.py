@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from runner.essential import is_selected, load_essential_ids
 from support.engines import add_unpacked_to_environment
-from support.matrix import IS_DEEP, SEARCH_SEED, is_deep_only, is_essential, is_searched
+from support.matrix import IS_DEEP, SEARCH_SEED, is_deep_only, is_search_only, is_searched
 from support.shared_tests import register_shared_tests
 
 # Each xdist worker collects all tests, so further workers would only use memory.
@@ -64,7 +65,7 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, object, object
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--essential", action="store_true", help="run only the essential tests")
+    parser.addoption("--essential", action="store_true", help="run what essential.toml lists")
     parser.addoption("--outcomes", type=Path, help="write the tests' outcomes for tests/runner")
 
 
@@ -81,12 +82,13 @@ def pytest_collection_modifyitems(
     if SEARCH_SEED is not None:
         omitted = {item for item in items if not is_searched(item)}
     elif config.getoption("essential", False):
-        omitted = {item for item in items if not is_essential(item)}
+        ids = load_essential_ids(config.rootpath)
+        omitted = {item for item in items if not any(is_selected(item.nodeid, e) for e in ids)}
     # The benchmark of the time limits selects `-m timed`, and needs every data path.
-    elif not IS_DEEP and config.option.markexpr != "timed":
-        omitted = set(filter(is_deep_only, items))
+    elif IS_DEEP or config.option.markexpr == "timed":
+        omitted = set(filter(is_search_only, items))
     else:
-        return
+        omitted = {item for item in items if is_deep_only(item) or is_search_only(item)}
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates .venv with an editable install of this project: tools/bootstrap.sh demo|test|system|fuzz
+# Creates .venv with an editable install of this project: tools/bootstrap.sh demo|test|fuzz
 #
 # It is idempotent: stamp files in .venv record which extras were installed from which pyproject.toml.
 
@@ -10,9 +10,9 @@ venv=$repo/.venv
 
 case ${1:-} in
   demo) what=. ;;
-  test | system) what='.[dev]' ;;
+  test) what='.[dev]' ;;
   fuzz) what='.[dev,fuzz]' ;;
-  *) die 'usage: tools/bootstrap.sh demo|test|system|fuzz' ;;
+  *) die 'usage: tools/bootstrap.sh demo|test|fuzz' ;;
 esac
 
 # download_debian_pip DIRECTORY: puts the distribution's wheel of pip there. Private package lists make root unnecessary.
@@ -45,8 +45,6 @@ version=$("$PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
   die "needs Python 3.11 or newer, $PYTHON is $version (set PYTHON=... to use another)"
 
 tools/deps.sh "${1/fuzz/test}"
-# The system tests need more Debian packages, but the same Python packages.
-set -- "${1/system/test}"
 
 # A virtualenv contains absolute paths, so recreate it if it was moved or created by another Python.
 made_by="$repo $version $("$PYTHON" -c 'import sys; print(sys.base_prefix)')"

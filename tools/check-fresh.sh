@@ -89,7 +89,6 @@ prepare_root() {
   [ -f "$base" ] || make_base
   tar -C "$root" -xzf "$base"
   lend_network "$root"
-  lend_kubernetes "$root"
   { lend_apt "$root" "$suite"; lend_pip "$root"; } | sort -u >"$work/folders"
   chmod o+x "$root/root" # Some tests run as an unprivileged user.
   # The skeleton gives the user root's pip configuration.

@@ -3,8 +3,8 @@
 #   dist    the tools that `make deb` and `make dist` need, except a container runtime
 #   demo    the tools that `make demo` needs
 #   test    also the small tools that tests use; tools/engines.sh unpacks the large ones
-#   system  also a browser, QEMU, mmdebstrap for tools/kubernetes.sh, and cpio for tools/vm.sh
-#   deep    also QEMU for arm64
+#   system  also a browser
+#   deep    also QEMU, mmdebstrap for Debian's root file systems, and cpio for tools/vm.sh
 # It removes nothing and starts no daemon. Without root or a working apt-get, it names the packages to install.
 
 # shellcheck source=tools/lib.sh
@@ -13,8 +13,8 @@
 demo_tools='python3-venv iproute2 iputils-ping iperf3'
 test_tools='bind9-dnsutils binutils curl dnsmasq-base dnsperf ethtool iputils-arping kmod musl-tools netbase nftables openssh-client passt procps slirp4netns tcpdump'
 # Without a font, text has no size in the browser.
-browser='chromium-headless-shell fonts-dejavu-core'
-system_tools="$browser cpio mmdebstrap qemu-system-x86"
+system_tools='chromium-headless-shell fonts-dejavu-core'
+deep_tools='cpio mmdebstrap qemu-system-arm qemu-system-x86'
 
 # Check for the program, not the package, so that other installation methods count too.
 is_there() {
@@ -55,7 +55,7 @@ case ${1:-} in
   demo) wanted=$demo_tools ;;
   test) wanted="$demo_tools $test_tools" ;;
   system) wanted="$demo_tools $test_tools $system_tools" ;;
-  deep) wanted="$demo_tools $test_tools $system_tools qemu-system-arm" ;;
+  deep) wanted="$demo_tools $test_tools $system_tools $deep_tools" ;;
   *) die 'usage: tools/deps.sh dist|demo|test|system|deep' ;;
 esac
 

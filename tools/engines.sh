@@ -1,11 +1,10 @@
 #!/usr/bin/env bash
 # Unpacks the large programs that a test suite needs into .venv/engines: tools/engines.sh test|system|deep|bench
 #   test    Open vSwitch, promtool, systemd-analyze
-#   system  also User-Mode Linux, systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw, firewalld,
-#           keepalived, Avahi, the Kubernetes test cluster (tools/kubernetes.sh), Debian's kernel, nft and newest Docker
-#           (tools/vm.sh), and conda-forge's Compose
-#   deep    what `system` unpacks, the parts of the cluster that kubeadm creates, and actionlint
-#   bench   what `system` unpacks, and HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
+#   system  also systemd-resolved, dockerd, podman, the CNI plugins, busybox, Compose, ufw and firewalld
+#   deep    also User-Mode Linux, keepalived, Avahi, the Kubernetes test clusters and actionlint (tools/kubernetes.sh),
+#           Debian's kernel, nft and newest Docker (tools/vm.sh), and conda-forge's Compose
+#   bench   also HAProxy, wrk, nginx, redis, PostgreSQL, and the tunnels that benchmarks/compare.py compares
 # tests/support/engines.py finds them there. Nothing is installed, so the host's services are not affected. A program that
 # the host already has is not unpacked.
 
@@ -14,6 +13,11 @@
 
 [[ ${1:-} =~ ^(test|system|deep|bench)$ ]] || die 'usage: tools/engines.sh test|system|deep|bench'
 engines=$repo/.venv/engines
+
+# A container image disables apt's binary cache, so each call of apt would parse all package lists again.
+cache=$(mktemp -d)
+trap 'rm -rf "$cache"' EXIT
+apt_options=(-o "Dir::Cache::pkgcache=$cache/pkgcache.bin" -o "Dir::Cache::srcpkgcache=$cache/srcpkgcache.bin")
 
 # An awk condition on the name ($2) of a missing dependency: by default, only libraries are unpacked with a package.
 # shellcheck disable=SC2016  # awk expands it
@@ -24,10 +28,10 @@ wanted='$2 ~ /^lib/ && $2 !~ /^libjs-/'
 fetch() {
   local folder=$1 log=$2 dependencies package
   shift 2
-  dependencies=$(apt-get -s install --no-install-recommends "$1" 2>>"$log" |
+  dependencies=$(apt-get "${apt_options[@]}" -s install --no-install-recommends "$1" 2>>"$log" |
     awk "/^Inst / && $wanted { print \$2 }") || return
   # shellcheck disable=SC2086  # word splitting is intended
-  (cd "$folder" && quietly "$log" apt-get -qq -o APT::Sandbox::User=root download "$@" $dependencies) || return
+  (cd "$folder" && quietly "$log" apt-get "${apt_options[@]}" -qq -o APT::Sandbox::User=root download "$@" $dependencies) || return
   for package in "$folder"/*.deb; do
     dpkg-deb -x "$package" "$engines" || return
   done
@@ -73,32 +77,13 @@ if is_root && command -v apt-get >/dev/null && [ ! -e "$engines" ]; then
   rm -f "$log"
 fi
 # Since Debian 13 promtool has a package of its own.
-promtool=$(apt-cache --names-only search '^promtool$' 2>/dev/null | cut -d ' ' -f 1) || promtool=
+promtool=$(apt-cache "${apt_options[@]}" --names-only search '^promtool$' 2>/dev/null | cut -d ' ' -f 1) || promtool=
 
 get ovs-vswitchd openvswitch-switch openvswitch-common
 get promtool "${promtool:-prometheus}"
 get systemd-analyze systemd
 [ "$1" != test ] || exit 0
 
-if [ "$1" = bench ]; then
-  get haproxy haproxy
-  get wrk wrk
-  get nginx nginx
-  # redis-server is a link to a program in redis-tools, which also depends on the libraries.
-  get redis-server redis-tools redis-server
-  get wg wireguard-tools
-  get wireguard-go wireguard-go
-  get nebula nebula
-  get tincd tinc
-  get fastd fastd
-  # The server's package is named after its major version, and installs its programs outside the PATH.
-  if ! compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null; then
-    postgres=$(apt-cache depends postgresql 2>/dev/null | awk '/Depends: postgresql-[0-9]/ { print $2 }') || postgres=
-    get initdb "${postgres:-postgresql}" "${postgres/-/-client-}"
-  fi
-fi
-
-get linux.uml user-mode-linux
 # Unpack these separately: their libsystemd-shared may be newer than the host's systemd supports.
 (
   engines=$engines/resolved
@@ -108,11 +93,9 @@ get linux.uml user-mode-linux
 get podman podman conmon netavark
 get cni-portmap containernetworking-plugins
 get busybox-static busybox-static
-get keepalived keepalived
-get avahi-daemon avahi-daemon
 get dockerd docker.io containerd runc iptables
 # Since Debian 13 the client has a package of its own.
-if [ -n "$(apt-cache --names-only search '^docker-cli$' 2>/dev/null)" ]; then get docker docker-cli; fi
+if [ -n "$(apt-cache "${apt_options[@]}" --names-only search '^docker-cli$' 2>/dev/null)" ]; then get docker docker-cli; fi
 if [ -e "$engines/.dockerd" ]; then
   # The package creates these links in its installation scripts.
   ln -sf xtables-nft-multi "$engines/usr/sbin/iptables"
@@ -144,15 +127,35 @@ fi
     for program in ip{,6}tables{,-restore,-save}; do ln -sf xtables-nft-multi "$engines/usr/sbin/$program"; done
   fi
 )
+[ "$1" != system ] || exit 0
+
+get linux.uml user-mode-linux
+get keepalived keepalived
+get avahi-daemon avahi-daemon
 # The parts are prepared concurrently, because each spends much of its time downloading.
 if is_root; then
-  parts=(programs helm host-root image-base)
-  [ "$1" != deep ] || parts+=(kubeadm proxy-base actionlint)
-  for part in "${parts[@]}"; do
+  for part in programs helm host-root image-base kubeadm proxy-base actionlint; do
     tools/kubernetes.sh "$part" || say "could not prepare $part for Kubernetes; the tests that need it are skipped" >&2 &
   done
   { tools/vm.sh docker-forky && get_current_compose; } ||
     say "could not prepare the current Docker and Compose; their tests are skipped" >&2 &
   tools/vm.sh kernel-bookworm nft-{bookworm,trixie} || say "could not prepare Debian's kernel and nft; their tests are skipped" >&2
   wait
+fi
+[ "$1" != deep ] || exit 0
+
+get haproxy haproxy
+get wrk wrk
+get nginx nginx
+# redis-server is a link to a program in redis-tools, which also depends on the libraries.
+get redis-server redis-tools redis-server
+get wg wireguard-tools
+get wireguard-go wireguard-go
+get nebula nebula
+get tincd tinc
+get fastd fastd
+# The server's package is named after its major version, and installs its programs outside the PATH.
+if ! compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null; then
+  postgres=$(apt-cache depends postgresql 2>/dev/null | awk '/Depends: postgresql-[0-9]/ { print $2 }') || postgres=
+  get initdb "${postgres:-postgresql}" "${postgres/-/-client-}"
 fi

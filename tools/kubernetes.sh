@@ -6,7 +6,7 @@
 #   image-base  the root file system that replaces debian:trixie-slim as the base of deploy/Containerfile
 #   kubeadm     kubeadm, from the same sources as Kubernetes
 #   proxy-base  the root file system of kube-proxy's image in the cluster that kubeadm creates
-#   actionlint  the linter of the release workflow, and ShellCheck, from the same sources as Helm
+#   actionlint  the linter of the workflows, and ShellCheck, from the same sources as Helm
 # tools/engines.sh calls it. A part appears only when it is complete, and a part that exists is kept.
 
 # shellcheck source=tools/lib.sh
@@ -22,6 +22,7 @@ part=$repo/.venv/engines/kubernetes/$1
 # Kubelets reject cgroup v1 by default from 1.35 on.
 version=1.34
 helm_version=4
+kubernetes_programs=(kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet kubectl coredns)
 
 umask 022
 mkdir -p "${part%/*}"

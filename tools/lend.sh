@@ -8,8 +8,6 @@ PIP_CLIENT_CERT PIP_PROXY PIP_DEFAULT_TIMEOUT PIP_RETRIES PIP_CONFIG_FILE UV_DEF
 SSL_CERT_FILE SSL_CERT_DIR REQUESTS_CA_BUNDLE CURL_CA_BUNDLE
 http_proxy https_proxy no_proxy HTTP_PROXY HTTPS_PROXY NO_PROXY ALL_PROXY'
 
-kubernetes_programs=(kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet kubectl coredns)
-
 # lend_file ROOT FILE...: copies each existing file to the same path in ROOT, following symlinks.
 lend_file() {
   local root=$1 file
@@ -115,16 +113,4 @@ lend_pip() {
     read -r -d '' -a words < <(printf '%s ' "${words[@]}" "${!name:-}") || true
   done
   lend_path "$1" "${words[@]}"
-}
-
-# lend_kubernetes ROOT: copies the programs from which tools/kubernetes.sh takes Kubernetes, and micromamba's settings.
-lend_kubernetes() {
-  local program file
-  for program in micromamba helm "${kubernetes_programs[@]}"; do
-    if file=$(command -v "$program"); then install -D "$file" "$1/usr/local/bin/$program"; fi
-  done
-  for file in .condarc .mambarc; do
-    if [ -f "$HOME/$file" ]; then install -D -m 600 "$HOME/$file" "$1/root/$file"; fi
-  done
-  lend_file "$1" /etc/conda/.condarc /etc/conda/condarc /etc/conda/.mambarc
 }

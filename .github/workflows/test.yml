@@ -1,5 +1,5 @@
-# Runs the quick suite and the demo for each pull request, as an ordinary user, and the library's tests on Windows and macOS.
-# See tests/README.md.
+# For each pull request, runs the quick suite and the demo as an ordinary user, the system suite as root, and the library's
+# tests on Windows and macOS. See tests/README.md.
 name: test
 
 on:
@@ -25,16 +25,31 @@ jobs:
     env:
       PYTHON: python${{ matrix.python }}
     steps:
-      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           fetch-depth: 0 # The compatibility tests unpack former releases.
           persist-credentials: false
-      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+      - uses: actions/setup-python@6d4fd22b20465ccc0f7354476588e8df7c9ca0e0 # v7.1.0
         with:
           python-version: ${{ matrix.python }}
       - run: sudo tools/deps.sh test
       - run: make test
       - run: make demo
+
+  system:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          fetch-depth: 0 # The compatibility tests unpack former releases.
+          persist-credentials: false
+      - run: .github/in-debian.sh make test-system
+      - if: failure()
+        uses: actions/upload-artifact@cf430e030ddbb5b0abf93d22962f4752f3646cd9 # v7.0.2
+        with:
+          name: logs-system
+          path: build/system/**/*.log
 
   library:
     strategy:
@@ -44,10 +59,10 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+      - uses: actions/setup-python@6d4fd22b20465ccc0f7354476588e8df7c9ca0e0 # v7.1.0
         with:
           python-version-file: .python-version
       - run: python -m pip install --upgrade pip # For --group.

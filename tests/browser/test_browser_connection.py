@@ -24,7 +24,6 @@ from support.browser import (
 )
 from support.emulated_mesh import EmulatedMesh, get_peer_name
 from support.emulated_node import View
-from support.matrix import essential
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
@@ -99,7 +98,6 @@ def test_page_opened_without_node_waits_for_it(show: Show, start_view: StartView
     browser.expect_healthy(page, hosts=3, containers=6)
 
 
-@essential
 def test_invalid_token_is_reported_and_reveals_no_data(show: Show, small: View) -> None:
     page = show(small, address=f"{small.address}0", may_fail=True, waits=False)
     expect(page.locator("#outage")).to_contain_text("token")
@@ -140,7 +138,6 @@ def test_page_works_under_proxy_prefix(show: Show, small: View, stack: ExitStack
     assert page.url.startswith(f"{address}#view=list&on=")
 
 
-@essential
 def test_page_is_small_and_loads_nothing_from_other_origins(show: Show, small: View) -> None:
     page = show(small)
     loaded = page.evaluate("""["navigation", "resource"]

@@ -21,13 +21,11 @@ from support.browser import (
 )
 from support.emulated_mesh import UPTIME_S, EmulatedMesh, get_peer_name
 from support.emulated_node import View
-from support.matrix import essential
 
 Show = Callable[..., Page]
 StartView = Callable[[EmulatedMesh], View]
 
 
-@essential
 def test_header_shows_totals_and_healthy_summary(show: Show, small: View) -> None:
     page = show(small)
     browser.expect_healthy(page, hosts=3, containers=6)

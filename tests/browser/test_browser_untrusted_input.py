@@ -18,7 +18,6 @@ from support.browser import (
 )
 from support.emulated_mesh import EmulatedMesh, Service
 from support.emulated_node import View, run_view
-from support.matrix import essential
 
 Show = Callable[..., Page]
 
@@ -59,7 +58,6 @@ def expect_plain_text(page: Page, selector: str, *texts: str) -> None:
     assert page.locator("x-evil, hr, [onclick]").count() == 0
 
 
-@essential
 def test_escaped_in_header_troubles_legend_and_timeline(show: Show, view: View) -> None:
     page = show(view, fake_clock=True)
     expect_plain_text(page, "#header", build_payload("network"), HOST)
@@ -76,7 +74,6 @@ def test_escaped_in_header_troubles_legend_and_timeline(show: Show, view: View) 
     expect_plain_text(page, "#outage", HOST, OTHER)
 
 
-@essential
 def test_escaped_in_lists_and_details(show: Show, view: View) -> None:
     page = show(view, "view=list")
     expect_plain_text(page, "#list", build_payload("name"), SERVICE, IMAGE, HOST, "__proto__")
@@ -98,7 +95,6 @@ def test_escaped_in_lists_and_details(show: Show, view: View) -> None:
 @pytest.mark.parametrize(
     ("by", "caller", "called"), [("service", SERVICE, "__proto__"), ("image", IMAGE, "constructor")]
 )
-@essential
 def test_escaped_in_tooltips_groups_and_url(
     show: Show, view: View, by: str, caller: str, called: str
 ) -> None:
@@ -117,7 +113,6 @@ def test_escaped_in_tooltips_groups_and_url(
     expect_plain_text(page, "#panel", build_payload("name"))
 
 
-@essential
 def test_invalid_url_options_are_ignored(show: Show, small: View) -> None:
     page = show(
         small,
@@ -127,7 +122,6 @@ def test_invalid_url_options_are_ignored(show: Show, small: View) -> None:
     expect(page.locator("#panel")).to_be_hidden()
 
 
-@essential
 def test_escaped_in_the_toolbar_and_its_url(show: Show, view: View) -> None:
     page = show(view)
     page.locator("#filter summary").click()

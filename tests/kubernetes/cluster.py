@@ -90,12 +90,12 @@ def find_skip_reason() -> str | None:
     if not Path("/proc/sys/net/bridge").exists():
         return "the cluster needs br_netfilter; run: modprobe br_netfilter"
     if not _PROGRAMS.exists():
-        return "the cluster needs Kubernetes on the PATH or micromamba; then run: make test-system"
+        return "the cluster needs Kubernetes on the PATH or micromamba; run: tools/engines.sh deep"
     if not all((ENGINES / part).exists() for part in ("host-root", "image-base")):
-        return "the cluster needs root file systems that mmdebstrap builds; run: make test-system"
+        return "the cluster needs root file systems from mmdebstrap; run: tools/engines.sh deep"
     for program in ("podman", "dockerd", "openssl"):
         if shutil.which(program) is None:
-            return f"the cluster needs {program}; run: make test-system"
+            return f"the cluster needs {program}; run: tools/engines.sh deep"
     return None
 
 

@@ -17,7 +17,6 @@ from kubernetes.cluster import API_ADDRESS, get_node_address
 from kubernetes.hosts import TIMEOUT_S, map_concurrently, open_socket, wait_until
 from kubernetes.images import BUSYBOX_IMAGE, COREDNS_IMAGE
 from kubernetes.traffic import MARKER, Capture, Stream
-from support.matrix import essential
 from support.view_client import run_view
 
 ACCOUNT = "--as=system:serviceaccount:meshnet:meshnet"
@@ -74,14 +73,12 @@ def patch_node_status(cluster, token, node, patch):
         return response.status, response.read()
 
 
-@essential
 def test_healthy_cluster_has_no_trouble_and_no_restart(add_on, pods):
     for node in DEFAULT_NODES:
         wait_until(lambda node=node: not add_on.list_troubles(node), f"no trouble on {node}", 30)
         assert add_on.get_pod(node)["status"]["containerStatuses"][0]["restartCount"] == 0
 
 
-@essential
 def test_underlay_carries_no_plaintext(cluster, pods):
     headers = [
         b"".join(ip_address(get_node_address(name, family)).packed for name in ("n1", "n2"))
@@ -100,7 +97,6 @@ def test_underlay_carries_no_plaintext(cluster, pods):
     assert underlay.count_containing(MARKER) == 0
 
 
-@essential
 def test_generated_key_is_in_no_log(add_on):
     key = add_on.cluster.get("-nmeshnet", "secret/meshnet")["data"]["key"]
     logs = add_on.cluster.kubectl("logs", "-nmeshnet", "-lapp.kubernetes.io/name", "--tail=-1")
@@ -108,7 +104,6 @@ def test_generated_key_is_in_no_log(add_on):
     assert base64.b64decode(key).decode().strip() not in logs
 
 
-@essential
 def test_service_account_has_only_the_permissions_that_it_needs(add_on):
     def is_allowed(request):
         command = ("auth", "can-i", ACCOUNT, *request.split())
@@ -119,7 +114,6 @@ def test_service_account_has_only_the_permissions_that_it_needs(add_on):
     assert [request for request in requests if answers[request]] == ALLOWED
 
 
-@essential
 def test_a_pod_can_change_only_the_status_of_its_own_node(add_on):
     cluster, pod = add_on.cluster, add_on.get_pod("n1")["metadata"]["name"]
     create = ("create", "token", "-nmeshnet", "meshnet")
@@ -186,7 +180,6 @@ def test_live_view_shows_the_pods_and_their_traffic(add_on, pods):
         view.wait_for(is_complete, "the flow between a and c", 120)
 
 
-@essential
 def test_health_is_served_locally_and_metrics_to_the_cluster(add_on):
     cluster = add_on.cluster
     for node in cluster.nodes:

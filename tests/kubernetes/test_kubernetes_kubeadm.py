@@ -201,7 +201,7 @@ def operator(cluster):
 
 
 class TestIpv4:
-    """The tests that `TestDualStack` also runs."""
+    """`TestDualStack` inherits this test, and adds the commands that depend on no family."""
 
     families = (4,)
 
@@ -213,6 +213,10 @@ class TestIpv4:
                 operator.run(line)
         operator.run(END_CHECK)
         operator.check(*DEFAULT_NODES)
+
+
+class TestDualStack(TestIpv4):
+    families = (4, 6)
 
     def test_a_reset_host_joins_again_immediately(self, cluster, operator):
         operator.reset("n3")
@@ -226,10 +230,6 @@ class TestIpv4:
         for former in operator.ranges:
             operator.init = operator.init.replace(str(former), get_pod_range(former.version))
         operator.create_cluster()
-
-
-class TestDualStack(TestIpv4):
-    families = (4, 6)
 
     def test_a_reset_host_joins_again_after_its_peer_was_removed(self, cluster, operator):
         operator.reset("n3")

@@ -25,7 +25,7 @@ from kubernetes.workloads import ALL_FAMILIES, build_pod, ensure_standard_pods, 
 from netns.cached_probes import CachedFlows
 from netns.probes import Probe, Prober
 from support.flow_cache import CACHE_OPTIONS
-from support.matrix import IS_DEEP, essential
+from support.matrix import IS_DEEP
 from support.networkpolicy import cases, oracle
 
 NODES = ("n1", "n2")
@@ -267,7 +267,6 @@ def network(shared_add_on, cache, prober):
         )
 
 
-@essential
 def test_pod_is_isolated_from_its_first_instant_and_passes_its_probes(network):
     """The fixture has waited for the readiness probes of the isolated pods."""
     isolated, unselected = network.first_attempts

@@ -22,7 +22,7 @@ from netns.forged_frames import MARKER_BYTES, Identity
 from netns.probes import Probe, Prober
 from netns.tools import Capture, mac_address, raw_socket
 from support.flow_cache import CACHE_OPTIONS, expect_hits, warm_up
-from support.matrix import deep_only, essential
+from support.matrix import deep_only
 
 INTERFACE = "eth0"
 CONFLIST = "/etc/cni/net.d/10-meshnet.conflist"
@@ -46,7 +46,6 @@ def read_identity(pod):
     return Identity(mac_address(pod, INTERFACE), ipv4, ipv6, link_local, broadcast)
 
 
-@essential
 def test_no_forged_frame_passes_beside_the_cached_flows_that_it_imitates(add_on, pods):
     """The pod b poses as a and as d, which alone may reach c."""
     cluster, sender = add_on.cluster, pods["b"]

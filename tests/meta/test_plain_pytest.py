@@ -45,11 +45,7 @@ def test_selection(tmp_path, arguments, expected):
         (tmp_path / "tests" / tier / "test_sample.py").write_text(text)
     for name in ("pyproject.toml", "tests/conftest.py"):
         shutil.copy(ROOT / name, tmp_path / name)
-    (tmp_path / "tests/support").symlink_to(ROOT / "tests/support")
+    for name in ("tests/runner", "tests/support"):
+        (tmp_path / name).symlink_to(ROOT / name)
     output = run_pytest(tmp_path, "-rp", *arguments)
     assert set(re.findall(r"^PASSED .*::test_(\w+)", output, re.M)) == expected
-
-
-def test_all_tiers_can_be_collected_together():
-    output = run_pytest(ROOT, "--collect-only", "-qq", "tests")
-    assert "tests/vm/test_vm_defaults.py" in output

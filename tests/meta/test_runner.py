@@ -1,4 +1,4 @@
-"""The runner selects each test once, and turns pytest's outcomes into the right verdict."""
+"""The runner turns pytest's outcomes into the right verdict."""
 
 import os
 import re
@@ -9,13 +9,10 @@ import sys
 import pytest
 
 from runner.results import Result, list_failures, reject_avoidable_skips
-from runner.suites import SETUPS, SUITES, Part, list_setups
-from runner.weights import Weights
+from runner.suites import Part
 from support.prerequisites import require
 from support.tree import ROOT
 
-TEST_FILES = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/*/**/test_*.py")}
-TIERS = {name.split("/")[1] for name in TEST_FILES}
 PASSING = "def test_passes(): pass\n"
 FAILING = "def test_fails(): assert False\n"
 FLAKY = """import pathlib
@@ -47,20 +44,21 @@ def test_fails_and_then_skips():
 
 
 class Project:
-    """A repository with the real runner and pytest, and two test files in `netns`."""
+    """A repository with the real runner and pytest, and two essential test files in `netns`."""
 
     def __init__(self, root):
         require("git", "git", "--version")
         self.root = root
         self.write(".gitignore", "build\n__pycache__\n.*_cache\n.hypothesis\n.benchmarks\n")
+        shutil.copytree(ROOT / "tests/runner", root / "tests/runner")
+        self.write("tests/runner/essential.toml", "[features]\n")
         for name in ("deps", "engines", "vm", "debian-root"):
             self.write(f"tools/{name}.sh", "#!/bin/sh\n")
         for name in ("one", "two"):
-            self.write(f"tests/netns/test_netns_{name}.py", PASSING)
+            self.add_scenario(name, f"tests/netns/test_netns_{name}.py", PASSING)
         for name in ("pyproject.toml", "tests/conftest.py"):
             shutil.copy(ROOT / name, root / name)
-        for name in ("tests/runner", "tests/support"):
-            (root / name).symlink_to(ROOT / name)
+        (root / "tests/support").symlink_to(ROOT / "tests/support")
         (root / ".venv").symlink_to(sys.prefix)
         subprocess.run(["git", "init", "--quiet"], cwd=root, check=True)
 
@@ -69,6 +67,12 @@ class Project:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
         path.chmod(0o755)
+
+    def add_scenario(self, feature, node_id, text):
+        """Write a test file, and list the file or one of its tests as essential."""
+        self.write(node_id.partition("::")[0], text)
+        with (self.root / "tests/runner/essential.toml").open("a") as table:
+            table.write(f'{feature} = ["{node_id}"]\n')
 
     def run(self, *arguments, **variables):
         """Return the runner's exit status, and the parts that ran, except for the set-ups."""
@@ -90,43 +94,6 @@ class Project:
 @pytest.fixture
 def project(tmp_path):
     return Project(tmp_path)
-
-
-@pytest.fixture
-def suites(monkeypatch):
-    monkeypatch.chdir(ROOT)
-    return {name: list(list_parts()) for name, list_parts in SUITES.items()}
-
-
-def select(parts, name):
-    return [part for part in parts if f"{name}/".startswith(tuple(f"{p}/" for p in part.paths))]
-
-
-def test_the_two_suites_select_each_file_once_and_deep_selects_all(suites):
-    repetition = "oldest-python/footprint"  # It uses another interpreter.
-    parts = [each for each in suites["test"] + suites["system"] if each.name != repetition]
-    for name in TEST_FILES:
-        commands = [part.command for part in select(parts, name)]
-        markers = [re.findall(r"-m ('not slow'|slow)", each) for each in commands]
-        if not name.startswith("tests/vectors/"):
-            assert markers in ([[]], [["'not slow'"], ["slow"]]), name
-        assert any("DEEP=1" in part.command for part in select(suites["deep"], name)), name
-
-
-def test_plain_pytest_has_the_tiers_of_the_quick_suite(suites, pytestconfig):
-    paths = {path for part in suites["test"] for path in part.paths}
-    assert paths == set(pytestconfig.getini("testpaths"))
-
-
-def test_set_ups_and_weights_belong_to_existing_parts(suites):
-    assert len(list_setups(suites["system"] + suites["deep"])) == len(SETUPS)
-    for suite, parts in suites.items():
-        assert Weights(suite).times.keys() <= {part.name for part in parts}, "run `make weights`"
-
-
-def test_readme_describes_each_tier():
-    table = (ROOT / "tests/README.md").read_text(encoding="utf-8")
-    assert set(re.findall(r"^\| `(\w+)` \|", table, re.M)) == TIERS
 
 
 def test_only_a_limit_of_the_machine_excuses_a_skip():
@@ -161,6 +128,15 @@ class TestRuns:
         assert project.output.endswith("\n3 passed, 0 failed, 0 skipped\n")
         assert project.run("system", "netns/two") == (0, ["netns/two"]), "no result is reused"
 
+    def test_system_suite_runs_only_the_essential_tests(self, project):
+        project.write("tests/netns/test_netns_unlisted.py", FAILING)
+        project.write("tests/sim/test_sim_unlisted.py", FAILING)
+        text = f"{FAILING}from support.matrix import deep_only\n@deep_only\n{PASSING}"
+        text += "def test_passes_not(): assert False\n"
+        project.add_scenario("maps", "tests/sim/test_sim_maps.py::test_passes", text)
+        assert project.run("system", "netns sim") == (0, ["netns/one", "netns/two", "sim"])
+        assert project.output.endswith("\n3 passed, 0 failed, 0 skipped\n")
+
     def test_quick_suite_never_retries(self, project):
         project.write("tests/loopback/test_one.py", FLAKY)
         assert project.run("test", "loopback") == (1, ["loopback"])
@@ -176,7 +152,7 @@ class TestRuns:
             "skipped": "import pytest\ndef test_skips(): pytest.skip('needs root')",
         }
         for name, text in texts.items():
-            project.write(f"tests/netns/test_netns_{name}.py", text)
+            project.add_scenario(f"{name}-failure", f"tests/netns/test_netns_{name}.py", text)
         assert project.run("system", "netns", CI="true")[0] == 1
         failed = {line.partition(":")[0] for line in project.list_lines("FAILED")}
         assert failed == {f"netns/{name}" for name in texts}
@@ -214,6 +190,28 @@ class TestRuns:
         assert project.run("search", "--minutes=0.001", SEED="7")[0] == 1
         for minutes in ("0", "-1", "nan"):
             assert project.run("search", f"--minutes={minutes}")[0] == 1
+
+    @pytest.mark.skipif(os.geteuid() != 0, reason="not on this machine: root")
+    def test_search_runs_the_soak_test_once_if_it_has_the_time(self, project):
+        text = f"from support.matrix import search_only\npytestmark = search_only\n{FAILING}"
+        project.write("tests/netns/test_netns_soak.py", text)
+        assert project.run("search", "--minutes=29")[0] == 1
+        assert project.list_lines("FAILED") == []
+        assert project.run("search", "--minutes=30")[0] == 1
+        [command] = project.list_lines("FAILED")
+        assert "test_netns_soak.py::test_fails " in command
+
+    def test_deep_runs_only_the_found_seeds_of_a_searched_test(self, project):
+        text = """import pytest
+from support.matrix import seeds
+@pytest.mark.parametrize("seed", seeds(0))
+def test_has_found_nothing(seed): assert False
+@pytest.mark.parametrize("seed", seeds(0, found=[7]))
+def test_has_found_a_fault(seed): assert seed == 7
+"""
+        project.write("tests/sim/test_sim_one.py", text)
+        assert project.run("deep", "sim") == (0, ["sim/one"])
+        assert project.output.endswith("\n1 passed, 0 failed, 0 skipped\n")
 
     def test_search_prints_a_command_that_reproduces_a_failure(self, project):
         text = """import pytest

@@ -33,17 +33,18 @@ from netns.firewalls import (
 )
 from netns.policies import apply_policy, attach_labelled
 from netns.tools import assert_succeeds, set_sysctls, wait_until
-from support.matrix import sample
 from support.pages import page, section
 
 FIREWALLS = ("ufw", "nftables", "docker", "none", "ufw+docker", "firewalld", "firewalld+docker")
-SAMPLE_SIZE = 4
-KERNEL_SETTINGS = list(itertools.product(("br_netfilter", "plain_bridge"), (1, 2)))
-# Each firewall starts with other kernel settings, so that the sample covers all of them.
+# A firewall runs with one of these pairs, each of which has both values of both kernel settings.
+KERNEL_SETTINGS = (
+    (("br_netfilter", 1), ("plain_bridge", 2)),
+    (("br_netfilter", 2), ("plain_bridge", 1)),
+)
 CELLS = [
-    (firewall, *KERNEL_SETTINGS[(turn + offset) % len(KERNEL_SETTINGS)])
-    for turn in range(len(KERNEL_SETTINGS))
-    for offset, firewall in enumerate(FIREWALLS)
+    (firewall, *settings)
+    for firewall, pair in zip(FIREWALLS, itertools.cycle(KERNEL_SETTINGS))
+    for settings in pair
 ]
 HOST, NEIGHBOUR, INTERNET = Underlay.ipv4(1), Underlay.ipv4(3), "198.51.100.80"
 OTHER_BRIDGE, SECOND_NETWORK = "172.30.0", "172.31.0"
@@ -156,7 +157,7 @@ def find_removal_command(shell):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("firewall", "bridging", "rp_filter"), sample(CELLS, SAMPLE_SIZE))
+@pytest.mark.parametrize(("firewall", "bridging", "rp_filter"), CELLS)
 def test_mesh_works_after_the_printed_commands_and_opens_nothing_else(
     site: Site, firewall, bridging, rp_filter, monkeypatch
 ):

@@ -42,7 +42,7 @@ from netns.standing import CONTINUES, Route, Standing
 from netns.tools import wait_until
 from support.flow_cache import CACHE_OPTIONS, MIN_DATAGRAM_BYTES, has_cache, read_counter
 from support.kubernetes_objects import make_namespace, make_node, make_pod
-from support.matrix import IS_DEEP, deep_only, seeds
+from support.matrix import seeds
 from support.networkpolicy.cases import build_object, egress, ingress
 
 pytestmark = [pytest.mark.usefixtures("podman_socket"), pytest.mark.timeout(900)]
@@ -50,7 +50,7 @@ pytestmark = [pytest.mark.usefixtures("podman_socket"), pytest.mark.timeout(900)
 ISOLATED_ROLES = ("server", "jailed")
 ROLES = (*ISOLATED_ROLES, "friend", "stranger")
 TIERS = ("a", "b")
-STEPS = 54 if IS_DEEP else 18
+STEPS = 54
 LAG_S = 0.4
 PROBE_INTERVAL_S = 0.005
 # A probe counts if it arrives while this many later rounds are sent.
@@ -329,8 +329,8 @@ def warm_up_connections(standing, hosts):
 
 
 @pytest.mark.parametrize("cache", CACHE_OPTIONS)
-@pytest.mark.parametrize("seed", seeds(1, first=0))
-@pytest.mark.parametrize("kind", [NativeChurn, pytest.param(KubernetesChurn, marks=deep_only)])
+@pytest.mark.parametrize("seed", seeds(0))
+@pytest.mark.parametrize("kind", [NativeChurn, KubernetesChurn])
 def test_a_forbidden_connection_never_succeeds_during_churn(site, kind, seed, cache):
     data_path = list(DATA_PATHS)[(seed + (kind is NativeChurn)) % 2]
     churn = kind(site, data_path, Random(seed), *cache)

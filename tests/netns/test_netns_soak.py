@@ -26,9 +26,9 @@ from netns.debian import DebianHost, require_root
 from netns.standing import CONTINUES, Route, Standing
 from netns.tools import wait_until
 from support.checkout import Checkout
-from support.matrix import deep_only
+from support.matrix import search_only
 
-pytestmark = deep_only
+pytestmark = search_only
 
 DURATION_S = 60 * float(os.environ.get("SOAK_MINUTES", "30"))
 RELEASE, HOSTS = 13, 5

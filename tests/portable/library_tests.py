@@ -4,7 +4,6 @@ import sys
 
 import pytest
 
-# The first files are the sample of `make test-system`.
 FILES = (
     "tests/loopback/test_platform.py",
     "tests/loopback/test_conformance.py",

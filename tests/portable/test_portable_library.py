@@ -7,7 +7,6 @@ from subprocess import DEVNULL, PIPE, STDOUT
 import pytest
 
 from portable.library_tests import FILES
-from support.matrix import deep_only, sample
 from support.tree import ROOT
 
 pytestmark = pytest.mark.timeout(1800)
@@ -22,10 +21,9 @@ def check(*command):
 
 def test_library_tests_pass(python):
     options = "-q", "-m", "not slow", "--tb=short", "-p", "no:cacheprovider"
-    check("env", "-u", "DEEP", *python, "-m", "pytest", *options, *sample(FILES, 2))
+    check("env", "-u", "DEEP", *python, "-m", "pytest", *options, *FILES)
 
 
-@deep_only(cases=["darwin"])
 @pytest.mark.parametrize("platform", ["win32", "darwin"])
 def test_types_are_correct(platform):
     paths = [f"meshnet/{each}" for each in PACKAGES]
@@ -35,7 +33,6 @@ def test_types_are_correct(platform):
     check(sys.executable, "-m", "mypy", "--follow-imports=silent", *options, *paths)
 
 
-@deep_only
 @pytest.mark.parametrize("platform", ["x86_64-pc-windows-msvc", "aarch64-apple-darwin"])
 def test_dependencies_need_no_compiler(platform, tmp_path):
     install = sys.executable, "-m", "uv", "pip", "install", "--dry-run", f"--target={tmp_path}"

@@ -2,4 +2,5 @@
 
 `suites` lists the parts, `weights` has their recorded costs, and `scheduler` runs them. `results`
 judges and stores their outcomes, under the keys of `inputs`. `search` tries fresh seeds.
+`essential` selects the scenarios of `make test-system`.
 """

@@ -130,7 +130,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("suite", choices=[*SUITES, "search", "weights"])
     parser.add_argument("parts", nargs="?", default="", help="names, tiers or globs; default: all")
     parser.add_argument("--summary", action="store_true", help="only print deep's stored results")
-    parser.add_argument("--minutes", default="10", help="the duration of a search")
+    parser.add_argument("--minutes", default="30", help="the duration of a search")
     return parser.parse_args()
 
 

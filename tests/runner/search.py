@@ -19,16 +19,20 @@ _TIERS = ("unit", "property", "sim", "loopback")
 _ROOT_TIERS = ("browser", "netns")
 # Tests use the seeds below this one.
 _MIN_SEED = 1_000_000
+# The soak test has no seed, so a search runs it only once. Its limits are set for this duration.
+_SOAK, _SOAK_MINUTES = "netns/soak", 30
+_SOAK_SETUPS = ("deep", "debian")
 
 
 def list_search_parts() -> Iterator[Part]:
-    """Yield a part for each test file with seeds or hypothesis that this user can run."""
+    """Yield a part for each file of randomised or soak tests that this user can run."""
     for tier in _TIERS + (_ROOT_TIERS if os.geteuid() == 0 else ()):
-        setups = ["system" if tier in _ROOT_TIERS else "test"]
+        tier_setups = ["system" if tier in _ROOT_TIERS else "test"]
         names = {path: name for name, path in list_files(tier)}
         for path in sorted(Path("tests", tier).rglob("test_*.py")):
-            if re.search(r"\bseeds\(|^from hypothesis", path.read_text(), re.MULTILINE):
+            if re.search(r"\bseeds\(|\bsearch_only\b|^from hypothesis", path.read_text(), re.M):
                 name = names.get(path, f"{tier}/{path.stem.removeprefix('test_')}")
+                setups = _SOAK_SETUPS if name == _SOAK else tier_setups
                 yield build_part(
                     name, [path], "--timeout 600", setups, {"HYPOTHESIS_PROFILE": "dev"}
                 )
@@ -36,13 +40,21 @@ def list_search_parts() -> Iterator[Part]:
 
 def search(scheduler: Scheduler, parts: list[Part], minutes: float) -> int:
     """Run the parts with one fresh seed after another; return the number of failed runs."""
+    seeded = [part for part in parts if part.name != _SOAK]
+    if minutes < _SOAK_MINUTES and seeded != parts:
+        note = f"meshnet: omitting {_SOAK}, which needs MINUTES={_SOAK_MINUTES} or more"
+        if not seeded:
+            sys.exit(note)
+        print(note)
+        parts = seeded
     for setup, result in scheduler.run(list_setups(parts)):
         if result.outcome == "failed":
             sys.exit(f"meshnet: {setup.command} failed: see {result.log}")
     until, counter, failed_count = time.monotonic() + minutes * 60, itertools.count(1), 0
-    while time.monotonic() < until:
-        # A single file also needs enough runs to fill the cores.
-        chosen = random.choices(parts, k=100 * scheduler.cores)
+    soaks = [part for part in parts if part.name == _SOAK]
+    while time.monotonic() < until and (soaks or seeded):
+        chosen = [*soaks, *_draw_parts(seeded, 100 * scheduler.cores)]
+        soaks = []
         for run, result in scheduler.run(map(_add_fresh_seed, chosen), until):
             print(f"meshnet: run {next(counter)}: {run.name}: {result.outcome}", flush=True)
             if result.outcome == "failed":
@@ -52,6 +64,11 @@ def search(scheduler: Scheduler, parts: list[Part], minutes: float) -> int:
                 Path(result.log).unlink()
     print(f"meshnet: {failed_count} of {next(counter) - 1} runs failed")
     return failed_count
+
+
+def _draw_parts(parts: list[Part], count: int) -> Iterator[Part]:
+    """Yield ``count`` runs to fill the cores. Each part has its turn before any is repeated."""
+    return itertools.islice(itertools.cycle(random.sample(parts, len(parts))), count)
 
 
 def _add_fresh_seed(part: Part) -> Part:

@@ -8,6 +8,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
+from runner.essential import load_essential_ids
+
 CORES = len(os.sched_getaffinity(0))
 ROOTLESS_TIERS = ("vectors", "meta", "unit", "property", "fuzz", "sim", "loopback")
 # These tiers compute, or have a virtual clock, so a lack of CPU time only delays them.
@@ -17,6 +19,10 @@ _SERIAL_TIERS = ("kubernetes", "uml")
 # Starting pytest for each of their files would take longer than their tests, and the tests of
 # `portable` share wine's server.
 _UNDIVIDED_TIERS = ("vectors", "meta", "unit", "fuzz", "portable")
+# `make test-system` runs all slow tests of these tiers. Of the others, it runs the essential tests.
+_TIERS_WITH_CHEAP_SLOW_TESTS = ("unit", "property", "fuzz", "loopback")
+# Only `make search` runs tests of these files. Remove a file when a seed has found a fault in it.
+_SEARCH_ONLY_PARTS = ("netns/policy_churn", "netns/soak")
 
 _LINTERS = {
     "mypy": ".venv/bin/mypy",
@@ -27,7 +33,7 @@ _LINTERS = {
 # The set-ups run one at a time and in this order, because they share apt's lock and `.venv`.
 SETUPS = {
     "test": "tools/engines.sh test",
-    "system": "tools/engines.sh system",
+    "system": "tools/deps.sh system && tools/engines.sh system",
     "deep": "tools/deps.sh deep && tools/engines.sh deep",
     "kernels": "tools/vm.sh kernel-bullseye kernel-trixie nft-forky",
     "debian": "tools/debian-root.sh bookworm && tools/debian-root.sh trixie",
@@ -47,14 +53,14 @@ _DEEP_SETUPS = {
     "vm": ("deep", "kernels"),
     "vm/arm64": ("deep", "arm64"),
 }
+_KUBEADM = {"CLUSTER_INSTALLER": "kubeadm"}
 # The tests of a Kubernetes part share one cluster: its variables, and the subjects of its files.
 _CLUSTERS = {
     "dual-stack": ({}, ("*",)),
-    "ipv4": ({"CLUSTER_FAMILIES": "4"}, ("connectivity", "policy")),
     "ipv6": ({"CLUSTER_FAMILIES": "6"}, ("connectivity", "policy")),
-    "ipv6-primary": ({"CLUSTER_FAMILIES": "6,4"}, ("connectivity",)),
-    "kubeadm": ({"CLUSTER_INSTALLER": "kubeadm"}, ("connectivity", "policy")),
-    "kubeadm-guides": ({"CLUSTER_INSTALLER": "kubeadm"}, ("kubeadm",)),
+    "kubeadm": (_KUBEADM | {"CLUSTER_FAMILIES": "4"}, ("connectivity", "policy")),
+    # These tests create and reset their clusters themselves, so they cannot share one.
+    "kubeadm-guides": (_KUBEADM, ("kubeadm",)),
 }
 DEEP_VARIABLES = {"DEEP": "1", "HYPOTHESIS_PROFILE": "ci"}
 
@@ -139,19 +145,17 @@ def _list_quick_parts() -> Iterator[Part]:
 
 
 def _list_system_parts() -> Iterator[Part]:
-    for tier in ROOTLESS_TIERS:
-        if tier != "vectors":
-            options = "-m slow --timeout 600" + _choose_xdist_options()
-            yield build_part(tier, [f"tests/{tier}"], options)
-    for tier in ("browser", "kubernetes", "uml", "vm"):
-        yield build_part(tier, [f"tests/{tier}"], "--essential", ["system"])
-    yield build_part("portable", ["tests/portable"], setups=["wine"])
+    for tier in _TIERS_WITH_CHEAP_SLOW_TESTS:
+        workers = _choose_xdist_options(2 if tier == "loopback" else 1)
+        yield build_part(tier, [f"tests/{tier}"], f"-m slow --timeout 600{workers}")
+    essential_files = {Path(each.partition("::")[0]) for each in load_essential_ids()}
+    options = "--essential --timeout 600"
+    for tier, setup in (("meta", "test"), ("sim", "test"), ("browser", "system")):
+        if paths := [path for _, path in list_files(tier) if path in essential_files]:
+            yield build_part(tier, paths, options, [setup])
     for name, path in list_files("netns"):
-        yield build_part(name, [path], "--timeout 600", ["system"])
-    # The node's memory budget is for the Python on which the package runs in Debian 12.
-    if Path("/usr/bin/python3.11").exists():
-        paths, python = ["tests/loopback/test_footprint.py"], "oldest-python"
-        yield build_part(f"{python}/footprint", paths, setups=[python], venv=f".venv/{python}")
+        if path in essential_files:
+            yield build_part(name, [path], options, ["system"])
 
 
 def _list_deep_parts() -> Iterator[Part]:
@@ -160,12 +164,17 @@ def _list_deep_parts() -> Iterator[Part]:
         files = [(tier, f"tests/{tier}")] if tier in _UNDIVIDED_TIERS else list_files(tier)
         for name, path in files:
             setups = _DEEP_SETUPS.get(name) or _DEEP_SETUPS.get(tier, ["test"])
-            yield build_part(name, [path], options, setups, DEEP_VARIABLES)
+            if name not in _SEARCH_ONLY_PARTS:
+                yield build_part(name, [path], options, setups, DEEP_VARIABLES)
     for name, (variables, subjects) in _CLUSTERS.items():
         files = dict(list_files("kubernetes"))
         paths = [files.get(f"kubernetes/{each}", "tests/kubernetes") for each in subjects]
         setups = _DEEP_SETUPS["kubernetes"]
         yield build_part(f"kubernetes/{name}", paths, "", setups, DEEP_VARIABLES | variables)
+    # The node's memory budget is for the Python on which the package runs in Debian 12.
+    if Path("/usr/bin/python3.11").exists():
+        paths, python = ["tests/loopback/test_footprint.py"], "oldest-python"
+        yield build_part(f"{python}/footprint", paths, setups=[python], venv=f".venv/{python}")
     yield from _list_other_python_parts("oldest-python")
     yield from _list_other_python_parts("newest-python")
 

@@ -34,10 +34,9 @@ def test_a_fleet_survives_the_replacement_of_every_host(is_locked):
     assert not simulate(replace_all_hosts, is_locked=is_locked, **SAMPLE).violations
 
 
-@deep_only
 @pytest.mark.timeout(1800)
 @both_meshes
-@pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.parametrize("seed", seeds(0))
 def test_a_fleet_survives_all_faults(seed, is_locked):
     assert not simulate(replace_all_hosts, seed, is_locked=is_locked, generations=3).violations
 
@@ -75,9 +74,8 @@ async def replace_hosts_in_large_range(fleet: Fleet):
     return await replace_all_hosts(fleet, generations=20, **SHORT_LIVES)
 
 
-@deep_only
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.parametrize("seed", seeds(0))
 def test_a_range_of_the_default_size_sustains_hosts_that_never_outlive_a_lease(seed):
     outcome = simulate(replace_hosts_in_large_range, seed)
     # The owner map follows the deaths of one lease, which are twice those that the census assumes.

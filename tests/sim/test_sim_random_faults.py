@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.testing.sim.scenario import Scenario
 from scale.shared_work import shared_work
-from support.matrix import deep_only, seeds
+from support.matrix import seeds
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -30,13 +30,12 @@ def check_scenario(seed: int, peers: int) -> None:
         gc.enable()
 
 
-@pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.parametrize("seed", seeds(0))
 def test_mesh_converges_after_random_faults(seed: int) -> None:
     check_scenario(seed, 12)
 
 
-@deep_only
 @pytest.mark.timeout(1800)  # A degree of 32 takes minutes of CPU time, at a low priority.
-@pytest.mark.parametrize("seed", seeds(1, found=[3]))
+@pytest.mark.parametrize("seed", seeds(0, found=[3]))
 def test_large_mesh_converges_after_random_faults(seed: int) -> None:
     check_scenario(seed, 50)

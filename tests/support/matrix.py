@@ -16,12 +16,10 @@ On a class, ``@deep_only(NAME, ...)`` applies to the named tests, which it may i
 ``@deep_only(cases=[ID, ...])`` applies to those cases of a parametrised test.
 """
 
-essential = pytest.mark.essential
-"""Keeps a test of `browser`, `kubernetes`, `uml` or `vm` in `make test-system`.
+search_only = pytest.mark.search_only
+"""Deselects a test except under `make search`. A test with seeds uses ``seeds(0)`` instead."""
 
-Mark only the tests that detect a broken tier or a security hole. It takes the arguments of
-`deep_only`.
-"""
+essential = pytest.mark.essential
 
 
 def sample(cases, count):
@@ -32,10 +30,13 @@ def sample(cases, count):
 def seeds(count, *, first=1, found=()):
     """Return the seeds of a randomised test: ``count`` consecutive ones, from ``first``.
 
-    `make deep` runs at least three, and also those that have ``found`` a fault.
+    `make deep` runs at least three, and also those that have ``found`` a fault. With a ``count``
+    of 0, it runs only the latter, and leaves all other seeds to `make search`.
     """
     if SEARCH_SEED is not None:
         return [SEARCH_SEED]
+    if not count:  # pytest would report a test without parameters as skipped.
+        return list(found) if IS_DEEP and found else [pytest.param(first, marks=search_only)]
     if IS_DEEP:
         return sorted({*range(first, first + max(count, _MIN_DEEP_SEEDS)), *found})
     return list(range(first, first + count))
@@ -47,28 +48,25 @@ def expand_seed(seed, count):
 
 
 def is_searched(item):
-    """Return True if `SEARCH_SEED` determines the input of a collected test."""
+    """Return True if `make search` runs a collected test."""
     parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
     has_seed = any(each is SEARCH_SEED for each in parameters)
-    return has_seed or item.get_closest_marker("hypothesis") is not None
+    return has_seed or is_search_only(item) or item.get_closest_marker("hypothesis") is not None
+
+
+def is_search_only(item):
+    """Return True if `search_only` applies to a collected test."""
+    return item.get_closest_marker(search_only.name) is not None
 
 
 def is_deep_only(item):
     """Return True if `deep_only` applies to a collected test."""
-    return _has_mark(item, deep_only)
-
-
-def is_essential(item):
-    """Return True if `essential` applies to a collected test."""
-    return _has_mark(item, essential) and not is_deep_only(item)
-
-
-def _has_mark(item, marker):
-    for mark in item.iter_markers(marker.name):
+    marks = list(item.iter_markers(deep_only.name))
+    for mark in marks:
         assert all(hasattr(item.cls, name) for name in mark.args), f"{mark} names an unknown test"
     case = item.name.removeprefix(item.originalname)[1:-1]
     return any(
         (not mark.args or item.originalname in mark.args)
         and case in mark.kwargs.get("cases", [case])
-        for mark in item.iter_markers(marker.name)
+        for mark in marks
     )
