@@ -88,6 +88,16 @@ class Page:
         is_mentioned = path.rpartition(".")[2] in self.words or IMPLIED_NAMES.fullmatch(path)
         return is_mentioned and not COINCIDENCES.fullmatch(path)
 
+    def load_names(self, path):
+        """Return a module's exports, and any further name that this page imports from it."""
+        namespace = vars(importlib.import_module(path))
+        imported = {
+            name: value
+            for name, value in namespace.items()
+            if f"{path}.{name}" in self._dotted_names and not inspect.ismodule(value)
+        }
+        return load_exports(path) | imported
+
     def _add_node(self, node):
         match node:
             case ast.Attribute(attr=word):
@@ -133,12 +143,6 @@ def parse_module(path):
     return ast.parse(inspect.getsource(sys.modules[path]))
 
 
-def list_deferred_imports(path):
-    """Return the statements in a module's ``if TYPE_CHECKING`` blocks."""
-    blocks = [node for node in parse_module(path).body if isinstance(node, ast.If)]
-    return [node for each in blocks if "TYPE_CHECKING" in ast.dump(each.test) for node in each.body]
-
-
 @cache
 def load_exports(path):
     """Return the values of ``__all__``, or else of what the module defines or re-exports."""
@@ -146,7 +150,7 @@ def load_exports(path):
     if hasattr(module, "__all__"):
         return {name: getattr(module, name) for name in module.__all__}
     names = []
-    for node in [*parse_module(path).body, *list_deferred_imports(path)]:
+    for node in parse_module(path).body:
         match node:
             case ast.Assign(targets=targets):
                 names += [n.id for each in targets for n in ast.walk(each) if hasattr(n, "id")]
@@ -163,7 +167,9 @@ def load_exports(path):
 def load_namespace(path):
     """Return a module's namespace as a type checker sees it."""
     namespace = dict(vars(sys.modules[path]))
-    exec(compile(ast.Module(list_deferred_imports(path), []), path, "exec"), namespace)
+    for node in parse_module(path).body:
+        if isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING"):
+            exec(compile(ast.Module(node.body, []), path, "exec"), namespace)
     return namespace
 
 
@@ -266,7 +272,7 @@ class PublicApi:
     def _add_page(self, page):
         visited = set()
         for module in page.modules:
-            for name, value in load_exports(module).items():
+            for name, value in page.load_names(module).items():
                 path = f"{module}.{name}"
                 if page.mentions(path):
                     self.names[path].add(page)

@@ -180,7 +180,8 @@ def load_modules() -> tuple[dict[str, doc.Module], dict[Location, Location]]:
     api = PublicApi(ROOT, includes_types=True)
     modules = {}
     for path in sorted(api.modules):
-        if names := [name for name in load_exports(path) if f"{path}.{name}" in api.names]:
+        candidates = load_exports(path) | vars(sys.modules[path])
+        if names := [name for name in candidates if f"{path}.{name}" in api.names]:
             modules[path] = load_module(path, names)
     public: dict[Location, Location] = {}
     for path in sorted(modules, key=len):
