@@ -44,8 +44,13 @@ IMPLIED_NAMES = re.compile(
 )
 # The pages use these identifiers only for something else, such as a member of `Mesh`.
 COINCIDENCES = re.compile(
-    r"meshnet\.(types\.Engine\.\w+|testing\.(Host\.events|Cluster\.watch)|Channel\.receive"
-    r"|Services\.backends|features\.BUILT_IN|[\w.]+\.FEATURE)"
+    r"meshnet\.(types\.(Engine|Answer)\.\w+|testing\.(Host\.events|Cluster\.watch)"
+    r"|Channel\.receive|Services\.backends|features\.BUILT_IN|[\w.]+\.FEATURE)"
+)
+# Programs receive the instances of these classes, and never call the constructor.
+RECEIVED_CLASSES = re.compile(
+    r"meshnet\.(types\.\w+|(sync\.)?(Channel|Map|Overlay)|http\.messages\.Request"
+    r"|wire\.(HandshakeState|Identity)|testing\.(Host|Outcome|Packet|Timer|Trace))"
 )
 # Python's syntax calls these methods, so a page uses them without naming them.
 SPECIAL_METHOD = re.compile(
@@ -301,8 +306,8 @@ class PublicApi:
 
     def _is_member_shown(self, member, cls, page):
         owner, _, name = member.rpartition(".")
-        if name == "__init__":  # Programs only receive the classes of `meshnet.types`.
-            return cls.__name__ in page.words and not owner.startswith("meshnet.types.")
+        if name == "__init__":
+            return cls.__name__ in page.words and not RECEIVED_CLASSES.fullmatch(owner)
         if name in list_fields(cls) and (self._includes_types or issubclass(cls, enum.Enum)):
             return True
         return page.mentions(member) or SPECIAL_METHOD.match(name)
