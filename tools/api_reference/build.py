@@ -79,13 +79,7 @@ def load_module(path: str, names: list[str]) -> doc.Module:
         names = list(dict.fromkeys([*FIRST_NAMES, *names]))
     # pdoc reads the module's namespace, which lacks the names that are imported lazily.
     vars(module).update({name: getattr(module, name) for name in names}, __all__=names)
-    model = doc.Module(module)
-    # pdoc takes a class that is exported under another name for a variable.
-    for name, member in model.members.items():
-        value = getattr(module, name)
-        if member.kind == "variable" and inspect.isclass(value):
-            model.members[name] = doc.Class(path, name, value, member.taken_from)
-    return model
+    return doc.Module(module)
 
 
 def find_variable_docstring(module: doc.Module, name: str) -> str:
