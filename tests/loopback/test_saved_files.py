@@ -60,7 +60,7 @@ def test_toml_is_independent_of_file_encoding(tmp_path: Path, save: Callable[[st
 
 
 def test_unstripped_password_is_also_accepted_with_a_warning(tmp_path: Path) -> None:
-    """Version 0.1.0 treats the byte-order mark as part of the password that it offers."""
+    """A library peer offers its password verbatim."""
     config = parse_with_password(tmp_path, "\ufeffsecret\n")
     assert config.mesh.secrets == ("secret", "\ufeffsecret")
     [warning] = config.warnings
