@@ -136,7 +136,7 @@ class DeliveryError(MeshError):
     OVERLOADED = "overloaded"
     PEER_GONE = "peer_gone"
     NOBODY = "nobody there"
-    """The marker by which peers of all releases report `NO_HANDLER` in an error text."""
+    """The marker by which the text of an undelivered message reports `NO_HANDLER`."""
 
     def __init__(self, *args: object, code: str = "") -> None:
         super().__init__(*args)

@@ -1,7 +1,7 @@
 """The JSON schema of `meshnet report` and related API responses, as TypedDicts.
 
 A node omits the keys of capabilities that it lacks, whereas an empty value means that there is
-nothing to report. Older nodes also lack some keys, so readers must tolerate missing ones.
+nothing to report. A node of the last release lacks newer keys, which readers must tolerate.
 
 This module does not use ``from __future__ import annotations``, which would make each TypedDict
 compile its annotations from strings and double the import time.

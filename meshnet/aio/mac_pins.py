@@ -18,7 +18,7 @@ class MacPins:
         self._drain = drain
 
     def update(self, pins: Mapping[bytes, PeerName | None]) -> None:
-        """Pin addresses to peers, or for None release them. This method is provisional."""
+        """Pin addresses to peers, or for None release them."""
         for mac, peer in pins.items():
             if peer is None:
                 self.current.pop(mac, None)

@@ -63,7 +63,6 @@ def _reject_unrouted(routes: Routes, request: Request) -> Answer:
     if not methods:
         # A feature's routes exist only while it is running.
         hint = "if a feature provides it, check that feature in `meshnet status`"
-        # `meshnet view` of every release matches the words "in this version".
         text = f"no {request.path} in this version; {hint}"
         return build_error_response(Refused(NOT_FOUND, text, "unknown_route"))
     if "GET" in methods:

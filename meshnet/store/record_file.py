@@ -1,7 +1,7 @@
 """A file with a single record, stored as the snapshot of a feature journal.
 
-The `reset` of every release that has feature journals deletes such a file, whatever it contains.
-Unlike opening a journal, reading it syncs nothing.
+`reset` deletes such a file, whatever it contains. Unlike opening a journal, reading it syncs
+nothing.
 """
 
 from __future__ import annotations

@@ -195,7 +195,7 @@ class FileState:
 
     def keep_owner(self, owner: bytes) -> None:
         """Persist the owner whose roster this peer enforces. Raises StateError."""
-        # Releases 0.1 and 0.2 ignore the owner's file, and would start as an open network.
+        # A reader that ignores the owner's file would start as an open network, so it must fail.
         self.journal.set_version(LOCKED_VERSION)
         write_owner(self.directory, owner)
         self.owner = owner

@@ -145,15 +145,3 @@ def test_cluster_with_outside_peers_adopts_their_mtu(server, set_interfaces):  #
     assert "mtu" not in json.loads(read_secret(server)["keyring"])
 
 
-def test_mtu_that_an_older_pod_has_omitted_is_restored(server, tmp_path, set_interfaces):  # noqa: F811
-    server.put(make_node("n1", "10.0.0.2"))
-    set_interfaces(eth0=(1450, "10.0.0.2/24"))
-    assert prepare(server).mesh.mtu == 1359
-    persist_snapshot(tmp_path)
-    fields = read_secret(server)
-    keyring = json.loads(fields["keyring"])
-    del keyring["mtu"]
-    keyring["serial"] += 1
-    write_secret(server, fields | {"keyring": json.dumps(keyring).encode()})
-    assert prepare(server).mesh.mtu == 1359
-    assert json.loads(read_secret(server)["keyring"]) == keyring | {"mtu": 1359}

@@ -169,9 +169,8 @@ def test_node_fails_if_its_successor_is_stopped_while_starting(nodes: Nodes) -> 
 def test_lock_holder_without_a_takeover_socket_is_reported(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An older release holds the lock in the same way as a program that uses the library."""
     monkeypatch.setattr(successor, "LISTEN_TIMEOUT_S", 0.1)
-    with FileState(nodes.directory / "state"), pytest.raises(StateError, match="older release"):
+    with FileState(nodes.directory / "state"), pytest.raises(StateError, match="library peer"):
         nodes.take_over_in_process()
 
 

@@ -161,7 +161,7 @@ def test_peer_without_view_support_is_shown_with_hint(two):
                 two.view.wait_for, lambda s: "blind" in s.named("hosts").get("old", {}), "the peer"
             )
             mesh.leave()
-        assert "older release" in state.named("hosts")["old"]["blind"]
+        assert "no node" in state.named("hosts")["old"]["blind"]
 
     asyncio.run(test())
 

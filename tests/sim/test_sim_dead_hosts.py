@@ -70,17 +70,6 @@ def test_isolated_peer_does_not_shorten_the_lease_of_a_recently_seen_host() -> N
     receive.assert_not_called()
 
 
-def test_peer_without_the_capability_receives_no_ages() -> None:
-    cluster = Cluster()
-    witness = cluster.add("witness", discovery=False)
-    dead = join(witness, "dead")
-    dead.crash()
-    cluster.run_for(60)
-    with patch("meshnet.core.engine.config.ABSENCES", 0):
-        older = join(witness, "older")
-    assert get_age_s(older, dead) <= 15 < get_age_s(witness, dead)
-
-
 def publish_dead_host(host: Host, number: int) -> PeerName:
     identity = Identity.of_seed(number.to_bytes(32))
     description = Description("dead", 1376, 0, 1, (Endpoint(host.address.host, 10000 + number),))

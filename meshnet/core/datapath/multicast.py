@@ -1,7 +1,7 @@
 """Selects the peers that get a multicast frame, and the frames that storm control exempts.
 
-The source sends each subscriber its own copy in their session (ingress replication), so relays and
-peers of older releases see ordinary frames.
+The source sends each subscriber its own copy in their session (ingress replication), so relays see
+ordinary frames.
 """
 
 from __future__ import annotations

@@ -275,7 +275,7 @@ class DepartureTracker:
         """Return how long this peer defers to the other ``peers``; infinity if it is not one."""
         if (us := self._components.name) not in peers:
             return math.inf
-        # The logarithm limits the delay behind peers of earlier releases, which never act.
+        # The logarithm limits the delay behind peers that fail to act.
         return sum(peer < us for peer in peers).bit_length() * min(STAGGER_S, self._lease_s)
 
     def _compute_batch_time(self, due: dict[PeerName, float]) -> float:

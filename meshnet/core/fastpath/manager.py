@@ -298,7 +298,7 @@ class FastPaths:
     def _receive_offer(self, peer: PeerName, theirs: FastPathEnd, now: float) -> None:
         hold = self._holds.get(peer)
         if hold is not None and not hold.is_sealed and theirs.esp is not None:
-            # The peer has closed its end: 0.3 does not wait for the session to move.
+            # A peer that offers ESP has closed its end of the unencrypted tunnel.
             self._release(peer)
         path = self._refresh_path(peer, now)
         if path is None:

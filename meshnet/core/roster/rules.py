@@ -43,10 +43,7 @@ EPHEMERAL_MARK, LEFT_MARK = b"meshnet ephemeral", b"meshnet left"
 
 
 def derive_mark(context: bytes, subject: bytes) -> bytes:
-    """Return the key, of no invitation, that an admin closes to mark an invitation or a host.
-
-    Release 0.3 replicates such an eviction, and keeps it when it evicts the signer.
-    """
+    """Return the key, of no invitation, that an admin closes to mark an invitation or a host."""
     return blake2s(context + subject)
 
 

@@ -82,7 +82,7 @@ class EndpointState(Value):
 
 
 class SenderState(Value):
-    """How a container sends. Older clients would reject these fields in an `EndpointState`.
+    """How a container sends.
 
     ``foreign_addresses`` are on its interface, but not in its record. ``guard`` is the state of its
     port guard, and ``drop_age_s`` the time since that guard last dropped one of its frames.
@@ -110,7 +110,7 @@ class PathState(Value):
     """The path to a peer, of which ``lost`` of ``sent`` probes got no reply.
 
     ``causes`` maps the causes of `meshnet explain` to their texts. It also has the key `FORCE_TCP`
-    if either end has --force-tcp, because older clients would reject a further field.
+    if either end has --force-tcp.
     """
 
     sent: int

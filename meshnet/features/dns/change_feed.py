@@ -396,7 +396,7 @@ class ChangeFeed:
         ]
 
     def _diff_unlisted_hosts(self) -> Iterator[Change]:
-        """Yield DNS changes of hosts with no endpoint record (older release, or no IPAM)."""
+        """Yield DNS changes of hosts with no endpoint record, such as those without IPAM."""
         advertised: dict[PeerName, object] = {}
         served = self._peers.reachable.union(self._restarting)
         if unlisted := served - self._host_slots.keys():
@@ -413,7 +413,7 @@ class ChangeFeed:
 
 
 def _decode(slot: bytes) -> Entry | None:
-    """Decode a slot. Older releases publish a container's Compose project only as a label."""
+    """Decode a slot. A record that 0.1 wrote has its Compose project only as a label."""
     entry = decode_slot(slot)
     if entry is None or entry.project or not (project := dict(entry.labels).get(_PROJECT_LABEL)):
         return entry

@@ -65,8 +65,7 @@ _REFUSAL = f"{UNAVAILABLE}: the node is not running with --docker; see `meshnet 
 
 # Allocations wait this long after the node's exit, so that a restart of the node fails none.
 _RESTART_GRACE_S = 15.0
-# An earlier release refuses to start while the socket is in use, so the standby must notice a
-# rollback faster than that node starts.
+# A request that waits for the node is delayed by up to this interval.
 _POLL_S = 0.1
 # Longer than an upgrade of Docker takes.
 _DOCKERD_GRACE_S = 300.0

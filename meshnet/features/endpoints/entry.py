@@ -76,7 +76,7 @@ def parse_entry(packed: bytes) -> Entry:
     try:
         extended = *fields, text(), text(), text(), text(), _read_addresses(cursor)
     except MalformedError:
-        # Older releases accept any bytes here, and all replicas must accept the same entries.
+        # The format allows any bytes here, and all replicas must accept the same entries.
         return Entry(*fields)
     try:
         memberships = tuple(_read_membership(cursor) for _ in range(cursor.read_u8()))
@@ -128,7 +128,7 @@ def _is_mac(mac: bytes) -> bool:
 
 
 def _pack_extension(entry: Entry) -> bytes:
-    """Encode the fields that older releases ignore, or nothing if all of them are empty."""
+    """Encode the optional fields, or nothing if all of them are empty."""
     texts = entry.health, entry.network, entry.project, entry.hostname
     has_lists = entry.memberships or entry.taken_ports
     if not any(texts) and not entry.local_addresses and not has_lists:
@@ -140,10 +140,10 @@ def _pack_extension(entry: Entry) -> bytes:
 
 
 def _edit_names(entry: Entry) -> tuple[Sequence[str], bytes]:
-    """Return the names that older releases read, and the bytes that `_restore_names` needs.
+    """Return the names as the format lists them, and the bytes that `_restore_names` needs.
 
-    Those releases know no services. They answer a service's name with its ready backends, because
-    exactly these list that name. The bytes are the *name edits* of wire.md section 6.11.
+    Exactly the ready backends of a service list its name. The bytes are the *name edits* of
+    wire.md section 6.11.
     """
     if not entry.memberships or len(entry.names) > MAX_ITEMS:
         return entry.names, b""

@@ -84,10 +84,6 @@ class EndpointTable(Lattice[HostChanged]):
         """Return True if ``host`` has ever published a record."""
         return host in self._hosts
 
-    def is_node(self, host: PeerName) -> bool:
-        """Return True if ``host`` publishes its host's record, as the nodes of all releases do."""
-        return any(entry.kind == "host" for entry in self.of(host))
-
     def get(self, host: PeerName, id_: str) -> Entry | None:
         """Return the endpoint ``id_`` of ``host``, or None."""
         keys = self._get_index(host).keys.get(id_)

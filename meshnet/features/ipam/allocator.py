@@ -64,7 +64,7 @@ NEWCOMERS_PER_DONOR = 3
 LOWEST_VOTERS = 4
 """In a partial mesh, all candidates poll this many peers with the lowest names."""
 ABSTAIN = Outcome.IN_USE
-"""The response of a peer that is no candidate for the range. Every release ignores it."""
+"""The response of a peer that is no candidate for the range. The requester ignores it."""
 
 _Key = tuple[PeerName, IpamRequest]
 """Identifies a request by peer and content, excluding the age, which varies between retries."""

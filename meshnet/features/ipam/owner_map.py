@@ -140,10 +140,7 @@ class OwnerMap(Lattice[Moved]):
 
 
 def build_marker(range_: Network) -> tuple[Network, OwnerRecord]:
-    """Return the pseudo-range and its record that mark ``range_`` as configured by an operator.
-
-    Releases up to 0.3 ignore the pseudo-range, because it lies within ``range_``.
-    """
+    """Return the pseudo-range and its record that mark ``range_`` as configured by an operator."""
     version = range_.max_prefixlen - range_.prefixlen + 1
     return ipaddress.ip_network(range_.network_address), OwnerRecord(0, 0, version, NO_OWNER, 0)
 

@@ -91,7 +91,7 @@ class Ownership:
         self.revision = 0
         """Increases whenever the owners may have changed."""
         self._seems_used = seems_used
-        """Detects use by a host that has not claimed the address; older releases never claim."""
+        """Detects use by a host that has not claimed the address, such as one without IPAM."""
         self._restored: dict[Network, RangeSet] = {}
         """Offsets owned since the start. After a rollback, another peer may own them by now."""
         self.learn(owner_map)
@@ -132,7 +132,7 @@ class Ownership:
         self._refresh_all()
 
     def _refresh_all(self) -> None:
-        # Include ranges with no records left: an older release may remove their only writer.
+        # Include ranges with no records left: a peer without IPAM may remove their only writer.
         for range_ in dict.fromkeys((*self._owner_map, *self._segments)):
             self._refresh(range_)
             self._republish_owned(range_)
@@ -149,10 +149,7 @@ class Ownership:
             self.foreign = {each: None for each in used if self.find_owner(each) != self._me}
 
     def mark_configured(self, range_: Network) -> None:
-        """Give ``range_`` precedence over default ranges, if this peer has written to it.
-
-        Without the range's own records, an older release would allocate from the marker.
-        """
+        """Give ``range_`` precedence over default ranges, if this peer has written to it."""
         if range_ not in self._marked and self._written[range_]:
             self._marked.add(range_)
             pseudo_range, record = build_marker(range_)

@@ -23,8 +23,7 @@ REBALANCE_DELAY_S = 1.0
 JITTER_PER_PEER_S = 0.1
 # Overloaded hosts send only about this many requests per response time, in all.
 MAX_CONCURRENT_REQUESTS = 5
-# Both limits apply per subnet until the hosts change, so that rebalancing always terminates. A
-# donor of release 0.3 only doubles a share, and so needs up to 27 requests.
+# Both limits apply per subnet until the hosts change, so that rebalancing always terminates.
 MAX_REQUESTS = 32
 MAX_FAILURES_PER_DONOR = 3
 # A silent donor may be starting or overloaded, so the failures expire after this time.

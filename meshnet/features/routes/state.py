@@ -37,7 +37,7 @@ def write_state(path: Path, state: StoredState) -> None:
     """Store the state, or delete the file if it is empty. Raises OSError."""
     fields = {
         "gateways": {str(prefix): str(peer) for prefix, peer in state.gateways.items()},
-        # Release 0.4 reads each value as the least prefix length of the gateway's own route.
+        # The format has an object here, of which readers use only the keys.
         "specific": dict.fromkeys(sorted(map(str, state.served)), 0),
         "sites": {str(prefix): str(lan) for prefix, lan in state.sites.items()},
     }

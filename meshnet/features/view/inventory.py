@@ -1,6 +1,6 @@
 """The live view's inventory of all hosts, endpoints and services, with 15 minutes of history.
 
-It comes from replicated state, so it also covers unreachable hosts and older releases.
+It comes from replicated state, so it also covers unreachable hosts and library peers.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ MAX_SERIES = 1024
 MAX_SAMPLE_INTERVAL_S = 30.0
 """A sample describes the time since the previous one, unless that is longer ago than this."""
 UNKNOWN = 2.0**-100
-"""Stands for None in a series, in which zeros are a gap. Earlier releases round it to 0."""
+"""Stands for None in a series, in which zeros are a gap."""
 
 
 class Usage(NamedTuple):

@@ -318,7 +318,7 @@ class HostFirewall:
         addresses: frozenset[bytes] = frozenset()
         for family in IP_FAMILIES.values():
             if (table := build_table_id(family, NAT, interface)) in survey.tables:
-                with contextlib.suppress(FileNotFoundError):  # An earlier release has no such set.
+                with contextlib.suppress(FileNotFoundError):  # Another program has deleted it.
                     addresses |= frozenset(nftables.read_elements(table, "masqueraded"))
         # Containers may have exited while the node was stopped.
         self._nat = self._nat or NatState(addresses, addresses)

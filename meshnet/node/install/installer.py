@@ -221,7 +221,7 @@ class _Installation:
         if text is None:
             text = _CONFIG_HEADER
         text = update_settings(text, self._changes)
-        # With this key, an older installer fails before it replaces the program.
+        # With this key, a host that loses its state does not start as an open network.
         if self._stored_owner is not None and "owner" not in parse_settings(text):
             text = update_settings(text, {"owner": self._stored_owner})
         if self._secret is not None and not self._has_new_token:
@@ -347,11 +347,9 @@ class _Installation:
         self._echo(result.text)
 
     def finalise_settings(self) -> None:
-        """Discard a redeemed token, and pin the mesh's MTU."""
+        """Discard a redeemed token, and suggest deleting a password that the lock has replaced."""
         membership.discard_token(parse_settings(self._text), self._echo)
         membership.suggest_password_deletion(parse_settings(self._text), self._echo)
-        if _pin_mtu(self._config, self._echo) and str(paths.SETTINGS) not in self._changed:
-            self._changed.append(str(paths.SETTINGS))
 
     def summarise(self, command: Sequence[str]) -> InstallResult:
         """Print the warnings, the addresses and the next step. Raises ConfigError."""
@@ -501,26 +499,8 @@ def read_join_command(command: Sequence[str]) -> str:
 
 
 def _is_mtu_provisional(current: dict[str, Any]) -> bool:
-    """Return True if the configured MTU is one that `_pin_mtu` wrote before any peer was met."""
+    """Return True if the installer of 0.5 wrote the configured MTU before the node met a peer."""
     return read_mtu_record(paths.STATE_DIR) == (current.get("mtu"), False)
-
-
-def _pin_mtu(config: NodeConfig, echo: Echo) -> bool:
-    """Add the MTU that the node has selected to its configuration; return True if it was added.
-
-    An older release reads the MTU only from there, and would use the default after a rollback.
-    """
-    record = read_mtu_record(paths.STATE_DIR)
-    if config.has_mtu or record is None or record.mtu == config.mesh.mtu:
-        return False
-    if config.mesh.peers and not record.is_final:
-        return False  # The node has yet to adopt the mesh's MTU.
-    text = update_settings(read(paths.SETTINGS) or "", {"mtu": record.mtu})
-    write(PlannedFile(paths.SETTINGS, text, 0o600))
-    with contextlib.suppress(ApiError):
-        Client(paths.API).reload()
-    echo(f"The mesh's overlay MTU is {record.mtu}.")
-    return True
 
 
 def _list_key_files(settings: str) -> list[str]:

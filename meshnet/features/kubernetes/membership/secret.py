@@ -92,9 +92,6 @@ def plan_secret(
         if stored is None and not pause_after and (pause_after := keyring.pause_after):
             data[PAUSE_AFTER] = _encode(pause_after)
     keyring = keyring.replaced(pause_after=pause_after)
-    # A pod of an older release omits the MTU when it advances a rotation.
-    if local is not None and local.created_at == keyring.created_at and not keyring.overlay_mtu:
-        keyring = keyring.replaced(overlay_mtu=local.overlay_mtu)
     if may_advance:
         keyring = keyring.advance(target, rng)
     if is_automatic:

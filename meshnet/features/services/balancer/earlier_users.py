@@ -34,8 +34,8 @@ class PortUser(NamedTuple):
 class EarlierUsers:
     """The earlier users of each published port, by frontend key.
 
-    A port gains one only while the host boots: if it has no record by then, such as after an
-    upgrade from release 0.2, root's daemons count as earlier although they start after the node.
+    A port gains one only while the host boots: if it has no record by then, root's daemons count as
+    earlier although they start after the node.
 
     A journal record is the JSON array ``[key, users]``, with the key in hexadecimal.
     """

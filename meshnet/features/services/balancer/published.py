@@ -61,7 +61,7 @@ class PortConflicts:
     async def load(self, inherited: Collection[bytes] | None) -> None:
         """Continue from the previous run, given the keys that its table publishes, if it has one.
 
-        The table stands in for a journal that release 0.2, or a full disk, has not written.
+        The table stands in for a journal that a full disk has kept the node from writing.
         """
         self._inherited = inherited or ()
         expires_at = clock.now() + (BOOT_GRACE_S if inherited is None else RESTART_GRACE_S)

@@ -32,8 +32,7 @@ _NAME = re.compile(r"[a-z0-9_-]{1,63}")
 _SCOPE = re.compile(r"[a-z0-9_.-]*")
 # The path becomes part of an HTTP request line.
 _BASIC_CHECK = re.compile(r"(tcp|http:/(?!/)[!-~]*)?")
-# Release 0.2 ignores an extended check, and would declare its containers ready. No container
-# matches this term, so such a host provides no backends, but still balances over the others.
+# The stored selector of a service with an extended check has this term (wire.md section 6.14).
 _EXTENDED_TERM = "requires", "extended-check"
 
 
@@ -78,7 +77,7 @@ def parse_key(key: str) -> tuple[ServiceId, Address | None]:
 
 
 def has_extended_check(definition: Definition) -> bool:
-    """Return True if the check has HTTPS, a host, a port or a timeout, which release 0.2 lacks."""
+    """Return True if the check has HTTPS, a host, a port or a timeout."""
     return bool(definition.check_timeout_ms) or not _BASIC_CHECK.fullmatch(definition.check)
 
 

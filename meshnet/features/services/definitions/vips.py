@@ -199,7 +199,7 @@ class VipManager:
         return {peer for peer, bits in capabilities.items() if bits & SUPPORTS_SERVICES}
 
     def _list_unreliable_owners(self) -> set[PeerName]:
-        """Return the reachable peers that may not hold VIPs: older releases, and programs."""
+        """Return the reachable peers that may not hold VIPs, such as programs."""
         return set(self._mesh.connected_peers()) - self._list_capable_peers()
 
     async def _find_unprotected(self) -> None:
