@@ -237,6 +237,17 @@ class LinkProtocol:
             self._out += _header(FrameKind.CLOSE, len(body)) + body
         self.state = LinkState.CLOSED
 
+    def refuse(self, code: CloseCode) -> None:
+        """Close a link whose handshake has just completed, before any output of it is drained.
+
+        A listener withdraws its confirmation. The dialler then sees a refused handshake, after
+        which it waits much longer than after a lost link.
+        """
+        if not self._dialler and self.state is LinkState.ESTABLISHED:
+            self._out.clear()
+            self._send = None
+        self.close(code)
+
     def _build_hello(self) -> bytes:
         versions = bytes((VERSION, VERSION, 0, 0))
         return MAGIC + versions + self._config.network_id

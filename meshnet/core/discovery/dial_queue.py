@@ -27,6 +27,7 @@ from meshnet.core.discovery.contacts import Contacts
 from meshnet.core.discovery.link_limits import EAGER_DIAL_LINKS
 from meshnet.core.discovery.target import DialPriority, Target, TargetState
 from meshnet.core.timers import Timers, earliest
+from meshnet.errors import CloseCode
 
 K = TypeVar("K", bound=Hashable)
 
@@ -151,7 +152,9 @@ class DialQueue:
     def set(self, target: Target, at: float, now: float) -> None:
         """Schedule the next dial of ``target``, replacing any earlier schedule."""
         self.cancel(target)
-        if target.priority is DialPriority.UNREACHABLE:
+        # The queue of unreachable peers dials early when it is idle, which a refusal must not do.
+        is_refused = target.close_code is CloseCode.OTHER_VERSION
+        if target.priority is DialPriority.UNREACHABLE and not is_refused:
             self._unreachable.set(target, at, now)
         else:
             self._wanted.set(target, at)

@@ -26,6 +26,8 @@ class KnownRecords(dict[PeerName, PeerRecord]):
         super().__init__()
         self.starting: set[PeerName] = set()
         """Peers that have linked to us since their start, and have not published a link yet."""
+        self.refused_at: dict[PeerName, float] = {}
+        """When this peer last refused a link because the other end's release is too old."""
 
     def has_shut_down(self, peer: PeerName) -> bool:
         """Return True if ``peer`` has announced a shutdown, or has left the mesh.

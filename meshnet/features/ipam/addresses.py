@@ -248,7 +248,7 @@ class Addresses:
         self._refusing = {
             row["address"]
             for row in mesh.targets()
-            if row["state"] == "failed" or row["address"] in self._refusing
+            if row["given"] and (row["state"] == "failed" or row["address"] in self._refusing)
         }
         return role is not None or mesh.config.token is not None or bool(self._refusing)
 
