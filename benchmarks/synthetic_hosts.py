@@ -21,7 +21,7 @@ from meshnet.core.discovery.neighbours import DEFAULT_DEGREE
 from meshnet.core.gossip.state.fragments import sign_fragment
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.membership import local_state
-from meshnet.core.topology.records import TOPOLOGY, Description, build_record_entries
+from meshnet.core.topology.records import MANY_CHANNELS, TOPOLOGY, Description, build_record_entries
 from meshnet.crdt.dots import Origin
 from meshnet.features.endpoints import CHANNEL, EndpointTable, Entry
 from meshnet.features.ipam import BOOK, Addresses
@@ -112,7 +112,7 @@ class SyntheticHosts:
     def _publish_record(self, number: int) -> None:
         host = self.hosts[number]
         closed_port = Endpoint(FEEDER_ADDRESS, 10000 + number)
-        description = Description(f"node-{number}", 1376, 0, 1, (closed_port,))
+        description = Description(f"node-{number}", 1376, MANY_CHANNELS, 1, (closed_port,))
         self.publish(host, TOPOLOGY, build_record_entries(description, self._links[host.name]))
 
     def _publish_endpoints(self, host: Identity, offset: int, containers: list[Entry]) -> None:

@@ -26,7 +26,7 @@ from meshnet.features.endpoints import Entry
 from netns.attaching import AUTO, Host, Site
 from netns.tools import find_skip_reason, in_namespace
 from processes import anonymous_mib
-from support.former_release import FOURTH_RELEASE, environment_of_release
+from support.former_release import LAST_RELEASE, environment_of_release
 from targets import check_target
 
 pytestmark = [
@@ -42,7 +42,8 @@ JOINS = 7
 # Longer than the node defers its route computation.
 WINDOW_S = 3.0
 MAX_GROWTH = 12
-MAX_SHARE_OF_0_3 = 0.4
+# No slower than the last release, with an allowance for the noise of a single run.
+MAX_RATIO_TO_LAST_RELEASE = 1.1
 MAX_OTHER_JOIN_MS = 20
 
 
@@ -87,7 +88,7 @@ async def measure_other_join_ms(hosts: SyntheticHosts, pid: int) -> float:
 
 def measure_first_join_s(directory: Path, containers: int, release: tuple[str, ...] = ()) -> float:
     """Return the CPU time of a first join. For the current code, also check other hosts' joins."""
-    label = f"{'0.3' if release else 'current'}, {containers} containers per host"
+    label = f"{'last release' if release else 'current'}, {containers} containers per host"
     endpoints = HOSTS * (containers + 1)
 
     async def run(site: Site) -> float:
@@ -109,10 +110,10 @@ def measure_first_join_s(directory: Path, containers: int, release: tuple[str, .
 
 
 def test_joins(tmp_path: Path) -> None:
-    code = environment_of_release(FOURTH_RELEASE)["PYTHONPATH"]
+    code = environment_of_release(LAST_RELEASE)["PYTHONPATH"]
     release = ("env", f"PYTHONPATH={code}", "PYTHONSAFEPATH=1")
     small_s = measure_first_join_s(tmp_path / "small", 10)
     large_s = measure_first_join_s(tmp_path / "large", 100)
     former_s = measure_first_join_s(tmp_path / "former", 100, release)
     check_target("first join, 100 containers per host against 10", large_s / small_s, MAX_GROWTH)
-    check_target("first join against release 0.3", large_s / former_s, MAX_SHARE_OF_0_3)
+    check_target("first join against 0.5", large_s / former_s, MAX_RATIO_TO_LAST_RELEASE)

@@ -143,5 +143,3 @@ def test_cluster_with_outside_peers_adopts_their_mtu(server, set_interfaces):  #
     set_interfaces(eth0=SMALL)
     assert not prepare(server, "192.0.2.7").has_mtu
     assert "mtu" not in json.loads(read_secret(server)["keyring"])
-
-

@@ -17,7 +17,7 @@ from netns.attaching import Site
 from netns.bare_host import COMMAND
 from netns.engines import CNI_PLUGINS, CTR, IMAGE, RuntimeHost, find_skip_reason
 from netns.tools import get_error_line, wait_until, wait_until_equal
-from support.former_release import unpack
+from support.former_release import LAST_RELEASE, unpack
 from support.troubles import list_own_troubles
 
 pytestmark = [
@@ -25,7 +25,6 @@ pytestmark = [
     pytest.mark.timeout(300),
 ]
 
-BEFORE_PLUGINS = "17e7bf2"
 WGET = "/bin/busybox timeout 3 wget -qO-"
 PUBLISHED = {"docker": 8081, "podman": 8082, "pod": 8083}
 
@@ -37,14 +36,13 @@ def run_on_both(hosts, work):
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory):
-    """Yield two hosts. The first is upgraded from a release without plugins, and has portmap."""
+    """Yield two hosts. The first is upgraded from the last release, and has portmap."""
     with Site(tmp_path_factory.mktemp("e")) as site:
         hosts = one, other = [site.bare_host(number, RuntimeHost) for number in (1, 2)]
-        former = unpack(BEFORE_PLUGINS, site.directory / "former")
+        former = unpack(LAST_RELEASE, site.directory / "former")
         output = one.check_output(
             f"cd {former} && {sys.executable} -m meshnet install --nickname one"
         )
-        assert one.run("meshnet cni").returncode == 2
         one.check_output("ip netns add early && meshnet attach early")
         one.check_output(f"{COMMAND} install --docker && cp {CNI_PLUGINS}/portmap /opt/cni/bin")
         other.join(output, f"--docker --nickname two {Underlay.ipv4(1)}")

@@ -13,7 +13,7 @@ from meshnet.core.gossip.state.fragments import sign_fragment
 from meshnet.core.gossip.state.merkle import MerkleTree
 from meshnet.core.membership import manager
 from meshnet.core.membership.absence_exchange import AbsenceExchange
-from meshnet.core.topology.records import TOPOLOGY, Description, build_record_entries
+from meshnet.core.topology.records import MANY_CHANNELS, TOPOLOGY, Description, build_record_entries
 from meshnet.ids import Endpoint, PeerName
 from meshnet.testing import Cluster, Host
 from meshnet.troubles import MAX_OF_SOURCE, MORE
@@ -72,7 +72,9 @@ def test_isolated_peer_does_not_shorten_the_lease_of_a_recently_seen_host() -> N
 
 def publish_dead_host(host: Host, number: int) -> PeerName:
     identity = Identity.of_seed(number.to_bytes(32))
-    description = Description("dead", 1376, 0, 1, (Endpoint(host.address.host, 10000 + number),))
+    description = Description(
+        "dead", 1376, MANY_CHANNELS, 1, (Endpoint(host.address.host, 10000 + number),)
+    )
     tree = MerkleTree.from_entries(build_record_entries(description, {host.name: 100}).items())
     network_id = host.engine.config.network_id
     fragment = sign_fragment(identity, network_id, TOPOLOGY, tree, incarnation=1, sequence=1)

@@ -112,7 +112,7 @@ def test_hosts_that_cannot_dial_each_other_keep_their_configured_links():
 
 
 @pytest.mark.parametrize("is_first_old", [True, False])
-def test_links_of_an_older_release_stay(is_first_old, monkeypatch):
+def test_links_of_a_peer_without_referrals_stay(is_first_old, monkeypatch):
     build = EngineConfig.link_config.fget
 
     def build_without_referrals(config):

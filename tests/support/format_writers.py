@@ -1,10 +1,12 @@
 """Writes one sample of a stored format: ``python format_writers.py FORMAT DIRECTORY``.
 
-Each function runs with the package of its format's defining commit and, if that is older, with that
-of release 0.4, and imports only what both have. It must therefore not follow later refactoring.
+Each function runs with the packages of the commits that loopback/test_former_formats.py names,
+and imports only what all of them have. It must therefore not follow later refactoring.
 """
 
 import asyncio
+import json
+import os
 import sys
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -18,6 +20,44 @@ EPHEMERAL_HOST, RELEASED_HOST, LEFT_HOST = (bytes([number]) * 16 for number in (
 ROUTED_PREFIX, GATEWAY = ip_network("192.168.1.0/24"), bytes([4]) * 16
 OWN_LAN = ip_network("192.168.1.0/28")
 BOUND_ADDRESSES = bytes.fromhex("0a200005"), bytes.fromhex("020000000005")
+PORT_USER = {"owner": "a program of user 33", "scope": "::"}
+REFUSED_FLOW = {
+    "direction": "ingress",
+    "is_audit": False,
+    "source": "10.32.0.2",
+    "source_name": "web",
+    "source_selector": "service=web",
+    "destination": "10.32.0.3",
+    "destination_name": "db",
+    "destination_selector": "service=db",
+    "protocol": "tcp",
+    "port": 5432,
+    "policies": ["db"],
+    "packets": 3,
+    "last_seen": 1.5,
+}
+PINNED_DEVICES = {"192.0.2.7": ["eth1"]}
+KUBERNETES_KEY = bytes(range(32))
+
+
+def build_attach_request():
+    from meshnet.features.attach.store import AttachRequest, Member
+    from meshnet.linux.firewall.port_mappings import PortMapping
+
+    return AttachRequest(
+        addresses=("10.32.5.7/24",),
+        names=("web",),
+        from_runtime=True,
+        has_no_dns=True,
+        published=(PortMapping("tcp", "127.0.0.1", 8080, 80, 2),),
+        has_no_multicast_route=True,
+        container="docker/0123456789ab",
+        members=(Member("sidecar", ("log",), "docker/ba9876543210"),),
+        has_no_masquerade=True,
+        is_record_lost=True,
+        proxied=(PortMapping("udp", "", 5353, 53),),
+        is_namespace=True,
+    )
 
 
 async def write_machine_id(directory):
@@ -106,6 +146,89 @@ async def write_holders(directory):
 
     FileState(directory).close()
     save_seniors(directory / HOLDERS_FILE, dict.fromkeys(BOUND_ADDRESSES, PeerName(GATEWAY)))
+
+
+async def write_routes(directory):
+    from meshnet import PeerName
+    from meshnet.features.routes import STATE_FILE
+    from meshnet.features.routes.state import StoredState, write_state
+
+    FileState(directory).close()
+    gateways = {ROUTED_PREFIX: PeerName(GATEWAY)}
+    write_state(directory / STATE_FILE, StoredState(gateways, frozenset([ROUTED_PREFIX]), {}))
+
+
+async def write_port_users_and_refused_flows(directory):
+    from meshnet.features.policy.enforcer.refusals import Refusal, RefusalLog, _Key
+    from meshnet.features.services.balancer.earlier_users import EarlierUsers, PortUser
+
+    with FileState(directory) as state:
+        users = EarlierUsers()
+        users.load(state, 0)
+        users.update(b"port", {PortUser(**PORT_USER)}, set(), 0)
+        await users.save({b"port"})
+        log = RefusalLog(directory / "policy/snapshot")
+        log._put(_Key("refused", "00", "web", "db"), Refusal(**REFUSED_FLOW))
+        log._is_unsaved = True
+        log.save()
+
+
+async def write_attachments(directory):
+    from meshnet.features.attach.store import AttachmentStore
+
+    with FileState(directory) as state:
+        await AttachmentStore(state).put("web", build_attach_request())
+
+
+async def write_drains(directory):
+    from meshnet.features.endpoints import Entry
+    from meshnet.features.services.backends.local import DrainStore
+
+    with FileState(directory) as state:
+        drains = DrainStore()
+        drains.load(state, ())
+        await drains.write([Entry("web", since=7)], is_drained=True)
+
+
+async def write_docker_networks(directory):
+    from meshnet.features.docker.networks import DockerNetwork, NetworkStore
+
+    with FileState(directory) as state:
+        NetworkStore(state)._write_journal({"id": DockerNetwork((OWN_LAN,), True, False, 1300)})
+
+
+async def write_pinned_devices(directory):
+    from meshnet.aio.plaintext import PlaintextMonitor
+
+    guard = mock.Mock(run=mock.AsyncMock(), list_pins=lambda: PINNED_DEVICES)
+    engine = mock.Mock(**{"views.underlay_hosts": set})
+    with FileState(directory) as state:
+        monitor = PlaintextMonitor(guard, engine, "0.0.0.0", mock.Mock())
+        await monitor.persist(state)
+        await monitor.close()
+
+
+async def write_target_notes(directory):
+    from meshnet import PeerName
+    from meshnet.store.target_notes import TargetNotes, write_target_notes
+
+    FileState(directory).close()
+    peers = {"a:1": PeerName(GATEWAY)}
+    write_target_notes(directory, TargetNotes(peers, frozenset(["b:2"]), frozenset(["c:3"])))
+
+
+async def write_kubernetes(directory):
+    """Write the snapshot, and the Secret's data as ``secret.json``, during a key rotation."""
+    from meshnet.features.kubernetes.membership.secret import plan_secret
+    from meshnet.features.kubernetes.membership.snapshot import Snapshot, write_snapshot
+
+    first = plan_secret({}, None, "", 1.0, os.urandom, "old", 1359)
+    plan = plan_secret(first.data, None, first.keyring.revision, 2.0, os.urandom, KUBERNETES_KEY)
+    addresses, ipv6_range = ("192.0.2.1",), ip_network("fd12::/64")
+    snapshot = Snapshot("uid", OWN_LAN, addresses, plan.keyring, KUBERNETES_KEY, ipv6_range, "ca")
+    FileState(directory).close()
+    write_snapshot(directory, snapshot)
+    (directory / "secret.json").write_text(json.dumps(plan.data))
 
 
 if __name__ == "__main__":

@@ -68,8 +68,6 @@ def test_config_error_escapes_line_breaks() -> None:
     "reason",
     [
         "nobody there: no handler for topic 'x'",
-        # The wording that older releases send.
-        "nobody there answers questions on topic 'x'",
         "not delivered: nobody there reads this topic",
     ],
 )

@@ -37,7 +37,7 @@ def check(data: bytes) -> None:
     with contextlib.suppress(MalformedError):
         entry = parse_entry(data)
         if entry.memberships or entry.taken_ports:
-            # A writer may list other names for older releases, and so need fewer bytes. It also
+            # A writer may list other names, and so need fewer bytes. It also
             # writes every true flag as 1.
             with contextlib.suppress(ValueError):
                 assert parse_entry(pack_entry(entry)) == entry

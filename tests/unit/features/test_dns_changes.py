@@ -1,4 +1,4 @@
-"""The DNS change feed keeps the encoding of release 0.3, whose node may start a newer server."""
+"""The DNS change feed keeps the encoding of the last release, whose node may start this server."""
 
 from typing import get_args
 

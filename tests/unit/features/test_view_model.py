@@ -260,17 +260,10 @@ class TestTroubles:
             *("bad", "Start it.", "meshnet rmpeer birch", "any host"),
         )
 
-    @pytest.mark.parametrize(
-        "text",
-        [
-            "frames to cedar go through ash, as no UDP passes between the two",
-            "frames to cedar are relayed via ash, because UDP is blocked between the hosts",
-        ],
-        ids=["older-release", "this-release"],
-    )
     def test_relayed_trouble_is_shown_in_full_and_refers_to_link_and_relay(
-        self, cluster: FakeCluster, text
+        self, cluster: FakeCluster
     ):
+        text = "frames to cedar are relayed via ash, because UDP is blocked between the hosts"
         for host, other in (("birch", "cedar"), ("cedar", "birch")):
             cluster.link(
                 host, other, path="relay", via=get_peer_name("ash"), reason="no UDP response"

@@ -71,7 +71,7 @@ def test_wanted_peer_is_not_referred():
 
 @pytest.mark.parametrize(
     "obstacle",
-    [None, "no detour", "few links", "old release", "discovered", "ring link", "broken ring"],
+    [None, "no detour", "few links", "no capability", "discovered", "ring link", "broken ring"],
 )
 def test_only_a_redundant_configured_link_to_a_crowded_peer_is_released(obstacle):
     host = Host()
@@ -82,7 +82,7 @@ def test_only_a_redundant_configured_link_to_a_crowded_peer_is_released(obstacle
             host.records[RELAY].links = {US}
         case "few links":
             host.records[HUB].links = {US, RELAY}
-        case "old release":
+        case "no capability":
             host.links[HUB].authenticated = Mock(peer=HUB, capabilities=0)
         case "discovered":
             host.neighbours.is_configured = lambda _peer: False

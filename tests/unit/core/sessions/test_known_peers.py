@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from meshnet.core.sessions.known_peers import KnownPeer, KnownPeers
-from meshnet.core.topology.records import Description, PeerRecord
+from meshnet.core.topology.records import MANY_CHANNELS, Description, PeerRecord
 from meshnet.ids import PeerName
 from meshnet.wire.identity import Identity
 from support.samples import ALICE, BOB, CAROL, endpoint, identity
 
 
 def build_record(peer: Identity) -> PeerRecord:
-    description = Description("", 1376, 0, 7, (endpoint(5),))
+    description = Description("", 1376, MANY_CHANNELS, 7, (endpoint(5),))
     return PeerRecord(peer.name, peer.public_key, description, {})
 
 

@@ -9,7 +9,7 @@ from meshnet.core.gossip.state.fragments import sign_fragment
 from meshnet.core.gossip.state.merkle import EMPTY, MerkleTree
 from meshnet.core.sessions.manager import MAX_INITIATIONS_PER_TICK
 from meshnet.core.topology.cost import HOP_COST
-from meshnet.core.topology.records import TOPOLOGY, Description, build_record_entries
+from meshnet.core.topology.records import MANY_CHANNELS, TOPOLOGY, Description, build_record_entries
 from meshnet.ids import PeerName
 from meshnet.wire.identity import Identity
 from meshnet.wire.messages import MessageType
@@ -21,7 +21,9 @@ OTHERS = [identity(number) for number in range(100, 150)]
 
 def send_record(guest: ScriptedPeer, writer: Identity, *links: PeerName) -> None:
     """Send the engine a record of ``writer`` that has no addresses and lists ``links``."""
-    entries = build_record_entries(Description("", 1376, 0, 7, ()), dict.fromkeys(links, HOP_COST))
+    entries = build_record_entries(
+        Description("", 1376, MANY_CHANNELS, 7, ()), dict.fromkeys(links, HOP_COST)
+    )
     tree = MerkleTree.from_entries(entries.items())
     head = sign_fragment(writer, NETWORK_ID, TOPOLOGY, tree, incarnation=1, sequence=1)
     guest.send_message(MessageType.DELTA, pack_delta(TOPOLOGY, head, EMPTY))
