@@ -11,7 +11,10 @@ import pytest
 
 from support.tree import ROOT, relative
 
-PAGES = [ROOT / "README.md", ROOT / "deploy/README.md", *sorted(ROOT.glob("docs/**/*.md"))]
+PAGES = [
+    *(ROOT / name for name in ("README.md", "CHANGELOG.md", "deploy/README.md")),
+    *sorted(ROOT.glob("docs/**/*.md")),
+]
 CONTRIBUTOR_PAGES = [
     ROOT / "CONTRIBUTING.md",
     ROOT / "tests/README.md",
