@@ -1,9 +1,9 @@
 #!/bin/bash
-# Runs in the guest of test_vm_arm64.py, in a clone: tests/vm/arm64_guest.sh SETUP INSTALL
+# Runs in the guest of test_vm_arm64.py, in a clone: tests/vm/arm64_guest.sh SETUP INSTALL [ping-only]
 # SETUP and INSTALL are the installation guide's commands. Two hosts in namespaces share the installed program, but no state.
 
 set -euo pipefail
-setup=$1 install=$2
+setup=$1 install=$2 scope=${3-}
 # The guest has no network. Bytecode is compiled at the first import or by `meshnet install`, and not twice.
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels PIP_COMPILE=0
 pids=()
@@ -70,6 +70,7 @@ if grep -i warning /tmp/installed; then exit 1; fi
 step 'the printed join command and ping'
 join=$(grep -A 1 '^  echo' /tmp/installed)
 on 2 bash -ec "$join"
+[ "$scope" != ping-only ] || exit 0
 
 step 'containers and a service'
 head -c 1000000 /dev/urandom >/tmp/payload

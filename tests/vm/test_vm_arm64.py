@@ -70,8 +70,13 @@ def prepare_package(root: Path) -> list[str]:
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("prepare", [prepare_pip, prepare_package], ids=["pip", "package"])
-def test_installation_passes_traffic_with_a_policy_and_a_service(tmp_path: Path, prepare) -> None:
+@pytest.mark.parametrize(
+    ("prepare", "scope"),
+    [(prepare_pip, "ping-only"), (prepare_package, "")],
+    ids=["pip", "package"],
+)
+def test_installation_passes_traffic(tmp_path: Path, prepare, scope: str) -> None:
+    """The package bundles the wheels that pip installs, so only it gets a policy and a service."""
     machine = Machine("bookworm", "arm64", tmp_path / "root")
     if reason := machine.find_skip_reason():
         pytest.skip(reason)
@@ -80,6 +85,6 @@ def test_installation_passes_traffic_with_a_policy_and_a_service(tmp_path: Path,
     subprocess.run(["cp", "-a", BASE, machine.root], check=True)
     copy_work_tree(machine.root / CLONE.relative_to("/"))
     *setup, install = prepare(machine.root)
-    command = ["tests/vm/arm64_guest.sh", "\n".join(setup), install]
+    command = ["tests/vm/arm64_guest.sh", "\n".join(setup), install, scope]
     with run_in_guest(command, machine, CLONE) as guest:
         assert stream_console(guest) == 0
