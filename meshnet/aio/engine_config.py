@@ -90,7 +90,10 @@ def build_engine_config(
 
 
 def compute_advertised(config: MeshConfig, listen: tuple[str, int]) -> tuple[Endpoint, ...]:
-    """Return the endpoints to advertise: the configured IP addresses, or ``listen``."""
+    """Return the endpoints to advertise: the configured IP addresses, or ``listen``.
+
+    A wildcard yields none, because `AddressSelector` chooses them once the peer has a link.
+    """
     host, port = listen
     if config.advertise:
         return tuple(filter(None, (parse_advertise(text, port) for text in config.advertise)))

@@ -31,6 +31,7 @@ FILES = (
     "tests/loopback/test_rpc.py",
     "tests/loopback/test_state_files.py",
     "tests/loopback/test_tags.py",
+    "tests/loopback/test_wildcard_listeners.py",
     "tests/unit/testing/test_memory_fast_path.py",
     "tests/unit/testing/test_testing_docs.py",
     "tests/vectors/test_aead_vectors.py",

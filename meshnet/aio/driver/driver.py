@@ -20,6 +20,7 @@ from meshnet._platform.clocks import read_cpu_time
 from meshnet._platform.loops import open_readers
 from meshnet._platform.sockets import describe_error, is_any_readable, limit_unsent_bytes
 from meshnet.aio import clock
+from meshnet.aio.driver.address_selector import AddressSelector, is_foreign_loopback
 from meshnet.aio.driver.frame_io import FrameIO, PortIO
 from meshnet.aio.driver.name_watcher import NameWatcher
 from meshnet.aio.driver.offload_io import OffloadIO
@@ -33,7 +34,7 @@ from meshnet.core.engine.dialer import Dial
 from meshnet.core.engine.engine import Engine
 from meshnet.core.links.link import LinkId, LinkOutput
 from meshnet.errors import DropReason, MeshError, TapError
-from meshnet.events import Event
+from meshnet.events import Event, LinkEstablished, PeerDiscovered, RoutesChanged
 from meshnet.ids import Endpoint
 from meshnet.ports import FramePort, JournalPort, OffloadPort
 
@@ -77,6 +78,8 @@ MAX_UNAUTHENTICATED = 512
 _OVERLAY_ADDRESS_REASON = (
     "that is an overlay address, reachable only via the mesh: use the host's underlay address"
 )
+_FOREIGN_LOOPBACK_REASON = "not dialled: the loopback address may belong to another host"
+_TOPOLOGY_EVENTS = (LinkEstablished, PeerDiscovered, RoutesChanged)
 
 _log = logging.getLogger("meshnet")
 
@@ -124,6 +127,7 @@ class Driver:
         self._no_links = asyncio.Event()
         self.fast_path_io: FastPathIO | None = None
         self._loop_guard = udp.loop_guard
+        self.addresses = AddressSelector(engine, listener, udp.loop_guard, self._get_local_host)
         receiver = engine.data_path.receiver
         receiver.get_arrival_time = lambda now: self._reading.queue.get_arrival_time(now)
 
@@ -137,6 +141,10 @@ class Driver:
         if hosts != self._loop_guard.overlay_addresses:
             self._loop_guard.overlay_addresses = hosts
             self._udp.invalidate_routes()
+
+    def _get_local_host(self, link_id: LinkId) -> str | None:
+        link = self._links.get(link_id)
+        return link.local_host if link is not None else None
 
     async def start(self) -> None:
         try:
@@ -170,6 +178,7 @@ class Driver:
 
     async def _close(self) -> None:
         self._acceptor.close()
+        self.addresses.stop()
         self._engine.stop(clock.now())
         self.drain()
         for dial in self._dials:
@@ -214,8 +223,12 @@ class Driver:
             self.fast_path_io.flush()
         if self._journal is not None:
             self._journal.write(engine.records_to_write())
+        has_new_topology = False
         while (event := engine.next_event()) is not None:
+            has_new_topology |= isinstance(event, _TOPOLOGY_EVENTS)
             self._on_event(event)
+        if has_new_topology and self.addresses.refresh():
+            self.drain()
         self._schedule(engine.next_deadline())
 
     def _write_links(self, outputs: list[LinkOutput]) -> None:
@@ -376,6 +389,9 @@ class Driver:
             # Rotate through the resolved addresses, so that a dead one costs only one attempt.
             endpoint = endpoints[dial.turn % len(endpoints)]
             to_sockaddr(endpoint)  # Raises a clear error if a zone's interface is missing.
+            if is_foreign_loopback(self._engine, dial.target_id, endpoint.host):
+                self.dial_failed(dial.target_id, _FOREIGN_LOOPBACK_REASON)
+                return
             if self._loop_guard.routes_via_overlay(endpoint):
                 self.dial_failed(dial.target_id, _OVERLAY_ADDRESS_REASON)
                 return
