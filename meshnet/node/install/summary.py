@@ -229,9 +229,7 @@ def build_join_command(
     mesh, defaults = config.mesh, MeshConfig()
     words += [f"--network={mesh.network}"] if mesh.network != defaults.network else []
     words += [f"--owner={mesh.owner}"] if mesh.owner is not None else []
-    record = None if config.has_mtu else read_mtu_record(paths.STATE_DIR)
-    mtu = mesh.mtu if record is None else record.mtu
-    words += [f"--mtu={mtu}"] if mtu != defaults.mtu else []
+    words += [f"--mtu={mesh.mtu}"] if mesh.mtu != defaults.mtu else []
     if mesh.password is not None:
         return pipe_password(words, mesh.password)
     # The operator copies the key file.
