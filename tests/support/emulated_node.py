@@ -102,7 +102,8 @@ class _Request(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if self.path == "/v1/view":
             self._send_headers("application/json")
-            self.wfile.write(json.dumps({"address": "", "nickname": self.server.mesh.own}).encode())
+            view = {"address": "", "nickname": self.server.mesh.own, "dns_domain": "mesh.internal"}
+            self.wfile.write(json.dumps(view).encode())
         elif self.path == "/v1/view/records":
             with contextlib.suppress(ConnectionError):  # The view has exited.
                 self._send_headers(EVENT_STREAM)
