@@ -19,8 +19,6 @@ On a class, ``@deep_only(NAME, ...)`` applies to the named tests, which it may i
 search_only = pytest.mark.search_only
 """Deselects a test except under `make search`. A test with seeds uses ``seeds(0)`` instead."""
 
-essential = pytest.mark.essential
-
 
 def sample(cases, count):
     """Return all ``cases`` under `make deep`, and otherwise the first ``count``."""
