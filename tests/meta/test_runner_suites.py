@@ -72,11 +72,13 @@ def test_each_file_belongs_to_deep_or_to_search(suites):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_each_test_runs_in_deep_or_in_search(suites):
+def test_each_test_runs_in_deep_or_in_search(suites, pytestconfig):
     variables = DEEP_VARIABLES | {"CLUSTER_INSTALLER": "kubeadm"}
     deep = list_functions(collect("tests", **variables))
     searched = list_functions(collect("tests", **variables, SEED="1000000"))
-    everything = collect("tests", "--noconftest", **variables)  # A conftest deselects tests.
+    # The conftests deselect tests, and one of them registers the marker `last`.
+    markers = "\n".join([*pytestconfig.getini("markers"), "last"])
+    everything = collect("tests", "--noconftest", "-o", f"markers={markers}", **variables)
     assert list_omitted(list_files(deep), suites["deep"]) == []
     assert list_omitted(list_files(searched - deep), suites["search"]) == []
     assert list_functions(everything) == deep | searched

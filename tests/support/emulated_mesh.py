@@ -181,7 +181,7 @@ class EmulatedMesh:
     def add_host(self, name: str, underlay: str, site: str, *, ago_s: float = 0.0) -> None:
         overlay = (str(_FIRST_HOST + len(self._sites)),)
         since = self.now() - ago_s
-        page = f"http://{overlay[0]}:4040/?token={get_peer_name(underlay)}"
+        page = f"http://{overlay[0]}:4040/"
         addresses = (f"{underlay}:6783",), overlay
         host = HostFact(since, __version__, {"site": site}, *addresses, page, since, "", True)
         with self.lock:
