@@ -13,10 +13,7 @@ pytestmark = [deep_only, pytest.mark.usefixtures("kernel")]
 
 
 class DriverContract(EspContract):
-    # These do not depend on the driver, and test_vm_defaults.py runs them.
-    test_egress_is_masqueraded = None
-    test_multicast_reaches_subscribers_once = None
-    test_names_resolve_on_the_local_and_the_remote_host = None
+    # This does not depend on the driver, and test_vm_defaults.py runs it.
     test_standing_connections_survive_a_conntrack_flush_and_the_first_policy = None
     # With these drivers and ESP, test_vm_flow_cache.py hits the cache, rekeys and restarts, and the
     # `uml` tier takes over under traffic.

@@ -215,6 +215,8 @@ class TestDatapath(CachedEspContract):
 
 
 class TestShortcutForOtherSubnets(CachedEspContract):
+    """test_vm_defaults.py rekeys and restarts with this driver and no shortcut."""
+
     driver = "vxlan"
     expected_warnings = ("in trusted subnets are not encrypted",)
 
@@ -263,9 +265,3 @@ class TestOpenVSwitch(CachedEspContract):
         for number, host in enumerate(site.underlay.hosts[:2], 1):
             site.variables[number] = (f"OVS_RUNDIR={start_private_switch(host, site).directory}",)
         return ()
-
-
-class TestVxlan(CachedEspContract):
-    """An ordinary host, on which `--fastpath auto` selects this driver."""
-
-    driver = "vxlan"
