@@ -11,7 +11,7 @@ import pytest
 from support.measured_node import run_node_with_peers
 
 PEERS = 20
-# The budget is 40 MiB, which `make test-system` checks on Debian 12's Python. Python 3.15 misses it
+# The budget is 40 MiB, which `make deep` checks on Debian 12's Python. Python 3.15 misses it
 # by 8 MiB, with its larger code objects and libraries, so its limit only detects growth.
 MAX_MEMORY_BYTES = (50 if sys.version_info[:2] == (3, 15) else 40) * 1024 * 1024
 

@@ -95,7 +95,7 @@ def test_package_for_another_platform_has_the_expected_layout(tmp_path):
 def test_released_manifests_and_chart_name_the_released_image(tmp_path):
     helm = images.ENGINES / "helm/usr/bin/helm"
     if not helm.exists():
-        pytest.skip("Helm is missing: run tools/engines.sh system")
+        pytest.skip("Helm is missing: run tools/engines.sh deep")
     image = "registry.example:5000/owner/meshnet:next"
     dist = Checkout(tmp_path / "checkout").build(tmp_path / "dist", "kubernetes", IMAGE=image)
     for manifest in (
@@ -145,7 +145,7 @@ def test_package_runs_a_node_with_each_python(program, tmp_path, version):
 @deep_only
 def test_make_dist_builds_every_file_reproducibly(tmp_path):
     if not (shutil.which("podman") and (images.ENGINES / "image-base").exists()):
-        pytest.skip("podman or the image's base is missing: run tools/engines.sh system")
+        pytest.skip("podman or the image's base is missing: run tools/engines.sh deep")
     checkout = Checkout(tmp_path / "checkout")
     (tmp_path / "podman").mkdir()
     images.run_with_podman(

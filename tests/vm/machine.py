@@ -98,7 +98,7 @@ class Machine(NamedTuple):
         if self.root == Path("/") and platform.machine() != "x86_64":
             return "not on this machine: the guest would run this host's programs on x86-64"
         if shutil.which(emulator) is None:
-            return f"{emulator} is missing: run tools/deps.sh system"
+            return f"{emulator} is missing: run tools/deps.sh deep"
         if not (PARTS / self.part).exists():
             return f"the guest's kernel is missing: run tools/vm.sh {self.part}"
         return "" if os.geteuid() == 0 else "booting a guest on the host's files requires root"
